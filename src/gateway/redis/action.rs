@@ -108,14 +108,14 @@ fn value(there: Option<&Record>) -> Reply {
     there.and_then(|record| record.value.clone()).map_or(Reply::Null, Reply::Text)
 }
 
-/// The bytes between two positions, both included. Negative ones count from the end.
+/// The bytes between two positions, both included. Negative ones count from the end, and those before the value are its
+/// first byte.
 fn part(value: &Bytes, first: i64, last: i64) -> Bytes {
     let length = value.len() as i64;
-    let position = |at: i64| if at < 0 { (at + length).max(0) } else { at };
-    let (first, end) = (position(first), (position(last) + 1).min(length));
-    // A negative position before the value also counts as its first byte, but there is nothing before that.
-    let none = first >= end || (last < 0 && last + length < 0);
-    if none { Bytes::new() } else { value.slice(first as usize..end as usize) }
+    let position = |at: i64| if at < 0 { at.saturating_add(length).max(0) } else { at };
+    let (from, end) = (position(first), position(last).saturating_add(1).min(length));
+    let none = from >= end || (first < 0 && last < first);
+    if none { Bytes::new() } else { value.slice(from as usize..end as usize) }
 }
 
 impl Expiry {
@@ -444,7 +444,9 @@ mod tests {
             (1, 99, "pple"),
             (3, 1, ""),
             (-99, 0, "a"),
-            (0, -99, ""),
+            (0, -99, "a"),
+            (-1, -2, ""),
+            (-99, -98, "a"),
             (9, 9, ""),
         ] {
             let (reply, _) = after(&Action::Part(first, last), Some(&there));

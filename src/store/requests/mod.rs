@@ -7,8 +7,8 @@
 //!    owners.
 //! 3. `outcome` turns the result into a reply or an error. `expiry` decides whether a value has expired.
 //!
-//! `batch` and `scan` handle many keys at once, and `at_one` serves reads at ONE. `suspension` keeps writes from being
-//! carried out late, after the process was suspended.
+//! `together` does this for requests that arrive together. `batch` and `scan` handle many keys at once, and `at_one`
+//! serves reads at ONE. `suspension` keeps writes from being carried out late, after the process was suspended.
 
 pub(super) mod admission;
 pub(super) mod at_one;
