@@ -51,7 +51,7 @@ use peers::links::Links;
 use requests::admission::Admission;
 use requests::at_one::own_writes::OwnWrites;
 use requests::keys::increments::Increments;
-use requests::keys::key_turns::KeyTurns;
+pub(crate) use requests::keys::key_turns::KeyTurns;
 use requests::scan;
 use requests::suspension::{BEAT, Pauses, Reading};
 pub(crate) use service::Stage;

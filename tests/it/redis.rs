@@ -191,7 +191,10 @@ fn a_client_that_sends_too_much_or_nonsense_learns_why() {
     let value = vec![b'x'; 5 << 20];
     let put =
         [b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$5242880\r\n", &value[..], b"\r\n*1\r\n$4\r\nQUIT\r\n"].concat();
-    assert_eq!(told(&put), "-ERR a command has at most 4 MiB; nothing was done\r\n+OK\r\n");
+    assert_eq!(
+        told(&put),
+        "-ERR a command has at most 4 MiB and 131072 arguments; nothing was done\r\n+OK\r\n"
+    );
     assert!(told(b"*1\r\n$4\r\nPING\r\n*1\r\nx\r\n").starts_with("+PONG\r\n-ERR Protocol error"));
     assert!(told(b"PING\r\n").starts_with("HTTP/1.1 400"), "a web page must not be able to send commands");
     let mut redis = connect(&node);

@@ -139,10 +139,14 @@ fn until(at_ms: u64, now_ms: u64) -> Ttl {
     }
 }
 
+fn too_large() -> String {
+    format!("ERR a value has at most {MAX_VALUE_BYTES} bytes; nothing was done")
+}
+
 /// A value that keeps the content type and the expiry of the old one.
 fn changed(old: Option<&Record>, value: Bytes, now_ms: u64) -> Result<Edit, String> {
     if value.len() > MAX_VALUE_BYTES {
-        return Err(format!("ERR a value has at most {MAX_VALUE_BYTES} bytes; nothing was done"));
+        return Err(too_large());
     }
     let content_type = old.map(|old| old.content_type.clone()).unwrap_or_default();
     Ok(Edit::Put { value, content_type, ttl: Expiry::Keep.of(old, now_ms) })
@@ -209,7 +213,9 @@ impl Action {
     /// Whether it replaces any record by the same new one, and its reply doesn't depend on the old one.
     pub(super) fn replaces(&self) -> bool {
         match self {
-            Action::Set { expiry, only: None, says, .. } => *expiry != Expiry::Keep && *says == Says::Status,
+            Action::Set { value, expiry, only: None, says: Says::Status } => {
+                *expiry != Expiry::Keep && value.len() <= MAX_VALUE_BYTES
+            }
             _ => false,
         }
     }
@@ -235,6 +241,7 @@ impl Action {
                 only_reply(time_of(there, left))
             }
             Action::ExpiresAt(unit) => only_reply(time_of(there, |at_ms| at_ms / unit)),
+            Action::Set { value, .. } if value.len() > MAX_VALUE_BYTES => Err(too_large()),
             Action::Set { value, expiry, only, says } => {
                 let holds = match only {
                     None => true,
@@ -252,7 +259,7 @@ impl Action {
             Action::Overwrite(_, new) if new.is_empty() => only_reply(Reply::Integer(bytes().len() as i64)),
             Action::Overwrite(at, new) => {
                 let end = at.checked_add(new.len()).filter(|end| *end <= MAX_VALUE_BYTES);
-                let end = end.ok_or_else(|| format!("ERR a value has at most {MAX_VALUE_BYTES} bytes"))?;
+                let end = end.ok_or_else(too_large)?;
                 let mut value = BytesMut::from(&bytes()[..]);
                 value.resize(value.len().max(end), 0);
                 value[*at..end].copy_from_slice(new);

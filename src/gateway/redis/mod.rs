@@ -27,16 +27,16 @@ mod script;
 mod session;
 
 use crate::location::access::Access;
-use crate::store::{Stage, Store};
+use crate::store::{KeyTurns, Stage, Store};
 use crate::wire::budget::{Budget, Held};
 use crate::wire::token::Token;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use listing::Places;
 use output::Output;
-use resp::{Received, Reply, Rest, Version};
+use resp::{Parser, Received, Reply, Rest, Version};
 use script::Scripts;
 use session::{Session, Step, Task, Work};
 use std::collections::hash_map::RandomState;
@@ -54,6 +54,9 @@ const AT_ONCE: usize = 128;
 
 /// The memory of a command while it runs, besides its arguments and its reply.
 const COMMAND_BYTES: usize = 1 << 10;
+
+/// The memory of an argument while its command runs, besides its bytes.
+const ARGUMENT_BYTES: usize = 128;
 
 /// The most bytes of further commands that are read while others run. They don't count against the memory budget.
 const READ_AHEAD: usize = 64 << 10;
@@ -73,7 +76,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// While an incomplete command has to wait for memory, the node looks this often whether there is some.
 const MEMORY_CHECK: Duration = Duration::from_millis(10);
 
-const TOO_LARGE: &str = "ERR a command has at most 4 MiB; nothing was done";
+const TOO_LARGE: &str = "ERR a command has at most 4 MiB and 131072 arguments; nothing was done";
 
 /// Checks the token of a client, or what it may do without one.
 pub(crate) type Login = Arc<dyn Fn(Option<Token<'_>>) -> Result<Access, Status> + Send + Sync>;
@@ -96,6 +99,8 @@ pub(crate) struct Client {
 pub(crate) struct Memory {
     scripts: Scripts,
     places: Places,
+    /// The keys for which commands compete that read and then change them.
+    contested: KeyTurns,
 }
 
 /// Replies to commands that were carried out together, and the memory that they take until they are sent.
@@ -117,6 +122,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
         writer,
         output: Output::new(held),
         received: BytesMut::new(),
+        parser: Parser::default(),
         arriving: None,
         discarding: None,
         session: Session::new(client.clone()),
@@ -146,6 +152,7 @@ struct Connection<S> {
     output: Output,
     /// What was received and not taken yet.
     received: BytesMut,
+    parser: Parser,
     /// Set while the next command is incomplete.
     arriving: Option<Arriving>,
     /// The rest of a command that is too large.
@@ -281,7 +288,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     true => Received::TooLarge(*rest),
                     false => Received::Part,
                 }),
-                None => resp::command(&mut self.received),
+                None => self.parser.command(&mut self.received),
             };
             let step = match received {
                 Ok(Received::Part) => {
@@ -298,15 +305,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
                 Ok(Received::TooLarge(_)) => {
                     self.discarding = None;
-                    self.session.refuse(TOO_LARGE.into())
+                    self.session.refuse(b"", TOO_LARGE.into())
                 }
                 Ok(Received::Command(arguments)) if arguments.is_empty() => continue,
                 Ok(Received::Command(arguments)) => match held {
                     Ok(held) => {
-                        held.grow_beyond(arguments.iter().map(Bytes::len).sum());
+                        held.grow_beyond(
+                            arguments.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum(),
+                        );
                         self.session.take(arguments, held)
                     }
-                    Err(status) => self.session.refuse(format!("OOM {}", status.message())),
+                    Err(status) => self.session.refuse(&arguments[0], format!("OOM {}", status.message())),
                 },
                 Err(malformed) => Step::Last(Reply::Error(malformed.to_string())),
             };
@@ -343,7 +352,7 @@ type Turn = Arc<Mutex<()>>;
 #[derive(Default)]
 struct Turns {
     hasher: RandomState,
-    /// What runs, with its keys.
+    /// What runs, with its keys in order.
     running: Vec<(Vec<u64>, Turn)>,
 }
 
@@ -357,7 +366,8 @@ impl Turns {
                 keys.extend(command.parts.iter().map(|(key, _)| self.hasher.hash_one(key)));
             }
         }
-        let waits = |of: &[u64]| work.lists() || of.iter().any(|key| keys.contains(key));
+        keys.sort_unstable();
+        let waits = |of: &[u64]| work.lists() || keys.iter().any(|key| of.binary_search(key).is_ok());
         let earlier = self.running.iter().filter(|(of, _)| waits(of)).map(|(_, turn)| turn.clone()).collect();
         let turn = Turn::default();
         let guard = turn.clone().try_lock_owned().ok();
@@ -372,11 +382,15 @@ mod tests {
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
 
-    /// The replies to these commands, of which each word is an argument. They are sent before the first reply is read.
-    async fn replies(budget: usize, commands: &[&str]) -> String {
+    async fn client(budget: usize) -> Client {
         let (budget, memory) = (Budget::new(budget), Arc::default());
         let store = member_of(ring_of(1, 1, 4)).await;
-        let client = Client { store, budget, strangers: None, login: None, memory };
+        Client { store, budget, strangers: None, login: None, memory }
+    }
+
+    /// The replies to these commands, of which each word is an argument. They are sent before the first reply is read.
+    async fn replies(budget: usize, commands: &[&str]) -> String {
+        let client = client(budget).await;
         let (mut ours, theirs) = tokio::io::duplex(1 << 14);
         let sent = commands.iter().map(|command| {
             let words: Vec<&str> = command.split(' ').collect();
@@ -440,9 +454,43 @@ mod tests {
     #[tokio::test]
     async fn a_transaction_without_one_of_its_commands_is_not_carried_out() {
         let commands = [&["MULTI"][..], &["INCR n"; 20], &["EXEC", "GET n", "QUIT"]].concat();
-        let few = replies(8 * COMMAND_BYTES, &commands).await;
-        assert!(few.contains("-OOM ") && few.ends_with("nothing was done\r\n$-1\r\n+OK\r\n"), "{few}");
+        for budget in 4..24 {
+            let few = replies(budget * COMMAND_BYTES, &commands).await;
+            assert!(few.contains("-OOM ") && few.ends_with("nothing was done\r\n$-1\r\n+OK\r\n"), "{few}");
+        }
         let enough = replies(64 * COMMAND_BYTES, &commands).await;
         assert!(enough.ends_with(":20\r\n$2\r\n20\r\n+OK\r\n"), "{enough}");
+    }
+
+    #[tokio::test]
+    async fn replies_leave_a_stream_that_buffers_them() {
+        let (mut ours, theirs) = tokio::io::duplex(1 << 14);
+        tokio::spawn(serve(tokio::io::BufWriter::new(theirs), client(1 << 20).await));
+        ours.write_all(b"*1\r\n$4\r\nPING\r\n").await.unwrap();
+        assert_eq!(timeout(DELIVERY, ours.read_u8()).await.unwrap().unwrap(), b'+');
+    }
+
+    #[tokio::test]
+    async fn a_command_that_has_changed_some_of_its_keys_does_not_say_that_nothing_was_done() {
+        let all = replies(1 << 20, &["MSET a 1  2", "MGET a ", "QUIT"]).await;
+        assert!(all.starts_with("-UNKNOWN 1 of 2 keys failed") && all.contains("-ERR 1 of 2"), "{all}");
+    }
+
+    #[tokio::test]
+    async fn a_value_that_is_too_large_fails_only_its_own_command() {
+        let large = format!("SET a {}", "x".repeat(2 << 20));
+        let all = replies(32 << 20, &["MULTI", "SET a 1", &large, "GET a", "EXEC", "QUIT"]).await;
+        assert!(all.contains("*3\r\n+OK\r\n-ERR ") && all.ends_with("$1\r\n1\r\n+OK\r\n"), "{all:.300}");
+    }
+
+    #[tokio::test]
+    async fn scripts_are_limited_in_what_they_return_and_change() {
+        let endless = "EVAL t={};for\ti=1,1000\tdo\tt[i]=t;end;return(t) 1 a";
+        let writes = "EVAL_RO return(redis.call('set',KEYS[1],1)) 1 b";
+        let all = replies(32 << 20, &[endless, writes, "EXISTS b", "QUIT"]).await;
+        assert!(
+            all.contains("too large") && all.contains("read-only") && all.ends_with(":0\r\n+OK\r\n"),
+            "{all}"
+        );
     }
 }

@@ -18,6 +18,8 @@ const STUCK: Duration = Duration::from_secs(1);
 
 pub(super) struct Output {
     bytes: BytesMut,
+    /// Whether the stream may still hold back some of what it has accepted, as TLS does while the network is busy.
+    unflushed: bool,
     held: Held,
     /// When the client has to have read so many of these bytes.
     due: Option<(usize, Instant)>,
@@ -28,11 +30,11 @@ pub(super) struct Output {
 impl Output {
     /// `held` belongs to the memory of the connection.
     pub(super) fn new(held: Held) -> Self {
-        Output { bytes: BytesMut::new(), held, due: None, progress: Instant::now() }
+        Output { bytes: BytesMut::new(), unflushed: false, held, due: None, progress: Instant::now() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.bytes.is_empty()
+        self.bytes.is_empty() && !self.unflushed
     }
 
     /// When the client has to have read something, or else it is stuck.
@@ -44,12 +46,18 @@ impl Output {
         if self.is_empty() {
             self.progress = Instant::now();
         }
+        self.bytes.reserve(replies.iter().map(Reply::bytes).sum());
         replies.iter().for_each(|reply| reply.encode(version, &mut self.bytes));
         self.held.resize(self.bytes.len());
     }
 
     /// Sends what the client accepts now. Waits until that is something.
     pub(super) async fn send(&mut self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        if self.bytes.is_empty() {
+            timeout_at(self.progress + DELIVERY, stream.flush()).await??;
+            self.unflushed = false;
+            return Ok(());
+        }
         let (due, deadline) = *self.due.get_or_insert_with(|| (self.bytes.len(), Instant::now() + DELIVERY));
         let sent = match timeout_at(deadline, stream.write(&self.bytes)).await {
             Ok(Ok(0)) => return Err(ErrorKind::WriteZero.into()),
@@ -58,6 +66,7 @@ impl Output {
         };
         self.due = due.checked_sub(sent).filter(|due| *due > 0).map(|due| (due, deadline));
         self.progress = Instant::now();
+        self.unflushed = true;
         self.bytes.advance(sent);
         if self.bytes.is_empty() {
             // Its memory may be much more than the next replies need.

@@ -26,6 +26,12 @@ pub(crate) enum Version {
 /// The largest argument that Redis accepts. A client that announces a larger one is not understood.
 const MAX_ARGUMENT_BYTES: usize = 512 << 20;
 
+/// The most arguments of a command. Each takes some hundred bytes of memory while the command runs, however short it is.
+const MAX_ARGUMENTS: usize = 1 << 17;
+
+/// After a command of this size, the buffers that it needed are freed. Otherwise idle connections would keep them.
+const LARGE: usize = 16 << 10;
+
 /// The client does not speak RESP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("ERR Protocol error: a command is an array of bulk strings")]
@@ -67,32 +73,50 @@ impl Rest {
     }
 }
 
-/// Takes the next command out of what was received.
-pub(crate) fn command(received: &mut BytesMut) -> Result<Received, Malformed> {
-    // Some programs send an empty line between two commands.
-    while received.starts_with(b"\r\n") {
-        received.advance(2);
-    }
-    let mut at = 0;
-    let Some(count) = number(received, &mut at, b'*')? else { return Ok(Received::Part) };
-    // Grows only with what has arrived, whatever the client announces.
-    let mut arguments: Vec<Range<usize>> = Vec::new();
-    for left in (0..count).rev() {
-        let Some(length) = argument(received, &mut at)? else { return Ok(Received::Part) };
-        let end = at + length;
-        if end > MAX_MESSAGE_BYTES {
-            received.advance(at);
-            return Ok(Received::TooLarge(Rest { bytes: length + 2, arguments: left }));
+/// Reads commands. It goes on where it stopped, so a command that arrives in many pieces is still read only once.
+#[derive(Default)]
+pub(crate) struct Parser {
+    /// Where the next argument begins; 0 between two commands.
+    at: usize,
+    /// The number of arguments that the client has announced.
+    count: usize,
+    /// Those that have arrived.
+    arguments: Vec<Range<u32>>,
+}
+
+impl Parser {
+    /// Takes the next command out of what was received.
+    pub(crate) fn command(&mut self, received: &mut BytesMut) -> Result<Received, Malformed> {
+        if self.at == 0 {
+            // Some programs send an empty line between two commands.
+            received.advance(received.iter().take_while(|byte| b"\r\n".contains(byte)).count());
+            let Some(count) = number(received, &mut self.at, b'*')? else { return Ok(Received::Part) };
+            self.count = count;
         }
-        match received.get(end..end + 2) {
-            Some(b"\r\n") => arguments.push(at..end),
-            Some(_) => return Err(Malformed),
-            None => return Ok(Received::Part),
+        while self.arguments.len() < self.count {
+            let mut at = self.at;
+            let Some(length) = argument(received, &mut at)? else { return Ok(Received::Part) };
+            let end = at + length;
+            if end > MAX_MESSAGE_BYTES || self.count > MAX_ARGUMENTS {
+                let rest = Rest { bytes: length + 2, arguments: self.count - self.arguments.len() - 1 };
+                (*self, *received) = (Parser::default(), BytesMut::from(&received[at..]));
+                return Ok(Received::TooLarge(rest));
+            }
+            match received.get(end..end + 2) {
+                Some(b"\r\n") => self.arguments.push(at as u32..end as u32),
+                Some(_) => return Err(Malformed),
+                None => return Ok(Received::Part),
+            }
+            self.at = end + 2;
         }
-        at = end + 2;
+        let whole = received.split_to(std::mem::take(&mut self.at)).freeze();
+        let command =
+            self.arguments.drain(..).map(|at| whole.slice(at.start as usize..at.end as usize)).collect();
+        if whole.len() > LARGE {
+            (*self, *received) = (Parser::default(), BytesMut::from(&received[..]));
+        }
+        Ok(Received::Command(command))
     }
-    let whole = received.split_to(at).freeze();
-    Ok(Received::Command(arguments.into_iter().map(|argument| whole.slice(argument)).collect()))
 }
 
 /// Reads the length of an argument.
@@ -148,7 +172,8 @@ impl Reply {
             Reply::Error(text) => text.len(),
             Reply::List(all) => all.iter().map(Reply::bytes).sum(),
             Reply::Map(all) => all.iter().map(|(key, value)| key.bytes() + value.bytes()).sum(),
-            Reply::Word(_) | Reply::Integer(_) | Reply::Null => 0,
+            Reply::Word(text) => text.len(),
+            Reply::Integer(_) | Reply::Null => 0,
         };
         size_of::<Reply>() + inside
     }
@@ -190,9 +215,8 @@ impl Reply {
 
 /// Appends a text that is a line. The end of another line in it would begin another reply.
 fn encode_line(sign: u8, text: &str, out: &mut BytesMut) {
-    let text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     out.put_u8(sign);
-    out.extend_from_slice(text.as_bytes());
+    out.extend(text.bytes().map(|byte| if byte.is_ascii_control() { b' ' } else { byte }));
     out.extend_from_slice(b"\r\n");
 }
 
@@ -201,8 +225,8 @@ mod tests {
     use super::*;
 
     /// The next command, if it is complete.
-    fn next(received: &mut BytesMut) -> Option<Result<Vec<Bytes>, Malformed>> {
-        match command(received) {
+    fn next(parser: &mut Parser, received: &mut BytesMut) -> Option<Result<Vec<Bytes>, Malformed>> {
+        match parser.command(received) {
             Ok(Received::Command(command)) => Some(Ok(command)),
             Ok(_) => None,
             Err(malformed) => Some(Err(malformed)),
@@ -210,7 +234,8 @@ mod tests {
     }
 
     fn all(mut received: BytesMut) -> (Result<Vec<Vec<Bytes>>, Malformed>, usize) {
-        let commands = std::iter::from_fn(|| next(&mut received)).collect();
+        let mut parser = Parser::default();
+        let commands = std::iter::from_fn(|| next(&mut parser, &mut received)).collect();
         (commands, received.len())
     }
 
@@ -222,11 +247,11 @@ mod tests {
         assert_eq!(all(BytesMut::from(&sent[..])), (Ok(expected.clone()), 0));
         assert_eq!(all(BytesMut::from(&b"\r\n*1\r\n$1\r\na\r\n\r\n"[..])), (Ok(vec![vec!["a".into()]]), 0));
         for cut in 0..sent.len() {
-            let mut received = BytesMut::from(&sent[..cut]);
-            let mut commands: Vec<_> =
-                std::iter::from_fn(|| next(&mut received)).map(Result::unwrap).collect();
-            received.extend_from_slice(&sent[cut..]);
-            commands.extend(all(received).0.unwrap());
+            let (mut parser, mut received, mut commands) = (Parser::default(), BytesMut::new(), Vec::new());
+            for piece in [&sent[..cut], &sent[cut..]] {
+                received.extend_from_slice(piece);
+                commands.extend(std::iter::from_fn(|| next(&mut parser, &mut received)).map(Result::unwrap));
+            }
             assert_eq!(commands, expected, "cut at {cut}");
         }
     }
@@ -254,7 +279,9 @@ mod tests {
         let sent = format!("*4\r\n$4\r\nMSET\r\n${}\r\n{long}\r\n$2\r\n\r\n\r\n$1\r\na\r\n", long.len());
         for cut in [30, 1000, sent.len() - 15, sent.len() - 8, sent.len() - 1] {
             let mut received = BytesMut::from(&sent[..cut]);
-            let Ok(Received::TooLarge(mut rest)) = command(&mut received) else { panic!("{cut}") };
+            let Ok(Received::TooLarge(mut rest)) = Parser::default().command(&mut received) else {
+                panic!("{cut}")
+            };
             assert_eq!(rest.discard(&mut received), Ok(false));
             received.extend_from_slice(&sent.as_bytes()[cut..]);
             received.extend_from_slice(b"*1\r\n$4\r\nPING\r\n");

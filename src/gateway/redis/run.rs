@@ -16,9 +16,10 @@ use crate::store::requests::request::{Operation, Reply as Stored, Request, Reque
 use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::StreamExt;
+use std::iter::repeat_n;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// How long a command may take for one key.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,6 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The most keys that are worked on at the same time. It limits the memory for values, which is counted only after they
 /// have arrived.
 const KEYS_AT_ONCE: usize = 128;
+
+const CONTESTED: &str = "TRYAGAIN too many other commands are changing this key; nothing was done";
 
 /// Carries out what a client has sent, and returns the replies.
 pub(super) async fn run(client: &Client, work: &mut Work) -> Vec<Reply> {
@@ -116,7 +119,8 @@ impl Keys<'_> {
         // The sort keeps the order of those with the same key.
         left.sort_by(|a, b| keys[*a].cmp(&keys[*b]));
         while !left.is_empty() {
-            let (mut later, mut places, mut now) = (Vec::new(), Vec::new(), Vec::new());
+            let mut later = Vec::new();
+            let (mut places, mut now) = (Vec::with_capacity(left.len()), Vec::with_capacity(left.len()));
             for of_key in left.chunk_by(|a, b| keys[*a] == keys[*b]) {
                 let joins = |a: &usize, b: &usize| actions[*a].joins(&actions[*b]);
                 let count = match self.is_transaction || actions[of_key[0]].replaces() {
@@ -135,18 +139,20 @@ impl Keys<'_> {
             }
             for (now, places) in now.chunks(KEYS_AT_ONCE).zip(places.chunks(KEYS_AT_ONCE)) {
                 for (places, ended) in places.iter().zip(self.act(now).await) {
-                    let ended = match ended {
-                        Ok(Reply::List(all)) if places.len() > 1 => all.into_iter().map(Ok).collect(),
-                        ended => vec![ended; places.len()],
-                    };
-                    for (at, ended) in places.iter().zip(ended) {
+                    let put = |(at, ended): (&usize, Ended)| {
                         replies[*at] = Some(if reads[*at] { self.fit(ended) } else { ended });
+                    };
+                    match ended {
+                        Ok(Reply::List(all)) if places.len() > 1 => {
+                            places.iter().zip(all.into_iter().map(Ok)).for_each(put)
+                        }
+                        ended => places.iter().zip(repeat_n(ended, places.len())).for_each(put),
                     }
                 }
             }
             left = later;
         }
-        let mut replies = replies.into_iter().flatten();
+        let mut replies = replies.into_iter().flatten().zip(reads);
         shapes.into_iter().map(|(count, gathered)| together(replies.by_ref().take(count), gathered)).collect()
     }
 
@@ -162,7 +168,7 @@ impl Keys<'_> {
             };
             match Request::new(key.clone(), operation, Consistency::Quorum) {
                 Ok(request) => {
-                    requests.push((request, TIMEOUT));
+                    requests.push((request, deadline));
                     blind.push((at, said));
                 }
                 Err(why) => replies[at] = Some(Err(error(&why, true))),
@@ -174,7 +180,8 @@ impl Keys<'_> {
             let (key, action) = &deeds[at];
             match next(key, action, said, ended, time) {
                 Next::Reply(reply) => replies[at] = Some(reply),
-                change => changes.push(async move { (at, self.settle(key, action, change, deadline).await) }),
+                change => changes
+                    .push(Box::pin(async move { (at, self.settle(key, action, change, deadline).await) })),
             }
         }
         let mut changes = futures_util::stream::iter(changes).buffer_unordered(KEYS_AT_ONCE);
@@ -194,8 +201,10 @@ impl Keys<'_> {
         }
     }
 
-    /// Changes a key that was read. If another client has changed it since, reads it again.
+    /// Changes a key that was read. If another client has changed it since, reads it again. From then on the
+    /// commands of this node take turns, because each one that succeeds makes all others begin again.
     async fn settle(self, key: &Bytes, action: &Action, mut next_is: Next, deadline: Instant) -> Ended {
+        let mut turn = None;
         loop {
             match next_is {
                 Next::Reply(reply) => return reply,
@@ -208,6 +217,10 @@ impl Keys<'_> {
                         Err(why) => return Err(error(&why, false)),
                     }
                 }
+            }
+            if turn.is_none() {
+                let waited = timeout_at(deadline, self.client.memory.contested.write(key)).await;
+                turn = Some(waited.ok().and_then(Result::ok).ok_or(CONTESTED)?);
             }
             let read = self.send(key, Operation::Get, deadline).await;
             next_is = next(key, action, None, read, self.store.location().ring_time());
@@ -262,10 +275,11 @@ fn next(
     }
 }
 
-/// The reply to a command, from those for its keys.
-fn together(replies: impl Iterator<Item = Ended>, gathered: Gathered) -> Reply {
-    let (mut good, mut bad) = (Vec::new(), Vec::new());
-    for reply in replies {
+/// The reply to a command, from those for its keys. Each comes with whether it only reads.
+fn together(replies: impl Iterator<Item = (Ended, bool)>, gathered: Gathered) -> Reply {
+    let (mut good, mut bad, mut may_have_changed) = (Vec::new(), Vec::new(), false);
+    for (reply, reads) in replies {
+        may_have_changed |= !reads && reply.as_ref().err().is_none_or(|why| why.starts_with("UNKNOWN"));
         match reply {
             Ok(reply) if gathered == Gathered::Single => return reply,
             Ok(reply) => good.push(reply),
@@ -276,6 +290,9 @@ fn together(replies: impl Iterator<Item = Ended>, gathered: Gathered) -> Reply {
     match bad.into_iter().next() {
         None => gathered.gather(good),
         Some(why) if count == 1 => Reply::Error(why),
+        Some(why) if may_have_changed => Reply::Error(format!(
+            "UNKNOWN {failed} of {count} keys failed, and others may have changed. For the first one: {why}"
+        )),
         // The first word stays, because clients look for it.
         Some(why) => {
             let (word, why) = why.split_once(' ').unwrap_or(("ERR", &why));

@@ -10,6 +10,7 @@
 use super::action::{Action, Contents};
 use super::commands::{Command, Gathered, Known, number, wrong_number};
 use super::resp::Reply;
+use crate::wire::MAX_MESSAGE_BYTES;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use bytes::Bytes;
 use mlua::{HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Value, VmState};
@@ -21,14 +22,20 @@ use std::time::{Duration, Instant};
 /// How long a script may run. One that checks a lock takes microseconds.
 const TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The number of instructions between two checks of the clock.
-const CHECK_EVERY: u32 = 10_000;
+/// The number of instructions between two checks of the clock. One of them may copy megabytes.
+const CHECK_EVERY: u32 = 100;
 
 /// The memory that a script may use. The largest value fits several times.
 const MEMORY: usize = 16 << 20;
 
+/// The most arguments of a command in a script. No command for one key needs more.
+const MAX_ARGUMENTS: usize = 16;
+
 /// The most bytes of scripts that a node remembers. Then it forgets all, and clients send theirs again.
 const REMEMBERED_BYTES: usize = 4 << 20;
+
+/// The same for the number of scripts.
+const REMEMBERED: usize = 1000;
 
 /// What of Lua's basic functions and of its library for strings scripts don't have.
 const LEFT_OUT: [(&str, &[&str]); 2] = [
@@ -70,6 +77,7 @@ const COMPILED: u8 = 0x1b;
 pub(super) struct Script {
     source: Bytes,
     arguments: Vec<Bytes>,
+    read_only: bool,
 }
 
 /// The scripts that clients have sent to this node, by their hashes.
@@ -83,7 +91,9 @@ impl Scripts {
         let name: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !all.contains_key(&name) {
-            if all.values().map(Bytes::len).sum::<usize>() + source.len() > REMEMBERED_BYTES {
+            if all.len() >= REMEMBERED
+                || all.values().map(Bytes::len).sum::<usize>() + source.len() > REMEMBERED_BYTES
+            {
                 all.clear();
             }
             all.insert(name.clone(), Bytes::copy_from_slice(source));
@@ -108,7 +118,8 @@ impl Scripts {
         };
         match (number(keys)?, rest) {
             (1, [key, arguments @ ..]) => {
-                let script = Script { source, arguments: arguments.to_vec() };
+                let script =
+                    Script { source, arguments: arguments.to_vec(), read_only: name.ends_with("_ro") };
                 Ok(Command { parts: vec![(key.clone(), Action::Run(script))], reply: Gathered::Single })
             }
             _ => Err("ERR a script works on exactly one key: EVAL script 1 key [arguments]".into()),
@@ -177,7 +188,8 @@ impl Script {
         globals.set("KEYS", texts(std::slice::from_ref(key))?)?;
         globals.set("ARGV", texts(&self.arguments)?)?;
         let contents = RefCell::new(contents);
-        let call = &|arguments: MultiValue| command(key, arguments, &mut contents.borrow_mut());
+        let call =
+            &|arguments: MultiValue| command(key, arguments, self.read_only, &mut contents.borrow_mut());
         lua.scope(|scope| {
             let redis = lua.create_table()?;
             redis.set(
@@ -203,25 +215,37 @@ impl Script {
                 redis.set(name, lua.create_function(reply)?)?;
             }
             globals.set("redis", redis)?;
-            from_lua(lua.load(&self.source[..]).set_name("=script").eval::<Value>()?, 0)
+            from_lua(lua.load(&self.source[..]).set_name("=script").eval::<Value>()?, 0, &mut 0)
         })
     }
 }
 
 /// Carries out a command of a script, which has to be for its key.
-fn command(key: &Bytes, arguments: MultiValue, contents: &mut Contents) -> Result<Reply, String> {
+fn command(
+    key: &Bytes,
+    arguments: MultiValue,
+    read_only: bool,
+    contents: &mut Contents,
+) -> Result<Reply, String> {
     let text = |argument: &Value| match argument {
         Value::String(text) => Ok(Bytes::copy_from_slice(&text.as_bytes())),
         Value::Integer(number) => Ok(number.to_string().into()),
         Value::Number(number) => Ok(number.to_string().into()),
         _ => Err("ERR the arguments of redis.call are strings and numbers"),
     };
+    let bytes = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len());
+    if bytes.sum::<usize>() > MAX_MESSAGE_BYTES || arguments.len() > MAX_ARGUMENTS {
+        return Err("ERR the arguments of redis.call are too many or too large".into());
+    }
     let mut arguments = arguments.iter().map(text).collect::<Result<Vec<_>, _>>()?;
     if arguments.is_empty() {
         return Err("ERR redis.call needs a command".into());
     }
     let name = arguments.remove(0);
     let known = Known::named(&name).ok_or("ERR a script can only use commands for its key")?;
+    if read_only && known.writes {
+        return Err("ERR a read-only script can't change its key: use EVAL".into());
+    }
     let Command { parts, reply } = known.command(arguments)?;
     if parts.iter().any(|(other, _)| other != key) {
         return Err("ERR a script can only use its own key, KEYS[1]".into());
@@ -250,32 +274,32 @@ fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
     }
 }
 
-/// The result of a script, in tables up to so many levels deep.
-fn from_lua(value: Value, depth: usize) -> mlua::Result<Reply> {
+/// The result of a script, in tables up to so many levels deep. `bytes` counts its size: a small table may contain
+/// itself or a long text any number of times.
+fn from_lua(value: Value, depth: usize, bytes: &mut usize) -> mlua::Result<Reply> {
     const DEEPEST: usize = 8;
-    Ok(match value {
+    let reply = match value {
         Value::Integer(number) => Reply::Integer(number),
         Value::Number(number) => Reply::Integer(number as i64),
         Value::String(text) => Reply::Text(Bytes::copy_from_slice(&text.as_bytes())),
         Value::Boolean(true) => Reply::Integer(1),
         Value::Table(table) if depth < DEEPEST => {
-            if let Some(error) = table.raw_get::<Option<String>>("err")? {
-                return Ok(Reply::Error(error));
-            }
-            if let Some(text) = table.raw_get::<Option<String>>("ok")? {
-                return Ok(Reply::Word(text.into()));
-            }
-            let mut all = Vec::new();
-            for at in 1.. {
-                match table.raw_get::<Value>(at)? {
-                    Value::Nil => break,
-                    one => all.push(from_lua(one, depth + 1)?),
+            match (table.raw_get::<Option<String>>("err")?, table.raw_get::<Option<String>>("ok")?) {
+                (Some(error), _) => Reply::Error(error),
+                (None, Some(text)) => Reply::Word(text.into()),
+                (None, None) => {
+                    let all = table.sequence_values().map(|one| from_lua(one?, depth + 1, bytes));
+                    Reply::List(all.collect::<mlua::Result<_>>()?)
                 }
             }
-            Reply::List(all)
         }
         _ => Reply::Null,
-    })
+    };
+    *bytes += if matches!(reply, Reply::List(_)) { size_of::<Reply>() } else { reply.bytes() };
+    if *bytes > MAX_MESSAGE_BYTES {
+        return Err(mlua::Error::runtime("ERR the result of the script is too large"));
+    }
+    Ok(reply)
 }
 
 #[cfg(test)]
@@ -289,7 +313,7 @@ mod tests {
         let record = value.map(|value| Record::value(Version { hlc: 1, node: 1 }, value.to_owned()));
         let mut contents = Contents::new(record.as_ref(), Time { now_ms: 1_000, latest_ms: 1_000 });
         let arguments = arguments.iter().map(|text| Bytes::from((*text).to_owned())).collect();
-        let script = Script { source: source.to_owned().into(), arguments };
+        let script = Script { source: source.to_owned().into(), arguments, read_only: false };
         let reply = script.run(&"k".into(), &mut contents);
         (reply, contents.value())
     }

@@ -103,7 +103,11 @@ impl Session {
 
     /// Refuses the next command, which is too large or for which there is no memory. A transaction without it must not
     /// be carried out, so its memory is free again. Otherwise even `EXEC` and `QUIT` might find none.
-    pub(super) fn refuse(&mut self, why: String) -> Step {
+    pub(super) fn refuse(&mut self, name: &[u8], why: String) -> Step {
+        // For the client, the transaction ends here whatever the reply is.
+        if name.eq_ignore_ascii_case(b"exec") || name.eq_ignore_ascii_case(b"discard") {
+            self.transaction = None;
+        }
         if let Some(transaction) = &mut self.transaction {
             *transaction = Transaction { is_broken: true, ..Transaction::default() };
         }
@@ -139,16 +143,20 @@ impl Session {
             (_, transaction) => self.transaction = transaction,
         }
         // Only a command that doesn't exist or can't have these arguments breaks a transaction.
-        let is_known = Known::named(name.as_bytes()).is_some_and(|known| known.takes(arguments.len()));
-        let is_fine = self.transaction.is_some() && is_known && self.check_keys().is_ok();
+        let count = arguments.len();
+        let is_known = || Known::named(name.as_bytes()).is_some_and(|known| known.takes(count));
         let task = match self.task(&name, arguments) {
-            Err(why) if is_fine => Ok(Task::Done(Reply::Error(why))),
+            Err(why) if self.transaction.is_some() && is_known() && self.check_keys().is_ok() => {
+                Ok(Task::Done(Reply::Error(why)))
+            }
             task => task,
         };
         match (task, &mut self.transaction) {
             (Ok(task), Some(transaction)) if name != "multi" => {
-                transaction.tasks.push(task);
-                transaction.held.get_or_insert_with(|| held.another_beyond(0)).absorb(held);
+                if !transaction.is_broken {
+                    transaction.tasks.push(task);
+                    transaction.held.get_or_insert_with(|| held.another_beyond(0)).absorb(held);
+                }
                 Step::Reply(Reply::Word("QUEUED".into()))
             }
             (Ok(Task::Done(reply)), _) => Step::Reply(reply),
