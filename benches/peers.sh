@@ -100,12 +100,19 @@ cost() { # RING PORT
   rate "$1 put" put "$2" --callers 64 --warmup 0
   note "$1 cost" $((($(ticks "$1") - before) * 10000 / seconds / $(tail -n 1 "$work/results/$1 put")))
 }
+# The median and the p99 of puts, in microseconds, at half of a rate that was just measured.
+latencies() { # NAME PORT
+  local report quantile
+  report=$("$bin/storebench" put --peer "127.0.0.1:$2" --key-bytes 16 --value-bytes 100 --seconds "$seconds" --json \
+    --callers 256 --rate $(($(tail -n 1 "$work/results/$1") / 2)) 2>/dev/null)
+  for quantile in p50 p99; do note "$1 $quantile" "$(sed "s/.*\"$quantile\":\([0-9]*\).*/\1/" <<<"$report")"; done
+}
 etcd_rate() { # NAME OPERATION STORE ADDRESS KEYS CALLERS
   note "$1" "$("$etcd_bench" "$2" "$3" "$4" "$seconds" "$5" "$6" | cut -d' ' -f1)"
 }
 
-redis_rate() { # NAME OPERATION PORT REQUESTS_PER_SECOND
-  note "$1" "$(redis-benchmark -p "$3" -t "$2" -c 16 -P 16 -n $((seconds * $4)) -r 100000 -d 100 --csv \
+redis_rate() { # NAME OPERATION PORT REQUESTS_PER_SECOND [CLIENTS]
+  note "$1" "$(redis-benchmark -p "$3" -t "$2" -c "${5:-16}" -P 16 -n $((seconds * $4)) -r 100000 -d 100 --csv \
     | tail -n 1 | cut -d, -f2 | tr -d '"' | cut -d. -f1)"
 }
 
@@ -120,6 +127,8 @@ for round in $(seq "$rounds"); do
   done
   rate "disk unary" put 9820 --unary --connections 4
   rate "disk 256" put 9820 --callers 256
+  latencies "three put" 9810
+  latencies "disk 256" 9820
   cost memory 9810
   cost disk 9820
   for keys in 1 100000; do etcd_rate "replace $keys" replace thrifty 127.0.0.1:9820 "$keys" 64; done
@@ -131,9 +140,10 @@ for round in $(seq "$rounds"); do
   if [ -n "$redis" ]; then
     for operation in set get; do
       redis_rate "redis $operation" "$operation" "$redis" 200000
-      redis_rate "one redis $operation" "$operation" 9801 50000
+      redis_rate "one redis $operation" "$operation" 9801 100000
     done
-    note "disk pipelines" "$("$pipelines" 127.0.0.1:9820 "$seconds")"
+    redis_rate "disk redis set" set 9820 20000 64
+    # redis-benchmark can't end each pipeline with WAIT.
     note "redis pipelines" "$("$pipelines" "127.0.0.1:$((redis + 1))" "$seconds" 1)"
   fi
 done
@@ -153,7 +163,7 @@ row 'puts on disk, three nodes, one call each, 64 callers / etcd' 'disk unary' '
 row 'puts on disk, three nodes, Rust client, 256 callers / etcd' 'disk 256' 'etcd 256'
 row 'conditional puts on one key / etcd' 'replace 1' 'etcd replace 1'
 row 'conditional puts on 100,000 keys / etcd' 'replace 100000' 'etcd replace 100000'
-row '`SET` on disk, three nodes, 64 clients, pipelines of 16 / Redis with two replicas and `WAIT 1`' 'disk pipelines' \
+row '`SET` on disk, three nodes, 64 clients, pipelines of 16 / Redis with two replicas and `WAIT 1`' 'disk redis set' \
   'redis pipelines'
 row '`SET` in memory, one node, 16 clients, pipelines of 16 / Redis' 'one redis set' 'redis set'
 row '`GET` in memory, one node, 16 clients, pipelines of 16 / Redis' 'one redis get' 'redis get'
@@ -163,6 +173,8 @@ row 'puts in memory, one node, one call each / a server that does nothing' 'one 
 row 'gets in memory, one node, one call each / a server that does nothing' 'one unary get' 'null get'
 row 'puts in memory, Rust client, 256 callers: three nodes / one node' 'three put' 'one put'
 row 'gets in memory, Rust client, 256 callers: three nodes / one node' 'three get' 'one get'
+row 'puts in memory, three nodes, at half of the peak rate, in µs: p99 / median' 'three put p99' 'three put p50'
+row 'puts on disk, three nodes, at half of the peak rate, in µs: p99 / median' 'disk 256 p99' 'disk 256 p50'
 echo
 echo "processor time of all servers for a put at QUORUM, three nodes: $(median 'disk cost') µs on disk," \
   "$(median 'memory cost') µs in memory"

@@ -65,6 +65,22 @@ pub enum Asked {
     Behind(Vec<Question>),
 }
 
+/// Questions that are collected to be asked together. Each has a `T` that says where its answer belongs.
+#[derive(Debug, Default)]
+pub struct Questions<T> {
+    reads: (Vec<T>, Vec<Question>),
+    writes: (Vec<T>, Vec<Question>),
+}
+
+impl<T> Questions<T> {
+    /// Adds a question.
+    pub fn push(&mut self, asker: T, question: Question) {
+        let (askers, questions) = if question.ask.writes() { &mut self.writes } else { &mut self.reads };
+        askers.push(asker);
+        questions.push(question);
+    }
+}
+
 enum Job {
     /// Carry out writes, and answer when they are durable.
     Write(Vec<Question>, Asker),
@@ -173,15 +189,15 @@ impl Committer {
 
     /// Divides questions into groups that are asked together. Each read from a disk is alone, because others would have
     /// to wait for it.
-    pub fn groups<T>(&self, questions: Vec<(T, Question)>) -> Vec<Vec<(T, Question)>> {
-        let (writes, reads): (Vec<_>, Vec<_>) =
-            questions.into_iter().partition(|(_, question)| question.ask.writes());
+    pub fn groups<T>(&self, Questions { reads, writes }: Questions<T>) -> Vec<(Vec<T>, Vec<Question>)> {
         let mut groups = match self.jobs {
-            Some(_) => reads.into_iter().map(|read| vec![read]).collect(),
+            Some(_) => {
+                reads.0.into_iter().zip(reads.1).map(|(asker, read)| (vec![asker], vec![read])).collect()
+            }
             None => vec![reads],
         };
         groups.push(writes);
-        groups.retain(|group| !group.is_empty());
+        groups.retain(|(askers, _)| !askers.is_empty());
         groups
     }
 

@@ -186,19 +186,19 @@ impl SpaceGuard {
             }
             Err(error) => return tracing::debug!(%error, "could not read the free space"),
         };
-        let place = match &free_space.folder {
+        let place = || match &free_space.folder {
             Some(folder) => format!("the disk of {}", folder.display()),
             None => "the memory for keys (--max-memory)".to_owned(),
         };
         match (replica.set_full(refused.values), refused.values) {
             (false, true) => {
-                tracing::error!(target: "thrifty::news", "{place} is nearly full: new values are refused until there is room; reads and deletes still work")
+                tracing::error!(target: "thrifty::news", "{} is nearly full: new values are refused until there is room; reads and deletes still work", place())
             }
-            (true, false) => crate::news!("there is room again: new values are accepted ({place})"),
+            (true, false) => crate::news!("there is room again: new values are accepted ({})", place()),
             _ => {}
         }
         if !replica.set_exhausted(refused.all) && refused.all {
-            tracing::error!(target: "thrifty::news", "{place} is so full that deletes are refused, too: only reads still work");
+            tracing::error!(target: "thrifty::news", "{} is so full that deletes are refused, too: only reads still work", place());
         }
     }
 }

@@ -2,11 +2,12 @@
 
 use super::inbound_links::InboundLink;
 use super::messages::{answer_to, attempt_to};
+use crate::core::record::clock::Stamp;
 use crate::core::request::question::{Answer, Ask, Question};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::Epoch;
 use crate::store::Store;
-use crate::store::commit::committer::{Asked, Committer, Done, value_bytes};
+use crate::store::commit::committer::{Asked, Committer, Done, Questions, value_bytes};
 use crate::store::error::StoreError;
 use crate::store::requests::request::Request;
 use crate::store::requests::routing::Attempt;
@@ -33,10 +34,12 @@ pub(in crate::store) const MAX_AHEAD: usize = 65_536;
 type AnswerSender = Answering<pb::LinkResponse>;
 
 /// The questions of one frame that are answered together, with their numbers.
-#[derive(Default)]
 struct Together {
+    arrived: Instant,
+    /// The latest stamp that this node accepts.
+    latest: Stamp,
     /// For this node's replica.
-    questions: Vec<(u64, Question)>,
+    questions: Questions<u64>,
     /// Requests that this node has to coordinate.
     forwarded: Vec<(u64, Timed)>,
 }
@@ -108,7 +111,9 @@ impl Store {
         questions: Vec<pb::Question>,
         answers: &AnswerSender,
     ) -> Result<(), StoreError> {
-        let mut together = Together::default();
+        let (arrived, latest) = (Instant::now(), self.location().clocks().latest_accepted());
+        let mut together =
+            Together { arrived, latest, questions: Questions::default(), forwarded: Vec::new() };
         questions.into_iter().try_for_each(|question| self.take(from, question, answers, &mut together))?;
         self.answer_from_replica(from, together.questions, answers)?;
         let mut forwarded = together.forwarded;
@@ -137,7 +142,7 @@ impl Store {
                 let request = forward.request.ok_or(Malformed::Missing("a forwarded request"))?;
                 let timeout = time_limit(Some(Duration::from_millis(forward.timeout_ms.into())));
                 match Request::try_from(request) {
-                    Ok(request) => together.forwarded.push((number, (request, timeout))),
+                    Ok(request) => together.forwarded.push((number, (request, together.arrived + timeout))),
                     Err(error) => send_attempt(answers, number, Err(error)),
                 }
             }
@@ -153,10 +158,10 @@ impl Store {
                 convert::key(&key)?;
                 self.0.cache.forget(&key);
                 let record = record.ok_or(Malformed::Missing("a record"))?;
-                match convert::record(record, self.location().clocks().latest_accepted()) {
+                match convert::record(record, together.latest) {
                     Ok(record) => {
                         let ask = if write_back { Ask::WriteBack(record) } else { Ask::Write(record) };
-                        together.questions.push((number, Question { epoch, key, ask }));
+                        together.questions.push(number, Question { epoch, key, ask });
                     }
                     // The stamp is too far ahead. Only this question gets no answer, because the link serves many
                     // others.
@@ -167,10 +172,10 @@ impl Store {
             question::Ask::Prepare(pb::PrepareQuestion { epoch, key, version }) => {
                 convert::key(&key)?;
                 let version = convert::version(version);
-                match convert::stamp(version.hlc, self.location().clocks().latest_accepted()) {
+                match convert::stamp(version.hlc, together.latest) {
                     Ok(_) => {
                         let ask = Ask::Prepare(version);
-                        together.questions.push((number, Question { epoch, key, ask }));
+                        together.questions.push(number, Question { epoch, key, ask });
                     }
                     Err(_) => send_back(answers, &[number], Vec::new()),
                 }
@@ -178,7 +183,7 @@ impl Store {
             question::Ask::Read(pb::ReadQuestion { epoch, key, version_only }) => {
                 convert::key(&key)?;
                 let ask = if version_only { Ask::Version } else { Ask::Read };
-                together.questions.push((number, Question { epoch, key, ask }));
+                together.questions.push(number, Question { epoch, key, ask });
             }
         }
         Ok(())
@@ -189,21 +194,18 @@ impl Store {
         let (numbers, requests): (Vec<u64>, Vec<Timed>) = forwarded.into_iter().unzip();
         let alone = |place: usize| {
             let (store, answers, number) = (self.clone(), answers.clone(), numbers[place]);
-            let (request, timeout) = requests[place].clone();
+            let (request, deadline) = requests[place].clone();
             tokio::spawn(async move {
+                let timeout = deadline.saturating_duration_since(Instant::now());
                 let attempt = store.coordinate_forwarded(&request, timeout).await;
                 send_attempt(&answers, number, attempt);
             });
         };
-        let (group, others) = self.group(&requests, Sender::Node);
-        others.into_iter().for_each(alone);
-        if let Some(group) = group {
-            let ends = |place: usize, result: Option<Result<_, StoreError>>| match result {
-                Some(result) => send_attempt(&answers, numbers[place], result.map(Attempt::Done)),
-                None => alone(place),
-            };
-            self.coordinate_group(group, ends).await;
-        }
+        let ends = |place: usize, result: Option<Result<_, StoreError>>| match result {
+            Some(result) => send_attempt(&answers, numbers[place], result.map(Attempt::Done)),
+            None => alone(place),
+        };
+        self.carry_out_together(&requests, Sender::Node, ends).await;
     }
 
     /// Has this node's replica answer questions, which have these numbers. If one is of a newer epoch, that layout is
@@ -211,12 +213,11 @@ impl Store {
     fn answer_from_replica(
         &self,
         from: NodeId,
-        asked: Vec<(u64, Question)>,
+        asked: Questions<u64>,
         answers: &AnswerSender,
     ) -> Result<(), StoreError> {
         let committer = self.committer()?;
-        for group in committer.groups(asked) {
-            let (numbers, questions): (Vec<u64>, Vec<Question>) = group.into_iter().unzip();
+        for (numbers, questions) in committer.groups(asked) {
             let Some(questions) = ask(committer, questions, &numbers, answers) else { continue };
             let weight = questions.iter().map(weight).sum();
             match self.0.ahead.clone().try_acquire_many_owned(weight) {

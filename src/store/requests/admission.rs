@@ -111,7 +111,7 @@ impl Admission {
     }
 
     /// Accepts all of these requests or none.
-    fn admit_all(self: &Arc<Self>, count: usize) -> Option<Admitted> {
+    pub(super) fn admit_all(self: &Arc<Self>, count: usize) -> Option<Admitted> {
         let admitted = Admitted { admission: self.clone(), count };
         (self.admitted.fetch_add(count, Ordering::AcqRel) + count <= MOST).then_some(admitted)
     }

@@ -125,13 +125,12 @@ impl Store {
     ) -> Vec<(usize, Ended)> {
         let mut ended = Vec::new();
         while queues.iter().any(|queue| queue.len() > 0) {
-            let timeout = deadline.saturating_duration_since(Instant::now());
             let (mut places, mut requests) = (Vec::new(), Vec::new());
             for (at, request) in queues.iter_mut().filter_map(Iterator::next) {
                 match answers.has_room_for(&request) {
                     Ok(()) => {
                         places.push(at);
-                        requests.push((request, timeout));
+                        requests.push((request, deadline));
                     }
                     Err(error) => ended.push((at, answers.fit(Err(error)))),
                 }

@@ -177,7 +177,8 @@ impl Store {
     ) -> Result<Reply, StoreError> {
         let epoch = read.epoch;
         let (record, achieved) = self.result_of(read, segment, terms)?;
-        let now_ms = self.time_for(&record).await?;
+        let may_expire = record.as_ref().is_some_and(|record| record.expires_at_ms.is_some());
+        let now_ms = if may_expire { self.time_for(&record).await? } else { 0 };
         found(record, request.consistency, achieved, epoch, now_ms)
     }
 

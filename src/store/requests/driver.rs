@@ -12,13 +12,14 @@ use crate::core::ring::node::{Liveness, Moment, NodeId};
 use crate::core::ring::token::Epoch;
 use crate::location::Clocks;
 use crate::store::Store;
-use crate::store::commit::committer::{Asked, Done};
+use crate::store::commit::committer::{Asked, Done, Questions};
 use crate::store::error::StoreError;
 use crate::store::peers::links::Link;
 use crate::store::peers::messages;
 use crate::wire::pipe::{PendingAnswer, Unanswered};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use std::cell::LazyCell;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,11 +36,24 @@ pub(super) const TICK: Duration = Duration::from_millis(10);
 pub(super) const MAX_TICK: Duration = Duration::from_millis(80);
 
 /// A request with its state machine.
-pub(super) struct Driven<M> {
-    pub(super) key: Bytes,
-    pub(super) machine: M,
-    /// What the machine wants done next.
-    pub(super) actions: Vec<Action>,
+struct Driven<M> {
+    key: Bytes,
+    machine: M,
+}
+
+/// What the machines want done next. They share the lists, so that a request needs none of its own.
+#[derive(Default)]
+struct Wanted {
+    actions: Vec<Action>,
+    /// The place of the request for each action.
+    places: Vec<usize>,
+}
+
+impl Wanted {
+    /// Notes that the newest actions are those of the request at this place.
+    fn by(&mut self, place: usize) {
+        self.places.resize(self.actions.len(), place);
+    }
 }
 
 /// An answer to the request at this place among those that are driven together.
@@ -67,7 +81,7 @@ impl Waiting {
     /// Returns the next answers. Waits forever if none is expected.
     async fn next(&mut self, me: NodeId, clocks: &Clocks) -> Vec<Answered> {
         poll_fn(|context| {
-            let mut answered = Vec::new();
+            let (mut answered, latest) = (Vec::new(), LazyCell::new(|| clocks.latest_accepted()));
             self.coming.retain_mut(|coming| match coming {
                 Coming::Own(places, answers) => {
                     let Poll::Ready(answers) = Pin::new(answers).poll(context) else { return true };
@@ -77,7 +91,7 @@ impl Waiting {
                 Coming::Peer(place, from, epoch, reply) => {
                     let Poll::Ready(reply) = Pin::new(reply).poll(context) else { return true };
                     let answer = match reply {
-                        Ok(answer) => messages::answer(answer, clocks.latest_accepted()),
+                        Ok(answer) => messages::answer(answer, *latest),
                         Err(Unanswered::Lost) => Answer::Silence,
                         Err(Unanswered::NeverSent) => Answer::Unsent,
                     };
@@ -92,10 +106,14 @@ impl Waiting {
 }
 
 /// What this node's replica has answered to the requests at these places. Missing answers count as silence.
-fn of_own_replica(me: NodeId, places: &[(usize, Epoch)], answers: Vec<Answer>) -> Vec<Answered> {
+fn of_own_replica(
+    me: NodeId,
+    places: &[(usize, Epoch)],
+    answers: Vec<Answer>,
+) -> impl Iterator<Item = Answered> {
     let answers = answers.into_iter().chain(std::iter::repeat(Answer::Silence));
-    let answered = |(&(place, epoch), answer)| Answered { place, from: me, epoch, answer };
-    places.iter().zip(answers).map(answered).collect()
+    let answered = move |(&(place, epoch), answer)| Answered { place, from: me, epoch, answer };
+    places.iter().zip(answers).map(answered)
 }
 
 /// Runs the state machines of requests. They share their questions to this node's replica, a timer, and the fetch of a
@@ -105,6 +123,7 @@ pub(super) struct Driver<'a, M> {
     deadline: Moment,
     /// The requests that have not ended. Each keeps its place.
     all: Vec<Option<Driven<M>>>,
+    wanted: Wanted,
     waiting: Waiting,
     /// At most one fetch of a newer layout runs at a time. Answers are processed meanwhile. If a node has an even newer
     /// layout, its next answer says so.
@@ -115,16 +134,28 @@ pub(super) struct Driver<'a, M> {
 }
 
 impl<'a, M: Machine> Driver<'a, M> {
-    pub(super) fn new(store: &'a Store, deadline: Moment, all: Vec<Driven<M>>) -> Self {
-        let all = all.into_iter().map(Some).collect();
-        Driver { store, deadline, all, waiting: Waiting::default(), fetch: None, pause: TICK, tick: None }
+    /// A driver for so many requests. `deadline` is that of the last one.
+    pub(super) fn new(store: &'a Store, deadline: Moment, requests: usize) -> Self {
+        let (all, wanted, waiting) = (Vec::with_capacity(requests), Wanted::default(), Waiting::default());
+        Driver { store, deadline, all, wanted, waiting, fetch: None, pause: TICK, tick: None }
+    }
+
+    /// Where the machine that is [added](Driver::add) next puts its first actions.
+    pub(super) fn actions(&mut self) -> &mut Vec<Action> {
+        &mut self.wanted.actions
+    }
+
+    /// Adds a request at the next place.
+    pub(super) fn add(&mut self, key: Bytes, machine: M) {
+        self.wanted.by(self.all.len());
+        self.all.push(Some(Driven { key, machine }));
     }
 
     /// Waits until more requests have an outcome. Returns them with their places, or nothing if there are none left.
     pub(super) async fn next_ended(&mut self) -> Vec<(usize, M)> {
         let (store, me) = (self.store, self.store.location().me());
         loop {
-            while self.running().any(|driven| !driven.actions.is_empty()) {
+            while !self.wanted.actions.is_empty() {
                 self.act().await;
             }
             let mut ended = Vec::new();
@@ -132,7 +163,7 @@ impl<'a, M: Machine> Driver<'a, M> {
                 let has_ended = |driven: &mut Driven<M>| driven.machine.has_ended();
                 ended.extend(driven.take_if(has_ended).map(|driven| (place, driven.machine)));
             }
-            if !ended.is_empty() || self.running().next().is_none() {
+            if !ended.is_empty() || self.all.iter().all(Option::is_none) {
                 return ended;
             }
             let tick = self.tick.get_or_insert_with(|| Box::pin(tokio::time::sleep(TICK)));
@@ -149,9 +180,7 @@ impl<'a, M: Machine> Driver<'a, M> {
                     self.fetch = None;
                     if let Some(layout) = layout {
                         let (now, liveness) = (store.now(), |id| store.location().liveness(id));
-                        for Driven { machine, actions, .. } in self.running() {
-                            machine.installed(layout.clone(), now, &liveness, actions);
-                        }
+                        self.tell_all(|machine, out| machine.installed(layout.clone(), now, &liveness, out));
                     }
                 }
                 () = &mut *tick => {
@@ -161,14 +190,22 @@ impl<'a, M: Machine> Driver<'a, M> {
                     let end = store.at(self.deadline).max(Instant::now() + TICK);
                     tick.as_mut().reset(next.min(end));
                     let now = store.now();
-                    self.running().for_each(|driven| driven.machine.tick(now, &mut driven.actions));
+                    self.tell_all(|machine, out| machine.tick(now, out));
                 }
             }
         }
     }
 
-    fn running(&mut self) -> impl Iterator<Item = &mut Driven<M>> {
-        self.all.iter_mut().flatten()
+    /// Tells something to the machine at this place, unless it has ended.
+    fn tell(&mut self, place: usize, tell: impl FnOnce(&mut M, &mut Vec<Action>)) {
+        if let Some(driven) = &mut self.all[place] {
+            tell(&mut driven.machine, &mut self.wanted.actions);
+            self.wanted.by(place);
+        }
+    }
+
+    fn tell_all(&mut self, tell: impl Fn(&mut M, &mut Vec<Action>)) {
+        (0..self.all.len()).for_each(|place| self.tell(place, &tell));
     }
 
     /// Gives answers to the machines that wait for them.
@@ -176,48 +213,46 @@ impl<'a, M: Machine> Driver<'a, M> {
         let now = self.store.now();
         for Answered { place, from, epoch, answer } in answered {
             self.store.learn(&answer);
-            if let Some(Driven { machine, actions, .. }) = &mut self.all[place] {
-                machine.answered(from, epoch, answer, now, actions);
-            }
+            self.tell(place, |machine, out| machine.answered(from, epoch, answer, now, out));
         }
     }
 
     /// Carries out what the machines want done. Some answers are there at once, and may lead to more actions.
     async fn act(&mut self) {
         let (store, me) = (self.store, self.store.location().me());
-        let (mut answered, mut own) = (Vec::new(), Vec::new());
-        for (place, driven) in self.all.iter_mut().enumerate() {
-            let Some(Driven { key, machine, actions }) = driven else { continue };
-            for action in std::mem::take(actions) {
-                match action {
-                    Action::Ask(node, epoch, ask) => {
-                        let question = Question { epoch, key: key.clone(), ask };
-                        match node == me && !matches!(question.ask, Ask::Page(_)) {
-                            true => own.push((place, question)),
-                            false => {
-                                answered.extend(store.put_question(place, node, question, &mut self.waiting));
-                            }
+        let (mut answered, mut own) = (Vec::new(), Questions::default());
+        let Wanted { actions, places } = std::mem::take(&mut self.wanted);
+        for (place, action) in places.into_iter().zip(actions) {
+            let Some(Driven { key, .. }) = &self.all[place] else { continue };
+            match action {
+                Action::Ask(node, epoch, ask) => {
+                    let question = Question { epoch, key: key.clone(), ask };
+                    match node == me && !matches!(question.ask, Ask::Page(_)) {
+                        true => own.push((place, epoch), question),
+                        false => {
+                            answered.extend(store.put_question(place, node, question, &mut self.waiting));
                         }
                     }
-                    // Without a version, the request runs out of time before anything is done.
-                    Action::Stamp => {
-                        let time = store.location().learn_time().await;
-                        match store.new_version().await {
-                            Ok(_) if store.now() >= self.deadline => {}
-                            Ok(version) => machine.stamped(version, time, actions),
-                            Err(error) => tracing::warn!(%error, "no version for a conditional write"),
-                        }
-                    }
-                    Action::Fetch(from, epoch) if self.fetch.is_none() => {
-                        let deadline = store.at(self.deadline);
-                        self.fetch = Some(Box::pin(store.location().catch_up(from, epoch, deadline)));
-                    }
-                    Action::Fetch(..) => {}
                 }
+                // Without a version, the request runs out of time before anything is done.
+                Action::Stamp => {
+                    let time = store.location().learn_time().await;
+                    match store.new_version().await {
+                        Ok(_) if store.now() >= self.deadline => {}
+                        Ok(version) => self.tell(place, |machine, out| machine.stamped(version, time, out)),
+                        Err(error) => tracing::warn!(%error, "no version for a conditional write"),
+                    }
+                }
+                Action::Fetch(from, epoch) if self.fetch.is_none() => {
+                    let deadline = store.at(self.deadline);
+                    self.fetch = Some(Box::pin(store.location().catch_up(from, epoch, deadline)));
+                }
+                Action::Fetch(..) => {}
             }
         }
-        answered.extend(store.ask_own_replica(own, &mut self.waiting));
-        self.pass_on(answered);
+        let mut own = store.ask_own_replica(own, &mut self.waiting);
+        own.append(&mut answered);
+        self.pass_on(own);
     }
 }
 
@@ -230,7 +265,9 @@ impl Store {
         actions: Vec<Action>,
         deadline: Moment,
     ) -> M {
-        let mut driver = Driver::new(self, deadline, vec![Driven { key, machine, actions }]);
+        let mut driver = Driver::new(self, deadline, 1);
+        *driver.actions() = actions;
+        driver.add(key, machine);
         match driver.next_ended().await.pop() {
             Some((_, machine)) => machine,
             None => unreachable!("the driver returns each request once"),
@@ -279,7 +316,9 @@ impl Store {
         let epoch = question.epoch;
         if node == self.location().me() {
             let Ask::Page(stretch) = question.ask else {
-                return self.ask_own_replica(vec![(place, question)], waiting);
+                let mut own = Questions::default();
+                own.push((place, epoch), question);
+                return self.ask_own_replica(own, waiting);
             };
             let (done, answer) = oneshot::channel();
             let store = self.clone();
@@ -301,16 +340,11 @@ impl Store {
     }
 
     /// Asks this node's replica directly, for the requests at these places. Returns the answers that are there at once.
-    fn ask_own_replica(&self, asked: Vec<(usize, Question)>, waiting: &mut Waiting) -> Vec<Answered> {
-        let silent = |(place, question): (usize, Question)| {
-            let (from, epoch) = (self.location().me(), question.epoch);
-            Answered { place, from, epoch, answer: Answer::Silence }
-        };
-        let Ok(committer) = self.committer() else { return asked.into_iter().map(silent).collect() };
-        let mut answered = Vec::with_capacity(asked.len());
-        for group in committer.groups(asked) {
-            let places: Vec<_> = group.iter().map(|(place, question)| (*place, question.epoch)).collect();
-            let questions = group.into_iter().map(|(_, question)| question).collect();
+    fn ask_own_replica(&self, asked: Questions<(usize, Epoch)>, waiting: &mut Waiting) -> Vec<Answered> {
+        let mut answered = Vec::new();
+        // A node has a committer before it has a layout, and without a layout nothing is asked.
+        let Ok(committer) = self.committer() else { return answered };
+        for (places, questions) in committer.groups(asked) {
             let mut coming = None;
             let done = || -> Done {
                 let (done, answers) = oneshot::channel();
@@ -358,6 +392,10 @@ impl Store {
 
     pub(in crate::store) fn at(&self, moment: Moment) -> Instant {
         self.0.started + moment
+    }
+
+    pub(in crate::store) fn moment(&self, at: Instant) -> Moment {
+        at.saturating_duration_since(self.0.started)
     }
 
     pub(in crate::store) fn terms(

@@ -1,12 +1,13 @@
-//! Coordinates requests that arrived together.
+//! Carries out requests that arrived together.
 //!
 //! Most of what a small request costs is the work around it: timers, clocks, locks, and questions to the owners. So
-//! requests that this node coordinates share that work. They have the same state machines as all others, and the same
-//! driver.
+//! requests share that work. Those that this node coordinates have the same state machines as all others, and one
+//! driver. Those for other coordinators are [`forwarded`] with one timer.
 //!
 //! Only plain reads and writes at QUORUM that can begin at once take part. A request goes its own way, as if it had
-//! come alone, if its key is busy, if another node should coordinate it, if its result depends on the record that the
-//! key has, or if the node is overloaded.
+//! come alone, if its key is busy, if its result depends on the record that the key has, or if the node is overloaded.
+
+mod forwarded;
 
 use crate::cache::Changing;
 use crate::core::record::Version;
@@ -23,23 +24,24 @@ use crate::core::ring::token::{Epoch, Segment};
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::requests::admission::{Admitted, Running};
 use crate::store::requests::coordinator::{Coordinated, ending};
-use crate::store::requests::driver::{Driven, Driver};
+use crate::store::requests::driver::Driver;
 use crate::store::requests::keys::key_turns::KeyTurn;
 use crate::store::requests::request::{Operation, Reply, Request, RequestKind};
-use crate::wire::budget::Held;
 use crate::wire::trace::Trace;
-use futures_util::stream::{self, StreamExt};
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
 use std::sync::Arc;
-use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 
 /// The most requests of one group. Each of them is looked at when an answer comes for any of them.
 pub(in crate::store) const MOST: usize = 64;
 
-/// A request, and how long it may take.
-pub(in crate::store) type Timed = (Request, Duration);
+/// A request and its deadline.
+pub(in crate::store) type Timed = (Request, Instant);
 
 type Ended = Result<Reply, StoreError>;
 
@@ -51,16 +53,7 @@ pub(in crate::store) enum Sender<'a> {
     Node,
 }
 
-/// Requests that are carried out together.
-pub(in crate::store) struct Group<'a> {
-    parts: Vec<Part<'a>>,
-    layout: Arc<Layout>,
-    _accepted: (Admitted, Running),
-    /// The memory for requests that no other budget of this node counts.
-    _held: Option<Held>,
-}
-
-/// One of them.
+/// A request that this node coordinates.
 struct Part<'a> {
     /// Its place among the requests that arrived.
     place: usize,
@@ -121,49 +114,79 @@ impl Machine for Plain {
 }
 
 impl Store {
-    /// Carries out a client's requests for different keys, up to [`MOST`] of them at the same time. The results have
-    /// their order.
+    /// Carries out a client's requests for different keys at the same time. The results have their order.
     pub(crate) async fn carry_out_all(&self, requests: &[Timed], access: &Access) -> Vec<Ended> {
-        let mut results = Vec::with_capacity(requests.len());
-        for some in requests.chunks(MOST) {
-            results.extend(self.carry_out_some(some, access).await);
-        }
-        results
-    }
-
-    async fn carry_out_some(&self, requests: &[Timed], access: &Access) -> Vec<Ended> {
         let mut results: Vec<Option<Ended>> = requests.iter().map(|_| None).collect();
-        let (group, others) = self.group(requests, Sender::Client(access));
-        let alone = |places: Vec<usize>| {
-            let begun = Instant::now();
-            let each = places.into_iter().map(move |place| async move {
-                let (request, timeout) = &requests[place];
-                let left = timeout.saturating_sub(begun.elapsed());
-                (place, self.carry_out(request.clone(), left, access).await)
-            });
-            stream::iter(each).buffer_unordered(MOST).collect::<Vec<_>>()
-        };
-        let together = async {
-            let (mut ended, mut left) = (Vec::with_capacity(requests.len()), Vec::new());
-            if let Some(group) = group {
-                let ends = |place: usize, result| match result {
-                    Some(result) => ended.push((place, self.of_client(&requests[place].0, result))),
-                    None => left.push(place),
-                };
-                self.coordinate_group(group, ends).await;
-            }
-            ended.extend(alone(left).await);
-            ended
-        };
-        let (together, others) = tokio::join!(together, alone(others));
-        for (place, ended) in together.into_iter().chain(others) {
-            results[place] = Some(ended);
-        }
+        let groups = requests.chunks(MOST).zip(results.chunks_mut(MOST));
+        join_all(groups.map(|(requests, results)| self.carry_out_some(requests, access, results))).await;
         results.into_iter().flatten().collect()
     }
 
+    async fn carry_out_some(&self, requests: &[Timed], access: &Access, results: &mut [Option<Ended>]) {
+        let ((leaves, left), of_group) = (mpsc::unbounded_channel(), &mut *results);
+        let ends = move |place: usize, result: Option<Ended>| match result {
+            Some(_) => of_group[place] = result,
+            None => _ = leaves.send(place),
+        };
+        let alone = UnboundedReceiverStream::new(left).map(|place: usize| async move {
+            let (request, deadline) = &requests[place];
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            // Boxed, to keep the future of the common case small.
+            (place, Box::pin(self.carry_out(request.clone(), timeout, access)).await)
+        });
+        let together = self.carry_out_together(requests, Sender::Client(access), ends);
+        let ((), alone) = tokio::join!(together, alone.buffer_unordered(MOST).collect::<Vec<_>>());
+        alone.into_iter().for_each(|(place, ended)| results[place] = Some(ended));
+    }
+
+    /// Carries out up to [`MOST`] requests, and calls `ends` once with the place of each. A request without a result
+    /// did nothing, and has to go its own way.
+    pub(in crate::store) async fn carry_out_together(
+        &self,
+        requests: &[Timed],
+        sender: Sender<'_>,
+        ends: impl FnMut(usize, Option<Ended>),
+    ) {
+        let ends = Mutex::new(ends);
+        let ends = |place: usize, result: Option<Ended>| match sender {
+            Sender::Client(_) => ends.lock()(place, result.map(|it| self.of_client(&requests[place].0, it))),
+            Sender::Node => ends.lock()(place, result),
+        };
+        // The requests of a client count against the memory of its connection.
+        let bytes = match sender {
+            Sender::Client(_) => 0,
+            Sender::Node => requests.iter().map(|(request, _)| request.bytes()).sum(),
+        };
+        let is_usual = Trace::current().is_none() && !self.follows_a_pause();
+        let (true, Ok(layout), Ok(_held)) = (is_usual, self.layout(), self.0.budget.hold(bytes)) else {
+            return (0..requests.len()).for_each(|place| ends(place, None));
+        };
+        let (mut here, mut elsewhere, now) = (Vec::with_capacity(requests.len()), Vec::new(), self.now());
+        for (place, (request, deadline)) in requests.iter().enumerate() {
+            let segment = layout.segment(&request.key);
+            let coordinator =
+                self.is_plain(request).then(|| self.coordinator(request, &layout, segment, sender));
+            match coordinator.flatten() {
+                Some(node) if node != self.0.me => elsewhere.push((place, node)),
+                Some(_) => match self.0.key_turns.take_now(&request.key, request.reads()) {
+                    Some(_turn) => {
+                        let terms = Terms::new(Consistency::Quorum, false, now, self.moment(*deadline));
+                        let _changing = self.changing(request);
+                        here.push(Part { place, request, segment, terms, _turn, _changing });
+                    }
+                    None => ends(place, None),
+                },
+                None => ends(place, None),
+            }
+        }
+        tokio::join!(
+            self.forward_all(requests, elsewhere, &layout, &ends),
+            self.coordinate_all(here, &layout, &ends)
+        );
+    }
+
     /// Completes the result of a plain request that this node has accepted from a client.
-    pub(in crate::store) fn of_client(&self, request: &Request, ended: Ended) -> Ended {
+    fn of_client(&self, request: &Request, ended: Ended) -> Ended {
         match ended {
             Ok(reply) if !request.reads() => {
                 let deletes = reply.kind == RequestKind::Delete;
@@ -172,44 +195,6 @@ impl Store {
             }
             Err(error) if !request.reads() => Err(error.of_write()),
             ended => ended,
-        }
-    }
-
-    /// Chooses the requests that are carried out together, and takes their turns. Also returns the places of all
-    /// others.
-    pub(in crate::store) fn group<'a>(
-        &'a self,
-        requests: &'a [Timed],
-        sender: Sender<'_>,
-    ) -> (Option<Group<'a>>, Vec<usize>) {
-        let (all, now) = (|| (0..requests.len()).collect(), self.now());
-        let Ok(layout) = self.layout() else { return (None, all()) };
-        if Trace::current().is_some() || self.follows_a_pause() {
-            return (None, all());
-        }
-        let (mut parts, mut others) = (Vec::with_capacity(requests.len()), Vec::new());
-        for (place, (request, timeout)) in requests.iter().enumerate() {
-            let segment = layout.segment(&request.key);
-            let joins = self.is_plain(request) && self.may_take(request, &layout, segment, sender);
-            match joins.then(|| self.0.key_turns.take_now(&request.key, request.reads())).flatten() {
-                Some(_turn) => {
-                    let terms = Terms::new(Consistency::Quorum, false, now, now + *timeout);
-                    let _changing = self.changing(request);
-                    parts.push(Part { place, request, segment, terms, _turn, _changing });
-                }
-                None => others.push(place),
-            }
-        }
-        let bytes = || parts.iter().map(|part| part.request.bytes()).sum();
-        let held = match sender {
-            Sender::Client(_) => Ok(None),
-            Sender::Node => self.0.budget.hold(bytes()).map(Some),
-        };
-        match (self.0.admission.start_all(parts.len()), held) {
-            (Some(_accepted), Ok(_held)) if !parts.is_empty() => {
-                (Some(Group { parts, layout, _accepted, _held }), others)
-            }
-            _ => (None, all()),
         }
     }
 
@@ -227,50 +212,54 @@ impl Store {
         does_nothing_else && is_at_quorum && request.trace.is_none()
     }
 
-    /// Whether this node should coordinate a request, and its sender may ask for it.
-    fn may_take(&self, request: &Request, layout: &Layout, segment: Segment, sender: Sender<'_>) -> bool {
-        let me = self.location().me();
-        match sender {
-            Sender::Client(access) => {
-                let is_up = |id: &NodeId| self.location().liveness(*id) == Liveness::Up;
-                layout.coordinators(segment).into_iter().find(is_up) == Some(me)
-                    && access.check(request.level(), &request.key).is_ok()
-            }
-            Sender::Node => layout.may_coordinate(me, segment),
+    /// The node that should coordinate a request, if that one is up and the sender may ask for it.
+    fn coordinator(
+        &self,
+        request: &Request,
+        layout: &Layout,
+        segment: Segment,
+        sender: Sender<'_>,
+    ) -> Option<NodeId> {
+        let here = || layout.may_coordinate(self.0.me, segment).then_some(self.0.me);
+        let Sender::Client(access) = sender else { return here() };
+        access.check(request.level(), &request.key).ok()?;
+        if request.coordinate_here {
+            return here();
         }
+        layout.coordinators(segment).iter().copied().find(|id| self.location().liveness(*id) == Liveness::Up)
     }
 
-    /// Coordinates a group, and calls `ends` for each request that has ended. One without a result did nothing, and has
-    /// to go its own way.
-    pub(in crate::store) async fn coordinate_group(
+    /// Coordinates requests that have their turns.
+    async fn coordinate_all(
         &self,
-        Group { parts, layout, _accepted, _held }: Group<'_>,
-        mut ends: impl FnMut(usize, Option<Ended>),
+        parts: Vec<Part<'_>>,
+        layout: &Arc<Layout>,
+        ends: &impl Fn(usize, Option<Ended>),
     ) {
-        let begun = Instant::now();
+        let Some(deadline) = parts.iter().map(|part| part.terms.deadline).max() else { return };
+        let (begun, accepted) = (Instant::now(), self.0.admission.start_all(parts.len()));
         let writes = parts.iter().filter(|part| !part.request.reads()).count();
-        let Ok(versions) = self.new_versions(writes).await else {
-            return parts.iter().for_each(|part| ends(part.place, None));
+        let (Some(_accepted), Ok(versions)) = (accepted, self.new_versions(writes).await) else {
+            return parts.into_iter().map(|part| part.place).for_each(|place| ends(place, None));
         };
-        let (mut versions, time) = (versions.into_iter(), self.location().ring_time());
-        let (mut driven, mut running) = (Vec::with_capacity(parts.len()), Vec::with_capacity(parts.len()));
+        let (mut versions, clocks) = (versions.into_iter(), (self.now(), self.location().ring_time()));
+        let (mut driver, mut running) =
+            (Driver::new(self, deadline, parts.len()), Vec::with_capacity(parts.len()));
         for part in parts {
-            let mut actions = Vec::with_capacity(4);
-            match self.start(&part, &layout, &mut versions, time, &mut actions) {
+            match self.start(&part, layout, &mut versions, clocks, driver.actions()) {
                 Some(machine) => {
-                    driven.push(Driven { key: part.request.key.clone(), machine, actions });
+                    driver.add(part.request.key.clone(), machine);
                     running.push(Some(part));
                 }
                 None => ends(part.place, None),
             }
         }
-        let deadline = running.iter().flatten().map(|part| part.terms.deadline).max().unwrap_or_default();
-        let mut driver = Driver::new(self, deadline, driven);
         loop {
             let ended = driver.next_ended().await;
             if ended.is_empty() {
                 return;
             }
+            let took = begun.elapsed();
             for (at, machine) in ended {
                 let Some(Part { place, request, segment, terms, .. }) = running[at].take() else { continue };
                 let result = match machine {
@@ -285,7 +274,7 @@ impl Store {
                         self.has_read(request, Coordinated::of_read(&read), segment, terms).await
                     }
                 };
-                self.count(request, ending(request, &result), begun);
+                self.0.counters.ended(request.kind(), request.consistency, ending(request, &result), took);
                 ends(place, Some(result));
             }
         }
@@ -297,9 +286,13 @@ impl Store {
         part: &Part<'_>,
         layout: &Arc<Layout>,
         versions: &mut impl Iterator<Item = Version>,
-        time: Time,
+        (now, time): (Moment, Time),
         actions: &mut Vec<Action>,
     ) -> Option<Plain> {
+        // The client of a late write may have written something else meanwhile.
+        if now >= part.terms.deadline {
+            return None;
+        }
         let liveness = |id| self.location().liveness(id);
         let (layout, segment, terms) = (layout.clone(), part.segment, part.terms);
         if let Operation::Change(change) = &part.request.operation {
@@ -308,9 +301,7 @@ impl Store {
             let write = Write::start(layout, segment, record, terms, &liveness, actions);
             return Some(Plain::Write(Box::new(write), version));
         }
-        let me = self.location().me();
-        let read = Read::start(me, layout, segment, terms, self.now(), &liveness, actions);
-        Some(Plain::Read(Box::new(read)))
+        Some(Plain::Read(Box::new(Read::start(self.0.me, layout, segment, terms, now, &liveness, actions))))
     }
 }
 
@@ -321,10 +312,19 @@ mod tests {
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
     use futures_util::FutureExt;
+    use std::time::Duration;
 
     fn timed(key: &'static str, operation: Operation) -> Timed {
         let request = Request::new(key.into(), operation, Consistency::Quorum).unwrap();
-        (request, Duration::from_secs(5))
+        (request, Instant::now() + Duration::from_secs(60))
+    }
+
+    /// The places of the requests that leave their group.
+    async fn leaving(store: &Store, requests: &[Timed]) -> Vec<usize> {
+        let mut left = Vec::new();
+        let ends = |place, result: Option<Ended>| left.extend(result.is_none().then_some(place));
+        store.carry_out_together(requests, Sender::Client(&Access::FULL), ends).await;
+        left
     }
 
     fn put(condition: Option<Condition>) -> Operation {
@@ -342,9 +342,7 @@ mod tests {
             timed("busy", put(None)),
         ];
         let busy = store.0.key_turns.take_now(&"busy".into(), false).unwrap();
-        let (group, others) = store.group(&requests, Sender::Client(&Access::FULL));
-        assert_eq!(others, [1, 3]);
-        drop(group);
+        assert_eq!(leaving(&store, &requests).await, [1, 3]);
         let mut all = Box::pin(store.carry_out_all(&requests, &Access::FULL));
         assert!(all.as_mut().now_or_never().is_none(), "the key is still busy");
         drop(busy);
@@ -354,7 +352,15 @@ mod tests {
             [Ok(_), Err(StoreError::ConditionNotMet(_)), Err(StoreError::NotFound), Ok(_)]
         ));
         assert_eq!(store.in_flight(), 0);
-        let (_, others) = store.group(&requests[..1], Sender::Client(&Access::FULL));
-        assert!(others.is_empty(), "all turns and permits are free again");
+        assert!(leaving(&store, &requests[..1]).await.is_empty(), "all turns and permits are free again");
+    }
+
+    #[tokio::test]
+    async fn a_write_does_not_begin_after_its_deadline() {
+        let store = member_of(ring_of(1, 1, 4)).await;
+        let late = store.carry_out_all(&[(timed("a", put(None)).0, Instant::now())], &Access::FULL).await;
+        assert!(matches!(&late[..], [Err(StoreError::Unavailable(_))]), "{late:?}");
+        let read = store.carry_out_all(&[timed("a", Operation::Get)], &Access::FULL).await;
+        assert_eq!(read, [Err(StoreError::NotFound)]);
     }
 }

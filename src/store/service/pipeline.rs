@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::{Status, Streaming};
 
@@ -199,7 +200,8 @@ impl Store {
                 return Err(StoreError::Invalid(why));
             }
             frame.cancelled.into_iter().for_each(|number| running.cancel(number));
-            let (mut accepted, mut requests) = (Vec::new(), Vec::new());
+            let (arrived, count) = (Instant::now(), frame.requests.len());
+            let (mut accepted, mut requests) = (Vec::with_capacity(count), Vec::with_capacity(count));
             for request in frame.requests {
                 // A client that always has more requests must not keep this thread from others.
                 tokio::task::coop::consume_budget().await;
@@ -211,12 +213,12 @@ impl Store {
                         continue;
                     }
                 };
-                let timeout = timeout(&request);
+                let deadline = arrived + timeout(&request);
                 let held = held.map_err(StoreError::from);
                 match held.and_then(|held| Ok((held, checked(request.request)?))) {
                     Ok((held, request)) => {
                         accepted.push(Some((running.add(number)?, held)));
-                        requests.push((request, timeout));
+                        requests.push((request, deadline));
                     }
                     Err(error) => {
                         answering.send(PipelinedResponse { number, response: Some(answer(Err(error))) });
@@ -248,29 +250,19 @@ struct Serving {
 impl Serving {
     /// Carries out requests that have arrived together.
     async fn respond_to_all(self, mut accepted: Vec<Option<Accepted>>, requests: Vec<Timed>) {
-        let (group, others) = self.store.group(&requests, Sender::Client(&self.access));
-        for place in others {
-            self.respond_alone(accepted[place].take(), &requests[place]);
-        }
-        if let Some(group) = group {
-            let ends = |place: usize, result: Option<Result<Reply, StoreError>>| match result {
-                Some(result) => {
-                    let reply = self.store.of_client(&requests[place].0, result);
-                    if let Some(accepted) = accepted[place].take() {
-                        self.send(accepted, reply);
-                    }
-                }
-                None => self.respond_alone(accepted[place].take(), &requests[place]),
-            };
-            self.store.coordinate_group(group, ends).await;
-        }
+        let ends = |place: usize, result| match (accepted[place].take(), result) {
+            (Some(accepted), Some(result)) => self.send(accepted, result),
+            (Some(accepted), None) => self.respond_alone(accepted, requests[place].clone()),
+            (None, _) => {}
+        };
+        self.store.carry_out_together(&requests, Sender::Client(&self.access), ends).await;
     }
 
     /// Carries out a request in a task of its own.
-    fn respond_alone(&self, accepted: Option<Accepted>, (request, timeout): &Timed) {
-        let Some((ends, held)) = accepted else { return };
-        let (serving, request, timeout) = (self.clone(), request.clone(), *timeout);
+    fn respond_alone(&self, (ends, held): Accepted, (request, deadline): Timed) {
+        let serving = self.clone();
         self.running.start(ends.number, async move {
+            let timeout = deadline.saturating_duration_since(Instant::now());
             // Boxed, because it is large, and a task is moved several times before it runs.
             let reply = Box::pin(serving.store.carry_out(request, timeout, &serving.access)).await;
             serving.send((ends, held), reply);

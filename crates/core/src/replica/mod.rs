@@ -288,9 +288,10 @@ impl<E: Engine> Replica<E> {
 
     fn handle_at(&self, layout: &Layout, questions: &[Question]) -> Result<Vec<Handled>, StorageError> {
         let mut handled = Vec::with_capacity(questions.len());
-        let mut entries = Vec::new();
+        let writes = questions.iter().filter(|question| question.ask.writes()).count();
+        let mut entries = Vec::with_capacity(writes);
         // Where in `handled` the answer for each entry belongs. It is known after the merge.
-        let mut writers = Vec::new();
+        let mut writers = Vec::with_capacity(writes);
         for question in questions {
             let writes = question.ask.writes();
             let unfenced = planted(if writes { Mutant::UnfencedWrites } else { Mutant::UnfencedReads });

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_of_a_key_wait_for_each_other_and_x_are_removed() {
+    fn writes_of_a_key_wait_for_each_other_and_leave_nothing_behind() {
         let turns = KeyTurns::default();
         let (a, b) = (Bytes::from("a"), Bytes::from("b"));
         let first = now(turns.write(&a));

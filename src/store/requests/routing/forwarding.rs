@@ -6,14 +6,16 @@
 
 use crate::core::request::read::HEDGE;
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::NodeId;
+use crate::core::ring::node::{Address, NodeId};
 use crate::store::Store;
 use crate::store::counters::Ending;
 use crate::store::error::StoreError;
+use crate::store::peers::links::Link;
 use crate::store::peers::messages;
 use crate::store::requests::request::Request;
 use crate::store::requests::routing::{Attempt, LEAST_TIME};
-use crate::wire::pipe::Unanswered;
+use crate::wire::pipe::{PendingAnswer, Unanswered};
+use crate::wire::store::answer::Answer;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::pin::{Pin, pin};
@@ -27,6 +29,14 @@ fn is_good(attempt: &Result<Attempt, StoreError>) -> bool {
 /// The outcome of a request that was forwarded; `None` if another node may be tried.
 type Forwarded = Option<Result<Attempt, StoreError>>;
 
+/// A request on its way to its coordinator.
+pub(in crate::store::requests) struct Sent {
+    pub(in crate::store::requests) node: NodeId,
+    pub(in crate::store::requests) answer: PendingAnswer<Link>,
+    address: Address,
+    begun: Instant,
+}
+
 impl Store {
     /// Sends a request to another node to coordinate. Returns `None` if another node may be tried: the request was not
     /// sent, or it only reads.
@@ -37,29 +47,50 @@ impl Store {
         request: &Request,
         deadline: Instant,
     ) -> Forwarded {
-        let (address, begun) = (self.location().address_of(node)?, Instant::now());
-        // The other node may never have seen the request, so this one counts it.
-        let lost = |error| {
-            let how = if request.reads() { Ending::Refused } else { Ending::Unknown };
-            self.count(request, how, begun);
-            Some(Err(error))
-        };
+        let mut sent = self.send_to(node, layout, request, Instant::now(), deadline)?;
+        let answer = tokio::time::timeout_at(deadline, &mut sent.answer).await;
+        self.outcome_of(&sent, request, answer.ok())
+    }
+
+    /// Queues a request for its coordinator. Returns `None` if the node has no address or the request has no time left.
+    pub(in crate::store::requests) fn send_to(
+        &self,
+        node: NodeId,
+        layout: &Layout,
+        request: &Request,
+        begun: Instant,
+        deadline: Instant,
+    ) -> Option<Sent> {
+        let left = deadline.checked_duration_since(begun).filter(|left| *left >= LEAST_TIME)?;
+        let address = self.location().address_of(node)?;
         if let Some(trace) = request.trace {
             trace.say(format_args!("this node forwards the {} to node {node:.8}", request.kind().name()));
         }
-        let left = deadline.saturating_duration_since(Instant::now()).max(LEAST_TIME);
-        let reply = self.0.links.forward(self.location(), node, &address, layout.ring, request, left);
-        match tokio::time::timeout_at(deadline, reply).await {
-            Ok(Ok(answer)) => Some(messages::attempt(answer, request.kind())),
-            Ok(Err(Unanswered::NeverSent)) => None,
-            Ok(Err(Unanswered::Lost)) if request.reads() => None,
-            Ok(Err(Unanswered::Lost)) => lost(StoreError::Aborted(format!(
-                "the connection to the coordinator {node:.8} at {address} broke"
-            ))),
-            Err(_elapsed) => lost(StoreError::TimedOut(format!(
-                "the coordinator {node:.8} at {address} did not answer in time"
-            ))),
-        }
+        let answer = self.0.links.forward(self.location(), node, &address, layout.ring, request, left);
+        Some(Sent { node, answer, address, begun })
+    }
+
+    /// What the coordinator's answer means. There is none if the deadline has passed.
+    pub(in crate::store::requests) fn outcome_of(
+        &self,
+        Sent { node, address, begun, .. }: &Sent,
+        request: &Request,
+        answer: Option<Result<Answer, Unanswered>>,
+    ) -> Forwarded {
+        let error = match answer {
+            Some(Ok(answer)) => return Some(messages::attempt(answer, request.kind())),
+            Some(Err(Unanswered::NeverSent)) => return None,
+            Some(Err(Unanswered::Lost)) if request.reads() => return None,
+            Some(Err(Unanswered::Lost)) => {
+                StoreError::Aborted(format!("the connection to the coordinator {node:.8} at {address} broke"))
+            }
+            None => {
+                StoreError::TimedOut(format!("the coordinator {node:.8} at {address} did not answer in time"))
+            }
+        };
+        // The other node may never have seen the request, so this one counts it.
+        self.count(request, if request.reads() { Ending::Refused } else { Ending::Unknown }, *begun);
+        Some(Err(error))
     }
 
     /// Sends a read to another node to coordinate. If that node hangs, the `others` get it as well, one after another.
