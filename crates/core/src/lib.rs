@@ -13,6 +13,7 @@
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
+//! | [`watch`] | which changes a client that watches keys is told, and from where it can continue |
 //!
 //! Cargo and Clippy enforce the rules above: the crate depends on nothing that does I/O, and `clippy.toml` lists the
 //! disallowed methods and types, which only this crate denies.
@@ -25,6 +26,7 @@ pub mod request;
 pub mod ring;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod watch;
 
 // The paths of version 0.1.0, for programs that were written for it. Types with a new name have their old one, too.
 #[deprecated(note = "the modules are in `record`, `ring`, `request` and `replica` now")]

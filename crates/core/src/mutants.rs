@@ -153,6 +153,16 @@ pub enum Mutant {
     JudgedByFirstGrant,
     /// A conditional write whose record was refused begins again, though some owners have taken the record.
     UpdateBegunAgain,
+    /// A watch relies on one owner too few, so that a quorum can do without all of them.
+    OneFeedTooFew,
+    /// The marker of a watch moves past hints that are not done.
+    MarkerTooEarly,
+    /// A watch reports a delete from a hint, without a read.
+    HintShown,
+    /// A watch goes on after a gap in an owner's log, without a listing.
+    GapOverlooked,
+    /// A watch doesn't read a key again when its value expires.
+    ExpiryUnwatched,
     /// The disk engine reports a sync without doing it.
     EngineSyncSkipped,
     /// The folders that a new disk engine creates are not synced.
@@ -242,6 +252,15 @@ impl Mutant {
         Mutant::OutagesAddedUp,
         Mutant::ClaimantUninformed,
         Mutant::LeaverNotAwaited,
+    ];
+
+    /// The bugs that the simulator has to find while a client watches keys.
+    pub const WATCHES: [Mutant; 5] = [
+        Mutant::OneFeedTooFew,
+        Mutant::MarkerTooEarly,
+        Mutant::HintShown,
+        Mutant::GapOverlooked,
+        Mutant::ExpiryUnwatched,
     ];
 
     /// The bugs that show when one clock is wrong.

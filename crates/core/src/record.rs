@@ -162,6 +162,13 @@ impl Record {
         self.value.as_ref().filter(|_| !expired)
     }
 
+    /// What a read has found at the time `now_ms`, for a watch. A key without a record has a tombstone of version
+    /// [`Version::ABSENT`]. A record that has expired has no value, but keeps its time.
+    pub fn as_read(found: Option<Record>, now_ms: u64) -> Record {
+        let record = found.unwrap_or(Record::tombstone(Version::ABSENT));
+        Record { value: record.visible(now_ms).cloned(), ..record }
+    }
+
     /// The order that decides which record wins: the one with the newer version. Two records with the same version
     /// should be equal. If they are not, all nodes must still agree, so a tombstone wins, then the greater value,
     /// expiry, content type and renewed version. Locks don't count.

@@ -7,6 +7,7 @@ use crate::record::{Record, Version};
 use crate::replica::engine::{Dead, Engine, Entry, Sender};
 use crate::ring::layout::Layout;
 use crate::ring::token::{Epoch, Segment, Slot, Token};
+use crate::watch::hint::{Hint, HintKind};
 use bytes::Bytes;
 use std::ops::Bound;
 
@@ -68,7 +69,9 @@ impl<E: Engine> Replica<E> {
             let key = key.clone();
             Dead { slot, token: Token::of(&key), key, version: *version }
         });
-        Ok(self.engine.forget(&dead.collect::<Vec<_>>())?)
+        self.engine.forget(&dead.clone().collect::<Vec<_>>())?;
+        self.log(dead.map(|Dead { key, version, .. }| Hint { key, version, kind: HintKind::Collected }));
+        Ok(())
     }
 
     /// Frees the space of all values in a slot that have expired at `now_ms`, which must be durable. Returns how many

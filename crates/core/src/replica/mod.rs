@@ -29,16 +29,18 @@
 //!
 //! An [`engine`] stores the records. [`digest`] summarizes them, so that owners can compare what they hold: in
 //! [`repair`] regularly, and in [`handoff`] when a node gets new segments. [`collection`] decides when deleted keys are
-//! forgotten.
+//! forgotten. The [`change_log`] tells watches what was stored.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
 
+pub mod change_log;
 pub mod collection;
 pub mod digest;
 pub mod engine;
 mod garbage;
 pub mod handoff;
+mod hints;
 mod pages;
 pub mod repair;
 
@@ -52,8 +54,10 @@ use crate::request::question::{Answer, Ask, Question};
 use crate::ring::layout::{Layout, Phase};
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Segment, Slot, Token};
+use crate::watch::hint::Hint;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use change_log::ChangeLog;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -120,6 +124,7 @@ pub struct Replica<E> {
     writing: RwLock<()>,
     clock: Mutex<Clock>,
     unsynced: Mutex<Unsynced>,
+    change_log: Mutex<Option<ChangeLog>>,
     /// See [`Replica::set_full`].
     full: AtomicBool,
     /// See [`Replica::set_exhausted`].
@@ -166,6 +171,7 @@ impl<E: Engine> Replica<E> {
             writing: RwLock::default(),
             clock: Mutex::new(clock),
             unsynced: Mutex::default(),
+            change_log: Mutex::default(),
             full: AtomicBool::new(false),
             exhausted: AtomicBool::new(false),
         })
@@ -376,12 +382,14 @@ impl<E: Engine> Replica<E> {
             return Ok(Vec::new());
         };
         self.clock().observe(newest);
-        if !self.engine.needs_sync() {
-            return self.engine.merge(entries);
-        }
-        let number = self.unsynced().begin(entries);
+        let number = self.engine.needs_sync().then(|| self.unsynced().begin(entries));
         let merged = self.engine.merge(entries);
-        self.unsynced().merging.remove(&number);
+        if let Some(number) = number {
+            self.unsynced().merging.remove(&number);
+        }
+        let stored =
+            entries.iter().zip(merged.iter().flatten()).filter(|(_, merged)| **merged == Merged::Newer);
+        self.log(stored.map(|(entry, _)| Hint::of(entry.key.clone(), &entry.record)));
         merged
     }
 

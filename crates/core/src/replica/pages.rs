@@ -14,6 +14,18 @@ use std::ops::Bound;
 impl<E: Engine> Replica<E> {
     /// Reads a page of a part of a segment.
     pub(super) fn page(&self, slot: Slot, stretch: &Stretch) -> Result<Handled, StorageError> {
+        let page = self.scan_page(slot, stretch)?;
+        let durable = {
+            let unsynced = self.unsynced();
+            let noted = |(key, _): &(Bytes, Record)| unsynced.notes.contains_key(&Token::of(key));
+            unsynced.notes.is_empty() || planted(Mutant::UnsyncedReported) || !page.records.iter().any(noted)
+        };
+        let answer = Answer::Page(page);
+        Ok(if durable { Handled::Now(answer) } else { Handled::AfterSync(answer) })
+    }
+
+    /// The same, whether or not its records are durable.
+    pub(super) fn scan_page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
         let from = match *stretch.after >= *stretch.prefix && !stretch.after.is_empty() {
             true => Bound::Excluded(&*stretch.after),
             false => Bound::Included(&*stretch.prefix),
@@ -37,13 +49,7 @@ impl<E: Engine> Replica<E> {
         };
         let last = more.first().is_none_or(|(key, _)| !key.starts_with(&stretch.prefix));
         records.iter_mut().for_each(|(_, record)| record.promised = None);
-        let durable = {
-            let unsynced = self.unsynced();
-            let noted = |(key, _): &(Bytes, Record)| unsynced.notes.contains_key(&Token::of(key));
-            unsynced.notes.is_empty() || planted(Mutant::UnsyncedReported) || !records.iter().any(noted)
-        };
-        let answer = Answer::Page(ScanPage { records, last });
-        Ok(if durable { Handled::Now(answer) } else { Handled::AfterSync(answer) })
+        Ok(ScanPage { records, last })
     }
 
     /// A page of a segment, for a node that pulls it. It contains at least every write that was accepted before this

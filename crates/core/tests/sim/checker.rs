@@ -138,6 +138,8 @@ pub(crate) struct Checker {
     lasting: usize,
     /// The time by which values have expired according to each node, in milliseconds.
     shown: BTreeMap<Index, u64>,
+    /// The latest of these times that there ever was.
+    pub(crate) latest_shown_ms: u64,
     /// The first violation.
     pub(crate) failure: Option<String>,
 }
@@ -155,6 +157,7 @@ impl Checker {
             time: 0,
             lasting,
             shown,
+            latest_shown_ms: 0,
             failure: None,
         }
     }
@@ -312,6 +315,22 @@ impl Checker {
     /// The floor for an operation that begins now. The caller hands it in again when the operation ends.
     pub(crate) fn floor(&self, key: usize) -> Version {
         self.keys[key].floor
+    }
+
+    /// Whether a quorum is known to have had this version.
+    pub(crate) fn took_effect(&self, key: usize, version: Version) -> bool {
+        version == Version::ABSENT || self.keys[key].took.contains(&version)
+    }
+
+    /// Whether the key had this value, or none, at the version `floor` or a later one.
+    pub(crate) fn is_current(&self, key: usize, value: Option<&Record>, floor: Version) -> bool {
+        let mut since = self.keys[key].written.range(floor..).map(|(_, record)| record);
+        match value {
+            Some(value) => since.any(|record| record.shown_version() == value.shown_version()),
+            None => {
+                floor == Version::ABSENT || since.any(|record| record.visible(self.latest_shown_ms).is_none())
+            }
+        }
     }
 
     /// Records that a write begins, with its version.
@@ -498,6 +517,7 @@ impl Checker {
 
     /// Records that a node judges values by this time. It may go back only if it was far ahead of all clocks.
     pub(crate) fn shows(&mut self, node: Index, now_ms: u64) {
+        self.latest_shown_ms = self.latest_shown_ms.max(now_ms);
         let shown = self.shown.insert(node, now_ms).unwrap_or_default();
         if (1..=APART_MS.unsigned_abs()).contains(&shown.saturating_sub(now_ms)) {
             self.fail(format!("{node} brings back values that expired {} ms ago", shown - now_ms));

@@ -12,6 +12,7 @@ use crate::faults::Fault;
 use crate::node::{Ended, Process};
 use crate::rest::AFTERGLOW;
 use crate::schedule::{Schedule, Strike};
+use crate::watches::Watcher;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use thrifty_core::ring::layout::{Kind as RingKind, Layout, Member, Replicas, Standing};
@@ -55,6 +56,7 @@ pub(crate) struct Cluster {
     pub(crate) env: Env,
     pub(crate) seats: Vec<Seat>,
     clients: Vec<Client>,
+    pub(crate) watcher: Option<Watcher>,
     pub(crate) ended: BTreeMap<u64, Reply>,
     /// The given schedule, and the faults that have struck so far.
     schedule: Schedule,
@@ -69,8 +71,16 @@ impl Cluster {
         let client = |client| Client::new(schedule.seed, client);
         let clients = (0..env.plan.clients).map(client).collect();
         let (seats, ended, struck) = (Vec::new(), BTreeMap::new(), Vec::new());
-        let mut cluster =
-            Cluster { env, seats, clients, ended, schedule: schedule.clone(), struck, forcing: false };
+        let mut cluster = Cluster {
+            env,
+            seats,
+            clients,
+            watcher: None,
+            ended,
+            schedule: schedule.clone(),
+            struck,
+            forcing: false,
+        };
         let plan = cluster.env.plan.clone();
         cluster.env.note(|| format!("{plan:?}"));
         cluster.found(plan.nodes, plan.replicas, plan.segments);
@@ -241,6 +251,9 @@ impl Cluster {
     /// Runs all phases. Returns the first violation.
     pub(crate) fn run(&mut self) -> Result<(), String> {
         self.start_clients();
+        if self.schedule.watched {
+            self.start_watcher();
+        }
         if let Some(strikes) = self.schedule.strikes.clone() {
             strikes.into_iter().for_each(|strike| self.env.after(strike.at, Event::Strike(strike)));
         } else {
@@ -287,6 +300,9 @@ impl Cluster {
         match event {
             Event::Deliver { from, to, ring, packet } => {
                 let sender = self.seats[from].member.id;
+                if let Packet::Hints { ask_id, hints } = *packet {
+                    return self.poll_ended(sender, ask_id, Some(hints));
+                }
                 let Some(seat) = self.seats.get_mut(to).filter(|seat| seat.alive) else { return };
                 match &mut seat.process {
                     Some(process) => {
@@ -325,6 +341,8 @@ impl Cluster {
                 self.crash(index);
                 self.restart_later(index, 60 * SECOND);
             }
+            Event::Watcher => self.wake_watcher(),
+            Event::PollFailed(owner, ask_id) => self.poll_ended(owner, ask_id, None),
             Event::Client(client) => self.send_request(client),
             Event::Replied { command, reply } => self.replied(command, Some(reply)),
             Event::GivenUp(command) => self.replied(command, None),
@@ -418,6 +436,7 @@ impl Cluster {
     }
 
     fn replied(&mut self, command: u64, reply: Option<Reply>) {
+        self.read_ended(command, reply);
         if let Some(reply) = reply {
             self.ended.entry(command).or_insert(reply);
         }

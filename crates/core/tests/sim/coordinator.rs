@@ -45,6 +45,16 @@ enum Running {
 }
 
 impl Running {
+    /// The record that a read has returned, also after it has unlocked its key.
+    fn found(&self) -> Option<Option<Record>> {
+        let outcome = match self {
+            Running::Read(read) => read.outcome()?.clone(),
+            Running::Update(update) => update.outcome()?.clone().map(|updated| updated.record),
+            Running::Write(..) | Running::Scan(_) => return None,
+        };
+        if let Outcome::Done(record, _) = outcome { Some(record) } else { None }
+    }
+
     fn machine(&mut self) -> &mut dyn Machine {
         match self {
             Running::Write(write, _) => &mut **write,
@@ -300,6 +310,7 @@ impl Process {
             self.perform(asked.operation, actions, env);
             self.conclude(asked.operation, env);
         }
+        self.release_polls(env);
         self.schedule_deadline_check(env);
     }
 
@@ -446,6 +457,9 @@ impl Process {
         };
         let Some(operation) = self.requests.operations.remove(&number) else { return };
         self.requests.asked.retain(|_, asked| asked.operation != number);
+        if let Some(found) = env.watched.get_mut(&number) {
+            *found = operation.running.found().map(|record| Record::as_read(record, now_ms));
+        }
         if operation.from == self.index {
             env.after(0, Event::Replied { command: number, reply });
         } else {

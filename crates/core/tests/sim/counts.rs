@@ -108,11 +108,19 @@ kinds! {
     Unlocked = "reads that had to unlock a key",
     LeaverUnlocked = "keys unlocked by a leaving node",
     CollectorUnlocked = "keys unlocked by the collector",
+    WatchedChange = "changes reported by watches",
+    WatchedExpiry = "expiries reported by watches",
+    WatchReset = "watches that began with the current values",
+    WatchResumed = "watches that continued from a marker",
     NothingDone = "requests refused, nothing done",
     NoAnswer = "requests without a reply",
 }
 
 impl Kind {
+    /// The events that need a watch.
+    pub(crate) const OF_WATCHES: [Kind; 4] =
+        [Kind::WatchedChange, Kind::WatchedExpiry, Kind::WatchReset, Kind::WatchResumed];
+
     /// The number of seeds of which at least 15 should have this event. If it is missing from that many seeds, that
     /// isn't bad luck.
     pub(crate) fn expected_within(self) -> u64 {

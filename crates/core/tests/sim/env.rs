@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Arc;
-use thrifty_core::record::Version;
+use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::collection;
 use thrifty_core::replica::digest::{Digest, Parts};
@@ -26,6 +26,7 @@ use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::node::{Moment, NodeId, RingId};
 use thrifty_core::ring::token::{Epoch, Segment};
+use thrifty_core::watch::hint::{Hints, Poll};
 
 /// Microseconds since the start of the run.
 pub(crate) type Micros = u64;
@@ -91,6 +92,10 @@ pub(crate) enum Packet {
     Collect { ask_id: u64, epoch: Epoch, ask: collection::CollectionTask },
     /// Its reply.
     Collected { ask_id: u64, answer: collection::CollectionResult },
+    /// A watch asks an owner for hints.
+    Poll { ask_id: u64, poll: Poll },
+    /// Its reply.
+    Hints { ask_id: u64, hints: Hints },
     /// Asks the receiver to coordinate a request.
     Forward(Command),
     /// The outcome of a forwarded request.
@@ -131,6 +136,10 @@ pub(crate) enum Event {
     Stop(Index),
     /// A client sends its next request.
     Client(usize),
+    /// The client that watches keys takes its next step.
+    Watcher,
+    /// The poll with this id fails, unless its owner has answered it.
+    PollFailed(NodeId, u64),
     /// A client's request ended.
     Replied {
         command: u64,
@@ -220,6 +229,8 @@ pub(crate) struct Env {
     pub(crate) progress: BTreeMap<Index, Vec<Micros>>,
     /// The writes that were acknowledged at `ONE`. Perhaps only one owner has each of them.
     pub(crate) one_has: BTreeSet<Version>,
+    /// The running reads of a watch, with what their coordinators have found.
+    pub(crate) watched: BTreeMap<u64, Option<Record>>,
     pub(crate) counts: Counts,
     pub(crate) trace: Trace,
     /// Set when the healing phase begins. No faults happen from then on.
@@ -248,6 +259,7 @@ impl Env {
             fate,
             progress: BTreeMap::new(),
             one_has: BTreeSet::new(),
+            watched: BTreeMap::new(),
             counts: Counts::default(),
             trace: Trace { on: traced, ..Trace::default() },
             healed: false,

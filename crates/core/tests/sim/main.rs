@@ -25,6 +25,7 @@
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
 //! | `long_lived` | what users rely on in a ring that lives for days |
 //! | `locks` | keys as locks while one clock is wrong |
+//! | `watches` | a client that watches keys, and what it must get |
 //! | `checker`, `linear`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
 //!
@@ -55,6 +56,7 @@ mod shrink;
 mod strikes;
 mod transfer;
 mod trouble;
+mod watches;
 
 use cluster::Cluster;
 use counts::{Counts, Kind};
@@ -85,7 +87,7 @@ fn run(schedule: &Schedule, traced: bool) -> (Result<(), String>, Cluster) {
 }
 
 /// Runs seeds on all cores until one fails. Returns that seed with the reason, and what was counted.
-fn run_all(first: u64, many: u64) -> (Option<(u64, String)>, Counts) {
+fn run_all(schedule_of: fn(u64) -> Schedule, first: u64, many: u64) -> (Option<(u64, String)>, Counts) {
     let next = AtomicU64::new(first);
     let found = Mutex::new((None::<(u64, String)>, Counts::default()));
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get());
@@ -96,7 +98,7 @@ fn run_all(first: u64, many: u64) -> (Option<(u64, String)>, Counts) {
             if seed >= first + many || found.lock().expect(UNPOISONED).0.is_some() {
                 break;
             }
-            let (result, cluster) = run(&Schedule::of(seed), false);
+            let (result, cluster) = run(&schedule_of(seed), false);
             counts.merge(&cluster.env.counts);
             if let Err(why) = result {
                 found.lock().expect(UNPOISONED).0 = Some((seed, why));
@@ -111,13 +113,13 @@ fn run_all(first: u64, many: u64) -> (Option<(u64, String)>, Counts) {
 }
 
 /// Shrinks the schedule of a failing seed.
-fn shrunk(seed: u64) -> Schedule {
+fn shrunk(schedule: Schedule) -> Schedule {
     // Panics are caught and reported as failures. Their usual output would drown the trace.
     std::panic::set_hook(Box::new(|_| {}));
-    let (_, whole) = run(&Schedule::of(seed), false);
+    let (_, whole) = run(&schedule, false);
     let fails = |schedule: &Schedule| run(schedule, false).0.is_err();
     let happened = whole.happened();
-    let short = if fails(&happened) { Shrinker::shrink(happened, fails) } else { Schedule::of(seed) };
+    let short = if fails(&happened) { Shrinker::shrink(happened, fails) } else { schedule };
     let _ = std::panic::take_hook();
     short
 }
@@ -143,17 +145,29 @@ fn simulate() {
         assert!(run(&schedule, false).0.is_ok(), "{}", report_failure(&schedule));
         return;
     }
+    check_seeds(Schedule::of);
+}
+
+/// The reads of a watch repair keys, which hides some bugs. So each seed runs both without a watch and with one.
+#[test]
+fn simulate_with_a_watch() {
+    check_seeds(Schedule::watched);
+}
+
+fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 200));
     let begun = Instant::now();
-    let (failed, counts) = run_all(first, many);
+    let (failed, counts) = run_all(schedule_of, first, many);
     let seconds = begun.elapsed().as_secs_f64();
     eprint!("{counts}");
     eprintln!("{many} seeds in {seconds:.1} s: {:.0} seeds/s", many as f64 / seconds);
     if let Some((seed, why)) = failed {
         eprintln!("seed {seed}: {why}\nnow shrinking it");
-        panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(seed)));
+        panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
-    let never = Kind::ALL.iter().filter(|kind| counts.of(**kind) == 0 && many >= kind.expected_within());
+    let expected =
+        Kind::ALL.iter().filter(|kind| Kind::OF_WATCHES.contains(kind) == schedule_of(first).watched);
+    let never = expected.filter(|kind| counts.of(**kind) == 0 && many >= kind.expected_within());
     let never: Vec<_> = never.map(|kind| kind.name()).collect();
     assert!(never.is_empty(), "never happened: {never:?}");
 }
@@ -161,7 +175,7 @@ fn simulate() {
 #[test]
 fn same_seed_gives_same_trace() {
     for seed in 0..20 {
-        let [one, two] = [(); 2].map(|()| run(&Schedule::of(seed), true).1.env);
+        let [one, two] = [(); 2].map(|()| run(&Schedule::watched(seed), true).1.env);
         assert_eq!(one.trace.hash, two.trace.hash, "seed {seed}");
         assert_eq!(one.trace.tail, two.trace.tail, "seed {seed}");
         assert_eq!(one.counts, two.counts, "seed {seed}");
@@ -238,9 +252,13 @@ fn every_mutant_is_caught() {
     use thrifty_core::mutants::{Mutant, plant};
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000));
     let only = std::env::var("THRIFTY_SIM_MUTANT").ok();
-    let mutants =
-        Mutant::SIMULATED.into_iter().filter(|m| only.as_ref().is_none_or(|only| format!("{m:?}") == *only));
+    let mutants = Mutant::SIMULATED
+        .into_iter()
+        .chain(Mutant::WATCHES)
+        .filter(|m| only.as_ref().is_none_or(|only| format!("{m:?}") == *only));
     let mutants: Vec<Mutant> = mutants.collect();
+    let schedule =
+        |mutant, seed| Schedule { watched: Mutant::WATCHES.contains(&mutant), ..Schedule::of(seed) };
     // Panics are caught and reported as failures. Their usual output would drown the table.
     std::panic::set_hook(Box::new(|_| {}));
     let next = AtomicU64::new(0);
@@ -255,7 +273,7 @@ fn every_mutant_is_caught() {
             let mut failures = (first..)
                 .filter(fits)
                 .take(many as usize)
-                .filter_map(|seed| run(&Schedule::of(seed), false).0.err().map(|why| (seed, why)));
+                .filter_map(|seed| run(&schedule(mutant, seed), false).0.err().map(|why| (seed, why)));
             let failure = failures.next();
             if setting("THRIFTY_SIM_MUTANT_RATE", 0) > 0 {
                 // For tuning the schedules: the first failure is luck, the number of failures is not.
@@ -288,7 +306,7 @@ fn every_mutant_is_caught() {
     assert!(caught.iter().all(Option::is_some), "some mutants were not caught");
     // A seed that also fails without the mutant has caught nothing.
     for (mutant, (seed, _)) in mutants.iter().zip(caught.iter().flatten()) {
-        let (control, _) = run(&Schedule::of(*seed), false);
+        let (control, _) = run(&schedule(*mutant, *seed), false);
         assert_eq!(control, Ok(()), "seed {seed} caught {mutant:?}, but fails without it");
     }
 }

@@ -13,6 +13,7 @@ use crate::handoff::Handoff;
 use crate::long_lived;
 use crate::repair::Repair;
 use crate::transfer::Transfer;
+use crate::watches::Waiting;
 use bytes::Bytes;
 use std::sync::Arc;
 use thrifty_core::mutants::{Mutant, planted};
@@ -81,6 +82,7 @@ pub(crate) struct Process {
     /// When the next repair round starts.
     pub(crate) repair_at: Micros,
     pub(crate) collecting: Collecting,
+    pub(crate) polls: Vec<Waiting>,
     sync_due: bool,
     deadline_check_due: bool,
     early: Vec<Early>,
@@ -129,6 +131,7 @@ impl Process {
             fails_after: None,
             repair_at: 0,
             collecting: Collecting::default(),
+            polls: Vec::new(),
             sync_due: false,
             deadline_check_due: false,
             early: Vec::new(),
@@ -313,6 +316,8 @@ impl Process {
             }
             Packet::Collect { ask_id, epoch, ask } => self.serve_collector(from, ask_id, epoch, ask, env),
             Packet::Collected { ask_id, answer } => self.collected(ask_id, answer, env),
+            Packet::Poll { ask_id, poll } => self.serve_poll(from, ask_id, poll, env),
+            Packet::Hints { .. } => unreachable!("the cluster gives them to the watch"),
             Packet::Forward(command) => self.forwarded(from, command, env),
             Packet::Done { command, reply } => self.forward_ended(command, reply, env),
         }

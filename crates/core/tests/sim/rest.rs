@@ -35,6 +35,7 @@ impl Cluster {
         if let Some(difference) = self.difference() {
             return Err(format!("owners still differ: {difference}\n{}", self.describe()));
         }
+        self.watch_at_last()?;
         if self.env.plan.collects {
             self.forget_at_last()?;
         }

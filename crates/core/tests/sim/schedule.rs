@@ -33,6 +33,8 @@ pub(crate) struct Strike {
 pub(crate) struct Schedule {
     pub(crate) seed: u64,
     pub(crate) salt: u64,
+    /// Whether a client watches keys.
+    pub(crate) watched: bool,
     /// When the faults end; `None` to use the seed's time.
     pub(crate) until: Option<Micros>,
     /// The clients that send requests; `None` for all.
@@ -49,6 +51,11 @@ impl Schedule {
         Schedule { seed, ..Schedule::default() }
     }
 
+    /// The same with a client that watches keys.
+    pub(crate) fn watched(seed: u64) -> Self {
+        Schedule { watched: true, ..Schedule::of(seed) }
+    }
+
     /// Parses the output of [`Display`](fmt::Display).
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut schedule = Schedule::default();
@@ -59,6 +66,7 @@ impl Schedule {
             match words[0] {
                 "seed" => schedule.seed = number(1)?,
                 "salt" => schedule.salt = number(1)?,
+                "watched" => schedule.watched = true,
                 "until" => schedule.until = Some(number(1)?),
                 "clients" => {
                     let clients: Result<Vec<_>, _> = (1..words.len()).map(number).collect();
@@ -88,6 +96,9 @@ impl fmt::Display for Schedule {
         if self.salt != 0 {
             writeln!(f, "salt {}", self.salt)?;
         }
+        if self.watched {
+            writeln!(f, "watched")?;
+        }
         if let Some(until) = self.until {
             writeln!(f, "until {until}")?;
         }
@@ -115,6 +126,7 @@ fn schedule_survives_formatting_and_parsing() {
     let whole = Schedule {
         seed: 5,
         salt: 2,
+        watched: true,
         until: Some(9),
         clients: Some(vec![0, 3]),
         calm: vec!["late"],

@@ -1,0 +1,80 @@
+//! How a replica answers the polls of [watches](crate::watch). Hints need not be durable, since no client sees them.
+
+use super::Replica;
+use super::change_log::ChangeLog;
+use crate::record::Version;
+use crate::replica::engine::{Engine, StorageError};
+use crate::request::question::Stretch;
+use crate::watch::hint::{Extent, Hint, Hints, Listed, Poll, RingKey, Scope};
+use bytes::Bytes;
+use std::sync::{MutexGuard, PoisonError};
+
+/// The most segments in one page of a listing. Each may need a read from the disk, even if it has no such key.
+const SEGMENTS: usize = 256;
+
+impl<E: Engine> Replica<E> {
+    /// The change log. The driver puts one here at the first poll, and removes it some time after the last.
+    pub fn change_log(&self) -> MutexGuard<'_, Option<ChangeLog>> {
+        self.change_log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Logs changes that are visible already. The caller still holds the guard of its write.
+    pub(super) fn log(&self, hints: impl Iterator<Item = Hint>) {
+        if let Some(log) = &mut *self.change_log() {
+            hints.filter(|hint| hint.version != Version::ABSENT).for_each(|hint| log.push(hint));
+        }
+    }
+
+    /// Answers a poll at once, with about `max_bytes` of changes and as many of listed records; `None` without a log.
+    /// Blocks only if the poll asks for a listing.
+    pub fn hints(&self, poll: &Poll, max_bytes: usize) -> Result<Option<Hints>, StorageError> {
+        // The position comes before the listing, so that no record is missing from both.
+        let Some(from) = poll.from.or_else(|| self.change_log().as_ref().map(ChangeLog::end)) else {
+            return Ok(None);
+        };
+        let listed =
+            poll.list_after.as_ref().map(|after| self.list(&poll.scope, after, max_bytes)).transpose()?;
+        if listed.is_some() {
+            // A write in progress may be in the listing, and not yet in the log.
+            drop(self.writing.write());
+        }
+        let epoch = self.layout().epoch;
+        Ok(self.change_log().as_ref().map(|log| {
+            let (changed, next, extent) = log.read(&poll.scope, from, max_bytes);
+            Hints { epoch, changed, next, extent, listed: listed.filter(|_| extent == Extent::All) }
+        }))
+    }
+
+    fn list(
+        &self,
+        scope: &Scope,
+        (first, after): &RingKey,
+        max_bytes: usize,
+    ) -> Result<Listed, StorageError> {
+        let (layout, is_key) = (self.layout(), matches!(scope, Scope::Key(_)));
+        let segments = scope.segments(&layout).filter(|segment| segment >= first);
+        let (mut hints, mut bytes) = (Vec::new(), 0);
+        for (count, slot) in segments.filter_map(|segment| layout.slot(self.me, segment)).enumerate() {
+            let segment = slot.segment;
+            if count == SEGMENTS || bytes > max_bytes {
+                return Ok(Listed { hints, next: Some((segment, Bytes::new())) });
+            }
+            let after = if segment == *first { after.clone() } else { Bytes::new() };
+            // A key is the first one with itself as prefix.
+            let (prefix, max_bytes) = (scope.bytes().clone(), if is_key { 0 } else { max_bytes });
+            let page =
+                self.scan_page(slot, &Stretch { segment, prefix, after, keys_only: true, max_bytes })?;
+            let next =
+                page.records.last().filter(|_| !page.last && !is_key).map(|(key, _)| (segment, key.clone()));
+            let found = page.records.into_iter().map(|(key, record)| Hint::of(key, &record));
+            for hint in found.filter(|hint| hint.version != Version::ABSENT && scope.contains(&hint.key)) {
+                bytes += hint.bytes();
+                hints.push(hint);
+            }
+            if next.is_some() {
+                return Ok(Listed { hints, next });
+            }
+        }
+        Ok(Listed { hints, next: None })
+    }
+}

@@ -1,0 +1,360 @@
+//! The keys of one watch: which values its client has, and which keys have to be read, when.
+//!
+//! One read of a key runs at a time. Reads are linearizable, so the versions that they return never go back.
+
+use super::feed::Unreported;
+use super::hint::{Hint, HintKind, RingKey};
+use crate::mutants::{Mutant, planted};
+use crate::record::{Record, Version};
+use crate::ring::node::Moment;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The pause before a key is read again. It doubles each time, up to [`LONGEST_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
+
+/// See [`FIRST_PAUSE`].
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// A hint is given up if no read has returned its version for this long. Repair would have spread the record by then.
+const HINT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A key is read this long after its value has expired here, because the clock of its coordinator may be behind.
+const AFTER_EXPIRY: Duration = Duration::from_millis(20);
+
+/// The memory for a key besides its bytes, in trees whose nodes are half full.
+const KEY_BYTES: usize = 240;
+
+/// The further memory for a key that has to be read.
+const PENDING_BYTES: usize = 400;
+
+/// The order of a key's records: the version, and whether the value is gone.
+type Rank = (Version, bool);
+
+/// Why a key is read. Changes come first, so that a long listing doesn't delay them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Reason {
+    Change,
+    Listing,
+}
+
+/// What the client has of a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Known {
+    Nothing,
+    /// It may have any value from before its marker.
+    Unsure,
+    /// The value of this version. `shown` is its version for clients, if this watch has reported it.
+    Value {
+        version: Version,
+        shown: Option<Version>,
+        expires_at_ms: Option<u64>,
+    },
+}
+
+#[derive(Debug)]
+struct Key {
+    known: Known,
+    pending: Option<Box<Pending>>,
+}
+
+/// A key that has to be read.
+#[derive(Debug, Default)]
+struct Pending {
+    hints: Vec<OpenHint>,
+    /// Its place in a queue.
+    queued: Option<(Reason, Moment)>,
+    /// The number of the read that is running.
+    reading: Option<u64>,
+    pause: Duration,
+    /// See [`Keys::await_pending`].
+    is_awaited: bool,
+}
+
+/// A hint that is not done.
+#[derive(Debug)]
+struct OpenHint {
+    answer: Arc<Unreported>,
+    /// What a read has to return at least; `None` if any read will do that begins later.
+    rank: Option<Rank>,
+    /// When the first read after it began.
+    tried: Option<Moment>,
+}
+
+/// What follows from a read.
+#[derive(Default)]
+pub(super) struct Finding {
+    /// Whether the client has to get the record.
+    pub(super) is_news: bool,
+    /// The ids of the feeds of which a hint was given up.
+    pub(super) given_up: Vec<u64>,
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    /// Whether the client may have values of keys that are not here.
+    pub(super) is_partial: bool,
+    all: BTreeMap<RingKey, Key>,
+    /// The keys to read, for each [`Reason`], by when.
+    queues: [BTreeSet<(Moment, RingKey)>; 2],
+    /// The client's values that will expire, by when.
+    expiring: BTreeSet<(u64, RingKey)>,
+    /// Those whose time has come, until they were read.
+    expired: BTreeSet<(u64, RingKey)>,
+    awaited: usize,
+    bytes: usize,
+}
+
+impl Keys {
+    /// Takes a hint of an owner's answer.
+    pub(super) fn hinted(
+        &mut self,
+        at: &RingKey,
+        hint: &Hint,
+        answer: &Arc<Unreported>,
+        reason: Reason,
+        now: Moment,
+    ) {
+        let rank = (hint.version, !matches!(hint.kind, HintKind::Value(_)));
+        match (self.all.get_mut(at), hint.kind) {
+            (Some(Key { known: Known::Value { version, .. }, .. }), _) if (*version, false) >= rank => {}
+            (None, HintKind::Collected) if !self.is_partial => {}
+            (key, HintKind::Collected) => {
+                // No read can return this version any more.
+                let open = key.and_then(|key| key.pending.as_mut()).into_iter().flat_map(|it| &mut it.hints);
+                open.filter(|open| open.rank <= Some(rank))
+                    .for_each(|open| (open.rank, open.tried) = (None, None));
+                self.open(at, None, answer, reason, now);
+            }
+            _ => self.open(at, Some(rank), answer, reason, now),
+        }
+    }
+
+    /// Reads the keys in a range again that an owner `lacks`. They may have been deleted and collected.
+    pub(super) fn doubt(
+        &mut self,
+        after: &RingKey,
+        last: Option<&RingKey>,
+        lacks: impl Fn(&RingKey) -> bool,
+        answer: &Arc<Unreported>,
+        now: Moment,
+    ) {
+        let later = self.all.range((Bound::Excluded(after), Bound::Unbounded)).map(|(at, _)| at);
+        let within = later.take_while(|at| last.is_none_or(|last| *at <= last));
+        for at in within.filter(|at| lacks(at)).cloned().collect::<Vec<_>>() {
+            self.open(&at, None, answer, Reason::Listing, now);
+        }
+    }
+
+    /// Notes that the client got this value or a newer one before its marker.
+    pub(super) fn had(&mut self, at: &RingKey, version: Version, expires_at_ms: Option<u64>) {
+        let key = self.key(at);
+        let is_newer = !matches!(key.known, Known::Value { version: known, .. } if known >= version);
+        if is_newer && key.pending.is_none() {
+            self.know(at, Known::Value { version, shown: None, expires_at_ms });
+        }
+    }
+
+    /// Queues the keys whose values have expired by the time `now_ms`.
+    pub(super) fn expire(&mut self, now: Moment, now_ms: u64) {
+        while self.next_expiry_ms().is_some_and(|at_ms| at_ms <= now_ms)
+            && let Some((at_ms, at)) = self.expiring.pop_first()
+        {
+            self.queue(&at, Reason::Change, now + AFTER_EXPIRY);
+            self.expired.insert((at_ms, at));
+        }
+    }
+
+    /// Takes up to `most` keys that are due, for the read with this number.
+    pub(super) fn take_due(&mut self, number: u64, most: usize, now: Moment) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        // A listing gets a part, so that it ends even if changes never do.
+        for (reason, most) in [(Reason::Listing, most / 4), (Reason::Change, most), (Reason::Listing, most)] {
+            while keys.len() < most
+                && self.queues[reason as usize].first().is_some_and(|(due, _)| *due <= now)
+                && let Some((_, at)) = self.queues[reason as usize].pop_first()
+            {
+                let pending = self.pending(&at);
+                (pending.queued, pending.reading) = (None, Some(number));
+                pending.hints.iter_mut().for_each(|hint| _ = hint.tried.get_or_insert(now));
+                keys.push(at.1);
+            }
+        }
+        keys
+    }
+
+    /// Takes the result of the read with this number; `None` if it failed.
+    pub(super) fn read(
+        &mut self,
+        number: u64,
+        at: &RingKey,
+        record: Option<&Record>,
+        now: Moment,
+    ) -> Finding {
+        let Some(Key { known, pending: Some(pending) }) = self.all.get_mut(at) else {
+            return Finding::default();
+        };
+        if pending.reading.take_if(|reading| *reading == number).is_none() {
+            return Finding::default();
+        }
+        let Some(record) = record else {
+            pending.hints.iter_mut().for_each(|hint| hint.tried = None);
+            let again = now + pending.back_off();
+            self.queue(at, Reason::Change, again);
+            return Finding::default();
+        };
+        let Record { version, expires_at_ms, .. } = *record;
+        let shown = record.value.as_ref().map(|_| record.shown_version());
+        let is_news = match *known {
+            Known::Nothing => shown.is_some(),
+            Known::Unsure | Known::Value { shown: None, .. } => true,
+            Known::Value { shown: before, .. } => before != shown,
+        };
+        self.awaited -= usize::from(std::mem::take(&mut pending.is_awaited));
+        let (given_up, again) = (pending.close((version, shown.is_none()), now), pending.next_read(now));
+        self.know(at, shown.map_or(Known::Nothing, |_| Known::Value { version, shown, expires_at_ms }));
+        match again {
+            Some(again) => self.queue(at, Reason::Change, again),
+            None => self.finish(at),
+        }
+        Finding { is_news, given_up }
+    }
+
+    /// From now on, [`Keys::awaits_any`] is true until each key that is pending now was read.
+    pub(super) fn await_pending(&mut self) {
+        for pending in self.all.values_mut().filter_map(|key| key.pending.as_mut()) {
+            pending.is_awaited = true;
+            self.awaited += 1;
+        }
+    }
+
+    pub(super) fn awaits_any(&self) -> bool {
+        self.awaited > 0
+    }
+
+    /// How many keys wait to be read for this reason.
+    pub(super) fn queued(&self, reason: Reason) -> usize {
+        self.queues[reason as usize].len()
+    }
+
+    /// When the next read is due.
+    pub(super) fn next_read(&self) -> Option<Moment> {
+        self.queues.iter().filter_map(|queue| Some(queue.first()?.0)).min()
+    }
+
+    /// When [`Keys::expire`] has something to do.
+    pub(super) fn next_expiry_ms(&self) -> Option<u64> {
+        self.expiring.first().map(|(at_ms, _)| *at_ms).filter(|_| !planted(Mutant::ExpiryUnwatched))
+    }
+
+    /// When the first of the client's values expires, or has expired.
+    pub(super) fn first_expiry_ms(&self) -> u64 {
+        let first = self.expired.first().into_iter().chain(self.expiring.first());
+        first.map(|(at_ms, _)| *at_ms).min().unwrap_or(u64::MAX)
+    }
+
+    /// The memory for all keys.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn open(
+        &mut self,
+        at: &RingKey,
+        rank: Option<Rank>,
+        answer: &Arc<Unreported>,
+        reason: Reason,
+        now: Moment,
+    ) {
+        let hints = &mut self.pending(at).hints;
+        let is_alike = |open: &&mut OpenHint| {
+            open.tried.is_none() && open.answer.feed == answer.feed && open.rank.is_some() == rank.is_some()
+        };
+        match hints.iter_mut().find(is_alike) {
+            Some(open) => open.rank = open.rank.max(rank),
+            None => hints.push(OpenHint { answer: answer.clone(), rank, tried: None }),
+        }
+        self.queue(at, reason, now);
+    }
+
+    /// Queues a key, unless it is being read or has a better place already.
+    fn queue(&mut self, at: &RingKey, reason: Reason, due: Moment) {
+        let pending = self.pending(at);
+        if pending.reading.is_some() || pending.queued.is_some_and(|queued| queued <= (reason, due)) {
+            return;
+        }
+        if let Some((reason, due)) = pending.queued.replace((reason, due)) {
+            self.queues[reason as usize].remove(&(due, at.clone()));
+        }
+        self.queues[reason as usize].insert((due, at.clone()));
+    }
+
+    fn know(&mut self, at: &RingKey, known: Known) {
+        let expiry = |known| match known {
+            Known::Value { expires_at_ms, .. } => expires_at_ms.map(|at_ms| (at_ms, at.clone())),
+            Known::Nothing | Known::Unsure => None,
+        };
+        if let Some(old) = expiry(std::mem::replace(&mut self.key(at).known, known)) {
+            self.expiring.remove(&old);
+            self.expired.remove(&old);
+        }
+        self.expiring.extend(expiry(known));
+    }
+
+    /// Ends the reads of a key. Without a value it is forgotten, so deleted keys take no memory.
+    fn finish(&mut self, at: &RingKey) {
+        self.bytes -= PENDING_BYTES;
+        let key = self.key(at);
+        key.pending = None;
+        if key.known == Known::Nothing {
+            self.all.remove(at);
+            self.bytes -= KEY_BYTES + at.1.len();
+        }
+    }
+
+    fn key(&mut self, at: &RingKey) -> &mut Key {
+        self.key_and_bytes(at).0
+    }
+
+    fn pending(&mut self, at: &RingKey) -> &mut Pending {
+        let (key, bytes) = self.key_and_bytes(at);
+        key.pending.get_or_insert_with(|| {
+            *bytes += PENDING_BYTES;
+            Box::default()
+        })
+    }
+
+    /// A key, which is added if it is new, and the count of the memory.
+    fn key_and_bytes(&mut self, at: &RingKey) -> (&mut Key, &mut usize) {
+        let key = self.all.entry(at.clone()).or_insert_with(|| {
+            self.bytes += KEY_BYTES + at.1.len();
+            Key { known: if self.is_partial { Known::Unsure } else { Known::Nothing }, pending: None }
+        });
+        (key, &mut self.bytes)
+    }
+}
+
+impl Pending {
+    /// Removes the hints that are done after a read of this rank, and those that are given up. Returns the feeds of
+    /// the latter.
+    fn close(&mut self, read: Rank, now: Moment) -> Vec<u64> {
+        self.hints.retain(|hint| hint.rank.map_or(hint.tried.is_none(), |rank| rank > read));
+        let is_old = |hint: &mut OpenHint| hint.tried.is_some_and(|tried| now >= tried + HINT_TIMEOUT);
+        self.hints.extract_if(.., is_old).map(|hint| hint.answer.feed).collect()
+    }
+
+    /// When to read the key again, if any hints are left.
+    fn next_read(&mut self, now: Moment) -> Option<Moment> {
+        let has_new = self.hints.iter().any(|hint| hint.tried.is_none());
+        (!self.hints.is_empty()).then(|| if has_new { now } else { now + self.back_off() })
+    }
+
+    fn back_off(&mut self) -> Duration {
+        self.pause = (self.pause * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);
+        self.pause
+    }
+}

@@ -1,0 +1,354 @@
+//! One watch, as the node drives it that serves the client: hints and results of reads go in, events come out.
+//!
+//! The watch asks each owner of its keys for [hints](hint). An owner first lists the records that it has, and then
+//! names each one that it stores. A hint is never shown. The watch reads the key at QUORUM, and reports what the read
+//! returned if the client doesn't have it. A hint is done when a read has returned its version or a newer one.
+//!
+//! **The invariant** is about each owner alone: every record that it had at its position in the [`Marker`] was
+//! reported, or a newer one. An acknowledged write is on W of n owners. So any n − W + 1 owners of each segment are
+//! *enough*: one of them has a hint of that write.
+//!
+//! An owner lists its records again if its log has a gap, or if it gets new segments. The other owners go on meanwhile,
+//! and the client only gets what differs.
+//!
+//! **From a marker**, the watch doesn't know which values the client has. It needs to, for their expiry and for later
+//! listings. So the owners list their records here, too. By the invariant, the client has those that are not in the log
+//! after the marker. If the logs of too few owners reach back that far, the watch begins with [`Event::Reset`].
+//!
+//! | module | what it has |
+//! | --- | --- |
+//! | [`hint`] | the messages between a watch and an owner |
+//! | `feed` | the state of one owner |
+//! | `keys` | the state of each key |
+//! | `marker` | what a client needs to continue |
+
+mod feed;
+pub mod hint;
+mod keys;
+mod marker;
+
+pub use marker::Marker;
+
+use crate::mutants::{Mutant, planted};
+use crate::record::Record;
+use crate::request::quorum::{Owners, everyone, majority};
+use crate::ring::layout::Layout;
+use crate::ring::node::{Moment, NodeId};
+use crate::ring::token::Epoch;
+use bytes::Bytes;
+use feed::Feed;
+use hint::{Hint, HintKind, Hints, Poll, RingKey, Scope};
+use keys::{Keys, Reason};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A watch has stalled if too few owners have answered for this long, or if all its reads have failed. Its client
+/// should then try another node.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+
+/// While so many listed keys wait to be read, the owners list no more.
+const MOST_LISTED: usize = 4096;
+
+/// While so many changed keys wait to be read, further hints stay in the owners' logs.
+const MOST_CHANGED: usize = 16_384;
+
+/// What a watch tells its client.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Event {
+    /// The current values follow. At the next [`Event::Synced`], the client drops the keys that were not among them.
+    Reset,
+    /// A key has this record. It has no value if the key was deleted or has expired.
+    Changed(Bytes, Record),
+    /// The client has all writes that were acknowledged before the watch began.
+    Synced,
+}
+
+/// What the driver has to do for a watch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum WatchAction {
+    /// Send this to an owner, and pass the answer to [`Watch::answered`] with this number. The watch no longer waits
+    /// for earlier answers of that owner.
+    Poll(NodeId, u64, Poll),
+    /// Read these keys at QUORUM, and pass each result to [`Watch::read`] with this number.
+    Read(u64, Vec<Bytes>),
+}
+
+/// How far a watch is with its beginning.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Progress {
+    /// Too few owners have listed their records.
+    Listing,
+    /// Some of the listed keys were not read yet.
+    Reading,
+    Synced,
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Watch {
+    scope: Scope,
+    layout: Arc<Layout>,
+    /// The owners that answer reads, for each segment of the scope. Many segments have the same ones.
+    read_sets: BTreeSet<Owners>,
+    feeds: BTreeMap<NodeId, Feed>,
+    keys: Keys,
+    progress: Progress,
+    /// If it continues from a marker: none of the client's values from before expires earlier than this.
+    resumed_expiry_ms: Option<u64>,
+    events: VecDeque<Event>,
+    /// The last marker that the client got.
+    marker: Marker,
+    /// The number of the last poll or read.
+    number: u64,
+    /// Since when too few owners answer.
+    polls_fail: Option<Moment>,
+    /// Since when reads fail.
+    reads_fail: Option<Moment>,
+}
+
+impl Watch {
+    /// A watch that continues from a marker if it can, and otherwise begins with the current values.
+    pub fn start(scope: Scope, marker: Marker, layout: Arc<Layout>) -> Self {
+        let (read_sets, acquired) = owners(&scope, &layout);
+        let feed = |(id, acquired)| {
+            let holds = marker.ring == layout.ring.0 as u32 && acquired <= marker.epoch;
+            (id, Feed::new(marker.position_of(id).filter(|_| holds)))
+        };
+        let mut watch = Watch {
+            feeds: acquired.into_iter().map(feed).collect(),
+            scope,
+            layout,
+            read_sets,
+            keys: Keys::default(),
+            progress: Progress::Listing,
+            resumed_expiry_ms: Some(marker.first_expiry_ms),
+            events: VecDeque::new(),
+            marker,
+            number: 0,
+            polls_fail: None,
+            reads_fail: None,
+        };
+        watch.keys.is_partial = true;
+        watch
+    }
+
+    /// Does what is due, and starts up to `reads` reads. To be called after anything has happened, and at the returned
+    /// moment. `now_ms` is the ring's time.
+    pub fn advance(&mut self, now: Moment, now_ms: u64, reads: usize, out: &mut Vec<WatchAction>) -> Moment {
+        self.keys.expire(now, now_ms);
+        self.begin();
+        let next_poll = self.poll(now, out);
+        self.number += 1;
+        let keys = self.keys.take_due(self.number, reads, now);
+        let next_read = self.keys.next_read().filter(|_| keys.len() < reads);
+        out.extend((!keys.is_empty()).then_some(WatchAction::Read(self.number, keys)));
+        let is_blind =
+            self.feeds.values().any(Feed::is_failing) && !self.are_enough(|feed| !feed.is_failing());
+        self.polls_fail = is_blind.then(|| self.polls_fail.unwrap_or(now));
+        let next_expiry = self.keys.next_expiry_ms().map(|at_ms| now + Duration::from_millis(at_ms - now_ms));
+        [next_poll, next_read, next_expiry, self.stalls_at()]
+            .into_iter()
+            .flatten()
+            .fold(now + STALLED_AFTER, Moment::min)
+    }
+
+    /// An owner has answered a poll; `None` if the poll has failed.
+    pub fn answered(&mut self, from: NodeId, number: u64, hints: Option<Hints>, now: Moment) {
+        let Some(feed) = self.feeds.get_mut(&from).filter(|feed| feed.asked == Some(number)) else { return };
+        // With a newer layout, the keys may have owners that this watch doesn't ask.
+        let Some(hints) = hints.filter(|hints| hints.epoch <= self.layout.epoch) else {
+            return feed.failed(now);
+        };
+        let (after, answer) = (feed.list_after.clone(), feed.answered(number, &hints));
+        let placed = |hint: Hint| {
+            // The copy keeps no message in memory.
+            let at: RingKey = (self.layout.segment(&hint.key), Bytes::copy_from_slice(&hint.key));
+            self.scope.contains(&hint.key).then_some((at, hint))
+        };
+        for (at, hint) in hints.changed.into_iter().filter_map(placed) {
+            if planted(Mutant::HintShown) && hint.kind == HintKind::Tombstone {
+                self.events.push_back(Event::Changed(hint.key.clone(), Record::tombstone(hint.version)));
+            }
+            self.keys.hinted(&at, &hint, &answer, Reason::Change, now);
+        }
+        let (Some(after), Some(listed)) = (after, hints.listed) else { return };
+        let records: BTreeMap<RingKey, Hint> = listed.hints.into_iter().filter_map(placed).collect();
+        for (at, hint) in &records {
+            match hint.kind {
+                _ if !feed.is_resumed => self.keys.hinted(at, hint, &answer, Reason::Listing, now),
+                HintKind::Value(expiry) if expiry.is_none() || expiry >= self.resumed_expiry_ms => {
+                    self.keys.had(at, hint.version, expiry);
+                }
+                // The client knows that the value is gone.
+                _ => {}
+            }
+        }
+        if !feed.is_resumed {
+            let lacks = |at: &RingKey| !records.contains_key(at) && self.layout.slot(from, at.0).is_some();
+            self.keys.doubt(&after, listed.next.as_ref(), lacks, &answer, now);
+        }
+    }
+
+    /// A read has returned this record, see [`Record::as_read`]; `None` if it has failed.
+    pub fn read(&mut self, number: u64, key: Bytes, record: Option<Record>, now: Moment) {
+        self.reads_fail = record.is_none().then(|| self.reads_fail.unwrap_or(now));
+        let at = (self.layout.segment(&key), key);
+        let finding = self.keys.read(number, &at, record.as_ref(), now);
+        self.events.extend(record.filter(|_| finding.is_news).map(|record| Event::Changed(at.1, record)));
+        // The invariant no longer holds for an owner that may still have the record. Its listing shows whether it does.
+        let in_doubt = |feed: &&mut Feed| feed.id.is_some_and(|id| finding.given_up.contains(&id));
+        self.feeds.values_mut().filter(in_doubt).for_each(|feed| *feed = Feed::new(None));
+    }
+
+    /// This is the layout that is installed here now.
+    pub fn installed(&mut self, layout: Arc<Layout>) {
+        let old = std::mem::replace(&mut self.layout, layout);
+        if old.epoch == self.layout.epoch {
+            return;
+        }
+        let (read_sets, acquired) = owners(&self.scope, &self.layout);
+        let feed = |(id, acquired)| {
+            let mut feed =
+                self.feeds.remove(&id).filter(|_| acquired <= old.epoch).unwrap_or_else(|| Feed::new(None));
+            // A listing ends with answers of this epoch, and a poll that waits would delay them.
+            feed.asked.take_if(|_| self.progress == Progress::Listing);
+            (id, feed)
+        };
+        (self.feeds, self.read_sets) = (acquired.into_iter().map(feed).collect(), read_sets);
+        // A forced removal may have lost writes.
+        if old.ring != self.layout.ring {
+            self.reset();
+        }
+    }
+
+    /// Whether there are events to [take](Watch::take_events).
+    pub fn has_events(&self) -> bool {
+        !self.events.is_empty()
+    }
+
+    /// The next events, until they have `max_bytes`, and the marker for a client that has them.
+    pub fn take_events(&mut self, max_bytes: usize) -> (Vec<Event>, &Marker) {
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        while bytes < max_bytes
+            && let Some(event) = self.events.pop_front()
+        {
+            bytes += match &event {
+                Event::Changed(key, record) => {
+                    size_of::<Event>() + key.len() + record.value.as_ref().map_or(0, Bytes::len)
+                }
+                // Each of these ends its message, so that a marker follows it at once.
+                Event::Reset | Event::Synced => max_bytes,
+            };
+            events.push(event);
+        }
+        let is_synced = self.progress == Progress::Synced;
+        if self.events.is_empty() && (is_synced || self.resumed_expiry_ms.is_some()) {
+            let earlier = self.resumed_expiry_ms.filter(|_| !is_synced).unwrap_or(u64::MAX);
+            let position = |(id, feed): (&NodeId, &Feed)| Some((id.0 as u32, feed.reported()?));
+            self.marker = Marker {
+                ring: self.layout.ring.0 as u32,
+                epoch: self.layout.epoch,
+                first_expiry_ms: self.keys.first_expiry_ms().min(earlier),
+                positions: self.feeds.iter().filter_map(position).collect(),
+            };
+        }
+        (events, &self.marker)
+    }
+
+    /// Whether this node can't keep the watch current.
+    pub fn has_stalled(&self, now: Moment) -> bool {
+        self.stalls_at().is_some_and(|at| now >= at)
+    }
+
+    /// The memory that it takes, without its events.
+    pub fn bytes(&self) -> usize {
+        self.keys.bytes() + self.read_sets.len() * size_of::<Owners>() + self.feeds.len() * size_of::<Feed>()
+    }
+
+    fn stalls_at(&self) -> Option<Moment> {
+        self.polls_fail.into_iter().chain(self.reads_fail).min().map(|since| since + STALLED_AFTER)
+    }
+
+    /// Takes the next steps from the start to [`Event::Synced`].
+    fn begin(&mut self) {
+        if self.keys.is_partial && !self.can_resume() {
+            self.reset();
+        }
+        // Answers of one epoch prove that no write of a later one was acknowledged before the watch began.
+        let is_complete = |feed: &Feed| {
+            feed.complete_at == Some(self.layout.epoch) && (feed.is_resumed || !self.keys.is_partial)
+        };
+        if self.progress == Progress::Listing && self.are_enough(is_complete) {
+            (self.progress, self.keys.is_partial) = (Progress::Reading, false);
+            self.keys.await_pending();
+        }
+        if self.progress == Progress::Reading && !self.keys.awaits_any() {
+            self.progress = Progress::Synced;
+            self.events.push_back(Event::Synced);
+        }
+    }
+
+    /// Whether to go on from the marker. The watch waits for owners that fail only if a listing would need them, too.
+    fn can_resume(&self) -> bool {
+        let could_list = self.are_enough(|feed| feed.id.is_some() && !feed.is_failing());
+        self.are_enough(|feed| feed.is_resumed && !(could_list && feed.is_failing()))
+    }
+
+    fn reset(&mut self) {
+        self.feeds.values_mut().for_each(|feed| *feed = Feed::new(None));
+        (self.keys, self.progress, self.reads_fail) = (Keys::default(), Progress::Listing, None);
+        (self.events, self.marker, self.resumed_expiry_ms) = ([Event::Reset].into(), Marker::default(), None);
+    }
+
+    /// Sends the polls that are due. Returns when the next one is.
+    fn poll(&mut self, now: Moment, out: &mut Vec<WatchAction>) -> Option<Moment> {
+        if self.keys.queued(Reason::Change) >= MOST_CHANGED {
+            return None;
+        }
+        let may_list = !self.keys.is_partial && self.keys.queued(Reason::Listing) < MOST_LISTED;
+        let poll = |(id, feed): (&NodeId, &mut Feed)| {
+            let list_after = feed.list_after.clone().filter(|_| feed.is_resumed || may_list);
+            let is_complete = |at| at == self.layout.epoch || self.progress != Progress::Listing;
+            let waits = feed.complete_at.is_some_and(is_complete) && !feed.is_failing();
+            let at_once = waits || list_after.is_some();
+            match (now >= feed.due(at_once), feed.asked) {
+                (true, Some(_)) => feed.failed(now),
+                (true, None) => {
+                    self.number += 1;
+                    feed.asks(self.number, now);
+                    let poll = Poll { scope: self.scope.clone(), from: feed.next, list_after, waits };
+                    out.push(WatchAction::Poll(*id, self.number, poll));
+                }
+                (false, _) => {}
+            }
+            feed.due(at_once)
+        };
+        self.feeds.iter_mut().map(poll).min()
+    }
+
+    /// Whether each quorum of each segment has an owner with such a feed.
+    fn are_enough(&self, is_such: impl Fn(&Feed) -> bool) -> bool {
+        self.read_sets.iter().all(|owners| {
+            let such = owners.iter().filter(|id| self.feeds.get(id).is_some_and(&is_such)).count();
+            let missed = usize::from(such > 0 && planted(Mutant::OneFeedTooFew));
+            such + missed + majority(owners.len()) > owners.len()
+        })
+    }
+}
+
+/// The read sets of a scope's segments. Also all their owners, old and new, each with the last epoch at which it
+/// acquired one of them.
+fn owners(scope: &Scope, layout: &Layout) -> (BTreeSet<Owners>, BTreeMap<NodeId, Epoch>) {
+    let (mut read_sets, mut acquired) = (BTreeSet::new(), BTreeMap::<NodeId, Epoch>::new());
+    for segment in scope.segments(layout) {
+        let mut read_set = layout.read_owners(segment);
+        read_set.sort_unstable();
+        read_sets.insert(read_set);
+        for id in everyone(&layout.owner_sets(segment)) {
+            let last = acquired.entry(id).or_default();
+            *last = layout.slot(id, segment).map_or(*last, |slot| slot.acquired.max(*last));
+        }
+    }
+    (read_sets, acquired)
+}
