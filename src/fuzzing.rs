@@ -30,6 +30,7 @@ use crate::store::error::StoreError;
 use crate::store::messages::request_to;
 use crate::store::peers::messages;
 use crate::store::requests::request::{Operation, Request as StoreRequest};
+use crate::store::watches::messages as watches;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::{
     self as sp, answer::Answer as WireAnswer, batch_item, forwarded_request, pipelined_request, question,
@@ -326,11 +327,19 @@ fn link_request(link: sp::LinkRequest) -> Result<(), Malformed> {
         question::Ask::Read(read) => convert::key(&read.key),
         question::Ask::Prepare(prepare) => convert::key(&prepare.key),
         question::Ask::Page(page) => convert::stretch(page).map(|_| ()),
+        question::Ask::Poll(poll) => {
+            watches::poll(poll).map(|poll| survives(&poll, watches::poll_to, watches::poll))
+        }
         question::Ask::Forward(forward) => forward.request.map_or(Ok(()), request),
     })
 }
 
 fn link_answer(answer: WireAnswer) {
+    if let WireAnswer::Hints(hints) = answer {
+        return watches::hints(hints)
+            .iter()
+            .for_each(|hints| survives(hints, watches::hints_to, watches::hints));
+    }
     if let WireAnswer::Failure(failure) = answer {
         let unknown = failure.outcome_unknown;
         assert!(!(unknown && status::nothing_done(&status::of_failure(failure.clone()))));

@@ -81,4 +81,6 @@ mod documents {
     mod readme {}
     #[doc = include_str!("../docs/clients.md")]
     mod clients {}
+    #[doc = include_str!("../docs/watch.md")]
+    mod watch {}
 }

@@ -404,7 +404,7 @@ pub(super) fn retryable(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::routes::{Refresher, Ring};
+    use crate::client::routes::Ring;
     use crate::client::{ClientConfig, ClientError};
     use crate::core::testing::ring_of;
     use std::io;
@@ -416,7 +416,7 @@ mod tests {
             let ring = Arc::new(Ring::new(Vec::new(), &ClientConfig::default(), ring_of(1, 1, 4), &[]));
             let timeout = Duration::from_micros(20_000 + 50 * turn);
             let config = ClientConfig { timeout, ..ClientConfig::default() };
-            let client = Client { config, ring, refresher: Refresher::default(), turn: Default::default() };
+            let client = Client { config, ring, refresher: Arc::default(), turn: Default::default() };
             let failed = client.put("a", "b").await.unwrap_err();
             // On a busy machine the request may time out before the connection fails.
             assert!(!matches!(failed, ClientError::Exhausted(_)), "{failed:?}");
@@ -431,7 +431,7 @@ mod tests {
         layout.members[0].address = hangs.local_addr().unwrap().into();
         let ring = Arc::new(Ring::new(Vec::new(), &ClientConfig::default(), layout, &[]));
         let config = ClientConfig { timeout: Duration::from_millis(200), ..ClientConfig::default() };
-        let client = Client { config, ring, refresher: Refresher::default(), turn: Default::default() };
+        let client = Client { config, ring, refresher: Arc::default(), turn: Default::default() };
         let failed = client.put("a", "b").await.unwrap_err();
         assert!(matches!(failed, ClientError::Unavailable(_)), "nothing was done: {failed:?}");
     }
@@ -444,7 +444,7 @@ mod tests {
         layout.members[0].address = node.local_addr().unwrap().into();
         let ring = Arc::new(Ring::new(Vec::new(), &ClientConfig::default(), layout, &[]));
         let config = ClientConfig { timeout: Duration::from_millis(500), ..ClientConfig::default() };
-        let client = Client { config, ring, refresher: Refresher::default(), turn: Default::default() };
+        let client = Client { config, ring, refresher: Arc::default(), turn: Default::default() };
         let full = client.ring.coordinator(b"a");
         // The client doesn't check whether the node is alive, because it has just answered.
         client.ring.answered(&full);

@@ -8,7 +8,7 @@
 //! the protected service. That service must refuse a token that is lower than one that it has seen.
 
 use super::calls::Op;
-use super::{Client, ClientError, PutOptions};
+use super::{Client, ClientError, Event, PutOptions};
 use crate::core::record::Version;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
@@ -19,13 +19,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// The shortest time to live of a lock. A holder needs some time to renew it.
 const LEAST_TTL: Duration = Duration::from_millis(500);
 
-/// How often a client tries to take a lock that another one holds.
+/// How often a client tries to take a lock that another one holds, if it can't watch the key.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
+
+/// How long the watch of a lock may take to begin. It never does while most nodes are of version 0.1.0.
+const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A lock that this client holds. It renews itself until it is dropped or released.
 #[derive(Debug)]
@@ -60,7 +63,25 @@ impl Client {
             if let Some(lock) = self.try_lock(key.clone(), ttl).await? {
                 return Ok(lock);
             }
-            sleep(TRY_AGAIN.mul_f64(rand::random_range(0.5..1.5))).await;
+            if self.released(key.clone()).await.is_none() {
+                sleep(TRY_AGAIN.mul_f64(rand::random_range(0.5..1.5))).await;
+            }
+        }
+    }
+
+    /// Waits until a key is no lock any more. Returns `None` if it can't be watched.
+    async fn released(&self, key: Bytes) -> Option<()> {
+        let (mut watch, mut is_held) = (self.watch(key), false);
+        loop {
+            let event =
+                if is_held { watch.next().await } else { timeout(WATCH_TIMEOUT, watch.next()).await.ok()? };
+            match event.ok()? {
+                Event::Put(_, found) if found.expires_at_ms.is_some() => is_held = true,
+                Event::Reset => is_held = false,
+                Event::Synced if is_held => {}
+                Event::Put(..) | Event::Delete { .. } | Event::Synced => return Some(()),
+                Event::Interrupted(_) => return None,
+            }
         }
     }
 

@@ -29,16 +29,21 @@ mod calls;
 mod change;
 mod connection;
 mod find;
+mod follow;
 mod lock;
 mod race;
 mod routes;
 mod scan;
 mod shun;
+mod watch;
 
+pub use crate::core::watch::hint::Scope;
 pub use batch::{Done, Item};
 pub use find::find_on_loopback;
+pub use follow::Followed;
 pub use lock::Lock;
 pub use scan::{Scan, ScanOptions, Scanned};
+pub use watch::{Event, Watch, WatchOptions};
 
 use crate::core::record::Version;
 use crate::core::record::ttl::Ttl;
@@ -214,7 +219,7 @@ pub struct Removed {
 pub struct Client {
     config: ClientConfig,
     ring: Arc<Ring>,
-    refresher: Refresher,
+    refresher: Arc<Refresher>,
     /// Counts requests, to send them to all nodes in turn; see [`ClientConfig::any_node`].
     turn: AtomicUsize,
 }
@@ -290,7 +295,7 @@ impl Client {
             found.unwrap_or_else(|| Err(ClientError::NoNode("no address given".into())))?;
         let ring = Arc::new(Ring::new(seeds, &config, layout, &unresponsive));
         ring.answered(&ring.node(&seed));
-        Ok(Client { config, ring, refresher: Refresher::default(), turn: AtomicUsize::new(0) })
+        Ok(Client { config, ring, refresher: Arc::default(), turn: AtomicUsize::new(0) })
     }
 
     /// Connects to the ring on this machine.

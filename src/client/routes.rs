@@ -11,7 +11,7 @@ use crate::core::ring::node::{Address, NodeId};
 use crate::wire::channel::Channel;
 use crate::wire::location::GetLayoutRequest;
 use crate::wire::tls::Tls;
-use crate::wire::{MAX_CONNECTION_BYTES, PIPELINED_BYTES, channel, convert};
+use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, PIPELINED_BYTES, channel, convert};
 use arc_swap::ArcSwap;
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -41,6 +41,9 @@ const PERMIT_BYTES: usize = 2 * PIPELINED_BYTES;
 /// The permits of one connection.
 const PERMITS: usize = MAX_CONNECTION_BYTES / PERMIT_BYTES;
 
+/// The most watches on one connection. A node takes more calls, because those that have ended count for a moment.
+const WATCHES: u32 = MAX_STREAMS / 2;
+
 pub(super) struct Node {
     pub(super) address: Address,
     connections: Vec<Connection>,
@@ -56,6 +59,8 @@ pub(super) struct Node {
     answered_ms: AtomicU64,
     /// Held while one request checks whether the node is alive, so that others wait for its result.
     greeting: tokio::sync::Mutex<()>,
+    /// The connections for watches. A node closes one whose messages are not read, and that must not break requests.
+    for_watches: Mutex<Vec<Arc<Channel>>>,
 }
 
 impl Node {
@@ -69,6 +74,7 @@ impl Node {
             permits,
             found: AtomicUsize::new(MAX_VALUE_BYTES),
             shun: AtomicU64::new(0),
+            for_watches: Mutex::default(),
             answered_ms: AtomicU64::new(0),
             greeting: tokio::sync::Mutex::default(),
         }
@@ -227,6 +233,18 @@ impl Ring {
         let node = Arc::new(Node::new(address, self.connections, self.tls.as_ref()));
         nodes.insert(address.clone(), node.clone());
         node
+    }
+
+    /// A connection that has room for another watch. The watch counts until the result is dropped.
+    pub(super) fn watch_channel(&self, node: &Node) -> Arc<Channel> {
+        let mut all = node.for_watches.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter().find(|channel| Arc::strong_count(channel) <= WATCHES as usize).cloned().unwrap_or_else(
+            || {
+                let new = Arc::new(channel::lazy_for(MAX_STREAMS, &node.address, self.tls.as_ref()));
+                all.push(new.clone());
+                new
+            },
+        )
     }
 
     /// The node to which a request for a key goes first.

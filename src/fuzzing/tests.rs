@@ -217,8 +217,13 @@ fn store_seeds() -> Vec<Seed> {
         condition: None,
     };
     let ask = |number, ask| sp::Question { number, ask: Some(ask), ..Default::default() };
-    let forwarded =
-        |request| question::Ask::Forward(sp::ForwardedRequest { timeout_ms: 900, request: Some(request) });
+    let forwarded = |request| {
+        question::Ask::Forward(sp::ForwardedRequest {
+            timeout_ms: 900,
+            request: Some(request),
+            whole_record: false,
+        })
+    };
     let condition = convert::condition_to(Condition::Version(record().version));
     let questions = sp::LinkRequest {
         hello: Some(sp::LinkHello { from: id_bytes(1), to: id_bytes(2), ring_id: id_bytes(3) }),

@@ -15,7 +15,7 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
             "keys": n.keys, "bytes": n.bytes, "last_heard_ms": n.last_heard_ms, "zone": n.zone,
             "weight": n.weight, "durable": n.durable, "pulled": n.pulled, "to_pull": n.to_pull,
             "skew_ms": n.skew_ms, "clock_ignored": n.clock_ignored, "cache_hits": n.cache_hits,
-            "cache_misses": n.cache_misses, "full": n.full,
+            "cache_misses": n.cache_misses, "full": n.full, "watches": n.watches,
         })
     };
     json!({

@@ -280,6 +280,11 @@ pub trait SegmentHost: Send + Sync + 'static {
     fn batches(&self) -> Batches {
         Batches::default()
     }
+
+    /// How many watches of keys it serves.
+    fn watches(&self) -> u64 {
+        0
+    }
 }
 
 /// A host that keeps no data.

@@ -36,7 +36,7 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 27] = [
+const CALLS: [(&str, Needs); 28] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),
@@ -62,6 +62,7 @@ const CALLS: [(&str, Needs); 27] = [
     ("thrifty.store.v1.StoreService/Batch", READ),
     ("thrifty.store.v1.StoreService/Pipeline", READ),
     ("thrifty.store.v1.StoreService/Scan", READ),
+    ("thrifty.store.v1.StoreService/Watch", READ),
     ("thrifty.store.v1.StoreService/Digests", ADMIN),
     ("thrifty.store.v1.StoreService/Repair", ADMIN),
     ("thrifty.store.v1.StoreService/", Needs::Action),

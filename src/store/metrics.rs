@@ -131,6 +131,7 @@ pub(crate) fn text(location: &Location, store: Option<&Store>) -> Result<String,
     }
     if let Some(store) = store {
         all.of_requests(store);
+        all.of_watches(store);
         all.of_disk(store);
     }
     all.of_data(store.and_then(SegmentHost::holdings));
@@ -225,6 +226,33 @@ impl Metrics {
             "ring_changing",
             "Whether segments are moving to other nodes.",
             flag(layout.phase != Phase::Stable),
+        );
+    }
+
+    /// The watches of keys.
+    fn of_watches(&mut self, store: &Store) {
+        let watches = &store.0.watches;
+        self.gauge("watches", "Watches of keys that this node serves.", watches.count.held() as f64);
+        self.gauge(
+            "watch_memory_bytes",
+            "Memory in which these watches remember their keys.",
+            watches.keys.held() as f64,
+        );
+        self.counter(
+            "watch_events_total",
+            "Events that watches have sent.",
+            Some(watches.events.load(Ordering::Relaxed)),
+        );
+        self.counter(
+            "watches_cut_off_total",
+            "Watches that ended because of a slow client, too few owners, or too many keys.",
+            Some(watches.cut_off.load(Ordering::Relaxed)),
+        );
+        let logged = store.replica().ok().and_then(|replica| Some(replica.change_log().as_ref()?.bytes()));
+        self.gauge(
+            "change_log_bytes",
+            "Memory for the latest changes of this node's keys. It is 0 while nobody watches any of them.",
+            logged.unwrap_or(0) as f64,
         );
     }
 

@@ -12,6 +12,7 @@
 //! - [`peers`]: questions between nodes, and the gRPC service for them
 //! - [`commit`]: writing to this node's own disk
 //! - [`sync`]: handoff, repair and garbage collection in the background
+//! - `watches`: clients that are told when keys change
 //! - `error`: why a request failed, and whether anything was done
 //! - `messages`: requests, replies and errors as protobuf messages
 //! - `counters`: counts requests for status reports and metrics
@@ -26,6 +27,7 @@ pub mod peers;
 pub mod requests;
 pub mod service;
 pub mod sync;
+pub(crate) mod watches;
 
 use crate::cache::{Cache, CacheConfig};
 use crate::core::record::clock::Clock;
@@ -63,6 +65,7 @@ use sync::{garbage, handoff, mend, repair};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
+use watches::Watches;
 
 /// The most memory for all clients' requests and their answers together: 256 of the largest.
 const MAX_BYTES: usize = 8 * MAX_CONNECTION_BYTES;
@@ -109,6 +112,7 @@ struct Inner {
     keys_repaired: AtomicU64,
     space: Arc<SpaceGuard>,
     cache: Cache,
+    watches: Watches,
     /// Why the storage failed, once it has.
     failed: watch::Sender<Option<String>>,
 }
@@ -161,6 +165,7 @@ impl Store {
             keys_repaired: AtomicU64::new(0),
             space: Arc::new(SpaceGuard::new(free_space)),
             cache: Cache::new(cache),
+            watches: Watches::default(),
             failed: watch::channel(None).0,
         }))
     }
@@ -323,7 +328,7 @@ impl Store {
         }
     }
 
-    /// Checks the wall clock, saves the clock's mark early, closes links to former members, and checks the free space.
+    /// Checks the wall clock, saves the clock's mark early, drops unused links and logs, and checks the free space.
     async fn maintain(&self) {
         let mut every = tokio::time::interval(HOUSEKEEPING);
         loop {
@@ -338,6 +343,7 @@ impl Store {
                 committer.fail(&error);
             }
             let _reported = self.save_expired_soon().await;
+            self.drop_unused_change_log();
             if let Some(layout) = self.location().layout() {
                 self.0.links.retain(|id| layout.is_member(id));
             }
@@ -452,6 +458,10 @@ impl SegmentHost for Store {
 
     fn batches(&self) -> Batches {
         self.0.engine.batches()
+    }
+
+    fn watches(&self) -> u64 {
+        self.0.watches.count.held() as u64
     }
 }
 

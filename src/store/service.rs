@@ -173,6 +173,14 @@ impl StoreService for Service {
         Ok(streamed(parts.map(|part| part.map(pb::ScanResponse::from))))
     }
 
+    type WatchStream = Streamed<pb::WatchResponse>;
+
+    async fn watch(&self, request: Request<pb::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let (held, access) = (held(&request), Access::of(request.extensions())?);
+        let messages = self.store.watch(request.into_inner().try_into()?, held.as_deref(), access)?;
+        Ok(streamed(messages.map(|message| message.map(pb::WatchResponse::from))))
+    }
+
     async fn digests(
         &self,
         request: Request<pb::DigestsRequest>,

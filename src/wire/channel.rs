@@ -131,6 +131,11 @@ impl Service<Request<Body>> for Channel {
 
 /// A channel that connects on first use, and again when the connection is lost.
 pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
+    lazy_for(4, address, tls)
+}
+
+/// The same for so many streams whose messages may stay unread. They don't hold up each other.
+pub fn lazy_for(streams: u32, address: &Address, tls: Option<&Tls>) -> Channel {
     // Addresses are checked when they are made. If one still isn't a valid URI, all calls fail. The scheme is `http`
     // even with TLS, because the connector encrypts, and not the library.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
@@ -140,7 +145,7 @@ pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
         .keep_alive_timeout(KEEPALIVE)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20);
+        .initial_connection_window_size(streams << 20);
     let tls = tls.cloned();
     let inner = match (CONNECT.get().copied(), tls.clone()) {
         (None, None) => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),

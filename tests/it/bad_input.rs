@@ -359,7 +359,10 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
         },
         sp::Question {
             number: 3,
-            ask: Some(sp::question::Ask::Forward(sp::ForwardedRequest { timeout_ms: 9, request: None })),
+            ask: Some(sp::question::Ask::Forward(sp::ForwardedRequest {
+                timeout_ms: 9,
+                ..Default::default()
+            })),
             ..Default::default()
         },
     ];

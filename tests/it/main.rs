@@ -57,5 +57,6 @@ mod ties;
 mod tls;
 mod torture;
 mod users;
+mod watch;
 mod web_pages;
 mod wrong_start;

@@ -2,21 +2,26 @@
 
 use super::super::body::{BODY_TIMEOUT, ENCODED, IS_FORM, body};
 use super::super::failed::Failed;
-use super::query::{Query, key};
-use super::{CONSISTENCY, Holds, TIMEOUT, achieved, conditions, hold};
+use super::query::{Query, has, key};
+use super::{CONSISTENCY, Holds, TIMEOUT, achieved, conditions, held, hold, watch};
 use crate::core::record::{MAX_VALUE_BYTES, Version};
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
+use crate::core::watch::hint::Scope;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::store::requests::request::{Operation, Reply, Request as StoreRequest, RequestKind};
+use crate::store::watches::WatchRequest;
 use crate::wire::convert;
 use axum::body::HttpBody;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures_util::StreamExt;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
 /// The header that says when a value expires, in milliseconds since 1970.
 const EXPIRES_AT_MS: HeaderName = HeaderName::from_static("thrifty-expires-at-ms");
@@ -34,11 +39,18 @@ pub(super) async fn read(
     holds: Holds,
     request: Request,
 ) -> Result<Response, Failed> {
-    let query = Query::of(request.uri(), &["consistency", "fallback", "local", "key"])?;
+    if has(request.uri(), "watch") {
+        return watch::watch(&store, &holds, &request);
+    }
+    let query = Query::of(request.uri(), &["consistency", "fallback", "local", "key", "wait", "watch"])?;
     let options = query.consistency()?;
     let operation = if query.flag("local")? { Operation::GetLocal } else { Operation::Get };
     let get = asked(key(request.uri(), &query)?, operation, options)?;
-    let got = store.carry_out(get, TIMEOUT, &Access::of(request.extensions())?).await?;
+    let access = Access::of(request.extensions())?;
+    let got = match query.wait()? {
+        Some(wait) => next_value(&store, get, request.headers(), wait, &holds, access).await?,
+        None => store.carry_out(get, TIMEOUT, &access).await?,
+    };
     let has_it = conditions::has_it(request.headers(), &etag(got.version))?;
     hold(&holds, got.value.len())?;
     let mut response = found(got);
@@ -47,6 +59,35 @@ pub(super) async fn read(
         *response.body_mut() = axum::body::Body::empty();
     }
     Ok(response)
+}
+
+/// Reads a key as soon as it differs from what the client has, or after `wait`. Without `If-None-Match`, the client has
+/// no value.
+async fn next_value(
+    store: &Store,
+    get: StoreRequest,
+    headers: &HeaderMap,
+    wait: Duration,
+    holds: &Holds,
+    access: Access,
+) -> Result<Reply, Failed> {
+    if get.operation != Operation::Get || get.consistency == Consistency::One {
+        return Err(Failed::bad("wait needs a quorum: leave out local and consistency=one"));
+    }
+    let deadline = Instant::now() + wait;
+    let watch = WatchRequest { scope: Scope::Key(get.key.clone()), marker: String::new(), keys_only: true };
+    let mut messages = store.watch(watch, held(holds), access.clone())?;
+    loop {
+        match store.carry_out(get.clone(), TIMEOUT, &access).await {
+            got if Instant::now() >= deadline => return Ok(got?),
+            Ok(got) if conditions::has_it(headers, &etag(got.version))? => {}
+            Err(StoreError::NotFound) if !headers.contains_key(header::IF_NONE_MATCH) => {}
+            got => return Ok(got?),
+        }
+        while let Ok(Some(message)) = timeout_at(deadline, messages.next()).await
+            && message?.events.is_empty()
+        {}
+    }
 }
 
 /// A request with these options.

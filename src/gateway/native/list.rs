@@ -19,7 +19,7 @@
 use super::super::failed::Failed;
 use super::query::Query;
 use super::{CONSISTENCY, Holds, achieved, hold, json, text};
-use crate::core::record::Record;
+use crate::core::record::{Record, Version};
 use crate::core::request::quorum::Consistency;
 use crate::location::access::Access;
 use crate::store::Store;
@@ -51,12 +51,14 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A key and its record, as JSON.
 #[derive(Serialize)]
-struct Listed<'a> {
+pub(super) struct Listed<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
-    version: String,
+    /// A watch may report the delete of a key that the ring has forgotten already.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -67,7 +69,7 @@ struct Listed<'a> {
     content_type: &'a str,
 }
 
-fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Listed<'a> {
+pub(super) fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Listed<'a> {
     let (key, key_base64) = text::told(key);
     let (value, value_base64) = match &record.value {
         Some(value) if values => text::told(value),
@@ -76,7 +78,7 @@ fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Listed<'a> {
     Listed {
         key,
         key_base64,
-        version: record.shown_version().to_string(),
+        version: (record.version != Version::ABSENT).then(|| record.shown_version().to_string()),
         expires_at_ms: record.expires_at_ms,
         value,
         value_base64,
@@ -153,7 +155,7 @@ pub(super) async fn list(
     holds: Holds,
     uri: Uri,
 ) -> Result<Response, Failed> {
-    let known = ["prefix", "limit", "page_token", "values", "local", "consistency", "fallback"];
+    let known = ["prefix", "limit", "page_token", "values", "local", "consistency", "fallback", "watch"];
     let asked = asked(&Query::of(&uri, &known)?)?;
     let text = b"{\"items\":[".to_vec();
     let (values, next) = (!asked.keys_only, Bytes::new());

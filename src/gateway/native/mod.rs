@@ -8,6 +8,7 @@
 //! | `POST /v1/kv/KEY?touch=30s` | 204; the value expires after this time from now on, or `never` |
 //! | `DELETE /v1/kv/KEY` | 204, whether or not the key existed; 412 |
 //! | `GET /v1/kv` | 200 with a page of keys, in the order of the ring (see `list`) |
+//! | `GET /v1/kv/KEY?watch`, `/v1/kv?prefix=P&watch` | 200 with server-sent events (see `watch`) |
 //! | `POST /v1/batch` | 200 with the results of many puts, gets and deletes (see `batch`) |
 //! | `GET /v1/status`, `/v1/ring` | 200 with the output of `storectl status --json` and `storectl ring --json` |
 //! | `GET /metrics` | 200 with the metrics for Prometheus |
@@ -25,6 +26,7 @@
 //! | `consistency=one\|quorum\|all` | keys, list, batch | how many owners must answer; `quorum` by default |
 //! | `fallback=one` | keys, list, batch | use one owner if no quorum answers |
 //! | `local=true` | `GET` of a key, list | only what this node holds itself; its consistency is `one` |
+//! | `wait=30s` | `GET` of a key | wait until the value differs from `If-None-Match`, or else until there is one |
 //! | `ttl=30s` | `PUT` of a key | the time after which the value expires (ms, s, m, h, d; or seconds) |
 //! | `ttl=30s` | increment | the same, if the key has no value yet |
 //! | `prefix`, `limit`, `page_token`, `values` | list | see `list` |
@@ -57,6 +59,7 @@ mod list;
 mod page;
 mod query;
 mod text;
+mod watch;
 
 use super::failed::Failed;
 use super::pages::{Hosts, only_local_pages};
@@ -116,14 +119,14 @@ fn of_store(store: Store) -> Router {
         .with_state(store)
 }
 
-/// `GET /v1/kv` is a list, unless a parameter names a key.
+/// `GET /v1/kv` is a list, unless a parameter names a key or asks for a watch.
 async fn read_or_list(
     State(store): State<Store>,
     Extension(access): Extension<Access>,
     holds: Holds,
     request: Request,
 ) -> Result<Response, Failed> {
-    match query::has_key(request.uri()) {
+    match query::has(request.uri(), "key") || query::has(request.uri(), "watch") {
         true => keys::read(State(store), holds, request).await,
         false => list::list(State(store), Extension(access), holds, request.uri().clone()).await,
     }
@@ -141,7 +144,11 @@ async fn not_allowed(method: Method) -> Failed {
 
 /// Reserves memory for a response until it is sent.
 fn hold(holds: &Holds, bytes: usize) -> Result<(), Status> {
-    holds.as_ref().map_or(Ok(()), |Extension(held)| held.grow(bytes))
+    held(holds).map_or(Ok(()), |held| held.grow(bytes))
+}
+
+fn held(holds: &Holds) -> Option<&Held> {
+    holds.as_ref().map(|Extension(held)| &**held)
 }
 
 /// The achieved consistency, as the value of its header.

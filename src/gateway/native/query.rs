@@ -7,6 +7,7 @@ use crate::wire::convert;
 use axum::http::Uri;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 /// The path before a key.
 const KEYS: &str = "/v1/kv/";
@@ -14,9 +15,12 @@ const KEYS: &str = "/v1/kv/";
 /// The most characters of a parameter's name that an error repeats.
 const SHOWN: usize = 40;
 
-/// Whether a request names its key by a parameter.
-pub(super) fn has_key(uri: &Uri) -> bool {
-    uri.query().unwrap_or_default().split('&').any(|pair| pair.split('=').next() == Some("key"))
+/// The longest wait of a read. It sends nothing meanwhile, so the node may not notice that its client is gone.
+const LONGEST_WAIT: Duration = Duration::from_secs(3600);
+
+/// Whether a request has this parameter.
+pub(super) fn has(uri: &Uri, name: &str) -> bool {
+    uri.query().unwrap_or_default().split('&').any(|pair| pair.split('=').next() == Some(name))
 }
 
 /// The key of a request, from its path or the parameter `key`.
@@ -136,6 +140,16 @@ impl Query {
     /// The time to live that the request wants.
     pub(super) fn ttl(&self) -> Result<Option<Ttl>, Failed> {
         self.text("ttl").map(str::parse).transpose().map_err(|bad: BadTtl| Failed::bad(bad.to_string()))
+    }
+
+    /// How long a read waits for another value.
+    pub(super) fn wait(&self) -> Result<Option<Duration>, Failed> {
+        let wait = self.text("wait").map(|text| {
+            let time = text.parse().ok().map(|time: Ttl| Duration::from_millis(time.as_ms()));
+            time.filter(|time| *time <= LONGEST_WAIT)
+                .ok_or_else(|| Failed::bad("wait must be a time from 1ms to 1h, such as 30s"))
+        });
+        wait.transpose()
     }
 
     /// The new time to live of `touch`; the inner `None` is `never`.

@@ -5,7 +5,6 @@ use super::action::{Action, NOT_AN_INTEGER, sums};
 use super::commands::{Command, Gathered};
 use super::resp::Reply;
 use super::session::{Task, Work};
-use crate::core::record::Record;
 use crate::core::record::wall::Time;
 use crate::core::request::change::{Change, Condition, Edit};
 use crate::core::request::quorum::Consistency;
@@ -259,9 +258,7 @@ fn next(
         });
     }
     let there = match ended {
-        Ok(Stored { value, version, content_type, expires_at_ms, .. }) => {
-            Some(Record { content_type, expires_at_ms, ..Record::value(version, value) })
-        }
+        Ok(found) => Some(found.into_record()),
         Err(StoreError::NotFound) => None,
         Err(why) => return Next::Reply(Err(error(&why, true))),
     };

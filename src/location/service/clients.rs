@@ -104,6 +104,7 @@ impl LocationService for Service {
                     node.skew_ms = answer.skew_ms;
                     node.clock_ignored = answer.clock_ignored;
                     node.full = answer.full;
+                    node.watches = answer.watches;
                     node.cache_hits = answer.cache_hits;
                     node.cache_misses = answer.cache_misses;
                     node.requests = answer.requests;
@@ -265,6 +266,7 @@ impl Service {
             let holdings = host.as_ref().and_then(|host| host.holdings()).unwrap_or_default();
             entry.health = Some(health::health(&self.location, &holdings));
             let Holdings { keys, bytes, full, cache_hits, cache_misses, .. } = holdings;
+            entry.watches = host.as_ref().map_or(0, |host| host.watches());
             let counts = host.and_then(|host| host.requests());
             entry.requests = counts.map(|counts| pb::Requests { failed: counts.failed, took: counts.took });
             entry.keys = Some(keys);

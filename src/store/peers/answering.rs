@@ -9,10 +9,11 @@ use crate::core::ring::token::Epoch;
 use crate::store::Store;
 use crate::store::commit::committer::{Asked, Committer, Done, Questions, value_bytes};
 use crate::store::error::StoreError;
-use crate::store::requests::request::Request;
+use crate::store::requests::request::{Operation, Request};
 use crate::store::requests::routing::Attempt;
 use crate::store::requests::together::{self, Sender, Timed};
 use crate::store::requests::{DEFAULT_TIMEOUT, time_limit};
+use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::{self as pb, question};
@@ -142,9 +143,25 @@ impl Store {
                 let request = forward.request.ok_or(Malformed::Missing("a forwarded request"))?;
                 let timeout = time_limit(Some(Duration::from_millis(forward.timeout_ms.into())));
                 match Request::try_from(request) {
-                    Ok(request) => together.forwarded.push((number, (request, together.arrived + timeout))),
+                    Ok(mut request) => {
+                        if forward.whole_record {
+                            request.operation = Operation::GetRecord;
+                        }
+                        together.forwarded.push((number, (request, together.arrived + timeout)));
+                    }
                     Err(error) => send_attempt(answers, number, Err(error)),
                 }
+            }
+            question::Ask::Poll(poll) => {
+                let (poll, store, answers) = (watches::poll(poll)?, self.clone(), answers.clone());
+                tokio::spawn(async move {
+                    let hints =
+                        store.answer_poll(poll).await.map(|hints| pb::answer::Answer::Hints(hints_to(hints)));
+                    answers.send(pb::Answer {
+                        number,
+                        answer: Some(hints.unwrap_or(answer_to(Answer::Silence))),
+                    });
+                });
             }
             question::Ask::Page(page) => {
                 let (epoch, stretch) = convert::stretch(page)?;
@@ -280,7 +297,7 @@ fn asked_of_replica(ask: &question::Ask) -> Option<&'static str> {
         question::Ask::Write(_) => Some("store a record"),
         question::Ask::Read(_) => Some("read a record"),
         question::Ask::Prepare(_) => Some("lock the key for a conditional write"),
-        question::Ask::Forward(_) | question::Ask::Page(_) => None,
+        question::Ask::Forward(_) | question::Ask::Page(_) | question::Ask::Poll(_) => None,
     }
 }
 

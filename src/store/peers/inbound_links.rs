@@ -13,9 +13,9 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
-/// The most links of one member. It normally has two. After they fail, it may open new ones before this node notices
+/// The most links of one member. It has up to three. After they fail, it may open new ones before this node notices
 /// that the old ones are gone.
-const OF_A_MEMBER: usize = 4;
+const OF_A_MEMBER: usize = 6;
 
 /// The most links of all other nodes, together with those that have not yet sent their first message. That takes a node
 /// some milliseconds. While this node joins a ring, the links of the ring's members count here, too.

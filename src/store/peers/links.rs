@@ -9,7 +9,7 @@ use crate::core::request::question;
 use crate::core::ring::node::{Address, NodeId, RingId};
 use crate::location::Location;
 use crate::store::messages::request_to;
-use crate::store::requests::request::Request;
+use crate::store::requests::request::{Operation, Request};
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::channel::Channel;
 use crate::wire::convert::id_bytes;
@@ -17,7 +17,7 @@ use crate::wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol, shorten};
 use crate::wire::store::question::Ask;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
 use crate::wire::store::{
-    ForwardedRequest, LinkHello, LinkRequest, LinkResponse, Question, answer, forwarded_request,
+    ForwardedRequest, LinkHello, LinkRequest, LinkResponse, Poll, Question, answer, forwarded_request,
 };
 use crate::wire::trace::Trace;
 use std::collections::HashMap;
@@ -77,6 +77,8 @@ struct Peer {
     address: Address,
     ring: RingId,
     pipes: PipePair<Link>,
+    /// For the polls of watches. A node of version 0.1.0 closes the link on which it gets one.
+    polls: PipePair<Link>,
     /// A connection of its own, so that large pages delay neither small questions nor the ring's votes and gossip.
     pages: Option<Channel>,
 }
@@ -105,8 +107,22 @@ impl Links {
         timeout: Duration,
     ) -> PendingAnswer<Link> {
         let timeout_ms = timeout.as_millis() as u32;
-        let forward = ForwardedRequest { timeout_ms, request: Some(request_to(request)) };
+        let whole_record = request.operation == Operation::GetRecord;
+        let forward = ForwardedRequest { timeout_ms, request: Some(request_to(request)), whole_record };
         self.send(location, to, address, ring, Ask::Forward(forward))
+    }
+
+    /// Asks another node for the hints of a watch. Returns at once.
+    pub fn poll(
+        &self,
+        location: &Location,
+        to: NodeId,
+        address: &Address,
+        ring: RingId,
+        poll: Poll,
+    ) -> PendingAnswer<Link> {
+        let question = Question { ask: Some(Ask::Poll(poll)), ..Question::default() };
+        self.with(to, address, ring, |peer| peer.polls.ask(question, || open(location, to, address, ring)))
     }
 
     /// Sends something from this node to another, and opens a link if there is none.
@@ -137,7 +153,13 @@ impl Links {
         use_peer: impl FnOnce(&mut Peer) -> T,
     ) -> T {
         let mut peers = self.to.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = || Peer { address: address.clone(), ring, pipes: PipePair::default(), pages: None };
+        let new = || Peer {
+            address: address.clone(),
+            ring,
+            pipes: PipePair::default(),
+            polls: PipePair::default(),
+            pages: None,
+        };
         let peer = peers.entry(to).or_insert_with(new);
         if peer.address != *address || peer.ring != ring {
             *peer = new();
@@ -172,7 +194,7 @@ mod tests {
 
     #[test]
     fn waiting_in_the_queue_shortens_the_timeout_of_a_forwarded_request() {
-        let forward = ForwardedRequest { timeout_ms: 1_000, request: None };
+        let forward = ForwardedRequest { timeout_ms: 1_000, ..ForwardedRequest::default() };
         let asks = |ask| Question { ask: Some(ask), ..Question::default() };
         let mut forward = asks(Ask::Forward(forward));
         assert!(Link::shorten_timeout(&mut forward, Duration::from_millis(300)));

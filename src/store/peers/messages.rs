@@ -61,6 +61,7 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
         | Wire::Delete(_)
         | Wire::Increment(_)
         | Wire::Touch(_)
+        | Wire::Hints(_)
         | Wire::Failure(_)
         | Wire::NotOwnerEpoch(_) => Answer::Silence,
     }
@@ -91,6 +92,8 @@ pub(in crate::store) fn attempt(answer: Wire, kind: RequestKind) -> Result<Attem
         Wire::NotOwnerEpoch(epoch) => return Ok(Attempt::PassedBack(epoch)),
         Wire::Failure(failure) => return Err(failure.into()),
         Wire::Get(get) => Some(get.into()),
+        // It doesn't move this node's clock, so its stamp may be any.
+        Wire::Record(record) => convert::record(record, Stamp::MAX).ok().map(Reply::of_record),
         Wire::Put(put) => Some(put.into()),
         Wire::Delete(delete) => Some(delete.into()),
         Wire::Increment(increment) => Some(increment.into()),
@@ -106,6 +109,7 @@ pub(in crate::store) fn attempt(answer: Wire, kind: RequestKind) -> Result<Attem
 /// The reverse of [`attempt`].
 pub(super) fn attempt_to(attempt: Result<Attempt, StoreError>) -> Wire {
     match attempt {
+        Ok(Attempt::Done(Reply { record: Some(record), .. })) => Wire::Record(convert::record_to(*record)),
         Ok(Attempt::Done(reply)) => match reply.kind {
             RequestKind::Get => Wire::Get(reply.into()),
             RequestKind::Put => Wire::Put(reply.into()),

@@ -146,7 +146,7 @@ impl Store {
                 let written = self.write(key, segment, change, terms).await?;
                 self.wrote(request, written, segment, terms)?
             }
-            Operation::Get | Operation::GetLocal => {
+            Operation::Get | Operation::GetLocal | Operation::GetRecord => {
                 let read = self.read(key, segment, terms).await?;
                 self.has_read(request, read, segment, terms).await?
             }
@@ -179,6 +179,9 @@ impl Store {
         let (record, achieved) = self.result_of(read, segment, terms)?;
         let may_expire = record.as_ref().is_some_and(|record| record.expires_at_ms.is_some());
         let now_ms = if may_expire { self.time_for(&record).await? } else { 0 };
+        if request.operation == Operation::GetRecord && record.is_some() {
+            return Ok(Reply::of_record(Record::as_read(record, now_ms)));
+        }
         found(record, request.consistency, achieved, epoch, now_ms)
     }
 

@@ -3,7 +3,7 @@
 //! A request is checked when it is made: where it reaches a node, from a client or from another node. It keeps this
 //! form until the node has carried it out, or has sent it to another node.
 
-use crate::core::record::Version;
+use crate::core::record::{Record, Version};
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::token::Epoch;
@@ -20,6 +20,8 @@ pub enum Operation {
     Get,
     /// Read only what this node holds itself, which may be stale.
     GetLocal,
+    /// Read its record, also if that is deleted or has expired.
+    GetRecord,
     /// Put, delete, increment or touch it.
     Change(Change),
 }
@@ -94,7 +96,7 @@ impl Request {
     /// Its kind.
     pub(crate) fn kind(&self) -> RequestKind {
         match &self.operation {
-            Operation::Get | Operation::GetLocal => RequestKind::Get,
+            Operation::Get | Operation::GetLocal | Operation::GetRecord => RequestKind::Get,
             Operation::Change(change) => match change.edit {
                 Edit::Put { .. } => RequestKind::Put,
                 Edit::Delete => RequestKind::Delete,
@@ -160,12 +162,29 @@ pub struct Reply {
     pub expires_at_ms: Option<u64>,
     /// The number after an increment; otherwise 0.
     pub sum: i64,
+    /// What [`Operation::GetRecord`] has found. A coordinator of version 0.1.0 replies as to a get instead.
+    pub record: Option<Box<Record>>,
 }
 
 impl Reply {
     /// A reply without a value or a sum.
     pub(crate) fn new(kind: RequestKind, version: Version, consistency: Consistency, epoch: Epoch) -> Self {
         let (value, content_type, expires_at_ms, sum) = (Bytes::new(), String::new(), None, 0);
-        Reply { kind, version, consistency, epoch, value, content_type, expires_at_ms, sum }
+        Reply { kind, version, consistency, epoch, value, content_type, expires_at_ms, sum, record: None }
+    }
+
+    /// The reply to [`Operation::GetRecord`].
+    pub(crate) fn of_record(record: Record) -> Self {
+        let reply = Reply::new(RequestKind::Get, record.shown_version(), Consistency::Quorum, 0);
+        Reply { record: Some(Box::new(record)), ..reply }
+    }
+
+    /// What a read has found.
+    pub(crate) fn into_record(self) -> Record {
+        let Reply { record, version, value, content_type, expires_at_ms, .. } = self;
+        record.map_or_else(
+            || Record { content_type, expires_at_ms, ..Record::value(version, value) },
+            |record| *record,
+        )
     }
 }

@@ -70,7 +70,7 @@ impl Store {
             Operation::Get if request.consistency == Consistency::One => {
                 self.get_at_one(request, timeout).await
             }
-            Operation::Get => self.route(request, timeout).await,
+            Operation::Get | Operation::GetRecord => self.route(request, timeout).await,
             Operation::GetLocal => self.get_local(request.key, timeout).await,
             Operation::Change(Change { edit, .. }) => {
                 let (key, deletes) = (request.key.clone(), *edit == Edit::Delete);

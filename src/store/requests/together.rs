@@ -201,7 +201,7 @@ impl Store {
     /// Whether a request only reads its key or replaces what is there, at QUORUM, and needs to wait for nothing.
     fn is_plain(&self, request: &Request) -> bool {
         let does_nothing_else = match &request.operation {
-            Operation::Get => true,
+            Operation::Get | Operation::GetRecord => true,
             Operation::Change(Change { condition: None, edit: Edit::Put { ttl, .. } }) => {
                 ttl.is_none() || self.location().knows_time()
             }

@@ -29,6 +29,7 @@ Examples:
   storectl ls user/                         the keys that begin with `user/`; see also get, put and del
   storectl export > all.jsonl               all keys and values; `import` stores them again
   storectl watch                            nodes that join and leave, as it happens
+  storectl watch --prefix user/             these keys, and then each change of them
   storectl locate apple                     the nodes that own the key `apple`
   storectl leave 3fa9                       make the node 3fa9... hand its keys over and leave
   storectl --kind location ring             the members of a ring of the location service
@@ -63,7 +64,7 @@ pub(crate) enum Command {
     Locate(Locate),
     /// Show requests, latencies, keys and handoffs of each node, updated every second
     Top(Top),
-    /// Print nodes that join, leave or stop answering, as it happens
+    /// Print changes of keys as they happen, or run a command for each; without a key, changes of the ring
     Watch(Watch),
     /// Write keys and values as lines of JSON
     Export(Export),

@@ -322,6 +322,9 @@ pub struct NodeStatus {
     /// Facts about its process and its machine; absent if it did not answer.
     #[prost(message, optional, tag = "20")]
     pub health: ::core::option::Option<Health>,
+    /// How many watches of keys it serves.
+    #[prost(uint64, tag = "21")]
+    pub watches: u64,
 }
 /// Facts about a node's process and its machine.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -430,6 +430,74 @@ pub struct ScanItem {
     #[prost(uint64, optional, tag = "5")]
     pub expires_at_ms: ::core::option::Option<u64>,
 }
+/// See StoreService.Watch.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchRequest {
+    /// Continues after the message with this marker, of a watch of the same keys. Empty = begins with the current values.
+    #[prost(string, tag = "3")]
+    pub marker: ::prost::alloc::string::String,
+    /// Leaves out the values.
+    #[prost(bool, tag = "4")]
+    pub keys_only: bool,
+    /// The keys to watch.
+    #[prost(oneof = "watch_request::Scope", tags = "1, 2")]
+    pub scope: ::core::option::Option<watch_request::Scope>,
+}
+/// Nested message and enum types in `WatchRequest`.
+pub mod watch_request {
+    /// The keys to watch.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Scope {
+        /// One key: 1 to 4096 bytes.
+        #[prost(bytes, tag = "1")]
+        Key(::prost::bytes::Bytes),
+        /// All keys that begin with this, at most 4096 bytes; empty = all keys.
+        #[prost(bytes, tag = "2")]
+        Prefix(::prost::bytes::Bytes),
+    }
+}
+/// See StoreService.Watch. Apply the fields in their order.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchResponse {
+    /// The current values follow, because there was no marker or it is too old. At the next `synced`, drop the keys that
+    /// were not among them.
+    #[prost(bool, tag = "1")]
+    pub reset: bool,
+    /// Keys that have changed.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<KeyChange>,
+    /// The client now has all writes that were acknowledged before the call.
+    #[prost(bool, tag = "3")]
+    pub synced: bool,
+    /// With this, another call continues after this message.
+    #[prost(string, tag = "4")]
+    pub marker: ::prost::alloc::string::String,
+    /// The epoch of the node's layout.
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
+}
+/// The new state of a key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyChange {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The value; empty with `keys_only`, and if it is deleted.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    /// The version of the value or of the delete; absent if the ring has forgotten the key already.
+    #[prost(message, optional, tag = "3")]
+    pub version: ::core::option::Option<Version>,
+    /// The MIME type that the writer gave; may be empty.
+    #[prost(string, tag = "4")]
+    pub content_type: ::prost::alloc::string::String,
+    /// When the value expires, in milliseconds since 1970; absent = never. With `deleted`, the value has expired.
+    #[prost(uint64, optional, tag = "5")]
+    pub expires_at_ms: ::core::option::Option<u64>,
+    /// The key has no value any more.
+    #[prost(bool, tag = "6")]
+    pub deleted: bool,
+}
 /// See StoreService.Digests.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DigestsRequest {
@@ -534,7 +602,7 @@ pub struct Question {
     #[prost(fixed64, tag = "8")]
     pub trace_low: u64,
     /// The question.
-    #[prost(oneof = "question::Ask", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "question::Ask", tags = "2, 3, 4, 5, 6, 9")]
     pub ask: ::core::option::Option<question::Ask>,
 }
 /// Nested message and enum types in `Question`.
@@ -557,6 +625,9 @@ pub mod question {
         /// Promise a version to a conditional write.
         #[prost(message, tag = "6")]
         Prepare(super::PrepareQuestion),
+        /// Return hints for a watch. Nodes of version 0.1.0 close the link at this, so polls have a link of their own.
+        #[prost(message, tag = "9")]
+        Poll(super::Poll),
     }
 }
 /// Asks a replica to lock the key for a conditional write, and to return its record. From then on the replica refuses
@@ -664,6 +735,9 @@ pub struct ForwardedRequest {
     /// How many milliseconds remain until the client's deadline.
     #[prost(uint32, tag = "1")]
     pub timeout_ms: u32,
+    /// Answer a get with the key's record, also if it is deleted. One that has expired has no value.
+    #[prost(bool, tag = "7")]
+    pub whole_record: bool,
     /// The request.
     #[prost(oneof = "forwarded_request::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<forwarded_request::Request>,
@@ -709,7 +783,7 @@ pub struct Answer {
     /// The answer.
     #[prost(
         oneof = "answer::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
     )]
     pub answer: ::core::option::Option<answer::Answer>,
 }
@@ -770,7 +844,100 @@ pub mod answer {
         /// A forwarded touch succeeded.
         #[prost(message, tag = "18")]
         Touch(super::TouchResponse),
+        /// The answer to a poll.
+        #[prost(message, tag = "19")]
+        Hints(super::Hints),
     }
+}
+/// Asks an owner which records it has stored, for a watch.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Poll {
+    /// The key, or the prefix.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub scope: ::prost::bytes::Bytes,
+    /// Whether it is a prefix.
+    #[prost(bool, tag = "2")]
+    pub is_prefix: bool,
+    /// The changes from here on; absent = from now on.
+    #[prost(message, optional, tag = "3")]
+    pub from: ::core::option::Option<LogPosition>,
+    /// Also list the records after this key.
+    #[prost(message, optional, tag = "4")]
+    pub list_after: ::core::option::Option<RingKey>,
+    /// If nothing has changed, wait for a change, up to five seconds.
+    #[prost(bool, tag = "5")]
+    pub waits: bool,
+}
+/// A position in the log of a node's latest changes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogPosition {
+    /// The random id of the log.
+    #[prost(fixed64, tag = "1")]
+    pub log: u64,
+    /// The number of changes before this position.
+    #[prost(uint64, tag = "2")]
+    pub changes: u64,
+}
+/// A position in the order of the ring.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RingKey {
+    /// The segment.
+    #[prost(uint32, tag = "1")]
+    pub segment: u32,
+    /// A key in it; empty = before all.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+}
+/// The answer to a poll.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Hints {
+    /// The node's epoch.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// The changes, in order.
+    #[prost(message, repeated, tag = "2")]
+    pub changed: ::prost::alloc::vec::Vec<Hint>,
+    /// The position after them. Always present.
+    #[prost(message, optional, tag = "3")]
+    pub next: ::core::option::Option<LogPosition>,
+    /// There are more changes than fit into this answer.
+    #[prost(bool, tag = "4")]
+    pub more: bool,
+    /// The log does not reach back to the position of the poll.
+    #[prost(bool, tag = "5")]
+    pub gap: bool,
+    /// The listed records; absent if none were asked for, or if the caller has to ask again.
+    #[prost(message, optional, tag = "6")]
+    pub listed: ::core::option::Option<Listed>,
+}
+/// A page of a node's records, in the order of the ring.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Listed {
+    /// The records, with tombstones.
+    #[prost(message, repeated, tag = "1")]
+    pub hints: ::prost::alloc::vec::Vec<Hint>,
+    /// The next page begins after this key; absent at the end.
+    #[prost(message, optional, tag = "2")]
+    pub next: ::core::option::Option<RingKey>,
+}
+/// Says that a node has a record.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Hint {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The version.
+    #[prost(message, optional, tag = "2")]
+    pub version: ::core::option::Option<Version>,
+    /// When the value expires, in milliseconds since 1970; absent = never.
+    #[prost(uint64, optional, tag = "3")]
+    pub expires_at_ms: ::core::option::Option<u64>,
+    /// The record is a tombstone.
+    #[prost(bool, tag = "4")]
+    pub deleted: bool,
+    /// The node has removed the record as garbage.
+    #[prost(bool, tag = "5")]
+    pub collected: bool,
 }
 /// A lock for a conditional write.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1300,6 +1467,35 @@ pub mod store_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Scan"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Returns the current values of a key or a prefix, and then the newest value of each key that changes, at least once.
+        /// Values in between may be skipped. Each one was read at QUORUM, so the versions of a key never go back.
+        ///
+        /// The node sends a message at least every five seconds. If the call ends with UNAVAILABLE or the connection breaks,
+        /// call any node again with the last marker.
+        pub async fn watch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/Watch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Watch"));
+            self.inner.server_streaming(req, path, codec).await
+        }
         /// Returns a digest of each segment that the called node holds. Two owners with the same records in a segment have the
         /// same digest.
         pub async fn digests(
@@ -1433,6 +1629,21 @@ pub mod store_service_server {
             &self,
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
+        /// Server streaming response type for the Watch method.
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Returns the current values of a key or a prefix, and then the newest value of each key that changes, at least once.
+        /// Values in between may be skipped. Each one was read at QUORUM, so the versions of a key never go back.
+        ///
+        /// The node sends a message at least every five seconds. If the call ends with UNAVAILABLE or the connection breaks,
+        /// call any node again with the last marker.
+        async fn watch(
+            &self,
+            request: tonic::Request<super::WatchRequest>,
+        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
         /// Returns a digest of each segment that the called node holds. Two owners with the same records in a segment have the
         /// same digest.
         async fn digests(
@@ -1872,6 +2083,52 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ScanSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/Watch" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::ServerStreamingService<super::WatchRequest>
+                    for WatchSvc<T> {
+                        type Response = super::WatchResponse;
+                        type ResponseStream = T::WatchStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::watch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchSvc(inner);
                         let codec = crate::wire::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

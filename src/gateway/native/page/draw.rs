@@ -202,6 +202,7 @@ pub(super) fn nodes(look: &Look, me: NodeId) -> Markup {
     let all = &look.seen.status.nodes;
     let total = |of: fn(&NodeStatus) -> Option<u64>| all.iter().filter_map(of).sum::<u64>();
     let ring = look.history.back().map(|moment| &moment.activity);
+    let watches = total(|node| Some(node.watches));
     html! {
         table {
             caption { "Nodes" }
@@ -209,6 +210,7 @@ pub(super) fn nodes(look: &Look, me: NodeId) -> Markup {
                 th scope="col" { "node" } th scope="col" { "state" } th scope="col" { "keys" }
                 th scope="col" { "size" } th scope="col" { "free" } th scope="col" { "requests/s" } th scope="col" { "p99" }
                 th scope="col" { "clock" }
+                @if watches > 0 { th scope="col" { "watches" } }
             } }
             tbody { @for node in all {
                 @let activity = look.nodes.get(&id(node));
@@ -231,6 +233,7 @@ pub(super) fn nodes(look: &Look, me: NodeId) -> Markup {
                     td data-label="requests/s" { (activity.map_or("–".into(), |done| rate(done.requests_per_s))) }
                     td data-label="p99" { (took(activity.and_then(|done| done.p99))) }
                     td data-label="clock" { (clock(node)) }
+                    @if watches > 0 { td data-label="watches" { (thousands(node.watches)) } }
                 }
             } }
             @if all.len() > 1 { tfoot { tr {
@@ -239,6 +242,7 @@ pub(super) fn nodes(look: &Look, me: NodeId) -> Markup {
                 td data-label="size" { (bytes(total(|node| node.bytes))) } td {}
                 td data-label="requests/s" { (ring.map_or("–".into(), |done| rate(done.requests_per_s))) }
                 td data-label="p99" { (took(ring.and_then(|done| done.p99))) } td {}
+                @if watches > 0 { td data-label="watches" { (thousands(watches)) } }
             } } }
         }
     }

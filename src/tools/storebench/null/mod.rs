@@ -17,7 +17,8 @@ use crate::wire::store::{
     BatchRequest, BatchResponse, Consistency, DeleteRequest, DeleteResponse, DigestsRequest, DigestsResponse,
     GetRequest, GetResponse, IncrementRequest, IncrementResponse, PipelineRequest, PipelineResponse,
     PipelinedRequest, PipelinedResponse, PutRequest, PutResponse, RepairRequest, RepairResponse, ScanRequest,
-    ScanResponse, TouchRequest, TouchResponse, Version, pipelined_request, pipelined_response,
+    ScanResponse, TouchRequest, TouchResponse, Version, WatchRequest, WatchResponse, pipelined_request,
+    pipelined_response,
 };
 use bytes::Bytes;
 use clap::Args;
@@ -154,6 +155,12 @@ impl StoreService for NullStore {
     type ScanStream = tokio_stream::Empty<Result<ScanResponse, Status>>;
 
     async fn scan(&self, _: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        location::nothing()
+    }
+
+    type WatchStream = tokio_stream::Empty<Result<WatchResponse, Status>>;
+
+    async fn watch(&self, _: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         location::nothing()
     }
 

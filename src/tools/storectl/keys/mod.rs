@@ -3,3 +3,4 @@
 pub(crate) mod change;
 pub(crate) mod lock;
 pub(crate) mod ls;
+pub(crate) mod watch;

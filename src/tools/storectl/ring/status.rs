@@ -128,6 +128,8 @@ fn table(status: &StatusResponse) -> Table {
     header.extend(off.then_some("clock"));
     let cached = status.nodes.iter().any(|node| cache(node).is_some());
     header.extend(cached.then_some("cache"));
+    let watched = status.nodes.iter().any(|node| node.watches > 0);
+    header.extend(watched.then_some("watches"));
     let mut table = fresh_table(&header);
     for node in &status.nodes {
         let mut row = vec![
@@ -142,6 +144,7 @@ fn table(status: &StatusResponse) -> Table {
         row.extend(moving.then(|| right(format!("{}/{}", node.pulled, node.to_pull))));
         row.extend(off.then(|| right(clock(node))));
         row.extend(cached.then(|| right(cache(node).unwrap_or("-".into()))));
+        row.extend(watched.then(|| right(node.watches.to_string())));
         table.add_row(row);
     }
     table

@@ -1,9 +1,11 @@
 //! `storectl watch`: prints each new layout of a ring when it is installed, and members that stop answering.
+//! With a key, it [watches that](crate::tools::storectl::keys::watch) instead.
 
 use crate::cli::{Exit, Failure, Lines, reader_left, text};
 use crate::client::Client;
 use crate::core::ring::layout::{Layout, Member, Standing};
 use crate::core::ring::node::{Address, NodeId};
+use crate::tools::storectl::keys::watch::WatchKeys;
 use crate::tools::storectl::shared::keyboard::interrupted;
 use crate::tools::storectl::shared::node_name;
 use crate::tools::storectl::shared::target::Target;
@@ -27,24 +29,38 @@ const TRY_AGAIN: Duration = Duration::from_millis(200);
 const PHASE_WIDTH: usize = 8;
 
 const NOTES: &str = r#"Examples:
+  storectl watch motd                       the value of a key and each new one, until Ctrl-C
+  storectl watch --prefix config/           the same for all keys that begin with `config/`
+  storectl watch --count 1 job/7/done       wait until this key has a value
+  storectl watch motd -- tee motd.txt       run a command for each change, with the value on stdin
   storectl watch                            the current layout and each new one, until Ctrl-C
   storectl watch --count 1                  only the current layout
   storectl watch --json | jq -c '[.epoch, .phase, .joining, .leaving, .joined, .left]'
 
-Each line has the time, the epoch and phase of the layout, the number of members, and what has changed.
+For keys, each line has put, delete or expire, the key, and the value, with tabs between them. They are
+escaped as by `ls`. If a key changes fast, values are skipped, but the last one always comes. If the ring
+fails, the watch waits for it. Commands run one at a time. They find THRIFTY_WATCH_EVENT and
+THRIFTY_WATCH_KEY in their environment, and after a put THRIFTY_WATCH_VERSION and THRIFTY_WATCH_VALUE.
+A variable is left out if it would have a zero byte or more than 64 KiB; stdin always has the value.
+
+For the ring, each line has the time, the epoch and phase, the number of members, and what has changed.
 A ring changes in three steps: from stable to dual (new owners copy their keys), to read_new (reads use
 the new owners), and back to stable. If layouts follow each other faster than their lines are read, only
 the last one is shown. There is also a line when a member stops answering (suspect), is considered dead
 (down), or is back (up). With --json, a line has time, ring, ring_id, epoch, phase, members, and the ids of
 nodes that are joining, leaving, joined, left, suspect, down and up.
 
-Exit codes: 0 ended by --count or by the user, 2 wrong usage, 3 no node has answered for --timeout."#;
+Exit codes: 0 ended by --count or by the user, 2 wrong usage, 3 no node has answered for --timeout,
+4 no right to these keys."#;
 
 /// The options of `storectl watch`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = NOTES)]
 pub(crate) struct Watch {
-    /// Stop after this many layouts. Lines about members that stop answering don't count
+    #[command(flatten)]
+    keys: WatchKeys,
+
+    /// Stop after this many changes of keys, or layouts. Lines about members that stop answering don't count
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
 
@@ -54,7 +70,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Prints layouts until `--count` is reached, the reader closes the pipe, or the user presses Ctrl-C.
+    /// Prints changes until `--count` is reached, the reader closes the pipe, or the user presses Ctrl-C.
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         tokio::select! {
             ended = self.follow(target) => ended,
@@ -64,6 +80,9 @@ impl Watch {
     }
 
     async fn follow(&self, target: &Target) -> Result<(), Failure> {
+        if let Some(scope) = self.keys.scope()? {
+            return self.keys.run(target, scope, self.count.unwrap_or(u64::MAX), self.json).await;
+        }
         let client = target.client().await?;
         let mut last = (*client.layout()).clone();
         let mut lines = Lines::default();

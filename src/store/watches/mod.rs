@@ -1,0 +1,147 @@
+//! Watches: clients that are told when keys change. [`core::watch`](crate::core::watch) decides what they are told.
+//!
+//! - `serving`: the task of one watch, on the node that has its client
+//! - `polls`: how that node asks the owners for hints, and how they answer
+//! - `messages`: both as protobuf messages
+
+pub(crate) mod messages;
+mod polls;
+mod serving;
+
+use crate::core::ring::token::Epoch;
+use crate::core::watch::hint::Scope;
+use crate::core::watch::{Event, Marker};
+use crate::location::access::Access;
+use crate::store::Store;
+use crate::store::error::StoreError;
+use crate::wire::budget::{Budget, Held};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
+use serving::Serving;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
+
+/// The most watches of a node. Each may take a connection, and half of those are left for others.
+const MAX_WATCHES: usize = 5000;
+
+/// The memory in which all watches remember their keys. It is enough for a million short ones.
+const KEYS_BYTES: usize = 256 << 20;
+
+/// The memory for the polls that wait here, of the watches of all nodes.
+const POLLS_BYTES: usize = 128 << 20;
+
+/// The most keys that all watches read at the same time. It limits the memory for values, which is counted only after
+/// they have arrived.
+const READS: usize = 256;
+
+/// The most pages of listings that are read at the same time. They must leave the processor to requests.
+const LISTINGS: usize = 2;
+
+/// What a client wants to watch.
+#[derive(Clone, Debug)]
+pub(crate) struct WatchRequest {
+    pub(crate) scope: Scope,
+    /// Where to continue; empty = with the current values.
+    pub(crate) marker: String,
+    /// Whether all values are to be empty.
+    pub(crate) keys_only: bool,
+}
+
+/// A message to the client. One without events shows that the watch still works.
+#[derive(Debug)]
+pub(crate) struct Message {
+    pub(crate) events: Vec<Event>,
+    pub(crate) marker: String,
+    pub(crate) epoch: Epoch,
+}
+
+/// The messages of a watch. The last item is always an error. Dropping this ends the watch.
+pub(crate) type Watching = BoxStream<'static, Result<Message, StoreError>>;
+
+/// What the watches of a node share.
+pub(super) struct Watches {
+    /// The number of watches, not bytes.
+    pub(super) count: Arc<Budget>,
+    pub(super) keys: Arc<Budget>,
+    /// How many events were sent.
+    pub(super) events: AtomicU64,
+    /// How many watches this node has ended because they stalled, needed too much memory, or were not read.
+    pub(super) cut_off: AtomicU64,
+    polls: Arc<Budget>,
+    last_poll: Mutex<Instant>,
+    reads: Semaphore,
+    listings: Semaphore,
+}
+
+impl Default for Watches {
+    fn default() -> Self {
+        Watches {
+            count: Budget::new(MAX_WATCHES),
+            keys: Budget::new(KEYS_BYTES),
+            events: AtomicU64::new(0),
+            cut_off: AtomicU64::new(0),
+            polls: Budget::new(POLLS_BYTES),
+            last_poll: Mutex::new(Instant::now()),
+            reads: Semaphore::new(READS),
+            listings: Semaphore::new(LISTINGS),
+        }
+    }
+}
+
+impl Store {
+    /// Starts a watch. `held` is the call's share of the memory budget, if the server counts it.
+    pub(crate) fn watch(
+        &self,
+        request: WatchRequest,
+        held: Option<&Held>,
+        access: Access,
+    ) -> Result<Watching, StoreError> {
+        let scope = messages::checked(&request.scope)?;
+        let marker = marker(&request.marker, &scope)?;
+        let counted = self.0.watches.count.hold(1).map_err(|_none_left| {
+            StoreError::Exhausted(format!(
+                "this node already serves {MAX_WATCHES} watches: use another node, or one prefix for many keys"
+            ))
+        })?;
+        let values = held.map_or_else(|| self.0.budget.hold(0), |held| held.another(0))?;
+        let mut serving = Serving::new(self.clone(), scope, marker, request.keys_only, access, values)?;
+        let (sender, mut receiver) = mpsc::channel(1);
+        let task = tokio::spawn(async move {
+            let (Err(why), _counted) = (serving.run(&sender).await, counted);
+            why
+        });
+        // A message counts against the budget until the transport asks for the next one.
+        let mut leaving: Option<Held> = None;
+        let messages = stream::poll_fn(move |context| {
+            drop(leaving.take());
+            receiver.poll_recv(context).map(|next| {
+                let (message, held) = next?;
+                leaving = Some(held);
+                Some(Ok(message))
+            })
+        });
+        let panicked = |panic| StoreError::Internal(format!("an internal error on this node: {panic}"));
+        Ok(messages.chain(stream::once(async move { Err(task.await.unwrap_or_else(panicked)) })).boxed())
+    }
+}
+
+/// Reads the marker that a client has sent.
+fn marker(text: &str, scope: &Scope) -> Result<Marker, StoreError> {
+    if text.trim().is_empty() {
+        return Ok(Marker::default());
+    }
+    let marker = URL_SAFE_NO_PAD.decode(text.trim()).ok().and_then(|bytes| Marker::decode(&bytes, scope));
+    marker.ok_or_else(|| {
+        let why =
+            "the marker is incomplete, or from a watch of other keys: leave it out to get the current values";
+        StoreError::Invalid(why.into())
+    })
+}
+
+fn marker_to(marker: &Marker, scope: &Scope) -> String {
+    URL_SAFE_NO_PAD.encode(marker.encode(scope))
+}

@@ -1,0 +1,99 @@
+//! Polls: how a watch gets the hints of an owner, which may be this node.
+
+use super::messages;
+use crate::core::replica::Replica;
+use crate::core::replica::change_log::ChangeLog;
+use crate::core::ring::node::{Liveness, NodeId};
+use crate::core::watch::hint::{Hints, LONG_POLL, Poll};
+use crate::store::commit::committer::AnyEngine;
+use crate::store::{Stage, Store};
+use crate::wire::store::answer::Answer;
+use std::future::poll_fn;
+use std::task::Poll::{Pending, Ready};
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// The memory for the change log. It is enough for 400,000 changes of short keys.
+const LOG_BYTES: usize = 32 << 20;
+
+/// A node keeps its change log this long after the last poll, for clients that come back with a marker.
+const LOG_KEPT: Duration = Duration::from_secs(600);
+
+/// The size of the hints in one answer. Some hundred hints are worth a round trip, and don't delay other answers.
+const HINTS_BYTES: usize = 32 << 10;
+
+/// The memory of a poll that waits, besides its scope.
+const POLL_BYTES: usize = 2 << 10;
+
+/// How long a poll waits for its turn to list. Then it gets only the changes, and its watch asks again.
+const LISTING_WAIT: Duration = Duration::from_secs(1);
+
+/// A subscription to the change log, until this is dropped.
+struct Subscribed<'a>(&'a Replica<AnyEngine>, u64);
+
+impl Drop for Subscribed<'_> {
+    fn drop(&mut self) {
+        self.0.change_log().as_mut().and_then(|log| log.unsubscribe(self.1));
+    }
+}
+
+impl Store {
+    /// Asks an owner for hints; `None` if it gives none.
+    pub(super) async fn poll(self, owner: NodeId, poll: Poll) -> Option<Hints> {
+        if owner == self.0.me {
+            return self.answer_poll(poll).await;
+        }
+        let location = self.location();
+        let address = location.address_of(owner).filter(|_| location.liveness(owner) != Liveness::Down)?;
+        let ring = location.layout()?.ring;
+        match self.0.links.poll(location, owner, &address, ring, messages::poll_to(poll)).await {
+            Ok(Answer::Hints(hints)) => messages::hints(hints).ok(),
+            _ => None,
+        }
+    }
+
+    /// Answers a poll, at once or after a change; `None` if this node can't.
+    pub(in crate::store) async fn answer_poll(&self, mut poll: Poll) -> Option<Hints> {
+        let (replica, watches, mut stage) = (self.replica().ok()?, &self.0.watches, self.stage());
+        let _held = watches.polls.hold(POLL_BYTES + poll.scope.bytes().len()).ok()?;
+        *watches.last_poll.lock() = Instant::now();
+        replica.change_log().get_or_insert_with(|| ChangeLog::new(rand::random(), LOG_BYTES));
+        if poll.list_after.is_some()
+            && let Ok(_turn) = timeout(LISTING_WAIT, watches.listings.acquire()).await
+        {
+            let listed = self.blocking(move |store| {
+                store.replica()?.hints(&poll, HINTS_BYTES).map_err(|error| store.storage_error(&error))
+            });
+            return listed.await.ok()?;
+        }
+        poll.list_after = None;
+        let hints = replica.hints(&poll, HINTS_BYTES).ok()??;
+        if !poll.holds_back(&hints) {
+            return Some(hints);
+        }
+        let number = replica.change_log().as_mut()?.subscribe(poll.scope.clone(), hints.next);
+        let _subscribed = Subscribed(replica, number);
+        let changed = poll_fn(|context| {
+            let has_changed =
+                replica.change_log().as_mut().is_none_or(|log| log.has_changed(number, context.waker()));
+            if has_changed { Ready(()) } else { Pending }
+        });
+        tokio::select! {
+            _changed_or_not = timeout(LONG_POLL, changed) => {}
+            _ = stage.wait_for(|stage| *stage != Stage::Open) => return None,
+        }
+        poll.from = Some(replica.change_log().as_mut()?.unsubscribe(number)?);
+        replica.hints(&poll, HINTS_BYTES).ok()?
+    }
+
+    /// Drops the change log if no watch has asked for it lately.
+    pub(in crate::store) fn drop_unused_change_log(&self) {
+        if let Ok(replica) = self.replica()
+            && self.0.watches.last_poll.lock().elapsed() >= LOG_KEPT
+        {
+            let unused = replica.change_log().take_if(|log| !log.has_subscriptions());
+            // After the lock is released, because it takes a while.
+            drop(unused);
+        }
+    }
+}
