@@ -105,6 +105,10 @@ image: dist
 peers seconds="5" rounds="5":
     bash benches/peers.sh {{seconds}} {{rounds}}
 
+# Measure how soon watches report writes, beside etcd: `just watch 10`.
+watch seconds="10":
+    bash benches/watch.sh {{seconds}}
+
 # Send a ring ten times the load that it can serve: `just overload 3`.
 overload nodes="3" seconds="15" *flags:
     bash benches/overload.sh {{nodes}} {{seconds}} {{flags}}

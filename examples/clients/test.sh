@@ -64,7 +64,7 @@ bash "$here/python/setup.sh" "$work/python"
 
 # Node looks for modules beside the script, so the script is copied to them. The copy is as many folders deep as the
 # original, so that it finds proto/ in the same way.
-cp "$here/node/package.json" "$here/node/client.mjs" "$work/node/"
+cp "$here/node/package.json" "$here/node/client.mjs" "$here/node/follow.mjs" "$work/node/"
 mkdir -p "$work/redis"
 cp "$root/tests/clients_of_redis/check.mjs" "$work/redis/"
 npm_install() { npm install --silent --ignore-scripts --no-package-lock --no-audit --no-fund --no-update-notifier "$@"; }
@@ -279,6 +279,18 @@ done
 check 'each of them was the leader' 0 '' test "$(cat "${logs[@]}" | grep -c 'leads in term')" -eq 3
 
 unset -n run others
+
+# ---- Watches --------------------------------------------------------------------------------
+
+python_client "$at" put config/a 1
+"$python" "$here/python/follow.py" config/ "$at" >"$work/logs/follow-python" 2>&1 &
+pids+=("$!")
+node "$work/node/follow.mjs" config/ "$at" >"$work/logs/follow-node" 2>&1 &
+pids+=("$!")
+logs=("$work"/logs/follow-{python,node})
+check 'watches begin with the current values' 0 $'config/a=1\nconfig/a=1\n' says 2 '^has' "${logs[@]}"
+fed 'del config/a\nput config/b 2\nput config/c 3\n' python_client "$at" batch >/dev/null
+check 'watches report changes' 0 $'config/c=3\nconfig/c=3\n' says 2 '^has config.b=2' "${logs[@]}"
 
 # ---- Failures -------------------------------------------------------------------------------
 

@@ -4,12 +4,15 @@
 //! cargo bench --bench etcd -- put etcd HOST:PORT SECONDS KEYS CALLERS
 //! cargo bench --bench etcd -- replace etcd HOST:PORT SECONDS KEYS CALLERS    a transaction for each conditional put
 //! cargo bench --bench etcd -- replace thrifty HOST:PORT SECONDS KEYS CALLERS
+//! cargo bench --bench etcd -- watch-keys|watch-prefix|watch-nothing etcd|thrifty HOST:PORT SECONDS KEYS RATE
 //! ```
 //!
 //! `replace` puts a value only if the key still has the version that the caller knows. It prints how many puts
 //! succeeded each second. It implements only the part of etcd's protocol that it needs, so that no file of etcd has to
 //! be shipped.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark that is run by hand")]
+
+mod watch;
 
 use prost::Message;
 use std::sync::Arc;
@@ -109,7 +112,7 @@ struct Found {
     revision: i64,
 }
 
-async fn call<Q, A>(channel: &Channel, path: &'static str, request: Q) -> A
+async fn call<Q, A>(channel: &Channel, path: &'static str, request: Q) -> Option<A>
 where
     Q: Message + 'static,
     A: Message + Default + 'static,
@@ -118,7 +121,7 @@ where
     client.ready().await.unwrap();
     let codec = tonic_prost::ProstCodec::<Q, A>::default();
     let path = PathAndQuery::from_static(path);
-    client.unary(tonic::Request::new(request), path, codec).await.unwrap().into_inner()
+    client.unary(tonic::Request::new(request), path, codec).await.ok().map(tonic::Response::into_inner)
 }
 
 /// One of the two stores.
@@ -137,12 +140,15 @@ impl Store {
         Store::Etcd((0..CONNECTIONS).map(|_| endpoint.connect_lazy()).collect())
     }
 
-    async fn put(&self, caller: usize, put: Put) {
+    /// Returns whether the put was acknowledged.
+    async fn put(&self, caller: usize, put: Put) -> bool {
         match self {
             Store::Etcd(channels) => {
-                let _: PutResponse = call(&channels[caller % CONNECTIONS], "/etcdserverpb.KV/Put", put).await;
+                call::<_, PutResponse>(&channels[caller % CONNECTIONS], "/etcdserverpb.KV/Put", put)
+                    .await
+                    .is_some()
             }
-            Store::Thrifty(client) => drop(client.put(put.key, put.value).await.unwrap()),
+            Store::Thrifty(client) => client.put(put.key, put.value).await.is_ok(),
         }
     }
 
@@ -158,7 +164,8 @@ impl Store {
                     failure: Some(Operation { put: None, range: Some(Range { key }) }),
                 };
                 let channel = &channels[caller % CONNECTIONS];
-                let done: TransactionResponse = call(channel, "/etcdserverpb.KV/Txn", transaction).await;
+                let done: TransactionResponse =
+                    call(channel, "/etcdserverpb.KV/Txn", transaction).await.unwrap();
                 let read = done
                     .results
                     .first()
@@ -189,6 +196,9 @@ async fn main() {
     let (keys, callers): (u64, usize) = (keys.parse().unwrap(), callers.parse().unwrap());
     let (seconds, replaces): (u64, _) = (seconds.parse().unwrap(), operation == "replace");
     let store = Arc::new(Store::connect(name, address).await);
+    if let Some(what) = operation.strip_prefix("watch-") {
+        return watch::measure(store, what, seconds as usize, keys as usize, callers).await;
+    }
     let (done, counting) = (Arc::new(AtomicU64::new(0)), Instant::now() + Duration::from_secs(1));
     let end = counting + Duration::from_secs(seconds);
     let callers = (0..callers).map(|caller| {
@@ -205,7 +215,7 @@ async fn main() {
                 if replaces {
                     (succeeded, known) = store.replace(caller, put, known).await;
                 } else {
-                    store.put(caller, put).await;
+                    assert!(store.put(caller, put).await, "a put failed");
                 }
                 if succeeded && Instant::now() >= counting {
                     done.fetch_add(1, Ordering::Relaxed);

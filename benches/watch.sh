@@ -1,0 +1,52 @@
+#!/usr/bin/env bash
+# Measures how soon watches report writes, with three nodes on disk, and the same for etcd if it is installed. Prints a
+# table for docs/performance.md.
+#
+#   bash benches/watch.sh [SECONDS]
+set -euo pipefail
+cd "$(dirname "$0")/.."
+seconds=${1:-10}
+source benches/servers.sh
+
+declare -A address=([thrifty]=127.0.0.1:9820 [etcd]=127.0.0.1:9830)
+stores=(thrifty)
+if command -v etcd >/dev/null; then
+  etcd_cluster
+  etcd_member=${pids[-1]} stores+=(etcd)
+fi
+ring disk 9820
+sleep 5
+
+row() { # TEXT STORE WHAT KEYS RATE
+  local cells
+  cells=$("$etcd_bench" "watch-$3" "$2" "${address[$2]}" "$seconds" "$4" "$5" 2>"$work/$2.progress")
+  echo "| $1 | $2 | $cells |"
+}
+# Kills the node that serves the watch, and starts a new one. The client of etcd can't move, so its member stays.
+strike() { # STORE
+  [ "$1" = thrifty ] || { kill -9 "$etcd_member"; return; }
+  local port=9820 pid
+  for pid in $(cat "$work/disk.pids"); do
+    if curl -s "http://127.0.0.1:$port/metrics" | grep -x 'thrifty_watches 1' >/dev/null; then break; fi
+    port=$((port + 1))
+  done
+  kill -9 "$pid"
+  serve disk-4 9823 --ring disk --peer 127.0.0.1:9820 --peer 127.0.0.1:9821
+}
+
+echo '| load | store | puts/s | put, median | event, median | p99 | longest | missing |'
+echo '| --- | --- | --- | --- | --- | --- | --- | --- |'
+for store in "${stores[@]}"; do row '1,000 keys, no watch' "$store" nothing 1000 2000; done
+for store in "${stores[@]}"; do row '1,000 keys, a watch for each' "$store" keys 1000 2000; done
+for store in "${stores[@]}"; do row 'one key' "$store" keys 1 50; done
+seconds=$((3 * seconds))
+for store in "${stores[@]}"; do
+  rm "$work/$store.progress"
+  row 'a prefix of 100,000 keys, one node killed' "$store" prefix 100000 1000 & measuring=$!
+  until [ -s "$work/$store.progress" ]; do sleep 0.1; done
+  sleep 3
+  strike "$store"
+  wait "$measuring"
+done
+echo
+echo "thrifty with 100,000 keys: $(cat "$work/thrifty.progress"); the new node: $(grep -o 'joined ring.*' "$work/disk-4/log")"
