@@ -202,3 +202,13 @@ fn a_client_that_sends_too_much_or_nonsense_learns_why() {
     assert!(error.to_string().contains("unknown command 'lpush'"), "{error}");
     assert_eq!(redis.ping(), Ok("PONG".to_owned()), "the connection still works");
 }
+
+#[test]
+fn a_pipeline_may_read_more_than_fits_into_the_memory_of_its_connection() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (mut redis, value, mut gets) = (connect(&nodes[0]), vec![b'x'; 1 << 20], pipe());
+    redis.set::<_, _, ()>("a", &value).unwrap();
+    (0..100).for_each(|_| _ = gets.get("a"));
+    assert!(gets.query::<Vec<Vec<u8>>>(&mut redis).unwrap() == vec![value; 100]);
+}

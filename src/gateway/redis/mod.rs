@@ -26,6 +26,7 @@ mod run;
 mod script;
 mod session;
 
+use crate::core::record::MAX_VALUE_BYTES;
 use crate::location::access::Access;
 use crate::store::{KeyTurns, Stage, Store};
 use crate::wire::budget::{Budget, Held};
@@ -51,6 +52,10 @@ use tonic::Status;
 
 /// The most commands of one connection that run at the same time.
 const AT_ONCE: usize = 128;
+
+/// A pipeline begins with at most so many `GET`s, whose values fit into the memory of a connection. Their replies show
+/// how large the next ones are.
+const FIRST_GETS: usize = 24;
 
 /// The memory of a command while it runs, besides its arguments and its reply.
 const COMMAND_BYTES: usize = 1 << 10;
@@ -130,6 +135,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
         in_progress: 0,
         turns: Turns::default(),
         expected: 0,
+        first_gets: Some(0),
         lists: false,
         reads: true,
         client,
@@ -163,8 +169,10 @@ struct Connection<S> {
     /// The number of commands in `running`.
     in_progress: usize,
     turns: Turns,
-    /// The size of the last reply. The next ones are expected to be as large.
+    /// The average size of the last replies. The next ones are expected to be as large.
     expected: usize,
+    /// The number of `GET`s that have begun, until the first reply to a pipeline.
+    first_gets: Option<usize>,
     /// Whether a command for all keys runs. Later ones wait for it.
     lists: bool,
     /// Whether further commands are taken.
@@ -211,7 +219,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 // All replies that are ready are sent together.
                 Some(Answer { replies, version, held }) = self.running.next(), if !self.running.is_empty() => {
                     self.in_progress -= replies.len();
-                    self.expected = replies.last().map_or(0, Reply::bytes);
+                    self.expected = replies.iter().map(Reply::bytes).sum::<usize>() / replies.len().max(1);
+                    self.first_gets = (self.in_progress == 0 && self.received.is_empty()).then_some(0);
                     self.output.push(&replies, version);
                     drop(held);
                 }
@@ -273,12 +282,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Takes the next command that has arrived, if it can begin now.
     fn next_step(&mut self) -> Option<Step> {
-        while self.reads && !self.lists && !self.received.is_empty() && self.in_progress < AT_ONCE {
+        while self.reads
+            && !self.lists
+            && !self.received.is_empty()
+            && self.in_progress < AT_ONCE
+            && self.first_gets != Some(FIRST_GETS)
+        {
             let budget = match &self.client.strangers {
                 Some(strangers) if !self.session.is_known() => strangers,
                 _ => &self.client.budget,
             };
-            let held = budget.hold(COMMAND_BYTES + self.expected);
+            let held = budget.hold(COMMAND_BYTES + self.expected.min(MAX_VALUE_BYTES));
             let may_read = || !self.output.is_empty() && Instant::now() < self.output.stuck_at();
             if held.is_err() && (self.in_progress > 0 || may_read()) {
                 return None; // The memory is free again when the client has read these replies.
@@ -313,6 +327,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                         held.grow_beyond(
                             arguments.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum(),
                         );
+                        let is_get = arguments[0].eq_ignore_ascii_case(b"get");
+                        self.first_gets = self.first_gets.map(|gets| gets + usize::from(is_get));
                         self.session.take(arguments, held)
                     }
                     Err(status) => self.session.refuse(&arguments[0], format!("OOM {}", status.message())),
