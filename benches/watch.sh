@@ -24,12 +24,13 @@ row() { # TEXT STORE WHAT KEYS RATE
 }
 # Kills the node that serves the watch, and starts a new one. The client of etcd can't move, so its member stays.
 strike() { # STORE
-  [ "$1" = thrifty ] || { kill -9 "$etcd_member"; return; }
+  [ "$1" = thrifty ] || { disown "$etcd_member"; kill -9 "$etcd_member"; return; }
   local port=9820 pid
   for pid in $(cat "$work/disk.pids"); do
     if curl -s "http://127.0.0.1:$port/metrics" | grep -x 'thrifty_watches 1' >/dev/null; then break; fi
     port=$((port + 1))
   done
+  disown "$pid"
   kill -9 "$pid"
   serve disk-4 9823 --ring disk --peer 127.0.0.1:9820 --peer 127.0.0.1:9821
 }
@@ -43,7 +44,7 @@ seconds=$((3 * seconds))
 for store in "${stores[@]}"; do
   rm "$work/$store.progress"
   row 'a prefix of 100,000 keys, one node killed' "$store" prefix 100000 1000 & measuring=$!
-  until [ -s "$work/$store.progress" ]; do sleep 0.1; done
+  until [ -s "$work/$store.progress" ]; do kill -0 "$measuring"; sleep 0.1; done
   sleep 3
   strike "$store"
   wait "$measuring"

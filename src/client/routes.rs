@@ -240,7 +240,7 @@ impl Ring {
         let mut all = node.for_watches.lock().unwrap_or_else(PoisonError::into_inner);
         all.iter().find(|channel| Arc::strong_count(channel) <= WATCHES as usize).cloned().unwrap_or_else(
             || {
-                let new = Arc::new(channel::lazy_for(MAX_STREAMS, &node.address, self.tls.as_ref()));
+                let new = Arc::new(channel::lazy_for_watches(&node.address, self.tls.as_ref()));
                 all.push(new.clone());
                 new
             },

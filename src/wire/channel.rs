@@ -1,9 +1,9 @@
 //! Connections to nodes, with the same settings for all clients.
 
-use super::MAX_MESSAGE_BYTES;
 use super::location::location_peer_service_client::LocationPeerServiceClient;
 use super::location::{ProbeRequest, ProbeResponse};
 use super::tls::Tls;
+use super::{MAX_MESSAGE_BYTES, MAX_STREAMS};
 use crate::core::ring::node::Address;
 use hyper_util::rt::TokioIo;
 use std::io;
@@ -131,11 +131,17 @@ impl Service<Request<Body>> for Channel {
 
 /// A channel that connects on first use, and again when the connection is lost.
 pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_for(4, address, tls)
+    with_windows(1 << 20, 4 << 20, address, tls)
 }
 
-/// The same for so many streams whose messages may stay unread. They don't hold up each other.
-pub fn lazy_for(streams: u32, address: &Address, tls: Option<&Tls>) -> Channel {
+/// The same for watches. Those that are not read don't hold up the others. Their windows are small, so that the node
+/// sees the progress of a slow reader.
+pub fn lazy_for_watches(address: &Address, tls: Option<&Tls>) -> Channel {
+    with_windows(64 << 10, MAX_STREAMS * (64 << 10), address, tls)
+}
+
+/// The windows limit the unread bytes of each stream, and of all together.
+fn with_windows(of_stream: u32, of_all: u32, address: &Address, tls: Option<&Tls>) -> Channel {
     // Addresses are checked when they are made. If one still isn't a valid URI, all calls fail. The scheme is `http`
     // even with TLS, because the connector encrypts, and not the library.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
@@ -144,8 +150,8 @@ pub fn lazy_for(streams: u32, address: &Address, tls: Option<&Tls>) -> Channel {
         .http2_keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(KEEPALIVE)
         .keep_alive_while_idle(true)
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(streams << 20);
+        .initial_stream_window_size(of_stream)
+        .initial_connection_window_size(of_all);
     let tls = tls.cloned();
     let inner = match (CONNECT.get().copied(), tls.clone()) {
         (None, None) => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),

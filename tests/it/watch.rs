@@ -157,6 +157,11 @@ fn http_sends_events_and_waits_for_another_value() {
     watches(&rig, &node, 2);
     put("three");
     assert_eq!(waiting.last().unwrap(), "three");
+    watches(&rig, &node, 1);
+    let as_curl = lines(&node, "/v1/kv/b?wait=1h", "if-none-match: \"\"\r\n");
+    watches(&rig, &node, 2);
+    ask(&at, "PUT /v1/kv/b", &[], b"new").unwrap();
+    assert_eq!(as_curl.last().unwrap(), "new");
     node.stop();
     assert!(events.last().unwrap().contains("this node is stopping"));
 }

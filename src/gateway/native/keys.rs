@@ -74,6 +74,8 @@ async fn next_value(
     if get.operation != Operation::Get || get.consistency == Consistency::One {
         return Err(Failed::bad("wait needs a quorum: leave out local and consistency=one"));
     }
+    // curl sends an empty tag until it has saved one.
+    let has_none = headers.get(header::IF_NONE_MATCH).is_none_or(|tags| tags == "\"\"");
     let deadline = Instant::now() + wait;
     let watch = WatchRequest { scope: Scope::Key(get.key.clone()), marker: String::new(), keys_only: true };
     let mut messages = store.watch(watch, held(holds), access.clone())?;
@@ -81,7 +83,7 @@ async fn next_value(
         match store.carry_out(get.clone(), TIMEOUT, &access).await {
             got if Instant::now() >= deadline => return Ok(got?),
             Ok(got) if conditions::has_it(headers, &etag(got.version))? => {}
-            Err(StoreError::NotFound) if !headers.contains_key(header::IF_NONE_MATCH) => {}
+            Err(StoreError::NotFound) if has_none => {}
             got => return Ok(got?),
         }
         while let Ok(Some(message)) = timeout_at(deadline, messages.next()).await

@@ -39,6 +39,9 @@ const HEADERS: [(HeaderName, &str); 3] = [
 
 pub(super) fn watch(store: &Store, holds: &Holds, request: &Request) -> Result<Response, Failed> {
     let asked = asked(request)?;
+    let is_folder = matches!(&asked.scope, Scope::Key(key) if key.ends_with(b"/") || key.ends_with(b"*"));
+    let advice = is_folder
+        .then(|| Ok(b": this watches one key; for all with a prefix, use /v1/kv?prefix=P&watch\n".to_vec()));
     let values = !asked.keys_only;
     let is_browser = request.headers().get(header::ACCEPT).is_some_and(|kind| kind == EVENT_STREAM);
     let messages = match store.watch(asked, held(holds), Access::of(request.extensions())?) {
@@ -57,7 +60,7 @@ pub(super) fn watch(store: &Store, holds: &Holds, request: &Request) -> Result<R
         }
         Err(why) => Ok(format!("event: end\ndata: {}\n\n", json!({ "error": why.to_string() })).into_bytes()),
     });
-    Ok((HEADERS, Body::from_stream(events)).into_response())
+    Ok((HEADERS, Body::from_stream(stream::iter(advice).chain(events))).into_response())
 }
 
 fn asked(request: &Request) -> Result<WatchRequest, Failed> {

@@ -12,7 +12,7 @@ use crate::core::watch::{Marker, Watch, WatchAction};
 use crate::location::access::Access;
 use crate::store::error::StoreError;
 use crate::store::requests::DEFAULT_TIMEOUT;
-use crate::store::requests::request::{Operation, Request};
+use crate::store::requests::request::{Operation, Reply, Request};
 use crate::store::{Stage, Store};
 use crate::wire::budget::Held;
 use bytes::Bytes;
@@ -49,7 +49,7 @@ const STALLED: &str = "too few owners of the watched keys answer this node: they
                        version 0.1.0. Continue from the last marker, at any node";
 
 /// The number of a read, and what it has found for each key.
-type Found = (u64, Vec<(Bytes, Option<Record>)>);
+type Found = (u64, Vec<(Bytes, Result<Record, StoreError>)>);
 
 /// See the module's documentation.
 pub(super) struct Serving {
@@ -137,7 +137,7 @@ impl Serving {
                     sent = Instant::now();
                 }
                 () = client.closed() => return Err(StoreError::unavailable("the client is gone")),
-                Some(found) = self.reads.next() => self.take(found),
+                Some(found) = self.reads.next() => self.take(found)?,
                 (owner, number, hints) = answered => {
                     self.polls.remove(&owner);
                     self.watch.answered(owner, number, hints, self.store.now());
@@ -183,20 +183,28 @@ impl Serving {
     }
 
     /// Passes on what a read has found. A value for which there is no memory is read again later.
-    fn take(&mut self, (number, found): Found) {
+    fn take(&mut self, (number, found): Found) -> Result<(), StoreError> {
         self.reading -= found.len();
         let now = self.store.now();
         for (key, mut record) in found {
-            if let Some(value) = record.as_mut().and_then(|record| record.value.as_mut()) {
+            if let Some(value) = record.as_mut().ok().and_then(|record| record.value.as_mut()) {
                 self.value_bytes = value.len().max(self.value_bytes - self.value_bytes / 16);
                 if self.keys_only {
                     *value = Bytes::new();
-                } else if self.values.grow(value.len()).is_err() {
-                    record = None;
+                } else if let Err(status) = self.values.grow(value.len()) {
+                    record = Err(status.into());
                 }
             }
-            self.watch.read(number, key, record, now);
+            let failed = record.as_ref().err().map(|why| {
+                format!("the key \"{:.200}\" can't be read: {why}", key.escape_ascii().to_string())
+            });
+            self.watch.read(number, key, record.ok(), now);
+            if let Some(why) = failed.filter(|_| self.watch.has_stalled(now)) {
+                check(&self.access, &self.scope)?;
+                return Err(self.cut_off(StoreError::Unavailable(why)));
+            }
         }
+        Ok(())
     }
 
     /// The next message, with the memory for it.
@@ -233,9 +241,8 @@ async fn read(store: Store, number: u64, keys: Vec<Bytes>) -> Found {
     // No owner has a key that is invalid.
     let requests: Vec<_> = keys.into_iter().filter_map(request).collect();
     let records = store.carry_out_all(&requests, &Access::FULL).await.into_iter().map(|ended| match ended {
-        Ok(reply) => Some(reply.into_record()),
-        Err(StoreError::NotFound) => Some(Record::as_read(None, 0)),
-        Err(_) => None,
+        Err(StoreError::NotFound) => Ok(Record::as_read(None, 0)),
+        ended => ended.map(Reply::into_record),
     });
     (number, requests.into_iter().map(|(request, _)| request.key).zip(records).collect())
 }

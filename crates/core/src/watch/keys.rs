@@ -70,6 +70,8 @@ struct Pending {
     /// The number of the read that is running.
     reading: Option<u64>,
     pause: Duration,
+    /// Since when its reads fail.
+    failing: Option<Moment>,
     /// See [`Keys::await_pending`].
     is_awaited: bool,
 }
@@ -91,6 +93,8 @@ pub(super) struct Finding {
     pub(super) is_news: bool,
     /// The ids of the feeds of which a hint was given up.
     pub(super) given_up: Vec<u64>,
+    /// How long the reads of the key have failed.
+    pub(super) failing_for: Duration,
 }
 
 /// See the module's documentation.
@@ -203,10 +207,11 @@ impl Keys {
         }
         let Some(record) = record else {
             pending.hints.iter_mut().for_each(|hint| hint.tried = None);
-            let again = now + pending.back_off();
+            let (again, failing_for) = (now + pending.back_off(), now - *pending.failing.get_or_insert(now));
             self.queue(at, Reason::Change, again);
-            return Finding::default();
+            return Finding { failing_for, ..Finding::default() };
         };
+        pending.failing = None;
         let Record { version, expires_at_ms, .. } = *record;
         let shown = record.value.as_ref().map(|_| record.shown_version());
         let is_news = match *known {
@@ -221,7 +226,7 @@ impl Keys {
             Some(again) => self.queue(at, Reason::Change, again),
             None => self.finish(at),
         }
-        Finding { is_news, given_up }
+        Finding { is_news, given_up, ..Finding::default() }
     }
 
     /// From now on, [`Keys::awaits_any`] is true until each key that is pending now was read.

@@ -43,8 +43,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A watch has stalled if too few owners have answered for this long, or if all its reads have failed. Its client
-/// should then try another node.
+/// A watch has stalled if too few owners have answered for this long, or if the reads of a key have failed. Its
+/// client should then try another node.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// While so many listed keys wait to be read, the owners list no more.
@@ -103,8 +103,8 @@ pub struct Watch {
     number: u64,
     /// Since when too few owners answer.
     polls_fail: Option<Moment>,
-    /// Since when reads fail.
-    reads_fail: Option<Moment>,
+    /// Whether the reads of a key have failed for too long.
+    is_unreadable: bool,
 }
 
 impl Watch {
@@ -127,7 +127,7 @@ impl Watch {
             marker,
             number: 0,
             polls_fail: None,
-            reads_fail: None,
+            is_unreadable: false,
         };
         watch.keys.is_partial = true;
         watch
@@ -192,9 +192,9 @@ impl Watch {
 
     /// A read has returned this record, see [`Record::as_read`]; `None` if it has failed.
     pub fn read(&mut self, number: u64, key: Bytes, record: Option<Record>, now: Moment) {
-        self.reads_fail = record.is_none().then(|| self.reads_fail.unwrap_or(now));
         let at = (self.layout.segment(&key), key);
         let finding = self.keys.read(number, &at, record.as_ref(), now);
+        self.is_unreadable |= finding.failing_for >= STALLED_AFTER;
         self.events.extend(record.filter(|_| finding.is_news).map(|record| Event::Changed(at.1, record)));
         // The invariant no longer holds for an owner that may still have the record. Its listing shows whether it does.
         let in_doubt = |feed: &&mut Feed| feed.id.is_some_and(|id| finding.given_up.contains(&id));
@@ -258,7 +258,7 @@ impl Watch {
 
     /// Whether this node can't keep the watch current.
     pub fn has_stalled(&self, now: Moment) -> bool {
-        self.stalls_at().is_some_and(|at| now >= at)
+        self.is_unreadable || self.stalls_at().is_some_and(|at| now >= at)
     }
 
     /// The memory that it takes, without its events.
@@ -267,7 +267,7 @@ impl Watch {
     }
 
     fn stalls_at(&self) -> Option<Moment> {
-        self.polls_fail.into_iter().chain(self.reads_fail).min().map(|since| since + STALLED_AFTER)
+        self.polls_fail.map(|since| since + STALLED_AFTER)
     }
 
     /// Takes the next steps from the start to [`Event::Synced`].
@@ -297,7 +297,7 @@ impl Watch {
 
     fn reset(&mut self) {
         self.feeds.values_mut().for_each(|feed| *feed = Feed::new(None));
-        (self.keys, self.progress, self.reads_fail) = (Keys::default(), Progress::Listing, None);
+        (self.keys, self.progress) = (Keys::default(), Progress::Listing);
         (self.events, self.marker, self.resumed_expiry_ms) = ([Event::Reset].into(), Marker::default(), None);
     }
 
@@ -352,3 +352,6 @@ fn owners(scope: &Scope, layout: &Layout) -> (BTreeSet<Owners>, BTreeMap<NodeId,
     }
     (read_sets, acquired)
 }
+
+#[cfg(test)]
+mod tests;

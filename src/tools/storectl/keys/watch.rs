@@ -1,17 +1,18 @@
 //! `storectl watch KEY` and `storectl watch --prefix`: print each change, or run a command for it.
 
+mod changes;
+
 use super::ls;
 use crate::cli::key::typed;
 use crate::cli::options::must_store;
 use crate::cli::{Exit, Failure, Lines, notice, text};
-use crate::client::{Event, Found, Scanned, Scope, WatchOptions};
-use crate::core::record::Version;
+use crate::client::{Found, Scanned, Scope, WatchOptions};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::target::Target;
 use bytes::Bytes;
+use changes::{Change, Changes};
 use clap::{ArgGroup, Args};
 use serde_json::json;
-use std::collections::{BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::process::Stdio;
@@ -41,62 +42,13 @@ pub(crate) struct WatchKeys {
     #[arg(long, requires = "keys")]
     keys_only: bool,
 
-    /// Don't begin with the current values
+    /// Skip the values that the watch finds while it begins
     #[arg(long, requires = "keys")]
     changes_only: bool,
 
     /// Run this for each change, instead of printing it
     #[arg(last = true, value_name = "COMMAND", requires = "keys", conflicts_with = "json")]
     command: Vec<OsString>,
-}
-
-/// What has happened to a key.
-enum Change {
-    Put(Found),
-    Delete,
-    Expire,
-}
-
-impl Change {
-    fn name(&self) -> &'static str {
-        match self {
-            Change::Put(_) => "put",
-            Change::Delete => "delete",
-            Change::Expire => "expire",
-        }
-    }
-}
-
-/// The versions that were reported. With them, no command runs twice for a change, and a new listing shows as changes.
-#[derive(Default)]
-struct Reported {
-    versions: HashMap<Bytes, Version>,
-    /// During a listing, the keys that were not in it so far.
-    unlisted: BTreeSet<Bytes>,
-}
-
-impl Reported {
-    fn changes(&mut self, event: Event) -> Vec<(Bytes, Change)> {
-        let mut changes = match event {
-            Event::Put(key, found) => vec![(key, Change::Put(found))],
-            Event::Delete { key, expired_at_ms: None, .. } => vec![(key, Change::Delete)],
-            Event::Delete { key, .. } => vec![(key, Change::Expire)],
-            Event::Synced => self.unlisted.iter().map(|key| (key.clone(), Change::Delete)).collect(),
-            Event::Reset => {
-                self.unlisted = self.versions.keys().cloned().collect();
-                Vec::new()
-            }
-            Event::Interrupted(_) => Vec::new(),
-        };
-        changes.retain(|(key, change)| {
-            self.unlisted.remove(key);
-            match change {
-                Change::Put(found) => self.versions.insert(key.clone(), found.version) != Some(found.version),
-                Change::Delete | Change::Expire => self.versions.remove(key).is_some(),
-            }
-        });
-        changes
-    }
 }
 
 impl WatchKeys {
@@ -116,46 +68,24 @@ impl WatchKeys {
         &self,
         target: &Target,
         scope: Scope,
-        mut count: u64,
+        count: u64,
         json: bool,
     ) -> Result<(), Failure> {
         let options = WatchOptions { keys_only: self.keys_only, ..WatchOptions::default() };
-        let mut watch = must_store(target.client().await?)?.watch_with(scope, options);
-        let (mut reported, mut lines) = (Reported::default(), Lines::default());
-        let (mut has_begun, mut is_interrupted) = (false, false);
-        loop {
-            let (event, skips) = (watch.next().await?, self.changes_only && !has_begun);
-            match &event {
-                Event::Interrupted(why) if !has_begun => return Err(Failure::new(Exit::Unavailable, why)),
-                Event::Interrupted(why) => {
-                    is_interrupted = true;
-                    notice(
-                        TOOL,
-                        &format!("the watch is interrupted, and goes on when the ring is back: {why}"),
-                    );
-                }
-                Event::Synced if std::mem::take(&mut is_interrupted) => {
-                    notice(TOOL, "the watch has caught up")
-                }
-                Event::Synced => has_begun = true,
-                _ => {}
+        let watch = must_store(target.client().await?)?.watch_with(scope, options);
+        let (mut changes, mut lines) = (Changes::new(watch, self.changes_only), Lines::default());
+        for _ in 0..count {
+            let (key, change) = changes.next().await?;
+            if let [program, arguments @ ..] = &self.command[..] {
+                changes.during(self.run_command(program, arguments, &key, change)).await?;
+                continue;
             }
-            for (key, change) in reported.changes(event).into_iter().filter(|_| !skips) {
-                match &self.command[..] {
-                    [program, arguments @ ..] => self.run_command(program, arguments, &key, change).await?,
-                    [] => {
-                        let line = if json { self.object(key, change) } else { self.line(&key, &change) };
-                        if !(lines.line(line)? && lines.flush()?) {
-                            return Ok(());
-                        }
-                    }
-                }
-                count -= 1;
-                if count == 0 {
-                    return Ok(());
-                }
+            let line = if json { self.object(key, change) } else { self.line(&key, &change) };
+            if !(lines.line(line)? && lines.flush()?) {
+                break;
             }
         }
+        Ok(())
     }
 
     /// Tabs separate the fields, because those in keys and values are escaped.

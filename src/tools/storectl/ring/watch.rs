@@ -41,7 +41,7 @@ For keys, each line has put, delete or expire, the key, and the value, with tabs
 escaped as by `ls`. If a key changes fast, values are skipped, but the last one always comes. If the ring
 fails, the watch waits for it. Commands run one at a time. They find THRIFTY_WATCH_EVENT and
 THRIFTY_WATCH_KEY in their environment, and after a put THRIFTY_WATCH_VERSION and THRIFTY_WATCH_VALUE.
-A variable is left out if it would have a zero byte or more than 64 KiB; stdin always has the value.
+A variable is left out if it would have a zero byte or more than 64 KiB; stdin has no such limit.
 
 For the ring, each line has the time, the epoch and phase, the number of members, and what has changed.
 A ring changes in three steps: from stable to dual (new owners copy their keys), to read_new (reads use
