@@ -251,7 +251,7 @@ impl Metrics {
         let logged = store.replica().ok().and_then(|replica| Some(replica.change_log().as_ref()?.bytes()));
         self.gauge(
             "change_log_bytes",
-            "Memory for the latest changes of this node's keys. It is 0 while nobody watches any of them.",
+            "Memory for the latest changes of this node's keys. It is 0 while no client watches any of them.",
             logged.unwrap_or(0) as f64,
         );
     }

@@ -12,7 +12,7 @@
 //! - [`peers`]: questions between nodes, and the gRPC service for them
 //! - [`commit`]: writing to this node's own disk
 //! - [`sync`]: handoff, repair and garbage collection in the background
-//! - `watches`: clients that are told when keys change
+//! - `watches`: sends changes of keys to clients
 //! - `error`: why a request failed, and whether anything was done
 //! - `messages`: requests, replies and errors as protobuf messages
 //! - `counters`: counts requests for status reports and metrics

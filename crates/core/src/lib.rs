@@ -13,7 +13,7 @@
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
-//! | [`watch`] | which changes a client that watches keys is told, and from where it can continue |
+//! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //!
 //! Cargo and Clippy enforce the rules above: the crate depends on nothing that does I/O, and `clippy.toml` lists the
 //! disallowed methods and types, which only this crate denies.

@@ -16,7 +16,7 @@ use tonic::{Code, Status, Streaming};
 /// After this time without a message, the client checks that the node is alive. Its watches share these checks.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// After so many quiet times in a row the call has failed, because three heartbeats are missing.
+/// The most of these checks in a row. Then the call has failed, because three heartbeats are missing.
 const MOST_QUIET: usize = 15;
 
 /// The average pause after all nodes have failed.

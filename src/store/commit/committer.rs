@@ -268,7 +268,7 @@ impl Committer {
         self.commit(bytes, answers.len(), done(), |asker| Job::Hold(answers, asker))
     }
 
-    /// Queues a job for so many questions. `bytes` is the size of its data. If the queue is full, nothing is done, and
+    /// Queues a job for a number of questions. `bytes` is the size of its data. If the queue is full, nothing is done, and
     /// the job gets [`Answer::Silence`] after [`REFUSED_AFTER`].
     fn commit(&self, bytes: usize, questions: usize, done: Done, job: impl FnOnce(Asker) -> Job) -> Asked {
         let Some(jobs) = &self.jobs else { return Asked::Now(silence(questions)) };
@@ -375,7 +375,7 @@ fn answer_of(handled: Handled) -> Answer {
     }
 }
 
-/// No answer to any of so many questions.
+/// [`Answer::Silence`] for each question.
 fn silence(questions: usize) -> Vec<Answer> {
     vec![Answer::Silence; questions]
 }

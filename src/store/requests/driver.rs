@@ -134,7 +134,7 @@ pub(super) struct Driver<'a, M> {
 }
 
 impl<'a, M: Machine> Driver<'a, M> {
-    /// A driver for so many requests. `deadline` is that of the last one.
+    /// A driver for a number of requests. `deadline` is that of the last one.
     pub(super) fn new(store: &'a Store, deadline: Moment, requests: usize) -> Self {
         let (all, wanted, waiting) = (Vec::with_capacity(requests), Wanted::default(), Waiting::default());
         Driver { store, deadline, all, wanted, waiting, fetch: None, pause: TICK, tick: None }

@@ -45,7 +45,7 @@ pub(in crate::store) type Timed = (Request, Instant);
 
 type Ended = Result<Reply, StoreError>;
 
-/// Who has sent requests to this node.
+/// The sender of requests.
 #[derive(Clone, Copy)]
 pub(in crate::store) enum Sender<'a> {
     Client(&'a Access),
@@ -198,7 +198,7 @@ impl Store {
         }
     }
 
-    /// Whether a request only reads its key or replaces what is there, at QUORUM, and needs to wait for nothing.
+    /// Whether a request only reads its key or replaces its record, at QUORUM, and needs to wait for nothing.
     fn is_plain(&self, request: &Request) -> bool {
         let does_nothing_else = match &request.operation {
             Operation::Get | Operation::GetRecord => true,

@@ -1,4 +1,4 @@
-//! Watches: clients that are told when keys change. [`core::watch`](crate::core::watch) decides what they are told.
+//! Watches send changes of keys to clients. [`core::watch`](crate::core::watch) decides which ones.
 //!
 //! - `serving`: the task of one watch, on the node that has its client
 //! - `polls`: how that node asks the owners for hints, and how they answer

@@ -894,7 +894,7 @@ pub struct Hints {
     /// The node's epoch.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// The changes, in order.
+    /// The newest change of each key.
     #[prost(message, repeated, tag = "2")]
     pub changed: ::prost::alloc::vec::Vec<Hint>,
     /// The position after them. Always present.

@@ -3,7 +3,7 @@
 //! It is only in memory, and only while keys are watched. Otherwise a batch of writes pays for one lock. It has the
 //! changes of all keys, because a watch that continues from a marker was not there to ask for its own.
 
-use crate::watch::hint::{Extent, Hint, LogPosition, Scope};
+use crate::watch::hint::{Extent, Hint, HintKind, LogPosition, Scope};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::Waker;
@@ -71,7 +71,8 @@ impl ChangeLog {
         }
     }
 
-    /// The changes in a scope from a position on, until they have `max_bytes`, and the position after them.
+    /// The changes in a scope from a position on, until they have `max_bytes`, and the position after them. Of the
+    /// records of one key, only the newest is left. So a watch that is far behind a busy key catches up at once.
     pub(super) fn read(
         &self,
         scope: &Scope,
@@ -82,16 +83,20 @@ impl ChangeLog {
         let Some(first) = later.and_then(|later| (self.hints.len() as u64).checked_sub(later)) else {
             return (Vec::new(), self.end, Extent::Gap);
         };
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let (mut found, mut bytes, mut end) = (BTreeMap::<_, &Hint>::new(), 0, (self.end, Extent::All));
         let all = self.hints.range(first as usize..).zip(from.changes..);
         for (hint, changes) in all.filter(|(hint, _)| scope.contains(&hint.key)) {
             if bytes > max_bytes {
-                return (found, LogPosition { changes, ..from }, Extent::Part);
+                end = (LogPosition { changes, ..from }, Extent::Part);
+                break;
             }
-            bytes += hint.bytes();
-            found.push(hint.clone());
+            let newest = found.entry((&hint.key, hint.kind == HintKind::Collected)).or_insert_with(|| {
+                bytes += hint.bytes();
+                hint
+            });
+            *newest = std::cmp::max_by_key(*newest, hint, |hint| hint.rank());
         }
-        (found, self.end, Extent::All)
+        (found.into_values().cloned().collect(), end.0, end.1)
     }
 
     /// Begins to wait for a change in a scope from a position on. Returns the number of the subscription.
@@ -159,5 +164,13 @@ mod tests {
         assert_eq!(all.map(|one| log.has_changed(one, Waker::noop())), [false, true, false]);
         assert_eq!(all.map(|one| log.unsubscribe(one).unwrap().changes), [3, 1, 3]);
         assert!(!log.has_subscriptions());
+    }
+
+    #[test]
+    fn many_changes_of_one_key_are_one_hint() {
+        let mut log = ChangeLog::new(7, 1 << 20);
+        let (start, of) = (log.end(), |hlc| Hint { version: Version { hlc, node: 1 }, ..hint("a") });
+        (1..=1000).chain([5]).for_each(|hlc| log.push(of(hlc)));
+        assert_eq!(log.read(&Scope::Key("a".into()), start, 1000), (vec![of(1000)], log.end(), Extent::All));
     }
 }

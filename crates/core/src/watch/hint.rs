@@ -80,11 +80,18 @@ pub enum HintKind {
     Collected,
 }
 
+/// The order of a key's records: the version, and whether the value is gone.
+pub(crate) type Rank = (Version, bool);
+
 impl Hint {
     pub(crate) fn of(key: Bytes, record: &Record) -> Self {
         let kind =
             if record.value.is_some() { HintKind::Value(record.expires_at_ms) } else { HintKind::Tombstone };
         Hint { key, version: record.version, kind }
+    }
+
+    pub(crate) fn rank(&self) -> Rank {
+        (self.version, !matches!(self.kind, HintKind::Value(_)))
     }
 
     /// The memory that it takes.
@@ -111,7 +118,7 @@ pub struct Poll {
 pub struct Hints {
     /// The owner's epoch.
     pub epoch: Epoch,
-    /// The changes, in order.
+    /// The newest change of each key.
     pub changed: Vec<Hint>,
     /// The position after them.
     pub next: LogPosition,

@@ -3,7 +3,7 @@
 //! One read of a key runs at a time. Reads are linearizable, so the versions that they return never go back.
 
 use super::feed::Unreported;
-use super::hint::{Hint, HintKind, RingKey};
+use super::hint::{Hint, HintKind, Rank, RingKey};
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
 use crate::ring::node::Moment;
@@ -30,9 +30,6 @@ const KEY_BYTES: usize = 240;
 
 /// The further memory for a key that has to be read.
 const PENDING_BYTES: usize = 400;
-
-/// The order of a key's records: the version, and whether the value is gone.
-type Rank = (Version, bool);
 
 /// Why a key is read. Changes come first, so that a long listing doesn't delay them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -123,7 +120,7 @@ impl Keys {
         reason: Reason,
         now: Moment,
     ) {
-        let rank = (hint.version, !matches!(hint.kind, HintKind::Value(_)));
+        let rank = hint.rank();
         match (self.all.get_mut(at), hint.kind) {
             (Some(Key { known: Known::Value { version, .. }, .. }), _) if (*version, false) >= rank => {}
             (None, HintKind::Collected) if !self.is_partial => {}

@@ -5,7 +5,7 @@ use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Token};
 use bytes::{Buf, BufMut};
 
-/// What a client has been told. The default says nothing, so a watch begins with the current values.
+/// What a watch has reported. The default says nothing, so a watch begins with the current values.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Marker {
     /// The low bits of the ring's id.

@@ -75,7 +75,9 @@ impl Process {
     pub(crate) fn serve_poll(&mut self, from: Index, ask_id: u64, poll: Poll, env: &mut Env) {
         let new = || ChangeLog::new(env.fresh(), env.rng.pick(&[300, 3_000, 1 << 20, 1 << 20]));
         self.replica.change_log().get_or_insert_with(new);
-        let hints = self.replica.hints(&poll, env.plan.page_bytes).ok().flatten().expect("it has a log");
+        // Tiny answers are a fault like others. With one hint in each, a watch can't keep up with the writers.
+        let max_bytes = if env.healed { 4096 } else { env.plan.page_bytes };
+        let hints = self.replica.hints(&poll, max_bytes).ok().flatten().expect("it has a log");
         if !poll.holds_back(&hints) {
             return env.send(self.index, from, Packet::Hints { ask_id, hints });
         }
@@ -146,7 +148,7 @@ impl Watcher {
 }
 
 fn index_of_key(key: &Bytes, env: &Env) -> usize {
-    env.plan.keys.iter().position(|known| known == key).expect("nobody writes other keys")
+    env.plan.keys.iter().position(|known| known == key).expect("no client writes other keys")
 }
 
 impl Cluster {
