@@ -10,7 +10,7 @@ use crate::wire::store::watch_request::Scope;
 use crate::wire::store::{WatchRequest, WatchResponse};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
 /// After this time without a message, the client checks that the node is alive. Its watches share these checks.
@@ -18,6 +18,9 @@ const QUIET: Duration = Duration::from_secs(1);
 
 /// The most of these checks in a row. Then the call has failed, because three heartbeats are missing.
 const MOST_QUIET: usize = 15;
+
+/// A call works if it lasts this long, even if its listing is not complete. A node ends a stalled watch earlier.
+const HEALTHY: Duration = Duration::from_secs(15);
 
 /// The average pause after all nodes have failed.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -35,7 +38,7 @@ pub(super) struct Call {
     config: ClientConfig,
     request: WatchRequest,
     open: Option<Open>,
-    /// The nodes that have failed since the watch was synced, or since the last pause.
+    /// The nodes that have failed since a call last worked, or since the last pause.
     tried: Vec<Address>,
     must_pause: bool,
     is_interrupted: bool,
@@ -44,6 +47,7 @@ pub(super) struct Call {
 struct Open {
     node: Arc<Node>,
     messages: Streaming<WatchResponse>,
+    since: Instant,
     _channel: Arc<Channel>,
 }
 
@@ -103,8 +107,9 @@ impl Call {
 
     fn accept(&mut self, message: WatchResponse) -> Received {
         self.request.marker.clone_from(&message.marker);
-        if message.synced {
-            (self.tried, self.is_interrupted) = (Vec::new(), false);
+        self.is_interrupted &= !message.synced;
+        if message.synced || self.open.as_ref().is_some_and(|open| open.since.elapsed() >= HEALTHY) {
+            self.tried.clear();
         }
         if message.epoch > self.ring.epoch() {
             let _nobody_waits = self.refresher.start(&self.ring, message.epoch);
@@ -131,7 +136,7 @@ impl Call {
                 let _channel = ring.watch_channel(node);
                 let opened = within(time, store(Channel::clone(&_channel)).watch(self.request.clone())).await;
                 let messages = opened.inspect_err(|status| ring.failed(node, status))?.into_inner();
-                Open { node: node.clone(), messages, _channel }
+                Open { node: node.clone(), messages, since: Instant::now(), _channel }
             }
         };
         for _ in 0..MOST_QUIET {

@@ -95,7 +95,9 @@ impl<E: Engine> Replica<E> {
             let expired =
                 |(_, record): &(Bytes, Record)| record.value.is_some() && record.visible(now_ms).is_none();
             let entry = |(key, record): (Bytes, Record)| {
-                let (token, record) = (Token::of(&key), Record::tombstone(record.version));
+                // A watch reports this version, and must not report a lower one for the value of another owner.
+                let record = Record { renews: record.renews, ..Record::tombstone(record.version) };
+                let token = Token::of(&key);
                 Entry { slot, token, key, record, sender: Sender::Owner }
             };
             let entries: Vec<_> = page.into_iter().filter(expired).map(entry).collect();

@@ -5,7 +5,7 @@
 //! returned if the client doesn't have it. A hint is done when a read has returned its version or a newer one.
 //!
 //! **The invariant** is about each owner alone: every record that it had at its position in the [`Marker`] was
-//! reported, or a newer one. An acknowledged write is on W of n owners. So any n − W + 1 owners of each segment are
+//! reported, or a newer one. An acknowledged write is on a majority of its owners. So any majority of each segment is
 //! *enough*: one of them has a hint of that write.
 //!
 //! An owner lists its records again if its log has a gap, or if it gets new segments. The other owners go on meanwhile,
@@ -327,12 +327,13 @@ impl Watch {
         self.feeds.iter_mut().map(poll).min()
     }
 
-    /// Whether each quorum of each segment has an owner with such a feed.
+    /// Whether a majority of each read set has such a feed. Half of an even number would meet each quorum, too. But the
+    /// other half can complete a transition, and the new owners then take writes that this half never sees.
     fn are_enough(&self, is_such: impl Fn(&Feed) -> bool) -> bool {
         self.read_sets.iter().all(|owners| {
             let such = owners.iter().filter(|id| self.feeds.get(id).is_some_and(&is_such)).count();
             let missed = usize::from(such > 0 && planted(Mutant::OneFeedTooFew));
-            such + missed + majority(owners.len()) > owners.len()
+            such + missed >= majority(owners.len())
         })
     }
 }

@@ -497,7 +497,9 @@ impl Checker {
         let gone = state.forgotten.range(least..).next().copied().filter(|_| record.is_none());
         let deleted = |version| state.written.get(version).is_some_and(|record| record.value.is_none());
         let was_written = |record: &Record| {
-            let freed = state.freed.contains(&version) && *record == Record::tombstone(version);
+            let renews = state.written.get(&version).and_then(|written| written.renews);
+            let freed =
+                state.freed.contains(&version) && *record == Record { renews, ..Record::tombstone(version) };
             freed || state.written.get(&version) == Some(record)
         };
         let wrong = if !record.is_none_or(was_written) {

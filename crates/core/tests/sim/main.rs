@@ -205,6 +205,8 @@ fn schedules_that_failed_once_pass() {
         include_str!("kept/scan_of_two_rings.txt"),
         include_str!("kept/late_survivor.txt"),
         include_str!("kept/removal_repeated.txt"),
+        include_str!("kept/freed_and_renewed.txt"),
+        include_str!("kept/watch_of_half.txt"),
     ] {
         let schedule = Schedule::parse(kept).expect("a schedule");
         assert!(run(&schedule, false).0.is_ok(), "{}", report_failure(&schedule));
