@@ -75,10 +75,11 @@ pub(super) fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Li
         Some(value) if values => text::told(value),
         _ => (None, None),
     };
+    let is_forgotten = record.value.is_none() && record.version == Version::ABSENT;
     Listed {
         key,
         key_base64,
-        version: (record.version != Version::ABSENT).then(|| record.shown_version().to_string()),
+        version: (!is_forgotten).then(|| record.shown_version().to_string()),
         expires_at_ms: record.expires_at_ms,
         value,
         value_base64,
