@@ -1,0 +1,132 @@
+import { setMaxListeners } from "node:events";
+import { batch } from "./batch";
+import * as check from "./check";
+import { InvalidError } from "./errors";
+import * as locks from "./lock";
+import * as requests from "./requests";
+import { got, written } from "./results";
+import { send } from "./ring/attempts";
+import { Ring } from "./ring/ring";
+import { scan, watch } from "./streams";
+import type * as api from "./types";
+import { MAX_TIMEOUT_MS } from "./wire/protocol";
+import { Tls } from "./wire/tls";
+
+const DEFAULT_TIMEOUT_MS = 2000;
+
+/** A shorter timeout leaves no time to connect, and was probably meant as seconds. */
+const MIN_TIMEOUT_MS = 100;
+
+/**
+ * A client of one ring. It connects at its first request, and one is enough for a whole process.
+ *
+ * It sends each request to an owner of the key. If that node fails, it tries another one: for reads always, for writes
+ * only if it is certain that nothing was done. Otherwise the write fails with `OutcomeUnknownError`.
+ */
+export class Client {
+  readonly #closing = new AbortController();
+  readonly #locks = new Set<api.Lock>();
+  readonly #ring: Ring;
+
+  constructor(options: api.ClientOptions = {}) {
+    const {
+      peers = process.env.THRIFTY_PEER || undefined,
+      tls = process.env.THRIFTY_TLS || undefined,
+      timeoutMs = DEFAULT_TIMEOUT_MS,
+    } = check.options(options, ["peers", "tls", "timeoutMs"]);
+    const settings = {
+      tls: tls === undefined ? undefined : new Tls(check.string("tls, the path of a folder,", tls)),
+      timeoutMs: check.integer("timeoutMs", timeoutMs, MIN_TIMEOUT_MS, MAX_TIMEOUT_MS),
+      closed: this.#closing.signal,
+    };
+    setMaxListeners(0, settings.closed);
+    this.#ring = new Ring(settings, peers === undefined ? undefined : check.peers(peers), process.env.THRIFTY_RING);
+  }
+
+  /** Reads the value of a key; `undefined` if it has none. */
+  async get(key: api.Bytes, options?: api.RequestOptions): Promise<api.Found | undefined> {
+    const request = requests.get(key, options);
+    return got(request.key, await send(this.#ring, request));
+  }
+
+  /** Stores a value under a key. */
+  async put(key: api.Bytes, value: api.Bytes, options?: api.PutOptions): Promise<api.Written> {
+    return written(await send(this.#ring, requests.put(key, value, options)));
+  }
+
+  /** Deletes a key. Without a condition, it is no error if the key has no value. */
+  async delete(key: api.Bytes, options?: api.DeleteOptions): Promise<api.Written> {
+    return written(await send(this.#ring, requests.remove(key, options)));
+  }
+
+  /** Adds to a number of 64 bits, and returns the sum. A key without a value counts as 0. */
+  async increment(key: api.Bytes, by: number | bigint = 1, options?: api.IncrementOptions): Promise<bigint> {
+    const response = await send(this.#ring, requests.increment(key, by, options));
+    return BigInt(response.increment!.value);
+  }
+
+  /** Changes when a value expires. Fails with `ConditionNotMetError` if the key has no value. */
+  async touch(key: api.Bytes, options: api.TouchOptions): Promise<api.Written> {
+    return written(await send(this.#ring, requests.touch(key, options)));
+  }
+
+  /**
+   * Carries out any number of requests: those for the same key in order, others in parallel. Each succeeds or fails on
+   * its own, so check the results. If an item is malformed, the batch rejects and sends nothing.
+   */
+  batch<const Items extends readonly api.BatchItem[]>(
+    items: Items,
+  ): Promise<{ -readonly [At in keyof Items]: api.BatchResult<Items[At]> }>;
+  async batch(items: readonly api.BatchItem[]): Promise<api.BatchResult[]> {
+    if (!Array.isArray(items)) throw check.invalid("a batch", "an array", items);
+    return batch(this.#ring, Array.from(items, requests.batchItem));
+  }
+
+  /** Lists keys, not in alphabetical order. A key that exists all the time comes exactly once, even if nodes fail. */
+  scan(options?: api.ScanOptions): AsyncGenerator<api.Found, void> {
+    return scan(this.#ring, requests.scan(options));
+  }
+
+  /** Reports the value of a key, and then the newest one after each change. Values in between may be skipped. */
+  watch(key: api.Bytes, options: api.WatchOptions = {}): AsyncGenerator<api.WatchEvent, void> {
+    return watch(this.#ring, { key: check.key(key), ...requests.watch(options) }, check.signal(options.signal));
+  }
+
+  /** Watches all keys with a prefix. Changes of different keys may come in any order. */
+  watchPrefix(prefix: api.Bytes, options: api.WatchOptions = {}): AsyncGenerator<api.WatchEvent, void> {
+    const request = { prefix: check.prefix(prefix), ...requests.watch(options) };
+    return watch(this.#ring, request, check.signal(options.signal));
+  }
+
+  /** Waits until nobody holds this lock, and takes it. */
+  async lock(key: api.Bytes, options: api.LockOptions = {}): Promise<api.Lock> {
+    const name = check.key(key);
+    const { ttlMs, signal } = check.options(options, ["ttlMs", "signal"]);
+    check.signal(signal);
+    for (;;) {
+      signal?.throwIfAborted();
+      const lock = await this.tryLock(name, { ttlMs });
+      if (!lock) await locks.released(this.#ring, name, signal);
+      else if (signal?.aborted) await lock.release();
+      else return lock;
+    }
+  }
+
+  /** Takes this lock if it is free, and otherwise returns `undefined`. */
+  async tryLock(key: api.Bytes, options: api.TryLockOptions = {}): Promise<api.Lock | undefined> {
+    const { ttlMs = locks.DEFAULT_TTL_MS } = check.options(options, ["ttlMs"]);
+    check.integer("ttlMs", ttlMs, locks.MIN_TTL_MS, locks.MAX_TTL_MS);
+    const lock = await locks.take(this.#ring, check.key(key), ttlMs);
+    if (lock) {
+      this.#locks.add(lock);
+      lock.signal.addEventListener("abort", () => void lock.release().then(() => this.#locks.delete(lock)));
+    }
+    return lock;
+  }
+
+  /** Releases all locks, ends all watches, and disconnects. Writes that were already sent still get their answers. */
+  async close(): Promise<void> {
+    await Promise.all([...this.#locks].map((lock) => lock.release()));
+    this.#closing.abort(new InvalidError("the client is closed; nothing was done: make a new Client"));
+  }
+}

@@ -1,0 +1,48 @@
+import type { Version } from "./types";
+
+/** Why a request failed. Nothing was done, unless it is an {@link OutcomeUnknownError}. */
+export class ThriftyError extends Error {
+  override name = "ThriftyError";
+}
+
+/** The request is invalid. Nothing was done, and trying again won't help. */
+export class InvalidError extends ThriftyError {
+  override readonly name = "InvalidError";
+}
+
+/** No node can be reached, or too few owners of the key are up. Nothing was done. Try again later. */
+export class UnavailableError extends ThriftyError {
+  override readonly name = "UnavailableError";
+}
+
+/** A node is overloaded or full. Nothing was done. Try again after a pause. */
+export class ExhaustedError extends ThriftyError {
+  override readonly name = "ExhaustedError";
+}
+
+/** A write may have been carried out or not. If that matters, read the key before writing again. */
+export class OutcomeUnknownError extends ThriftyError {
+  override readonly name = "OutcomeUnknownError";
+}
+
+/** The condition of a write does not hold. Nothing was done. Read the value, and decide again. */
+export class ConditionNotMetError extends ThriftyError {
+  override readonly name = "ConditionNotMetError";
+  /** The version of the key's value; `undefined` if it has none. */
+  readonly current: Version | undefined;
+
+  constructor(message: string, current?: Version) {
+    super(message);
+    this.current = current;
+  }
+}
+
+/** This program has no right to do this. Nothing was done. */
+export class DeniedError extends ThriftyError {
+  override readonly name = "DeniedError";
+}
+
+/** The request was refused for another reason, such as an increment of a value that is no number. Nothing was done. */
+export class RefusedError extends ThriftyError {
+  override readonly name = "RefusedError";
+}

@@ -1,0 +1,156 @@
+// Locks, by the same rules as in the Rust client and `storectl lock`.
+//
+// The holder stores a random id under the key, on the condition that the key has no value. This value expires unless
+// the holder renews it in time. The holder counts that time from before each request, so it gives up first.
+
+import { randomBytes } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { ConditionNotMetError, OutcomeUnknownError, RefusedError, ThriftyError } from "./errors";
+import * as requests from "./requests";
+import { got, written } from "./results";
+import { send } from "./ring/attempts";
+import type { Ring } from "./ring/ring";
+import { watch } from "./streams";
+import type { Found, Lock, Version } from "./types";
+import * as pb from "./wire/protocol";
+
+export const DEFAULT_TTL_MS = 10_000;
+
+/** A holder needs some time to renew its lock. */
+export const MIN_TTL_MS = 500;
+
+/** The longest time that `setTimeout` can wait. */
+export const MAX_TTL_MS = 2 ** 31 - 1;
+
+/** The shares of the time to live after which the holder renews the lock, and retries a failed renewal. */
+const RENEW_AFTER = 1 / 3;
+const RETRY_AFTER = 1 / 20;
+
+/** How often a client tries to take a lock that another one holds, if it can't watch the key. */
+const POLL_MS = 100;
+
+/** What a client has stored under the key of a lock. */
+interface Lease {
+  readonly key: Buffer;
+  readonly id: Buffer;
+  readonly ttlMs: number;
+  version: Version;
+  /** When the last successful request began, by `performance.now()`. */
+  since: number;
+}
+
+/** Takes a lock, unless another client holds it. */
+export async function take(ring: Ring, key: Buffer, ttlMs: number): Promise<Lock | undefined> {
+  // Each attempt has an id of its own. So a late copy of an earlier one is never taken for this one.
+  const id = Buffer.from(randomBytes(16).toString("hex"));
+  const since = performance.now();
+  let version: Version;
+  try {
+    ({ version } = written(await send(ring, requests.put(key, id, { ttlMs, ifAbsent: true }), { urgent: true })));
+  } catch (error) {
+    if (!(error instanceof ConditionNotMetError || error instanceof OutcomeUnknownError)) throw error;
+    const found = await read(ring, key).catch((unread) => {
+      throw error instanceof OutcomeUnknownError ? error : unread;
+    });
+    if (found && found.expiresAtMs === undefined) {
+      throw new RefusedError(`"${key}" has a value that never expires, so it is no lock: choose another name`);
+    }
+    if (!found?.value.equals(id)) return undefined;
+    version = found.version;
+  }
+  return performance.now() < since + ttlMs ? new HeldLock(ring, { key, id, ttlMs, version, since }) : undefined;
+}
+
+/** Waits until it is worth trying to take a lock again, or until the signal aborts. */
+export async function released(ring: Ring, key: Buffer, signal?: AbortSignal): Promise<void> {
+  let isHeld = false;
+  try {
+    for await (const event of watch(ring, { key, keysOnly: true, marker: "" }, signal)) {
+      if (event.type === "reset") isHeld = false;
+      else if (event.type === "put" && event.expiresAtMs !== undefined) isHeld = true;
+      else if (event.type !== "synced" || !isHeld) return;
+    }
+  } catch {
+    await sleep(POLL_MS);
+  }
+}
+
+async function read(ring: Ring, key: Buffer): Promise<Found | undefined> {
+  return got(key, await send(ring, requests.get(key), { urgent: true }));
+}
+
+class HeldLock implements Lock {
+  readonly #ending = new AbortController();
+  readonly signal = this.#ending.signal;
+  readonly token: bigint;
+  readonly #ring: Ring;
+  readonly #lease: Lease;
+  readonly #keeping: Promise<void>;
+  #expiry: NodeJS.Timeout | undefined;
+
+  constructor(ring: Ring, lease: Lease) {
+    this.token = BigInt(pb.parseVersion(lease.version)!.hlc);
+    this.#ring = ring;
+    this.#lease = lease;
+    this.#keeping = this.#keep();
+  }
+
+  get isHeld(): boolean {
+    return !this.signal.aborted && this.#msUntil(1) > 0;
+  }
+
+  release(): Promise<void> {
+    this.#end("was released");
+    return this.#keeping;
+  }
+
+  /** Renews the lock until it is released or lost, and then deletes it. Never rejects. */
+  async #keep(): Promise<void> {
+    const { key, ttlMs } = this.#lease;
+    const { signal } = this;
+    const expire = () => this.#end("is lost, because it could not be renewed in time");
+    while (this.isHeld) {
+      clearTimeout(this.#expiry);
+      this.#expiry = setTimeout(expire, this.#msUntil(1)).unref();
+      try {
+        await sleep(Math.max(this.#msUntil(RENEW_AFTER), ttlMs * RETRY_AFTER), undefined, { signal, ref: false });
+        const since = performance.now();
+        await this.#change((ifVersion) => requests.touch(key, { ttlMs, ifVersion }));
+        if (this.isHeld) this.#lease.since = since;
+      } catch {
+        // The next round tries again, if the lock is still held.
+      }
+    }
+    expire();
+    // If this fails, the value expires.
+    await this.#change((ifVersion) => requests.remove(key, { ifVersion })).catch(() => {});
+  }
+
+  /** Writes the key, on the condition that it still has the id of this holder. */
+  async #change(request: (version: Version) => pb.Request): Promise<void> {
+    const lease = this.#lease;
+    const timeoutMs = Math.min(this.#ring.settings.timeoutMs, lease.ttlMs * RENEW_AFTER);
+    const write = async (version: Version) => {
+      lease.version = written(await send(this.#ring, request(version), { timeoutMs, urgent: true })).version;
+    };
+    try {
+      await write(lease.version);
+    } catch (error) {
+      if (!(error instanceof ConditionNotMetError)) throw error;
+      // A renewal with an unknown outcome may have changed the version.
+      const found = await read(this.#ring, lease.key);
+      if (found?.value.equals(lease.id)) await write(found.version);
+      else this.#end("is lost, because its key has expired, or was deleted or overwritten");
+    }
+  }
+
+  /** The time until this share of the time to live has passed. */
+  #msUntil(share: number): number {
+    return Math.max(0, this.#lease.since + this.#lease.ttlMs * share - performance.now());
+  }
+
+  #end(how: string): void {
+    clearTimeout(this.#expiry);
+    this.#ending.abort(new ThriftyError(`the lock "${this.#lease.key}" ${how}`));
+  }
+}

@@ -1,0 +1,96 @@
+// Decides whether, when and where a request is tried again. A write is retried only if nothing was done.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { ExhaustedError, UnavailableError } from "../errors";
+import type { Schedule } from "../wire/pipeline";
+import type * as pb from "../wire/protocol";
+import type { Node } from "./node";
+import type { Ring, Route } from "./ring";
+
+/** The average pause before the first retry. It doubles with each further one, up to the limit. */
+const FIRST_PAUSE_MS = 5;
+const MAX_PAUSE_MS = 150;
+
+/** With less time left, a retry would likely time out, and turn "nothing was done" into an unknown outcome. */
+const LEAST_RETRY_MS = 50;
+
+export interface AttemptOptions {
+  timeoutMs?: number;
+  urgent?: boolean;
+  signal?: AbortSignal;
+}
+
+/** Carries out a request for one key. */
+export async function send(ring: Ring, request: pb.Request, options?: AttemptOptions): Promise<pb.Response> {
+  const attempts = new Attempts(ring, request.key, options);
+  for (;;) {
+    const route = await attempts.next();
+    try {
+      if ("condition" in request && request.condition) ring.requireConditions();
+      request.options = { ...request.options, coordinateHere: route.coordinateHere };
+      const response = await route.pipeline.send(request, attempts);
+      ring.seen(response[request.kind]?.epoch ?? "0", route);
+      return response;
+    } catch (error) {
+      // A read is retried, because its answer may only have been larger than the pipeline expected.
+      if (error instanceof ExhaustedError && request.kind !== "get") throw error;
+      attempts.failed(error);
+    }
+  }
+}
+
+/** The attempts of one request. No node is asked twice before all others were asked. */
+export class Attempts implements Schedule {
+  deadline: number;
+  readonly urgent: boolean;
+  readonly #ring: Ring;
+  readonly #key: Uint8Array;
+  readonly #signal: AbortSignal | undefined;
+  #tried: Node[] = [];
+  #pauseMs = FIRST_PAUSE_MS;
+  #error: Error | undefined;
+
+  constructor(ring: Ring, key: Uint8Array, { timeoutMs, urgent = false, signal }: AttemptOptions = {}) {
+    this.deadline = performance.now() + (timeoutMs ?? ring.settings.timeoutMs);
+    this.urgent = urgent;
+    this.#ring = ring;
+    this.#key = key;
+    this.#signal = signal;
+  }
+
+  /** Waits for the node to ask next. Throws the last error when the time is up. */
+  async next(): Promise<Route> {
+    if (this.#error) await this.#pause(this.#error.message);
+    for (;;) {
+      this.#ring.settings.closed.throwIfAborted();
+      this.#signal?.throwIfAborted();
+      const route = this.#ring.route(this.#key, this.#tried);
+      if (route) {
+        this.#tried.push(route.node);
+        return route;
+      }
+      if (this.#tried.length > 0) this.#tried = [];
+      else await this.#pause(this.#ring.reconnect() ?? this.#error?.message ?? "no node has answered in time");
+    }
+  }
+
+  /** Records why an attempt has failed. Throws the error unless a retry is safe and may succeed. */
+  failed(error: unknown): void {
+    if (!(error instanceof UnavailableError || error instanceof ExhaustedError)) throw error;
+    this.#error = error;
+  }
+
+  /** Starts the timeout again. */
+  restart(): void {
+    this.deadline = performance.now() + this.#ring.settings.timeoutMs;
+    this.#pauseMs = FIRST_PAUSE_MS;
+  }
+
+  async #pause(why: string): Promise<void> {
+    const pauseMs = Math.round(this.#pauseMs * (0.5 + Math.random()));
+    this.#pauseMs = Math.min(this.#pauseMs * 2, MAX_PAUSE_MS);
+    if (performance.now() + pauseMs + LEAST_RETRY_MS < this.deadline) return sleep(pauseMs);
+    if (this.#error instanceof ExhaustedError) throw this.#error;
+    throw new UnavailableError(why.includes("nothing was done") ? why : `${why}; nothing was done`);
+  }
+}

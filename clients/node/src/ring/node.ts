@@ -1,0 +1,63 @@
+import type { Connection, StreamMethod } from "../wire/connection";
+import { Pipeline } from "../wire/pipeline";
+import { Backoff } from "./backoff";
+
+/** The most scans and watches on one connection. A node takes 256 calls, but ended ones count for a moment. */
+const MAX_STREAMS = 128;
+
+interface Shared {
+  connection: Promise<Connection>;
+  streams: number;
+}
+
+/** The connections to one address. */
+export class Node {
+  /** Opens the connection for the pipeline. */
+  readonly connector = new Backoff(async () => {
+    if (!this.pipeline) this.#pipeline = new Pipeline(await this.#open());
+    if (this.#isClosed) this.close();
+  });
+  readonly #open: () => Promise<Connection>;
+  /** The connections for scans and watches. A node closes one that is not read, which must not break writes. */
+  readonly #shared = new Set<Shared>();
+  #pipeline: Pipeline | undefined;
+  #isClosed = false;
+
+  constructor(open: () => Promise<Connection>) {
+    this.#open = open;
+  }
+
+  /** The pipeline, while the client is connected. */
+  get pipeline(): Pipeline | undefined {
+    return this.isLost ? undefined : this.#pipeline;
+  }
+
+  /** Whether the connection has ended. A node that was never reached may be well, but in another network. */
+  get isLost(): boolean {
+    return this.#pipeline?.connection.closed.aborted ?? false;
+  }
+
+  async *stream<Q, A>(method: StreamMethod<Q, A>, request: Q, signal?: AbortSignal): AsyncGenerator<A> {
+    const shared = [...this.#shared].find(({ streams }) => streams < MAX_STREAMS) ?? this.#openShared();
+    shared.streams++;
+    try {
+      yield* (await shared.connection).stream(method, request, signal);
+    } finally {
+      shared.streams--;
+    }
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#pipeline?.connection.close();
+    for (const { connection } of this.#shared) connection.then((open) => open.close()).catch(() => {});
+  }
+
+  #openShared(): Shared {
+    const shared = { connection: this.#open(), streams: 0 };
+    const forget = () => this.#shared.delete(shared);
+    shared.connection.then(({ closed }) => closed.addEventListener("abort", forget), forget);
+    this.#shared.add(shared);
+    return shared;
+  }
+}

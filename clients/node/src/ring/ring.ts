@@ -1,0 +1,161 @@
+// A client's view of its ring: the layout, and the nodes that it can reach.
+//
+// A request goes to the best node that is connected right now, since every node forwards requests. The client connects
+// to better ones in the background. So an address that is dead, paused or in another network delays no request.
+//
+// The first layout decides which ring this is. Each new connection has to show a layout of the same ring.
+
+import { randomInt } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { UnavailableError } from "../errors";
+import { Connection, type Settings } from "../wire/connection";
+import type { Pipeline } from "../wire/pipeline";
+import type * as pb from "../wire/protocol";
+import { Backoff } from "./backoff";
+import { findLocalRing, LOCAL_PEERS } from "./find";
+import { coordinators } from "./layout";
+import { Node } from "./node";
+
+/** How often the client asks for news, even while it is idle. It has to know new nodes before the old ones are gone. */
+const REFRESH_MS = 1000;
+
+/** The most nodes whose failures an error message lists. */
+const MAX_REASONS = 3;
+
+/** The first version of the protocol between nodes that has conditional writes. */
+const CONDITIONAL_WRITES = 1;
+
+export interface Route {
+  node: Node;
+  pipeline: Pipeline;
+  /** The key's first owner has failed. The node may not know that yet, and must not forward the request to it. */
+  coordinateHere: boolean;
+}
+
+export class Ring {
+  readonly #peers: string[];
+  readonly #name: string | undefined;
+  /** The members and the peers, by address. Without given peers, it is empty until the finder has succeeded. */
+  #nodes = new Map<string, Node>();
+  readonly #finder = new Backoff(async () => this.#learn(await findLocalRing(this.settings, this.#verify.bind(this))));
+  #layout: pb.Layout | undefined;
+  #epoch = 0n;
+  /** The addresses of members that the ring reports as suspect or down. */
+  #unresponsive: string[] = [];
+  #isRefreshing = false;
+
+  constructor(
+    readonly settings: Settings,
+    peers: string[] | undefined,
+    name: string | undefined,
+  ) {
+    this.#peers = peers ?? LOCAL_PEERS;
+    this.#name = name;
+    this.#setAddresses(peers ?? []);
+  }
+
+  /** The best connected node for a key, except those in `tried`. Starts to connect to all better ones. */
+  route(key: Uint8Array, tried: Node[]): Route | undefined {
+    const owners = this.#layout ? coordinators(this.#layout, key) : [];
+    const coordinateHere = owners[0] !== undefined && this.#nodes.get(owners[0])!.isLost;
+    for (const address of this.#candidates(owners)) {
+      const node = this.#nodes.get(address)!;
+      if (!node.pipeline) void node.connector.start();
+      else if (!tried.includes(node)) return { node, pipeline: node.pipeline, coordinateHere };
+    }
+    return undefined;
+  }
+
+  /** Starts to connect to all nodes, and says why none is connected. Throws if waiting would not help. */
+  reconnect(): string | undefined {
+    const connectors = this.#nodes.size > 0 ? [...this.#nodes.values()].map((node) => node.connector) : [this.#finder];
+    for (const connector of connectors) void connector.start({ eager: true });
+    const errors = connectors.flatMap(({ error }) => error ?? []);
+    for (const error of errors) if (!(error instanceof UnavailableError)) throw error;
+    const reasons = errors.slice(0, MAX_REASONS).map(({ message }) => message);
+    return reasons.join("; ") || undefined;
+  }
+
+  /** Handles the epoch of a node's response. If it is newer than the client's, this fetches the node's layout. */
+  seen(epoch: string, { pipeline }: Route): void {
+    if (BigInt(epoch) <= this.#epoch || this.#isRefreshing) return;
+    this.#isRefreshing = true;
+    void this.#refresh(pipeline.connection).then(() => (this.#isRefreshing = false));
+  }
+
+  /** Throws if a member is so old that it would ignore the condition of a write. */
+  requireConditions(): void {
+    const old = this.#layout?.members.find((member) => member.newestProtocol < CONDITIONAL_WRITES);
+    if (old) throw new UnavailableError(`conditional writes need a newer version of thrifty: upgrade ${old.address}`);
+  }
+
+  *#candidates(owners: string[]): Generator<string> {
+    for (const address of owners) if (!this.#unresponsive.includes(address)) yield address;
+    for (const address of this.#nodes.keys()) if (!this.#unresponsive.includes(address)) yield address;
+    yield* this.#unresponsive;
+  }
+
+  async #follow(): Promise<void> {
+    for (;;) {
+      await sleep(REFRESH_MS, undefined, { ref: false });
+      if (this.settings.closed.aborted) return;
+      const nodes = [...this.#nodes.values()];
+      const connections = nodes.flatMap((node) => node.pipeline?.connection ?? []);
+      if (connections.length > 0) await this.#refresh(connections[randomInt(connections.length)]!);
+      else await Promise.all(nodes.map((node) => node.connector.start()));
+    }
+  }
+
+  async #refresh(connection: Connection): Promise<void> {
+    try {
+      this.#accept(connection.address, await connection.view(this.#epoch));
+    } catch {
+      // The next attempt to connect shows whether the node can still be used.
+      connection.close();
+    }
+  }
+
+  #accept(address: string, view: pb.View): void {
+    if (view.layout) this.#verify(address, view.layout);
+    this.#learn(view);
+  }
+
+  #verify(address: string, { kind, ringName, ringId, formerRingIds }: pb.Layout): void {
+    if (kind !== "KIND_STORE") throw new UnavailableError(`${address} stores no keys: name a node of \`storeserver\``);
+    if (this.#name && this.#name !== ringName) {
+      throw new UnavailableError(`${address} belongs to the ring ${ringName}, but THRIFTY_RING is ${this.#name}`);
+    }
+    const known = this.#layout?.ringId;
+    if (known && ![ringId, ...formerRingIds].some((id) => id.equals(known))) {
+      throw new UnavailableError(`${address} belongs to another ring than this client: make a new Client to use it`);
+    }
+  }
+
+  #learn(view: pb.View): void {
+    const known = this.#layout;
+    const layout = view.layout ?? known;
+    if (!layout) return;
+    if (!known) void this.#follow();
+    // A forced removal gives the ring a new id. The removed nodes may still run, so all nodes are verified again.
+    else if (!layout.ringId.equals(known.ringId)) this.#setAddresses([]);
+    else if (BigInt(view.epoch) < this.#epoch) return;
+    this.#layout = layout;
+    this.#epoch = BigInt(layout.epoch);
+
+    const { members } = layout;
+    for (const member of members) {
+      member.address = view.moved.find(({ id }) => id.equals(member.id))?.address ?? member.address;
+    }
+    this.#setAddresses([...members.map(({ address }) => address), ...this.#peers]);
+    // A node that misses most of the others is probably cut off itself, so its report is ignored.
+    const missed = members.filter((member) => view.unresponsive.some((id) => id.equals(member.id)));
+    this.#unresponsive = missed.length * 2 <= members.length ? missed.map(({ address }) => address) : [];
+  }
+
+  #setAddresses(addresses: string[]): void {
+    const before = this.#nodes;
+    const open = (address: string) => Connection.open(address, this.settings, (view) => this.#accept(address, view));
+    this.#nodes = new Map(addresses.map((address) => [address, before.get(address) ?? new Node(() => open(address))]));
+    for (const [address, node] of before) if (!this.#nodes.has(address)) node.close();
+  }
+}

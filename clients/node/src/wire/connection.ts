@@ -1,0 +1,195 @@
+// One connection to a node.
+//
+// A connection never reconnects, because a node of another ring may have taken over the address. Its owner opens a new
+// one, and checks the ring again. A connection also closes itself if the node hangs.
+
+import * as grpc from "@grpc/grpc-js";
+import { setMaxListeners } from "node:events";
+import { type ThriftyError, UnavailableError } from "../errors";
+import { probe } from "./probe";
+import * as pb from "./protocol";
+import { refusal } from "./status";
+import type { Identity, Tls } from "./tls";
+
+/** A node counts as hanging if it is silent for half of the request timeout, within these bounds. */
+const MIN_HANG_MS = 1000;
+const MAX_HANG_MS = 5000;
+
+/** That time is counted in ticks of a timer. A busy event loop delays them, so the node is not blamed for it. */
+const HANG_TICKS = 4;
+
+/** After this many silent ticks, the client pings the node. */
+const PING_TICKS = 2;
+
+/** A scan or watch has failed after this time without a message. Three heartbeats are missing then. */
+const STREAM_TIMEOUT_MS = 15_000;
+
+/** A node sends no layout to a client that claims this epoch. */
+const LAST_EPOCH = 2n ** 64n - 1n;
+
+const CHANNEL_OPTIONS: grpc.ChannelOptions = {
+  "grpc.enable_retries": 0,
+  "grpc.enable_http_proxy": 0,
+  "grpc.enable_channelz": 0,
+  "grpc.use_local_subchannel_pool": 1,
+  "grpc-node.flow_control_window": 2 * pb.MAX_VALUE_BYTES,
+};
+
+export interface Settings {
+  readonly tls: Tls | undefined;
+  readonly timeoutMs: number;
+  /** Aborts when the client is closed. */
+  readonly closed: AbortSignal;
+}
+
+export class Connection {
+  readonly #closing = new AbortController();
+  /** Aborts when the connection takes no more calls. Its reason is an `UnavailableError`. */
+  readonly closed: AbortSignal = this.#closing.signal;
+  readonly #grpc: grpc.Client;
+  readonly #metadata = new grpc.Metadata();
+  readonly #token: string | undefined;
+  #calls = 0;
+  #silentTicks = 0;
+  #ticker: NodeJS.Timeout | undefined;
+
+  /** Connects, and passes the node's view of its ring to `accept`, which throws to reject the node. */
+  static async open(address: string, settings: Settings, accept: (view: pb.View) => void): Promise<Connection> {
+    const identity = settings.tls?.reload();
+    const target = await probe(address, identity, hangMs(settings), settings.closed);
+    settings.closed.throwIfAborted();
+    const connection = new Connection(address, settings, target, identity);
+    try {
+      accept(await connection.view(0n));
+      const channel = connection.#grpc.getChannel();
+      const { READY } = grpc.connectivityState;
+      const broke = () => connection.close(`the connection to ${address} broke`);
+      if (channel.getConnectivityState(false) === READY) channel.watchConnectivityState(READY, Infinity, broke);
+      else broke();
+      connection.closed.throwIfAborted();
+      return connection;
+    } catch (error) {
+      connection.close();
+      throw error;
+    }
+  }
+
+  private constructor(
+    readonly address: string,
+    readonly settings: Settings,
+    target: string,
+    identity: Identity | undefined,
+  ) {
+    const { createFromSecureContext, createInsecure } = grpc.credentials;
+    this.#grpc = new grpc.Client(
+      target,
+      identity ? createFromSecureContext(identity.secureContext) : createInsecure(),
+      {
+        ...CHANNEL_OPTIONS,
+        "grpc.default_authority": address,
+        "grpc.ssl_target_name_override": identity?.servername,
+      },
+    );
+    this.#token = identity?.token;
+    if (this.#token) this.#metadata.set("authorization", `Bearer ${this.#token}`);
+    setMaxListeners(0, this.closed);
+    settings.closed.addEventListener("abort", this.#closeWithClient);
+  }
+
+  /** Cancels all calls except the pipeline, whose writes may still get their answers. */
+  close(why = `the client closed its connection to ${this.address}`): void {
+    if (this.closed.aborted) return;
+    this.settings.closed.removeEventListener("abort", this.#closeWithClient);
+    this.#closing.abort(new UnavailableError(why));
+    if (this.#calls === 0) this.#grpc.close();
+  }
+
+  /** The node's view of its ring. It has a layout only if that is newer than `haveEpoch`. */
+  view(haveEpoch: bigint): Promise<pb.View> {
+    return new Promise((resolve, reject) => {
+      this.closed.throwIfAborted();
+      const { path, requestSerialize: encode, responseDeserialize: decode } = pb.location.GetLayout;
+      const request = { haveEpoch: String(haveEpoch) };
+      const call = this.#grpc.makeUnaryRequest(path, encode, decode, request, this.#metadata, (error, view) => {
+        if (error) reject(this.errorOf(error));
+        else resolve(view!);
+      });
+      this.#track(call, [this.closed]);
+    });
+  }
+
+  /** Starts a pipeline. The caller has to end it after the connection has closed. */
+  pipeline(): grpc.ClientDuplexStream<pb.PipelineRequest, pb.PipelineResponse> {
+    const { path, requestSerialize: encode, responseDeserialize: decode } = pb.store.Pipeline;
+    const call = this.#grpc.makeBidiStreamRequest(path, encode, decode, this.#metadata);
+    this.#track(call, []);
+    return call.on("data", this.#heard);
+  }
+
+  /** The messages of a scan or watch. The caller knows the last one, so the end of the stream is a failure. */
+  async *stream<Q, A>(method: StreamMethod<Q, A>, request: Q, signal?: AbortSignal): AsyncGenerator<A, never> {
+    const signals = signal ? [this.closed, signal] : [this.closed];
+    for (const each of signals) each.throwIfAborted();
+    const { path, requestSerialize: encode, responseDeserialize: decode } = method;
+    const call = this.#grpc.makeServerStreamRequest(path, encode, decode, request, this.#metadata);
+    this.#track(call, signals);
+    const startTimer = () => setTimeout(() => call.cancel(), STREAM_TIMEOUT_MS);
+    let timer = startTimer();
+    try {
+      for await (const message of call) {
+        clearTimeout(timer);
+        this.#heard();
+        yield message;
+        timer = startTimer();
+      }
+    } catch (error) {
+      throw this.errorOf(error as grpc.ServiceError);
+    } finally {
+      clearTimeout(timer);
+      call.cancel();
+    }
+    throw new UnavailableError(`${this.address} ended the stream early`);
+  }
+
+  /** The error of a call that has changed nothing. If the token was replaced, this closes the connection. */
+  errorOf({ code, details }: { code: grpc.status; details: string }): ThriftyError {
+    if (code === grpc.status.UNAUTHENTICATED && !this.closed.aborted) {
+      if (this.settings.tls?.reload().token !== this.#token) this.close("the token was replaced");
+    }
+    if (this.closed.aborted) return this.closed.reason;
+    return refusal(code, details) ?? new UnavailableError(`${this.address}: ${details || grpc.status[code]}`);
+  }
+
+  /** Checks that the node is alive while a call lasts, and cancels the call when one of the signals aborts. */
+  #track(call: grpc.ClientUnaryCall, signals: AbortSignal[]): void {
+    const cancel = () => call.cancel();
+    for (const signal of signals) signal.addEventListener("abort", cancel);
+    if (this.#calls++ === 0) {
+      this.#silentTicks = 0;
+      this.#ticker = setInterval(() => this.#tick(), hangMs(this.settings) / HANG_TICKS);
+    }
+    call.on("metadata", this.#heard);
+    call.on("error", () => {}); // The status has the same information.
+    call.on("status", () => {
+      for (const signal of signals) signal.removeEventListener("abort", cancel);
+      if (--this.#calls > 0) return;
+      clearInterval(this.#ticker);
+      if (this.closed.aborted) this.#grpc.close();
+    });
+  }
+
+  #tick(): void {
+    this.#silentTicks++;
+    if (this.#silentTicks === PING_TICKS) this.view(LAST_EPOCH).then(this.#heard, this.#heard);
+    if (this.#silentTicks === HANG_TICKS) this.close(`${this.address} does not answer`);
+  }
+
+  readonly #heard = () => void (this.#silentTicks = 0);
+  readonly #closeWithClient = () => this.close();
+}
+
+export type StreamMethod<Q, A> = Pick<grpc.MethodDefinition<Q, A>, "path" | "requestSerialize" | "responseDeserialize">;
+
+function hangMs({ timeoutMs }: Settings): number {
+  return Math.min(Math.max(timeoutMs / 2, MIN_HANG_MS), MAX_HANG_MS);
+}

@@ -1,0 +1,209 @@
+// Carries all requests for single keys to one node, on one gRPC stream.
+//
+// A request is first queued and then sent. If it fails while it is queued, nothing was done. Once it is sent, only the
+// node's answer to this very request can say so. Requests stay queued until the node has accepted the stream, which
+// shows that it is alive, and until they fit into the memory that the node grants to a connection.
+
+import { status, type StatusObject } from "@grpc/grpc-js";
+import { ExhaustedError, type ThriftyError, UnavailableError } from "../errors";
+import type { Connection } from "./connection";
+import * as pb from "./protocol";
+import { ofFailure, unanswered } from "./status";
+
+/** The most requests that wait to be sent. */
+const MAX_QUEUED = 100_000;
+
+/** The most memory that sent requests take on the node. It grants 32 MiB, but the size of answers is only a guess. */
+const MAX_SENT_BYTES = 8 << 20;
+
+/** The memory of a request without its value. At most 256 requests are sent at a time. */
+const REQUEST_BYTES = 32 << 10;
+
+/** A message is complete at this size. Even with one more value, it is within the limit of 4 MiB. */
+const MESSAGE_BYTES = 2 << 20;
+
+/** A request with less time left is not sent, because its answer would come too late. */
+const LEAST_TIME_MS = 20;
+
+/** The share of its time that a read spends on one node. The rest is for other nodes. */
+const READ_SHARE = 3 / 4;
+
+/** How often the pipeline looks for timeouts. It also ends an idle stream then, which would keep the process alive. */
+const SWEEP_MS = 50;
+
+export interface Schedule {
+  /** When the request times out, by `performance.now()`. The pipeline postpones this while its queue advances. */
+  deadline: number;
+  /** Whether the request goes to the front of the queue. */
+  readonly urgent: boolean;
+}
+
+interface Queued {
+  request: pb.Request;
+  schedule: Schedule;
+  queuedAt: number;
+  resolve(response: pb.Response): void;
+  reject(error: ThriftyError): void;
+}
+
+interface Sent extends Queued {
+  bytes: number;
+  expiresAt: number;
+}
+
+export class Pipeline {
+  #stream: ReturnType<Connection["pipeline"]> | undefined;
+  #isAccepted = false;
+  #queued: Queued[] = [];
+  readonly #sent = new Map<number, Sent>();
+  #sentBytes = 0;
+  #nextNumber = 0;
+  /** The expected size of a value that is read. It grows at once and shrinks slowly. */
+  #readBytes = pb.MAX_VALUE_BYTES;
+  /** When the node last carried out a request. */
+  #progressAt = 0;
+  #flushing: NodeJS.Immediate | undefined;
+  #sweeper: NodeJS.Timeout | undefined;
+
+  constructor(readonly connection: Connection) {
+    connection.closed.addEventListener("abort", () => this.#drain(connection.closed.reason));
+  }
+
+  /** Sends a request once. The response to a read has no `get` if the key has no value. */
+  send(request: pb.Request, schedule: Schedule): Promise<pb.Response> {
+    return new Promise((resolve, reject) => {
+      const { closed, address } = this.connection;
+      closed.throwIfAborted();
+      const queued = { request, schedule, queuedAt: performance.now(), resolve, reject };
+      if (schedule.urgent) this.#queued.unshift(queued);
+      else if (this.#queued.length < MAX_QUEUED) this.#queued.push(queued);
+      else throw new ExhaustedError(`${MAX_QUEUED} requests wait for ${address}; nothing was done: use batch`);
+      if (!this.#stream) this.#open();
+      this.#flushSoon();
+    });
+  }
+
+  #open(): void {
+    const stream = (this.#stream = this.connection.pipeline());
+    stream.on("metadata", () => {
+      if (this.#stream === stream) this.#isAccepted = true;
+      this.#flushSoon();
+    });
+    stream.on("data", ({ responses }: pb.PipelineResponse) => responses.forEach((response) => this.#receive(response)));
+    stream.on("status", (ended: StatusObject) => {
+      if (this.#stream === stream) this.#fail(this.connection.errorOf(ended));
+    });
+    // `setImmediate` lets the event loop read the answers that have arrived while it was busy.
+    this.#sweeper = setInterval(() => setImmediate(() => this.#sweep()), SWEEP_MS);
+  }
+
+  #end(): void {
+    clearInterval(this.#sweeper);
+    this.#stream?.cancel();
+    this.#stream = undefined;
+    this.#isAccepted = false;
+  }
+
+  /** Requests of the same turn of the event loop share a message. */
+  #flushSoon(): void {
+    this.#flushing ??= setImmediate(() => {
+      this.#flushing = undefined;
+      while (this.#isAccepted && this.#queued.length > 0 && this.#sentBytes < MAX_SENT_BYTES) this.#sendMessage();
+    });
+  }
+
+  #sendMessage(): void {
+    const now = performance.now();
+    const limit = Math.min(this.#sentBytes + MESSAGE_BYTES, MAX_SENT_BYTES);
+    const requests: pb.PipelinedRequest[] = [];
+    let taken = 0;
+    for (const queued of this.#queued) {
+      if (this.#sentBytes >= limit) break;
+      taken++;
+      if (this.#rejectIfLate(queued, now)) continue;
+      const { request, schedule } = queued;
+      schedule.deadline = this.#deadline(queued);
+      const timeoutMs = Math.floor((schedule.deadline - now) * (request.kind === "get" ? READ_SHARE : 1));
+      const bytes = REQUEST_BYTES + this.#valueBytes(request);
+      const number = this.#nextNumber++;
+      this.#sent.set(number, { ...queued, bytes, expiresAt: now + timeoutMs });
+      this.#sentBytes += bytes;
+      requests.push({ number, timeoutMs, [request.kind]: request });
+    }
+    this.#queued.splice(0, taken);
+    this.#stream?.write({ requests });
+  }
+
+  #valueBytes(request: pb.Request): number {
+    if (request.kind === "put") return request.value?.length ?? 0;
+    return request.kind === "get" ? this.#readBytes : 0;
+  }
+
+  /** Time in the queue doesn't count while the node makes progress. So a burst of requests doesn't time out. */
+  #deadline({ schedule, queuedAt }: Queued): number {
+    return schedule.deadline + Math.max(0, this.#progressAt - queuedAt);
+  }
+
+  #rejectIfLate(queued: Queued, now: number): boolean {
+    const isLate = this.#deadline(queued) - now < LEAST_TIME_MS;
+    if (isLate) queued.reject(new UnavailableError(`the request timed out before ${this.connection.address} took it`));
+    return isLate;
+  }
+
+  #receive(response: pb.Response): void {
+    const { failure } = response;
+    if (failure?.nodeStops) this.connection.close(`${this.connection.address} is stopping`);
+    const sent = this.#take(Number(response.number));
+    if (!sent) return;
+    const isRead = sent.request.kind === "get";
+    if (!failure || (isRead && failure.code === status.NOT_FOUND)) {
+      if (isRead) this.#readBytes = Math.max(response.get?.value.length ?? 0, Math.floor((this.#readBytes * 15) / 16));
+      this.#progressAt = performance.now();
+      sent.resolve(response);
+    } else if (failure.code === status.UNAUTHENTICATED) {
+      sent.reject(this.connection.errorOf({ code: failure.code, details: failure.message }));
+    } else {
+      if (failure.conditionNotMet) this.#progressAt = performance.now();
+      sent.reject(ofFailure(sent.request, failure));
+    }
+  }
+
+  /** Removes a sent request, which makes room for others. */
+  #take(number: number): Sent | undefined {
+    const sent = this.#sent.get(number);
+    this.#sent.delete(number);
+    this.#sentBytes -= sent?.bytes ?? 0;
+    this.#flushSoon();
+    return sent;
+  }
+
+  #sweep(): void {
+    const now = performance.now();
+    const cancelled = [];
+    for (const [number, { request, expiresAt }] of this.#sent) {
+      if (now < expiresAt) continue;
+      this.#take(number)?.reject(unanswered(request, `${this.connection.address} did not answer in time`));
+      cancelled.push(number);
+    }
+    // After a pause, the node must not begin a write that the client has given up.
+    if (cancelled.length > 0) this.#stream?.write({ cancelled });
+    this.#queued = this.#queued.filter((queued) => !this.#rejectIfLate(queued, now));
+    if (this.#queued.length + this.#sent.size === 0 && now - this.#progressAt >= SWEEP_MS) this.#end();
+  }
+
+  /** Fails the requests that may go to another node. Writes that were sent keep waiting for their answers. */
+  #drain(error: ThriftyError): void {
+    for (const queued of this.#queued.splice(0)) {
+      queued.schedule.deadline = this.#deadline(queued);
+      queued.reject(error);
+    }
+    for (const [number, { request }] of this.#sent) if (request.kind === "get") this.#take(number)?.reject(error);
+    if (this.#sent.size === 0) this.#end();
+  }
+
+  /** Fails all requests, because the stream has ended. Its status says nothing about the writes that were sent. */
+  #fail(error: ThriftyError): void {
+    for (const [number, { request }] of this.#sent) this.#take(number)?.reject(unanswered(request, error.message));
+    this.#drain(error);
+  }
+}

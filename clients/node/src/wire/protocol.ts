@@ -1,0 +1,53 @@
+// The parts of the protocol that the client uses. build.sh writes the folder `generated`. Numbers of 64 bits are
+// decimal strings in all messages, so they lose no precision.
+
+import { fromJSON } from "@grpc/proto-loader";
+import schema from "./generated/schema.json";
+import type { LocationServiceDefinition } from "./generated/thrifty/location/v1/LocationService";
+import type { PipelinedRequest } from "./generated/thrifty/store/v1/PipelinedRequest";
+import type { StoreServiceDefinition } from "./generated/thrifty/store/v1/StoreService";
+import type { Version__Output as Version } from "./generated/thrifty/store/v1/Version";
+
+export type { GetLayoutResponse__Output as View } from "./generated/thrifty/location/v1/GetLayoutResponse";
+export type { Layout__Output as Layout } from "./generated/thrifty/location/v1/Layout";
+export type { Table__Output as Table } from "./generated/thrifty/location/v1/Table";
+export type { Condition } from "./generated/thrifty/store/v1/Condition";
+export type { Failure__Output as Failure } from "./generated/thrifty/store/v1/Failure";
+export type { Options } from "./generated/thrifty/store/v1/Options";
+export type { PipelinedResponse__Output as Response } from "./generated/thrifty/store/v1/PipelinedResponse";
+export type { PipelineRequest } from "./generated/thrifty/store/v1/PipelineRequest";
+export type { PipelineResponse__Output as PipelineResponse } from "./generated/thrifty/store/v1/PipelineResponse";
+export type { ScanItem__Output as ScanItem } from "./generated/thrifty/store/v1/ScanItem";
+export type { ScanRequest } from "./generated/thrifty/store/v1/ScanRequest";
+export type { WatchRequest } from "./generated/thrifty/store/v1/WatchRequest";
+export type { WatchResponse__Output as WatchResponse } from "./generated/thrifty/store/v1/WatchResponse";
+export type { PipelinedRequest };
+
+type Kind = "get" | "put" | "delete" | "increment" | "touch";
+
+/** A request for one key. `kind` names the field of a `PipelinedRequest` that carries it. */
+export type Request<K extends Kind = Kind> = K extends Kind ? { kind: K; key: Buffer } & PipelinedRequest[K] : never;
+
+export const DEFAULT_PORT = 9900;
+export const MAX_KEY_BYTES = 4096;
+export const MAX_VALUE_BYTES = 1 << 20;
+export const MAX_CONTENT_TYPE_BYTES = 255;
+export const MAX_TTL_MS = 3_153_600_000_000;
+export const MAX_TIMEOUT_MS = 60_000;
+
+const definitions: Record<string, unknown> = fromJSON(schema as object, {
+  longs: String,
+  enums: String,
+  defaults: true,
+});
+export const location = definitions["thrifty.location.v1.LocationService"] as LocationServiceDefinition;
+export const store = definitions["thrifty.store.v1.StoreService"] as StoreServiceDefinition;
+
+export function formatVersion({ hlc, node }: Version): string {
+  return `${BigInt(hlc).toString(16)}-${BigInt(node).toString(16)}`;
+}
+
+export function parseVersion(text: string): Version | undefined {
+  const [, hlc, node] = /^([\da-f]{1,16})-([\da-f]{1,16})$/i.exec(text) ?? [];
+  return hlc && node ? { hlc: String(BigInt(`0x${hlc}`)), node: String(BigInt(`0x${node}`)) } : undefined;
+}

@@ -1,0 +1,40 @@
+// Converts failures to errors that say whether anything was done.
+
+import { status } from "@grpc/grpc-js";
+import * as errors from "../errors";
+import * as pb from "./protocol";
+
+/** The error for a node's answer to one request. */
+export function ofFailure(request: pb.Request, failure: pb.Failure): errors.ThriftyError {
+  const { code, message, current } = failure;
+  if (failure.outcomeUnknown) return unanswered(request, message);
+  if (failure.conditionNotMet) {
+    return new errors.ConditionNotMetError(message, current ? pb.formatVersion(current) : undefined);
+  }
+  if (code === status.UNAVAILABLE) return new errors.UnavailableError(message);
+  return refusal(code, message) ?? unanswered(request, message);
+}
+
+/** The error for a request that was sent, and of which the client knows no more. */
+export function unanswered(request: pb.Request, why: string): errors.ThriftyError {
+  if (request.kind === "get") return new errors.UnavailableError(why);
+  return new errors.OutcomeUnknownError(`outcome unknown: ${why}; read the key before you write it again`);
+}
+
+/** The error for a status code with which a node refuses a request before it does anything. */
+export function refusal(code: status, message: string): errors.ThriftyError | undefined {
+  switch (code) {
+    case status.INVALID_ARGUMENT:
+    case status.OUT_OF_RANGE:
+      return new errors.InvalidError(message);
+    case status.RESOURCE_EXHAUSTED:
+      return new errors.ExhaustedError(message);
+    case status.PERMISSION_DENIED:
+    case status.UNAUTHENTICATED:
+      return new errors.DeniedError(message);
+    case status.FAILED_PRECONDITION:
+      return new errors.RefusedError(message);
+    default:
+      return undefined;
+  }
+}

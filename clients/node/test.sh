@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Builds the npm package, installs it as a user would, and tests it against the programs in the folder PROGRAMS_DIR.
+set -euo pipefail
+
+programs=$(cd "${1:?usage: test.sh PROGRAMS_DIR}" && pwd)
+root=$(cd "$(dirname "$0")/../.." && pwd)
+package=$root/clients/node
+work=$root/target/clients/node-package
+
+rm -rf "$work/test"
+bash "$package/build.sh" "$work/test"
+PATH=$programs:$work/build/node_modules/.bin:$PATH
+
+cd "$package"
+prettier --check .
+if grep -rnE '.{121}' src test ./*.sh README.md; then
+  echo "these lines have more than 120 characters" >&2
+  exit 1
+fi
+
+# The lock file pins the dependencies of the package here, too.
+cd "$work/test"
+cp "$package"/{test/*,.npmrc,package-lock.json} "$root/testdata/ring_vectors.json" .
+echo '{ "private": true }' > package.json
+npm install ./thrifty-kv-*.tgz
+tsc
+unset "${!THRIFTY_@}"
+node --test --test-concurrency=3 --test-timeout=180000 --test-reporter=spec ./*.test.?js
