@@ -1,0 +1,51 @@
+"""The client of thrifty, a distributed key-value store.
+
+>>> client = Client()
+>>> written = client.put("a", "apple")
+>>> client.get("a").value
+b'apple'
+"""
+
+from ._async import AsyncClient, AsyncLock, AsyncStream
+from ._errors import (
+    ConditionNotMetError,
+    DeniedError,
+    ExhaustedError,
+    InvalidError,
+    NoNodeError,
+    OutcomeUnknownError,
+    RefusedError,
+    ThriftyError,
+    UnavailableError,
+)
+from ._requests import Consistency, Delete, Get, Put
+from ._results import Event, Found, Version, Written
+from ._sync import Client, Lock, Stream
+from ._version import __version__
+
+__all__ = [
+    "AsyncClient",
+    "AsyncLock",
+    "AsyncStream",
+    "Client",
+    "ConditionNotMetError",
+    "Consistency",
+    "Delete",
+    "DeniedError",
+    "Event",
+    "ExhaustedError",
+    "Found",
+    "Get",
+    "InvalidError",
+    "Lock",
+    "NoNodeError",
+    "OutcomeUnknownError",
+    "Put",
+    "RefusedError",
+    "Stream",
+    "ThriftyError",
+    "UnavailableError",
+    "Version",
+    "Written",
+    "__version__",
+]

@@ -1,0 +1,178 @@
+"""The client for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine, Iterable
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, suppress
+from typing import TypeVar
+
+from ._base import BaseClient, BaseLock, BaseStream
+from ._core import calls, streams, thread
+from ._core.lease import DEFAULT_TTL, Lease
+from ._errors import ThriftyError
+from ._requests import (
+    Consistency,
+    Data,
+    Delete,
+    Duration,
+    Get,
+    IfVersion,
+    Increment,
+    Put,
+    Touch,
+    batch_items,
+    scan_request,
+    watch_request,
+)
+from ._results import Event, Found, Written
+
+T = TypeVar("T")
+
+
+class AsyncClient(BaseClient):
+    """A client of one ring. Tasks can share it. Text is stored as UTF-8, and times are seconds or a timedelta."""
+
+    async def get(self, key: Data, *, consistency: Consistency = "quorum") -> Found | None:
+        """Reads a key. Returns None if it has no value."""
+        return await _run(calls.call(self._ring, Get(key, consistency=consistency)))
+
+    async def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        content_type: str = "",
+        if_absent: bool = False,
+        if_exists: bool = False,
+        if_version: IfVersion = ...,
+        consistency: Consistency = "quorum",
+    ) -> Written:
+        """Stores a value, which expires after `ttl`. Raises `ConditionNotMetError` if the condition does not hold."""
+        put = Put(
+            key,
+            value,
+            ttl=ttl,
+            content_type=content_type,
+            if_absent=if_absent,
+            if_exists=if_exists,
+            if_version=if_version,
+            consistency=consistency,
+        )
+        return await _run(calls.call(self._ring, put))
+
+    async def delete(
+        self, key: Data, *, if_exists: bool = False, if_version: IfVersion = ..., consistency: Consistency = "quorum"
+    ) -> Written:
+        """Deletes a key. Without a condition, it is no error if the key has no value."""
+        delete = Delete(key, if_exists=if_exists, if_version=if_version, consistency=consistency)
+        return await _run(calls.call(self._ring, delete))
+
+    async def increment(self, key: Data, by: int = 1, *, ttl: Duration | None = None) -> int:
+        """Adds to a number, and returns the sum. A key without a value counts as 0; only then does `ttl` apply."""
+        return await _run(calls.call(self._ring, Increment(key, by, ttl)))
+
+    async def touch(self, key: Data, ttl: Duration | None, *, if_version: IfVersion = ...) -> Written:
+        """Makes a value expire `ttl` from now, or never. Raises `ConditionNotMetError` if the key has no value."""
+        return await _run(calls.call(self._ring, Touch(key, ttl, if_version)))
+
+    async def batch(self, items: Iterable[Get | Put | Delete]) -> list[Found | Written | ThriftyError | None]:
+        """Returns the result or the error of each item. Items for the same key run in order, others in parallel."""
+        return await _run(calls.batch(self._ring, batch_items(items)))
+
+    def scan(
+        self,
+        prefix: Data = "",
+        *,
+        keys_only: bool = False,
+        limit: int | None = None,
+        consistency: Consistency = "quorum",
+    ) -> AsyncStream[Found]:
+        """Lists the keys with a prefix: each one once, and not in alphabetical order."""
+        return AsyncStream(self, streams.scan(self._ring, scan_request(prefix, keys_only, limit, consistency)))
+
+    def watch(
+        self, key: Data | None = None, *, prefix: Data | None = None, keys_only: bool = False, marker: str = ""
+    ) -> AsyncStream[Event]:
+        """Reports the current values of a key or a prefix, and then each change. Values in between may be skipped."""
+        return AsyncStream(self, streams.watch(self._ring, watch_request(key, prefix, keys_only, marker)))
+
+    @asynccontextmanager
+    async def lock(
+        self, key: Data, *, ttl: Duration = DEFAULT_TTL, wait: Duration | None = None
+    ) -> AsyncIterator[AsyncLock]:
+        """Holds a lock during an `async with` block. If this process dies, others get the lock after `ttl`.
+
+        Raises `ConditionNotMetError` if another client still holds the lock after `wait`. Raises `ThriftyError` at the
+        end of the block if the lock was lost.
+        """
+        lease = Lease(self._ring, key, ttl)
+        try:
+            await _run(lease.acquire(wait))
+            yield AsyncLock(lease)
+            lease.check_held()
+        finally:
+            await _wait(thread.clean_up(lease.release))
+
+    async def close(self) -> None:
+        """Closes the connections. Requests, scans and watches that are in progress fail."""
+        self._ring.is_closed = True
+        await _wait(thread.clean_up(self._ring.close))
+
+    async def __aenter__(self) -> AsyncClient:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+class AsyncLock(BaseLock):
+    """A lock that an `AsyncClient` holds, and renews in the background."""
+
+    async def lost(self, timeout: Duration | None = None) -> bool:
+        """Waits until the lock is lost or released. Returns False if it is still held after `timeout`."""
+        return await _run(self._lease.lost(timeout))
+
+
+class AsyncStream(BaseStream[T]):
+    """A scan or a watch. It ends when it is closed or dropped."""
+
+    def __aiter__(self) -> AsyncStream[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        while isinstance(polled := self._poll(), Future):
+            await _wait(polled)
+        if polled is None:
+            raise StopAsyncIteration
+        return polled
+
+    async def __aenter__(self) -> AsyncStream[T]:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+async def _run(work: Coroutine[None, None, T]) -> T:
+    """Runs a coroutine in the background thread. Cancels it if the caller is cancelled."""
+    future = thread.submit(work)
+    try:
+        await _wait(future)
+        return future.result()
+    finally:
+        future.cancel()
+
+
+async def _wait(future: Future[T]) -> None:
+    """Unlike `asyncio.wrap_future`, this passes no cancellation on, in either direction."""
+    loop, done = asyncio.get_running_loop(), asyncio.Event()
+
+    def wake(_: object) -> None:
+        with suppress(RuntimeError):  # The caller's loop has been closed.
+            loop.call_soon_threadsafe(done.set)
+
+    future.add_done_callback(wake)
+    await done.wait()

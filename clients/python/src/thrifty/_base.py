@@ -1,0 +1,91 @@
+"""What `Client` and `AsyncClient` share. They differ only in how they wait for the background thread."""
+
+import os
+import threading
+import weakref
+from collections import deque
+from collections.abc import AsyncIterator, Iterable
+from concurrent.futures import Future
+from typing import Generic, TypeVar
+
+from ._core import thread
+from ._core.lease import Lease
+from ._core.ring import Ring
+from ._requests import Duration
+from ._settings import DEFAULT_TIMEOUT, Settings
+
+T = TypeVar("T")
+
+
+class BaseClient:
+    def __init__(
+        self,
+        peers: str | Iterable[str] | None = None,
+        *,
+        tls: str | os.PathLike[str] | None = None,
+        timeout: Duration = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Makes a client. It connects at its first request.
+
+        peers: nodes of the ring as HOST[:PORT], in a list or separated by commas. The default is THRIFTY_PEER, or else
+            the ring on this machine.
+        tls: the folder with this program's certificate or token. The default is THRIFTY_TLS.
+        timeout: how many seconds a request may take, including retries.
+        """
+        self._ring = Ring(Settings(peers, tls, timeout))
+        weakref.finalize(self, thread.clean_up, self._ring.close).atexit = False
+
+
+class BaseLock:
+    def __init__(self, lease: Lease) -> None:
+        self._lease = lease
+
+    @property
+    def token(self) -> int:
+        """The fencing token: each holder of a lock has a higher one than all before it."""
+        return self._lease.token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this client still holds the lock, as far as it knows."""
+        return self._lease.is_held
+
+
+class BaseStream(Generic[T]):
+    """Fetches one page of items at a time. A fetch outlives an interrupted wait, so that no item gets lost."""
+
+    def __init__(self, client: BaseClient, pages: AsyncIterator[list[T]]) -> None:
+        self._client = client  # A client closes itself when the last reference to it is gone.
+        self._pages: AsyncIterator[list[T]] | None = pages
+        self._items: deque[T] = deque()
+        self._fetch: Future[list[T] | None] | None = None
+        self._mutex = threading.RLock()
+
+    def close(self) -> None:
+        """Ends the iteration, also if another thread or task waits for an item."""
+        with self._mutex:
+            self._pages = None  # The event loop closes a generator that is dropped.
+            if self._fetch:
+                self._fetch.cancel()
+
+    def __del__(self) -> None:
+        self.close()
+
+    def _poll(self) -> T | Future[list[T] | None] | None:
+        """Returns the next item, or a future to wait for before the next poll, or None at the end."""
+        with self._mutex:
+            while self._pages:
+                if self._items:
+                    return self._items.popleft()
+                self._fetch = self._fetch or thread.submit(_next_page(self._pages))
+                if not self._fetch.done():
+                    return self._fetch
+                page = self._fetch.result()
+                if page is None:
+                    break
+                self._items, self._fetch = deque(page), None
+            return None
+
+
+async def _next_page(pages: AsyncIterator[list[T]]) -> list[T] | None:
+    return await anext(pages, None)

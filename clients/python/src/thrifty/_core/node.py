@@ -1,0 +1,122 @@
+"""One address, and whether requests may go there.
+
+A write that was sent to a hanging node can't be sent to another one. So a node gets requests only if it has answered
+lately. Otherwise a background task checks it first: the task pings the node, or connects and verifies its ring.
+"""
+
+import asyncio
+import math
+from collections.abc import Coroutine
+from contextlib import aclosing, suppress
+from pathlib import Path
+from time import monotonic
+from typing import NamedTuple
+
+import grpc
+
+from .._errors import ThriftyError
+from ..location.v1 import location_pb2 as pb
+from .connection import Connection
+from .pipeline import Pipeline
+from .view import View
+
+# A node counts as alive for this long after its last answer.
+TRUSTED = 1.0
+# The time between attempts to connect to a node that fails.
+RECONNECT_INTERVAL = 0.5
+
+
+class _Link(NamedTuple):
+    connection: Connection
+    pipeline: Pipeline
+
+
+class Node:
+    def __init__(self, address: str, tls: Path | None, view: View) -> None:
+        self.address = address
+        self.checking: asyncio.Task[None] | None = None
+        self.checked_at = -math.inf
+        self.failure: ThriftyError | None = None  # Why the last check failed.
+        self.tasks: set[asyncio.Task[None]] = set()
+        self._tls = tls
+        self._view = view
+        self._link: _Link | None = None
+
+    @property
+    def pipeline(self) -> Pipeline:
+        assert self._link
+        return self._link.pipeline
+
+    @property
+    def is_alive(self) -> bool:
+        return bool(self._link) and self.pipeline.is_open and monotonic() - self.pipeline.answered_at < TRUSTED
+
+    def check(self) -> None:
+        """Starts a check, unless one is in progress or has just failed."""
+        if not self.checking and (not self.failure or monotonic() - self.checked_at >= RECONNECT_INTERVAL):
+            self.checked_at = monotonic()
+            self.checking = self._spawn(self._check())
+
+    def retire(self) -> None:
+        """Closes the connection as soon as no request waits for it."""
+        if self._link:
+            self.pipeline.retire()
+
+    async def aclose(self) -> None:
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+        if self._link:  # Its task may have been cancelled before it began.
+            await self._link.connection.aclose()
+
+    async def _check(self) -> None:
+        try:
+            if self._link and self.pipeline.is_open:
+                await self._ping(*self._link)
+            else:
+                await self._connect()
+            self.failure = None
+        except ThriftyError as error:
+            self.failure = error
+        finally:
+            self.checking = None
+
+    async def _ping(self, connection: Connection, pipeline: Pipeline) -> None:
+        try:
+            report = await connection.ping()
+        except ThriftyError:
+            pipeline.retire()
+            raise
+        if pipeline.is_open:  # Otherwise gRPC may have reconnected, to an unknown node.
+            self._view.update(report)
+            pipeline.answered_at = monotonic()
+
+    async def _connect(self) -> None:
+        connection = Connection(self.address, self._tls)
+        # The stream begins first. If the node is replaced after it has sent its layout, the stream breaks.
+        pipeline = Pipeline(connection)
+        try:
+            self._view.accept(self.address, await connection.layout())
+        except BaseException:
+            await connection.aclose()
+            raise
+        pipeline.answered_at = monotonic()
+        self._link = _Link(connection, pipeline)
+        self._spawn(self._serve(connection, pipeline))
+
+    async def _serve(self, connection: Connection, pipeline: Pipeline) -> None:
+        async with aclosing(connection):
+            layouts = self._spawn(self._follow_layouts(connection))
+            await pipeline.run()
+            layouts.cancel()
+
+    async def _follow_layouts(self, connection: Connection) -> None:
+        with suppress(grpc.RpcError, ThriftyError):
+            async for response in connection.location.Watch(pb.WatchRequest()):
+                self._view.accept(self.address, response.layout)
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return task

@@ -1,0 +1,174 @@
+"""The stream that carries all requests for single keys to one node.
+
+A request first waits in a queue, and is then written to the stream. If it fails in the queue, nothing was done. After
+that, only the node's answer can say so. A call for each request would not show this difference, because gRPC reports a
+refused connection and a broken one alike. gRPC would also reconnect by itself, perhaps to a node of another ring.
+"""
+
+import asyncio
+import itertools
+import math
+from collections import OrderedDict
+from contextlib import suppress
+from dataclasses import dataclass
+from time import monotonic
+
+import grpc
+from grpc import StatusCode
+
+from .._errors import ConditionNotMetError, OutcomeUnknownError, ThriftyError, UnavailableError
+from .._requests import MAX_VALUE_BYTES
+from .._results import version_of
+from ..store.v1 import store_pb2 as pb
+from .connection import REFUSALS, Connection
+
+# The memory that unanswered requests may take on the node: half of what it grants to a connection.
+MAX_SENT_BYTES = 16 << 20
+# The least memory that a request counts for. This also keeps a frame below the node's limit of 1000 requests.
+MIN_REQUEST_BYTES = 32 << 10
+# A frame is complete at this size. With its last request, it stays below the node's limit of 4 MiB.
+FRAME_BYTES = 2 << 20
+
+CODES = {code.value[0]: code for code in StatusCode}
+
+
+@dataclass(slots=True)
+class _Pending:
+    request: pb.PipelinedRequest
+    deadline: float
+    response: asyncio.Future[pb.PipelinedResponse | None]
+    memory: int = 0
+
+    def finish(self, response: pb.PipelinedResponse | None = None) -> None:
+        if not self.response.done():
+            self.response.set_result(response)
+
+
+class Pipeline:
+    def __init__(self, connection: Connection) -> None:
+        self.is_open = True
+        self.answered_at = -math.inf
+        self._address = connection.address
+        self._call = connection.store.Pipeline()
+        self._numbers = itertools.count()
+        # Each entry belongs to a caller that waits in `send`, and leaves with it.
+        self._queued: OrderedDict[int, _Pending] = OrderedDict()
+        self._sent: dict[int, _Pending] = {}
+        self._sent_bytes = 0
+        # The expected size of a value. It grows at once and shrinks slowly.
+        self._value_bytes = MAX_VALUE_BYTES
+        self._changed = asyncio.Event()
+
+    async def send(self, message: pb.PipelinedRequest, coordinate_here: bool, deadline: float) -> pb.PipelinedResponse:
+        """Sends a request once. The pipeline must be open."""
+        assert self.is_open
+        request = pb.PipelinedRequest(number=next(self._numbers))
+        request.MergeFrom(message)
+        if coordinate_here:
+            getattr(request, str(request.WhichOneof("request"))).options.coordinate_here = True
+        loop = asyncio.get_running_loop()
+        pending = self._queued[request.number] = _Pending(request, deadline, loop.create_future())
+        timer = loop.call_later(deadline - monotonic(), pending.finish)
+        self._changed.set()
+        try:
+            response = await pending.response
+        finally:
+            timer.cancel()
+            self._queued.pop(request.number, None)
+            was_sent = self._sent.pop(request.number, None)
+            self._sent_bytes -= pending.memory
+            self._changed.set()
+        if not was_sent:
+            why = "too many others are in progress" if self.is_open else "the connection has ended"
+            raise UnavailableError(f"the request was not sent to {self._address}, because {why}: try again later")
+        if response is None:
+            self.answered_at = -math.inf
+            why = "the connection ended" if self._call.done() else "the timeout"
+            raise _in_doubt(request, f"{self._address} did not answer before {why}")
+        if response.HasField("failure") and (error := error_of(request, response.failure)):
+            raise error
+        return response
+
+    async def run(self) -> None:
+        """Carries requests until the stream breaks, or until the pipeline is retired and no caller waits."""
+        tasks = [asyncio.create_task(self._write()), asyncio.create_task(self._read())]
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            self.retire()
+            self._call.cancel()
+            for task in tasks:
+                task.cancel()
+            for pending in self._sent.values():
+                pending.finish()
+
+    def retire(self) -> None:
+        """Sends no more requests. Those that were sent can still get their answers."""
+        self.is_open = False
+        for pending in self._queued.values():
+            pending.finish()
+        self._changed.set()
+
+    async def _write(self) -> None:
+        while self.is_open or self._sent:
+            if self._call.done():
+                self.retire()
+            if requests := self._next_frame():
+                try:
+                    await self._call.write(pb.PipelineRequest(requests=requests))
+                except (grpc.RpcError, asyncio.InvalidStateError):
+                    self.retire()
+            else:
+                self._changed.clear()
+                await self._changed.wait()
+
+    def _next_frame(self) -> list[pb.PipelinedRequest]:
+        requests, frame_bytes = [], 0
+        while self._queued and frame_bytes < FRAME_BYTES and self._sent_bytes < MAX_SENT_BYTES:
+            number, pending = self._queued.popitem(last=False)
+            request, left_ms = pending.request, int((pending.deadline - monotonic()) * 1000)
+            if pending.response.done() or left_ms <= 0:
+                continue
+            request.timeout_ms = left_ms
+            size = request.ByteSize()
+            pending.memory = max(size, MIN_REQUEST_BYTES, self._value_bytes if request.HasField("get") else 0)
+            self._sent[number] = pending
+            self._sent_bytes += pending.memory
+            requests.append(request)
+            frame_bytes += size
+        return requests
+
+    async def _read(self) -> None:
+        with suppress(grpc.RpcError):
+            async for frame in self._call:
+                self.answered_at = monotonic()
+                for response in frame.responses:
+                    if pending := self._sent.get(response.number):
+                        pending.finish(response)
+                        if pending.request.HasField("get"):
+                            self._value_bytes = max(response.ByteSize(), self._value_bytes * 15 // 16)
+                    if response.failure.node_stops or CODES.get(response.failure.code) == StatusCode.UNAUTHENTICATED:
+                        self.retire()
+
+
+def error_of(request: pb.PipelinedRequest, failure: pb.Failure) -> ThriftyError | None:
+    """The error for a failure that a node has reported. A get of a missing key is no error."""
+    code = CODES.get(failure.code, StatusCode.UNKNOWN)
+    if code == StatusCode.NOT_FOUND and request.HasField("get"):
+        return None
+    if failure.outcome_unknown or code not in REFUSALS:
+        return _in_doubt(request, failure.message)
+    if failure.condition_not_met:
+        return ConditionNotMetError(
+            failure.message, version_of(failure.current) if failure.HasField("current") else None
+        )
+    if code == StatusCode.UNAUTHENTICATED:
+        # The token was valid when the stream began. A retry connects again, with the token that the folder has now.
+        return UnavailableError(failure.message)
+    return REFUSALS[code](failure.message)
+
+
+def _in_doubt(request: pb.PipelinedRequest, why: str) -> ThriftyError:
+    if request.HasField("get"):
+        return UnavailableError(f"the read failed: {why}; try again later")
+    return OutcomeUnknownError(f"outcome unknown: {why}; read the key before you write again")

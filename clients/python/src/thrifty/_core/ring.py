@@ -1,0 +1,146 @@
+"""Chooses the node for a request.
+
+The owners of the key come first, then the given addresses, then the other members: every node forwards requests. A
+request waits only briefly for the check of a node, and not at all if the last check failed. So a client that can reach
+only a load balancer loses no time with the addresses behind it.
+"""
+
+import asyncio
+from collections.abc import Collection, Iterator
+from contextlib import aclosing, suppress
+from time import monotonic
+
+from .._errors import DeniedError, InvalidError, NoNodeError, ThriftyError
+from .._settings import Settings
+from ..location.v1 import location_pb2 as pb
+from .connection import Connection
+from .node import Node
+from .view import View
+
+# Where nodes listen that were started without a port.
+LOCAL_ADDRESSES = [f"127.0.0.1:{port}" for port in range(9900, 9926)]
+# The share of the timeout for which the search there waits for a port that does not answer.
+SEARCH_SHARE = 0.5
+# How long the check of a node may take before requests go to the next node.
+HEAD_START = 0.25
+# How often a request looks for a live node while there is none.
+POLL_INTERVAL = 0.05
+# How often a client pings one node. This also keeps an idle client connected, so that it learns of new members.
+REFRESH_INTERVAL = 2.0
+# An error message lists the failures of at most so many nodes.
+MAX_REASONS = 3
+
+
+class Ring:
+    def __init__(self, settings: Settings) -> None:
+        self.timeout = settings.timeout
+        self.tls = settings.tls
+        self.view = View()
+        self.is_closed = False
+        self.streams: set[Connection] = set()  # The connections of scans and watches.
+        self._seeds = settings.peers
+        self._nodes: dict[str, Node] = {}
+        self._search: asyncio.Task[list[str]] | None = None
+        self._refresher: asyncio.Task[None] | None = None
+
+    async def choose(self, owners: list[str], tried: Collection[str], deadline: float) -> Node:
+        """Returns a live node, if possible one whose address is not in `tried`."""
+        self.check_open()
+        if not self._seeds:
+            if not self._search or self._search.done():
+                self._search = asyncio.create_task(self._find_local_ring())
+            self._seeds = await asyncio.shield(self._search)
+        while True:
+            for node in self._candidates(owners, tried):
+                if not node.is_alive:
+                    await self._check(node, owners, deadline)
+                if node.is_alive:
+                    self.check_open()
+                    self._refresher = self._refresher or asyncio.create_task(self._refresh())
+                    return node
+            nodes = list(self._candidates(owners, tried))
+            is_denied = any(isinstance(node.failure, DeniedError) and not node.checking for node in nodes)
+            if is_denied or monotonic() + POLL_INTERVAL >= deadline:
+                raise _no_node([node.failure or NoNodeError(f"{node.address} does not answer") for node in nodes])
+            await asyncio.sleep(POLL_INTERVAL)
+
+    def check_open(self) -> None:
+        if self.is_closed:
+            raise InvalidError("the client is closed: make a new one")
+
+    async def close(self) -> None:
+        self.is_closed = True
+        if self._refresher:
+            self._refresher.cancel()
+        while self._nodes:
+            await self._nodes.popitem()[1].aclose()
+        while self.streams:
+            await self.streams.pop().aclose()
+
+    def _candidates(self, owners: list[str], tried: Collection[str]) -> Iterator[Node]:
+        addresses = dict.fromkeys(owners + self._seeds + self.view.addresses)
+        return map(self._node, sorted(addresses, key=lambda at: (at in tried, at in self.view.unresponsive)))
+
+    def _node(self, address: str) -> Node:
+        self.check_open()
+        if address not in self._nodes:
+            self._nodes[address] = Node(address, self.tls, self.view)
+        return self._nodes[address]
+
+    async def _check(self, node: Node, owners: list[str], deadline: float) -> None:
+        # The other owners are checked at the same time, so that their head starts don't add up.
+        for other in (node, *map(self._node, owners)):
+            if not other.is_alive:
+                other.check()
+        wait = min(node.checked_at + HEAD_START - monotonic(), (deadline - monotonic()) / 4)
+        if node.checking and not node.failure and wait > 0:
+            await asyncio.wait([node.checking], timeout=wait)
+
+    async def _refresh(self) -> None:
+        while True:
+            await asyncio.sleep(REFRESH_INTERVAL)
+            for address in self._nodes.keys() - {*self._seeds, *self.view.addresses}:
+                self._nodes[address].retire()
+                if not self._nodes[address].tasks:
+                    del self._nodes[address]
+            with suppress(ThriftyError):
+                node = await self.choose([], (), monotonic() + REFRESH_INTERVAL)
+                if monotonic() - node.checked_at >= REFRESH_INTERVAL:
+                    node.check()
+
+    async def _find_local_ring(self) -> list[str]:
+        """Returns the addresses of the nodes on this machine. They must belong to one ring."""
+        rings: dict[bytes, list[str]] = {}
+        failures: list[ThriftyError] = []
+
+        async def ask(address: str) -> None:
+            try:
+                async with aclosing(Connection(address, self.tls)) as connection:
+                    layout = await connection.layout()
+                if layout.kind == pb.KIND_STORE:
+                    rings.setdefault(layout.ring_id, []).append(address)
+            except ThriftyError as error:
+                if not isinstance(error, NoNodeError):
+                    failures.append(error)
+
+        tasks = [asyncio.create_task(ask(address)) for address in LOCAL_ADDRESSES]
+        await asyncio.wait(tasks, timeout=self.timeout * SEARCH_SHARE)
+        for task in tasks:
+            task.cancel()
+        if len(rings) > 1:
+            places = " and ".join(min(addresses) for addresses in rings.values())
+            raise InvalidError(f"this machine has several rings, at {places}: choose one with peers or THRIFTY_PEER")
+        if not rings:
+            raise _no_node(failures or [NoNodeError(f"none answers at {LOCAL_ADDRESSES[0]} to {LOCAL_ADDRESSES[-1]}")])
+        return rings.popitem()[1]
+
+
+def _no_node(failures: list[ThriftyError]) -> ThriftyError:
+    for failure in failures:
+        if isinstance(failure, DeniedError):
+            return DeniedError(str(failure))
+    reasons = "; ".join(map(str, failures[:MAX_REASONS]))
+    return NoNodeError(
+        f"no node can be used, so nothing was done ({reasons}): "
+        "start one with `storeserver`, or check the client's peers and tls"
+    )

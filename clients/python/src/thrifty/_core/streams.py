@@ -1,0 +1,136 @@
+"""Scans and watches. If their node fails, they continue at another one.
+
+Each has a connection of its own. A node closes a connection whose messages are not read, and that must not break
+other requests.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from time import monotonic
+from typing import TypeVar
+
+import grpc
+
+from .._errors import DeniedError, ExhaustedError, UnavailableError
+from .._results import Event, Found, found_of
+from ..store.v1 import store_pb2 as pb
+from .calls import LONGEST_PAUSE, Retries
+from .connection import Connection
+from .ring import Ring
+
+# After this time without a message, the client pings the node.
+QUIET = 1.0
+# After this time without a message, a stream has failed even if its node answers pings: three heartbeats are missing.
+STALLED = 15.0
+
+T = TypeVar("T")
+
+
+async def scan(ring: Ring, request: pb.ScanRequest) -> AsyncGenerator[list[Found], None]:
+    """Yields pages of keys. After a failure, it has the client's timeout to get the next page."""
+    retries, has_advanced = Retries(ring.timeout), True
+    while True:
+        node = await ring.choose(ring.view.owners(request.prefix), retries.tried, retries.deadline)
+        try:
+            async with aclosing(_messages(ring, node.address, lambda at: at.store.Scan(request))) as pages:
+                async for page in pages:
+                    yield [found_of(item.key, item) for item in page.items]
+                    if not page.page_token or 0 < request.limit <= len(page.items):
+                        return
+                    request.page_token, has_advanced = page.page_token, True
+                    if request.limit:
+                        request.limit -= len(page.items)
+        except UnavailableError:
+            if has_advanced:
+                retries.restart()
+                has_advanced = False
+            retries.failed_at(node.address)
+            if not await retries.pause():
+                raise
+
+
+async def watch(ring: Ring, request: pb.WatchRequest) -> AsyncGenerator[list[Event], None]:
+    """Yields the events of each message. If it can't catch up within the client's timeout, it reports that once."""
+    retries, is_synced, is_interrupted = Retries(ring.timeout), False, False
+    while True:
+        node = None
+        try:
+            node = await ring.choose(ring.view.owners(request.key or request.prefix), retries.tried, retries.deadline)
+            async with aclosing(_messages(ring, node.address, lambda at: at.store.Watch(request))) as messages:
+                async for message in messages:
+                    yield events_of(message, request.marker)
+                    request.marker = message.marker
+                    if message.synced:
+                        is_synced, is_interrupted = True, False
+        except UnavailableError as error:
+            if not ring.view.addresses:  # The client has never reached its ring, so its settings may be wrong.
+                raise
+            if is_synced:
+                retries.restart()
+                is_synced = False
+            if node:
+                retries.failed_at(node.address)
+            if await retries.pause():
+                continue
+            if isinstance(error, ExhaustedError):
+                raise
+            if not is_interrupted:
+                is_interrupted = True
+                yield [Event("interrupted", request.marker, reason=str(error))]
+            await asyncio.sleep(LONGEST_PAUSE)
+            retries.restart()
+
+
+def events_of(message: pb.WatchResponse, old_marker: str) -> list[Event]:
+    """Only the last event gets the new marker, so that a watch which continues from any event misses nothing."""
+    events = [Event("reset", old_marker)] if message.reset else []
+    for change in message.changes:
+        if change.deleted:
+            events.append(Event("delete", old_marker, change.key, expired=change.HasField("expires_at_ms")))
+        else:
+            events.append(Event("put", old_marker, change.key, found_of(change.key, change)))
+    if message.synced:
+        events.append(Event("synced", old_marker))
+    if events:
+        events[-1] = replace(events[-1], marker=message.marker)
+    return events
+
+
+async def _messages(
+    ring: Ring, address: str, start: Callable[[Connection], AsyncIterable[T]]
+) -> AsyncGenerator[T, None]:
+    """Yields the messages of one call. It ends only with an error."""
+    async with aclosing(Connection(address, ring.tls)) as connection:
+        ring.streams.add(connection)
+        try:
+            ring.view.accept(address, await connection.layout())
+            ring.check_open()
+            messages = aiter(start(connection))
+            while True:
+                yield await _next_message(connection, messages)
+        except grpc.aio.AioRpcError as error:
+            if error.code() == grpc.StatusCode.UNAUTHENTICATED:  # The folder may have a newer token by now.
+                raise UnavailableError(error.details()) from None
+            raise connection.error_of_read(error) from None
+        except (asyncio.CancelledError, grpc.aio.UsageError):
+            ring.check_open()  # gRPC raises these if the client has closed the connection.
+            raise
+        finally:
+            ring.streams.discard(connection)
+
+
+async def _next_message(connection: Connection, messages: AsyncIterator[T]) -> T:
+    reading, deadline = asyncio.ensure_future(anext(messages, None)), monotonic() + STALLED
+    try:
+        while not reading.done() and monotonic() < deadline:
+            await asyncio.wait([reading], timeout=QUIET)
+            if not reading.done():
+                with suppress(DeniedError):  # A refusal is a sign of life, too.
+                    await connection.ping()
+        if reading.done() and (message := reading.result()):
+            return message
+        raise UnavailableError(f"{connection.address} has stopped sending results: try again later")
+    finally:
+        reading.cancel()

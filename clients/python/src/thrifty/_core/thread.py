@@ -1,0 +1,52 @@
+"""The background thread, whose event loop does the work of all clients of this process.
+
+`AsyncClient` uses it too. So its locks are renewed while the caller's loop is blocked, and gRPC sees only one loop.
+"""
+
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from typing import TypeVar
+
+from .._errors import InvalidError
+
+T = TypeVar("T")
+
+_mutex = threading.Lock()
+_loop: asyncio.AbstractEventLoop | None = None
+_pid: int | None = None
+
+
+def submit(work: Coroutine[None, None, T]) -> Future[T]:
+    """Runs a coroutine in the thread. The first call starts the thread."""
+    if _pid not in (None, os.getpid()):
+        work.close()
+        raise InvalidError(
+            "this process was forked after its parent had used thrifty, and gRPC does not survive that: "
+            'send the first request after the fork, or use multiprocessing.get_context("spawn")'
+        )
+    return asyncio.run_coroutine_threadsafe(work, _loop or _start())
+
+
+def clean_up(work: Callable[[], Coroutine[None, None, None]]) -> Future[None]:
+    """Like `submit`, but does nothing if the thread does not run: before its start, after a fork, and at exit."""
+    if _loop and _pid == os.getpid() and not sys.is_finalizing():
+        return submit(work())
+    skipped: Future[None] = Future()
+    skipped.set_result(None)
+    return skipped
+
+
+def _start() -> asyncio.AbstractEventLoop:
+    global _loop, _pid
+    with _mutex:
+        if not _loop:
+            # gRPC's fork handlers don't work with its asyncio API. They crash even children that never use gRPC.
+            os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+            loop = asyncio.new_event_loop()
+            threading.Thread(target=loop.run_forever, name="thrifty", daemon=True).start()
+            _pid, _loop = os.getpid(), loop
+        return _loop

@@ -1,0 +1,43 @@
+"""Why a request failed. Only after an `OutcomeUnknownError` may it have changed anything."""
+
+from ._results import Version
+
+
+class ThriftyError(Exception):
+    """The base of all errors of this package."""
+
+
+class InvalidError(ThriftyError, ValueError):
+    """The request is invalid. Nothing was done, and trying again won't help."""
+
+
+class UnavailableError(ThriftyError):
+    """The ring can't carry out the request now. Nothing was done. Try again later."""
+
+
+class NoNodeError(UnavailableError):
+    """No node can be reached. Nothing was done. Start a node, or correct the addresses."""
+
+
+class ExhaustedError(UnavailableError):
+    """The ring is overloaded or full. Nothing was done. Try again after a pause."""
+
+
+class OutcomeUnknownError(ThriftyError):
+    """A write may have been carried out or not. If that matters, read the key before writing again."""
+
+
+class ConditionNotMetError(ThriftyError):
+    """The condition of a write does not hold. Nothing was done. `version` is that of the key's value, if it has one."""
+
+    def __init__(self, message: str, version: Version | None = None) -> None:
+        super().__init__(message)
+        self.version = version
+
+
+class DeniedError(ThriftyError):
+    """This program has no right to do this. Nothing was done."""
+
+
+class RefusedError(ThriftyError):
+    """The ring refused the request for another reason, which the message gives. Nothing was done."""

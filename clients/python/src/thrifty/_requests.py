@@ -1,0 +1,205 @@
+"""Checks the caller's arguments, and turns them into messages."""
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
+from datetime import timedelta
+from types import EllipsisType
+from typing import Generic, Literal, TypeAlias, TypeVar
+
+from ._errors import InvalidError
+from ._results import Found, Version, Written, found_of, version_of
+from .store.v1 import store_pb2 as pb
+
+# The limits of a node.
+MAX_KEY_BYTES = 4096
+MAX_VALUE_BYTES = 1 << 20
+MAX_CONTENT_TYPE_BYTES = 255
+MAX_SECONDS = 100 * 365 * 86_400
+
+Data: TypeAlias = str | bytes | bytearray | memoryview
+Duration: TypeAlias = float | timedelta
+Consistency: TypeAlias = Literal["one", "quorum", "all"]
+# "No condition" is `...` and not None. Otherwise the version of a missing value would make a write unconditional.
+IfVersion: TypeAlias = Version | str | EllipsisType
+
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Request(ABC, Generic[T_co]):
+    """A request for one key."""
+
+    key: bytes
+    message: pb.PipelinedRequest
+
+    @abstractmethod
+    def result(self, response: pb.PipelinedResponse) -> T_co:
+        """What the caller gets for this response."""
+
+
+class Get(Request[Found | None]):
+    """An item of a batch, with the arguments of `Client.get`."""
+
+    def __init__(self, key: Data, *, consistency: Consistency = "quorum") -> None:
+        self.key = key_of(key)
+        self.message = pb.PipelinedRequest(get=pb.GetRequest(key=self.key, options=_options(consistency)))
+
+    def result(self, response: pb.PipelinedResponse) -> Found | None:
+        return found_of(self.key, response.get) if response.HasField("get") else None
+
+
+class Put(Request[Written]):
+    """An item of a batch, with the arguments of `Client.put`."""
+
+    def __init__(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        content_type: str = "",
+        if_absent: bool = False,
+        if_exists: bool = False,
+        if_version: IfVersion = ...,
+        consistency: Consistency = "quorum",
+    ) -> None:
+        self.key = key_of(key)
+        _check_type("content_type", content_type, str)
+        put = pb.PutRequest(
+            key=self.key,
+            value=_bytes("a value", value, 0, MAX_VALUE_BYTES),
+            ttl_ms=_ttl_ms(ttl),
+            content_type=_bytes("content_type", content_type, 0, MAX_CONTENT_TYPE_BYTES).decode(),
+            condition=_condition(if_version, if_exists, if_absent),
+            options=_options(consistency),
+        )
+        self.message = pb.PipelinedRequest(put=put)
+
+    def result(self, response: pb.PipelinedResponse) -> Written:
+        return Written(version_of(response.put.version))
+
+
+class Delete(Request[Written]):
+    """An item of a batch, with the arguments of `Client.delete`."""
+
+    def __init__(
+        self, key: Data, *, if_exists: bool = False, if_version: IfVersion = ..., consistency: Consistency = "quorum"
+    ) -> None:
+        self.key = key_of(key)
+        delete = pb.DeleteRequest(
+            key=self.key, condition=_condition(if_version, if_exists), options=_options(consistency)
+        )
+        self.message = pb.PipelinedRequest(delete=delete)
+
+    def result(self, response: pb.PipelinedResponse) -> Written:
+        return Written(version_of(response.delete.version))
+
+
+class Increment(Request[int]):
+    def __init__(self, key: Data, by: int, ttl: Duration | None) -> None:
+        self.key = key_of(key)
+        increment = pb.IncrementRequest(key=self.key, by=_integer("by", by, least=-(2**63)), ttl_ms=_ttl_ms(ttl))
+        self.message = pb.PipelinedRequest(increment=increment)
+
+    def result(self, response: pb.PipelinedResponse) -> int:
+        return response.increment.value
+
+
+class Touch(Request[Written]):
+    def __init__(self, key: Data, ttl: Duration | None, if_version: IfVersion) -> None:
+        self.key = key_of(key)
+        touch = pb.TouchRequest(key=self.key, ttl_ms=_ttl_ms(ttl), condition=_condition(if_version))
+        self.message = pb.PipelinedRequest(touch=touch)
+
+    def result(self, response: pb.PipelinedResponse) -> Written:
+        return Written(version_of(response.touch.version))
+
+
+def batch_items(items: Iterable[Get | Put | Delete]) -> list[Get | Put | Delete]:
+    _check_type("a batch", items, Iterable)
+    items = list(items)
+    for item in items:
+        _check_type("an item of a batch", item, Get, Put, Delete)
+    return items
+
+
+def scan_request(prefix: Data, keys_only: bool, limit: int | None, consistency: Consistency) -> pb.ScanRequest:
+    _check_type("keys_only", keys_only, bool)
+    return pb.ScanRequest(
+        prefix=_bytes("a prefix", prefix, 0, MAX_KEY_BYTES),
+        keys_only=keys_only,
+        limit=0 if limit is None else _integer("limit", limit, least=1),
+        options=_options(consistency),
+    )
+
+
+def watch_request(key: Data | None, prefix: Data | None, keys_only: bool, marker: str) -> pb.WatchRequest:
+    _check_type("keys_only", keys_only, bool)
+    _check_type("marker", marker, str)
+    if key is not None and prefix is None:
+        return pb.WatchRequest(key=key_of(key), keys_only=keys_only, marker=marker)
+    if prefix is not None and key is None:
+        return pb.WatchRequest(prefix=_bytes("a prefix", prefix, 0, MAX_KEY_BYTES), keys_only=keys_only, marker=marker)
+    raise InvalidError('a watch needs either a key or a prefix: call watch("a") or watch(prefix="a/")')
+
+
+def key_of(key: Data) -> bytes:
+    return _bytes("a key", key, 1, MAX_KEY_BYTES)
+
+
+def seconds_of(name: str, duration: Duration, least: float, most: float = MAX_SECONDS) -> float:
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise InvalidError(f"{name} must be a number of seconds or a timedelta, not {duration!r}")
+    if not least <= seconds <= most:
+        raise InvalidError(f"{name} must be from {least} to {most:,} seconds, not {seconds}")
+    return seconds
+
+
+def _ttl_ms(ttl: Duration | None) -> int | None:
+    return None if ttl is None else round(seconds_of("ttl", ttl, least=0.001) * 1000)
+
+
+def _options(consistency: Consistency) -> pb.Options:
+    if consistency not in ("one", "quorum", "all"):
+        raise InvalidError(f'consistency must be "one", "quorum" or "all", not {consistency!r}')
+    return pb.Options(consistency=pb.Consistency.Value(f"CONSISTENCY_{consistency.upper()}"))
+
+
+def _condition(if_version: IfVersion, if_exists: bool = False, if_absent: bool = False) -> pb.Condition | None:
+    _check_type("if_exists", if_exists, bool)
+    _check_type("if_absent", if_absent, bool)
+    if if_exists + if_absent + (if_version is not ...) > 1:
+        raise InvalidError("a write can have only one condition: choose if_absent, if_exists or if_version")
+    if if_version is ...:
+        return pb.Condition(exists=if_exists) if if_exists or if_absent else None
+    match = re.fullmatch(r'"?([0-9a-f]{1,16})-([0-9a-f]{1,16})"?', str(if_version))
+    if not match:
+        raise InvalidError(
+            f"if_version must be the .version of a result or its text, not {if_version!r:.80}; "
+            "for a key without a value, use if_absent=True"
+        )
+    return pb.Condition(version=pb.Version(hlc=int(match[1], 16), node=int(match[2], 16)))
+
+
+def _bytes(name: str, data: Data, least: int, most: int) -> bytes:
+    if not isinstance(data, Data):
+        raise InvalidError(f"{name} must be str or bytes, not {type(data).__name__}: convert it first")
+    try:
+        data = data.encode() if isinstance(data, str) else bytes(data)
+    except UnicodeEncodeError as error:
+        raise InvalidError(f"{name} can't be encoded as UTF-8 ({error.reason}): pass bytes") from None
+    if not least <= len(data) <= most:
+        raise InvalidError(f"{name} must have {least} to {most:,} bytes, not {len(data):,}")
+    return data
+
+
+def _integer(name: str, number: int, least: int) -> int:
+    if isinstance(number, bool) or not isinstance(number, int) or not least <= number < 2**63:
+        raise InvalidError(f"{name} must be an int from {least} to {2**63 - 1}, not {number!r}")
+    return number
+
+
+def _check_type(name: str, value: object, *types: type) -> None:
+    if not isinstance(value, types):
+        raise InvalidError(f"{name} must be {' or '.join(t.__name__ for t in types)}, not {type(value).__name__}")

@@ -1,0 +1,97 @@
+"""The settings of a client: addresses, the TLS folder and the timeout."""
+
+import os
+import re
+import ssl
+from base64 import b64decode
+from collections.abc import Iterable
+from pathlib import Path
+
+import grpc
+
+from ._errors import InvalidError
+from ._requests import Duration, seconds_of
+
+DEFAULT_PORT = 9900
+# Seconds for a request, including retries and the first connection.
+DEFAULT_TIMEOUT = 2
+MIN_TIMEOUT = 0.1
+# A node works on a request for no longer than this.
+MAX_TIMEOUT = 60
+
+
+class Settings:
+    """The checked arguments of a client. Without `peers`, it looks for a ring on this machine."""
+
+    def __init__(
+        self, peers: str | Iterable[str] | None, tls: str | os.PathLike[str] | None, timeout: Duration
+    ) -> None:
+        if peers is None:
+            peers = os.environ.get("THRIFTY_PEER") or None
+        if tls is None:
+            tls = os.environ.get("THRIFTY_TLS") or None
+        self.peers = [] if peers is None else _addresses(peers)
+        self.tls = None if tls is None else _tls_folder(tls)
+        self.timeout = seconds_of("timeout", timeout, MIN_TIMEOUT, MAX_TIMEOUT)
+
+
+def read_tls(folder: Path) -> tuple[grpc.ChannelCredentials, str]:
+    """Returns the credentials in a folder, and the name of their ring."""
+    try:
+        authority = (folder / "ca.crt").read_text("utf-8-sig").encode()
+        # gRPC would only log a damaged file, so `ssl` checks them first.
+        ssl.create_default_context(cafile=folder / "ca.crt")
+        if (folder / "token").exists() and not (folder / "tls.crt").exists():
+            return _read_token(folder, authority)
+        return _read_certificate(folder, authority)
+    except (OSError, ValueError) as error:
+        raise InvalidError(
+            f"the TLS folder {folder} can't be used: {error}; "
+            "pass DIR/client of `storectl tls init DIR`, or the folder of `storectl user add --save`"
+        ) from None
+
+
+def _read_token(folder: Path, authority: bytes) -> tuple[grpc.ChannelCredentials, str]:
+    token = (folder / "token").read_text("utf-8-sig").strip()
+    match = re.fullmatch(r"([\w.-]+)~[\w.-]+~\w+", token, re.ASCII)
+    if not match:
+        raise ValueError("the token does not have the form RING~USER~SECRET")
+    user = grpc.access_token_call_credentials(token)
+    return grpc.composite_channel_credentials(grpc.ssl_channel_credentials(authority), user), match[1]
+
+
+def _read_certificate(folder: Path, authority: bytes) -> tuple[grpc.ChannelCredentials, str]:
+    chain, key = ((folder / name).read_text("utf-8-sig").encode() for name in ("tls.crt", "tls.key"))
+    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(folder / "tls.crt", folder / "tls.key", password="")
+    # Python has no public parser for certificates. In DER, a host name follows the tag 0x82 and its length.
+    der = b64decode(chain.partition(b"-----BEGIN CERTIFICATE-----")[2].partition(b"-----")[0])
+    match = re.search(rb"\x82\x81?.(?:client|admin|node)\.([\w.-]+)\.ring\.internal", der, re.DOTALL)
+    if not match:
+        raise ValueError("tls.crt lists no host name like client.NAME.ring.internal")
+    return grpc.ssl_channel_credentials(authority, key, chain), match[1].decode()
+
+
+def _tls_folder(tls: str | os.PathLike[str]) -> Path:
+    if not isinstance(tls, str | os.PathLike) or not tls:
+        raise InvalidError(f'tls must be the path of a folder, such as "certs/client", not {tls!r}')
+    folder = Path(tls).expanduser().absolute()
+    read_tls(folder)
+    return folder
+
+
+def _addresses(peers: str | Iterable[str]) -> list[str]:
+    if isinstance(peers, str):
+        peers = peers.split(",")
+    addresses = [_address(peer) for peer in peers] if isinstance(peers, Iterable) else []
+    if not addresses:
+        raise InvalidError(f'peers must name at least one node, such as "127.0.0.1:9900", not {peers!r}')
+    return addresses
+
+
+def _address(peer: str) -> str:
+    match = isinstance(peer, str) and re.fullmatch(r"([\w.-]+|\[[\w:.]+\])(?::(\d{1,5}))?", peer.strip(), re.ASCII)
+    if match:
+        host, port = match[1], int(match[2] or DEFAULT_PORT)
+        if not host.isdigit() and 0 < port < 65536:
+            return f"{host}:{port}"
+    raise InvalidError(f'the peer {peer!r} is no address: write HOST or HOST:PORT, as in "db:9900" or "[::1]:9900"')

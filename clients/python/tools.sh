@@ -1,0 +1,18 @@
+# Sourced by build.sh and test.sh.
+
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+root=$(cd "$here/../.." && pwd)
+work=$root/target/clients/python-package
+export PYTHONPYCACHEPREFIX=$work/pycache PIP_CACHE_DIR=$work/pip-cache PIP_DISABLE_PIP_VERSION_CHECK=1
+
+# make_venv DIR PACKAGE...: makes a venv with these packages, unless it exists.
+make_venv() {
+    local venv=$1 wanted
+    shift
+    wanted="$(python3 -VV) $venv $*"
+    if [[ ! -x $venv/bin/python || $(cat "$venv/installed" 2>/dev/null) != "$wanted" ]]; then
+        python3 -m venv --clear "$venv"
+        "$venv/bin/pip" install --quiet --no-compile "$@"
+        echo "$wanted" >"$venv/installed"
+    fi
+}
