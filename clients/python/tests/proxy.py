@@ -1,0 +1,51 @@
+"""A TCP proxy, which stands for a port mapping."""
+
+import socket
+import threading
+from contextlib import suppress
+
+
+class Proxy:
+    def __init__(self, host: str, target: str) -> None:
+        self._target = target
+        # Once a client has sent these bytes, its connection gets no more answers.
+        self.drop_answers_after: bytes | None = None
+        self._deaf: set[socket.socket] = set()
+        self._listener = socket.create_server((host, 0))
+        self.address = f"{host}:{self._listener.getsockname()[1]}"
+        self._sockets: list[socket.socket] = []
+        self._acceptor = threading.Thread(target=self._accept, daemon=True)
+        self._acceptor.start()
+
+    def cut(self) -> None:
+        """Breaks all connections. New ones get their answers."""
+        self.drop_answers_after = None
+        sockets, self._sockets = self._sockets, []
+        for end in sockets:
+            with end, suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        with self._listener:
+            self._listener.shutdown(socket.SHUT_RDWR)
+            self._acceptor.join()
+        self.cut()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                client, _ = self._listener.accept()
+                host, port = self._target.split(":")
+                node = socket.create_connection((host, int(port)))
+                self._sockets += [client, node]
+                for direction in (client, node), (node, client):
+                    threading.Thread(target=self._copy, args=direction, daemon=True).start()
+
+    def _copy(self, source: socket.socket, sink: socket.socket) -> None:
+        with suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(1 << 16):
+                if (trigger := self.drop_answers_after) and trigger in data:
+                    self._deaf.add(source)
+                if sink not in self._deaf:
+                    sink.sendall(data)

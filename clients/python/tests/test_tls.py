@@ -1,0 +1,52 @@
+"""Encryption and users."""
+
+from pathlib import Path
+
+import pytest
+from rings import Ring, storectl
+
+from thrifty import DeniedError, NoNodeError
+
+
+@pytest.fixture
+def certs(ring: Ring, tmp_path: Path, silent: str) -> Path:
+    """Starts a node that can't be reached at its address in the layout, as behind a port mapping."""
+    storectl("--ring", ring.name, "tls", "init", tmp_path / "certs")
+    ring.start("--advertise", silent, tls=tmp_path / "certs/node")
+    return tmp_path / "certs"
+
+
+def test_only_a_certificate_of_the_ring_works(ring: Ring, certs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    storectl("--ring", ring.name, "tls", "init", certs.parent / "other")
+    for tls in None, certs.parent / "other/client":
+        with pytest.raises((NoNodeError, DeniedError)):
+            ring.client(tls=tls, timeout=0.2).put("a", "wrong")
+    monkeypatch.setenv("THRIFTY_TLS", str(certs / "client"))
+    client = ring.client()
+    client.put("a", "apple", if_absent=True)
+    assert [found.text for found in client.scan()] == ["apple"]
+
+
+def test_user_has_its_rights_until_it_is_removed(ring: Ring, certs: Path) -> None:
+    def user(*arguments: str | Path) -> None:
+        storectl("--peer", ring.peers[0], "--tls", certs / "admin", "user", *arguments)
+
+    user("add", "jobs", "--right", "write", "--prefix", "jobs/", "--save", certs / "jobs")
+    client = ring.client(tls=certs / "jobs")
+    watch = client.watch("jobs/1")
+    assert next(watch).type == "reset"
+    with pytest.raises(DeniedError):
+        client.put("a", "apple")
+    with pytest.raises(DeniedError):
+        next(client.watch("a"))
+
+    for _ in range(2):  # The second new token ends the first one.
+        user("token", "jobs", "--save", certs / "jobs")
+    client.put("jobs/1", "waiting")
+    assert next(event.found for event in watch if event.found).text == "waiting"
+
+    user("rm", "jobs")
+    with pytest.raises(DeniedError):
+        client.put("jobs/1", "done")
+    with pytest.raises(DeniedError):
+        list(watch)
