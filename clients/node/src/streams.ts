@@ -29,8 +29,8 @@ export async function* scan(ring: Ring, request: pb.ScanRequest & { limit?: numb
         request.pageToken = pageToken;
       }
     } catch (error) {
-      attempts.failed(error);
       if (hasAdvanced) attempts.restart();
+      attempts.failed(error);
     }
   }
 }
@@ -77,8 +77,8 @@ async function* watchWhileAvailable(attempts: Attempts, request: WatchRequest, s
         hasSynced ||= message.synced;
       }
     } catch (error) {
-      attempts.failed(error);
       if (hasSynced) attempts.restart();
+      attempts.failed(error);
     }
   }
 }

@@ -44,6 +44,12 @@ test("with a healthy ring", async (t) => {
     assert.equal(await client.increment("n", -(2n ** 63n)), -1n);
   });
 
+  await t.test("new clients of different nodes don't abort each other's writes", async () => {
+    const clients = ring.nodes.map(({ address }) => ring.client({ peers: address }));
+    const sums = await Promise.all(clients.flatMap((client) => range(20, () => client.increment("hot"))));
+    assert.equal(new Set(sums).size, 60);
+  });
+
   await t.test("touch changes the expiry", async () => {
     await assert.rejects(client.touch("session", { ttlMs: 1 }), ConditionNotMetError);
     await client.put("session", "a", { ttlMs: 3_600_000 });

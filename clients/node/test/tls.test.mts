@@ -3,7 +3,7 @@ import { test } from "node:test";
 import { DeniedError } from "thrifty-kv";
 import { behindRelay, collect, readTo, Ring, run } from "./support.mjs";
 
-test("with TLS, behind a port mapping", async (t) => {
+test("with TLS, behind a port mapping", { concurrency: true }, async (t) => {
   const ring = new Ring(t);
   const certs = `${ring.folder}/certs`;
   await run("storectl", "--ring", ring.name, "tls", "init", certs);
@@ -14,7 +14,7 @@ test("with TLS, behind a port mapping", async (t) => {
     assert.equal(await ring.client({ peers, tls: `${certs}/client` }).increment("a"), 1n);
   });
 
-  await t.test("a user has only its rights, and follows its token until it is removed", async () => {
+  const rights = t.test("a user has only its rights, and follows its token until it is removed", async () => {
     const tls = `${certs}/jobs`;
     await user("add", "jobs", "--right=write", "--prefix=jobs/", "--save", tls);
     const client = ring.client({ peers, tls });
@@ -33,7 +33,7 @@ test("with TLS, behind a port mapping", async (t) => {
     await assert.rejects(ring.client({ peers, tls }).get("jobs/n"), DeniedError);
   });
 
-  await t.test("a client with wrong settings learns the cause", async (t) => {
+  const causes = t.test("a client with wrong settings learns the cause", async (t) => {
     const plain = await Ring.of(t, 1);
     await run("storectl", "--ring", ring.name, "tls", "init", `${ring.folder}/other`);
     const get = (peers: string, tls?: string) => ring.client({ peers, tls, timeoutMs: 4000 }).get("a");
@@ -43,4 +43,6 @@ test("with TLS, behind a port mapping", async (t) => {
       assert.rejects(get(plain.address, `${certs}/client`), /doesn't use TLS/),
     ]);
   });
+
+  await Promise.all([rights, causes]);
 });

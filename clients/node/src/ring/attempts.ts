@@ -11,8 +11,8 @@ import type { Ring, Route } from "./ring";
 const FIRST_PAUSE_MS = 5;
 const MAX_PAUSE_MS = 150;
 
-/** With less time left, a retry would likely time out, and turn "nothing was done" into an unknown outcome. */
-const LEAST_RETRY_MS = 50;
+/** The share of its timeout that a request must have left to be sent. */
+const LEAST_SHARE = 1 / 8;
 
 export interface AttemptOptions {
   timeoutMs?: number;
@@ -27,7 +27,7 @@ export async function send(ring: Ring, request: pb.Request, options?: AttemptOpt
     const route = await attempts.next();
     try {
       if ("condition" in request && request.condition) ring.requireConditions();
-      request.options = { ...request.options, coordinateHere: route.coordinateHere };
+      request.options = { ...request.options, coordinateHere: bypassesPrimary(request, route) };
       const response = await route.pipeline.send(request, attempts);
       ring.seen(response[request.kind]?.epoch ?? "0", route);
       return response;
@@ -39,10 +39,21 @@ export async function send(ring: Ring, request: pb.Request, options?: AttemptOpt
   }
 }
 
+/**
+ * Whether the node should coordinate a request itself, because the key's first owner may hang. Writes of one key with
+ * different coordinators abort each other. So writes still go to a first owner that this client has never reached.
+ */
+function bypassesPrimary(request: pb.Request, { primary }: Route): boolean {
+  if (!primary || primary.pipeline) return false;
+  return primary.isLost || request.kind === "get";
+}
+
 /** The attempts of one request. No node is asked twice before all others were asked. */
 export class Attempts implements Schedule {
   deadline: number;
+  readonly leastMs: number;
   readonly urgent: boolean;
+  readonly #timeoutMs: number;
   readonly #ring: Ring;
   readonly #key: Uint8Array;
   readonly #signal: AbortSignal | undefined;
@@ -51,7 +62,9 @@ export class Attempts implements Schedule {
   #error: Error | undefined;
 
   constructor(ring: Ring, key: Uint8Array, { timeoutMs, urgent = false, signal }: AttemptOptions = {}) {
-    this.deadline = performance.now() + (timeoutMs ?? ring.settings.timeoutMs);
+    this.#timeoutMs = timeoutMs ?? ring.settings.timeoutMs;
+    this.deadline = performance.now() + this.#timeoutMs;
+    this.leastMs = this.#timeoutMs * LEAST_SHARE;
     this.urgent = urgent;
     this.#ring = ring;
     this.#key = key;
@@ -77,19 +90,24 @@ export class Attempts implements Schedule {
   /** Records why an attempt has failed. Throws the error unless a retry is safe and may succeed. */
   failed(error: unknown): void {
     if (!(error instanceof UnavailableError || error instanceof ExhaustedError)) throw error;
-    this.#error = error;
+    // An earlier error says more than that of a retry which ran out of time.
+    if (!this.#error || this.#spareMs() > 0) this.#error = error;
   }
 
   /** Starts the timeout again. */
   restart(): void {
-    this.deadline = performance.now() + this.#ring.settings.timeoutMs;
+    this.deadline = performance.now() + this.#timeoutMs;
     this.#pauseMs = FIRST_PAUSE_MS;
+  }
+
+  #spareMs(): number {
+    return this.deadline - this.leastMs - performance.now();
   }
 
   async #pause(why: string): Promise<void> {
     const pauseMs = Math.round(this.#pauseMs * (0.5 + Math.random()));
     this.#pauseMs = Math.min(this.#pauseMs * 2, MAX_PAUSE_MS);
-    if (performance.now() + pauseMs + LEAST_RETRY_MS < this.deadline) return sleep(pauseMs);
+    if (pauseMs < this.#spareMs()) return sleep(pauseMs);
     if (this.#error instanceof ExhaustedError) throw this.#error;
     throw new UnavailableError(why.includes("nothing was done") ? why : `${why}; nothing was done`);
   }

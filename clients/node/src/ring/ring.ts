@@ -28,8 +28,8 @@ const CONDITIONAL_WRITES = 1;
 export interface Route {
   node: Node;
   pipeline: Pipeline;
-  /** The key's first owner has failed. The node may not know that yet, and must not forward the request to it. */
-  coordinateHere: boolean;
+  /** The first owner of the key. */
+  primary: Node | undefined;
 }
 
 export class Ring {
@@ -57,11 +57,11 @@ export class Ring {
   /** The best connected node for a key, except those in `tried`. Starts to connect to all better ones. */
   route(key: Uint8Array, tried: Node[]): Route | undefined {
     const owners = this.#layout ? coordinators(this.#layout, key) : [];
-    const coordinateHere = owners[0] !== undefined && this.#nodes.get(owners[0])!.isLost;
+    const primary = this.#nodes.get(owners[0] ?? "");
     for (const address of this.#candidates(owners)) {
       const node = this.#nodes.get(address)!;
       if (!node.pipeline) void node.connector.start();
-      else if (!tried.includes(node)) return { node, pipeline: node.pipeline, coordinateHere };
+      else if (!tried.includes(node)) return { node, pipeline: node.pipeline, primary };
     }
     return undefined;
   }

@@ -22,8 +22,8 @@ const REQUEST_BYTES = 32 << 10;
 /** A message is complete at this size. Even with one more value, it is within the limit of 4 MiB. */
 const MESSAGE_BYTES = 2 << 20;
 
-/** A request with less time left is not sent, because its answer would come too late. */
-const LEAST_TIME_MS = 20;
+/** The least size that is expected of a value that is read, since large ones can follow small ones at any time. */
+const MIN_READ_BYTES = 96 << 10;
 
 /** The share of its time that a read spends on one node. The rest is for other nodes. */
 const READ_SHARE = 3 / 4;
@@ -34,6 +34,8 @@ const SWEEP_MS = 50;
 export interface Schedule {
   /** When the request times out, by `performance.now()`. The pipeline postpones this while its queue advances. */
   deadline: number;
+  /** With less time left, the request is not sent. It would likely time out, and its outcome would be unknown. */
+  readonly leastMs: number;
   /** Whether the request goes to the front of the queue. */
   readonly urgent: boolean;
 }
@@ -136,7 +138,7 @@ export class Pipeline {
 
   #valueBytes(request: pb.Request): number {
     if (request.kind === "put") return request.value?.length ?? 0;
-    return request.kind === "get" ? this.#readBytes : 0;
+    return request.kind === "get" ? Math.max(this.#readBytes, MIN_READ_BYTES) : 0;
   }
 
   /** Time in the queue doesn't count while the node makes progress. So a burst of requests doesn't time out. */
@@ -145,7 +147,7 @@ export class Pipeline {
   }
 
   #rejectIfLate(queued: Queued, now: number): boolean {
-    const isLate = this.#deadline(queued) - now < LEAST_TIME_MS;
+    const isLate = this.#deadline(queued) - now < queued.schedule.leastMs;
     if (isLate) queued.reject(new UnavailableError(`the request timed out before ${this.connection.address} took it`));
     return isLate;
   }
