@@ -107,8 +107,10 @@ export class Ring {
   }
 
   async #refresh(connection: Connection): Promise<void> {
+    // Only the whole layout shows that a member has moved back to the address that it had at the start of the epoch.
+    const missesMember = this.#layout?.members.some(({ address }) => this.#nodes.get(address)!.isLost);
     try {
-      this.#accept(connection.address, await connection.view(this.#epoch));
+      this.#accept(connection.address, await connection.view(missesMember ? 0n : this.#epoch));
     } catch {
       // The next attempt to connect shows whether the node can still be used.
       connection.close();
@@ -135,10 +137,10 @@ export class Ring {
     const known = this.#layout;
     const layout = view.layout ?? known;
     if (!layout) return;
-    if (!known) void this.#follow();
     // A forced removal gives the ring a new id. The removed nodes may still run, so all nodes are verified again.
-    else if (!layout.ringId.equals(known.ringId)) this.#setAddresses([]);
+    if (known && !layout.ringId.equals(known.ringId)) this.#setAddresses([]);
     else if (BigInt(view.epoch) < this.#epoch) return;
+    if (!known) void this.#follow();
     this.#layout = layout;
     this.#epoch = BigInt(layout.epoch);
 

@@ -81,15 +81,12 @@ export class Connection {
     identity: Identity | undefined,
   ) {
     const { createFromSecureContext, createInsecure } = grpc.credentials;
-    this.#grpc = new grpc.Client(
-      target,
-      identity ? createFromSecureContext(identity.secureContext) : createInsecure(),
-      {
-        ...CHANNEL_OPTIONS,
-        "grpc.default_authority": address,
-        "grpc.ssl_target_name_override": identity?.servername,
-      },
-    );
+    const credentials = identity ? createFromSecureContext(identity.secureContext) : createInsecure();
+    this.#grpc = new grpc.Client(target, credentials, {
+      ...CHANNEL_OPTIONS,
+      "grpc.default_authority": address,
+      "grpc.ssl_target_name_override": identity?.servername,
+    });
     this.#token = identity?.token;
     if (this.#token) this.#metadata.set("authorization", `Bearer ${this.#token}`);
     setMaxListeners(0, this.closed);
