@@ -16,6 +16,7 @@ from thrifty import (
     Client,
     ConditionNotMetError,
     Delete,
+    ExhaustedError,
     Found,
     Get,
     InvalidError,
@@ -84,6 +85,14 @@ def test_batch_may_exceed_the_memory_of_a_connection(client: Client, key: str) -
     keys, largest = [f"{key}{n}" for n in range(40)], bytes(1 << 20)
     assert all(isinstance(result, Written) for result in client.batch(Put(key, largest) for key in keys))
     assert all(isinstance(found, Found) and found.value == largest for found in client.batch(map(Get, keys)))
+
+
+def test_batch_waits_at_the_limit_of_requests(client: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("thrifty._core.calls.MAX_CALLS", 1)
+    assert client.batch([Get(key + "a"), Get(key + "b")]) == [None, None]
+    monkeypatch.setattr("thrifty._core.calls.MAX_CALLS", 0)
+    with pytest.raises(ExhaustedError, match="not sent"):
+        client.put(key, "a")
 
 
 def test_scan_lists_each_key_once(client: Client, key: str) -> None:

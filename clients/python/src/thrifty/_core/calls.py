@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from .._errors import ExhaustedError, ThriftyError, UnavailableError
 from .._requests import Get, Request
+from .pipeline import BacklogError
 from .ring import Ring
 
 # The pause before a retry doubles from the first to the longest one.
@@ -17,6 +18,8 @@ LONGEST_PAUSE = 0.5
 RETRY_SHARE = 0.1
 # A read waits for one node for this share of the timeout. The rest is for another node, in case the first one hangs.
 READ_SHARE = 0.5
+# The most requests of a client in progress. More of them would only make all of them late.
+MAX_CALLS = 8192
 # The most keys that a batch works on at the same time.
 BATCH_WIDTH = 256
 
@@ -51,7 +54,16 @@ class Retries:
 
 
 async def call(ring: Ring, request: Request[T], timeout: float | None = None) -> T:
-    timeout = timeout or ring.timeout
+    if ring.calls >= MAX_CALLS:
+        raise BacklogError(f"the request was not sent, as {MAX_CALLS} others are in progress: send fewer, or use batch")
+    ring.calls += 1
+    try:
+        return await _call_with_retries(ring, request, timeout or ring.timeout)
+    finally:
+        ring.calls -= 1
+
+
+async def _call_with_retries(ring: Ring, request: Request[T], timeout: float) -> T:
     retries, is_read = Retries(timeout), isinstance(request, Get)
     while True:
         owners = ring.view.owners(request.key)
@@ -64,6 +76,8 @@ async def call(ring: Ring, request: Request[T], timeout: float | None = None) ->
         coordinate_here = node.address in owners[1:]
         try:
             return request.result(await node.pipeline.send(request.message, coordinate_here, deadline))
+        except BacklogError:
+            raise
         except UnavailableError as error:
             # A full ring stays full. But a read may only have met larger values than the pipeline expected.
             if isinstance(error, ExhaustedError) and not is_read:
@@ -88,7 +102,7 @@ async def batch(ring: Ring, requests: Sequence[Request[T]]) -> list[T | ThriftyE
         for indexes in queue:
             for index in indexes:
                 try:
-                    results[index] = outage or await call(ring, requests[index])
+                    results[index] = outage or await _call_despite_backlog(ring, requests[index])
                 except ThriftyError as error:
                     results[index] = error.with_traceback(None)
                     # Otherwise each of the remaining items might wait for its own timeout.
@@ -97,3 +111,12 @@ async def batch(ring: Ring, requests: Sequence[Request[T]]) -> list[T | ThriftyE
 
     await asyncio.gather(*(work() for _ in range(min(BATCH_WIDTH, len(by_key)))))
     return [results[index] for index in range(len(requests))]
+
+
+async def _call_despite_backlog(ring: Ring, request: Request[T]) -> T:
+    """An item of a batch does not fail because the other items, perhaps with large values, have kept it waiting."""
+    while True:
+        try:
+            return await call(ring, request)
+        except BacklogError:
+            await asyncio.sleep(LONGEST_PAUSE)

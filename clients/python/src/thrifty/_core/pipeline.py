@@ -16,7 +16,7 @@ from time import monotonic
 import grpc
 from grpc import StatusCode
 
-from .._errors import ConditionNotMetError, OutcomeUnknownError, ThriftyError, UnavailableError
+from .._errors import ConditionNotMetError, ExhaustedError, OutcomeUnknownError, ThriftyError, UnavailableError
 from .._requests import MAX_VALUE_BYTES
 from .._results import version_of
 from ..store.v1 import store_pb2 as pb
@@ -28,13 +28,20 @@ MAX_SENT_BYTES = 16 << 20
 MIN_REQUEST_BYTES = 32 << 10
 # A frame is complete at this size. With its last request, it stays below the node's limit of 4 MiB.
 FRAME_BYTES = 2 << 20
+# A request may wait in the queue for this share of its time. With less time left, its outcome would often be unknown.
+QUEUE_SHARE = 0.5
 
 CODES = {code.value[0]: code for code in StatusCode}
+
+
+class BacklogError(ExhaustedError):
+    """A request was not sent, because too many others of this client are ahead of it."""
 
 
 @dataclass(slots=True)
 class _Pending:
     request: pb.PipelinedRequest
+    send_by: float
     deadline: float
     response: asyncio.Future[pb.PipelinedResponse | None]
     memory: int = 0
@@ -67,7 +74,8 @@ class Pipeline:
         if coordinate_here:
             getattr(request, str(request.WhichOneof("request"))).options.coordinate_here = True
         loop = asyncio.get_running_loop()
-        pending = self._queued[request.number] = _Pending(request, deadline, loop.create_future())
+        send_by = monotonic() + (deadline - monotonic()) * QUEUE_SHARE
+        pending = self._queued[request.number] = _Pending(request, send_by, deadline, loop.create_future())
         timer = loop.call_later(deadline - monotonic(), pending.finish)
         self._changed.set()
         try:
@@ -78,9 +86,10 @@ class Pipeline:
             was_sent = self._sent.pop(request.number, None)
             self._sent_bytes -= pending.memory
             self._changed.set()
+        if not was_sent and self.is_open:
+            raise BacklogError("the request was not sent, because too many are in progress: send fewer, or use batch")
         if not was_sent:
-            why = "too many others are in progress" if self.is_open else "the connection has ended"
-            raise UnavailableError(f"the request was not sent to {self._address}, because {why}: try again later")
+            raise UnavailableError(f"the request was not sent, because {self._address} has disconnected: try again")
         if response is None:
             self.answered_at = -math.inf
             why = "the connection ended" if self._call.done() else "the timeout"
@@ -126,10 +135,11 @@ class Pipeline:
         requests, frame_bytes = [], 0
         while self._queued and frame_bytes < FRAME_BYTES and self._sent_bytes < MAX_SENT_BYTES:
             number, pending = self._queued.popitem(last=False)
-            request, left_ms = pending.request, int((pending.deadline - monotonic()) * 1000)
-            if pending.response.done() or left_ms <= 0:
+            request, now = pending.request, monotonic()
+            if pending.response.done() or now >= pending.send_by:
+                pending.finish()
                 continue
-            request.timeout_ms = left_ms
+            request.timeout_ms = math.ceil((pending.deadline - now) * 1000)
             size = request.ByteSize()
             pending.memory = max(size, MIN_REQUEST_BYTES, self._value_bytes if request.HasField("get") else 0)
             self._sent[number] = pending

@@ -37,6 +37,7 @@ class Ring:
         self.tls = settings.tls
         self.view = View()
         self.is_closed = False
+        self.calls = 0  # The requests in progress.
         self.streams: set[Connection] = set()  # The connections of scans and watches.
         self._seeds = settings.peers
         self._nodes: dict[str, Node] = {}

@@ -4,12 +4,14 @@ Each has a connection of its own. A node closes a connection whose messages are 
 other requests.
 """
 
+from __future__ import annotations
+
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from time import monotonic
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import grpc
 
@@ -99,15 +101,17 @@ def events_of(message: pb.WatchResponse, old_marker: str) -> list[Event]:
 
 
 async def _messages(
-    ring: Ring, address: str, start: Callable[[Connection], AsyncIterable[T]]
+    ring: Ring, address: str, start: Callable[[Connection], grpc.aio.UnaryStreamCall[Any, T]]
 ) -> AsyncGenerator[T, None]:
     """Yields the messages of one call. It ends only with an error."""
     async with aclosing(Connection(address, ring.tls)) as connection:
         ring.streams.add(connection)
+        call = None
         try:
             ring.view.accept(address, await connection.layout())
             ring.check_open()
-            messages = aiter(start(connection))
+            call = start(connection)
+            messages = aiter(call)
             while True:
                 yield await _next_message(connection, messages)
         except grpc.aio.AioRpcError as error:
@@ -119,6 +123,8 @@ async def _messages(
             raise
         finally:
             ring.streams.discard(connection)
+            if call:
+                call.cancel()
 
 
 async def _next_message(connection: Connection, messages: AsyncIterator[T]) -> T:
