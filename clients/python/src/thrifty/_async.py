@@ -117,7 +117,7 @@ class AsyncClient(BaseClient):
             await _wait(thread.clean_up(lease.release))
 
     async def close(self) -> None:
-        """Closes the connections. Requests, scans and watches that are in progress fail."""
+        """Closes the client. Requests, scans and watches that are in progress fail."""
         self._ring.is_closed = True
         await _wait(thread.clean_up(self._ring.close))
 

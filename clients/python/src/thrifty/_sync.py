@@ -114,7 +114,7 @@ class Client(BaseClient):
             _wait(thread.clean_up(lease.release))
 
     def close(self) -> None:
-        """Closes the connections. Requests, scans and watches that are in progress fail."""
+        """Closes the client. Requests, scans and watches that are in progress fail."""
         self._ring.is_closed = True
         _wait(thread.clean_up(self._ring.close))
 

@@ -54,6 +54,7 @@ class Retries:
 
 
 async def call(ring: Ring, request: Request[T], timeout: float | None = None) -> T:
+    """Carries out a request within `timeout`, or else within that of the client."""
     if ring.calls >= MAX_CALLS:
         raise BacklogError(f"the request was not sent, as {MAX_CALLS} others are in progress: send fewer, or use batch")
     ring.calls += 1

@@ -38,7 +38,6 @@ class Ring:
         self.view = View()
         self.is_closed = False
         self.calls = 0  # The requests in progress.
-        self.streams: set[Connection] = set()  # The connections of scans and watches.
         self._seeds = settings.peers
         self._nodes: dict[str, Node] = {}
         self._search: asyncio.Task[list[str]] | None = None
@@ -75,8 +74,6 @@ class Ring:
             self._refresher.cancel()
         while self._nodes:
             await self._nodes.popitem()[1].aclose()
-        while self.streams:
-            await self.streams.pop().aclose()
 
     def _candidates(self, owners: list[str], tried: Collection[str]) -> Iterator[Node]:
         addresses = dict.fromkeys(owners + self._seeds + self.view.addresses)

@@ -105,33 +105,26 @@ async def _messages(
 ) -> AsyncGenerator[T, None]:
     """Yields the messages of one call. It ends only with an error."""
     async with aclosing(Connection(address, ring.tls)) as connection:
-        ring.streams.add(connection)
-        call = None
+        ring.view.accept(address, await connection.layout())
+        call = start(connection)
+        messages = aiter(call)
         try:
-            ring.view.accept(address, await connection.layout())
-            ring.check_open()
-            call = start(connection)
-            messages = aiter(call)
             while True:
-                yield await _next_message(connection, messages)
+                yield await _next_message(ring, connection, messages)
         except grpc.aio.AioRpcError as error:
             if error.code() == grpc.StatusCode.UNAUTHENTICATED:  # The folder may have a newer token by now.
                 raise UnavailableError(error.details()) from None
             raise connection.error_of_read(error) from None
-        except (asyncio.CancelledError, grpc.aio.UsageError):
-            ring.check_open()  # gRPC raises these if the client has closed the connection.
-            raise
         finally:
-            ring.streams.discard(connection)
-            if call:
-                call.cancel()
+            call.cancel()
 
 
-async def _next_message(connection: Connection, messages: AsyncIterator[T]) -> T:
+async def _next_message(ring: Ring, connection: Connection, messages: AsyncIterator[T]) -> T:
     reading, deadline = asyncio.ensure_future(anext(messages, None)), monotonic() + STALLED
     try:
         while not reading.done() and monotonic() < deadline:
             await asyncio.wait([reading], timeout=QUIET)
+            ring.check_open()
             if not reading.done():
                 with suppress(DeniedError):  # A refusal is a sign of life, too.
                     await connection.ping()
