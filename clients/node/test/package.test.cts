@@ -2,7 +2,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Client } from "thrifty-kv";
 
-// The package doesn't export this module.
+// The package doesn't export these modules.
+const clock = require("./node_modules/thrifty-kv/dist/wire/clock.js");
 const { segmentOf, coordinators } = require("./node_modules/thrifty-kv/dist/ring/layout.js");
 
 test("import and require give the same class", async () => {
@@ -27,6 +28,15 @@ test("owners that keep a moving segment coordinate first", () => {
   check("PHASE_STABLE", [2, 0, 4], [], "ca");
   check("PHASE_DUAL", [0, 1, 2], [3, 1, 2], "bca");
   check("PHASE_READ_NEW", [0, 1, 2], [3, 1, 2], "bcd");
+});
+
+test("the clock for timeouts stops while the event loop is blocked", () => {
+  const block = () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 150);
+  clock.now();
+  block();
+  const stopped = clock.now();
+  block();
+  assert.equal(clock.now(), stopped);
 });
 
 test("wrong settings are refused with the cause", () => {

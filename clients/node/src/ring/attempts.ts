@@ -2,6 +2,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { ExhaustedError, UnavailableError } from "../errors";
+import * as clock from "../wire/clock";
 import type { Schedule } from "../wire/pipeline";
 import type * as pb from "../wire/protocol";
 import type { Node } from "./node";
@@ -63,7 +64,7 @@ export class Attempts implements Schedule {
 
   constructor(ring: Ring, key: Uint8Array, { timeoutMs, urgent = false, signal }: AttemptOptions = {}) {
     this.#timeoutMs = timeoutMs ?? ring.settings.timeoutMs;
-    this.deadline = performance.now() + this.#timeoutMs;
+    this.deadline = clock.now() + this.#timeoutMs;
     this.leastMs = this.#timeoutMs * LEAST_SHARE;
     this.urgent = urgent;
     this.#ring = ring;
@@ -73,17 +74,21 @@ export class Attempts implements Schedule {
 
   /** Waits for the node to ask next. Throws the last error when the time is up. */
   async next(): Promise<Route> {
-    if (this.#error) await this.#pause(this.#error.message);
+    if (this.#error) await this.#pause(this.#error);
     for (;;) {
       this.#ring.settings.closed.throwIfAborted();
       this.#signal?.throwIfAborted();
+      if (!this.#ring.isConnected) {
+        const why = await this.#ring.reconnect();
+        if (why && this.#spareMs() <= 0) throw unavailable(why);
+        continue;
+      }
       const route = this.#ring.route(this.#key, this.#tried);
       if (route) {
         this.#tried.push(route.node);
         return route;
       }
-      if (this.#tried.length > 0) this.#tried = [];
-      else await this.#pause(this.#ring.reconnect() ?? this.#error?.message ?? "no node has answered in time");
+      this.#tried = [];
     }
   }
 
@@ -96,19 +101,22 @@ export class Attempts implements Schedule {
 
   /** Starts the timeout again. */
   restart(): void {
-    this.deadline = performance.now() + this.#timeoutMs;
+    this.deadline = clock.now() + this.#timeoutMs;
     this.#pauseMs = FIRST_PAUSE_MS;
   }
 
   #spareMs(): number {
-    return this.deadline - this.leastMs - performance.now();
+    return this.deadline - this.leastMs - clock.now();
   }
 
-  async #pause(why: string): Promise<void> {
+  async #pause(error: Error): Promise<void> {
     const pauseMs = Math.round(this.#pauseMs * (0.5 + Math.random()));
     this.#pauseMs = Math.min(this.#pauseMs * 2, MAX_PAUSE_MS);
-    if (pauseMs < this.#spareMs()) return sleep(pauseMs);
-    if (this.#error instanceof ExhaustedError) throw this.#error;
-    throw new UnavailableError(why.includes("nothing was done") ? why : `${why}; nothing was done`);
+    if (pauseMs >= this.#spareMs()) throw error instanceof ExhaustedError ? error : unavailable(error.message);
+    await sleep(pauseMs);
   }
+}
+
+function unavailable(why: string): UnavailableError {
+  return new UnavailableError(why.includes("nothing was done") ? why : `${why}; nothing was done`);
 }

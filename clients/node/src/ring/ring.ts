@@ -19,6 +19,9 @@ import { Node } from "./node";
 /** How often the client asks for news, even while it is idle. It has to know new nodes before the old ones are gone. */
 const REFRESH_MS = 1000;
 
+/** How often requests that wait for a connection check their timeouts. */
+const RECONNECT_MS = 100;
+
 /** The most nodes whose failures an error message lists. */
 const MAX_REASONS = 3;
 
@@ -43,6 +46,7 @@ export class Ring {
   /** The addresses of members that the ring reports as suspect or down. */
   #unresponsive: string[] = [];
   #isRefreshing = false;
+  #reconnecting: Promise<string | undefined> | undefined;
 
   constructor(
     readonly settings: Settings,
@@ -52,6 +56,11 @@ export class Ring {
     this.#peers = peers ?? LOCAL_PEERS;
     this.#name = name;
     this.#setAddresses(peers ?? []);
+  }
+
+  get isConnected(): boolean {
+    for (const node of this.#nodes.values()) if (node.pipeline) return true;
+    return false;
   }
 
   /** The best connected node for a key, except those in `tried`. Starts to connect to all better ones. */
@@ -66,14 +75,12 @@ export class Ring {
     return undefined;
   }
 
-  /** Starts to connect to all nodes, and says why none is connected. Throws if waiting would not help. */
-  reconnect(): string | undefined {
-    const connectors = this.#nodes.size > 0 ? [...this.#nodes.values()].map((node) => node.connector) : [this.#finder];
-    for (const connector of connectors) void connector.start({ eager: true });
-    const errors = connectors.flatMap(({ error }) => error ?? []);
-    for (const error of errors) if (!(error instanceof UnavailableError)) throw error;
-    const reasons = errors.slice(0, MAX_REASONS).map(({ message }) => message);
-    return reasons.join("; ") || undefined;
+  /**
+   * Starts to connect to all nodes, and waits a moment for the first one. Returns the reason if there is none yet, and
+   * throws if waiting would not help. All requests share this wait, so that many of them don't slow it down.
+   */
+  reconnect(): Promise<string | undefined> {
+    return (this.#reconnecting ??= this.#reconnect().finally(() => (this.#reconnecting = undefined)));
   }
 
   /** Handles the epoch of a node's response. If it is newer than the client's, this fetches the node's layout. */
@@ -93,6 +100,19 @@ export class Ring {
     for (const address of owners) if (!this.#unresponsive.includes(address)) yield address;
     for (const address of this.#nodes.keys()) if (!this.#unresponsive.includes(address)) yield address;
     yield* this.#unresponsive;
+  }
+
+  async #reconnect(): Promise<string | undefined> {
+    const connectors = this.#nodes.size > 0 ? [...this.#nodes.values()].map((node) => node.connector) : [this.#finder];
+    const successes = connectors.map(async (connector) => {
+      await connector.start({ eager: true });
+      if (connector.error) throw connector.error;
+    });
+    await Promise.any([...successes, sleep(RECONNECT_MS)]);
+    if (this.isConnected) return undefined;
+    for (const { error } of connectors) if (error && !(error instanceof UnavailableError)) throw error;
+    const reasons = connectors.slice(0, MAX_REASONS).flatMap(({ error }) => error?.message ?? []);
+    return reasons.join("; ") || "no node has answered in time";
   }
 
   async #follow(): Promise<void> {

@@ -6,6 +6,7 @@
 
 import { status, type StatusObject } from "@grpc/grpc-js";
 import { ExhaustedError, type ThriftyError, UnavailableError } from "../errors";
+import * as clock from "./clock";
 import type { Connection } from "./connection";
 import * as pb from "./protocol";
 import { ofFailure, unanswered } from "./status";
@@ -32,7 +33,7 @@ const READ_SHARE = 3 / 4;
 const SWEEP_MS = 50;
 
 export interface Schedule {
-  /** When the request times out, by `performance.now()`. The pipeline postpones this while its queue advances. */
+  /** When the request times out, by `clock.now()`. The pipeline postpones this while its queue advances. */
   deadline: number;
   /** With less time left, the request is not sent. It would likely time out, and its outcome would be unknown. */
   readonly leastMs: number;
@@ -76,7 +77,7 @@ export class Pipeline {
     return new Promise((resolve, reject) => {
       const { closed, address } = this.connection;
       closed.throwIfAborted();
-      const queued = { request, schedule, queuedAt: performance.now(), resolve, reject };
+      const queued = { request, schedule, queuedAt: clock.now(), resolve, reject };
       if (schedule.urgent) this.#queued.unshift(queued);
       else if (this.#queued.length < MAX_QUEUED) this.#queued.push(queued);
       else throw new ExhaustedError(`${MAX_QUEUED} requests wait for ${address}; nothing was done: use batch`);
@@ -115,7 +116,7 @@ export class Pipeline {
   }
 
   #sendMessage(): void {
-    const now = performance.now();
+    const now = clock.now();
     const limit = Math.min(this.#sentBytes + MESSAGE_BYTES, MAX_SENT_BYTES);
     const requests: pb.PipelinedRequest[] = [];
     let taken = 0;
@@ -160,12 +161,12 @@ export class Pipeline {
     const isRead = sent.request.kind === "get";
     if (!failure || (isRead && failure.code === status.NOT_FOUND)) {
       if (isRead) this.#readBytes = Math.max(response.get?.value.length ?? 0, Math.floor((this.#readBytes * 15) / 16));
-      this.#progressAt = performance.now();
+      this.#progressAt = clock.now();
       sent.resolve(response);
     } else if (failure.code === status.UNAUTHENTICATED) {
       sent.reject(this.connection.errorOf({ code: failure.code, details: failure.message }));
     } else {
-      if (failure.conditionNotMet) this.#progressAt = performance.now();
+      if (failure.conditionNotMet) this.#progressAt = clock.now();
       sent.reject(ofFailure(sent.request, failure));
     }
   }
@@ -180,7 +181,7 @@ export class Pipeline {
   }
 
   #sweep(): void {
-    const now = performance.now();
+    const now = clock.now();
     const cancelled = [];
     for (const [number, { request, expiresAt }] of this.#sent) {
       if (now < expiresAt) continue;
