@@ -139,6 +139,19 @@ def test_client_refuses_another_ring_at_the_same_address(ring: Ring) -> None:
     assert ring.client().get("a") is None
 
 
+def test_ring_name_in_the_environment_chooses_the_ring(
+    ring: Ring, shared: Ring, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("thrifty._core.ring.LOCAL_ADDRESSES", [*shared.peers, ring.start().address])
+    ring.client().put("a", "apple")
+    monkeypatch.setenv("THRIFTY_RING", ring.name)
+    with Client(timeout=TIMEOUT) as client:
+        assert value(client, "a") == b"apple"
+    monkeypatch.setenv("THRIFTY_RING", "another")
+    with Client(timeout=TIMEOUT) as client, pytest.raises(NoNodeError, match="THRIFTY_RING is another"):
+        client.get("a")
+
+
 def test_client_without_peers_needs_exactly_one_ring(ring: Ring, shared: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     other = ring.start()
     monkeypatch.setattr("thrifty._core.ring.LOCAL_ADDRESSES", [other.address, *shared.peers])

@@ -30,6 +30,7 @@ class Settings:
             peers = os.environ.get("THRIFTY_PEER") or None
         if tls is None:
             tls = os.environ.get("THRIFTY_TLS") or None
+        self.ring_name = os.environ.get("THRIFTY_RING") or None
         self.peers = [] if peers is None else _addresses(peers)
         self.tls = None if tls is None else _tls_folder(tls)
         self.timeout = seconds_of("timeout", timeout, MIN_TIMEOUT, MAX_TIMEOUT)

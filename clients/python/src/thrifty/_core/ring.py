@@ -12,7 +12,6 @@ from time import monotonic
 
 from .._errors import DeniedError, InvalidError, NoNodeError, ThriftyError
 from .._settings import Settings
-from ..location.v1 import location_pb2 as pb
 from .connection import Connection
 from .node import Node
 from .view import View
@@ -35,7 +34,7 @@ class Ring:
     def __init__(self, settings: Settings) -> None:
         self.timeout = settings.timeout
         self.tls = settings.tls
-        self.view = View()
+        self.view = View(settings.ring_name)
         self.is_closed = False
         self.calls = 0  # The requests in progress.
         self._seeds = settings.peers
@@ -115,8 +114,8 @@ class Ring:
             try:
                 async with aclosing(Connection(address, self.tls)) as connection:
                     layout = await connection.layout()
-                if layout.kind == pb.KIND_STORE:
-                    rings.setdefault(layout.ring_id, []).append(address)
+                View(self.view.ring_name).accept(address, layout)  # Refuses a ring of another kind or name.
+                rings.setdefault(layout.ring_id, []).append(address)
             except ThriftyError as error:
                 if not isinstance(error, NoNodeError):
                     failures.append(error)

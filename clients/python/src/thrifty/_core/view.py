@@ -7,7 +7,8 @@ from ..location.v1 import location_pb2 as pb
 
 
 class View:
-    def __init__(self) -> None:
+    def __init__(self, ring_name: str | None = None) -> None:
+        self.ring_name = ring_name
         self.addresses: list[str] = []
         self.unresponsive: set[str] = set()
         self._layout = pb.Layout()
@@ -17,6 +18,8 @@ class View:
         """Takes the layout of a node if it is newer. The first one decides the ring; those of other rings fail."""
         if layout.kind != pb.KIND_STORE:
             raise UnavailableError(f"{address} is a node of the location service, which stores no keys")
+        if self.ring_name not in (None, layout.ring_name):
+            raise UnavailableError(f"{address} is in the ring {layout.ring_name}, but THRIFTY_RING is {self.ring_name}")
         known = self._layout
         # A forced removal gives a ring a new id.
         if known.ring_id and known.ring_id not in (layout.ring_id, *layout.former_ring_ids):
@@ -27,7 +30,7 @@ class View:
             self.addresses = [member.address for member in layout.members]
 
     def update(self, report: pb.GetLayoutResponse) -> None:
-        """Takes what changes without a new layout: who has moved, and who does not answer."""
+        """Takes what changes without a new layout: the members that have moved or do not answer."""
         if report.epoch != self._layout.epoch:
             return
         moved = {member.id: member.address for member in report.moved}
