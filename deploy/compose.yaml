@@ -1,11 +1,11 @@
-# Three nodes on one machine, to try thrifty out: docker compose -f deploy/compose.yaml up
+# Three nodes on one machine, to try thrifty out: docker compose up --wait
 #
-# packaging/image.sh makes the image. Programs on this machine reach the ring over HTTP or gRPC at 127.0.0.1:9900. Run
-# `storectl` in a container, because it also connects to the other nodes:
+# Programs on this machine reach the ring at 127.0.0.1:9900. Run the tools in a container, because they also connect to
+# the other nodes:
 #
-#   docker compose -f deploy/compose.yaml exec node1 /bin/storectl status
+#   docker compose exec node1 storectl status
 x-node: &node
-  image: thrifty:0.2.0
+  image: localhost/thrifty:0.2.0
   restart: unless-stopped
   environment:
     THRIFTY_PEER: node1,node2,node3

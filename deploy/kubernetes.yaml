@@ -1,32 +1,42 @@
-# A ring of three nodes in Kubernetes, with encryption:
-#
-#   storectl tls init certs --host thrifty
-#   kubectl create secret generic thrifty-node --from-file=certs/node
-#   kubectl apply -f deploy/kubernetes.yaml
-#
-# packaging/image.sh makes the image. Programs in the cluster reach the ring at thrifty:9900, with the certificate in
-# certs/client. The first start makes the ring, as soon as all three nodes have found each other.
+---
+# Source: thrifty/templates/disruption-budget.yaml
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: thrifty
+spec:
+  # Any two nodes may be the majority of a key's owners, however large the ring is.
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app: thrifty }
+
+---
+# Source: thrifty/templates/services.yaml
 apiVersion: v1
 kind: Service
 metadata:
   name: thrifty
 spec:
-  # The name thrifty stands for the addresses of all nodes. They find each other by it before they are ready.
+  # This name stands for the addresses of all nodes. They find each other by it before they are ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: { app: thrifty }
   ports:
     - { name: thrifty, port: 9900 }
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
+# Source: thrifty/templates/services.yaml
+apiVersion: v1
+kind: Service
 metadata:
-  name: thrifty
+  name: thrifty-client
 spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: { app: thrifty }
+  # Clients use this name. It leaves out nodes that are starting, draining, or cut off from the majority.
+  selector: { app: thrifty }
+  ports:
+    - { name: thrifty, port: 9900 }
+
 ---
+# Source: thrifty/templates/statefulset.yaml
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -49,38 +59,54 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: { app: thrifty }
-      securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
+      automountServiceAccountToken: false
+      # A service named thrifty could otherwise set THRIFTY_PORT, which is an option of the node.
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
       terminationGracePeriodSeconds: 60
       containers:
         - name: thrifty
-          image: thrifty:0.2.0
+          image: "localhost/thrifty:0.2.0"
           ports:
             - { name: thrifty, containerPort: 9900 }
           env:
             - { name: THRIFTY_PEER, value: thrifty }
             - { name: THRIFTY_EXPECT, value: "3" }
             - { name: THRIFTY_TLS, value: /certs }
-            - { name: THRIFTY_ALLOW_HOST, value: thrifty }
             # A stopping node stays in service until its clients have noticed. It keeps its keys.
             - { name: THRIFTY_DRAIN_FOR, value: 5s }
+            - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            - name: THRIFTY_ALLOW_HOST
+              value: "thrifty,thrifty-client,thrifty-client.$(NAMESPACE),thrifty-client.$(NAMESPACE).svc,thrifty-client.$(NAMESPACE).svc.cluster.local"
+          # The other probes begin after this one has passed.
+          startupProbe:
+            httpGet: { path: /livez, port: thrifty, scheme: HTTPS }
+            periodSeconds: 2
+            failureThreshold: 1800
           readinessProbe:
             httpGet: { path: /readyz, port: thrifty, scheme: HTTPS }
             periodSeconds: 2
           livenessProbe:
             httpGet: { path: /livez, port: thrifty, scheme: HTTPS }
-            initialDelaySeconds: 30
             periodSeconds: 10
+            timeoutSeconds: 5
             failureThreshold: 6
-          volumeMounts:
-            - { name: data, mountPath: /data }
-            - { name: certs, mountPath: /certs, readOnly: true }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: data, mountPath: /data }
+            - { name: certs, mountPath: /certs, readOnly: true }
       volumes:
         - name: certs
-          secret: { secretName: thrifty-node, defaultMode: 0440 }
+          secret: { secretName: "thrifty-node", defaultMode: 0440 }
   volumeClaimTemplates:
     - metadata:
         name: data
