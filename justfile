@@ -88,18 +88,13 @@ fuzz-keep target:
 bench:
     cargo bench --bench core
 
-# Build the binaries with the profile for packages.
-dist:
-    cargo build --profile dist --bins
+# Build and test all files of a release, in target/release-files.
+release:
+    packaging/release.sh
 
-# Build a Debian package with a systemd service.
-package: dist
-    command -v cargo-deb >/dev/null || cargo install cargo-deb --locked
-    bash packaging/package.sh target/dist
-
-# Make a container image for `docker load`.
-image: dist
-    bash packaging/image.sh target/dist target/thrifty-image.tar
+# Publish the files of a release. See docs/releasing.md.
+publish *parts:
+    packaging/publish.sh {{parts}}
 
 # Compare thrifty with etcd, Redis and a server that does nothing, and print a table: `just peers 5 5`.
 peers seconds="5" rounds="5":

@@ -39,6 +39,7 @@ mod killed;
 mod kubernetes;
 mod logs;
 mod metrics;
+mod multicall;
 mod one_ring;
 mod partition;
 mod pauses;

@@ -16,6 +16,7 @@ pub(crate) fn program(name: &str) -> &str {
         "storectl" => env!("CARGO_BIN_EXE_storectl"),
         "storebench" => env!("CARGO_BIN_EXE_storebench"),
         "storegate" => env!("CARGO_BIN_EXE_storegate"),
+        "thrifty" => env!("CARGO_BIN_EXE_thrifty"),
         path if path.contains('/') => path,
         _ => panic!("no program is called {name}"),
     }

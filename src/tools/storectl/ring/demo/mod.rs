@@ -152,14 +152,17 @@ async fn perform(ring: &mut Ring, stage: &Stage, writers: &mut JoinSet<()>) -> R
 
 impl Ring {
     fn new() -> Self {
-        let beside = std::env::current_exe().ok().map(|own| own.with_file_name("storeserver"));
-        let program = beside.filter(|program| program.exists()).unwrap_or("storeserver".into());
+        let own = std::env::current_exe().unwrap_or_default();
+        // The file `thrifty` is all programs.
+        let beside = if own.ends_with("thrifty") { own } else { own.with_file_name("storeserver") };
+        let program = if beside.exists() { beside } else { "storeserver".into() };
         Ring { name: format!("demo-{}", std::process::id()), program, nodes: Vec::new() }
     }
 
     /// Starts another node, and returns its address.
     async fn start(&mut self) -> Result<Address, Failure> {
         let mut command = Command::new(&self.program);
+        command.arg0("storeserver");
         command.args(["--memory", "--listen", "127.0.0.1:0", "--remove-after", "5s", "--ring", &self.name]);
         match self.nodes.first() {
             None => command.arg("--bootstrap"),

@@ -1,32 +1,12 @@
 #!/usr/bin/env bash
-# Tests the Debian package: `packaging/test.sh target/debug`. It makes the package from built programs, installs it,
-# runs its service as systemd would, and purges it. Without root it tests only the package itself, and says so.
+# Installs the Debian package, runs its service as systemd would, and purges it: `debian.sh PACKAGE`. Needs root.
 set -euo pipefail
-built=$(realpath "${1:?which directory are the programs in?}")
-cd "$(dirname "$0")/.."
+package=$(realpath "${1:?which package?}")
+source "$(dirname "$0")/../common.sh"
+source packaging/tests/waiting.sh
 
-fail() { echo "FAILED: $*" >&2; exit 1; }
-step() { echo "-- $* ($SECONDS s)"; }
-leave_out() { echo "NOT TESTED: $*"; exit 0; }
-
-# Waits until a command succeeds.
-until_true() {
-  for _ in $(seq 600); do
-    if "$@"; then return; fi
-    sleep 0.05
-  done
-  fail "timed out waiting for: $*"
-}
-
-command -v dpkg-deb >/dev/null || leave_out "the Debian package, because dpkg-deb is missing"
-cargo deb --version >/dev/null 2>&1 || { step "cargo-deb"; cargo install cargo-deb --locked --quiet; }
-
-step "the package"
-package=$(packaging/package.sh "$built" --fast)
-files=$(dpkg-deb -c "$package")
-for program in target/packaging/dist/*; do
-  [ -f "$program" ] || continue
-  name=$(basename "$program")
+files=$(dpkg-deb --fsys-tarfile "$package" | tar --list)
+for name in "${programs[@]}"; do
   for file in "bin/$name" "bash-completion/completions/$name" "_$name" "$name.fish" "$name.[18].gz"; do
     grep -q "/$file\$" <<<"$files" || fail "$file is not in the package"
   done
@@ -36,10 +16,9 @@ for file in systemd/system/thrifty.service etc/default/thrifty doc/thrifty/{READ
 done
 if command -v lintian >/dev/null; then lintian --fail-on error "$package"; fi
 
-[ "$(id -u)" = 0 ] || leave_out "the package's installation, which needs root"
-command -v python3 >/dev/null || leave_out "the package's installation, because python3 is missing"
 if dpkg -s thrifty >/dev/null 2>&1 || [ -e /var/lib/thrifty ]; then
-  leave_out "the package's installation, because thrifty is installed here and its data would be lost"
+  echo "NOT TESTED: the package's installation, because thrifty is installed here and its data would be lost"
+  exit
 fi
 
 run=$(mktemp -d)
@@ -80,7 +59,7 @@ configure() {
 notified() { grep -qs "$1" "$run/notified"; }
 start() {
   rm -f "$run"/{notified,pid}
-  python3 packaging/as_systemd.py "$unit" "$run/notified" "$run/pid" 1 2>"$run/stderr" &
+  python3 packaging/tests/as_systemd.py "$unit" "$run/notified" "$run/pid" 1 2>"$run/stderr" &
   service=$!
 }
 stop() {

@@ -1,0 +1,23 @@
+#!/usr/bin/env bash
+# Builds all files of a release into target/release-files, and tests them. It publishes nothing: see docs/releasing.md.
+set -euo pipefail
+source "$(dirname "$0")/common.sh"
+require_clean_checkout
+files=target/release-files unfinished=target/release-files.unfinished
+rm -rf "$files" "$unfinished"
+
+built=()
+for processor in "${!architectures[@]}"; do
+  step "the program for $processor"
+  program=$(packaging/build.sh "$processor")
+  if readelf --dynamic "$program" | grep NEEDED; then fail "$program is not static"; fi
+  built+=("$processor=$program")
+done
+
+packaging/pack.sh "$unfinished" "${built[@]}"
+[ "$(stat -c %s "$unfinished"/*-image.tar)" -lt 25000000 ] || fail "the container image has grown beyond 25 MB"
+packaging/tests/run.sh "$unfinished"
+
+mv "$unfinished" "$files"
+step "$files has version $version"
+ls -1s --si "$files"
