@@ -27,6 +27,10 @@ const LEAST_TTL: Duration = Duration::from_millis(500);
 /// How often a client tries to take a lock that another one holds, if it can't watch the key.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
+/// How often a client tries again to take a lock that is still free after an attempt with an unknown outcome. On a
+/// full ring, every attempt ends like that.
+const RETRIES: usize = 4;
+
 /// How long the watch of a lock may take to begin. It never does while most nodes are of version 0.1.0.
 const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -64,7 +68,7 @@ impl Client {
                 return Ok(lock);
             }
             if self.released(key.clone()).await.is_none() {
-                sleep(TRY_AGAIN.mul_f64(rand::random_range(0.5..1.5))).await;
+                pause().await;
             }
         }
     }
@@ -94,9 +98,15 @@ impl Client {
         if Duration::from_millis(ttl.as_ms()) < LEAST_TTL {
             return Err(ClientError::Invalid(format!("a lock lasts at least {LEAST_TTL:?}, not {ttl}")));
         }
-        // A task of its own, which gives the lock back if the caller no longer waits for it.
-        let attempt = tokio::spawn(self.clone().take_lock(key.into(), ttl));
-        attempt.await.map_err(|error| ClientError::OutcomeUnknown(error.to_string()))?
+        let (key, mut retries) = (key.into(), 0..RETRIES);
+        loop {
+            // A task of its own, which gives the lock back if the caller no longer waits for it.
+            let attempt = tokio::spawn(self.clone().take_lock(key.clone(), ttl));
+            match attempt.await.map_err(|error| ClientError::OutcomeUnknown(error.to_string()))? {
+                Err(ClientError::OutcomeUnknown(_)) if retries.next().is_some() => pause().await,
+                result => return result,
+            }
+        }
     }
 
     async fn take_lock(self: Arc<Self>, key: Bytes, ttl: Ttl) -> Result<Option<Lock>, ClientError> {
@@ -115,9 +125,10 @@ impl Client {
                     false => Ok(None),
                 };
             }
-            Err(ClientError::OutcomeUnknown(_)) => match self.newest(key.clone()).await? {
+            Err(error @ ClientError::OutcomeUnknown(_)) => match self.newest(key.clone()).await? {
                 Some(found) if found.value == id => found.version,
-                _ => return Ok(None),
+                Some(_) => return Ok(None),
+                None => return Err(error),
             },
             Err(error) => return Err(error),
         };
@@ -131,6 +142,11 @@ impl Client {
         let keeper = tokio::spawn(keeper.keep(released, renewed));
         Ok(Some(Lock { token: version.hlc, until, release, keeper }))
     }
+}
+
+/// Waits before the next attempt, for a random time, so that clients don't keep colliding.
+async fn pause() {
+    sleep(TRY_AGAIN.mul_f64(rand::random_range(0.5..1.5))).await;
 }
 
 impl Lock {
