@@ -1,8 +1,18 @@
+{{- $name := include "thrifty.name" . }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $name) }}
+  {{- fail (cat $name "can't name a service: use a letter, and then at most 43 letters, digits or dashes") }}
+{{- end }}
+{{- $owned := dict "THRIFTY_DRAIN_FOR" "drainSeconds" "THRIFTY_ALLOW_HOST" "allowHosts" "THRIFTY_EXPECT" "nodes" }}
+{{- range $variable, $value := $owned }}
+  {{- if hasKey $.Values.env $variable }}
+    {{- fail (cat "env has" $variable "but the chart sets it: use the value" $value) }}
+  {{- end }}
+{{- end }}
 {{- $nodes := int .Values.nodes }}
 {{- if eq $nodes 2 }}
   {{- fail "nodes is 2, but a ring of two stops when either node fails: use at least 3" }}
 {{- end }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "thrifty.name" .) }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
   {{- if gt (sub .spec.replicas $nodes) 1 }}
     {{- $change := printf "nodes would go from %v to %d," .spec.replicas $nodes }}
     {{- fail (cat $change "and keys would lose their quorum: lower it by one at a time, and keep at least 3") }}
