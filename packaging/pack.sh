@@ -65,9 +65,9 @@ install_programs() {
   for program in "${programs[@]}"; do ln -s thrifty "$2/$program"; done
 }
 
-# install_launchers FOLDER FILE: FILE is the path of `thrifty`, seen from FOLDER.
+# install_launchers FOLDER FILE NAME...: FILE is the path of `thrifty`, seen from FOLDER.
 install_launchers() {
-  for program in "${programs[@]}"; do
+  for program in "${@:3}"; do
     sed "s|@FILE@|$2|" packaging/launcher.sh >"$1/$program"
     chmod +x "$1/$program"
   done
@@ -103,7 +103,7 @@ wheel_with_programs() {
   local folder=$stage/wheel-$1 name=thrifty-$version
   wheel unpack --dest "$folder" "$out/$name-py3-none-any.whl" >/dev/null
   install -D "${built[$1]}" "$folder/$name/$name.data/scripts/thrifty"
-  install_launchers "$folder/$name/$name.data/scripts" thrifty
+  install_launchers "$folder/$name/$name.data/scripts" thrifty "${programs[@]}"
   cp "$licences" "$folder/$name/$name.dist-info/licenses"
   wheel pack --dest-dir "$folder" "$folder/$name" >/dev/null
   # A static program runs beside either C library.
@@ -117,9 +117,9 @@ npm_package() {
   tar --extract --file "$stage"/npm/*.tgz --directory "$stage/npm"
   for processor in "${!built[@]}"; do install -D "${built[$processor]}" "$package/bin/Linux-$processor/thrifty"; done
   # shellcheck disable=SC2016
-  install_launchers "$package/bin" '$(uname -s)-$(uname -m)/thrifty'
+  install_launchers "$package/bin" '$(uname -s)-$(uname -m)/thrifty' thrifty "${programs[@]}"
   cp "$licences" "$package/bin"
-  for program in "${programs[@]}"; do commands+=("bin.$program=bin/$program"); done
+  for program in thrifty "${programs[@]}"; do commands+=("bin.$program=bin/$program"); done
   (cd "$package" && npm pkg set 'files[]=bin' "${commands[@]}")
   npm pack --silent --pack-destination "$out" "$package" >/dev/null
 }

@@ -20,4 +20,4 @@ packaging/tests/run.sh "$unfinished"
 
 mv "$unfinished" "$files"
 step "$files has version $version"
-ls -1s --si "$files"
+du --apparent-size --si "$files"/*

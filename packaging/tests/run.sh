@@ -42,7 +42,7 @@ chart() {
     kubernetes-validate --strict --quiet "$work/manifests.yaml"
     grep -q "thrifty:$version\"" "$work/manifests.yaml" || fail "appVersion in deploy/helm/Chart.yaml is not $version"
   done
-  for wrong in nodes=2 replicas=5 storage.size=10GB tls.enabled=no; do
+  for wrong in nodes=2 replicas=5 storage.size=10GB tls.enabled=no env.THRIFTY_DRAIN_FOR=1s; do
     if helm template thrifty --set "$wrong" "$chart" >/dev/null 2>&1; then fail "the chart accepts $wrong"; fi
   done
   helm template thrifty "$chart" | diff deploy/kubernetes.yaml - ||
@@ -99,6 +99,7 @@ python_package() {
 npm_package() {
   local app="$work/my app"
   npm install --silent --no-audit --prefix "$app" "$files/thrifty-kv-$version.tgz"
+  [ "$("$app/node_modules/.bin/thrifty" storeget --version)" = "storeget $version" ] || fail "npm has no thrifty"
   echo 'import { Client } from "thrifty-kv"; console.log((await new Client().get("a")).text);' >"$app/get.mjs"
   CLIENT="'$(command -v node)' get.mjs" ring --chdir "$app" "PATH=$app/node_modules/.bin:/usr/bin:/bin"
 }
