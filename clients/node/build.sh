@@ -7,6 +7,7 @@ out=$(cd "$1" && pwd)
 root=$(cd "$(dirname "$0")/../.." && pwd)
 build=$root/target/clients/node-package/build
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' "$root/Cargo.toml")
+repository=$(sed -n '/^repository = "/{s/^[^"]*"\([^"]*\)".*/\1/p;q;}' "$root/Cargo.toml")
 
 rm -rf "$build"
 mkdir -p "$build"
@@ -25,5 +26,8 @@ tsc
 rm -r dist/wire/generated/{thrifty,*.js} # Modules that have only types compile to empty files.
 
 npm pkg set version="${version:?Cargo.toml has no version}"
+if [[ -n $repository ]]; then
+  npm pkg set repository.type=git repository.url="$repository" repository.directory=clients/node
+fi
 npm pkg delete devDependencies prettier
 npm pack --pack-destination "$out"
