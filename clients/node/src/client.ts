@@ -3,6 +3,7 @@ import { batch } from "./batch";
 import * as check from "./check";
 import { InvalidError } from "./errors";
 import * as locks from "./lock";
+import { Locker } from "./locker";
 import * as requests from "./requests";
 import { got, written } from "./results";
 import { send } from "./ring/attempts";
@@ -25,7 +26,7 @@ const MIN_TIMEOUT_MS = 100;
  */
 export class Client {
   readonly #closing = new AbortController();
-  readonly #locks = new Set<api.Lock>();
+  readonly #locker: Locker;
   readonly #ring: Ring;
 
   constructor(options: api.ClientOptions = {}) {
@@ -41,6 +42,7 @@ export class Client {
     };
     setMaxListeners(0, settings.closed);
     this.#ring = new Ring(settings, peers === undefined ? undefined : check.peers(peers), process.env.THRIFTY_RING);
+    this.#locker = new Locker(this.#ring);
   }
 
   /** Reads the value of a key; `undefined` if it has none. */
@@ -100,33 +102,24 @@ export class Client {
 
   /** Waits until nobody holds this lock, and takes it. */
   async lock(key: api.Bytes, options: api.LockOptions = {}): Promise<api.Lock> {
-    const name = check.key(key);
     const { ttlMs, signal } = check.options(options, ["ttlMs", "signal"]);
-    check.signal(signal);
-    for (;;) {
-      signal?.throwIfAborted();
-      const lock = await this.tryLock(name, { ttlMs });
-      if (!lock) await locks.released(this.#ring, name, signal);
-      else if (signal?.aborted) await lock.release();
-      else return lock;
-    }
+    return this.#locker.lock(check.key(key), lockTtl(ttlMs), check.signal(signal));
   }
 
   /** Takes this lock if it is free, and otherwise returns `undefined`. */
   async tryLock(key: api.Bytes, options: api.TryLockOptions = {}): Promise<api.Lock | undefined> {
-    const { ttlMs = locks.DEFAULT_TTL_MS } = check.options(options, ["ttlMs"]);
-    check.integer("ttlMs", ttlMs, locks.MIN_TTL_MS, locks.MAX_TTL_MS);
-    const lock = await locks.take(this.#ring, check.key(key), ttlMs);
-    if (lock) {
-      this.#locks.add(lock);
-      lock.signal.addEventListener("abort", () => void lock.release().then(() => this.#locks.delete(lock)));
-    }
-    return lock;
+    const { ttlMs } = check.options(options, ["ttlMs"]);
+    return this.#locker.tryLock(check.key(key), lockTtl(ttlMs));
   }
 
   /** Releases all locks, ends all watches, and disconnects. Writes that were already sent still get their answers. */
   async close(): Promise<void> {
-    await Promise.all([...this.#locks].map((lock) => lock.release()));
-    this.#closing.abort(new InvalidError("the client is closed; nothing was done: make a new Client"));
+    const reason = new InvalidError("the client is closed; nothing was done: make a new Client");
+    await this.#locker.close(reason);
+    this.#closing.abort(reason);
   }
+}
+
+function lockTtl(ttlMs = locks.DEFAULT_TTL_MS): number {
+  return check.integer("ttlMs", ttlMs, locks.MIN_TTL_MS, locks.MAX_TTL_MS);
 }

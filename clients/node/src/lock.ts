@@ -5,7 +5,7 @@
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import { ConditionNotMetError, OutcomeUnknownError, RefusedError, ThriftyError } from "./errors";
+import { ConditionNotMetError, OutcomeUnknownError, RefusedError, ThriftyError, UnavailableError } from "./errors";
 import * as requests from "./requests";
 import { got, written } from "./results";
 import { send } from "./ring/attempts";
@@ -26,8 +26,11 @@ export const MAX_TTL_MS = 2 ** 31 - 1;
 const RENEW_AFTER = 1 / 3;
 const RETRY_AFTER = 1 / 20;
 
+/** The most writes to take or release a lock, if their outcome is unknown. On a full ring, all of them may fail. */
+const MAX_WRITES = 3;
+
 /** How often a client tries to take a lock that another one holds, if it can't watch the key. */
-const POLL_MS = 100;
+export const POLL_MS = 100;
 
 /** What a client has stored under the key of a lock. */
 interface Lease {
@@ -39,26 +42,38 @@ interface Lease {
   since: number;
 }
 
-/** Takes a lock, unless another client holds it. */
-export async function take(ring: Ring, key: Buffer, ttlMs: number): Promise<Lock | undefined> {
-  // Each attempt has an id of its own. So a late copy of an earlier one is never taken for this one.
-  const id = Buffer.from(randomBytes(16).toString("hex"));
-  const since = performance.now();
-  let version: Version;
-  try {
-    ({ version } = written(await send(ring, requests.put(key, id, { ttlMs, ifAbsent: true }), { urgent: true })));
-  } catch (error) {
-    if (!(error instanceof ConditionNotMetError || error instanceof OutcomeUnknownError)) throw error;
-    const found = await read(ring, key).catch((unread) => {
-      throw error instanceof OutcomeUnknownError ? error : unread;
-    });
-    if (found && found.expiresAtMs === undefined) {
-      throw new RefusedError(`"${key}" has a value that never expires, so it is no lock: choose another name`);
+/** Takes a lock, unless it has another holder. */
+export async function take(ring: Ring, key: Buffer, ttlMs: number, isWaiting: boolean): Promise<Lock | undefined> {
+  const ids: Buffer[] = [];
+  let version: Version | undefined; // Of a value that one of these writes has stored.
+  let failure: Error | undefined;
+  while (ids.length < MAX_WRITES) {
+    // Each write has an id of its own. So a late copy of an earlier one is never taken for this one.
+    const id = Buffer.from(randomBytes(16).toString("hex"));
+    ids.push(id);
+    const since = performance.now();
+    const put = requests.put(key, id, version ? { ttlMs, ifVersion: version } : { ttlMs, ifAbsent: true });
+    try {
+      version = written(await send(ring, put, { urgent: true })).version;
+    } catch (error) {
+      if (!(error instanceof ConditionNotMetError || error instanceof OutcomeUnknownError)) throw error;
+      const found = await read(ring, key).catch((unread) => {
+        // A waiter needs the error of the read, which shows whether this is an outage.
+        throw error instanceof OutcomeUnknownError && !isWaiting ? error : unread;
+      });
+      if (found && found.expiresAtMs === undefined) {
+        throw new RefusedError(`"${key}" has a value that never expires, so it is no lock: choose another name`);
+      }
+      if (found && !ids.some((own) => own.equals(found.value))) return undefined;
+      version = found?.version;
+      failure = error;
+      if (!version || !found?.value.equals(id)) continue;
     }
-    if (!found?.value.equals(id)) return undefined;
-    version = found.version;
+    if (performance.now() < since + ttlMs) return new HeldLock(ring, { key, id, ttlMs, version, since });
+    failure = new UnavailableError(`the lock "${key}" expired before the ring answered: use a longer ttlMs`);
   }
-  return performance.now() < since + ttlMs ? new HeldLock(ring, { key, id, ttlMs, version, since }) : undefined;
+  if (failure instanceof ConditionNotMetError) return undefined; // The holder has released the lock since.
+  throw failure;
 }
 
 /** Waits until it is worth trying to take a lock again, or until the signal aborts. */
@@ -104,11 +119,16 @@ class HeldLock implements Lock {
     return this.#keeping;
   }
 
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.release();
+  }
+
   /** Renews the lock until it is released or lost, and then deletes it. Never rejects. */
   async #keep(): Promise<void> {
     const { key, ttlMs } = this.#lease;
     const { signal } = this;
-    const expire = () => this.#end("is lost, because it could not be renewed in time");
+    let detail = "";
+    const expire = () => this.#end(`is lost, because it could not be renewed in time${detail}`);
     while (this.isHeld) {
       clearTimeout(this.#expiry);
       this.#expiry = setTimeout(expire, this.#msUntil(1)).unref();
@@ -117,13 +137,21 @@ class HeldLock implements Lock {
         const since = performance.now();
         await this.#change((ifVersion) => requests.touch(key, { ttlMs, ifVersion }));
         if (this.isHeld) this.#lease.since = since;
-      } catch {
+        detail = "";
+      } catch (error) {
         // The next round tries again, if the lock is still held.
+        detail = ` (${(error as Error).message})`;
       }
     }
     expire();
-    // If this fails, the value expires.
-    await this.#change((ifVersion) => requests.remove(key, { ifVersion })).catch(() => {});
+    // The condition makes it safe to repeat the delete. If it still fails, the value expires.
+    for (let writes = 0; writes < MAX_WRITES; writes++) {
+      try {
+        return await this.#change((ifVersion) => requests.remove(key, { ifVersion }));
+      } catch (error) {
+        if (!(error instanceof OutcomeUnknownError)) return;
+      }
+    }
   }
 
   /** Writes the key, on the condition that it still has the id of this holder. */

@@ -86,14 +86,15 @@ export interface Written {
   readonly version: Version;
 }
 
+// Only for a class does TypeScript know that `{ ...found }` leaves out the getter.
 /** A key with its value. */
-export interface Found {
+export declare class Found {
   /** The key as text. Use `keyBytes` if your keys are not UTF-8. */
   readonly key: string;
   readonly keyBytes: Buffer;
   readonly value: Buffer;
   /** The value as text. Throws `InvalidError` if the value is not UTF-8. */
-  readonly text: string;
+  get text(): string;
   readonly version: Version;
   /** The MIME type that the writer gave; may be empty. */
   readonly contentType: string;
@@ -146,4 +147,6 @@ export interface Lock {
   readonly isHeld: boolean;
   /** Gives the lock back. This never fails: if the ring can't be reached, the lock expires. */
   release(): Promise<void>;
+  /** Releases the lock at the end of the scope of `await using`. */
+  [Symbol.asyncDispose](): Promise<void>;
 }

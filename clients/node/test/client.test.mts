@@ -13,6 +13,8 @@ test("with a healthy ring", async (t) => {
     const found = await client.get("ä", { consistency: "one" });
     assert.deepEqual([found?.text, found?.version, found?.contentType], ["apple", version, "text/plain"]);
     assert.equal((await fetch(`http://${ring.address}/v1/kv/ä`)).headers.get("etag"), `"${version}"`);
+    // @ts-expect-error A copy has no getter, and its type says so.
+    assert.equal({ ...found! }.text, undefined);
     await client.delete("ä");
     assert.equal(await client.get("ä"), undefined);
     await client.put("ä", "");

@@ -107,6 +107,7 @@ describe("when nodes and connections fail", { concurrency: 4 }, () => {
     const client = ring.client({ timeoutMs: 300 });
     ring.nodes[0].process.kill("SIGSTOP");
     await assert.rejects(client.put("a", "apple"), { name: "UnavailableError", message: /nothing was done/ });
+    assert.equal((await client.watch("a").next()).value?.type, "interrupted");
     const results = await client.batch(range(2000, () => ({ type: "delete", key: "a" }) as const));
     assert.ok(results.every((result) => result.status === "rejected" && result.reason instanceof UnavailableError));
   });

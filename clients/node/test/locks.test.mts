@@ -1,0 +1,91 @@
+import assert from "node:assert/strict";
+import { createRequire } from "node:module";
+import { test, type TestContext } from "node:test";
+import { OutcomeUnknownError, UnavailableError } from "thrifty-kv";
+import { behindRelay, range, Ring, until } from "./support.mjs";
+
+// The package doesn't export these modules.
+const require = createRequire(import.meta.url);
+const attempts = require("./node_modules/thrifty-kv/dist/ring/attempts.js");
+const streams = require("./node_modules/thrifty-kv/dist/streams.js");
+
+const ttlMs = 600_000;
+
+/** The next writes of this kind do nothing and have an unknown outcome, as with a full or paused node. */
+function drop(t: TestContext, kind: string, count: number): void {
+  const { send } = attempts;
+  t.mock.method(attempts, "send", async (ring: unknown, request: { kind: string }, options: unknown) => {
+    if (request.kind === kind && count-- > 0) throw new OutcomeUnknownError("the write was dropped");
+    return send(ring, request, options);
+  });
+}
+
+test("locks", async (t) => {
+  const ring = await Ring.of(t, 1);
+  const client = ring.client();
+
+  await t.test("a free lock is not reported as held", async (t) => {
+    drop(t, "put", 5);
+    await assert.rejects(client.lock("free"), OutcomeUnknownError);
+    assert.ok(await client.tryLock("free"));
+  });
+
+  await t.test("a lost lock names the last error", async (t) => {
+    drop(t, "touch", Infinity);
+    const { signal } = await client.lock("lost", { ttlMs: 3000 });
+    await until(() => signal.aborted);
+    assert.match(signal.reason.message, /is lost.*dropped/);
+  });
+
+  await t.test("a release is repeated a few times", async (t) => {
+    const [first, second] = [await client.lock("first", { ttlMs }), await client.lock("second", { ttlMs })];
+    drop(t, "delete", 5);
+    await first.release();
+    await second.release();
+    assert.ok(await client.get("first"));
+    assert.equal(await client.get("second"), undefined);
+  });
+
+  await t.test("watches grow linearly with the waiters", async (t) => {
+    const watches = t.mock.method(streams, "watch").mock;
+    await Promise.all(range(30, async () => (await client.lock("busy", { ttlMs })).release()));
+    assert.ok(watches.callCount() <= 2 * 30); // Each first attempt may also overtake one waiter.
+  });
+
+  await t.test("a signal and close end waits in the queue, and leave no lock behind", async (t) => {
+    const watches = t.mock.method(streams, "watch").mock;
+    const other = ring.client();
+    await other.lock("queue", { ttlMs });
+    const waiters = range(3, () => assert.rejects(other.lock("queue", { ttlMs }), /closed/));
+    await until(() => watches.callCount());
+    await assert.rejects(other.lock("queue", { signal: AbortSignal.timeout(200) }), { name: "TimeoutError" });
+    await Promise.all([...waiters, assert.rejects(other.tryLock("late", { ttlMs }), /closed/), other.close()]);
+    assert.deepEqual([await client.get("queue"), await client.get("late")], [undefined, undefined]);
+  });
+
+  await t.test("await using releases a lock", async () => {
+    {
+      await using lock = await client.lock("scoped", { ttlMs });
+      assert.ok(lock.isHeld);
+    }
+    assert.equal(await client.get("scoped"), undefined);
+  });
+});
+
+test("a waiter outlasts an outage, but a first attempt fails", async (t) => {
+  const watches = t.mock.method(streams, "watch").mock;
+  const ring = new Ring(t);
+  const relay = await behindRelay(t, ring);
+  const [client, holder] = [ring.client({ peers: relay.address, timeoutMs: 3000 }), ring.client()];
+  const held = await holder.lock("a", { ttlMs });
+  const waiter = client.lock("a");
+  await until(() => watches.callCount());
+  relay.target = undefined;
+  relay.cut();
+  await Promise.race([waiter, until(() => watches.callCount() > 1)]);
+  await assert.rejects(client.lock("a"), UnavailableError);
+  relay.target = ring.address;
+  relay.cut();
+  await held.release();
+  assert.ok((await waiter).token > held.token);
+});
