@@ -13,6 +13,10 @@ trap 'rm -rf "$stage"' EXIT
 cd "$stage"
 cp -R "$here"/{pyproject.toml,README.md,src} "$root"/LICENSE-{APACHE,MIT} .
 sed -n '/^\[workspace.package\]/,/^\[/s/^version =/__version__ =/p' "$root/Cargo.toml" >src/thrifty/_version.py
+repository=$(sed -n '/^repository = "/{s/^[^"]*"\([^"]*\)".*/\1/p;q;}' "$root/Cargo.toml")
+if [[ -n $repository ]]; then
+    printf '\n[project.urls]\nRepository = "%s"\n' "$repository" >>pyproject.toml
+fi
 
 python -m grpc_tools.protoc -I "$root/proto" "$root"/proto/thrifty/*/v1/*.proto \
     --python_out=src --grpc_python_out=src --mypy_out=quiet:src --mypy_grpc_out=quiet:src
