@@ -84,7 +84,7 @@ def test_writes_and_watches_move_away_from_a_failed_owner(three: Ring, fail: Cal
     fail(owners[0])
     wait_until_distrusted(client, owners[0])
     assert client.increment("a") == 1
-    assert next(event.found for event in watch if event.found).text == "1"
+    assert next(event.found for event in watch if event.type == "put").text == "1"
 
 
 def test_scan_continues_on_a_new_connection(ring: Ring, silent: str) -> None:

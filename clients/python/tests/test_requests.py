@@ -106,7 +106,9 @@ def test_watch_reports_values_and_then_changes(client: Client, key: str) -> None
     client.put(key, "a")
     with client.watch(prefix=key) as watch:
         reset, put, synced = next(watch), next(watch), next(watch)
-        assert (reset.type, put.type, put.found, synced.type) == ("reset", "put", client.get(key), "synced")
+        assert put.type == "put"
+        assert put.found.text == "a"
+        assert (reset.type, put.found, synced.type) == ("reset", client.get(key), "synced")
         client.touch(key, 0.001)
         assert next(event for event in watch if event.type == "delete").expired
     assert list(watch) == []

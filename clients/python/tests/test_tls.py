@@ -43,7 +43,7 @@ def test_user_has_its_rights_until_it_is_removed(ring: Ring, certs: Path) -> Non
     for _ in range(2):  # The second new token ends the first one.
         user("token", "jobs", "--save", certs / "jobs")
     client.put("jobs/1", "waiting")
-    assert next(event.found for event in watch if event.found).text == "waiting"
+    assert next(event.found for event in watch if event.type == "put").text == "waiting"
 
     user("rm", "jobs")
     with pytest.raises(DeniedError):

@@ -19,7 +19,7 @@ from ._errors import (
     UnavailableError,
 )
 from ._requests import Consistency, Delete, Get, Put
-from ._results import Event, Found, Version, Written
+from ._results import DeleteEvent, Event, Found, InterruptedEvent, PutEvent, ResetEvent, SyncedEvent, Version, Written
 from ._sync import Client, Lock, Stream
 from ._version import __version__
 
@@ -31,18 +31,23 @@ __all__ = [
     "ConditionNotMetError",
     "Consistency",
     "Delete",
+    "DeleteEvent",
     "DeniedError",
     "Event",
     "ExhaustedError",
     "Found",
     "Get",
+    "InterruptedEvent",
     "InvalidError",
     "Lock",
     "NoNodeError",
     "OutcomeUnknownError",
     "Put",
+    "PutEvent",
     "RefusedError",
+    "ResetEvent",
     "Stream",
+    "SyncedEvent",
     "ThriftyError",
     "UnavailableError",
     "Version",

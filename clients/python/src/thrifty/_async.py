@@ -108,7 +108,7 @@ class AsyncClient(BaseClient):
         Raises `ConditionNotMetError` if another client still holds the lock after `wait`. Raises `ThriftyError` at the
         end of the block if the lock was lost.
         """
-        lease = Lease(self._ring, key, ttl)
+        lease = Lease(self._leases, key, ttl)
         try:
             await _run(lease.acquire(wait))
             yield AsyncLock(lease)
@@ -117,9 +117,9 @@ class AsyncClient(BaseClient):
             await _wait(thread.clean_up(lease.release))
 
     async def close(self) -> None:
-        """Closes the client. Requests, scans and watches that are in progress fail."""
-        self._ring.is_closed = True
-        await _wait(thread.clean_up(self._ring.close))
+        """Releases all locks, and closes the client. Requests, scans and watches that are in progress fail."""
+        await _wait(thread.clean_up(self._leases.close))
+        self._ring.is_closed = True  # Also if the background thread does not run.
 
     async def __aenter__(self) -> AsyncClient:
         return self

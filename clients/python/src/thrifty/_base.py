@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from typing import Generic, TypeVar
 
 from ._core import thread
-from ._core.lease import Lease
+from ._core.lease import Lease, Leases
 from ._core.ring import Ring
 from ._requests import Duration
 from ._settings import DEFAULT_TIMEOUT, Settings
@@ -33,6 +33,7 @@ class BaseClient:
         timeout: how many seconds a request may take, including retries.
         """
         self._ring = Ring(Settings(peers, tls, timeout))
+        self._leases = Leases(self._ring)
         weakref.finalize(self, thread.clean_up, self._ring.close).atexit = False
 
 

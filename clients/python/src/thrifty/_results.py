@@ -42,22 +42,52 @@ class Found:
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
-    """What a watch reports. With `marker`, another watch continues after this event.
+class ResetEvent:
+    """The current values follow. At the next "synced", drop the keys that were not among them."""
 
-    - reset: the current values follow. At the next "synced", drop the keys that were not among them.
-    - put: `key` has the value in `found`.
-    - delete: `key` has no value any more. `expired` is set if the ring still knows that the value has expired.
-    - synced: the watch has caught up, after its start or a new connection.
-    - interrupted: no node can serve the watch now, because of `reason`. It keeps trying, and "synced" follows.
-    """
-
-    type: Literal["reset", "put", "delete", "synced", "interrupted"]
     marker: str = field(repr=False)
-    key: bytes = b""
-    found: Found | None = None
-    expired: bool = False
-    reason: str = ""
+    type: Literal["reset"] = "reset"
+
+
+@dataclass(frozen=True, slots=True)
+class PutEvent:
+    """`key` has the value in `found`."""
+
+    marker: str = field(repr=False)
+    key: bytes
+    found: Found
+    type: Literal["put"] = "put"
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteEvent:
+    """`key` has no value any more. `expired` is set if the ring still knows that the value has expired."""
+
+    marker: str = field(repr=False)
+    key: bytes
+    expired: bool
+    type: Literal["delete"] = "delete"
+
+
+@dataclass(frozen=True, slots=True)
+class SyncedEvent:
+    """The watch has caught up, after its start or a new connection."""
+
+    marker: str = field(repr=False)
+    type: Literal["synced"] = "synced"
+
+
+@dataclass(frozen=True, slots=True)
+class InterruptedEvent:
+    """No node can serve the watch now, because of `reason`. It keeps trying, and "synced" follows."""
+
+    marker: str = field(repr=False)
+    reason: str
+    type: Literal["interrupted"] = "interrupted"
+
+
+# What a watch reports. With `marker`, another watch continues after this event.
+Event = ResetEvent | PutEvent | DeleteEvent | SyncedEvent | InterruptedEvent
 
 
 def version_of(message: pb.Version) -> Version:

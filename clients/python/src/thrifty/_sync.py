@@ -105,7 +105,7 @@ class Client(BaseClient):
         Raises `ConditionNotMetError` if another client still holds the lock after `wait`. Raises `ThriftyError` at the
         end of the block if the lock was lost.
         """
-        lease = Lease(self._ring, key, ttl)
+        lease = Lease(self._leases, key, ttl)
         try:
             _run(lease.acquire(wait))
             yield Lock(lease)
@@ -114,9 +114,9 @@ class Client(BaseClient):
             _wait(thread.clean_up(lease.release))
 
     def close(self) -> None:
-        """Closes the client. Requests, scans and watches that are in progress fail."""
-        self._ring.is_closed = True
-        _wait(thread.clean_up(self._ring.close))
+        """Releases all locks, and closes the client. Requests, scans and watches that are in progress fail."""
+        _wait(thread.clean_up(self._leases.close))
+        self._ring.is_closed = True  # Also if the background thread does not run.
 
     def __enter__(self) -> Client:
         return self

@@ -2,6 +2,9 @@
 
 The holder stores a random id under the key, on the condition that the key has no value. This value expires unless the
 holder renews it. After a write with an unknown outcome, the id shows whose value the key has.
+
+Each caller makes its first attempt at once, so that it learns of errors. If the lock is held, the caller joins its
+client's queue for that key. Only the first in the queue watches the key and tries again.
 """
 
 import asyncio
@@ -9,10 +12,19 @@ import math
 import secrets
 from contextlib import aclosing, suppress
 from time import monotonic
+from weakref import WeakValueDictionary
 
-from .._errors import ConditionNotMetError, OutcomeUnknownError, RefusedError, ThriftyError
+from .._errors import (
+    ConditionNotMetError,
+    ExhaustedError,
+    InvalidError,
+    OutcomeUnknownError,
+    RefusedError,
+    ThriftyError,
+    UnavailableError,
+)
 from .._requests import Data, Delete, Duration, Get, Put, Touch, key_of, seconds_of
-from .._results import Version
+from .._results import Found, Version
 from ..store.v1 import store_pb2 as pb
 from .calls import call
 from .ring import Ring
@@ -28,21 +40,41 @@ RENEW_TIMEOUT = 1 / 4
 RENEW_PAUSE = 1 / 20
 # The pause between attempts to take a lock whose key can't be watched.
 POLL_INTERVAL = 0.1
+# The most writes to take or release a lock, if their outcome is unknown. On a full ring, all of them may fail.
+MAX_WRITES = 3
+
+
+class Leases:
+    """The locks that one client holds or waits for."""
+
+    def __init__(self, ring: Ring) -> None:
+        self.ring = ring
+        self.active: set[Lease] = set()
+        self.queues: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self.is_closed = False
+
+    async def close(self) -> None:
+        """Releases all locks, and then disconnects from the ring."""
+        self.is_closed = True
+        await asyncio.gather(*(lease.release() for lease in self.active))
+        await self.ring.close()
 
 
 class Lease:
-    def __init__(self, ring: Ring, key: Data, ttl: Duration) -> None:
+    def __init__(self, leases: Leases, key: Data, ttl: Duration) -> None:
         self.token = 0
-        self._ring = ring
+        self._leases = leases
+        self._ring = leases.ring
         self._key = key_of(key)
         self._name = repr(key)
         self._ttl = seconds_of("the ttl of a lock", ttl, MIN_TTL)
         self._id = b""
-        self._is_released = False
         # When the value expires. It counts from before the request was sent, so it is never too late.
         self._until = -math.inf
         self._why_lost = "it was not renewed in time"
-        self._attempt: asyncio.Task[Version | None] | None = None
+        self._renewal_error: ThriftyError | None = None
+        self._attempt: asyncio.Task[tuple[Version, float] | None] | None = None
+        self._releaser: asyncio.Task[None] | None = None
         self._keeper: asyncio.Task[None] | None = None
 
     @property
@@ -51,27 +83,23 @@ class Lease:
 
     def check_held(self) -> None:
         if not self.is_held:
+            detail = f" ({self._renewal_error})" if self._renewal_error else ""
             raise ThriftyError(
-                f"the lock {self._name} was lost, because {self._why_lost}; "
+                f"the lock {self._name} was lost, because {self._why_lost}{detail}; "
                 "another client may have held it since, so check the work that it protects"
             )
 
     async def acquire(self, wait: Duration | None) -> None:
         """Takes the lock. `release` must follow, even if this fails or is cancelled."""
         deadline = None if wait is None else monotonic() + seconds_of("wait", wait, least=0)
-        while not self._is_released:  # Before Python 3.12, `wait_for` can swallow a cancellation.
-            until = monotonic() + self._ttl
-            # If the caller gives up, the attempt goes on, so that `release` can undo it.
-            self._attempt = asyncio.create_task(self._take())
-            version = await asyncio.shield(self._attempt)
-            if version and monotonic() < until:
-                self.token, self._until = version.hlc, until
-                self._keeper = asyncio.create_task(self._keep(version))
-                return
-            try:
-                await asyncio.wait_for(self._wait_until_free(), None if deadline is None else deadline - monotonic())
-            except asyncio.TimeoutError:
-                raise ConditionNotMetError(f"the lock {self._name} is not free: wait longer, or try later") from None
+        self._check_open()
+        self._leases.active.add(self)
+        if await self._try_acquire(is_waiting=False):
+            return
+        try:
+            await asyncio.wait_for(self._acquire_in_queue(), None if deadline is None else deadline - monotonic())
+        except asyncio.TimeoutError:
+            raise ConditionNotMetError(f"the lock {self._name} is not free: wait longer, or try later") from None
 
     async def lost(self, timeout: Duration | None) -> bool:
         assert self._keeper
@@ -80,35 +108,98 @@ class Lease:
 
     async def release(self) -> None:
         """Gives the lock back. If that fails, the lock expires by itself."""
-        self._is_released, self._until = True, -math.inf
+        if self.is_held and self._leases.is_closed:
+            self._why_lost, self._renewal_error = "its client was closed", None
+        self._until = -math.inf
+        self._releaser = self._releaser or asyncio.create_task(self._delete())
+        await self._releaser
+        self._leases.active.discard(self)
+
+    def _check_open(self) -> None:
+        # A caller that gave up has begun the release, and sees no error.
+        if self._releaser or self._leases.is_closed:
+            raise InvalidError("the client is closed: make a new one")
+
+    async def _acquire_in_queue(self) -> None:
+        async with self._leases.queues.setdefault(self._key, asyncio.Lock()):
+            while True:
+                self._check_open()
+                await self._wait_until_free()
+                try:
+                    if await self._try_acquire(is_waiting=True):
+                        return
+                except ExhaustedError:
+                    raise
+                except UnavailableError:
+                    await asyncio.sleep(POLL_INTERVAL)
+
+    async def _try_acquire(self, is_waiting: bool) -> bool:
+        self._check_open()
+        # If the caller gives up, the attempt goes on, so that `release` can undo it.
+        self._attempt = asyncio.create_task(self._take(is_waiting))
+        taken = await asyncio.shield(self._attempt)
+        self._check_open()
+        if taken:
+            version, self._until = taken
+            self.token = version.hlc
+            self._keeper = asyncio.create_task(self._keep(version))
+        return bool(taken)
+
+    async def _take(self, is_waiting: bool) -> tuple[Version, float] | None:
+        """Returns the version and expiry of the lock, or None if it has another holder."""
+        ids: list[bytes] = []
+        version: Version | None = None  # Of a value that one of these writes has stored.
+        failure: ThriftyError
+        for _ in range(MAX_WRITES):
+            # Each write has its own id, so that a late copy of an earlier one is not mistaken for it.
+            self._id, until = secrets.token_hex(16).encode(), monotonic() + self._ttl
+            ids.append(self._id)
+            put = Put(self._key, self._id, ttl=self._ttl, if_absent=not version, if_version=version or ...)
+            try:
+                version = (await call(self._ring, put)).version
+            except (ConditionNotMetError, OutcomeUnknownError) as error:
+                found = await self._read_after(error, is_waiting)
+                if found and found.value not in ids:
+                    return None
+                if not found or found.value != self._id:
+                    version, failure = found.version if found else None, error
+                    continue
+                version = found.version
+            if monotonic() < until:
+                return version, until
+            failure = UnavailableError(f"the lock {self._name} expired before the ring answered: use a longer ttl")
+        if isinstance(failure, ConditionNotMetError):  # The holder has released the lock since.
+            return None
+        raise failure
+
+    async def _read_after(self, failure: ThriftyError, is_waiting: bool) -> Found | None:
+        try:
+            found = await call(self._ring, Get(self._key))
+        except ThriftyError as error:
+            # A waiter needs the error of the read, which shows whether this is an outage.
+            if isinstance(failure, OutcomeUnknownError) and not is_waiting:
+                raise failure from error
+            raise
+        if found and not found.expires_at:
+            raise RefusedError(f"{self._name} has a value that never expires, so it is no lock: choose another name")
+        return found
+
+    async def _delete(self) -> None:
         if self._keeper:
             if self._keeper.done():  # The lock is lost already.
                 return
             self._keeper.cancel()
         with suppress(ThriftyError):
-            version = await self._attempt if self._attempt else None
-            while version:
+            taken = await self._attempt if self._attempt else None
+            version, unknown = taken[0] if taken else None, 0
+            while version and unknown < MAX_WRITES:
                 try:
                     await call(self._ring, Delete(self._key, if_version=version))
                     return
+                except OutcomeUnknownError:  # The condition makes it safe to repeat the delete.
+                    unknown += 1
                 except ConditionNotMetError:  # Each renewal has changed the version.
                     version = await self._own_version()
-
-    async def _take(self) -> Version | None:
-        # Each attempt has its own id, so that a late write of an earlier one is not mistaken for it.
-        self._id = secrets.token_hex(16).encode()
-        try:
-            return (await call(self._ring, Put(self._key, self._id, ttl=self._ttl, if_absent=True))).version
-        except OutcomeUnknownError as unknown:
-            try:
-                return await self._own_version()
-            except ThriftyError as error:
-                raise unknown from error
-        except ConditionNotMetError:
-            found = await call(self._ring, Get(self._key))
-        if found and not found.expires_at:
-            raise RefusedError(f"{self._name} has a value that never expires, so it is no lock: choose another name")
-        return None
 
     async def _wait_until_free(self) -> None:
         """Returns when another attempt is worthwhile."""
@@ -118,7 +209,7 @@ class Lease:
                 async for events in pages:
                     for event in events:
                         if event.type != "synced":
-                            is_taken = bool(event.found and event.found.expires_at)
+                            is_taken = event.type == "put" and bool(event.found.expires_at)
                         if event.type != "reset" and not is_taken:
                             return
         except ThriftyError:
@@ -133,6 +224,7 @@ class Lease:
                 if not renewed or not self.is_held:
                     break
                 version, self._until = renewed
+                self._renewal_error = None
         self._until = -math.inf
 
     async def _renew(self, version: Version | None) -> tuple[Version, float] | None:
@@ -140,14 +232,16 @@ class Lease:
         timeout = min(self._ring.timeout, self._ttl * RENEW_TIMEOUT)
         while version:
             until = monotonic() + self._ttl
-            with suppress(ThriftyError):
+            try:
                 return (await call(self._ring, Touch(self._key, self._ttl, version), timeout)).version, until
+            except ThriftyError as error:
+                self._renewal_error = error
             # A renewal with an unknown outcome may have changed the version.
             with suppress(ThriftyError):
                 version = await self._own_version(timeout)
             if version:
                 await asyncio.sleep(self._ttl * RENEW_PAUSE)
-        self._why_lost = "its key was deleted or overwritten"
+        self._why_lost, self._renewal_error = "its key was deleted or overwritten", None
         return None
 
     async def _own_version(self, timeout: float | None = None) -> Version | None:

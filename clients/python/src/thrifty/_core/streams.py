@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import grpc
 
 from .._errors import DeniedError, ExhaustedError, UnavailableError
-from .._results import Event, Found, found_of
+from .._results import DeleteEvent, Event, Found, InterruptedEvent, PutEvent, ResetEvent, SyncedEvent, found_of
 from ..store.v1 import store_pb2 as pb
 from .calls import LONGEST_PAUSE, Retries
 from .connection import Connection
@@ -80,21 +80,21 @@ async def watch(ring: Ring, request: pb.WatchRequest) -> AsyncGenerator[list[Eve
                 raise
             if not is_interrupted:
                 is_interrupted = True
-                yield [Event("interrupted", request.marker, reason=str(error))]
+                yield [InterruptedEvent(request.marker, reason=str(error))]
             await asyncio.sleep(LONGEST_PAUSE)
             retries.restart()
 
 
 def events_of(message: pb.WatchResponse, old_marker: str) -> list[Event]:
     """Only the last event gets the new marker, so that a watch which continues from any event misses nothing."""
-    events = [Event("reset", old_marker)] if message.reset else []
+    events: list[Event] = [ResetEvent(old_marker)] if message.reset else []
     for change in message.changes:
         if change.deleted:
-            events.append(Event("delete", old_marker, change.key, expired=change.HasField("expires_at_ms")))
+            events.append(DeleteEvent(old_marker, change.key, expired=change.HasField("expires_at_ms")))
         else:
-            events.append(Event("put", old_marker, change.key, found_of(change.key, change)))
+            events.append(PutEvent(old_marker, change.key, found_of(change.key, change)))
     if message.synced:
-        events.append(Event("synced", old_marker))
+        events.append(SyncedEvent(old_marker))
     if events:
         events[-1] = replace(events[-1], marker=message.marker)
     return events
