@@ -255,6 +255,9 @@ impl Agent {
             rival: None,
             location,
         };
+        agent.apply(layout.clone()).await?;
+        *agent.location.shared.stage.lock().unwrap_or_else(PoisonError::into_inner) = Stage::Member;
+        // Scripts wait for this line, so the node must serve by now.
         if is_new_ring {
             let replicas = match layout.replicas {
                 Replicas::All => "all".to_owned(),
@@ -262,8 +265,6 @@ impl Agent {
             };
             news!("started ring {} ({replicas} replicas, {} segments)", layout.name, layout.segments.get());
         }
-        agent.apply(layout).await?;
-        *agent.location.shared.stage.lock().unwrap_or_else(PoisonError::into_inner) = Stage::Member;
         Ok(agent)
     }
 

@@ -83,7 +83,7 @@ class Ring:
         node = Node(listen, self._folder / f"{len(self.nodes)}.log", arguments)
         self.nodes.append(node)
         wait_until(lambda: re.search(r"(started|joined|member of) ring", node.log.read_text()))
-        with self.client(listen, tls) as client:  # A node logs that line just before it serves.
+        with self.client(listen, tls) as client:  # A node that resumes may log that line before it serves.
             client.get("ready")
         return node
 
