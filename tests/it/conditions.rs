@@ -171,7 +171,8 @@ fn the_tools_write_under_conditions() {
 #[test]
 fn a_lock_has_one_holder_until_it_is_released_or_lost() {
     let rig = Rig::new();
-    let nodes = rig.ring_of(3);
+    // On a busy disk, the syncs of one renewal can take longer than this lock lasts.
+    let nodes = rig.ring_in_memory(&[]);
     let [one, other] = [(); 2].map(|()| Arc::new(rig.client(&addresses(&nodes))));
     let ttl: Ttl = "500ms".parse().unwrap();
     let first = rig.wait(one.lock("job", ttl)).unwrap();

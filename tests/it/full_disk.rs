@@ -194,15 +194,11 @@ fn memory_node_refuses_values_beyond_its_limit() {
 #[test]
 fn full_ring_does_not_report_a_free_lock_as_held() {
     let rig = Rig::new();
-    let start =
-        |name, ring: &str| rig.node(name, &rig.any_port(), &[ring, "--memory", "--max-memory", "4MiB"]);
-    let first = start("1", "--bootstrap");
-    let peer = format!("--peer={}", first.address());
-    let nodes = [first, start("2", &peer), start("3", &peer)];
-    rig.settled(&nodes);
+    let nodes = rig.ring_in_memory(&["--max-memory", "4MiB"]);
     let client = rig.client(&[nodes[0].address()]);
     let mut puts = (0..100).map(|key| rig.wait(client.put(format!("key {key}"), vec![b'v'; 100_000])));
     assert!(puts.any(|put| matches!(put, Err(ClientError::Exhausted(_)))));
-    let ran = rig.tool("storectl", &[&peer, "lock", "--no-wait", "job", "--", "true"]);
+    let ran =
+        rig.tool("storectl", &["--peer", &nodes[0].address(), "lock", "--no-wait", "job", "--", "true"]);
     assert!(matches!(ran.code, Some(3 | 5)) && ran.stderr.contains("memory is full"), "{ran:?}");
 }

@@ -283,6 +283,17 @@ impl Rig {
         nodes
     }
 
+    /// A settled ring of three nodes with `--memory` and these options.
+    pub(crate) fn ring_in_memory(&self, options: &[&str]) -> [Node<'_>; 3] {
+        let start =
+            |name, ring: &str| self.node(name, &self.any_port(), &[&[ring, "--memory"], options].concat());
+        let first = start("1", "--bootstrap");
+        let peer = format!("--peer={}", first.address());
+        let nodes = [first, start("2", &peer), start("3", &peer)];
+        self.settled(&nodes);
+        nodes
+    }
+
     /// A client at `QUORUM` that connects through these addresses.
     pub(crate) fn client(&self, seeds: &[String]) -> Client {
         self.client_with(seeds, ClientConfig { timeout: Duration::from_secs(5), ..ClientConfig::default() })
