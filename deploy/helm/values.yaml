@@ -20,7 +20,7 @@ storage:
   # Empty stands for the cluster's default.
   className: ""
 
-# How long a node may take to open its data and find its ring, before Kubernetes restarts it.
+# How long a node may take to open its data, before Kubernetes restarts it.
 startupSeconds: 3600
 # How long a stopping node keeps serving, so that its clients can move to the others.
 drainSeconds: 5
