@@ -100,7 +100,7 @@ export class Client {
     return watch(this.#ring, request, check.signal(options.signal));
   }
 
-  /** Waits until nobody holds this lock, and takes it. */
+  /** Waits until this lock is free, and takes it. */
   async lock(key: api.Bytes, options: api.LockOptions = {}): Promise<api.Lock> {
     const { ttlMs, signal } = check.options(options, ["ttlMs", "signal"]);
     return this.#locker.lock(check.key(key), lockTtl(ttlMs), check.signal(signal));
