@@ -6,6 +6,9 @@ require_clean_checkout
 files=target/release-files unfinished=target/release-files.unfinished
 rm -rf "$files" "$unfinished"
 
+step "each crate builds from its package"
+cargo package --workspace --locked --quiet
+
 built=()
 for processor in "${!architectures[@]}"; do
   step "the program for $processor"

@@ -6,7 +6,8 @@
 use protox::prost::Message;
 use std::error::Error;
 
-include!("../../checksum.rs");
+// A link to the file that build.rs uses. `cargo package` packs nothing from outside of this folder.
+include!("checksum.rs");
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
