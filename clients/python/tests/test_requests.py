@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -56,10 +57,12 @@ def test_write_needs_its_condition(client: Client, key: str) -> None:
 
 @pytest.mark.parametrize("hour", [3600, timedelta(hours=1)])
 def test_ttl_counts_in_seconds(client: Client, key: str, hour: int | timedelta) -> None:
-    written_ms = client.put(key, "a", ttl=hour).version.hlc >> 16
+    before_ms = time.time_ns() // 1_000_000
+    client.put(key, "a", ttl=hour)
+    after_ms = time.time_ns() // 1_000_000
     [found] = client.scan(key)
     assert found.expires_at
-    assert round(found.expires_at.timestamp() * 1000) == written_ms + 3_600_000
+    assert before_ms <= round(found.expires_at.timestamp() * 1000) - 3_600_000 <= after_ms
     client.touch(key, None)
     assert next(client.scan(key)).expires_at is None
 
