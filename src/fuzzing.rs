@@ -108,7 +108,7 @@ fn relied_on(layout: &Layout) {
         Phase::Dual => vec![Some(layout.read_new()), Some(layout.aborted())],
         Phase::ReadNew => vec![Some(layout.settled())],
     };
-    let fresh = (0..).map(RingId).find(|ring| *ring != layout.ring && !layout.succeeds(*ring));
+    let fresh = (0..).map(RingId).find(|ring| !layout.continues(*ring));
     let forced = fresh.and_then(|ring| layout.forced(ring, &one));
     for next in followers.into_iter().flatten().chain(forced) {
         let valid = next.validate();

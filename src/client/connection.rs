@@ -5,7 +5,7 @@
 
 use super::calls::is_denied;
 use super::store;
-use crate::core::ring::node::Address;
+use crate::core::ring::node::{Address, RingId};
 use crate::wire::channel::Channel;
 use crate::wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol, Unanswered, shorten};
 use crate::wire::store::pipelined_request::Request;
@@ -54,6 +54,8 @@ impl Protocol for Pipeline {
 /// A connection to a node, which is made when it is first needed.
 pub(super) struct Connection {
     pub(super) channel: Channel,
+    /// The same channel, for calls that only a node of the client's ring may serve.
+    pub(super) in_ring: Channel,
     tls: Option<Tls>,
     /// Why the node refused the last pipeline, if this program has no right to open one.
     denied: Arc<Mutex<Option<Status>>>,
@@ -69,9 +71,11 @@ struct Pipelines {
 }
 
 impl Connection {
-    pub(super) fn new(address: &Address, tls: Option<&Tls>) -> Self {
+    pub(super) fn new(address: &Address, ring: RingId, tls: Option<&Tls>) -> Self {
+        let channel = channel::lazy(address, tls);
         Connection {
-            channel: channel::lazy(address, tls),
+            in_ring: channel.for_ring(ring),
+            channel,
             tls: tls.cloned(),
             denied: Arc::default(),
             pipelines: Mutex::default(),
@@ -93,7 +97,7 @@ impl Connection {
             pipelines.token = self.token();
         }
         pipelines.pipes.ask(request, || {
-            let (mut client, denied) = (store(self.channel.clone()), self.denied.clone());
+            let (mut client, denied) = (store(self.in_ring.clone()), self.denied.clone());
             Pipe::open(None, |frames| async move {
                 let opened = client.pipeline(frames).await;
                 let why = opened.as_ref().err().filter(|status| is_denied(status)).cloned();
@@ -164,7 +168,7 @@ impl Connection {
         let send = async |batch| {
             let mut request = tonic::Request::new(batch);
             request.set_timeout(timeout);
-            let mut client = store(self.channel.clone());
+            let mut client = store(self.in_ring.clone());
             channel::within(timeout, client.batch(request)).await.map(tonic::Response::into_inner)
         };
         let Some(used) = self.token() else { return send(batch).await };

@@ -8,6 +8,7 @@ use crate::core::ring::node::Address;
 use crate::wire::channel::{self, LOOPBACK_PORTS};
 use crate::wire::convert;
 use crate::wire::location::{ProbeRequest, ProbeResponse, Stage};
+use crate::wire::status::is_other_ring;
 use crate::wire::tls::{self, Tls};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -88,9 +89,10 @@ async fn scan(kind: Kind, ring_name: &str, tls: Option<&Tls>) -> (Vec<ProbeRespo
     (found, trouble)
 }
 
-/// Says why this program can't use a node, if the reason is TLS or a missing right.
+/// Says why this program can't use a node, if the reason is TLS, a missing right or another ring.
 pub(super) fn unusable(address: &Address, status: &Status) -> Option<String> {
-    let why = tls::why_failed(status).or_else(|| is_denied(status).then(|| status.message().to_owned()))?;
+    let is_refused = is_denied(status) || is_other_ring(status);
+    let why = tls::why_failed(status).or_else(|| is_refused.then(|| status.message().to_owned()))?;
     Some(format!("the node at {address} can't be used: {why}"))
 }
 

@@ -19,6 +19,8 @@
 //! If a request goes to another owner instead of the first one, the client asks that owner to coordinate the request
 //! itself. Otherwise the owner could forward it to the first one, because it may not know yet that the first one hangs.
 //!
+//! Calls name the client's ring. So if a node of another ring takes the address of a member, it refuses them.
+//!
 //! The client retries what is safe to retry, with another node first, and within the request's timeout. That is any
 //! read, and a write of which nothing was done. If the outcome of a write is unknown, the client returns
 //! [`ClientError::OutcomeUnknown`]. Sending that write again would make a second version of it, and only the caller
@@ -32,6 +34,8 @@ mod find;
 mod follow;
 mod lock;
 mod race;
+mod refresher;
+mod replacement;
 mod routes;
 mod scan;
 mod shun;
@@ -63,7 +67,8 @@ use bytes::Bytes;
 use calls::{Op, explained, retryable, unsent};
 use find::unusable;
 use race::first_good;
-use routes::{Node, Refresher, Ring, View, fetch_view};
+use refresher::Refresher;
+use routes::{Node, Ring, View, fetch_view};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -421,6 +426,7 @@ impl Client {
         let mut last = no_node();
         for node in self.ring.in_turn() {
             if let Err(status) = self.ring.must_answer(&node, self.config.timeout).await {
+                self.refresher.look_again(&self.ring);
                 last = unsent(&status, &node.address).into();
                 continue;
             }

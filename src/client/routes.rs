@@ -1,24 +1,23 @@
-//! A client's view of its ring: the layout, the connections to each node, and the refresh of the layout.
+//! A client's view of its ring: the layout, and the connections to each node.
 
 use super::calls::{made_here, timed_out_here};
 use super::connection::Connection;
 use super::race::first_good;
 use super::shun::Shun;
-use super::{ClientConfig, location};
+use super::{ClientConfig, location, replacement};
 use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::ring::layout::{Layout, Phase};
-use crate::core::ring::node::{Address, NodeId};
+use crate::core::ring::node::{Address, NodeId, RingId};
 use crate::wire::channel::Channel;
 use crate::wire::location::GetLayoutRequest;
 use crate::wire::tls::Tls;
-use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, PIPELINED_BYTES, channel, convert};
+use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, PIPELINED_BYTES, channel, convert, status};
 use arc_swap::ArcSwap;
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use tokio::task::AbortHandle;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
@@ -30,9 +29,6 @@ const TRUSTED_MS: u64 = 1_000;
 
 /// The timeout of the check whether a node is alive: more than a busy machine needs, and short for a user.
 const SIGN_OF_LIFE: Duration = Duration::from_millis(400);
-
-/// While the client avoids members that the ring reports, it asks this often whether they are back.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The memory that one permit stands for, in bytes. It is enough for a small request. When all permits are taken, the
 /// requests use up the memory that a node grants to these connections.
@@ -46,6 +42,8 @@ const WATCHES: u32 = MAX_STREAMS / 2;
 
 pub(super) struct Node {
     pub(super) address: Address,
+    /// The ring that the node has to be in.
+    pub(super) ring: RingId,
     connections: Vec<Connection>,
     next: AtomicUsize,
     /// Capacity for requests: as many permits as the node accepts on these connections at the same time. A large
@@ -64,11 +62,13 @@ pub(super) struct Node {
 }
 
 impl Node {
-    fn new(address: &Address, connections: usize, tls: Option<&Tls>) -> Self {
-        let connections: Vec<_> = (0..connections.max(1)).map(|_| Connection::new(address, tls)).collect();
+    fn new(address: &Address, ring: RingId, connections: usize, tls: Option<&Tls>) -> Self {
+        let connections: Vec<_> =
+            (0..connections.max(1)).map(|_| Connection::new(address, ring, tls)).collect();
         let permits = Semaphore::new(connections.len() * PERMITS);
         Node {
             address: address.clone(),
+            ring,
             connections,
             next: AtomicUsize::new(0),
             permits,
@@ -227,10 +227,11 @@ impl Ring {
 
     pub(super) fn node(&self, address: &Address) -> Arc<Node> {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(node) = nodes.get(address) {
+        let ring = self.routes.load().layout.ring;
+        if let Some(node) = nodes.get(address).filter(|node| node.ring == ring) {
             return node.clone();
         }
-        let node = Arc::new(Node::new(address, self.connections, self.tls.as_ref()));
+        let node = Arc::new(Node::new(address, ring, self.connections, self.tls.as_ref()));
         nodes.insert(address.clone(), node.clone());
         node
     }
@@ -240,7 +241,8 @@ impl Ring {
         let mut all = node.for_watches.lock().unwrap_or_else(PoisonError::into_inner);
         all.iter().find(|channel| Arc::strong_count(channel) <= WATCHES as usize).cloned().unwrap_or_else(
             || {
-                let new = Arc::new(channel::lazy_for_watches(&node.address, self.tls.as_ref()));
+                let new =
+                    Arc::new(channel::lazy_for_watches(&node.address, self.tls.as_ref()).for_ring(node.ring));
                 all.push(new.clone());
                 new
             },
@@ -308,9 +310,9 @@ impl Ring {
         }
     }
 
-    /// Records a failed request. The client avoids the node only if it did not answer at all.
+    /// Records a failed request. The client avoids the node only if it did not answer at all, or is in another ring.
     pub(super) fn failed(&self, node: &Node, status: &Status) {
-        if !made_here(status) {
+        if !made_here(status) && !status::is_other_ring(status) {
             return self.answered(node);
         }
         let (now, silent) = (self.elapsed_ms(), timed_out_here(status));
@@ -366,19 +368,28 @@ impl Ring {
 
     /// Updates this view from the first node whose epoch is at least `epoch`. The node sends its layout only if that is
     /// newer than `have_epoch`.
-    async fn fetch(&self, epoch: u64, have_epoch: u64) {
+    pub(super) async fn fetch(&self, epoch: u64, have_epoch: u64) {
+        let met_other_ring = &AtomicBool::new(false);
         let ask = |node: Arc<Node>| async move {
-            let learned = self.learn_from(&node, have_epoch, epoch).await;
-            let learned = learned.inspect_err(|status| self.failed(&node, status));
+            let learned = self.learn_from(&node, have_epoch, epoch).await.inspect_err(|status| {
+                self.failed(&node, status);
+                met_other_ring.fetch_or(status::is_other_ring(status), Ordering::Relaxed);
+            });
             if matches!(learned, Ok(true)) { Ok(()) } else { Err(()) }
         };
-        let _learned_or_not = first_good(self.in_turn(), ask).await;
+        if first_good(self.in_turn(), ask).await != Some(Ok(()))
+            && met_other_ring.load(Ordering::Relaxed)
+            && let Some(new) = replacement::find(&self.layout(), &self.seeds, self.tls.as_ref()).await
+        {
+            tracing::warn!(ring = %new.name, "the client's ring is gone, so it uses a new one of the same name");
+            self.routes.store(Routes::new(Arc::new(new), &[]));
+        }
     }
 
     /// Updates this view from a node. Returns `false` and changes nothing if the node's epoch is older than `least` or
     /// than the client's.
     async fn learn_from(&self, node: &Node, have_epoch: u64, least: u64) -> Result<bool, Status> {
-        let view = fetch_view(&node.channel(), have_epoch).await?;
+        let view = fetch_view(&node.connection().in_ring, have_epoch).await?;
         self.answered(node);
         let counts = view.epoch >= least.max(self.epoch());
         if counts {
@@ -396,56 +407,6 @@ impl Ring {
             let same = newer.is_none() && new.unresponsive == known.unresponsive;
             if same { known.clone() } else { new }
         });
-    }
-}
-
-/// Fetches the layout in the background. There is at most one fetch at a time, and it ends when the client is dropped.
-#[derive(Default)]
-pub(super) struct Refresher(Mutex<Option<Refresh>>);
-
-struct Refresh {
-    task: AbortHandle,
-    ended: watch::Receiver<()>,
-    began: Instant,
-}
-
-impl Refresher {
-    /// Starts to fetch a layout of at least this epoch, unless a fetch is in progress. The returned channel closes when
-    /// the fetch has ended, whether or not it succeeded.
-    ///
-    /// The layout of the current epoch is fetched again, too, because a member may have moved to another address.
-    pub(super) fn start(&self, ring: &Arc<Ring>, epoch: u64) -> watch::Receiver<()> {
-        self.begin(ring, epoch, epoch.saturating_sub(1), Duration::ZERO)
-    }
-
-    /// Asks the ring in the background which members answer, at most once per [`LOOK_AGAIN`].
-    pub(super) fn look_again(&self, ring: &Arc<Ring>) {
-        let _nobody_waits = self.begin(ring, ring.epoch(), ring.epoch(), LOOK_AGAIN);
-    }
-
-    fn begin(&self, ring: &Arc<Ring>, epoch: u64, have_epoch: u64, apart: Duration) -> watch::Receiver<()> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let does = |last: &&Refresh| !last.task.is_finished() || last.began.elapsed() < apart;
-        if let Some(last) = last.as_ref().filter(does) {
-            return last.ended.clone();
-        }
-        let (end, ended) = watch::channel(());
-        let ring = ring.clone();
-        let task = tokio::spawn(async move {
-            ring.fetch(epoch, have_epoch).await;
-            drop(end);
-        });
-        *last = Some(Refresh { task: task.abort_handle(), ended: ended.clone(), began: Instant::now() });
-        ended
-    }
-}
-
-impl Drop for Refresher {
-    fn drop(&mut self) {
-        let under_way = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if let Some(refresh) = under_way {
-            refresh.task.abort();
-        }
     }
 }
 
@@ -492,7 +453,7 @@ mod tests {
             let size = bytes + usize::from(brings) * node.found.load(Ordering::Relaxed);
             assert!(most * size <= MAX_CONNECTION_BYTES);
         };
-        let node = Node::new(&"127.0.0.1:1".parse().unwrap(), 1, None);
+        let node = Node::new(&"127.0.0.1:1".parse().unwrap(), RingId(1), 1, None);
         check(&node, PIPELINED_BYTES + 100, false, PERMITS).await;
         check(&node, MAX_VALUE_BYTES + 100, false, 31).await;
         check(&node, 100, true, 31).await;

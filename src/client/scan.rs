@@ -210,7 +210,7 @@ impl Scan<'_> {
         ring.must_answer(&node, left()).await.map_err(|status| unsent(&status, &node.address))?;
         // A scan gets its own connection. If the caller reads slowly, the node may close the connection, and that must
         // not break other requests.
-        let connection = channel::lazy(&node.address, self.client.config.tls.as_ref());
+        let connection = channel::lazy(&node.address, self.client.config.tls.as_ref()).for_ring(node.ring);
         match within(left(), store(connection).scan(request)).await {
             Ok(opened) => {
                 ring.answered(&node);

@@ -12,6 +12,7 @@ use super::secured::Caller;
 use crate::core::ring::users::Level;
 use crate::location::Location;
 use crate::location::access::Access;
+use crate::wire::ring_header;
 use crate::wire::tls::Holder;
 use crate::wire::token::{NoToken, Token};
 use tonic::codegen::http::Request;
@@ -108,10 +109,13 @@ pub(super) fn is_open(path: &str) -> bool {
 pub(super) struct Gatekeeper(pub(super) Location);
 
 impl Gatekeeper {
-    /// Says what the sender of a request may do. Fails if it may not make this call.
+    /// Says what the sender of a request may do. Fails if it may not make this call, or means another ring.
     pub(super) fn admit<B>(&self, request: &Request<B>, from: Option<&Accepted>) -> Result<Access, Status> {
         let (call, needs) = needs(is_grpc(request), request.uri().path());
         let admitted = self.judge(request, needs, from);
+        if let (Ok(_), Some(ring)) = (&admitted, request.headers().get(ring_header::NAME)) {
+            ring_header::check(ring, self.0.layout().as_deref())?;
+        }
         let origin =
             || from.and_then(|from| from.origin).map_or(String::new(), |origin| format!(" at {origin}"));
         match &admitted {

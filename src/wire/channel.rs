@@ -3,8 +3,8 @@
 use super::location::location_peer_service_client::LocationPeerServiceClient;
 use super::location::{ProbeRequest, ProbeResponse};
 use super::tls::Tls;
-use super::{MAX_MESSAGE_BYTES, MAX_STREAMS};
-use crate::core::ring::node::Address;
+use super::{MAX_MESSAGE_BYTES, MAX_STREAMS, ring_header};
+use crate::core::ring::node::{Address, RingId};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
-use tonic::codegen::http::{Request, Response, Uri};
+use tonic::codegen::http::{HeaderValue, Request, Response, Uri};
 use tonic::transport::{self, Endpoint};
 use tower::Service;
 
@@ -110,6 +110,14 @@ impl Service<Uri> for Connector {
 pub struct Channel {
     inner: transport::Channel,
     tls: Option<Tls>,
+    ring: Option<HeaderValue>,
+}
+
+impl Channel {
+    /// The same connection, for calls that a node of another ring has to refuse.
+    pub fn for_ring(&self, ring: RingId) -> Channel {
+        Channel { ring: ring.to_string().parse().ok(), ..self.clone() }
+    }
 }
 
 impl Service<Request<Body>> for Channel {
@@ -124,6 +132,9 @@ impl Service<Request<Body>> for Channel {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(token) = self.tls.as_ref().and_then(Tls::authorization) {
             request.headers_mut().insert(AUTHORIZATION, token);
+        }
+        if let Some(ring) = &self.ring {
+            request.headers_mut().insert(ring_header::NAME, ring.clone());
         }
         self.inner.call(request)
     }
@@ -157,7 +168,7 @@ fn with_windows(of_stream: u32, of_all: u32, address: &Address, tls: Option<&Tls
         (None, None) => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
         (connect, tls) => endpoint.connect_with_connector_lazy(Connector { connect, tls }),
     };
-    Channel { inner, tls }
+    Channel { inner, tls, ring: None }
 }
 
 /// Cancels a call after `time`.

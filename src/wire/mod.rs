@@ -28,6 +28,7 @@ pub mod budget;
 pub mod channel;
 pub mod convert;
 pub mod pipe;
+pub mod ring_header;
 pub mod status;
 pub mod tls;
 pub mod token;

@@ -25,6 +25,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 const OUTCOME_UNKNOWN: &str = "OUTCOME_UNKNOWN";
 const CONDITION_NOT_MET: &str = "CONDITION_NOT_MET";
+const OTHER_RING: &str = "OTHER_RING";
 
 /// The metadata of [`CONDITION_NOT_MET`] that has the version of the current value.
 const VERSION: &str = "version";
@@ -44,6 +45,14 @@ pub fn unavailable(message: impl Into<String>) -> Status {
 /// Nothing was done, because the node is overloaded or has no space. The client can retry later.
 pub fn exhausted(message: impl Into<String>) -> Status {
     nothing(Code::ResourceExhausted, message.into())
+}
+
+/// Nothing was done, because the call is for another ring than that of this layout. The client can try another node.
+pub fn other_ring(layout: &Layout) -> Status {
+    let mut details = ErrorDetails::with_retry_info(Some(RETRY_DELAY));
+    details.set_error_info(OTHER_RING, "thrifty", HashMap::new());
+    let message = format!("the node belongs to another ring, {:.8}, named {}", layout.ring, layout.name);
+    Status::with_error_details(Code::Unavailable, message, details)
 }
 
 /// The outcome is unknown: the request may have been done or not.
@@ -106,6 +115,11 @@ pub fn of_failure(failure: Failure) -> Status {
 /// Whether the server said that the outcome is unknown.
 pub fn outcome_unknown(status: &Status) -> bool {
     status.get_details_error_info().is_some_and(|info| info.reason == OUTCOME_UNKNOWN)
+}
+
+/// Whether the server said that it belongs to another ring.
+pub fn is_other_ring(status: &Status) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.reason == OTHER_RING)
 }
 
 /// Whether the server said that nothing was done.

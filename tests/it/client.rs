@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use std::net::TcpListener;
 use std::pin::pin;
 use std::time::{Duration, Instant};
-use thrifty::client::{Client, ClientConfig, ClientError};
+use thrifty::client::{Client, ClientConfig, ClientError, Done, Item, ScanOptions};
 use thrifty::wire::location::GetLayoutRequest;
 
 /// Some keys whose first coordinator is this node.
@@ -163,4 +163,52 @@ fn connecting_waits_for_a_busy_node() {
     assert!(!connecting.is_finished());
     node.signal(Signal::CONT);
     rig.wait(connecting).unwrap().unwrap();
+}
+
+#[test]
+fn client_avoids_another_ring_at_the_address_of_a_member() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_in_memory(&[]);
+    let [client, scans, batches] = [(); 3].map(|()| rig.client(&addresses(&nodes)));
+    let (ring, keys) = (client.layout().ring, keys_of(&client, &nodes[0], 20));
+    rig.wait(client.put(keys[0].clone(), "old")).unwrap();
+    nodes[0].kill();
+    let other = [rig.node("other", &nodes[0].address(), &["--memory", "--bootstrap"])];
+    rig.settled(&other);
+
+    for key in &keys {
+        rig.wait(client.put(key.clone(), "new")).unwrap();
+    }
+    assert_eq!(count_keys(&rig, &rig.client(&addresses(&other))), 0, "writes went to the other ring");
+    let found = rig.wait(batches.batch(vec![Item::Get(keys[0].clone().into())]));
+    assert!(matches!(found[..], [Ok(Done::Got(Some(_)))]), "{found:?}");
+    // Scans go to the members in turn.
+    for _ in &nodes {
+        assert_eq!(count_keys(&rig, &scans), keys.len());
+    }
+    assert_eq!(client.layout().ring, ring);
+}
+
+#[test]
+fn client_moves_to_a_new_ring_only_when_its_own_is_gone() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(2);
+    let client = rig.client(&addresses(&nodes));
+    let config = ClientConfig { timeout: Duration::from_secs(4), ..ClientConfig::default() };
+    let impatient = rig.client_with(&addresses(&nodes), config);
+    nodes[1].signal(Signal::STOP);
+    nodes[0].kill();
+    let new = [rig.node("new", &nodes[0].address(), &["--memory", "--bootstrap"])];
+    rig.settled(&new);
+    let refused = rig.wait(impatient.get("a")).unwrap_err();
+    assert!(matches!(refused, ClientError::Unavailable(_)), "{refused:?}");
+
+    nodes[1].kill();
+    rig.wait(client.put("a", "apple")).unwrap();
+    assert_eq!(client.layout().ring, rig.layout(&new[0].address()).unwrap().ring);
+}
+
+fn count_keys(rig: &Rig, client: &Client) -> usize {
+    let mut scan = client.scan(ScanOptions::default());
+    std::iter::from_fn(|| rig.wait(scan.next())).map(Result::unwrap).count()
 }

@@ -1,7 +1,8 @@
 //! The gRPC call of a watch. When it fails, the next node gets it, with the last marker.
 
 use crate::client::calls::{explained, unsent};
-use crate::client::routes::{Node, Refresher, Ring};
+use crate::client::refresher::Refresher;
+use crate::client::routes::{Node, Ring};
 use crate::client::{Client, ClientConfig, ClientError, store};
 use crate::core::ring::node::Address;
 use crate::wire::channel::{Channel, within};

@@ -105,6 +105,11 @@ impl Layout {
         self.former.contains(&ring)
     }
 
+    /// Whether this layout's ring is `ring`, or [succeeds](Layout::succeeds) it.
+    pub fn continues(&self, ring: RingId) -> bool {
+        self.ring == ring || self.succeeds(ring)
+    }
+
     /// Whether a member of this ring moves to the ring of `successor`, which came from it by a forced removal. It does
     /// not while this ring has a majority: the removal was a mistake then, and moving would lose writes that were
     /// acknowledged here.

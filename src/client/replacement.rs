@@ -1,0 +1,32 @@
+//! Finds out whether a new ring has replaced that of a client, as after a restart of nodes that keep nothing on disk.
+//!
+//! The client then continues with the new ring, as it would after its own restart. It doesn't while a member of the old
+//! ring may be running, because other clients would go on using that one.
+
+use super::routes::fetch_view;
+use crate::core::ring::layout::Layout;
+use crate::core::ring::node::Address;
+use crate::wire::channel;
+use crate::wire::tls::Tls;
+use futures_util::future::try_join_all;
+
+/// The old ring has a node at an address, or may have one that hangs.
+struct MayRun;
+
+/// The layout of a ring with the same name at one of the seeds, if the old ring is gone.
+pub(super) async fn find(old: &Layout, seeds: &[Address], tls: Option<&Tls>) -> Option<Layout> {
+    let addresses = seeds.iter().chain(old.members.iter().map(|member| &member.address));
+    let found = try_join_all(addresses.map(|address| other_ring_at(address, old, tls))).await.ok()?;
+    found.into_iter().take(seeds.len()).flatten().find(|new| new.name == old.name && new.kind == old.kind)
+}
+
+async fn other_ring_at(address: &Address, old: &Layout, tls: Option<&Tls>) -> Result<Option<Layout>, MayRun> {
+    if !channel::accepts(address).await {
+        return Ok(None);
+    }
+    match fetch_view(&channel::lazy(address, tls), 0).await.map(|view| view.layout) {
+        // A node that has missed a forced removal still has a former id of the old ring.
+        Ok(Some(layout)) if !layout.continues(old.ring) && !old.succeeds(layout.ring) => Ok(Some(layout)),
+        _ => Err(MayRun),
+    }
+}
