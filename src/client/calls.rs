@@ -188,12 +188,7 @@ impl Routed for BatchRequest {
 impl Client {
     /// Sends a request to the key's coordinators in turn, then to other nodes, as long as a retry is safe and there is
     /// time.
-    pub(super) async fn call<Q: Routed>(
-        &self,
-        key: &[u8],
-        op: Op,
-        mut message: Q,
-    ) -> Result<Q::Answer, Status> {
+    pub(super) async fn call<Q: Routed>(&self, key: &[u8], op: Op, message: Q) -> Result<Q::Answer, Status> {
         message.check()?;
         let deadline = Instant::now() + self.config.timeout;
         if message.is_conditional() {
@@ -203,9 +198,9 @@ impl Client {
             true => self.ring.any(self.turn.fetch_add(1, Ordering::Relaxed)),
             false => self.ring.coordinator(key),
         };
-        if !self.ring.may_ask(&first) {
+        let bypasses = !self.ring.may_ask(&first);
+        if bypasses {
             self.refresher.look_again(&self.ring);
-            message.coordinate_here();
             first = self.ring.another(key, std::slice::from_ref(&first.address)).unwrap_or(first);
         }
         // A read leaves a quarter of its time for other nodes, in case this one hangs. A node that is only overloaded
@@ -214,10 +209,12 @@ impl Client {
             Op::Read => self.config.timeout * 3 / 4,
             Op::Write => self.config.timeout,
         };
-        match self.ask(&first, op, &message, time_limit).await {
+        match self.ask(&first, op, self.addressed(&message, key, &first, bypasses), time_limit).await {
             Ok(answer) => Ok(answer),
             Err(Failure { status, next: Next::Nothing, .. }) => Err(status),
-            Err(failed) => Box::pin(self.call_again(key, op, message, deadline, (&first, failed))).await,
+            Err(failed) => {
+                Box::pin(self.call_again(key, op, message, deadline, bypasses, (&first, failed))).await
+            }
         }
     }
 
@@ -227,8 +224,9 @@ impl Client {
         &self,
         key: &[u8],
         op: Op,
-        mut message: Q,
+        message: Q,
         deadline: Instant,
+        mut bypasses: bool,
         (first, mut last): (&Node, Failure),
     ) -> Result<Q::Answer, Status> {
         let mut tried = vec![first.address.clone()];
@@ -253,13 +251,12 @@ impl Client {
                 return Err(last.status);
             }
             let Some(node) = self.ring.another(key, &tried) else { return Err(last.status) };
-            if last.silent {
-                message.coordinate_here();
-            }
-            let failure = match self.ask(&node, op, &message, left).await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
-            };
+            bypasses |= last.silent;
+            let failure =
+                match self.ask(&node, op, self.addressed(&message, key, &node, bypasses), left).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(failure) => failure,
+                };
             next = failure.next;
             if next == Next::Nothing {
                 return Err(failure.status);
@@ -272,6 +269,19 @@ impl Client {
         }
     }
 
+    /// A copy of a request for one node. If the client `bypasses` a node that doesn't answer, it asks an owner to
+    /// coordinate.
+    ///
+    /// It never asks that of another address, which may be a load balancer or a port mapping. Behind those, each client
+    /// would choose another coordinator for a key, and their writes would abort each other.
+    fn addressed<Q: Routed>(&self, message: &Q, key: &[u8], node: &Node, bypasses: bool) -> Q {
+        let mut message = message.clone();
+        if bypasses && self.ring.owners(key).contains(&node.address) {
+            message.coordinate_here();
+        }
+        message
+    }
+
     /// Sends a request to one node and waits for its answer.
     ///
     /// First it makes sure that the node is alive, and waits until a connection has capacity. The request then carries
@@ -280,7 +290,7 @@ impl Client {
         &self,
         node: &Node,
         op: Op,
-        message: &Q,
+        message: Q,
         time_limit: Duration,
     ) -> Result<Q::Answer, Failure> {
         let end = Instant::now() + time_limit;
@@ -295,7 +305,7 @@ impl Client {
             return Err(Failure { status: status::exhausted(text), next: Next::Nothing, silent: false });
         };
         let left = end.saturating_duration_since(Instant::now());
-        let answer = message.clone().send(connection, left).await;
+        let answer = message.send(connection, left).await;
         if op == Op::Read && !answer.as_ref().is_err_and(made_here) {
             node.brought(answer.as_ref().map_or(0, Message::encoded_len));
         }
@@ -452,6 +462,21 @@ mod tests {
         let failed = client.put("a", "b").await.unwrap_err();
         assert!(matches!(failed, ClientError::Exhausted(_)), "nothing was done: {failed:?}");
         assert!(node.accept().is_err(), "the client has not connected");
+    }
+
+    #[tokio::test]
+    async fn a_load_balancer_is_not_asked_to_coordinate() {
+        let (balancer, config): (Address, _) = ("127.0.0.1:7".parse().unwrap(), ClientConfig::default());
+        let ring = Arc::new(Ring::new(vec![balancer.clone()], &config, ring_of(3, 3, 4), &[]));
+        let client = Client { config, ring, refresher: Arc::default(), turn: Default::default() };
+        let coordinates = |address, bypasses| {
+            let put = client.addressed(&PutRequest::default(), b"a", &client.ring.node(address), bypasses);
+            put.options.is_some_and(|options| options.coordinate_here)
+        };
+        let second = &client.ring.owners(b"a")[1];
+        assert!(coordinates(second, true));
+        assert!(!coordinates(second, false));
+        assert!(!coordinates(&balancer, true));
     }
 
     #[test]

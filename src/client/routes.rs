@@ -272,12 +272,16 @@ impl Ring {
         routes.nodes[at].get_or_init(|| self.node(&routes.layout.members[at].address)).clone()
     }
 
-    /// The addresses to try for a key: its coordinators, then all other nodes.
-    fn route(&self, key: &[u8]) -> Vec<Address> {
+    /// The addresses of the owners that may coordinate requests for a key, the best one first.
+    pub(super) fn owners(&self, key: &[u8]) -> Vec<Address> {
         let layout = self.layout();
         let owners = layout.coordinators(layout.segment(key)).into_iter();
-        let mut all: Vec<Address> =
-            owners.filter_map(|id| layout.member(id)).map(|m| m.address.clone()).collect();
+        owners.filter_map(|id| layout.member(id)).map(|m| m.address.clone()).collect()
+    }
+
+    /// The addresses to try for a key: its owners, then all other nodes.
+    fn route(&self, key: &[u8]) -> Vec<Address> {
+        let mut all = self.owners(key);
         for address in self.addresses() {
             if !all.contains(&address) {
                 all.push(address);
