@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from rings import Ring, storectl
+from rings import TIMEOUT, Ring, storectl, value, wait_until
 
 from thrifty import DeniedError, NoNodeError
 
@@ -27,11 +27,12 @@ def test_only_a_certificate_of_the_ring_works(ring: Ring, certs: Path, monkeypat
     assert [found.text for found in client.scan()] == ["apple"]
 
 
-def test_user_has_its_rights_until_it_is_removed(ring: Ring, certs: Path) -> None:
-    def user(*arguments: str | Path) -> None:
-        storectl("--peer", ring.peers[0], "--tls", certs / "admin", "user", *arguments)
+def user(ring: Ring, certs: Path, *arguments: str | Path) -> None:
+    storectl("--peer", ring.peers[0], "--tls", certs / "admin", "user", *arguments)
 
-    user("add", "jobs", "--right", "write", "--prefix", "jobs/", "--save", certs / "jobs")
+
+def test_user_has_its_rights_until_it_is_removed(ring: Ring, certs: Path) -> None:
+    user(ring, certs, "add", "jobs", "--right", "write", "--prefix", "jobs/", "--save", certs / "jobs")
     client = ring.client(tls=certs / "jobs")
     watch = client.watch("jobs/1")
     assert next(watch).type == "reset"
@@ -41,12 +42,23 @@ def test_user_has_its_rights_until_it_is_removed(ring: Ring, certs: Path) -> Non
         next(client.watch("a"))
 
     for _ in range(2):  # The second new token ends the first one.
-        user("token", "jobs", "--save", certs / "jobs")
+        user(ring, certs, "token", "jobs", "--save", certs / "jobs")
     client.put("jobs/1", "waiting")
     assert next(event.found for event in watch if event.type == "put").text == "waiting"
 
-    user("rm", "jobs")
+    user(ring, certs, "rm", "jobs")
     with pytest.raises(DeniedError):
         client.put("jobs/1", "done")
     with pytest.raises(DeniedError):
         list(watch)
+
+
+def test_idle_client_follows_its_token(ring: Ring, certs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("thrifty._core.ring.REFRESH_INTERVAL", TIMEOUT)  # So the next request causes the next ping.
+    user(ring, certs, "add", "jobs", "--right", "write", "--save", certs / "jobs")
+    client = ring.client(tls=certs / "jobs")
+    client.put("a", "apple")
+    for _ in range(2):
+        user(ring, certs, "token", "jobs", "--save", certs / "jobs")
+    wait_until(lambda: not client._ring._nodes[ring.peers[0]].is_alive)
+    assert value(client, "a") == b"apple"

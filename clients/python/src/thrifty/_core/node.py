@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import grpc
 
-from .._errors import ThriftyError
+from .._errors import DeniedError, ThriftyError
 from ..location.v1 import location_pb2 as pb
 from .connection import Connection
 from .pipeline import Pipeline
@@ -72,8 +72,9 @@ class Node:
     async def _check(self) -> None:
         try:
             if self._link and self.pipeline.is_open:
-                await self._ping(*self._link)
-            else:
+                with suppress(DeniedError):  # The folder may have a newer token, which a new connection reads.
+                    await self._ping(*self._link)
+            if not (self._link and self.pipeline.is_open):
                 await self._connect()
             self.failure = None
         except ThriftyError as error:
