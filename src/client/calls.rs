@@ -252,11 +252,11 @@ impl Client {
             }
             let Some(node) = self.ring.another(key, &tried) else { return Err(last.status) };
             bypasses |= last.silent;
-            let failure =
-                match self.ask(&node, op, self.addressed(&message, key, &node, bypasses), left).await {
-                    Ok(answer) => return Ok(answer),
-                    Err(failure) => failure,
-                };
+            let addressed = self.addressed(&message, key, &node, bypasses);
+            let failure = match self.ask(&node, op, addressed, left).await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => failure,
+            };
             next = failure.next;
             if next == Next::Nothing {
                 return Err(failure.status);

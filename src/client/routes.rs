@@ -371,7 +371,7 @@ impl Ring {
     }
 
     /// Updates this view from the first node whose epoch is at least `epoch`. The node sends its layout only if that is
-    /// newer than `have_epoch`.
+    /// newer than `have_epoch`. If only nodes of other rings answer, this looks for a [`replacement`].
     pub(super) async fn fetch(&self, epoch: u64, have_epoch: u64) {
         let met_other_ring = &AtomicBool::new(false);
         let ask = |node: Arc<Node>| async move {

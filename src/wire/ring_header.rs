@@ -1,6 +1,6 @@
 //! The header by which a call names the ring that it is meant for.
 //!
-//! A node of another ring may take over the address of a member, and gRPC reconnects without telling its caller. Without
+//! A node of another ring may take the address of a member, and gRPC reconnects without telling its caller. Without
 //! this header, that node would acknowledge writes that the client's ring never gets. Nodes of version 0.1.0 ignore it.
 
 use super::status;
