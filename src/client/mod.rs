@@ -19,7 +19,7 @@
 //! If a request goes to another owner instead of the first one, the client asks that owner to coordinate the request
 //! itself. Otherwise the owner could forward it to the first one, because it may not know yet that the first one hangs.
 //!
-//! Calls name the client's ring. So if a node of another ring takes the address of a member, it refuses them.
+//! Requests for keys name the client's ring. A node of another ring at a member's address refuses them.
 //!
 //! The client retries what is safe to retry, with another node first, and within the request's timeout. That is any
 //! read, and a write of which nothing was done. If the outcome of a write is unknown, the client returns

@@ -1,7 +1,7 @@
 //! Finds out whether a new ring has replaced that of a client, as after a restart of nodes that keep nothing on disk.
 //!
 //! The client then continues with the new ring, as it would after its own restart. It doesn't while a member of the old
-//! ring may be running, because other clients would go on using that one.
+//! ring accepts connections, because other clients may still use that ring. A member behind a partition looks gone.
 
 use super::routes::fetch_view;
 use crate::core::ring::layout::Layout;

@@ -23,7 +23,7 @@ pub fn check(value: &HeaderValue, layout: Option<&Layout>) -> Result<(), Status>
     match layout {
         Some(layout) if layout.continues(ring) => Ok(()),
         Some(layout) => Err(status::other_ring(layout)),
-        // A stream could outlast the node's entry into another ring.
+        // The node may join another ring while a stream is still open.
         None => Err(status::unavailable("this node is not yet part of a ring")),
     }
 }
