@@ -220,14 +220,18 @@ impl Action {
         }
     }
 
-    /// The reply for a key with this record, and the change to make, if any. The record is not expired.
+    /// The reply for a key with this record, and the change to make, if any. The key's coordinator has found that the
+    /// record has not expired, and that counts even if `time` is later.
     pub(super) fn judge(
         &self,
         key: &Bytes,
         there: Option<&Record>,
         time: Time,
     ) -> Result<(Reply, Option<Edit>), String> {
-        let now_ms = time.now_ms;
+        let last_ms =
+            there.and_then(|record| record.expires_at_ms).map_or(u64::MAX, |at| at.saturating_sub(1));
+        let now_ms = time.now_ms.min(last_ms);
+        let time = Time { now_ms, ..time };
         let bytes = || there.and_then(|record| record.value.clone()).unwrap_or_default();
         let only_reply = |reply| Ok((reply, None));
         match self {
@@ -383,9 +387,9 @@ impl Contents {
         let (reply, edit) = action.judge(key, self.record.as_ref(), self.time)?;
         if let Some(edit) = edit {
             let change = Change { condition: None, edit };
-            // The action has found out that the change is possible.
-            let next = change.apply(self.record.as_ref(), Version::ABSENT, self.time).ok();
-            self.record = next.filter(|next| next.visible(self.time.now_ms).is_some());
+            let next = change.apply(self.record.as_ref(), Version::ABSENT, self.time);
+            let next = next.map_err(|why| format!("ERR an internal error on this node: {why:?}"))?;
+            self.record = next.visible(self.time.now_ms).is_some().then_some(next);
             self.has_changed = true;
         }
         Ok(reply)
@@ -576,5 +580,21 @@ mod tests {
         assert_eq!(after(&both, None).1, None);
         let reads = Action::All(vec![Action::Get, Action::Exists]);
         assert_eq!(reads.judge(&Bytes::new(), None, NOW).unwrap().1, None, "nothing to write");
+    }
+
+    #[test]
+    fn a_value_that_its_coordinator_has_found_is_there_for_the_whole_command() {
+        let there = record("7", Some(NOW.now_ms - 50));
+        let edit = |action| Action::All(vec![action]).judge(&Bytes::new(), Some(&there), NOW).unwrap().1;
+        let written = |action| match edit(action) {
+            Some(Edit::Put { value, ttl, .. }) => (value, ttl.and_then(Ttl::ends_at_ms)),
+            other => panic!("{other:?}"),
+        };
+        let minute = Expiry::After(Ttl::from_ms(60_000).unwrap());
+        assert_eq!(written(Action::Expire(minute, None)), ("7".into(), Some(NOW.latest_ms + 60_000)));
+        assert_eq!(written(Action::Expire(Expiry::Never, None)), ("7".into(), None));
+        assert_eq!(written(Action::Increment(1)), ("8".into(), there.expires_at_ms));
+        assert_eq!(written(Action::Append("x".into())), ("7x".into(), there.expires_at_ms));
+        assert_eq!(after(&Action::TimeLeft(1), Some(&there)).0, Reply::Integer(1));
     }
 }
