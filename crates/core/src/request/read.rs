@@ -195,12 +195,17 @@ impl Read {
         due
     }
 
-    /// Whether locks have made a quorum impossible for too long.
+    /// Whether locks have prevented a quorum for too long. If the owners that answer are enough to unlock the key, the
+    /// read doesn't wait for the others: one of those may be the coordinator that died.
     fn is_kept_out(&self, now: Moment) -> bool {
-        let is_free = |id| !matches!(self.answers.of(id), Some(Holding::Locked(..)));
-        self.consistency != Consistency::One
-            && self.locks.is_some_and(|locks| !locks.may_end(now))
-            && !all_meet(self.answers.sets(), self.consistency, is_free)
+        if self.consistency == Consistency::One || self.locks.is_none_or(|locks| locks.may_end(now)) {
+            return false;
+        }
+        let is_locked = |id| matches!(self.answers.of(id), Some(Holding::Locked(..)));
+        let is_free = |id| matches!(self.answers.of(id), Some(Holding::Version(_)));
+        let are_enough = |are: &dyn Fn(NodeId) -> bool| all_meet(self.answers.sets(), self.consistency, are);
+        !are_enough(&|id| !is_locked(id))
+            || (are_enough(&|id| is_free(id) || is_locked(id)) && !are_enough(&is_free))
     }
 
     /// The newest version found so far, even if its owner does not answer any more.

@@ -65,6 +65,30 @@ fn a_locked_copy_does_not_count() {
 }
 
 #[test]
+fn a_read_does_not_wait_for_the_dead_coordinator_whose_lock_one_owner_has() {
+    let ring = ring_of(3, 3, 4);
+    let [me, other, _dead] = ring.coordinators(S)[..] else { panic!() };
+    let (free, locked) = (record(5), record(5).with_lock(Some(version(9))));
+    let ended = |copies: &[(NodeId, &Record)]| {
+        let (mut read, _) = start(&ring, Consistency::Quorum, true);
+        for now in (0..4).map(|round| RETRY * round) {
+            read.tick(now, &mut Vec::new());
+            for (id, copy) in copies {
+                read.answered(*id, ring.epoch, Answer::Record(Some((*copy).clone())), now, &mut Vec::new());
+            }
+        }
+        read.outcome().cloned()
+    };
+    assert_eq!(ended(&[(me, &locked), (other, &free)]), Some(Outcome::Locked));
+    assert_eq!(ended(&[(me, &free), (other, &locked)]), Some(Outcome::Locked));
+    assert_eq!(
+        ended(&[(me, &locked)]),
+        None,
+        "one owner can't unlock the key, and may still serve it at ONE"
+    );
+}
+
+#[test]
 fn a_key_is_absent_if_a_quorum_says_so() {
     let ring = ring_of(3, 3, 4);
     let (mut read, asked) = start(&ring, Consistency::Quorum, false);
