@@ -1,6 +1,8 @@
 //! Deleted and expired records don't take space for ever, and they never come back.
 
 use crate::rig::{Node, Rig, addresses, until};
+use futures_util::future::join_all;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig, PutOptions};
 use thrifty::core::record::ttl::Ttl;
@@ -41,9 +43,28 @@ fn write(rig: &Rig, client: &Client, name: &str, count: usize) {
     });
 }
 
-/// Retries a delete, because a request that runs when a collection starts may fail.
-async fn delete(client: &Client, key: &str) {
-    while client.delete(key.to_owned()).await.is_err() {}
+#[test]
+fn no_request_fails_while_the_ring_collects() {
+    let rig = Rig::new();
+    let nodes = ring_of_three(&rig);
+    let (client, peer) = (alone(&rig, &nodes), nodes[0].address());
+    let (first, stops) = (rig.layout(&peer).unwrap().epoch, AtomicBool::new(false));
+    let work = async |worker: usize| {
+        for round in (1..).take_while(|_| !stops.load(Ordering::Relaxed)) {
+            let key = format!("{worker} {round}");
+            client.put(key.clone(), "value").await.unwrap();
+            assert_eq!(client.increment(format!("count {worker}"), 1, None).await.unwrap(), round);
+            client.delete(key).await.unwrap();
+        }
+    };
+    std::thread::scope(|scope| {
+        let working = scope.spawn(|| rig.wait(join_all((0..8).map(work))));
+        let has_collected = || rig.layout(&peer).is_some_and(|layout| layout.collected >= first + 3);
+        until("the ring has collected three times", || {
+            (working.is_finished() || has_collected()).then_some(())
+        });
+        stops.store(true, Ordering::Relaxed);
+    });
 }
 
 #[test]
@@ -59,10 +80,10 @@ fn deleted_and_expired_records_are_collected_and_others_kept() {
         for at in 0..50 {
             let options = PutOptions { ttl, ..PutOptions::default() };
             let key = format!("expired {at}");
-            while client.put_with(key.clone(), "value", options.clone()).await.is_err() {}
+            client.put_with(key, "value", options).await.unwrap();
         }
         for at in 0..100 {
-            delete(&client, &format!("deleted {at}")).await;
+            client.delete(format!("deleted {at}")).await.unwrap();
         }
     });
     for node in &nodes {
@@ -96,7 +117,7 @@ fn nothing_is_collected_while_a_member_is_down() {
     rig.sees_down(&peer, &gone);
     rig.wait(async {
         for at in 0..100 {
-            delete(&client, &format!("deleted {at}")).await;
+            client.delete(format!("deleted {at}")).await.unwrap();
         }
     });
     // Collection must wait until the node is removed. That takes several times as long as a collection.

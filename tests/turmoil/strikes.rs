@@ -1,6 +1,6 @@
 //! The faults that strike the hosts, one after the other, and the phases of a seed's run.
 
-use crate::ring::{COLLECTING, Ring, name};
+use crate::ring::{Ring, name};
 use crate::rng::Rng;
 use crate::{Counts, UNPOISONED, load};
 use std::rc::Rc;
@@ -298,18 +298,11 @@ pub(crate) fn all_stopped_in_turn() -> Result<(), String> {
             run.rest()?;
         }
         let count = |run: &Run<'_>, what| run.ring.counts().get(what).copied();
-        loop {
-            run.rest()?;
-            let [unknown, collecting] = [load::UNKNOWN, COLLECTING].map(|what| count(&run, what));
-            run.pass(5_000)?;
-            // A collecting layout ends the writes in progress with unknown outcomes. It tells nothing about the nodes.
-            if count(&run, COLLECTING) != collecting {
-                continue;
-            }
-            if count(&run, load::UNKNOWN) != unknown {
-                return Err("writes have unknown outcomes, although the faults have ended".into());
-            }
-            break;
+        run.rest()?;
+        let unknown = count(&run, load::UNKNOWN);
+        run.pass(5_000)?;
+        if count(&run, load::UNKNOWN) != unknown {
+            return Err("writes have unknown outcomes, although the faults have ended".into());
         }
         run.ring.over.set(true);
         run.ring.agreed.set(true);

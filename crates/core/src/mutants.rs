@@ -90,7 +90,7 @@ pub enum Mutant {
     LeftoversMerged,
     /// A page that was pulled at an older epoch is merged.
     LatePagesMerged,
-    /// A write that began before a collecting layout is sent again at it.
+    /// An owner confirms a tombstone while it coordinates an older write, which it sends again after the collection.
     LateAfterCollection,
     /// A tombstone is collected although one owner does not hold it.
     CollectedUnconfirmed,

@@ -250,7 +250,7 @@ impl Store {
         let record = change.apply(None, version, time).map_err(|why| unmet(why, None, time.now_ms))?;
         let mut out = Vec::with_capacity(4);
         let liveness = |id| self.location().liveness(id);
-        let write = Write::start(layout, segment, record, terms, &liveness, &mut out);
+        let write = Write::start(self.0.me, layout, segment, record, terms, &liveness, &mut out);
         let write = self.drive(key, write, out, terms.deadline).await;
         Ok(Coordinated::of_write(&write, version))
     }

@@ -69,7 +69,7 @@ impl Store {
                 whom()
             ))),
             Outcome::Collected => {
-                Err(StoreError::Aborted(format!("the ring collected deleted keys meanwhile ({})", whom())))
+                Err(StoreError::Aborted(format!("the key has moved to other owners meanwhile ({})", whom())))
             }
             Outcome::TimedOut => Err(StoreError::TimedOut(match full.is_empty() {
                 true => format!("too few owners answered in time ({})", whom()),

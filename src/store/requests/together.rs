@@ -298,7 +298,7 @@ impl Store {
         if let Operation::Change(change) = &part.request.operation {
             let version = versions.next()?;
             let record = change.apply(None, version, time).ok()?;
-            let write = Write::start(layout, segment, record, terms, &liveness, actions);
+            let write = Write::start(self.0.me, layout, segment, record, terms, &liveness, actions);
             return Some(Plain::Write(Box::new(write), version));
         }
         Some(Plain::Read(Box::new(Read::start(self.0.me, layout, segment, terms, now, &liveness, actions))))

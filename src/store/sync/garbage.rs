@@ -5,7 +5,9 @@
 //! questions.
 
 use crate::core::record::Record;
-use crate::core::replica::collection::{CollectionResult, CollectionTask, Collector, DeadKeys, Found};
+use crate::core::replica::collection::{
+    CollectionResult, CollectionTask, Collector, DeadKeys, Found, unless_written,
+};
 use crate::core::ring::layout::{Layout, Phase};
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::{Epoch, Segment};
@@ -237,7 +239,9 @@ impl Store {
     ) -> Result<Vec<bool>, StoreError> {
         let now = self.saved_time().await?;
         self.blocking(move |store| {
-            store.replica()?.confirm(epoch, segment, &dead, now).map_err(|refusal| store.refused(&refusal))
+            let held = store.replica()?.confirm(epoch, segment, &dead, now);
+            let held = held.map_err(|refusal| store.refused(&refusal))?;
+            Ok(unless_written(&dead, held, |key| store.0.key_turns.is_written(key)))
         })
         .await
     }
@@ -291,6 +295,22 @@ mod tests {
         let what = found.wait_for(|(_, found)| *found != Found::Nothing).await.unwrap().1;
         assert_eq!(what, Found::All);
         assert!((every / 10..every / 5).contains(&began.elapsed()), "after {:?}", began.elapsed());
+    }
+
+    #[tokio::test]
+    async fn a_node_confirms_no_tombstone_of_a_key_that_it_is_writing() {
+        let ring = ring_of(1, 1, 4);
+        let store = member_of(ring.clone()).await;
+        let (key, segment) = (Bytes::from("k"), ring.segment(b"k"));
+        let version = Version { hlc: at_ms(1), node: 2 };
+        let page =
+            SnapshotPage { records: vec![(key.clone(), Record::tombstone(version))], next: None, clock: 0 };
+        store.replica().unwrap().absorb(ring.epoch, ring.slot(NodeId(1), segment).unwrap(), page).unwrap();
+        let confirm = || store.confirm_garbage(ring.epoch, segment, vec![(key.clone(), version)]);
+        let writing = store.0.key_turns.write(&key).await.unwrap();
+        assert_eq!(confirm().await.unwrap(), [false]);
+        drop(writing);
+        assert_eq!(confirm().await.unwrap(), [true]);
     }
 
     #[tokio::test]

@@ -2,11 +2,15 @@
 //!
 //! A tombstone protects against older values of its key, which may still be in a message or on some node. It may be
 //! dropped once no older value can appear any more. This is what a *collecting* layout is for. It is Stable and has the
-//! same table as the layout before it, but it separates old requests from new ones:
+//! same table as the layout before it. Replicas refuse messages of earlier epochs there, as at every new layout.
 //!
-//! - Coordinators do not send writes again that began before it
-//!   ([`Machine::installed`](crate::request::machine::Machine::installed)).
-//! - Replicas refuse messages of earlier epochs, as at every new layout.
+//! A coordinator sends a write again at each new layout, which could bring an older value past this fence. Two rules
+//! prevent that, and neither delays or fails a write on a ring that doesn't change:
+//!
+//! - An owner confirms no tombstone of a key while it coordinates a write of that key ([`unless_written`]). A write that
+//!   it begins later is newer than the tombstone.
+//! - A coordinator that has lost the key is not asked to confirm. So it doesn't send a write again that began before a
+//!   collecting layout ([`Outcome::Collected`](crate::request::machine::Outcome::Collected)).
 //!
 //! A tombstone is dropped only under two conditions:
 //!
@@ -23,6 +27,7 @@
 //!
 //! [`Collector`] is the state machine of one node for this: requests go out, answers come in.
 
+use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
 use crate::ring::layout::{Cell, Layout, Phase};
 use crate::ring::node::NodeId;
@@ -44,6 +49,13 @@ const TRIES: usize = 10;
 
 /// Records of one segment that are deleted or have expired, by key and version.
 pub type DeadKeys = Vec<(Bytes, Version)>;
+
+/// Withdraws what a replica has just [confirmed](crate::replica::Replica::confirm) for the keys of which its node
+/// coordinates a write now. That write may be older than the record, and may be sent again.
+pub fn unless_written(dead: &DeadKeys, held: Vec<bool>, is_written: impl Fn(&Bytes) -> bool) -> Vec<bool> {
+    let is_free = |key| !is_written(key) || planted(Mutant::LateAfterCollection);
+    dead.iter().zip(held).map(|((key, _), held)| held && is_free(key)).collect()
+}
 
 impl Layout {
     /// The collecting layout that may follow this Stable one.

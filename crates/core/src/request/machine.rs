@@ -120,9 +120,8 @@ pub enum Outcome<T> {
     NoSpace,
     /// A quorum became impossible, or a read kept finding newer versions. The outcome of a write is unknown.
     Aborted,
-    /// The ring collected tombstones after this write began, so it must not be sent again. Its outcome is unknown. Even
-    /// if every owner replies `Stale`, an owner may have accepted an earlier copy of the request, and the reply was
-    /// lost.
+    /// Since this write began, its coordinator has lost the key and the ring has collected tombstones. So the write must
+    /// not be sent again, and its outcome is unknown.
     Collected,
     /// The deadline passed. The outcome of a write is unknown.
     TimedOut,

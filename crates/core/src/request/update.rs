@@ -314,10 +314,10 @@ impl Update {
 
     /// Judges the change, and writes the result.
     fn write(&mut self, out: &mut Vec<Action>) {
-        let Step::Prepare(Prepare { version, began, base, answers, .. }) = &mut self.step else { return };
+        let Step::Prepare(Prepare { version, base, answers, .. }) = &mut self.step else { return };
         let mut silent = answers.ids();
         silent.retain(|id| answers.of(*id).is_none());
-        let (version, began, base) = (*version, *began, base.take());
+        let (version, base) = (*version, base.take());
         let (record, updated) = match self.change.apply(base.as_ref(), version, self.time) {
             Ok(record) => {
                 let updated = Updated { record: Some(record.clone()), made: Ok(()) };
@@ -331,7 +331,7 @@ impl Update {
         };
         let write_back = self.renews(&updated);
         let (layout, segment) = (self.layout.clone(), self.segment);
-        let write = Write::under_lock(layout, segment, record.clone(), write_back, self.terms, began, out);
+        let write = Write::under_lock(self.me, layout, segment, record.clone(), write_back, self.terms, out);
         let base = base.map_or(Version::ABSENT, |base| base.version);
         self.refused_at = None;
         self.step = Step::Write { write: Box::new(write), record, base, updated, silent };

@@ -7,6 +7,9 @@
 //! Only accepts of one epoch count together. When a newer layout is installed, the count starts again and the
 //! coordinator asks all owners of that layout, including those that accepted before.
 //!
+//! A write goes on at a collecting layout only if its coordinator has owned the key since it began, see
+//! [`collection`](crate::replica::collection).
+//!
 //! Once a question was sent, the write may have happened even if it did not succeed. Its outcome is then *unknown*,
 //! never "failed". The exception is a write that all owners refused because their disks are full.
 
@@ -29,6 +32,7 @@ const LAST_ANSWERS: Duration = Duration::from_millis(100);
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct Write {
+    me: NodeId,
     segment: Segment,
     record: Record,
     /// Whether full owners must accept the record, see [`Ask::WriteBack`].
@@ -46,8 +50,10 @@ pub struct Write {
 }
 
 impl Write {
-    /// Starts to write `record`. The outcome is set at once if too few owners are up.
+    /// Starts to write `record`, with this node (`me`) as the coordinator. The outcome is set at once if too few owners
+    /// are up.
     pub fn start(
+        me: NodeId,
         layout: Arc<Layout>,
         segment: Segment,
         record: Record,
@@ -55,7 +61,7 @@ impl Write {
         liveness: &dyn Fn(NodeId) -> Liveness,
         out: &mut Vec<Action>,
     ) -> Self {
-        let mut write = Write::new(layout, segment, record, terms);
+        let mut write = Write::new(me, layout, segment, record, terms);
         match achievable(&terms, write.answers.sets(), liveness) {
             Some(consistency) => {
                 write.consistency = consistency;
@@ -66,25 +72,26 @@ impl Write {
         write
     }
 
-    /// Starts to write a record of the version for which the owners have locked the key. The request began at the epoch
-    /// `began`. With `write_back`, full owners must accept the record, too.
+    /// Starts to write a record of the version for which the owners have locked the key. With `write_back`, full owners
+    /// must accept the record, too.
     pub(crate) fn under_lock(
+        me: NodeId,
         layout: Arc<Layout>,
         segment: Segment,
         record: Record,
         write_back: bool,
         terms: Terms,
-        began: Epoch,
         out: &mut Vec<Action>,
     ) -> Self {
-        let mut write = Write { write_back, began, ..Write::new(layout, segment, record, terms) };
+        let mut write = Write { write_back, ..Write::new(me, layout, segment, record, terms) };
         write.ask_everyone(out);
         write
     }
 
-    fn new(layout: Arc<Layout>, segment: Segment, record: Record, terms: Terms) -> Self {
+    fn new(me: NodeId, layout: Arc<Layout>, segment: Segment, record: Record, terms: Terms) -> Self {
         let (began, sets) = (layout.epoch, layout.owner_sets(segment));
         Write {
+            me,
             segment,
             record,
             write_back: false,
@@ -107,6 +114,12 @@ impl Write {
     /// The owners that refused the write because their disks are full.
     pub fn without_space(&self) -> &[NodeId] {
         &self.no_space
+    }
+
+    /// Whether this node has owned the key without a break, from the start of the write until this layout.
+    fn has_stayed_owner(&self, layout: &Layout) -> bool {
+        let slot = layout.slot(self.me, self.segment);
+        layout.ring == self.answers.layout().ring && slot.is_some_and(|slot| slot.acquired <= self.began)
     }
 
     fn lacks_space(&self) -> bool {
@@ -213,9 +226,9 @@ impl Machine for Write {
         if self.outcome.is_some() || layout.epoch <= self.epoch() {
             return;
         }
-        if layout.collected > self.began && !planted(Mutant::LateAfterCollection) {
-            // The key may have been deleted after this write, and the tombstone dropped since. Sending the write again
-            // would bring the deleted value back.
+        if layout.collected > self.began && !self.has_stayed_owner(&layout) {
+            // The key may have been deleted after this write, and the other nodes may have dropped the tombstone without
+            // asking this one. Sending the write again would bring the deleted value back.
             self.outcome = Some(Outcome::Collected);
             return;
         }
@@ -257,7 +270,8 @@ mod tests {
         let mut out = Vec::new();
         let terms = Terms::new(consistency, fallback, T0, Duration::from_secs(2));
         let record = Record::value(V, "x");
-        let write = Write::start(Arc::new(layout.clone()), Segment(0), record, terms, UP, &mut out);
+        let write =
+            Write::start(NodeId(1), Arc::new(layout.clone()), Segment(0), record, terms, UP, &mut out);
         (write, out)
     }
 
@@ -305,16 +319,23 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_began_before_a_collecting_layout_is_not_sent_again() {
+    fn only_a_coordinator_that_has_stayed_an_owner_sends_a_write_again_after_a_collection() {
         let ring = ring_of(3, 3, 4);
-        let collecting = ring.collecting();
-        let dual = collecting.dual(&[member(4)], &BTreeSet::new()).unwrap();
-        for (began, then, ends) in
-            [(&ring, &collecting, true), (&ring, &dual, true), (&collecting, &dual, false)]
-        {
-            let (mut write, _) = start(began, Consistency::Quorum, false);
+        let replaced = |layout: &Layout, old, new| {
+            layout.dual(&[member(new)], &BTreeSet::from([NodeId(old)])).unwrap().read_new().settled()
+        };
+        let (stayed, left) = (replaced(&ring, 2, 4), replaced(&ring, 1, 4));
+        let back = replaced(&left.collecting(), 4, 1);
+        for (then, ends) in [
+            (ring.collecting(), false),
+            (stayed.collecting(), false),
+            (left.clone(), false),
+            (left.collecting(), true),
+            (back, true),
+        ] {
+            let (mut write, _) = start(&ring, Consistency::Quorum, false);
             let mut again = Vec::new();
-            write.installed(Arc::new(then.clone()), T0, UP, &mut again);
+            write.installed(Arc::new(then), T0, UP, &mut again);
             assert_eq!(write.outcome(), ends.then_some(&Outcome::Collected));
             assert_eq!(again.is_empty(), ends);
         }
@@ -342,7 +363,7 @@ mod tests {
         for (fallback, expected) in [(false, Some(Outcome::Unavailable)), (true, None)] {
             let (mut out, record) = (Vec::new(), Record::value(V, "x"));
             let terms = Terms::new(Consistency::Quorum, fallback, T0, Duration::from_secs(2));
-            let mut write = Write::start(ring.clone(), Segment(0), record, terms, alone, &mut out);
+            let mut write = Write::start(NodeId(1), ring.clone(), Segment(0), record, terms, alone, &mut out);
             assert_eq!(write.outcome(), expected.as_ref());
             assert_eq!(out.is_empty(), !fallback);
             answer(&mut write, 1, ring.epoch, Answer::Accepted(V), T0);

@@ -1,17 +1,18 @@
 //! The collection of a tombstone, which the first owner drives, and the pages of owners that repair themselves.
 //!
 //! Once an owner has confirmed that it holds the tombstone, this stays true until it collects it. So it doesn't matter
-//! which node asks, or when. When all members of the collecting layout have installed it, each owner is told to
+//! which node asks. When all members of the collecting layout have installed it, each owner is told to
 //! collect, or the message never arrives.
 
 use crate::parts::{Found, Node, Reply, SEGMENT, Stimulus};
 use crate::rank::{DELETE, Rank, node_id, node_of};
 use crate::ring::Parts;
-use crate::scenario::Scenario;
+use crate::scenario::{Request, Scenario};
 use crate::steps::Step;
-use crate::world::{At, World};
+use crate::world::{At, Op, World};
 use std::collections::BTreeSet;
 use thrifty_core::mutants::{Mutant, planted};
+use thrifty_core::replica::collection::unless_written;
 use thrifty_core::ring::layout::Phase;
 use thrifty_core::ring::transition::RingChange;
 
@@ -83,7 +84,7 @@ impl World {
                     true => !held.contains(&node),
                     false => *of < at && !self.all_hold(parts),
                 });
-                if self.collecting.left > 0 && open && self.confirm(parts, node).1 != Reply::Nothing {
+                if self.collecting.left > 0 && open && self.would_confirm(parts, node) {
                     steps.push(Step::Confirm(node));
                 }
                 let source = |other: &Node| *other != node && owners[usize::from(*other)];
@@ -97,6 +98,15 @@ impl World {
                 steps.push(Step::Forget(node));
             }
         }
+    }
+
+    fn would_confirm(&self, parts: &mut Parts, node: Node) -> bool {
+        let writes = |(op, request): (&Op, &Request)| {
+            matches!(op, Op::Running { .. }) && request.at == node && request.writes.is_some()
+        };
+        let is_written = self.ops.iter().zip(&parts.scenario.requests).any(writes);
+        let held = self.confirm(parts, node).1 != Reply::Nothing;
+        unless_written(&vec![Default::default()], vec![held], |_| is_written)[0]
     }
 
     fn confirm(&self, parts: &mut Parts, node: Node) -> (u32, Reply) {

@@ -355,7 +355,7 @@ impl Machine {
                 Machine::Update(Box::new(update))
             }
             Some(rank) => {
-                Machine::Write(Box::new(Write::start(layout, SEGMENT, record(rank), terms, UP, &mut out)))
+                Machine::Write(Box::new(Write::start(me, layout, SEGMENT, record(rank), terms, UP, &mut out)))
             }
             None => {
                 let mut read = Read::start(me, layout, SEGMENT, terms, Moment::ZERO, UP, &mut out);

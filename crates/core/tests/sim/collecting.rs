@@ -8,7 +8,9 @@ use crate::node::Process;
 use bytes::Bytes;
 use thrifty_core::record::Version;
 use thrifty_core::replica::Refusal;
-use thrifty_core::replica::collection::{CollectionResult, CollectionTask, Collector, DeadKeys, Found};
+use thrifty_core::replica::collection::{
+    CollectionResult, CollectionTask, Collector, DeadKeys, Found, unless_written,
+};
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::ring::layout::Phase;
 use thrifty_core::ring::node::Liveness;
@@ -199,7 +201,10 @@ impl Process {
                 return CollectionResult::Failed;
             }
             CollectionTask::Confirm(_, segment, dead) => {
-                self.replica.confirm(epoch, segment, &dead, now_ms).map(CollectionResult::Held)
+                let number = |key: &Bytes| env.plan.keys.iter().position(|known| known == key);
+                let is_written = |key: &Bytes| number(key).is_some_and(|key| self.requests.writes(key));
+                let held = self.replica.confirm(epoch, segment, &dead, now_ms);
+                held.map(|held| CollectionResult::Held(unless_written(&dead, held, is_written)))
             }
             CollectionTask::Installed(_) => self.replica.collects_at(epoch).map(|()| CollectionResult::Done),
             CollectionTask::Forget(_, segment, dead) => {

@@ -104,6 +104,12 @@ impl Requests {
         self.operations.is_empty() && self.asked.is_empty()
     }
 
+    /// Whether a write of this key is running.
+    pub(crate) fn writes(&self, key: usize) -> bool {
+        let writes = |op: &Operation| matches!(op.running, Running::Write(..) | Running::Update(_));
+        self.operations.values().any(|op| op.command.key == key && writes(op))
+    }
+
     /// Queues a reply. It is handled at the end of the current event.
     pub(crate) fn answered(&mut self, ask_id: u64, answer: Answer) {
         self.answers.push_back((ask_id, answer));
@@ -218,7 +224,7 @@ impl Process {
                 },
             };
             env.checker.begins(account, &record, begun);
-            let write = Write::start(layout, segment, record, terms, &liveness, &mut actions);
+            let write = Write::start(self.id, layout, segment, record, terms, &liveness, &mut actions);
             Running::Write(Box::new(write), version)
         };
         env.note(|| format!("{} begins {command:?} floor {floor:?} {}", self.index, describe(&running)));

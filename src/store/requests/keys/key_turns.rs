@@ -1,8 +1,11 @@
 //! Requests for one key take turns on its coordinator: one write runs at a time, and reads run beside each other.
 //!
-//! This keeps a coordinator from racing with itself, which would abort one of the two requests for no reason. It is not
-//! needed for correctness: two coordinators may write the same key at once. The lock that a conditional write sets on
-//! the owners' replicas is something else.
+//! This keeps a coordinator from racing with itself, which would abort one of the two requests for no reason. Two
+//! coordinators may still write the same key at once. The lock that a conditional write sets on the owners' replicas is
+//! something else.
+//!
+//! A write must hold its turn from before it takes a version until it ends, because garbage collection relies on
+//! [`KeyTurns::is_written`].
 //!
 //! When a write ends, all reads that wait run next, and then the next write. So a read waits for one write at most, and
 //! for the reads before that, however many writes wait.
@@ -159,6 +162,11 @@ impl KeyTurns {
     /// Waits until no other request for the key is running.
     pub(crate) async fn write(&self, key: &Bytes) -> Result<KeyTurn<'_>, Crowded> {
         self.take(key, Kind::Write).await
+    }
+
+    /// Whether a write of the key is running.
+    pub(crate) fn is_written(&self, key: &Bytes) -> bool {
+        self.shard(key).get(key).is_some_and(|requests| requests.writing)
     }
 
     /// A turn to read or write the key, if it can begin at once.

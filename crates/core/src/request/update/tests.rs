@@ -165,7 +165,7 @@ fn locks_of_two_epochs_are_never_added_up() {
 }
 
 #[test]
-fn a_collecting_layout_makes_a_request_begin_again_or_its_outcome_unknown() {
+fn at_a_collecting_layout_a_request_locks_again_or_sends_its_record_again() {
     let ring = ring_of(3, 3, 1);
     let collecting = Arc::new(ring.collecting());
     let mut run = Run::of(&ring, None, put("new"));
@@ -173,8 +173,10 @@ fn a_collecting_layout_makes_a_request_begin_again_or_its_outcome_unknown() {
     run.update.installed(collecting.clone(), T0, UP, &mut run.out);
     run.epoch = collecting.epoch;
     run.prepare(10).answer(A, Answer::Granted(at(10), None)).answer(B, Answer::Granted(at(10), None));
+    run.out.clear();
     run.update.installed(Arc::new(collecting.collecting()), T0, UP, &mut run.out);
-    assert_eq!(run.update.outcome(), Some(&Outcome::Collected));
+    run.epoch += 1;
+    assert_eq!(run.asked(&Ask::Write(Record::value(at(10), "new"))).len(), 3);
 }
 
 #[test]
