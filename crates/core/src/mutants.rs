@@ -153,6 +153,12 @@ pub enum Mutant {
     JudgedByFirstGrant,
     /// A conditional write whose record was refused begins again, though some owners have taken the record.
     UpdateBegunAgain,
+    /// A conditional write is judged by the time from before its key was locked.
+    JudgedByEarlyTime,
+    /// A conditional write is judged after its deadline.
+    JudgedAfterDeadline,
+    /// A read judges whether a value has expired by the time from after it has fetched the record.
+    ReadByLateTime,
     /// A watch relies on one owner too few, so that a quorum can do without all of them.
     OneFeedTooFew,
     /// The marker of a watch moves past hints that are not done.
@@ -198,7 +204,7 @@ impl Mutant {
     }
 
     /// The bugs that the simulator has to find.
-    pub const SIMULATED: [Mutant; 53] = [
+    pub const SIMULATED: [Mutant; 56] = [
         Mutant::UnfencedWrites,
         Mutant::UnfencedReads,
         Mutant::SnapshotBeforeInstall,
@@ -249,6 +255,9 @@ impl Mutant {
         Mutant::LockOfOne,
         Mutant::JudgedByFirstGrant,
         Mutant::UpdateBegunAgain,
+        Mutant::JudgedByEarlyTime,
+        Mutant::JudgedAfterDeadline,
+        Mutant::ReadByLateTime,
         Mutant::OutagesAddedUp,
         Mutant::ClaimantUninformed,
         Mutant::LeaverNotAwaited,

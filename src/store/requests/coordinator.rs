@@ -54,10 +54,13 @@ impl Coordinated<()> {
     }
 }
 
-impl Coordinated<Option<Record>> {
-    /// The outcome of a read.
-    pub(super) fn of_read(read: &Read) -> Self {
-        let outcome = ended(read.outcome());
+/// What a read has found, and [its time](Store::time_of_read).
+pub(super) type Fetched = (Option<Record>, Option<u64>);
+
+impl Coordinated<Fetched> {
+    /// The outcome of a read that began at this time.
+    pub(super) fn of_read(read: &Read, now_ms: Option<u64>) -> Self {
+        let outcome = ended(read.outcome()).map(|record| (record, now_ms));
         Coordinated { outcome, epoch: read.epoch(), version: Version::ABSENT, full: Vec::new() }
     }
 }
@@ -171,14 +174,13 @@ impl Store {
     pub(super) async fn has_read(
         &self,
         request: &Request,
-        read: Coordinated<Option<Record>>,
+        read: Coordinated<Fetched>,
         segment: Segment,
         terms: Terms,
     ) -> Result<Reply, StoreError> {
         let epoch = read.epoch;
-        let (record, achieved) = self.result_of(read, segment, terms)?;
-        let may_expire = record.as_ref().is_some_and(|record| record.expires_at_ms.is_some());
-        let now_ms = if may_expire { self.time_for(&record).await? } else { 0 };
+        let ((record, now_ms), achieved) = self.result_of(read, segment, terms)?;
+        let now_ms = self.time_for(now_ms, &record).await?;
         if request.operation == Operation::GetRecord && record.is_some() {
             return Ok(Reply::of_record(Record::as_read(record, now_ms)));
         }
@@ -205,16 +207,16 @@ impl Store {
         if epoch != layout.epoch {
             return Ok(Attempt::PassedBack(epoch));
         }
-        let (since, now_ms) = (self.now(), self.location().ring_time().now_ms);
-        if let Some((why, record)) = turn.key.fails(change, asked) {
-            return Err(unmet(why, record.as_ref(), self.time_for(&record).await?));
+        let since = self.now();
+        if let Some((why, Seen { record, now_ms, .. })) = turn.key.fails(change, asked) {
+            return Err(unmet(why, record.as_ref(), self.time_for(Some(now_ms), &record).await?));
         }
         let updated = self.update(&turn.key, key, segment, change.clone(), terms).await?;
         let epoch = updated.epoch;
-        let (Updated { record, made }, achieved) = self.result_of(updated, segment, terms)?;
+        let (Updated { record, made, now_ms }, achieved) = self.result_of(updated, segment, terms)?;
         turn.key.saw(Seen { record: record.clone(), since, now_ms });
         if let Err(why) = made {
-            return Err(unmet(why, record.as_ref(), self.time_for(&record).await?));
+            return Err(unmet(why, record.as_ref(), self.time_for(Some(now_ms), &record).await?));
         }
         let version = record.as_ref().map_or(Version::ABSENT, Record::shown_version);
         Ok(Attempt::Done(Reply::new(request.kind(), version, achieved, epoch)))
@@ -224,9 +226,9 @@ impl Store {
     pub(super) async fn get_local(&self, key: Bytes, timeout: Duration) -> Result<Reply, StoreError> {
         let _admitted = self.0.admission.admit()?;
         let terms = self.terms(Consistency::One, false, timeout);
-        let segment = self.layout()?.segment(&key);
+        let (segment, now_ms) = (self.layout()?.segment(&key), self.time_of_read());
         let (record, epoch) = self.read_local(key, segment, terms).await?;
-        let now_ms = self.time_for(&record).await?;
+        let now_ms = self.time_for(now_ms, &record).await?;
         found(record, Consistency::One, Consistency::One, epoch, now_ms)
     }
 
@@ -247,6 +249,7 @@ impl Store {
         };
         let layout = self.may_begin(segment, terms)?;
         let version = self.new_version().await?;
+        self.in_time(terms)?;
         let record = change.apply(None, version, time).map_err(|why| unmet(why, None, time.now_ms))?;
         let mut out = Vec::with_capacity(4);
         let liveness = |id| self.location().liveness(id);
@@ -284,14 +287,19 @@ impl Store {
 
     /// Checks that this node may still begin a write that has waited for its turn, and returns the layout.
     fn may_begin(&self, segment: Segment, terms: Terms) -> Result<Arc<Layout>, StoreError> {
-        // The process may have been suspended since the request arrived. Its client may have written something else
-        // meanwhile.
+        self.in_time(terms)?;
+        self.owned(segment)
+    }
+
+    /// Checks that the deadline of a write has not passed, for example while the process was suspended. Its client may
+    /// have written something else since.
+    fn in_time(&self, terms: Terms) -> Result<(), StoreError> {
         if self.now() >= terms.deadline {
             return Err(StoreError::unavailable(
                 "the deadline passed before this node could begin the write; nothing was done",
             ));
         }
-        self.owned(segment)
+        Ok(())
     }
 
     /// Checks that this node may coordinate requests for the segment, and returns the layout.
@@ -311,25 +319,35 @@ impl Store {
         key: Bytes,
         segment: Segment,
         terms: Terms,
-    ) -> Result<Coordinated<Option<Record>>, StoreError> {
+    ) -> Result<Coordinated<Fetched>, StoreError> {
         let turn = self.wait_for_turn(terms, self.0.key_turns.read(&key)).await?;
-        let layout = self.layout()?;
+        let (layout, now_ms) = (self.layout()?, self.time_of_read());
         let mut out = Vec::with_capacity(4);
         let liveness = |id| self.location().liveness(id);
         let read = Read::start(self.location().me(), layout, segment, terms, self.now(), &liveness, &mut out);
         let read = self.drive(key.clone(), read, out, terms.deadline).await;
+        drop(turn);
+        if let Some(Outcome::Done(Some(record), Consistency::Quorum | Consistency::All)) = read.outcome()
+            && record.expires_at_ms.is_some()
+            && now_ms.is_none()
+        {
+            // This read needs the time after all, and must have it before it asks.
+            self.location().learn_time().await;
+            if self.location().knows_time() {
+                return Box::pin(self.read(key, segment, terms)).await;
+            }
+        }
         if read.outcome() != Some(&Outcome::Locked) {
-            return Ok(Coordinated::of_read(&read));
+            return Ok(Coordinated::of_read(&read, now_ms));
         }
         // A conditional write was given up and left the key locked.
-        drop(turn);
         let turn = self.turn(&key, terms).await?;
         let unlocked = Box::pin(self.update(&turn.key, key.clone(), segment, UNLOCK, terms)).await?;
         if terms.consistency == Consistency::All {
             drop(turn);
             return Box::pin(self.read(key, segment, terms)).await;
         }
-        Ok(unlocked.map(|updated| updated.record))
+        Ok(unlocked.map(|updated| (updated.record, Some(updated.now_ms))))
     }
 
     /// Reads a key from this node's own replica. Returns the record and the epoch. There is no record if this node does

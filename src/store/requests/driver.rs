@@ -243,6 +243,10 @@ impl<'a, M: Machine> Driver<'a, M> {
                         Err(error) => tracing::warn!(%error, "no version for a conditional write"),
                     }
                 }
+                Action::Time => {
+                    let time = store.location().ring_time();
+                    self.tell(place, |machine, out| machine.timed(time, store.now(), out));
+                }
                 Action::Fetch(from, epoch) if self.fetch.is_none() => {
                     let deadline = store.at(self.deadline);
                     self.fetch = Some(Box::pin(store.location().catch_up(from, epoch, deadline)));

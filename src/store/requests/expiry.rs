@@ -1,5 +1,8 @@
 //! Decides whether values have expired, for all requests alike: by the [time of the ring](crate::core::record::wall).
 //!
+//! A read takes that time *before* it asks the owners. A later one could call a value expired that was renewed in time,
+//! after the owners had answered.
+//!
 //! A node saves that time before it says that a value has expired. So the value stays expired after a restart, even if
 //! clocks are set back meanwhile. One save is enough for all values that have expired by then.
 
@@ -12,17 +15,26 @@ use crate::store::error::StoreError;
 const SAVED_WITHIN_MS: u64 = 60_000;
 
 impl Store {
-    /// The time that tells which of these records have expired. It is durable if any of them has.
+    /// The time for a read that begins now; `None` if this node doesn't know the ring's time yet. The read doesn't wait
+    /// for it, because most records never expire.
+    pub(in crate::store) fn time_of_read(&self) -> Option<u64> {
+        let now_ms = self.location().ring_time().now_ms;
+        self.location().knows_time().then_some(now_ms)
+    }
+
+    /// The time that tells which of these records have expired. It is `now_ms`, if their request has a time. It is
+    /// durable if any of them has expired.
     pub(in crate::store) async fn time_for(
         &self,
+        now_ms: Option<u64>,
         records: impl IntoIterator<Item = &Record>,
     ) -> Result<u64, StoreError> {
         let times: Vec<u64> = records.into_iter().filter_map(|record| record.expires_at_ms).collect();
-        // Other records don't have to wait until the node knows the time.
-        if times.is_empty() {
-            return Ok(self.location().ring_time().now_ms);
-        }
-        let now_ms = self.location().learn_time().await.now_ms;
+        let now_ms = match now_ms {
+            Some(now_ms) => now_ms,
+            None if times.is_empty() => 0,
+            None => self.location().learn_time().await.now_ms,
+        };
         if let Some(at_ms) = times.into_iter().filter(|at_ms| *at_ms <= now_ms).max() {
             self.save_expired(at_ms).await?;
         }
@@ -57,10 +69,19 @@ impl Store {
 mod tests {
     use super::*;
     use crate::core::record::Version;
+    use crate::core::record::ttl::Ttl;
+    use crate::core::request::change::{Change, Edit};
+    use crate::core::request::quorum::Consistency;
     use crate::core::testing::ring_of;
+    use crate::location::access::Access;
     use crate::location::state::NodeState;
     use crate::location::wall_ms;
-    use crate::store::tests::member_of;
+    use crate::storage::engine::gated::Gated;
+    use crate::store::requests::request::{Operation, Request};
+    use crate::store::tests::{member_of, member_with};
+    use std::sync::{Arc, mpsc};
+    use std::time::Duration;
+    use tokio::time::Instant;
 
     #[tokio::test]
     async fn the_time_is_saved_before_a_node_says_that_a_value_has_expired() {
@@ -71,9 +92,45 @@ mod tests {
         };
         let saved = || NodeState::open(store.0.vault.clone()).unwrap().expired_ms;
         let now_ms = wall_ms();
-        assert!(store.time_for([&value(now_ms + 60_000)]).await.unwrap() >= now_ms);
+        assert!(store.time_for(None, [&value(now_ms + 60_000)]).await.unwrap() >= now_ms);
         assert_eq!(saved(), 0);
-        store.time_for([&value(now_ms)]).await.unwrap();
+        store.time_for(None, [&value(now_ms)]).await.unwrap();
         assert!(saved() >= now_ms);
+    }
+
+    #[tokio::test]
+    async fn a_slow_read_judges_a_value_by_the_time_before_it_asked() {
+        const TIMEOUT: Duration = Duration::from_secs(60);
+        let engine = Arc::new(Gated::default());
+        let store = member_with(ring_of(1, 1, 4), engine.clone(), None).await;
+        let request = |operation| Request::new("k".into(), operation, Consistency::Quorum).unwrap();
+        for together in [false, true] {
+            // On a busy machine, the value may expire before the read has begun. Then it gets more time.
+            for ttl_ms in (0..).map(|round| 50 << round) {
+                let at_ms = wall_ms() + ttl_ms;
+                let ttl = Some(Ttl::from_ms(ttl_ms).unwrap().ending_at(Some(at_ms)));
+                let edit = Edit::Put { value: "v".into(), content_type: String::new(), ttl };
+                let put = request(Operation::Change(Change { condition: None, edit }));
+                store.carry_out(put, TIMEOUT, &Access::FULL).await.unwrap();
+                let (began, began_ms) = mpsc::channel();
+                *engine.during_read.lock().unwrap() = Some(Box::new(move || {
+                    began.send(wall_ms()).unwrap();
+                    while wall_ms() <= at_ms {
+                        std::thread::yield_now();
+                    }
+                }));
+                let get = request(Operation::Get);
+                let found = match together {
+                    true => {
+                        store.carry_out_all(&[(get, Instant::now() + TIMEOUT)], &Access::FULL).await.remove(0)
+                    }
+                    false => store.carry_out(get, TIMEOUT, &Access::FULL).await,
+                };
+                if began_ms.recv().unwrap() + 1 < at_ms {
+                    assert_eq!(found.unwrap().value, "v");
+                    break;
+                }
+            }
+        }
     }
 }

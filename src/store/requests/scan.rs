@@ -191,6 +191,8 @@ struct Scanned {
     page: ScanPage,
     achieved: Consistency,
     epoch: Epoch,
+    /// The [time](Store::time_of_read) before the owners were asked.
+    now_ms: Option<u64>,
 }
 
 impl Store {
@@ -266,6 +268,7 @@ impl Store {
         silent: &mut BTreeSet<NodeId>,
         message: &mut Message,
     ) -> Result<(), Stopped> {
+        let began_ms = self.time_of_read();
         let mut read = self.read_ahead(wanted, &group, &after, silent).await?;
         let (first, silent) = (group[0], Arc::new(silent.clone()));
         let begins = group.into_iter().map(|segment| {
@@ -273,7 +276,9 @@ impl Store {
             let read = read.remove(&segment).unwrap_or_default();
             let (store, wanted, silent) = (self.clone(), wanted.clone(), silent.clone());
             async move {
-                let scanning = async move { store.stretch(&wanted, segment, after, read, &silent).await };
+                let now_ms = if read.is_empty() { store.time_of_read() } else { began_ms };
+                let scanning =
+                    async move { store.stretch(&wanted, segment, after, read, now_ms, &silent).await };
                 let mut scanning = Box::pin(scanning);
                 let scanned = match futures_util::poll!(&mut scanning) {
                     Poll::Ready(scanned) => Ok(scanned),
@@ -291,12 +296,12 @@ impl Store {
             };
             let mut scanned = scanned.map_err(broken)?;
             loop {
-                let Scanned { page, achieved, epoch } = scanned?;
+                let Scanned { page, achieved, epoch, now_ms } = scanned?;
                 let mut cursor = Cursor { segment, after: Bytes::new() };
                 cursor.after = page.records.last().map(|(key, _)| key.clone()).unwrap_or_default();
                 message.epoch = epoch;
                 message.consistency = Some(message.consistency.unwrap_or(achieved).min(achieved));
-                let now_ms = self.time_for(page.records.iter().map(|(_, record)| record)).await?;
+                let now_ms = self.time_for(now_ms, page.records.iter().map(|(_, record)| record)).await?;
                 for (key, record) in page.records {
                     if record.visible(now_ms).is_none() {
                         continue;
@@ -318,7 +323,8 @@ impl Store {
                 if page.last {
                     break;
                 }
-                scanned = self.stretch(wanted, segment, next.after, Vec::new(), &silent).await;
+                scanned =
+                    self.stretch(wanted, segment, next.after, Vec::new(), self.time_of_read(), &silent).await;
             }
         }
         Ok(())
@@ -418,6 +424,7 @@ impl Store {
         segment: Segment,
         after: Bytes,
         read: Vec<Given>,
+        now_ms: Option<u64>,
         silent: &BTreeSet<NodeId>,
     ) -> Result<Scanned, Stopped> {
         let left = wanted.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
@@ -427,6 +434,6 @@ impl Store {
         let scanned = self.scan_stretch(begun, read, terms).await?;
         let epoch = scanned.epoch;
         let (page, achieved) = self.result_of(scanned, segment, terms)?;
-        Ok(Scanned { page, achieved, epoch })
+        Ok(Scanned { page, achieved, epoch, now_ms })
     }
 }

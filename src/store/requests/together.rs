@@ -162,10 +162,11 @@ impl Store {
             return (0..requests.len()).for_each(|place| ends(place, None));
         };
         let (mut here, mut elsewhere, now) = (Vec::with_capacity(requests.len()), Vec::new(), self.now());
+        let knows_time = self.time_of_read().is_some();
         for (place, (request, deadline)) in requests.iter().enumerate() {
             let segment = layout.segment(&request.key);
-            let coordinator =
-                self.is_plain(request).then(|| self.coordinator(request, &layout, segment, sender));
+            let coordinator = Self::is_plain(request, knows_time)
+                .then(|| self.coordinator(request, &layout, segment, sender));
             match coordinator.flatten() {
                 Some(node) if node != self.0.me => elsewhere.push((place, node)),
                 Some(_) => match self.0.key_turns.take_now(&request.key, request.reads()) {
@@ -199,11 +200,11 @@ impl Store {
     }
 
     /// Whether a request only reads its key or replaces its record, at QUORUM, and needs to wait for nothing.
-    fn is_plain(&self, request: &Request) -> bool {
+    fn is_plain(request: &Request, knows_time: bool) -> bool {
         let does_nothing_else = match &request.operation {
-            Operation::Get | Operation::GetRecord => true,
+            Operation::Get | Operation::GetRecord => knows_time,
             Operation::Change(Change { condition: None, edit: Edit::Put { ttl, .. } }) => {
-                ttl.is_none() || self.location().knows_time()
+                ttl.is_none() || knows_time
             }
             Operation::Change(Change { condition: None, edit: Edit::Delete }) => true,
             Operation::Change(_) | Operation::GetLocal => false,
@@ -271,7 +272,8 @@ impl Store {
                         continue;
                     }
                     Plain::Read(read) => {
-                        self.has_read(request, Coordinated::of_read(&read), segment, terms).await
+                        let read = Coordinated::of_read(&read, Some(clocks.1.now_ms));
+                        self.has_read(request, read, segment, terms).await
                     }
                 };
                 self.0.counters.ended(request.kind(), request.consistency, ending(request, &result), took);

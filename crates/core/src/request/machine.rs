@@ -72,6 +72,9 @@ pub trait Machine {
     /// The version that [`Action::Stamp`] asked for, and the time at which it was made.
     fn stamped(&mut self, _version: Version, _time: Time, _out: &mut Vec<Action>) {}
 
+    /// The ring's time that [`Action::Time`] asked for. It was read before `now`.
+    fn timed(&mut self, _time: Time, _now: Moment, _out: &mut Vec<Action>) {}
+
     /// Sends the requests that are due and checks the deadline. To be called regularly.
     fn tick(&mut self, now: Moment, out: &mut Vec<Action>);
 }
@@ -83,6 +86,8 @@ pub enum Action {
     Ask(NodeId, Epoch, Ask),
     /// Make a version above all that this node has seen, and pass it to [`Machine::stamped`].
     Stamp,
+    /// Read the ring's time, and pass it to [`Machine::timed`].
+    Time,
     /// Fetch a layout of at least this epoch from this node, install it, and pass it to [`Machine::installed`].
     Fetch(NodeId, Epoch),
 }
@@ -96,6 +101,9 @@ pub struct Terms {
     pub fallback_to_one: bool,
     /// When the request times out.
     pub deadline: Moment,
+    /// From this moment on a conditional write is not judged any more. It is the deadline, unless the write stands for
+    /// several requests: then it is the earliest of theirs.
+    pub judge_by: Moment,
     /// From this moment on one owner is enough, if `fallback_to_one`. A conditional write no longer waits for the locks
     /// of others.
     pub patience: Moment,
@@ -105,7 +113,7 @@ impl Terms {
     /// The terms of a request that starts `now`. The fallback applies after half of the time until the deadline.
     pub fn new(consistency: Consistency, fallback_to_one: bool, now: Moment, deadline: Moment) -> Self {
         let patience = now + deadline.saturating_sub(now) / 2;
-        Terms { consistency, fallback_to_one, deadline, patience }
+        Terms { consistency, fallback_to_one, deadline, judge_by: deadline, patience }
     }
 }
 

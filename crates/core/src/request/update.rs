@@ -7,14 +7,16 @@
 //! 1. *Prepare.* The coordinator takes a new version, and asks all owners to lock the key for it. From then on they
 //!    accept nothing older. A quorum of each owner set must grant this at one epoch. The newest record among their
 //!    answers is the base.
-//! 2. *Judge.* The [`Change`] says what becomes of the base.
+//! 2. *Judge.* The coordinator reads the ring's time, and the [`Change`] says what becomes of the base at that time. An
+//!    earlier time would not do: until the key was locked, a read may have found that the base has expired.
 //! 3. *Write.* The new record is written under that version, like any other record. If the change can't be
 //!    made, the content of the base is written again. That unlocks the owners' copies.
 //!
 //! If an owner refuses in step 1, the coordinator begins again with a newer version after a pause. That is safe,
 //! because it has sent no record yet. Once it has sent one, it never uses another version: a reader could see the
 //! change twice. So a failure in the first two steps did nothing, and after a failure in the third the outcome is
-//! unknown.
+//! unknown. Nothing is judged after the deadline. So a read that begins later finds the change, or keeps it from ever
+//! taking effect.
 //!
 //! A change that can't be made needs no lock in most cases. So the coordinator first looks at its own copy, and at a
 //! quorum if the change can't be made to that. If another coordinator has just locked the copy, it waits a little. Its
@@ -58,6 +60,8 @@ pub struct Updated {
     pub record: Option<Record>,
     /// Whether the change was made.
     pub made: Result<(), Unmet>,
+    /// The time by which it was judged, in milliseconds since 1970.
+    pub now_ms: u64,
 }
 
 /// A record that is being written, and the version of its base.
@@ -69,6 +73,8 @@ pub struct Writing<'a> {
     pub base: Version,
     /// Whether it has the same content as its base.
     pub renews: bool,
+    /// The time by which it was judged, in milliseconds since 1970.
+    pub now_ms: u64,
 }
 
 #[derive(Debug)]
@@ -112,7 +118,7 @@ pub struct Update {
     layout: Arc<Layout>,
     /// The owners that were not up when the layout was installed or the request began.
     unresponsive: Vec<(NodeId, Liveness)>,
-    /// The time at which the change is judged.
+    /// The time before the last read of the key, or after it was locked.
     time: Time,
     /// Whether a quorum was read, because the change can't be made to this node's own copy.
     has_read: bool,
@@ -178,7 +184,7 @@ impl Update {
     pub fn writing(&self) -> Option<Writing<'_>> {
         match &self.step {
             Step::Write { record, base, updated, .. } => {
-                Some(Writing { record, base: *base, renews: self.renews(updated) })
+                Some(Writing { record, base: *base, renews: self.renews(updated), now_ms: updated.now_ms })
             }
             _ => None,
         }
@@ -262,7 +268,7 @@ impl Update {
                     let record = record.clone();
                     match self.change.unmet(record.as_ref(), self.time.now_ms) {
                         Some(why) => {
-                            let updated = Updated { record, made: Err(why) };
+                            let updated = Updated { record, made: Err(why), now_ms: self.time.now_ms };
                             self.outcome = Some(Outcome::Done(updated, Consistency::Quorum));
                         }
                         None => self.stamp(out),
@@ -274,7 +280,7 @@ impl Update {
             Step::Prepare(prepare) => match prepare.verdict() {
                 Verdict::Pending if self.is_refused(now) => self.pause(now),
                 Verdict::Pending => {}
-                Verdict::Met => self.write(out),
+                Verdict::Met => out.push(Action::Time),
                 Verdict::Lost if !prepare.no_space.is_empty() => {
                     self.no_space.clone_from(&prepare.no_space);
                     self.outcome = Some(Outcome::NoSpace);
@@ -317,15 +323,16 @@ impl Update {
         let Step::Prepare(Prepare { version, base, answers, .. }) = &mut self.step else { return };
         let mut silent = answers.ids();
         silent.retain(|id| answers.of(*id).is_none());
-        let (version, base) = (*version, base.take());
+        let (version, base, now_ms) = (*version, base.take(), self.time.now_ms);
         let (record, updated) = match self.change.apply(base.as_ref(), version, self.time) {
             Ok(record) => {
-                let updated = Updated { record: Some(record.clone()), made: Ok(()) };
+                let updated = Updated { record: Some(record.clone()), made: Ok(()), now_ms };
                 (record, updated)
             }
             Err(why) => {
                 let record = renewed(base.as_ref(), version);
-                let updated = Updated { record: base.is_some().then(|| record.clone()), made: Err(why) };
+                let updated =
+                    Updated { record: base.is_some().then(|| record.clone()), made: Err(why), now_ms };
                 (record, updated)
             }
         };
@@ -429,6 +436,21 @@ impl Machine for Update {
         out.push(Action::Ask(self.me, self.layout.epoch, Ask::Read));
     }
 
+    fn timed(&mut self, time: Time, now: Moment, out: &mut Vec<Action>) {
+        let is_locked = matches!(&self.step, Step::Prepare(prepare) if prepare.verdict() == Verdict::Met);
+        if self.outcome.is_some() || !is_locked {
+            return;
+        }
+        if now >= self.terms.judge_by && !planted(Mutant::JudgedAfterDeadline) {
+            self.outcome = Some(self.nothing_done());
+            return;
+        }
+        if !planted(Mutant::JudgedByEarlyTime) {
+            self.time = time;
+        }
+        self.write(out);
+    }
+
     fn tick(&mut self, now: Moment, out: &mut Vec<Action>) {
         if self.outcome.is_some() {
             return;
@@ -442,7 +464,7 @@ impl Machine for Update {
         }
         self.advance(now, out);
         let sent = matches!(self.step, Step::Write { .. });
-        if self.outcome.is_none() && !sent && now >= self.terms.deadline {
+        if self.outcome.is_none() && !sent && now >= self.terms.judge_by {
             self.outcome = Some(self.nothing_done());
         }
     }

@@ -378,6 +378,9 @@ impl Machine {
             }
             (Machine::Update(update), Event::Answered(from, epoch, said)) => {
                 update.answered(node_id(from), epoch, said.answer(), Moment::ZERO, &mut out);
+                if out.contains(&Action::Time) {
+                    update.timed(Time::default(), Moment::ZERO, &mut out);
+                }
             }
             (Machine::Update(update), Event::Installed(id)) => {
                 update.installed(layouts.of(id).clone(), Moment::ZERO, UP, &mut out);
@@ -519,7 +522,7 @@ fn change(rank: Rank) -> Change {
 fn questions(actions: Vec<Action>) -> Arc<[NodeQuestion]> {
     let question = |action| match action {
         Action::Ask(to, epoch, ask) => Some((node_of(to), epoch, Put::of(&ask))),
-        Action::Fetch(..) | Action::Stamp => None,
+        Action::Fetch(..) | Action::Stamp | Action::Time => None,
     };
     actions.into_iter().filter_map(question).collect()
 }

@@ -19,7 +19,9 @@
 //! 8. *A conditional write directly follows the record that it was judged by*: no other version that took effect comes
 //!    between the two.
 //! 9. *A conditional write takes effect once*, even if it sends its record under several versions.
-//! 10. *What has expired stays expired*, also after a restart. `locks` checks that nothing expires early.
+//! 10. *What has expired stays expired*, also after a restart. No conditional write renews a value that a read found
+//!     expired, unless its coordinator's time was behind that of the read. `locks` checks that nothing expires early.
+//! 11. *A conditional write is not judged after its deadline.*
 //!
 //! The second rule is checked twice: by versions during the run, and by values alone at its end, see [`linear`].
 //! [`cluster`](crate::cluster) checks that all owners of a segment hold the same records in the end, tombstones
@@ -84,6 +86,10 @@ struct Key {
     /// The versions that took effect: they were acknowledged or returned, or a version that took effect is based on
     /// them.
     took: BTreeSet<Version>,
+    /// The versions that reads have found expired, and the least that the time of such a read was ahead of the right one.
+    expired: BTreeMap<Version, i64>,
+    /// The conditional writes whose base had not expired yet, and how far their time was ahead of the right one.
+    before_expiry: BTreeMap<Version, i64>,
     /// All operations, timed by the order of their events.
     history: Vec<Operation>,
 }
@@ -355,10 +361,22 @@ impl Checker {
         record.map(Record::shown_version)
     }
 
-    /// Records that the conditional write of this number, which began at `begun`, sends its record.
-    pub(crate) fn updates(&mut self, key: usize, number: u64, writing: Writing<'_>, begun: u64) {
-        let Writing { record, mut base, renews } = writing;
-        let version = record.version;
+    /// Records that the conditional write of this number, which began at `begun`, sends its record. Its
+    /// coordinator's time is `ahead_ms` ahead of the right one.
+    pub(crate) fn updates(
+        &mut self,
+        key: usize,
+        number: u64,
+        writing: Writing<'_>,
+        begun: u64,
+        ahead_ms: i64,
+    ) {
+        let Writing { record, mut base, renews, now_ms } = writing;
+        let (version, state) = (record.version, &mut self.keys[key]);
+        let is_there = state.written.get(&base).is_some_and(|base| base.visible(now_ms).is_some());
+        if is_there && !renews && !state.freed.contains(&base) {
+            state.before_expiry.insert(version, ahead_ms);
+        }
         // A lock's token is the stamp of the write that took it.
         if base.hlc >= version.hlc {
             self.fail(format!("key {key}: the stamp of {version:?} is not above that of its base {base:?}"));
@@ -476,6 +494,12 @@ impl Checker {
         gone.is_some()
     }
 
+    /// Records that a read at a quorum found this version expired. Its time was `ahead_ms` ahead of the right one.
+    pub(crate) fn found_expired(&mut self, key: usize, version: Version, ahead_ms: i64) {
+        let least = self.keys[key].expired.entry(version).or_insert(ahead_ms);
+        *least = ahead_ms.min(*least);
+    }
+
     /// Records what a scan found under a key, or that it found nothing. The result may not be older than what the key
     /// held when the scan began. It does not constrain later operations.
     pub(crate) fn scanned(&mut self, key: usize, record: Option<&Record>, floor: Option<Version>) {
@@ -552,6 +576,14 @@ impl Checker {
 
     /// After the run: searches each key's history for an order that explains it.
     pub(crate) fn search(&self, counts: &mut Counts) -> Result<(), String> {
+        for (key, state) in self.keys.iter().enumerate() {
+            for (version, ahead_ms) in state.before_expiry.iter().filter(|(it, _)| state.took.contains(it)) {
+                let base = state.bases[version];
+                if state.expired.get(&base).is_some_and(|of_read| of_read <= ahead_ms) {
+                    return Err(format!("key {key}: {base:?} was read as expired, but {version:?} found it"));
+                }
+            }
+        }
         for (key, state) in self.keys.iter().enumerate().filter(|(_, state)| state.of < self.lasting) {
             counts.add(Kind::Searched, 1);
             match linear::check(&state.history, MOST_STEPS) {

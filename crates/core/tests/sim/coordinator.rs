@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::record::clock::wall_ms;
+use thrifty_core::record::wall::Time;
 use thrifty_core::record::{Record, Version};
 use thrifty_core::request::change::{Change, Condition, Edit};
 use thrifty_core::request::machine::{Action, Machine, Outcome, Terms};
@@ -23,7 +24,7 @@ use thrifty_core::request::read::Read;
 use thrifty_core::request::update::{Update, Updated};
 use thrifty_core::request::write::Write;
 use thrifty_core::ring::layout::Layout;
-use thrifty_core::ring::node::{Liveness, NodeId};
+use thrifty_core::ring::node::{Liveness, Moment, NodeId};
 use thrifty_core::ring::token::Epoch;
 
 /// How often a request is routed in total, if nodes refuse it because they don't own its key. A refused request did
@@ -79,6 +80,22 @@ struct Operation {
     begun: u64,
     /// The last version under which an update has written a record, as the checker knows it.
     noted: Version,
+    deadline: Moment,
+    /// The ring's time when the request last read it.
+    clock: Reading,
+}
+
+/// The time by which values have expired according to a node, and how far that is ahead of the right time.
+#[derive(Clone, Copy)]
+struct Reading {
+    now_ms: u64,
+    ahead_ms: i64,
+}
+
+impl Reading {
+    fn of(Time { now_ms, .. }: Time, env: &Env) -> Self {
+        Reading { now_ms, ahead_ms: now_ms.cast_signed() - env.wall_ms(0).cast_signed() }
+    }
 }
 
 struct Asked {
@@ -228,8 +245,8 @@ impl Process {
             Running::Write(Box::new(write), version)
         };
         env.note(|| format!("{} begins {command:?} floor {floor:?} {}", self.index, describe(&running)));
-        let noted = Version::ABSENT;
-        let operation = Operation { command, from, running, account, floor, begun, noted };
+        let (noted, clock) = (Version::ABSENT, Reading::of(self.time(env), env));
+        let operation = Operation { command, from, running, account, floor, begun, noted, deadline, clock };
         self.requests.operations.insert(command.number, operation);
         self.perform(command.number, actions, env);
         self.conclude(command.number, env);
@@ -271,7 +288,16 @@ impl Process {
                     let (version, time) = (self.new_version(env), self.time(env));
                     let Some(op) = self.requests.operations.get_mut(&operation) else { return };
                     let mut more = Vec::new();
+                    op.clock = Reading::of(time, env);
                     op.running.machine().stamped(version, time, &mut more);
+                    self.perform(operation, more, env);
+                }
+                Action::Time => {
+                    let time = self.time(env);
+                    let Some(op) = self.requests.operations.get_mut(&operation) else { return };
+                    let mut more = Vec::new();
+                    op.clock = Reading::of(time, env);
+                    op.running.machine().timed(time, env.moment(), &mut more);
                     self.perform(operation, more, env);
                 }
                 Action::Ask(to, epoch, ask) => {
@@ -356,7 +382,16 @@ impl Process {
         if let Some(writing) = update.writing().filter(|writing| writing.record.version != operation.noted) {
             operation.noted = writing.record.version;
             env.count(if writing.renews { Kind::Renewed } else { Kind::UpdateWritten });
-            env.checker.updates(operation.account, number, writing, operation.begun);
+            env.checker.updates(
+                operation.account,
+                number,
+                writing,
+                operation.begun,
+                operation.clock.ahead_ms,
+            );
+            if env.moment() >= operation.deadline {
+                env.checker.fail(format!("request {number} was judged after its deadline"));
+            }
         }
     }
 
@@ -377,7 +412,7 @@ impl Process {
         let (segment, mut actions) = (layout.segment(&env.plan.keys[key]), Vec::new());
         let update = Update::start(self.id, layout, segment, change, terms, &|id| view.of(id), &mut actions);
         if let Some(operation) = self.requests.operations.get_mut(&number) {
-            operation.running = Running::Update(Box::new(update));
+            (operation.running, operation.deadline) = (Running::Update(Box::new(update)), terms.deadline);
         }
         self.requests.asked.retain(|_, asked| asked.operation != number);
         self.perform(number, actions, env);
@@ -431,7 +466,10 @@ impl Process {
         }
         let now_ms = self.expired_ms(env);
         let Some(operation) = self.requests.operations.get(&number) else { return };
-        let (key, begun) = (operation.command.key, operation.begun);
+        let (key, begun, mut clock) = (operation.command.key, operation.begun, operation.clock);
+        if planted(Mutant::ReadByLateTime) {
+            clock.now_ms = now_ms;
+        }
         let account = env.checker.account(self.layout().ring, key);
         // What the key held in the old ring when the request began says nothing about a new ring.
         let floor = if account == operation.account { operation.floor } else { Version::ABSENT };
@@ -450,21 +488,21 @@ impl Process {
                     env.note(|| format!("{} ends {number}: update {outcome:?}", self.index));
                     let sent = update.writing().filter(|writing| !writing.renews);
                     let sent = sent.map(|writing| writing.record.version);
-                    conclude_update(outcome, sent, (account, floor, begun), now_ms, env)
+                    conclude_update(outcome, sent, (account, floor, begun), clock, env)
                 }
             },
             Running::Read(read) => match read.outcome() {
                 None => return,
                 Some(outcome) => {
                     env.note(|| format!("{} ends {number}: read {outcome:?}", self.index));
-                    conclude_read(outcome, account, floor, begun, now_ms, env)
+                    conclude_read(outcome, account, floor, begun, clock, env)
                 }
             },
         };
         let Some(operation) = self.requests.operations.remove(&number) else { return };
         self.requests.asked.retain(|_, asked| asked.operation != number);
         if let Some(found) = env.watched.get_mut(&number) {
-            *found = operation.running.found().map(|record| Record::as_read(record, now_ms));
+            *found = operation.running.found().map(|record| Record::as_read(record, clock.now_ms));
         }
         if operation.from == self.index {
             env.after(0, Event::Replied { command: number, reply });
@@ -524,19 +562,19 @@ fn conclude_update(
     outcome: &Outcome<Updated>,
     sent: Option<Version>,
     since: (usize, Version, u64),
-    now_ms: u64,
+    clock: Reading,
     env: &mut Env,
 ) -> Reply {
     let (account, floor, begun) = since;
     match outcome {
-        Outcome::Done(Updated { record, made }, consistency) => {
+        Outcome::Done(Updated { record, made, .. }, consistency) => {
             if let Some(version) = sent {
                 env.count(Kind::Updated);
                 env.checker.acknowledged(account, version, floor);
                 return Reply::Done;
             }
             let read = Outcome::Done(record.clone(), *consistency);
-            let reply = conclude_read(&read, account, floor, begun, now_ms, env);
+            let reply = conclude_read(&read, account, floor, begun, clock, env);
             if made.is_ok() {
                 return reply;
             }
@@ -601,7 +639,7 @@ fn conclude_read(
     key: usize,
     floor: Version,
     begun: u64,
-    now_ms: u64,
+    clock: Reading,
     env: &mut Env,
 ) -> Reply {
     match outcome {
@@ -609,9 +647,14 @@ fn conclude_read(
             let linear = *consistency != Consistency::One;
             env.count(if linear { Kind::Read } else { Kind::ReadOne });
             if let Some(record) = record {
-                match record.visible(now_ms) {
+                match record.visible(clock.now_ms) {
                     None if record.value.is_none() => env.count(Kind::FoundDeleted),
-                    None => env.count(Kind::FoundExpired),
+                    None => {
+                        env.count(Kind::FoundExpired);
+                        if linear {
+                            env.checker.found_expired(key, record.version, clock.ahead_ms);
+                        }
+                    }
                     Some(_) => {}
                 }
             }

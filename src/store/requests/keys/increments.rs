@@ -4,10 +4,13 @@
 //! counter most increments wait. When the key is free, all that wait become one conditional write, which adds their
 //! sum. Each gets the value that it would have got if they had run one after another.
 //!
+//! The write is judged before the earliest of their deadlines, or not at all. The others then get another round.
+//!
 //! Only increments of the same sign are added up. So if the sum fits into a number, every value before it does, too.
 
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::{Change, Edit, Unmet, number};
+use crate::core::request::machine::Terms;
 use crate::core::request::quorum::Consistency;
 use crate::core::request::update::Updated;
 use crate::core::ring::node::Moment;
@@ -132,24 +135,22 @@ impl Store {
         }
         let mut groups = vec![down, up];
         while let Some(group) = groups.pop() {
-            if let Err(mut group) = self.add_up(&turn, &key, group).await {
-                // Halving it soon leaves those alone that are too large.
-                let half = group.split_off(group.len() / 2);
-                groups.extend([half, group]);
-            }
+            groups.extend(self.add_up(&turn, &key, group).await);
         }
     }
 
-    /// Carries out increments as one write. Returns them if there are several and their sum is too large. Nothing was
-    /// done then.
-    async fn add_up(&self, turn: &KeyTurn<'_>, key: &Bytes, together: Vec<Begun>) -> Result<(), Vec<Begun>> {
-        let Some(first) = together.first().map(|first| first.increment) else { return Ok(()) };
+    /// Carries out increments as one write. If it did nothing, returns the groups that need another round.
+    async fn add_up(&self, turn: &KeyTurn<'_>, key: &Bytes, mut together: Vec<Begun>) -> Vec<Vec<Begun>> {
+        let Some(first) = together.first().map(|first| first.increment) else { return Vec::new() };
         let Some(by) = together.iter().try_fold(0_i64, |sum, one| sum.checked_add(one.increment.by)) else {
-            return Err(together);
+            return halves(together);
         };
-        let deadline = together.iter().map(|one| one.increment.deadline).max().unwrap_or_default();
+        let deadlines = together.iter().map(|one| one.increment.deadline);
+        let (judge_by, deadline) =
+            (deadlines.clone().min().unwrap_or_default(), deadlines.max().unwrap_or_default());
         let change = Change { condition: None, edit: Edit::Increment { by, ttl: first.ttl } };
-        let terms = self.terms(Consistency::Quorum, false, deadline.saturating_sub(self.now()));
+        let terms = Terms { judge_by, ..Terms::new(Consistency::Quorum, false, self.now(), deadline) };
+        let mut again = Vec::new();
         let updated = async {
             let segment = self.layout()?.segment(key);
             let updated = self.update(turn, key.clone(), segment, change, terms).await?;
@@ -158,14 +159,17 @@ impl Store {
         };
         let ended = match updated.await {
             Ok((Updated { made: Err(Unmet::Overflow), .. }, _)) if together.len() > 1 => {
-                return Err(together);
+                return halves(together);
             }
-            Ok((Updated { made: Err(why), record }, _)) => {
-                self.time_for(&record).await.and_then(|now_ms| Err(unmet(why, record.as_ref(), now_ms)))
-            }
-            Ok((Updated { made: Ok(()), record }, epoch)) => {
+            Ok((Updated { made: Err(why), record, now_ms }, _)) => Err(unmet(why, record.as_ref(), now_ms)),
+            Ok((Updated { made: Ok(()), record, .. }, epoch)) => {
                 let sum = record.and_then(|record| Some((number(&record)?, record.shown_version(), epoch)));
                 sum.ok_or_else(|| StoreError::Internal("the sum is not a number".into()))
+            }
+            Err(error @ StoreError::Unavailable(_)) if self.now() >= judge_by => {
+                let now = self.now();
+                again.push(together.extract_if(.., |one| now < one.increment.deadline).collect());
+                Err(error)
             }
             Err(error) => Err(error),
         };
@@ -178,8 +182,13 @@ impl Store {
             let _client_is_gone = result.send(answer);
             left = left.map(|(value, version, epoch)| (value - increment.by, version.just_before(), epoch));
         }
-        Ok(())
+        again
     }
+}
+
+/// Splits increments whose sum is too large. Halving soon leaves those alone that are too large themselves.
+fn halves(mut together: Vec<Begun>) -> Vec<Vec<Begun>> {
+    vec![together.split_off(together.len() / 2), together]
 }
 
 #[cfg(test)]
@@ -244,5 +253,21 @@ mod tests {
         assert!(matches!(ended, StoreError::Unavailable(_)), "{ended}");
         drop(turn);
         assert_eq!(values(&at_once(&store, &[1]).await), [Some(1)]);
+    }
+
+    #[tokio::test]
+    async fn an_increment_does_not_outlive_its_deadline_in_a_round_with_others() {
+        let store = member_of(ring_of(1, 1, 4)).await;
+        let (key, now) = (Bytes::from("k"), store.now());
+        let turn = store.0.key_turns.write(&key).await.unwrap();
+        let begun = |by, deadline| {
+            let (result, ended) = oneshot::channel();
+            (Begun { increment: Increment { by, ttl: None, epoch: 0, deadline }, result }, ended)
+        };
+        let ((late, refused), (other, added)) = (begun(10, now), begun(1, now + TIMEOUT));
+        let again = store.add_up(&turn, &key, vec![late, other]).await.pop().unwrap();
+        assert!(matches!(refused.await, Ok(Err(StoreError::Unavailable(_)))));
+        assert!(store.add_up(&turn, &key, again).await.is_empty());
+        assert!(matches!(added.await, Ok(Ok(Attempt::Done(Reply { sum: 1, .. })))));
     }
 }

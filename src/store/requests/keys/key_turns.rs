@@ -33,13 +33,13 @@ const MOST_WRITES: usize = 1024;
 const MOST_READS: usize = 8192;
 
 /// A key's record, as a conditional write found or left it.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Seen {
     /// The record; `None` if there was none.
     pub record: Option<Record>,
     /// When that conditional write began. The key had this record at some later moment.
     pub since: Moment,
-    /// The wall clock at that time, in milliseconds since 1970.
+    /// The ring's time at that moment, in milliseconds since 1970.
     pub now_ms: u64,
 }
 
@@ -202,10 +202,10 @@ impl KeyTurn<'_> {
 
     /// Why a change fails that was asked for at this moment, if that is known already. The record that was seen counts
     /// only if the key had it after that moment.
-    pub(crate) fn fails(&self, change: &Change, asked: Moment) -> Option<(Unmet, Option<Record>)> {
+    pub(crate) fn fails(&self, change: &Change, asked: Moment) -> Option<(Unmet, Seen)> {
         let shard = self.turns.shard(&self.key);
         let seen = shard.get(&self.key)?.seen.as_ref().filter(|seen| seen.since > asked)?;
-        Some((change.unmet(seen.record.as_ref(), seen.now_ms)?, seen.record.clone()))
+        Some((change.unmet(seen.record.as_ref(), seen.now_ms)?, seen.clone()))
     }
 }
 
@@ -310,12 +310,13 @@ mod tests {
         assert!(second.as_mut().now_or_never().is_none());
         let record = Record::value(Version { hlc: 5, node: 1 }, "apple");
         let at = Duration::from_secs;
-        first.saw(Seen { record: Some(record.clone()), since: at(2), now_ms: 0 });
+        let seen = Seen { record: Some(record), since: at(2), now_ms: 0 };
+        first.saw(seen.clone());
         drop(first);
         let second = now(second);
         let change = |condition| Change { condition: Some(condition), edit: Edit::Delete };
         let absent = change(Condition::Absent);
-        assert_eq!(second.fails(&absent, at(1)), Some((Unmet::Condition, Some(record))));
+        assert_eq!(second.fails(&absent, at(1)), Some((Unmet::Condition, seen)));
         assert_eq!(second.fails(&absent, at(2)), None, "the record may have changed before this was asked");
         assert_eq!(second.fails(&change(Condition::Present), at(1)), None);
     }

@@ -22,6 +22,8 @@ fn put(value: &'static str) -> Edit {
 struct Run {
     update: Update,
     epoch: Epoch,
+    /// The ring's time and the moment that the update gets when it asks for them.
+    clocks: (Time, Moment),
     /// What the last call asked for.
     out: Vec<Action>,
 }
@@ -32,12 +34,15 @@ impl Run {
         let (layout, change, mut out) = (Arc::new(layout.clone()), Change { condition, edit }, Vec::new());
         let epoch = layout.epoch;
         let update = Update::start(A, layout, Segment(0), change, terms, UP, &mut out);
-        Run { update, epoch, out }
+        Run { update, epoch, clocks: (Time::default(), T0), out }
     }
 
     fn answer(&mut self, from: NodeId, answer: Answer) -> &mut Self {
         self.out.clear();
         self.update.answered(from, self.epoch, answer, T0, &mut self.out);
+        if self.out.pop_if(|action| *action == Action::Time).is_some() {
+            self.update.timed(self.clocks.0, self.clocks.1, &mut self.out);
+        }
         self
     }
 
@@ -105,6 +110,26 @@ fn a_change_that_can_be_made_is_written_under_the_version_that_locked_the_key() 
     assert_eq!(run.update.outcome(), None);
     run.answer(C, Answer::Accepted(at(9)));
     assert_eq!(run.done(), (Some(new), Ok(())));
+}
+
+#[test]
+fn a_value_that_expires_before_its_key_is_locked_is_not_renewed() {
+    let mut run = Run::of(&ring_of(3, 3, 1), None, Edit::Touch(None));
+    let there = Some(Record { expires_at_ms: Some(500), ..Record::value(at(5), "mine") });
+    run.stamp(9).answer(A, Answer::Record(there.clone())).answer(A, Answer::Granted(at(9), there.clone()));
+    run.clocks.0 = Time { now_ms: 500, latest_ms: 500 };
+    run.answer(B, Answer::Granted(at(9), there));
+    run.answer(A, Answer::Accepted(at(9))).answer(B, Answer::Accepted(at(9)));
+    let (record, made) = run.done();
+    assert_eq!((record.unwrap().expires_at_ms, made), (Some(500), Err(Unmet::Condition)));
+}
+
+#[test]
+fn a_change_whose_key_is_locked_after_the_deadline_is_not_made() {
+    let mut run = Run::of(&ring_of(3, 3, 1), None, put("new"));
+    run.prepare(9).answer(A, Answer::Granted(at(9), None)).clocks.1 = DEADLINE;
+    assert_eq!(run.answer(B, Answer::Granted(at(9), None)).out, []);
+    assert_eq!(run.update.outcome(), Some(&Outcome::Unavailable));
 }
 
 #[test]
