@@ -80,8 +80,7 @@ impl From<ClientError> for Failure {
         };
         let told = error.to_string();
         let hint = match exit {
-            Exit::Unknown if told.contains("may or may not") => " (read before you repeat it)",
-            Exit::Unknown => " (it may have happened or not: read before you repeat it)",
+            Exit::Unknown if !told.contains("may or may not") => " (it may or may not have happened)",
             _ => "",
         };
         Failure::new(exit, format!("{told}{hint}"))

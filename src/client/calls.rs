@@ -88,6 +88,9 @@ struct Failure {
 pub(super) trait Routed: Message + Clone {
     type Answer: Message;
 
+    /// Whether it carries a [deadline](crate::core::request::deadline), so that it never begins after its timeout.
+    const HAS_DEADLINE: bool = true;
+
     /// Asks the receiver to coordinate the request itself if it is an owner, because the node that should do so doesn't
     /// answer.
     fn coordinate_here(&mut self);
@@ -154,6 +157,8 @@ pipelined! {
 
 impl Routed for BatchRequest {
     type Answer = BatchResponse;
+
+    const HAS_DEADLINE: bool = false;
 
     fn coordinate_here(&mut self) {
         for item in self.items.iter_mut().filter_map(|item| item.item.as_mut()) {
@@ -305,6 +310,7 @@ impl Client {
             return Err(Failure { status: status::exhausted(text), next: Next::Nothing, silent: false });
         };
         let left = end.saturating_duration_since(Instant::now());
+        let advice = status::after_unknown_outcome(Q::HAS_DEADLINE && message.is_conditional());
         let answer = message.send(connection, left).await;
         if op == Op::Read && !answer.as_ref().is_err_and(made_here) {
             node.brought(answer.as_ref().map_or(0, Message::encoded_len));
@@ -317,7 +323,11 @@ impl Client {
             Err(status) => {
                 self.ring.failed(node, &status);
                 let (next, silent) = (next_after(&status, op), made_here(&status));
-                Err(Failure { status: explained(status, &node.address), next, silent })
+                let mut status = explained(status, &node.address);
+                if silent && next == Next::Nothing {
+                    status = Status::new(status.code(), format!("{}; {advice}", status.message()));
+                }
+                Err(Failure { status, next, silent })
             }
         }
     }

@@ -7,7 +7,7 @@ use super::calls::is_denied;
 use super::store;
 use crate::core::ring::node::{Address, RingId};
 use crate::wire::channel::Channel;
-use crate::wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol, Unanswered, shorten};
+use crate::wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol, Unanswered};
 use crate::wire::store::pipelined_request::Request;
 use crate::wire::store::pipelined_response::Response;
 use crate::wire::store::{
@@ -37,8 +37,12 @@ impl Protocol for Pipeline {
         ask.encoded_len()
     }
 
-    fn shorten_timeout(ask: &mut PipelinedRequest, waited: Duration) -> bool {
-        shorten(&mut ask.timeout_ms, waited)
+    fn times(ask: &mut PipelinedRequest) -> Option<(&mut u32, &mut u64)> {
+        Some((&mut ask.timeout_ms, &mut ask.deadline_us))
+    }
+
+    fn age_us(frame: &PipelineResponse) -> u64 {
+        frame.age_us
     }
 
     fn frame(requests: Vec<(u64, PipelinedRequest)>, cancelled: Vec<u64>) -> PipelineRequest {
@@ -139,7 +143,7 @@ impl Connection {
 
     async fn pipelined_once(&self, request: Request, timeout: Duration) -> Result<Response, Status> {
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let request = PipelinedRequest { number: 0, timeout_ms, request: Some(request) };
+        let request = PipelinedRequest { number: 0, timeout_ms, deadline_us: 0, request: Some(request) };
         let mut asked = self.ask(request);
         let denied = || self.denied.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let answer = async { (&mut asked).await.map_err(|why| denied().unwrap_or_else(|| unanswered(why))) };

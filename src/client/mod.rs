@@ -125,7 +125,9 @@ pub enum ClientError {
     /// would add to the load.
     #[error("{0}")]
     Exhausted(String),
-    /// A write may have been carried out or not. If that matters, read the key before writing again.
+    /// A write may have been carried out or not. Once its timeout has passed, a read at `QUORUM` shows whether a
+    /// conditional write, an increment or a touch has happened. A plain put or delete may still take effect later, and
+    /// so may the writes of a batch.
     #[error("outcome unknown: {0}")]
     OutcomeUnknown(String),
     /// The condition of a write does not hold: the key has a value of this version, or none. Nothing was done.

@@ -219,6 +219,7 @@ fn store_seeds() -> Vec<Seed> {
     let ask = |number, ask| sp::Question { number, ask: Some(ask), ..Default::default() };
     let forwarded = |request| {
         question::Ask::Forward(sp::ForwardedRequest {
+            deadline_us: 0,
             timeout_ms: 900,
             request: Some(request),
             whole_record: false,
@@ -328,6 +329,7 @@ fn store_seeds() -> Vec<Seed> {
     ];
     let pipelined = (1..).zip(pipelined);
     let pipelined = pipelined.map(|(number, request)| sp::PipelinedRequest {
+        deadline_us: 0,
         number,
         timeout_ms: 1_000,
         request: Some(request),
@@ -338,9 +340,9 @@ fn store_seeds() -> Vec<Seed> {
         ("get", told(1, &sp::GetRequest { key: key(), options, local: false })),
         ("delete", told(2, &sp::DeleteRequest { key: key(), options, condition: None })),
         ("questions", told(3, &questions)),
-        ("answers", told(4, &sp::LinkResponse { answers: answers.collect() })),
+        ("answers", told(4, &sp::LinkResponse { answers: answers.collect(), age_us: 0 })),
         ("changes", told(3, &changes)),
-        ("locks", told(4, &sp::LinkResponse { answers: locks.collect() })),
+        ("locks", told(4, &sp::LinkResponse { answers: locks.collect(), age_us: 0 })),
         ("page", told(5, &page)),
         ("pull", told(6, &pull)),
         ("got", told(7, &got)),

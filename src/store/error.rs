@@ -65,12 +65,12 @@ impl StoreError {
         matches!(self, StoreError::Aborted(_) | StoreError::TimedOut(_))
     }
 
-    /// The same error of a write. If it may have been done, the text says so.
-    pub(crate) fn of_write(self) -> Self {
-        const MAYBE: &str = "; the write may or may not have happened";
+    /// The same error of a write. If it may have been done, the text says what the client may conclude.
+    pub(crate) fn of_write(self, is_conditional: bool) -> Self {
+        let advise = |why| format!("{why}; {}", status::after_unknown_outcome(is_conditional));
         match self {
-            StoreError::Aborted(why) => StoreError::Aborted(why + MAYBE),
-            StoreError::TimedOut(why) => StoreError::TimedOut(why + MAYBE),
+            StoreError::Aborted(why) => StoreError::Aborted(advise(why)),
+            StoreError::TimedOut(why) => StoreError::TimedOut(advise(why)),
             error => error,
         }
     }

@@ -6,6 +6,7 @@
 //! If the asking end does not read its answers, this node stops taking its questions. That limits the memory for unread
 //! answers that no memory budget counts.
 
+use crate::core::request::deadline::time_left;
 use crate::wire::budget::Held;
 use crate::wire::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
 use crate::wire::store::{Answer, LinkResponse};
@@ -16,7 +17,9 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::Status;
 
@@ -29,8 +32,8 @@ pub trait Frame: Message {
     /// Questions that were taken before may still add to it.
     const MAX_UNREAD: usize;
 
-    /// A frame of these answers.
-    fn of(answers: Vec<Self::Answer>) -> Self;
+    /// A frame of these answers, on a pipe of this age.
+    fn of(answers: Vec<Self::Answer>, age_us: u64) -> Self;
 }
 
 impl Frame for LinkResponse {
@@ -39,8 +42,8 @@ impl Frame for LinkResponse {
     // Many times the amount that is in transit at once.
     const MAX_UNREAD: usize = 16 << 20;
 
-    fn of(answers: Vec<Answer>) -> Self {
-        LinkResponse { answers }
+    fn of(answers: Vec<Answer>, age_us: u64) -> Self {
+        LinkResponse { answers, age_us }
     }
 }
 
@@ -48,12 +51,13 @@ impl Frame for LinkResponse {
 #[derive(Debug)]
 pub struct Answering<F: Frame> {
     queue: mpsc::UnboundedSender<Ready<F>>,
+    opened: Instant,
     unread: Arc<Unread>,
 }
 
 impl<F: Frame> Clone for Answering<F> {
     fn clone(&self) -> Self {
-        Answering { queue: self.queue.clone(), unread: self.unread.clone() }
+        Answering { queue: self.queue.clone(), opened: self.opened, unread: self.unread.clone() }
     }
 }
 
@@ -92,6 +96,12 @@ impl<F: Frame> Answering<F> {
         let _pipe_gone = self.queue.send(Ready { answer, size, held });
     }
 
+    /// The time that is left for a write with this timeout and this `deadline_us`; `None` if it has arrived too late.
+    pub fn time_left(&self, timeout: Duration, deadline_us: u64, arrived: Instant) -> Option<Duration> {
+        let deadline = if deadline_us == 0 { Duration::MAX } else { Duration::from_micros(deadline_us) };
+        time_left(timeout, deadline, arrived - self.opened)
+    }
+
     /// Ends the stream with this error after the last answer.
     pub fn fail(&self, status: Status) {
         *self.unread.failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
@@ -118,6 +128,7 @@ pub struct Answers<F: Frame> {
     large: VecDeque<Ready<F>>,
     /// Whether the next frame has large answers.
     large_next: bool,
+    opened: Instant,
     unread: Arc<Unread>,
 }
 
@@ -125,16 +136,17 @@ impl<F: Frame> Answers<F> {
     /// Creates the queue and its stream.
     pub fn channel() -> (Answering<F>, Self) {
         let (sender, queue) = mpsc::unbounded_channel();
-        let unread = Arc::new(Unread::default());
+        let (opened, unread) = (Instant::now(), Arc::new(Unread::default()));
         let answers = Answers {
             queue,
             taken: Vec::new(),
             small: VecDeque::new(),
             large: VecDeque::new(),
             large_next: false,
+            opened,
             unread: unread.clone(),
         };
-        (Answering { queue: sender, unread }, answers)
+        (Answering { queue: sender, opened, unread }, answers)
     }
 }
 
@@ -173,7 +185,7 @@ impl<F: Frame> Stream for Answers<F> {
         if before > F::MAX_UNREAD && before - counted <= F::MAX_UNREAD {
             this.unread.fell.notify_one();
         }
-        Poll::Ready(Some(Ok(F::of(answers))))
+        Poll::Ready(Some(Ok(F::of(answers, this.opened.elapsed().as_micros() as u64))))
     }
 }
 

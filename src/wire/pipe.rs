@@ -13,7 +13,11 @@
 //! question that was never sent may be sent again as a new request. For the same reason, nothing is sent before the
 //! other end has accepted the stream: a node that doesn't know the call, or has no capacity for it, has then carried
 //! out nothing.
+//!
+//! Each frame of answers says how old the pipe is by the other end's clock. Requests name their
+//! [deadlines](crate::core::request::deadline) in that clock.
 
+use crate::core::request::deadline::PeerClock;
 use prost::Message;
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -68,22 +72,17 @@ pub trait Protocol: Send + 'static {
     /// The size of a question's value. It counts towards the limits of the queue and of a frame.
     fn size(ask: &Self::Ask) -> usize;
 
-    /// Subtracts the time that a question has waited in the queue from its timeout. Returns `false` if no time is left:
-    /// its caller no longer waits for the answer.
-    fn shorten_timeout(ask: &mut Self::Ask, waited: Duration) -> bool;
+    /// The fields `timeout_ms` and `deadline_us` of a question, if it has them. The pipe sets them when it sends it.
+    fn times(ask: &mut Self::Ask) -> Option<(&mut u32, &mut u64)>;
 
     /// Makes a frame of questions and of the numbers of earlier ones that are cancelled.
     fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>) -> Self::Questions;
 
+    /// The field `age_us` of a frame.
+    fn age_us(frame: &Self::Answers) -> u64;
+
     /// The answers of a frame with their numbers. An answer of an unknown kind is `None`.
     fn answers(frame: Self::Answers) -> impl Iterator<Item = (u64, Option<Self::Answer>)>;
-}
-
-/// Subtracts the time that a question has waited from a timeout. Returns `false` if no time is left.
-pub fn shorten(timeout_ms: &mut u32, waited: Duration) -> bool {
-    let waited_ms = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX);
-    *timeout_ms = timeout_ms.saturating_sub(waited_ms);
-    *timeout_ms > 0
 }
 
 /// Why a question has no answer.
@@ -109,8 +108,9 @@ struct Shared<P: Protocol>(Mutex<Option<State<P>>>);
 struct State<P: Protocol> {
     /// Sent first, even before the other end has accepted the pipe.
     hello: Option<P::Questions>,
-    /// Whether the other end has accepted the pipe.
-    accepted: bool,
+    opened: Instant,
+    /// The other end's clock, once that has accepted the pipe. Each end counts from when the pipe began there.
+    clock: Option<PeerClock>,
     /// Whether questions can still be sent.
     sends: bool,
     /// Questions that were not sent yet.
@@ -154,7 +154,8 @@ impl<P: Protocol> Pipe<P> {
     fn new(hello: Option<P::Questions>) -> (Self, Frames<P>) {
         let shared = Arc::new(Shared(Mutex::new(Some(State {
             hello,
-            accepted: false,
+            opened: Instant::now(),
+            clock: None,
             sends: true,
             queue: VecDeque::new(),
             queued_bytes: 0,
@@ -216,6 +217,7 @@ impl<P: Protocol> Shared<P> {
         let mut no_more = false;
         if let Some(state) = self.lock().as_mut() {
             state.heard = Instant::now();
+            state.read_clock(P::age_us(&frame));
             for (number, answer) in P::answers(frame) {
                 no_more |= number == NO_MORE;
                 if let Some(reply) = state.waiting.remove(&number) {
@@ -260,6 +262,20 @@ impl<P: Protocol> State<P> {
         number
     }
 
+    fn read_clock(&mut self, age_us: u64) {
+        self.clock = Some(PeerClock { shown: Duration::from_micros(age_us), heard: self.opened.elapsed() });
+    }
+
+    /// Subtracts the time that a question has waited in the queue from its timeout, and sets its deadline. Returns
+    /// `false` if no time is left: its caller no longer waits for the answer.
+    fn schedule(&self, ask: &mut P::Ask, clock: PeerClock, since: Instant, now: Instant) -> bool {
+        let Some((timeout_ms, deadline_us)) = P::times(ask) else { return true };
+        let deadline = clock.deadline(since - self.opened, Duration::from_millis((*timeout_ms).into()));
+        *deadline_us = u64::try_from(deadline.as_micros()).unwrap_or(u64::MAX);
+        *timeout_ms = timeout_ms.saturating_sub(u32::try_from((now - since).as_millis()).unwrap_or(u32::MAX));
+        *timeout_ms > 0
+    }
+
     /// The next frame of queued questions. `None` if there will be no more.
     fn frame(&mut self, context: &Context<'_>) -> Poll<Option<P::Questions>> {
         if let Some(hello) = self.hello.take() {
@@ -269,10 +285,10 @@ impl<P: Protocol> State<P> {
         if idle && !self.sends {
             return Poll::Ready(None);
         }
-        if idle || !self.accepted {
+        let Some(clock) = self.clock.filter(|_| !idle) else {
             self.waker = Some(context.waker().clone());
             return Poll::Pending;
-        }
+        };
         let now = Instant::now();
         let mut questions = Vec::with_capacity(self.queue.len().min(FRAME_ITEMS));
         let mut bytes = 0;
@@ -282,7 +298,7 @@ impl<P: Protocol> State<P> {
         {
             self.queued_bytes -= size;
             // The caller may have given up, or its time may have run out while this process was suspended.
-            if !reply.is_closed() && P::shorten_timeout(&mut ask, now.saturating_duration_since(since)) {
+            if !reply.is_closed() && self.schedule(&mut ask, clock, since, now) {
                 bytes += size;
                 self.waiting.insert(number, reply);
                 questions.push((number, ask));
@@ -339,7 +355,7 @@ async fn run<P: Protocol>(
 ) {
     let outcome = async {
         let mut answers = call.await?.into_inner();
-        shared.change(|state| state.accepted = true);
+        shared.change(|state| state.read_clock(0));
         while let Some(frame) = answers.message().await? {
             shared.answered(frame);
         }
@@ -432,7 +448,8 @@ mod tests {
     struct Sizes;
 
     impl Protocol for Sizes {
-        type Ask = (usize, Duration);
+        /// A size, and the two times.
+        type Ask = (usize, (u32, u64));
         type Answer = u64;
         type Questions = prost_types::FieldMask;
         type Answers = prost_types::FieldMask;
@@ -443,8 +460,12 @@ mod tests {
             *size
         }
 
-        fn shorten_timeout((_, left): &mut Self::Ask, waited: Duration) -> bool {
-            *left > waited
+        fn times((_, (timeout_ms, deadline_us)): &mut Self::Ask) -> Option<(&mut u32, &mut u64)> {
+            Some((timeout_ms, deadline_us))
+        }
+
+        fn age_us(_: &Self::Answers) -> u64 {
+            AGE_US
         }
 
         fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>) -> Self::Questions {
@@ -458,12 +479,14 @@ mod tests {
         }
     }
 
-    const LONG: Duration = Duration::from_secs(3600);
+    const LONG: (u32, u64) = (3_600_000, 0);
+
+    const AGE_US: u64 = 7_000_000;
 
     /// A pipe that the other end has accepted.
     fn pipe() -> (Pipe<Sizes>, Frames<Sizes>) {
         let (pipe, frames) = Pipe::new(None);
-        pipe.0.change(|state| state.accepted = true);
+        pipe.0.change(|state| state.read_clock(0));
         (pipe, frames)
     }
 
@@ -521,10 +544,21 @@ mod tests {
     fn questions_without_a_waiting_caller_or_without_time_are_not_sent() {
         let (pipe, mut frames) = pipe();
         drop(pipe.ask((1, LONG)));
-        let late = pipe.ask((1, Duration::ZERO));
+        let late = pipe.ask((1, (0, 0)));
         let _wanted = pipe.ask((1, LONG));
         assert_eq!(next(&mut frames).unwrap(), ["2"]);
         assert_eq!(late.now_or_never(), Some(Err(Unanswered::NeverSent)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_question_gets_the_rest_of_its_timeout_and_a_deadline_in_the_clock_of_the_other_end() {
+        let (pipe, _frames) = pipe();
+        tokio::time::advance(Duration::from_secs(5)).await;
+        answer(&pipe, 0);
+        let (mut ask, since) = ((1, (1_000, 0)), Instant::now());
+        let state = pipe.0.lock().take().unwrap();
+        assert!(state.schedule(&mut ask, state.clock.unwrap(), since, since + Duration::from_millis(300)));
+        assert_eq!(ask.1, (700, AGE_US + 999_000));
     }
 
     #[test]

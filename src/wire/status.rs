@@ -112,6 +112,18 @@ pub fn of_failure(failure: Failure) -> Status {
     }
 }
 
+/// What a client may conclude about a write with an unknown outcome. Increments and touches count as conditional.
+pub fn after_unknown_outcome(is_conditional: bool) -> &'static str {
+    match is_conditional {
+        true => {
+            "the write may or may not have happened: once its timeout has passed, read the key to see which"
+        }
+        false => {
+            "the write may or may not have happened, and may still take effect later: repeat it to be sure"
+        }
+    }
+}
+
 /// Whether the server said that the outcome is unknown.
 pub fn outcome_unknown(status: &Status) -> bool {
     status.get_details_error_info().is_some_and(|info| info.reason == OUTCOME_UNKNOWN)

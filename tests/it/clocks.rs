@@ -1,5 +1,6 @@
 //! Wrong wall clocks. A preloaded library sets the clocks of running nodes.
 
+use crate::redis::connect;
 use crate::rig::http::ask;
 use crate::rig::{Node, Rig, addresses, not_tested, until};
 use crate::ties::keep;
@@ -256,4 +257,25 @@ fn keys_written_by_a_wrong_clock_are_usable_after_raising_the_limit() {
     let nodes = again(&rig, nodes, &[]);
     assert_eq!(get(&nodes).unwrap().unwrap().value, "later");
     rig.wait(rig.client(&addresses(&nodes)).put(key.clone(), "latest")).unwrap();
+}
+
+#[test]
+fn renewal_through_a_node_whose_clock_is_ahead_keeps_the_lock() {
+    const RENEW: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], 600000) end return 0";
+    let rig = Rig::new();
+    let Some(clocks) = Clocks::new(&rig) else { return };
+    let nodes = clocks.ring(&[0, 0, 1]);
+    let (mut right, mut ahead) = (connect(&nodes[0]), connect(&nodes[2]));
+    for key in ["a", "b", "c", "d"] {
+        until("the lock is renewed in its last moment", || {
+            let at_ms = now_ms() + 200;
+            redis::cmd("SET").arg(&[key, "me", "PXAT"]).arg(at_ms).exec(&mut right).ok()?;
+            // The time of a node whose clock is ahead is off by 100 ms.
+            until("it has expired at that node", || (now_ms() + 95 >= at_ms).then_some(()));
+            let renewed = redis::cmd("EVAL").arg(&[RENEW, "1", key, "me"]).query(&mut ahead);
+            (renewed == Ok(1)).then_some(())
+        });
+        let held: Option<String> = until("it is read", || redis::cmd("GET").arg(key).query(&mut right));
+        assert_eq!(held.as_deref(), Some("me"), "{key}");
+    }
 }

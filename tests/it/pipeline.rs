@@ -36,7 +36,8 @@ impl Pipeline {
     }
 
     fn send(&self, requests: impl IntoIterator<Item = (u64, Request)>) {
-        let numbered = |(number, request)| PipelinedRequest { number, timeout_ms: 0, request: Some(request) };
+        let numbered =
+            |(number, request)| PipelinedRequest { number, request: Some(request), ..Default::default() };
         let requests = requests.into_iter().map(numbered).collect();
         self.requests.send(PipelineRequest { requests, cancelled: Vec::new() }).unwrap();
     }
@@ -62,6 +63,30 @@ fn put(key: &str, value: &str) -> Request {
 
 fn get(key: &str) -> Request {
     Request::Get(GetRequest { key: key.to_owned().into(), ..GetRequest::default() })
+}
+
+#[test]
+fn write_that_arrives_after_its_deadline_does_nothing() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    rig.wait(async {
+        let mut pipeline = Pipeline::open(&nodes[0]).await;
+        let mut ask = async |number, request, deadline_us| {
+            let requests =
+                vec![PipelinedRequest { number, timeout_ms: 60_000, deadline_us, request: Some(request) }];
+            pipeline.requests.send(PipelineRequest { requests, cancelled: Vec::new() }).unwrap();
+            let mut frame = pipeline.responses.message().await.unwrap().unwrap();
+            (frame.responses.remove(0).response.unwrap(), frame.age_us)
+        };
+        let (refused, age_us) = ask(1, put("a", "late"), 1).await;
+        assert!(
+            matches!(&refused, Response::Failure(it) if it.code == Code::Unavailable as i32),
+            "{refused:?}"
+        );
+        let (read, _) = ask(2, get("a"), 1).await;
+        assert!(matches!(&read, Response::Failure(it) if it.code == Code::NotFound as i32), "{read:?}");
+        assert!(matches!(ask(3, put("a", "apple"), age_us + 60_000_000).await.0, Response::Put(_)));
+    });
 }
 
 #[test]

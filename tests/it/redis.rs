@@ -9,7 +9,7 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-fn connect(node: &Node<'_>) -> Connection {
+pub(crate) fn connect(node: &Node<'_>) -> Connection {
     let client = redis::Client::open(format!("redis://{}", node.address())).unwrap();
     let connection = client.get_connection().unwrap();
     connection.set_read_timeout(Some(Duration::from_secs(20))).unwrap();

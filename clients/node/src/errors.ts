@@ -20,7 +20,10 @@ export class ExhaustedError extends ThriftyError {
   override readonly name = "ExhaustedError";
 }
 
-/** A write may have been carried out or not. If that matters, read the key before writing again. */
+/**
+ * A write may have been carried out or not. Once its timeout has passed, a read shows whether a conditional write, an
+ * increment or a touch has happened. A plain put or delete may still take effect later.
+ */
 export class OutcomeUnknownError extends ThriftyError {
   override readonly name = "OutcomeUnknownError";
 }

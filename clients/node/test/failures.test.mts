@@ -77,6 +77,19 @@ describe("when nodes and connections fail", { concurrency: 4 }, () => {
     assert.equal((await client.get("counter"))?.text, "1");
   });
 
+  test("a write that is held back does not begin after its timeout", async (t) => {
+    const ring = new Ring(t);
+    const relay = await behindRelay(t, ring);
+    const [client, observer] = [ring.client({ peers: relay.address, timeoutMs: SHORT_TIMEOUT_MS }), ring.client()];
+    await client.put("k", "first");
+    const deliver = relay.hold();
+    await assert.rejects(client.put("k", "old"));
+    await observer.put("k", "new");
+    deliver();
+    await client.put("behind it", "x");
+    assert.equal((await observer.get("k"))?.text, "new");
+  });
+
   test("a lock whose answer is lost is still taken", async (t) => {
     const ring = new Ring(t);
     const relay = await behindRelay(t, ring);

@@ -115,6 +115,13 @@ export class Relay {
     for (const socket of this.#sockets.splice(0)) socket.destroy();
   }
 
+  /** Holds all bytes of the present connections back, until the returned function is called. */
+  hold(): () => void {
+    const sockets = [...this.#sockets];
+    for (const socket of sockets) socket.cork();
+    return () => sockets.forEach((socket) => socket.uncork());
+  }
+
   #forward(near: Socket): void {
     this.#sockets.push(near.on("error", () => {}));
     if (!this.target) return;

@@ -11,6 +11,9 @@ class Proxy:
         # Once a client has sent these bytes, its connection gets no more answers.
         self.drop_answers_after: bytes | None = None
         self._deaf: set[socket.socket] = set()
+        # While this is clear, the proxy holds all bytes back.
+        self.delivers = threading.Event()
+        self.delivers.set()
         self._listener = socket.create_server((host, 0))
         self.address = f"{host}:{self._listener.getsockname()[1]}"
         self._sockets: list[socket.socket] = []
@@ -45,6 +48,7 @@ class Proxy:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(1 << 16):
+                self.delivers.wait()
                 if (trigger := self.drop_answers_after) and trigger in data:
                     self._deaf.add(source)
                 if sink not in self._deaf:

@@ -38,6 +38,20 @@ def test_write_whose_answer_is_lost_is_not_repeated(ring: Ring, silent: str) -> 
         assert value(client, "counter") == b"1"
 
 
+def test_write_that_is_held_back_does_not_begin_after_its_timeout(ring: Ring, silent: str) -> None:
+    node = ring.start("--advertise", silent)
+    with closing(Proxy(ring.host, node.address)) as proxy:
+        client, direct = ring.client(proxy.address, timeout=2), ring.client()
+        client.put("k", "first")
+        proxy.delivers.clear()
+        with pytest.raises((OutcomeUnknownError, UnavailableError)):
+            client.put("k", "old")
+        direct.put("k", "new")
+        proxy.delivers.set()
+        client.put("behind it", "x")
+        assert value(client, "k") == b"new"
+
+
 def test_counter_stays_exact_while_connections_break(ring: Ring, silent: str) -> None:
     node = ring.start("--advertise", silent)
     with closing(Proxy(ring.host, node.address)) as proxy, ThreadPoolExecutor(8) as pool:

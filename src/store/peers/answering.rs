@@ -12,7 +12,7 @@ use crate::store::error::StoreError;
 use crate::store::requests::request::{Operation, Request};
 use crate::store::requests::routing::Attempt;
 use crate::store::requests::together::{self, Sender, Timed};
-use crate::store::requests::{DEFAULT_TIMEOUT, time_limit};
+use crate::store::requests::{DEFAULT_TIMEOUT, deadline_of};
 use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
 use crate::wire::convert::{self, Malformed};
@@ -141,13 +141,18 @@ impl Store {
         match ask {
             question::Ask::Forward(forward) => {
                 let request = forward.request.ok_or(Malformed::Missing("a forwarded request"))?;
-                let timeout = time_limit(Some(Duration::from_millis(forward.timeout_ms.into())));
+                let times = (Duration::from_millis(forward.timeout_ms.into()), forward.deadline_us);
                 match Request::try_from(request) {
                     Ok(mut request) => {
                         if forward.whole_record {
                             request.operation = Operation::GetRecord;
                         }
-                        together.forwarded.push((number, (request, together.arrived + timeout)));
+                        match deadline_of(&request, answers, times, together.arrived) {
+                            Some(deadline) => together.forwarded.push((number, (request, deadline))),
+                            None => {
+                                send_attempt(answers, number, Ok(Attempt::PassedBack(self.layout()?.epoch)))
+                            }
+                        }
                     }
                     Err(error) => send_attempt(answers, number, Err(error)),
                 }

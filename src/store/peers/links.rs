@@ -13,7 +13,7 @@ use crate::store::requests::request::{Operation, Request};
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::channel::Channel;
 use crate::wire::convert::id_bytes;
-use crate::wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol, shorten};
+use crate::wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol};
 use crate::wire::store::question::Ask;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
 use crate::wire::store::{
@@ -50,9 +50,13 @@ impl Protocol for Link {
         }
     }
 
-    fn shorten_timeout(question: &mut Question, waited: Duration) -> bool {
-        let Some(Ask::Forward(forward)) = &mut question.ask else { return true };
-        shorten(&mut forward.timeout_ms, waited)
+    fn times(question: &mut Question) -> Option<(&mut u32, &mut u64)> {
+        let Some(Ask::Forward(forward)) = &mut question.ask else { return None };
+        Some((&mut forward.timeout_ms, &mut forward.deadline_us))
+    }
+
+    fn age_us(frame: &LinkResponse) -> u64 {
+        frame.age_us
     }
 
     fn frame(questions: Vec<(u64, Question)>, _: Vec<u64>) -> LinkRequest {
@@ -108,7 +112,8 @@ impl Links {
     ) -> PendingAnswer<Link> {
         let timeout_ms = timeout.as_millis() as u32;
         let whole_record = request.operation == Operation::GetRecord;
-        let forward = ForwardedRequest { timeout_ms, request: Some(request_to(request)), whole_record };
+        let forward =
+            ForwardedRequest { timeout_ms, deadline_us: 0, request: Some(request_to(request)), whole_record };
         self.send(location, to, address, ring, Ask::Forward(forward))
     }
 
@@ -185,22 +190,4 @@ fn open(location: &Location, to: NodeId, address: &Address, ring: RingId) -> Pip
     let mut client = StorePeerServiceClient::new(location.connect(address));
     client = client.max_decoding_message_size(MAX_MESSAGE_BYTES);
     Pipe::open(Some(hello), move |frames| async move { client.link(frames).await })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::wire::store::ReadQuestion;
-
-    #[test]
-    fn waiting_in_the_queue_shortens_the_timeout_of_a_forwarded_request() {
-        let forward = ForwardedRequest { timeout_ms: 1_000, ..ForwardedRequest::default() };
-        let asks = |ask| Question { ask: Some(ask), ..Question::default() };
-        let mut forward = asks(Ask::Forward(forward));
-        assert!(Link::shorten_timeout(&mut forward, Duration::from_millis(300)));
-        assert!(matches!(&forward.ask, Some(Ask::Forward(forward)) if forward.timeout_ms == 700));
-        assert!(!Link::shorten_timeout(&mut forward, Duration::from_millis(700)));
-        let mut read = asks(Ask::Read(ReadQuestion::default()));
-        assert!(Link::shorten_timeout(&mut read, Duration::MAX));
-    }
 }

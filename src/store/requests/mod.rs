@@ -24,13 +24,28 @@ pub(crate) mod scan;
 pub(super) mod suspension;
 pub(super) mod together;
 
+use crate::wire::answers::{Answering, Frame};
+use request::Request;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The timeout of a request that sets none.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest timeout. Longer ones are cut to it.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The deadline of a request that has arrived on a pipe; `None` for a write that is too late to begin. A late read does
+/// no harm.
+pub(super) fn deadline_of<F: Frame>(
+    request: &Request,
+    pipe: &Answering<F>,
+    (timeout, deadline_us): (Duration, u64),
+    arrived: Instant,
+) -> Option<Instant> {
+    let left = if request.reads() { timeout } else { pipe.time_left(timeout, deadline_us, arrived)? };
+    Some(arrived + time_limit(Some(left)))
+}
 
 /// The time that a request may take. It is 95% of the client's timeout, so that the answer arrives before the client
 /// gives up.

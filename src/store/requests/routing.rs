@@ -39,7 +39,7 @@ pub(in crate::store) enum Attempt {
     /// The node carried it out.
     Done(Reply),
     /// Nothing was done, and another node may coordinate the request. Either that node does not own the key at its
-    /// epoch, which is given here. Or its process was suspended, and the request may have waited meanwhile.
+    /// epoch, which is given here. Or the request may be late, because of the network or a suspended process.
     PassedBack(Epoch),
 }
 
@@ -133,8 +133,8 @@ impl Store {
                 match attempt {
                     Ok(Attempt::Done(reply)) => return Ok(reply),
                     Err(error) if request.reads() => return Err(error),
-                    Err(error) => return Err(error.of_write()),
-                    // An owner that was suspended passes the request back. Another one may coordinate it.
+                    Err(error) => return Err(error.of_write(request.is_conditional())),
+                    // An owner passes back a request that may be late. Another one may coordinate it.
                     Ok(Attempt::PassedBack(epoch))
                         if node != self.location().me() && epoch <= layout.epoch => {}
                     // That node has a newer layout. This one fetches it and routes the request again.

@@ -194,7 +194,7 @@ impl Store {
                 self.0.own_writes.remember(&request.key, reply.version, deletes);
                 Ok(reply)
             }
-            Err(error) if !request.reads() => Err(error.of_write()),
+            Err(error) if !request.reads() => Err(error.of_write(request.is_conditional())),
             ended => ended,
         }
     }

@@ -10,8 +10,8 @@ use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::store::requests::batch::MAX_ITEMS;
 use crate::store::requests::request::{Reply, Request, RequestKind};
-use crate::store::requests::time_limit;
 use crate::store::requests::together::{self, Sender, Timed};
+use crate::store::requests::{DEFAULT_TIMEOUT, deadline_of};
 use crate::wire::answers::{Answering, Answers, Frame};
 use crate::wire::budget::Held;
 use crate::wire::pipe::NO_MORE;
@@ -37,8 +37,8 @@ impl Frame for PipelineResponse {
     // Only refusals are in no budget.
     const MAX_UNREAD: usize = 1 << 20;
 
-    fn of(responses: Vec<PipelinedResponse>) -> Self {
-        PipelineResponse { responses }
+    fn of(responses: Vec<PipelinedResponse>, age_us: u64) -> Self {
+        PipelineResponse { responses, age_us }
     }
 }
 
@@ -213,12 +213,11 @@ impl Store {
                         continue;
                     }
                 };
-                let deadline = arrived + timeout(&request);
                 let held = held.map_err(StoreError::from);
-                match held.and_then(|held| Ok((held, checked(request.request)?))) {
-                    Ok((held, request)) => {
+                match held.and_then(|held| Ok((held, timed(request, answering, arrived)?))) {
+                    Ok((held, timed)) => {
                         accepted.push(Some((running.add(number)?, held)));
-                        requests.push((request, deadline));
+                        requests.push(timed);
                     }
                     Err(error) => {
                         answering.send(PipelinedResponse { number, response: Some(answer(Err(error))) });
@@ -279,10 +278,20 @@ impl Serving {
     }
 }
 
-/// The time that a request may take.
-fn timeout(request: &PipelinedRequest) -> Duration {
-    let timeout = (request.timeout_ms > 0).then(|| Duration::from_millis(request.timeout_ms.into()));
-    time_limit(timeout)
+/// Checks a request, and gives it its deadline.
+fn timed(
+    request: PipelinedRequest,
+    pipe: &Answering<PipelineResponse>,
+    arrived: Instant,
+) -> Result<Timed, StoreError> {
+    let PipelinedRequest { timeout_ms, deadline_us, request, .. } = request;
+    let timeout = if timeout_ms == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(timeout_ms.into()) };
+    let request = checked(request)?;
+    let late = || {
+        StoreError::unavailable("the write took more than half of its timeout to arrive; nothing was done")
+    };
+    let deadline = deadline_of(&request, pipe, (timeout, deadline_us), arrived).ok_or_else(late)?;
+    Ok((request, deadline))
 }
 
 fn checked(request: Option<Pipelined>) -> Result<Request, StoreError> {

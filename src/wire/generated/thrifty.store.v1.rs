@@ -302,6 +302,12 @@ pub struct PipelinedRequest {
     /// How many milliseconds the request may take: at most 60000; 0 = 2000.
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
+    /// When the client stops waiting, as an age of the stream: the last `PipelineResponse.age_us` (0 with the headers of
+    /// the response), plus the time since that arrived, plus the timeout, less a thousandth of these two for the drift of
+    /// the clocks. Then a write that the network has held back does not begin after the client has given up. One that
+    /// arrives with less than half of its time fails with UNAVAILABLE. 0 = the timeout counts from the arrival.
+    #[prost(uint64, tag = "8")]
+    pub deadline_us: u64,
     /// The request, with its own options.
     #[prost(oneof = "pipelined_request::Request", tags = "3, 4, 5, 6, 7")]
     pub request: ::core::option::Option<pipelined_request::Request>,
@@ -334,6 +340,9 @@ pub struct PipelineResponse {
     /// The answers that are ready, in any order.
     #[prost(message, repeated, tag = "1")]
     pub responses: ::prost::alloc::vec::Vec<PipelinedResponse>,
+    /// How many microseconds ago the node accepted the stream, by its steady clock. See PipelinedRequest.deadline_us.
+    #[prost(uint64, tag = "2")]
+    pub age_us: u64,
 }
 /// The answer to one request of a pipeline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -738,6 +747,10 @@ pub struct ForwardedRequest {
     /// Answer a get with the key's record, also if it is deleted. One that has expired has no value.
     #[prost(bool, tag = "7")]
     pub whole_record: bool,
+    /// The deadline as an age of the link, see PipelinedRequest.deadline_us. A write that is too late is answered with
+    /// `not_owner_epoch`.
+    #[prost(uint64, tag = "8")]
+    pub deadline_us: u64,
     /// The request.
     #[prost(oneof = "forwarded_request::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<forwarded_request::Request>,
@@ -770,6 +783,9 @@ pub struct LinkResponse {
     /// The answers, in any order.
     #[prost(message, repeated, tag = "1")]
     pub answers: ::prost::alloc::vec::Vec<Answer>,
+    /// How many microseconds ago the node accepted the link, by its steady clock.
+    #[prost(uint64, tag = "2")]
+    pub age_us: u64,
 }
 /// An answer without content.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -826,7 +842,8 @@ pub mod answer {
         /// A forwarded request failed.
         #[prost(message, tag = "12")]
         Failure(super::Failure),
-        /// Nothing was done, because the node is not an owner of the forwarded request's key at this epoch.
+        /// Nothing was done, because the node is not an owner of the forwarded request's key at this epoch, or because the
+        /// request may be late.
         #[prost(uint64, tag = "13")]
         NotOwnerEpoch(u64),
         /// Records of a segment.

@@ -32,6 +32,9 @@ const READ_SHARE = 3 / 4;
 /** How often the pipeline looks for timeouts. It also ends an idle stream then, which would keep the process alive. */
 const SWEEP_MS = 50;
 
+/** The node's steady clock is assumed to run at least at this rate. */
+const CLOCK_RATE = 0.999;
+
 export interface Schedule {
   /** When the request times out, by `clock.now()`. The pipeline postpones this while its queue advances. */
   deadline: number;
@@ -49,6 +52,12 @@ interface Queued {
   reject(error: ThriftyError): void;
 }
 
+interface Age {
+  us: number;
+  /** By `performance.now()`, which goes on while the event loop is blocked, like the node's clock. */
+  heardAt: number;
+}
+
 interface Sent extends Queued {
   bytes: number;
   expiresAt: number;
@@ -56,7 +65,8 @@ interface Sent extends Queued {
 
 export class Pipeline {
   #stream: ReturnType<Connection["pipeline"]> | undefined;
-  #isAccepted = false;
+  /** The stream's age by the node's clock, and when that reading arrived. Set once the node has accepted the stream. */
+  #age: Age | undefined;
   #queued: Queued[] = [];
   readonly #sent = new Map<number, Sent>();
   #sentBytes = 0;
@@ -89,10 +99,13 @@ export class Pipeline {
   #open(): void {
     const stream = (this.#stream = this.connection.pipeline());
     stream.on("metadata", () => {
-      if (this.#stream === stream) this.#isAccepted = true;
+      if (this.#stream === stream) this.#age = { us: 0, heardAt: performance.now() };
       this.#flushSoon();
     });
-    stream.on("data", ({ responses }: pb.PipelineResponse) => responses.forEach((response) => this.#receive(response)));
+    stream.on("data", ({ responses, ageUs }: pb.PipelineResponse) => {
+      if (this.#stream === stream) this.#age = { us: Number(ageUs), heardAt: performance.now() };
+      responses.forEach((response) => this.#receive(response));
+    });
     stream.on("status", (ended: StatusObject) => {
       if (this.#stream === stream) this.#fail(this.connection.errorOf(ended));
     });
@@ -104,18 +117,18 @@ export class Pipeline {
     clearInterval(this.#sweeper);
     this.#stream?.cancel();
     this.#stream = undefined;
-    this.#isAccepted = false;
+    this.#age = undefined;
   }
 
   /** Requests of the same turn of the event loop share a message. */
   #flushSoon(): void {
     this.#flushing ??= setImmediate(() => {
       this.#flushing = undefined;
-      while (this.#isAccepted && this.#queued.length > 0 && this.#sentBytes < MAX_SENT_BYTES) this.#sendMessage();
+      while (this.#age && this.#queued.length > 0 && this.#sentBytes < MAX_SENT_BYTES) this.#sendMessage(this.#age);
     });
   }
 
-  #sendMessage(): void {
+  #sendMessage(age: Age): void {
     const now = clock.now();
     const limit = Math.min(this.#sentBytes + MESSAGE_BYTES, MAX_SENT_BYTES);
     const requests: pb.PipelinedRequest[] = [];
@@ -131,7 +144,8 @@ export class Pipeline {
       const number = this.#nextNumber++;
       this.#sent.set(number, { ...queued, bytes, expiresAt: now + timeoutMs });
       this.#sentBytes += bytes;
-      requests.push({ number, timeoutMs, [request.kind]: request });
+      const deadlineUs = age.us + Math.floor((performance.now() - age.heardAt + timeoutMs) * CLOCK_RATE * 1000);
+      requests.push({ number, timeoutMs, deadlineUs, [request.kind]: request });
     }
     this.#queued.splice(0, taken);
     this.#stream?.write({ requests });

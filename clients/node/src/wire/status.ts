@@ -4,6 +4,9 @@ import { status } from "@grpc/grpc-js";
 import * as errors from "../errors";
 import * as pb from "./protocol";
 
+/** A node's message about an unknown outcome has these words, followed by its advice. */
+const MAYBE = "the write may or may not have happened";
+
 /** The error for a node's answer to one request. */
 export function ofFailure(request: pb.Request, failure: pb.Failure): errors.ThriftyError {
   const { code, message, current } = failure;
@@ -18,7 +21,9 @@ export function ofFailure(request: pb.Request, failure: pb.Failure): errors.Thri
 /** The error for a request that was sent, and of which the client knows no more. */
 export function unanswered(request: pb.Request, why: string): errors.ThriftyError {
   if (request.kind === "get") return new errors.UnavailableError(why);
-  return new errors.OutcomeUnknownError(`outcome unknown: ${why}; read the key before you write it again`);
+  const isPlain = (request.kind === "put" || request.kind === "delete") && !request.condition;
+  const advice = isPlain ? ", and may still take effect later" : ": once its timeout has passed, read the key";
+  return new errors.OutcomeUnknownError(`outcome unknown: ${why}${why.includes(MAYBE) ? "" : `; ${MAYBE}${advice}`}`);
 }
 
 /** The error for a status code with which a node refuses a request before it does anything. */

@@ -24,7 +24,11 @@ class ExhaustedError(UnavailableError):
 
 
 class OutcomeUnknownError(ThriftyError):
-    """A write may have been carried out or not. If that matters, read the key before writing again."""
+    """A write may have been carried out or not.
+
+    Once its timeout has passed, a read shows whether a conditional write, an increment or a touch has happened. A plain
+    put or delete may still take effect later.
+    """
 
 
 class ConditionNotMetError(ThriftyError):

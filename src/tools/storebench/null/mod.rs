@@ -144,7 +144,7 @@ impl StoreService for NullStore {
         tokio::spawn(async move {
             while let Ok(Some(frame)) = frames.message().await {
                 let responses = frame.requests.into_iter().map(|request| answer(request, &value)).collect();
-                if answers.send(Ok(PipelineResponse { responses })).await.is_err() {
+                if answers.send(Ok(PipelineResponse { responses, age_us: 0 })).await.is_err() {
                     return;
                 }
             }

@@ -1,6 +1,6 @@
 """The stream that carries all requests for single keys to one node.
 
-A request first waits in a queue, and is then written to the stream. If it fails in the queue, nothing was done. After
+A request waits in a queue until the node has accepted the stream, and is then written. If it fails in the queue, nothing was done. After
 that, only the node's answer can say so. A call for each request would not show this difference, because gRPC reports a
 refused connection and a broken one alike. gRPC would also reconnect by itself, perhaps to a node of another ring.
 """
@@ -30,8 +30,13 @@ MIN_REQUEST_BYTES = 32 << 10
 FRAME_BYTES = 2 << 20
 # A request may wait in the queue for this share of its time. With less time left, its outcome would often be unknown.
 QUEUE_SHARE = 0.5
+# The node's steady clock is assumed to run at least at this rate.
+CLOCK_RATE = 0.999
 
 CODES = {code.value[0]: code for code in StatusCode}
+
+# A node's message about an unknown outcome has these words, followed by its advice.
+MAYBE = "the write may or may not have happened"
 
 
 class BacklogError(ExhaustedError):
@@ -64,6 +69,8 @@ class Pipeline:
         self._sent_bytes = 0
         # The expected size of a value. It grows at once and shrinks slowly.
         self._value_bytes = MAX_VALUE_BYTES
+        # The stream's age by the node's clock in microseconds, and when that reading arrived.
+        self._age: tuple[int, float] | None = None
         self._changed = asyncio.Event()
 
     async def send(self, message: pb.PipelinedRequest, coordinate_here: bool, deadline: float) -> pb.PipelinedResponse:
@@ -133,13 +140,15 @@ class Pipeline:
 
     def _next_frame(self) -> list[pb.PipelinedRequest]:
         requests, frame_bytes = [], 0
-        while self._queued and frame_bytes < FRAME_BYTES and self._sent_bytes < MAX_SENT_BYTES:
+        while self._age and self._queued and frame_bytes < FRAME_BYTES and self._sent_bytes < MAX_SENT_BYTES:
             number, pending = self._queued.popitem(last=False)
             request, now = pending.request, monotonic()
             if pending.response.done() or now >= pending.send_by:
                 pending.finish()
                 continue
             request.timeout_ms = math.ceil((pending.deadline - now) * 1000)
+            age_us, heard_at = self._age
+            request.deadline_us = age_us + math.ceil((pending.deadline - heard_at) * CLOCK_RATE * 1e6)
             size = request.ByteSize()
             pending.memory = max(size, MIN_REQUEST_BYTES, self._value_bytes if request.HasField("get") else 0)
             self._sent[number] = pending
@@ -150,8 +159,12 @@ class Pipeline:
 
     async def _read(self) -> None:
         with suppress(grpc.RpcError):
+            await self._call.initial_metadata()
+            self._age = 0, monotonic()
+            self._changed.set()
             async for frame in self._call:
                 self.answered_at = monotonic()
+                self._age = frame.age_us, self.answered_at
                 for response in frame.responses:
                     if pending := self._sent.get(response.number):
                         pending.finish(response)
@@ -181,4 +194,9 @@ def error_of(request: pb.PipelinedRequest, failure: pb.Failure) -> ThriftyError 
 def _in_doubt(request: pb.PipelinedRequest, why: str) -> ThriftyError:
     if request.HasField("get"):
         return UnavailableError(f"the read failed: {why}; try again later")
-    return OutcomeUnknownError(f"outcome unknown: {why}; read the key before you write again")
+    if MAYBE in why:
+        return OutcomeUnknownError(f"outcome unknown: {why}")
+    kind = str(request.WhichOneof("request"))
+    if kind in ("put", "delete") and not getattr(request, kind).HasField("condition"):
+        return OutcomeUnknownError(f"outcome unknown: {why}; {MAYBE}, and may still take effect later")
+    return OutcomeUnknownError(f"outcome unknown: {why}; {MAYBE}: once its timeout has passed, read the key")
