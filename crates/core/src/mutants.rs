@@ -204,7 +204,7 @@ impl Mutant {
     }
 
     /// The bugs that the simulator has to find.
-    pub const SIMULATED: [Mutant; 56] = [
+    pub const SIMULATED: [Mutant; 54] = [
         Mutant::UnfencedWrites,
         Mutant::UnfencedReads,
         Mutant::SnapshotBeforeInstall,
@@ -255,9 +255,7 @@ impl Mutant {
         Mutant::LockOfOne,
         Mutant::JudgedByFirstGrant,
         Mutant::UpdateBegunAgain,
-        Mutant::JudgedByEarlyTime,
         Mutant::JudgedAfterDeadline,
-        Mutant::ReadByLateTime,
         Mutant::OutagesAddedUp,
         Mutant::ClaimantUninformed,
         Mutant::LeaverNotAwaited,

@@ -574,8 +574,8 @@ impl Checker {
         }
     }
 
-    /// After the run: searches each key's history for an order that explains it.
-    pub(crate) fn search(&self, counts: &mut Counts) -> Result<(), String> {
+    /// After the run: checks that no conditional write has found a value that a read had found expired.
+    pub(crate) fn expired_stays_expired(&self) -> Result<(), String> {
         for (key, state) in self.keys.iter().enumerate() {
             for (version, ahead_ms) in state.before_expiry.iter().filter(|(it, _)| state.took.contains(it)) {
                 let base = state.bases[version];
@@ -584,6 +584,12 @@ impl Checker {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// After the run: searches each key's history for an order that explains it.
+    pub(crate) fn search(&self, counts: &mut Counts) -> Result<(), String> {
+        self.expired_stays_expired()?;
         for (key, state) in self.keys.iter().enumerate().filter(|(_, state)| state.of < self.lasting) {
             counts.add(Kind::Searched, 1);
             match linear::check(&state.history, MOST_STEPS) {

@@ -272,7 +272,11 @@ impl Cluster {
         self.run_until_checking(16, until)
     }
 
-    fn run_until_checking(&mut self, every: u64, until: impl Fn(&Cluster) -> bool) -> Result<(), String> {
+    pub(crate) fn run_until_checking(
+        &mut self,
+        every: u64,
+        until: impl Fn(&Cluster) -> bool,
+    ) -> Result<(), String> {
         let mut number = 0;
         while number < MOST_EVENTS {
             if number % every == 0 && until(self) {

@@ -25,6 +25,7 @@
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
 //! | `long_lived` | what users rely on in a ring that lives for days |
 //! | `locks` | keys as locks while one clock is wrong |
+//! | `renewals` | values that are renewed and read in their last moment |
 //! | `watches` | a client that watches keys, and what it must get |
 //! | `checker`, `linear`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
@@ -47,6 +48,7 @@ mod linear;
 mod locks;
 mod long_lived;
 mod node;
+mod renewals;
 mod repair;
 mod rest;
 mod rng;
