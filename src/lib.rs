@@ -77,8 +77,6 @@ mod layers;
 /// Compiles the programs in the documents.
 #[cfg(all(doctest, feature = "store"))]
 mod documents {
-    #[doc = include_str!("../README.md")]
-    mod readme {}
     #[doc = include_str!("../docs/clients.md")]
     mod clients {}
     #[doc = include_str!("../docs/watch.md")]

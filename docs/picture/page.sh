@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes page.png, the picture of the web page in the README: a ring whose nodes are killed and replaced.
+# Makes page.png, the picture of the web page in getting-started.md: a ring whose nodes are killed and replaced.
 #
 # usage: bash docs/picture/page.sh [PATH/TO/storectl]        (default: target/release/storectl). It needs Chromium.
 set -euo pipefail
