@@ -11,6 +11,16 @@ spec:
     matchLabels: { app: thrifty }
 
 ---
+# Source: thrifty/templates/config-map.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: thrifty
+data:
+  # Only the first start of the ring needs this number. In the pods' template, each change of it would restart them.
+  THRIFTY_EXPECT: "3"
+
+---
 # Source: thrifty/templates/services.yaml
 apiVersion: v1
 kind: Service
@@ -41,6 +51,9 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: thrifty
+  annotations:
+    # By this, the chart knows whether an upgrade restarts the pods.
+    checksum/pod: "653b641937c19b53fc17a0b8183e1d1486795979cf0f2bb48180fdfb2ba20613"
 spec:
   replicas: 3
   serviceName: thrifty
@@ -75,9 +88,10 @@ spec:
           image: "localhost/thrifty:0.2.0"
           ports:
             - { name: thrifty, containerPort: 9900 }
+          envFrom:
+            - configMapRef: { name: thrifty }
           env:
             - { name: THRIFTY_PEER, value: thrifty }
-            - { name: THRIFTY_EXPECT, value: "3" }
             - { name: THRIFTY_TLS, value: /certs }
             # A stopping node stays in service until its clients have noticed. It keeps its keys.
             - { name: THRIFTY_DRAIN_FOR, value: 5s }

@@ -1,4 +1,4 @@
-# The number of nodes: 1, or at least 3. Lower it by one at a time.
+# The number of nodes: 1, or at least 3. Lower it by one at a time, and change nothing else in that upgrade.
 nodes: 3
 
 image:

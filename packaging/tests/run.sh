@@ -47,6 +47,7 @@ chart() {
   done
   helm template thrifty "$chart" | diff deploy/kubernetes.yaml - ||
     fail "the chart has changed: helm template thrifty deploy/helm >deploy/kubernetes.yaml"
+  "$tests/upgrades.py" "$chart"
 }
 
 crates() {

@@ -15,9 +15,14 @@ const SERVICE: &str = "thrifty";
 /// The settings of a node in the manifest, as options.
 fn settings() -> Vec<String> {
     let manifest = include_str!("../../deploy/kubernetes.yaml");
+    assert!(manifest.contains("- configMapRef: { name: thrifty }"), "the pods don't read the config map");
     let variables = manifest.lines().filter_map(|line| {
-        let line = line.trim().strip_prefix("- { name: THRIFTY_")?.strip_suffix(" }")?;
-        let (name, value) = line.split_once(", value: ")?;
+        let (name, value) = match line.trim().strip_prefix("THRIFTY_") {
+            Some(of_config_map) => of_config_map.split_once(": ")?,
+            None => {
+                line.trim().strip_prefix("- { name: THRIFTY_")?.strip_suffix(" }")?.split_once(", value: ")?
+            }
+        };
         Some((name.to_lowercase().replace('_', "-"), value.trim_matches('"').to_owned()))
     });
     let without_tls = variables.filter(|(name, _)| name != "tls");

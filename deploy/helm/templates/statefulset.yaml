@@ -1,12 +1,11 @@
-{{- $name := include "thrifty.name" . }}
-{{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled }}
-{{- $service := printf "%s-client.$(NAMESPACE)" $name }}
-{{- $long := list $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) }}
-{{- $hosts := concat (list $name (printf "%s-client" $name)) $long .Values.allowHosts -}}
+{{- $name := include "thrifty.name" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  annotations:
+    # By this, the chart knows whether an upgrade restarts the pods.
+    checksum/pod: {{ include "thrifty.podChecksum" . | quote }}
 spec:
   replicas: {{ .Values.nodes }}
   serviceName: {{ $name }}
@@ -15,91 +14,7 @@ spec:
   selector:
     matchLabels: { app: {{ $name }} }
   template:
-    metadata:
-      labels: { app: {{ $name }} }
-      {{- with .Values.podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
-    spec:
-      # Each key has its copies on different machines.
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: { app: {{ $name }} }
-      {{- range $field, $value := pick .Values "nodeSelector" "tolerations" "affinity" }}
-      {{- if $value }}
-      {{ $field }}: {{ toJson $value }}
-      {{- end }}
-      {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ quote . }}
-        {{- end }}
-      {{- end }}
-      automountServiceAccountToken: false
-      # A service named thrifty could otherwise set THRIFTY_PORT, which is an option of the node.
-      enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
-      terminationGracePeriodSeconds: {{ add .Values.drainSeconds 55 }}
-      containers:
-        - name: thrifty
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
-          ports:
-            - { name: thrifty, containerPort: 9900 }
-          env:
-            - { name: THRIFTY_PEER, value: {{ $name }} }
-            - { name: THRIFTY_EXPECT, value: {{ quote .Values.nodes }} }
-            {{- if .Values.tls.enabled }}
-            - { name: THRIFTY_TLS, value: /certs }
-            {{- else }}
-            - { name: THRIFTY_INSECURE, value: "yes" }
-            {{- end }}
-            # A stopping node stays in service until its clients have noticed. It keeps its keys.
-            - { name: THRIFTY_DRAIN_FOR, value: {{ .Values.drainSeconds }}s }
-            - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
-            - name: THRIFTY_ALLOW_HOST
-              value: {{ join "," $hosts | quote }}
-            {{- range $variable, $value := .Values.env }}
-            - name: {{ quote $variable }}
-              value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}
-            {{- end }}
-          # The other probes begin after this one has passed.
-          startupProbe:
-            httpGet: { path: /livez, port: thrifty, scheme: {{ $scheme }} }
-            periodSeconds: 2
-            failureThreshold: {{ div .Values.startupSeconds 2 }}
-          readinessProbe:
-            httpGet: { path: /readyz, port: thrifty, scheme: {{ $scheme }} }
-            periodSeconds: 2
-          livenessProbe:
-            httpGet: { path: /livez, port: thrifty, scheme: {{ $scheme }} }
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
-          {{- with .Values.resources }}
-          resources: {{ toJson . }}
-          {{- end }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
-          volumeMounts:
-            - { name: data, mountPath: /data }
-      {{- if .Values.tls.enabled }}
-            - { name: certs, mountPath: /certs, readOnly: true }
-      volumes:
-        - name: certs
-          secret: { secretName: {{ include "thrifty.secret" . | quote }}, defaultMode: 0440 }
-      {{- end }}
+    {{- include "thrifty.pod" . | nindent 4 }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,0 +1,123 @@
+#!/usr/bin/env python3
+"""Checks which upgrades the Helm chart refuses: `upgrades.py CHART`.
+
+The chart decides by what it finds in the cluster. A small HTTP server stands for the API server of Kubernetes here.
+"""
+
+import json
+import subprocess
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import yaml
+
+CORE, APPS = "/api/v1/namespaces/default", "/apis/apps/v1/namespaces/default"
+
+
+def resources(version: str, *kinds: str) -> dict:
+    """What the API server says about the kinds of one group."""
+    listed = [{"name": f"{kind.lower()}s", "kind": kind, "namespaced": True, "verbs": ["get"]} for kind in kinds]
+    return {"kind": "APIResourceList", "groupVersion": version, "resources": listed}
+
+
+# Helm asks for these before it renders a chart.
+DISCOVERY = {
+    "/version": {"major": "1", "minor": "34", "gitVersion": "v1.34.0"},
+    "/api": {"versions": ["v1"]},
+    "/apis": {
+        "groups": [
+            {"name": group, "versions": [{"groupVersion": f"{group}/v1", "version": "v1"}]}
+            for group in ["apps", "policy"]
+        ]
+    },
+    "/api/v1": resources("v1", "ConfigMap", "PersistentVolumeClaim", "Pod", "Secret", "Service"),
+    "/apis/apps/v1": resources("apps/v1", "StatefulSet"),
+    "/apis/policy/v1": resources("policy/v1", "PodDisruptionBudget"),
+}
+
+
+class Api(BaseHTTPRequestHandler):
+    """Serves `objects` by their paths."""
+
+    objects: dict[str, dict] = {}
+
+    def do_GET(self) -> None:
+        found = (DISCOVERY | self.objects).get(self.path.partition("?")[0])
+        self.send_response(200 if found else 404)
+        self.send_header("Content-Type", "application/json")
+        self.end_headers()
+        self.wfile.write(json.dumps(found).encode() if found else b"")
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+def helm(values: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Renders the chart, without the user's own cluster."""
+    command = ["helm", "template", "thrifty", sys.argv[1], "--kubeconfig=/dev/null", "--namespace=default"]
+    return subprocess.run([*command, "--set", values, *options], capture_output=True, text=True, check=False)
+
+
+def stateful_set(nodes: int) -> dict:
+    """The chart's StatefulSet with so many nodes."""
+    return next(it for it in yaml.safe_load_all(helm(f"nodes={nodes}").stdout) if it["kind"] == "StatefulSet")
+
+
+def cluster(pods: str, volumes: int = 0, strategy: str = "RollingUpdate", checksum: bool = True) -> dict[str, dict]:
+    """An installed chart. A pod is ready (R), ready but not updated (o), not ready (n), stopping (s) or missing (-)."""
+    installed = stateful_set(len(pods))
+    installed["spec"]["updateStrategy"] = {"type": strategy}
+    installed["status"] = {"updatedReplicas": len(pods) - pods.count("o")}
+    if not checksum:
+        del installed["metadata"]["annotations"]
+    objects = {f"{APPS}/statefulsets/thrifty": installed}
+    for number, state in enumerate(pods):
+        if state != "-":
+            objects[f"{CORE}/pods/thrifty-{number}"] = {
+                "kind": "Pod",
+                "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"} if state == "s" else {},
+                "status": {"conditions": [{"type": "Ready", "status": str(state != "n")}]},
+            }
+    for number in range(volumes or len(pods)):
+        objects[f"{CORE}/persistentvolumeclaims/data-thrifty-{number}"] = {"kind": "PersistentVolumeClaim"}
+    return objects
+
+
+def main() -> None:
+    """Fails at the first wrong decision."""
+    if any(stateful_set(nodes)["spec"]["template"] != stateful_set(3)["spec"]["template"] for nodes in [1, 4, 9]):
+        sys.exit("FAILED: the pods' template depends on nodes, so changing nodes restarts them")
+
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Api)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    address = f"--kube-apiserver=http://127.0.0.1:{server.server_port}"
+    for what, objects, values, refusal in [
+        ("growth with an update", cluster("RRR"), "nodes=5,image.tag=new", None),
+        ("growth of one node", cluster("R"), "nodes=3", None),
+        ("growth while a pod is down", cluster("nRR"), "nodes=4", None),
+        ("a shrink", cluster("RRRR"), "nodes=3", None),
+        ("a shrink by a pod that is down", cluster("RRRnn"), "nodes=4", None),
+        ("a shrink by two", cluster("RRRRR"), "nodes=3", "one at a time"),
+        ("a shrink with an update", cluster("RRRR"), "nodes=3,image.tag=new", "then nodes alone"),
+        ("a shrink of an earlier chart", cluster("RRRR", checksum=False), "nodes=3", "then nodes alone"),
+        ("a shrink during an update", cluster("ooRR"), "nodes=3", "being updated"),
+        ("a shrink while a pod is down", cluster("RnRR"), "nodes=3", "thrifty-1 is not ready"),
+        ("a shrink right after a shrink", cluster("RRRR", volumes=5), "nodes=3", "pvc data-thrifty-4"),
+        ("an update right after a shrink", cluster("RRR", volumes=4), "image.tag=new", "pvc data-thrifty-3"),
+        ("undoing a shrink", cluster("RRR", volumes=4), "nodes=4", None),
+        ("an update of an earlier chart", cluster("RRR", checksum=False), "nodes=3", None),
+        ("an update while pod 0 is down", cluster("nRR"), "image.tag=new", "thrifty-0 is not ready"),
+        ("an update while pod 0 stops", cluster("sRR"), "image.tag=new", "thrifty-0 is not ready"),
+        ("an update while pod 1 is missing", cluster("R-R"), "image.tag=new", "thrifty-1 is not ready"),
+        ("an update by hand while pod 0 is down", cluster("nRR", strategy="OnDelete"), "image.tag=new", None),
+        ("the repair of a failed update", cluster("oon"), "image.tag=new", None),
+        ("the repair of a failed installation", cluster("nnn"), "image.tag=new", None),
+    ]:
+        Api.objects = objects
+        ended = helm(values, address, "--dry-run=server", "--disable-openapi-validation", "--take-ownership")
+        if not (refusal in ended.stderr if refusal else ended.returncode == 0):
+            sys.exit(f"FAILED: the chart {'refuses' if ended.returncode else 'accepts'} {what}\n{ended.stderr}")
+
+
+main()
