@@ -6,6 +6,7 @@ use crate::torture::history::History;
 use crate::torture::work::Work;
 use std::process::Command;
 use std::sync::Arc;
+use thrifty::core::ring::layout::Layout;
 use thrifty::core::ring::protocol::{CONDITIONAL_WRITES, Protocols};
 
 /// Unpacks recorded directories into the rig's folder.
@@ -88,11 +89,23 @@ fn node_uses_the_data_of_an_earlier_version() {
     assert_eq!(ask(&node.address(), "GET /v1/kv/count", &[], b"").unwrap().text(), "42");
 }
 
-/// The directories of three nodes that were killed. They were built before there were users.
+/// These nodes were built before there were users.
 #[test]
 fn ring_of_an_earlier_version_comes_back() {
+    let layout = comes_back("earlier-ring.tgz");
+    // Programs of that version can still take over from this one.
+    assert!(layout.understands(Protocols { oldest: 0, newest: CONDITIONAL_WRITES }));
+}
+
+#[test]
+fn ring_of_version_0_2_0_comes_back() {
+    comes_back("../released/0.2.0/ring.tgz");
+}
+
+/// Starts a ring from the directories of three nodes that were killed, checks its keys, and returns its layout.
+fn comes_back(archive: &str) -> Layout {
     let rig = Rig::new();
-    unpack(&rig, "earlier-ring.tgz");
+    unpack(&rig, archive);
     let ports = [7001, 7002, 7003].map(|port| rig.at(port));
     let peers = ports.join(",");
     let nodes: Vec<Node<'_>> = (0..3)
@@ -108,15 +121,13 @@ fn ring_of_an_earlier_version_comes_back() {
     assert_eq!((tool(&["get", "k7"]).ok().as_str(), tool(&["incr", "count"]).ok().trim()), ("7", "42"));
     tool(&["get", "deleted"]).fails(1, &["no value"]);
     tool(&["verify"]).ok();
-    // Programs of that version can still take over from this one.
-    let layout = rig.layout(&ports[0]).unwrap();
-    assert!(layout.understands(Protocols { oldest: 0, newest: CONDITIONAL_WRITES }));
+    rig.layout(&ports[0]).unwrap()
 }
 
 /// Replaces the nodes of a ring under load, one by one: from an earlier version to this one, and back if that version
 /// knows the format of the data directories.
 ///
-/// `THRIFTY_EARLIER` names the program `storeserver` of the earlier version (`just upgrade COMMIT`).
+/// `THRIFTY_EARLIER` names the program `storeserver` of the earlier version (`just upgrade`).
 #[test]
 fn nodes_are_upgraded_and_downgraded_under_load() {
     let Ok(earlier) = std::env::var("THRIFTY_EARLIER") else {

@@ -2,6 +2,11 @@
 //!
 //! `tests/released` has what each version accepted and answered. `record.py` there makes these files.
 
+// The examples of 0.2.0 are those of 0.1.0 with other paths. This has what is new, and needs no program of its own.
+#[path = "../released/0.2.0/library.rs"]
+mod library_0_2_0;
+
+use crate::rig::http::{ask, connect};
 use crate::rig::{Rig, Signal, not_tested};
 use rustix::process::{Pid, kill_process};
 use std::collections::BTreeSet;
@@ -10,7 +15,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 /// The released versions.
-const VERSIONS: [&str; 1] = ["0.1.0"];
+const VERSIONS: [&str; 2] = ["0.1.0", "0.2.0"];
 
 fn recorded(version: &str, name: &str) -> String {
     fs::read_to_string(PathBuf::from_iter([env!("CARGO_MANIFEST_DIR"), "tests/released", version, name]))
@@ -42,19 +47,44 @@ fn commands_of_released_versions_end_as_before() {
         let (peer, session) = (node.address(), recorded(version, "session"));
         let mut lines = session.lines().peekable();
         while let Some((code, typed)) = lines.next().and_then(|line| line.split_once(" $ ")) {
-            let mut words: Vec<&str> = typed.split(' ').collect();
-            let at = if words[0] == "storebench" { 2 } else { 1 };
-            words.splice(at..at, ["--peer", &peer]);
-            let ran = rig.tool(words[0], &words[1..]);
-            assert_eq!(ran.code, code.parse().ok(), "it was {code} in {version}: {ran:?}");
+            let (ended, output, details) = answer(&rig, &peer, typed);
+            assert_eq!(ended, code.parse().ok(), "`{typed}` of {version}: {output}{details}");
             let printed: Vec<&str> =
                 std::iter::from_fn(|| lines.next_if(|line| !line.contains(" $ "))).collect();
             if printed != ["..."] {
-                let stdout = String::from_utf8_lossy(&ran.stdout);
-                assert_eq!(stdout.lines().collect::<Vec<_>>(), printed, "`{typed}` of {version}");
+                assert_eq!(output.lines().collect::<Vec<_>>(), printed, "`{typed}` of {version}");
             }
         }
     }
+}
+
+/// Carries out one line of a session. Returns its exit code or HTTP status, its output, and what it wrote to stderr.
+fn answer(rig: &Rig, peer: &str, typed: &str) -> (Option<i32>, String, String) {
+    let mut words: Vec<&str> = typed.split(' ').collect();
+    match words[0] {
+        "http" => {
+            let answer = ask(peer, &words[1..].join(" "), &[], b"").unwrap();
+            (Some(answer.status.into()), answer.text().to_owned(), String::new())
+        }
+        "redis" => {
+            let (mut stream, mut replies) = (connect(peer).unwrap(), String::new());
+            let commands = redis::pipe().cmd(words[1]).arg(&words[2..]).cmd("QUIT").get_packed_pipeline();
+            stream.write_all(&commands).unwrap();
+            stream.read_to_string(&mut replies).unwrap();
+            (Some(0), replies.strip_suffix("+OK\r\n").unwrap().to_owned(), String::new())
+        }
+        program => {
+            let at = if program == "storebench" { 2 } else { 1 };
+            words.splice(at..at, ["--peer", peer]);
+            let ran = rig.tool(program, &words[1..]);
+            (ran.code, String::from_utf8_lossy(&ran.stdout).into_owned(), ran.stderr)
+        }
+    }
+}
+
+#[test]
+fn program_for_the_library_of_version_0_2_0_still_runs() {
+    Rig::new().wait(library_0_2_0::run()).unwrap();
 }
 
 /// Runs an example that ends by itself, and returns what it prints.

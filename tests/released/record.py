@@ -1,18 +1,23 @@
 #!/usr/bin/env python3
-"""Records what the programs of a released version accept, and how they answer: `record.py PROGRAMS 0.1.0`.
+"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.2.0`.
 
-PROGRAMS is a folder with the programs of that version. `tests/it/released.rs` runs the same with the present ones.
+PROGRAMS is a folder with the programs of that version. `tests/it/released.rs` runs the same with the present ones, and
+`tests/it/earlier.rs` opens the data.
 """
 
+import http.client
 import re
+import socket
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 PROGRAMS = ["storeserver", "location", "storeput", "storeget", "storectl", "storegate", "storebench"]
 
 # The commands of one session with a ring of one node. With a *, the output may be another one in later versions.
+# `redis` and `http` are no programs: they stand for one request in that protocol.
 SESSION = """
 storeput a apple
 storeget a
@@ -48,6 +53,45 @@ storectl get Z
 * storectl backup monday
 * storectl restore monday --check
 * storectl restore monday
+storectl put later x --ttl 1h30m
+storectl touch later 1.5h
+storectl put fruit/apple brown
+* storectl restore monday --exactly
+storectl get later
+storectl get fruit/apple
+storectl watch fruit/apple --count 1
+storectl watch --prefix fruit/ --keys-only --count 1
+storectl watch fruit/apple --count 1 -- cat
+storectl watch fruit/apple --count 1 -- printenv THRIFTY_WATCH_EVENT
+* storectl watch fruit/apple --count 1 --json
+storectl watch --keys-only
+storectl put a/../b dots
+http GET /v1/kv?key=a/../b
+http GET /v1/kv/a?wait=30s
+* http GET /v1/kv/nope?wait=10ms
+redis PING
+redis GET a
+redis SET r one NX EX 3600
+redis SET r two NX
+redis SET r two IFEQ one GET
+redis APPEND r s
+redis GETRANGE r 1 -1
+storeget r
+redis EXPIRE r 3600
+redis PERSIST r
+redis TTL r
+redis TTL nope
+redis MSET m 1 n 2
+redis MGET m nope n
+redis INCRBY m 41
+redis INCRBYFLOAT n 0.5
+redis EXISTS m n nope
+redis TYPE m
+redis KEYS fruit/*
+redis EVAL return(redis.call('incrby',KEYS[1],ARGV[1])) 1 m 8
+redis DELIFEQ m 50
+redis GETDEL n
+redis DEL r nope
 * storebench put --seconds 0.5 --warmup 0 --callers 2 --json
 * storectl tls init certs
 storectl put one
@@ -76,36 +120,89 @@ def options(folder: Path, words: list[str], work: str) -> list[str]:
     return lines
 
 
-def session(folder: Path, work: str) -> list[str]:
-    """The exit code and the output of each command."""
-    arguments = "--listen 127.77.1.1:0 --ring released --bootstrap --memory --segments 64".split()
-    server = subprocess.Popen([folder / "storeserver", *arguments], cwd=work, stderr=subprocess.PIPE, text=True)
+def redis(peer: str, words: list[str]) -> str:
+    """The reply to a command of Redis, as it is sent."""
+    host, port = peer.split(":")
+    with socket.create_connection((host, int(port)), timeout=60) as connection:
+        for command in [words, ["QUIT"]]:
+            parts = "".join(f"${len(word)}\r\n{word}\r\n" for word in command)
+            connection.sendall(f"*{len(command)}\r\n{parts}".encode())
+        return connection.makefile().read().removesuffix("+OK\n")
+
+
+def answer(folder: Path, peer: str, words: list[str], work: str) -> tuple[int, str]:
+    """The exit code or HTTP status of one line of the session, and its output."""
+    if words[0] == "redis":
+        return 0, redis(peer, words[1:])
+    if words[0] == "http":
+        connection = http.client.HTTPConnection(peer, timeout=60)
+        connection.request(words[1], words[2])
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+    # The first word after the program may be a subcommand. Those of storebench have the option, not storebench.
+    at = 2 if words[0] == "storebench" else 1
+    ended = run(folder, [*words[:at], "--peer", peer, *words[at:]], work)
+    return ended.returncode, ended.stdout
+
+
+def start(folder: Path, arguments: str, work: str) -> tuple[subprocess.Popen[str], str]:
+    """Starts a node, and returns it with its address when it is in its ring."""
+    command = [folder / "storeserver", "--listen", "127.77.1.1:0", *arguments.split()]
+    server = subprocess.Popen(command, cwd=work, stderr=subprocess.PIPE, text=True)
     assert server.stderr
     peer = ""
     for line in server.stderr:
         peer = peer or "".join(re.findall(r" listens on ([\d.:]+)", line))
-        if "ring released" in line:
-            break
+        if re.search("(started|joined) ring", line):
+            return server, peer
+    sys.exit(f"`storeserver {arguments}` has ended")
+
+
+def session(folder: Path, work: str) -> list[str]:
+    """The exit code and the output of each command."""
+    server, peer = start(folder, "--ring released --bootstrap --memory --segments 64", work)
     lines = []
     for typed in SESSION.strip().splitlines():
         words = typed.removeprefix("* ").split()
-        # The first word after the program may be a subcommand. Those of storebench have the option, not storebench.
-        at = 2 if words[0] == "storebench" else 1
-        ended = run(folder, [*words[:at], "--peer", peer, *words[at:]], work)
-        lines.append(f"{ended.returncode} $ {' '.join(words)}")
-        lines += ["..."] if typed.startswith("* ") else ended.stdout.splitlines()
+        code, output = answer(folder, peer, words, work)
+        lines.append(f"{code} $ {' '.join(words)}")
+        lines += ["..."] if typed.startswith("* ") else output.splitlines()
     server.wait(timeout=60)
     return lines
 
 
+def ring(folder: Path, work: str, archive: Path) -> None:
+    """Packs the directories of three nodes that were killed."""
+    first, peer = start(folder, "--ring earlier --data-dir earlier-ring/1 --bootstrap --segments 64", work)
+    servers = [first]
+    try:
+        for number in [2, 3]:
+            servers.append(start(folder, f"--ring earlier --data-dir earlier-ring/{number} --peer {peer}", work)[0])
+        while "3 nodes, 3 replicas, may lose 1" not in answer(folder, peer, ["storectl", "status"], work)[1]:
+            time.sleep(0.1)
+        puts = [f"put k{number} {number}" for number in range(40)]
+        for typed in [*puts, "incr count 41", "put deleted x", "del deleted", "verify"]:
+            assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
+    finally:
+        for server in servers:
+            server.kill()
+            server.wait()
+    # The journals are hundreds of megabytes of zeros. As holes, they take no room in the archive or in the tests.
+    with tempfile.TemporaryDirectory() as sparse:
+        subprocess.run(["cp", "--recursive", "--sparse=always", "earlier-ring", sparse], cwd=work, check=True)
+        subprocess.run(["tar", "--sparse", "-czf", archive, "earlier-ring"], cwd=sparse, check=True)
+
+
 def main() -> None:
-    """Writes the files `options` and `session` of that version."""
+    """Writes the files `options`, `session` and `ring.tgz` of that version."""
     folder, version = Path(sys.argv[1]).resolve(), sys.argv[2]
-    here = Path(__file__).parent / version
+    here = Path(__file__).resolve().parent / version
+    here.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as work:
         known = [line for program in PROGRAMS for line in options(folder, [program], work)]
         (here / "options").write_text("\n".join(known) + "\n")
         (here / "session").write_text("\n".join(session(folder, work)) + "\n")
+        ring(folder, work, here / "ring.tgz")
 
 
 main()
