@@ -37,15 +37,20 @@ killed rate="2000" seconds="10":
     THRIFTY_KILLED_RATE={{rate}} THRIFTY_KILLED_SECONDS={{seconds}} \
         cargo test --release --test it killed:: -- --nocapture
 
-# Replace the nodes of a ring under load by those of an earlier commit, and back: `just upgrade HEAD~10`.
-upgrade commit:
-    rm -rf target/earlier && git worktree prune
-    git worktree add --detach target/earlier {{commit}}
-    cd target/earlier && CARGO_TARGET_DIR=../../target cargo build --bin storeserver
-    cp target/debug/storeserver target/storeserver-earlier
-    git worktree remove --force target/earlier
-    THRIFTY_EARLIER=$PWD/target/storeserver-earlier \
-        cargo test --test it -- --nocapture earlier::nodes_are_upgraded
+# Replace the nodes of a ring under load, from each released version or from other commits: `just upgrade HEAD~10`.
+upgrade +commits="987de49 c5df7a2":
+    #!/usr/bin/env bash
+    set -euxo pipefail
+    for commit in {{commits}}; do
+        rm -rf target/earlier
+        git worktree prune
+        git worktree add --detach target/earlier "$commit"
+        (cd target/earlier && CARGO_TARGET_DIR=../../target cargo build --bin storeserver)
+        cp target/debug/storeserver target/storeserver-earlier
+        git worktree remove --force target/earlier
+        THRIFTY_EARLIER=$PWD/target/storeserver-earlier \
+            cargo test --test it -- --nocapture earlier::nodes_are_upgraded
+    done
 
 # Run the deterministic simulator with many seeds: `just simulate 20000 0`.
 simulate seeds="20000" first="0":
