@@ -156,6 +156,9 @@ async fn connect(ring: &Ring) -> Client {
     }
 }
 
+/// The counter that says that [`expired`] has stored its values.
+pub(crate) const ALL_STORED: &str = "all values stored";
+
 /// Stores values that expire after this time, and reads them when the faults are over.
 pub(crate) async fn expired(ring: Rc<Ring>, ttl: Ttl) -> turmoil::Result {
     const KEYS: u64 = 30;
@@ -164,6 +167,7 @@ pub(crate) async fn expired(ring: Rc<Ring>, ttl: Ttl) -> turmoil::Result {
     for key in 0..KEYS {
         client.put_with(key.to_string(), "a", options.clone()).await?;
     }
+    ring.count(ALL_STORED);
     while !ring.over.get() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

@@ -336,7 +336,9 @@ pub(crate) fn restarted_alone() -> Result<(), String> {
     let mut run = prepare_with(0, |ring| load::expired(ring.clone(), ttl));
     let result = (|| {
         run.rest()?;
-        run.pass(1_000)?;
+        while !run.ring.counts().contains_key(load::ALL_STORED) {
+            run.pass(100)?;
+        }
         let others: Vec<_> = (1..run.ring.len()).map(name).collect();
         others.iter().for_each(|other| run.sim.partition(name(0), &**other));
         run.sim.crash(name(0));
