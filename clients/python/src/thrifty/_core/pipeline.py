@@ -1,8 +1,9 @@
 """The stream that carries all requests for single keys to one node.
 
-A request waits in a queue until the node has accepted the stream, and is then written. If it fails in the queue, nothing was done. After
-that, only the node's answer can say so. A call for each request would not show this difference, because gRPC reports a
-refused connection and a broken one alike. gRPC would also reconnect by itself, perhaps to a node of another ring.
+A request waits in a queue until the node has accepted the stream, and is then written. If it fails in the queue,
+nothing was done. After that, only the node's answer can say so. A call for each request would not show this difference,
+because gRPC reports a refused connection and a broken one alike. gRPC would also reconnect by itself, perhaps to a node
+of another ring.
 """
 
 import asyncio
@@ -93,6 +94,9 @@ class Pipeline:
             was_sent = self._sent.pop(request.number, None)
             self._sent_bytes -= pending.memory
             self._changed.set()
+        if not was_sent and self.is_open and not self._age:
+            self.answered_at = -math.inf
+            raise UnavailableError(f"the request was not sent, because {self._address} does not answer: try again")
         if not was_sent and self.is_open:
             raise BacklogError("the request was not sent, because too many are in progress: send fewer, or use batch")
         if not was_sent:
