@@ -116,7 +116,8 @@ impl Store {
                 candidates.sort_by_key(|id| *id != self.location().me());
             }
             let mut candidates = candidates.into_iter();
-            while let Some(node) = candidates.next() {
+            let (mut again, mut passed_back) = (None, None);
+            while let Some(node) = again.take().or_else(|| candidates.next()) {
                 let left = deadline.saturating_duration_since(Instant::now());
                 if left < LEAST_TIME {
                     return refused(out_of_time(segment, &layout));
@@ -134,9 +135,13 @@ impl Store {
                     Ok(Attempt::Done(reply)) => return Ok(reply),
                     Err(error) if request.reads() => return Err(error),
                     Err(error) => return Err(error.of_write(request.is_conditional())),
-                    // An owner passes back a request that may be late. Another one may coordinate it.
+                    // The request was late, or that node has installed this layout while the request waited there. It
+                    // gets a second try before the next owner, because two coordinators abort each other's writes.
                     Ok(Attempt::PassedBack(epoch))
-                        if node != self.location().me() && epoch <= layout.epoch => {}
+                        if node != self.location().me() && epoch <= layout.epoch =>
+                    {
+                        again = (passed_back.replace(node) != Some(node)).then_some(node);
+                    }
                     // That node has a newer layout. This one fetches it and routes the request again.
                     Ok(Attempt::PassedBack(epoch)) if node != self.location().me() => {
                         self.location().catch_up(node, epoch, deadline).await;
