@@ -261,7 +261,8 @@ fn keys_written_by_a_wrong_clock_are_usable_after_raising_the_limit() {
 
 #[test]
 fn renewal_through_a_node_whose_clock_is_ahead_keeps_the_lock() {
-    const RENEW: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], 600000) end return 0";
+    const RENEW: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then
+        return redis.call('pexpire', KEYS[1], 600000) end return 0";
     let rig = Rig::new();
     let Some(clocks) = Clocks::new(&rig) else { return };
     let nodes = clocks.ring(&[0, 0, 1]);

@@ -2,7 +2,7 @@
 //!
 //! `tests/released` has what each version accepted and answered. `record.py` there makes these files.
 
-// The examples of 0.2.0 are those of 0.1.0 with other paths. This has what is new, and needs no program of its own.
+// The examples of 0.2.0 are those of 0.1.0 with other paths. This has the new API, and needs no program of its own.
 #[path = "../released/0.2.0/library.rs"]
 mod library_0_2_0;
 

@@ -7,8 +7,8 @@
 //! A coordinator sends a write again at each new layout, which could bring an older value past this fence. Two rules
 //! prevent that, and neither delays or fails a write on a ring that doesn't change:
 //!
-//! - An owner confirms no tombstone of a key while it coordinates a write of that key ([`unless_written`]). A write that
-//!   it begins later is newer than the tombstone.
+//! - An owner confirms no tombstone of a key while it coordinates a write of that key ([`unless_written`]). A write
+//!   that it begins later is newer than the tombstone.
 //! - A coordinator that has lost the key is not asked to confirm. So it doesn't send a write again that began before a
 //!   collecting layout ([`Outcome::Collected`](crate::request::machine::Outcome::Collected)).
 //!

@@ -10,8 +10,8 @@
 use crate::ring::node::Moment;
 use std::time::Duration;
 
-/// Another steady clock is assumed to be slower than this node's by at most one part in so many. That is twice the
-/// most by which NTP changes the rate of a clock.
+/// Another steady clock is assumed to be at most a thousandth slower than this node's. That is twice the most by which
+/// NTP changes the rate of a clock.
 const DRIFT: u32 = 1000;
 
 /// The last reading of another process's steady clock.

@@ -128,8 +128,8 @@ pub enum Outcome<T> {
     NoSpace,
     /// A quorum became impossible, or a read kept finding newer versions. The outcome of a write is unknown.
     Aborted,
-    /// Since this write began, its coordinator has lost the key and the ring has collected tombstones. So the write must
-    /// not be sent again, and its outcome is unknown.
+    /// Since this write began, its coordinator has lost the key and the ring has collected tombstones. So the write
+    /// must not be sent again, and its outcome is unknown.
     Collected,
     /// The deadline passed. The outcome of a write is unknown.
     TimedOut,

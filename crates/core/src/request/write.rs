@@ -227,8 +227,8 @@ impl Machine for Write {
             return;
         }
         if layout.collected > self.began && !self.has_stayed_owner(&layout) {
-            // The key may have been deleted after this write, and the other nodes may have dropped the tombstone without
-            // asking this one. Sending the write again would bring the deleted value back.
+            // The key may have been deleted after this write, and the other nodes may have dropped the tombstone
+            // without asking this one. Sending the write again would bring the deleted value back.
             self.outcome = Some(Outcome::Collected);
             return;
         }

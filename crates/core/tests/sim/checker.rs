@@ -86,7 +86,8 @@ struct Key {
     /// The versions that took effect: they were acknowledged or returned, or a version that took effect is based on
     /// them.
     took: BTreeSet<Version>,
-    /// The versions that reads have found expired, and the least that the time of such a read was ahead of the right one.
+    /// The versions that reads have found expired, and the least that the time of such a read was ahead of the right
+    /// one.
     expired: BTreeMap<Version, i64>,
     /// The conditional writes whose base had not expired yet, and how far their time was ahead of the right one.
     before_expiry: BTreeMap<Version, i64>,

@@ -1,5 +1,5 @@
-//! Values that are renewed and read in their last moment. The [checker](crate::checker) finds a value that was both read
-//! as expired and renewed. In the other runs, two requests seldom meet so close to an expiry.
+//! Values that are renewed and read in their last moment. The [checker](crate::checker) finds a value that was both
+//! read as expired and renewed. In the other runs, two requests seldom meet so close to an expiry.
 
 use crate::client::{Command, Wish, choose};
 use crate::cluster::Cluster;
