@@ -24,8 +24,7 @@
 //! 11. *A conditional write is not judged after its deadline.*
 //!
 //! The second rule is checked twice: by versions during the run, and by values alone at its end, see [`linear`].
-//! [`cluster`](crate::cluster) checks that all owners of a segment hold the same records in the end, tombstones
-//! included.
+//! [`rest`](crate::rest) checks that all owners of a segment hold the same records in the end, tombstones included.
 //!
 //! Operations are timed at the coordinator. That is stricter than at the client: the intervals are shorter, so fewer
 //! orders are allowed.
@@ -573,6 +572,11 @@ impl Checker {
         if state.written.get(&version).is_none_or(|record| record.visible(now_ms).is_some()) {
             self.fail(format!("key {key}: the value of {version:?} was freed before it expired"));
         }
+    }
+
+    /// Whether an owner has freed the space of this value.
+    pub(crate) fn was_freed(&self, key: usize, version: Version) -> bool {
+        self.keys[key].freed.contains(&version)
     }
 
     /// After the run: checks that no conditional write has found a value that a read had found expired.

@@ -361,7 +361,7 @@ impl Env {
             self.count(Kind::Late);
             delay += self.rng.below(self.plan.lateness);
         }
-        if self.plan.page_delay > 0 && matches!(packet, Packet::Page { .. }) {
+        if !self.healed && self.plan.page_delay > 0 && matches!(packet, Packet::Page { .. }) {
             delay += self.rng.below(self.plan.page_delay);
         }
         let ring = self.gossip.ring(from);

@@ -188,7 +188,7 @@ pub(crate) struct Plan {
     pub(crate) page_bytes: usize,
     /// The usual time between two ticks of a node.
     pub(crate) tick: Micros,
-    /// How much longer than other packets those with a page of a segment take, at most.
+    /// How much longer than other packets those with a page of a segment take at most, until the faults end.
     pub(crate) page_delay: Micros,
     /// How long it takes to notice that a node died.
     pub(crate) detect: Micros,
