@@ -1,7 +1,8 @@
 //! Distributes named jobs over a ring, with the location service only: it stores no keys.
 //!
 //! Each process is a node. A job runs on the node that owns its name. When nodes join or leave, as few jobs as possible
-//! move to other nodes. Start this in several terminals, and end some of them with Ctrl-C:
+//! move to other nodes. Start this in several terminals, and end some of them with Ctrl-C or `kill -9`. The ring goes
+//! on as long as a majority of its members is up:
 //!
 //! ```text
 //! cargo run --example shard_work
@@ -13,8 +14,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use thrifty::core::ring::layout::{Layout, Phase, Replicas};
 use thrifty::core::ring::node::NodeId;
-use thrifty::location::LocationConfig;
 use thrifty::location::state::NodeState;
+use thrifty::location::{Departure, LocationConfig};
 use thrifty::node::{self, Command, Node, Role};
 use thrifty::storage::vault::MemoryVault;
 use thrifty::wire::channel::LOOPBACK_PORTS;
@@ -58,31 +59,38 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (location, running) = node::start(listener, node, inbox);
 
     tokio::spawn(async move {
-        if tokio::signal::ctrl_c().await.is_ok() {
-            println!("handing my jobs over");
-            let _already_gone = commands.send(Command::Leave).await;
+        for (command, text) in [(Command::Leave, "handing my jobs over"), (Command::Stop, "stopping at once")]
+        {
+            if tokio::signal::ctrl_c().await.is_ok() {
+                println!("{text}");
+                let _already_gone = commands.send(command).await;
+            }
         }
     });
     let me = location.me();
     let mut layouts = location.watch();
     tokio::spawn(async move {
-        let mut mine = BTreeSet::new();
+        let (mut mine, mut nodes) = (BTreeSet::new(), 0);
         while let Ok(()) = layouts.changed().await {
             let Some(layout) = layouts.borrow_and_update().clone() else { continue };
-            if layout.phase != Phase::Stable {
+            let now = jobs_of(me, &layout);
+            if layout.phase != Phase::Stable || now == mine && layout.members.len() == nodes {
                 continue;
             }
-            let now = jobs_of(me, &layout);
             for job in now.difference(&mine) {
                 println!("+ {job}");
             }
             for job in mine.difference(&now) {
                 println!("- {job}");
             }
-            println!("{} of {} jobs here, nodes: {}", now.len(), JOBS.len(), layout.members.len());
-            mine = now;
+            (mine, nodes) = (now, layout.members.len());
+            println!("{} of {} jobs here, nodes: {nodes}", mine.len(), JOBS.len());
         }
     });
-    running.await?;
-    Ok(())
+    match running.await? {
+        Departure::Left | Departure::Stopped => Ok(()),
+        Departure::Removed => {
+            Err("the others took this process for dead, and run its jobs: start it again".into())
+        }
+    }
 }

@@ -237,6 +237,9 @@ impl Agent {
         let patience = location.shared.config.patience;
         let mut membership = Membership::new(state.id, layout.clone(), state.vote.clone(), patience);
         membership.ask_seat(entry::myself(&location));
+        if !host.keeps_data() {
+            membership.keep_no_data();
+        }
         let mut agent = Agent {
             gossip: Gossip::new(identity, rand::random()),
             membership,
@@ -452,12 +455,8 @@ impl Agent {
         self.report_liveness(&layout);
         resume::remember(&self.location, &mut self.state, &self.members.addresses).await;
         self.replace();
-        let timeout = self.location.shared.config.leave_timeout;
-        if self.location.shared.durable && self.leaving.is_some_and(|since| since.elapsed() >= timeout) {
-            news!(
-                "stopping: the others did not take over this node's segments within --leave-timeout. It stays a member \
-                 and keeps its data"
-            );
+        if let Some(why) = self.gives_up_leaving() {
+            news!("stopping: {why}");
             return Ok(Some(Departure::Stopped));
         }
         let outputs = self.decide(|m, now, view| m.tick(now, view));
@@ -468,11 +467,16 @@ impl Agent {
         Ok(departure)
     }
 
+    /// Whether this node has data that is lost when it stops.
+    fn has_data_in_memory(&self) -> bool {
+        self.host.keeps_data() && !self.location.shared.durable
+    }
+
     /// Whether data could be lost if this node stopped now: it keeps its data in memory only, and other members are
     /// down. Those could take the data over when they are back.
     fn has_the_only_copy(&self) -> bool {
         let down = |id| id != self.state.id && self.members.liveness(id) == Liveness::Down;
-        !self.location.shared.durable && self.membership.layout().ids().any(down)
+        self.has_data_in_memory() && self.membership.layout().ids().any(down)
     }
 
     /// Logs each change of a member's liveness.
@@ -561,6 +565,7 @@ impl Agent {
                 Output::AllStop if self.has_the_only_copy() => {}
                 Output::AllStop => {
                     let keeps = match self.location.shared.durable {
+                        _ if !self.host.keeps_data() => "it stops",
                         true => "it stops, stays a member, and keeps its data",
                         false => "it stops, and its data is lost, as that was in memory only",
                     };

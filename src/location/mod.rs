@@ -6,6 +6,7 @@
 //!
 //! A program that keeps data for segments implements [`SegmentHost`], which moves the data when segments change
 //! owner. A program that only needs to know the owners uses [`NoSegments`] and subscribes to [`Location::watch`].
+//! A ring of such programs gives the segments of a dead member to others within seconds.
 //!
 //! One task, the [`agent`], owns all state on which decisions depend. [`Location`] is a cheap handle to it. Requests
 //! need the layout and the liveness of members, so the agent publishes both behind atomic pointers, which are read
@@ -103,7 +104,8 @@ pub struct LocationConfig {
     /// When the ring gives up on a member, and how often it collects tombstones.
     pub patience: Patience,
     /// How long a leaving node waits until others have its segments. After that it stops and stays a member. A node
-    /// without a disk waits as long as it takes, because it would lose its data.
+    /// with data in memory only waits as long as it takes, because it would lose the data. A node that keeps no data
+    /// stops sooner if too many members are down.
     pub leave_timeout: Duration,
     /// How far ahead of this node's time the stamps of other nodes may be.
     pub accept_ahead: Duration,
@@ -276,6 +278,13 @@ pub trait SegmentHost: Send + Sync + 'static {
     /// Whether it has no space left for more segments.
     fn is_full(&self) -> bool;
 
+    /// Whether it keeps data for its segments, on disk or in memory. The answer must not change while the node runs.
+    ///
+    /// If all members say `false`, the ring moves segments even if all their owners are dead.
+    fn keeps_data(&self) -> bool {
+        true
+    }
+
     /// How many batches it has written, if it keeps any data.
     fn batches(&self) -> Batches {
         Batches::default()
@@ -313,6 +322,10 @@ impl SegmentHost for NoSegments {
     }
 
     fn is_full(&self) -> bool {
+        false
+    }
+
+    fn keeps_data(&self) -> bool {
         false
     }
 }

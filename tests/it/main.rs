@@ -41,6 +41,7 @@ mod kubernetes;
 mod logs;
 mod metrics;
 mod multicall;
+mod no_data;
 mod one_ring;
 mod partition;
 mod pauses;

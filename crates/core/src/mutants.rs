@@ -169,6 +169,14 @@ pub enum Mutant {
     GapOverlooked,
     /// A watch doesn't read a key again when its value expires.
     ExpiryUnwatched,
+    /// A ring that keeps data changes its owners without waiting for the old ones.
+    OldOwnersSkipped,
+    /// A ring that keeps no data waits for old owners that are dead.
+    OldOwnersAwaited,
+    /// A member that sends no report counts as keeping no data.
+    SilenceMeansNoData,
+    /// A ring that keeps no data takes a node in before that has said whether it keeps any.
+    JoinerNotHeard,
     /// The disk engine reports a sync without doing it.
     EngineSyncSkipped,
     /// The folders that a new disk engine creates are not synced.
@@ -268,6 +276,14 @@ impl Mutant {
         Mutant::HintShown,
         Mutant::GapOverlooked,
         Mutant::ExpiryUnwatched,
+    ];
+
+    /// The bugs that the simulator has to find in rings of which some or all members keep no data.
+    pub const WITHOUT_DATA: [Mutant; 4] = [
+        Mutant::OldOwnersSkipped,
+        Mutant::OldOwnersAwaited,
+        Mutant::SilenceMeansNoData,
+        Mutant::JoinerNotHeard,
     ];
 
     /// The bugs that show when one clock is wrong.

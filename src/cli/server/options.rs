@@ -147,7 +147,7 @@ pub(crate) struct Options {
     /// How long a member may be down before it is removed from the ring: at least 5s, since a busy node may not answer
     /// for that long. Give all nodes the same value, since any of them may make the decision.
     #[arg(long, value_name = "TIME", default_value = "5m", env = "THRIFTY_REMOVE_AFTER", value_parser = at_least::<5>)]
-    remove_after: Duration,
+    remove_after: Option<Duration>,
 
     /// How long a handoff may make no progress before it is given up. It is tried again later.
     #[arg(long, value_name = "TIME", default_value = "30s", env = "THRIFTY_PULL_TIMEOUT", value_parser = at_least::<2>)]
@@ -280,7 +280,12 @@ impl Options {
             Kind::Store => command,
             Kind::Location => OF_THE_STORE
                 .into_iter()
-                .fold(command, |command, option| command.mut_arg(option, |option| option.hide(true))),
+                .fold(command, |command, option| command.mut_arg(option, |option| option.hide(true)))
+                .mut_arg("remove_after", |option| {
+                    let help = option.get_help().map(ToString::to_string).unwrap_or_default();
+                    let default = "5s, or 5m while a member may keep data";
+                    option.default_value(None).help(format!("{help} [default: {default}]"))
+                }),
         }
     }
 
@@ -451,7 +456,7 @@ impl Parsed {
             expect: self.expect.into(),
             patience: Patience {
                 pull_timeout: self.pull_timeout,
-                remove_after: self.remove_after,
+                remove_after: self.remove_after.unwrap_or(Patience::default().remove_after),
                 collect_every: self.collect_every,
             },
             leave_timeout: self.leave_timeout,

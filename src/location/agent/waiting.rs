@@ -1,4 +1,4 @@
-//! Logs why a change that this node asked for has to wait.
+//! Logs why a change that this node asked for has to wait, and ends the wait of a node that can't leave.
 
 use super::Agent;
 use crate::core::ring::layout::Phase;
@@ -42,10 +42,29 @@ impl Agent {
         self.waiting = Some(waiting);
     }
 
+    /// Why this node stops now although it has not left, if it does.
+    pub(super) fn gives_up_leaving(&self) -> Option<String> {
+        let is_late = self.leaving?.elapsed() >= self.location.shared.config.leave_timeout;
+        let late =
+            "the others did not take over this node's segments within --leave-timeout. It stays a member";
+        if self.host.keeps_data() {
+            return (is_late && !self.has_data_in_memory()).then(|| format!("{late} and keeps its data"));
+        }
+        // It has nothing to hand over, so it doesn't wait for members to come back.
+        match Obstacle::to(self.membership.layout(), |id| self.is_up(id)) {
+            Some(obstacle) => Some(format!("this node can't leave, and stays a member: {obstacle}")),
+            None => is_late.then(|| late.to_owned()),
+        }
+    }
+
+    fn is_up(&self, id: NodeId) -> bool {
+        id == self.state.id || self.members.liveness(id) != Liveness::Down
+    }
+
     /// The reason why the change has not begun since then, if one is known or enough time has passed.
     fn obstacle(&self, since: Instant) -> Option<String> {
         let layout = self.membership.layout();
-        let up = |id: NodeId| id == self.state.id || self.members.liveness(id) != Liveness::Down;
+        let up = |id| self.is_up(id);
         if let Some(obstacle) = Obstacle::to(layout, up) {
             return Some(obstacle.to_string());
         }
@@ -66,6 +85,10 @@ impl Agent {
         let config = &self.location.shared.config;
         match (self.leaving, self.location.shared.durable) {
             (None, _) => String::new(),
+            (Some(_), _) if !self.host.keeps_data() => format!(
+                ". Otherwise this node stops {:?} after it was asked to leave (--leave-timeout), and stays a member",
+                config.leave_timeout
+            ),
             (Some(_), true) => format!(
                 ". Otherwise this node stops {:?} after it was asked to leave (--leave-timeout), stays a member, and \
                  keeps its data",

@@ -192,6 +192,7 @@ pub fn layout(layout: pb::Layout) -> Result<Layout, Malformed> {
             Some(Table::new(next))
         }
     };
+    let keeps_data = !layout.keeps_no_data;
     let layout = Layout {
         ring: ring_id(&layout.ring_id)?,
         former: layout.former_ring_ids.iter().map(|id| ring_id(id)).collect::<Result<_, _>>()?,
@@ -209,7 +210,7 @@ pub fn layout(layout: pb::Layout) -> Result<Layout, Malformed> {
         users: Arc::new(users(layout.users.unwrap_or_default())?),
     };
     layout.validate()?;
-    Ok(layout)
+    Ok(layout.keeping_data(keeps_data))
 }
 
 /// The protobuf form. The next table is sent as its difference from the current one.
@@ -239,6 +240,7 @@ pub fn layout_to(layout: &Layout) -> pb::Layout {
         collected: layout.collected,
         // There are none yet in most rings.
         users: (*layout.users != Users::default()).then(|| users_to(&layout.users)),
+        keeps_no_data: !layout.keeps_data(),
     }
 }
 
@@ -344,7 +346,8 @@ mod tests {
         let all =
             [("a".into(), User { rights, tokens: vec![[7; 32]] }), ("b".into(), User::default())].into();
         let users = Layout { users: Arc::new(Users { revision: 3, all }), ..ring.clone() };
-        vec![dual.read_new(), dual.aborted(), dual.read_new().settled(), dual, ring, forced, users]
+        let no_data = dual.clone().keeping_data(false);
+        vec![dual.read_new(), dual.aborted(), dual.read_new().settled(), dual, ring, forced, users, no_data]
     }
 
     #[test]

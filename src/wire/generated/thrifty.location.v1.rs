@@ -96,6 +96,10 @@ pub struct Layout {
     /// The users of the ring. Only nodes get them.
     #[prost(message, optional, tag = "13")]
     pub users: ::core::option::Option<Users>,
+    /// All members have said that they keep no data for their segments, so a change of the ring needs no old owner.
+    /// A node that joins has to say so before the DUAL layout ends.
+    #[prost(bool, tag = "14")]
+    pub keeps_no_data: bool,
 }
 /// The right to do something with all keys that have a prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -534,7 +538,7 @@ pub struct Report {
     /// The epoch of the DUAL layout for which its part of the handoff failed; 0 = none.
     #[prost(uint64, tag = "3")]
     pub failed: u64,
-    /// Grows while it copies segments.
+    /// Grows while it copies segments. A node that keeps no data always sends 2^64 - 1.
     #[prost(uint64, tag = "4")]
     pub progress: u64,
     /// Whether it wants to leave.

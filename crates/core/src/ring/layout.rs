@@ -15,6 +15,8 @@
 //! | Dual | current and of next | current |
 //! | ReadNew | current and of next | next |
 //!
+//! A ring may [keep no data](Layout::keeps_data). It takes the same steps, but none of them needs an old owner.
+//!
 //! A layout does not say which members are up. It changes only when a majority agrees to change it, never just because
 //! a node is down.
 
@@ -159,12 +161,14 @@ pub struct Cell {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Table {
     rows: Vec<Box<[Cell]>>,
+    /// See [`Layout::keeps_data`]. It counts only in the current table.
+    keeps_data: bool,
 }
 
 impl Table {
     /// A table of one row of cells per segment.
     pub fn new(rows: Vec<Vec<Cell>>) -> Self {
-        Table { rows: rows.into_iter().map(Vec::into_boxed_slice).collect() }
+        Table { rows: rows.into_iter().map(Vec::into_boxed_slice).collect(), keeps_data: true }
     }
 
     /// The owners' entries of a segment; empty past the end.
@@ -256,7 +260,28 @@ impl Layout {
         }
     }
 
-    /// A hash of the members and of the owners of all segments, by which nodes compare their layouts.
+    /// Whether the owners of a segment may have data for it. It is `false` only if all members have said that they keep
+    /// none. A node that joins has to say so before the Dual ends.
+    ///
+    /// Programs of version 0.2.0 and older say nothing, and drop this from their copy of a layout. So they count as
+    /// keeping data, and take all others to keep data too.
+    pub fn keeps_data(&self) -> bool {
+        self.current.keeps_data
+    }
+
+    /// This layout with another answer to [`Layout::keeps_data`].
+    pub fn keeping_data(mut self, keeps_data: bool) -> Layout {
+        self.current.keeps_data = keeps_data;
+        self
+    }
+
+    /// Whether a segment can change its owners only while enough of the old ones are up.
+    fn needs_old_owners(&self) -> bool {
+        (self.keeps_data() || planted(Mutant::OldOwnersAwaited)) && !planted(Mutant::OldOwnersSkipped)
+    }
+
+    /// A hash of the members and of the owners of all segments, by which nodes compare their layouts. It covers only
+    /// what programs of all versions know.
     pub fn digest(&self) -> u128 {
         let mut bytes = [&self.ring.0.to_be_bytes()[..], &self.epoch.to_be_bytes()].concat();
         self.ids().for_each(|id| bytes.extend(id.0.to_be_bytes()));
@@ -414,7 +439,7 @@ impl Layout {
         // The worst case: a write is on a bare majority of the old owners, and all the owners without it stay.
         let surely_there = (majority(old.len()) + kept + newcomers.len()).saturating_sub(old.len());
         let enough = surely_there >= majority(new.len()) || planted(Mutant::NewcomersAlwaysSuffice);
-        if enough { newcomers } else { new }
+        if enough || !self.keeps_data() { newcomers } else { new }
     }
 
     /// The members that must have gathered their segments before the next table's owners may answer reads.
@@ -450,11 +475,12 @@ impl Layout {
     /// Whether so many old owners have installed this ReadNew that no read at the old table can find a quorum any more.
     /// `installed` are the nodes that have installed it.
     pub fn old_reads_are_over(&self, installed: &BTreeSet<NodeId>) -> bool {
-        self.segments.all().all(|segment| {
+        let over = |segment| {
             let old: Vec<_> = self.current_owners(segment).collect();
             let there = old.iter().filter(|id| installed.contains(id)).count();
             there + usize::from(planted(Mutant::ReadNewLeftEarly)) > old.len() - majority(old.len())
-        })
+        };
+        !self.needs_old_owners() || self.segments.all().all(over)
     }
 
     /// Whether every segment has enough live owners in the current table to gather it from.
@@ -466,11 +492,11 @@ impl Layout {
     pub fn can_be_copied(&self, segment: Segment, alive: impl Fn(NodeId) -> bool) -> bool {
         let old: Vec<_> = self.current_owners(segment).collect();
         let there = old.iter().filter(|id| alive(**id)).count();
-        there > old.len() - majority(old.len())
+        !self.needs_old_owners() || there > old.len() - majority(old.len())
     }
 
     /// Whether the change that this Dual begins can finish while the nodes in `down` are down and those in `frozen`
-    /// can't gather segments. Every segment, and the ring itself, must also have a quorum afterwards.
+    /// can't gather segments. The ring must also have a quorum afterwards, and so must every segment that has data.
     pub fn can_end(&self, down: &BTreeSet<NodeId>, frozen: &BTreeSet<NodeId>) -> bool {
         let stay = self.members.iter().filter(|m| m.standing != Standing::Leaving).map(|m| m.id);
         has_quorum(stay.collect(), down)
@@ -480,8 +506,9 @@ impl Layout {
 
     /// The same for one segment.
     fn can_end_for(&self, segment: Segment, down: &BTreeSet<NodeId>, frozen: &BTreeSet<NodeId>) -> bool {
-        has_quorum(self.next_owners(segment).collect(), down)
-            && !self.pullers(segment).iter().any(|id| frozen.contains(id))
+        let next: Owners = self.next_owners(segment).collect();
+        let serves = if self.keeps_data() { has_quorum(next, down) } else { !next.is_empty() };
+        serves && !self.pullers(segment).iter().any(|id| frozen.contains(id))
     }
 
     /// Whether every segment has a quorum while the nodes in `down` are down.

@@ -19,7 +19,7 @@ use crate::ring::ballot::{Ballot, Mandate, Proposal, Vote};
 use crate::ring::layout::{Layout, Member};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
-use crate::ring::transition::{ChangePlanner, MAX_REMOVALS, Patience, Report, RingChange};
+use crate::ring::transition::{ChangePlanner, KEEPS_NO_DATA, MAX_REMOVALS, Patience, Report, RingChange};
 use crate::ring::users::Users;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -198,6 +198,11 @@ impl Membership {
         self.reported = None;
     }
 
+    /// From now on this node reports that it keeps no data for its segments.
+    pub fn keep_no_data(&mut self) {
+        self.report.progress = KEEPS_NO_DATA;
+    }
+
     /// From now on this node asks to leave.
     pub fn leave(&mut self) {
         self.report.leaving = true;
@@ -205,7 +210,7 @@ impl Membership {
 
     /// The progress of this node in the Dual of `epoch`: it gathers segments, or offers them if it is leaving.
     pub fn pulled(&mut self, epoch: Epoch, progress: u64) {
-        if epoch == self.layout.epoch {
+        if epoch == self.layout.epoch && self.report.keeps_data() {
             self.report.progress = progress;
         }
     }
@@ -306,7 +311,9 @@ impl Membership {
                 }
                 // The wishes may have changed. For example, a member that wanted to leave may have been restarted.
                 let change = match attempt.change.clone() {
-                    RingChange::Dual(_) | RingChange::Users(_) => self.planner.next(&self.layout, now, view),
+                    RingChange::Dual(_) | RingChange::Users(_) | RingChange::KeepsData(_) => {
+                        self.planner.next(&self.layout, now, view)
+                    }
                     change => Some(change),
                 };
                 match change {

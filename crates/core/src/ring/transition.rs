@@ -25,6 +25,8 @@
 //! | Dual | A puller or a leaving node has failed or makes no progress, or a puller is down. | Stable, with the old table |
 //! | ReadNew | No read at the old table can succeed, as enough of its owners have installed this layout. | Stable |
 //! | any | An operator asks for other [users](crate::ring::users). | the same |
+//! | Stable | All members report that they [keep no data](Layout::keeps_data). | Stable |
+//! | any | The ring keeps no data, but a member reports that it does. | the same |
 //!
 //! A *puller* is a node that has to gather segments in a Dual, which means to copy them from their current owners.
 //!
@@ -46,7 +48,7 @@
 
 use crate::mutants::{Mutant, planted};
 use crate::replica::collection::Found;
-use crate::ring::layout::{Layout, Member, Phase, Standing};
+use crate::ring::layout::{Kind, Layout, Member, Phase, Standing};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
 use crate::ring::users::Users;
@@ -95,12 +97,27 @@ pub const MAX_REMOVALS: usize = 64;
 /// The most joining nodes on a planner. Others repeat their wish and are added once these are members.
 const MAX_JOINS: usize = 1024;
 
+/// The default of [`Patience::remove_after`] in a ring that keeps data. It is long enough for a reboot, because a
+/// removal copies all the member's segments.
+const REMOVE_WITH_DATA: Duration = Duration::from_secs(300);
+
+/// The same in a ring that keeps no data. A removal costs little there, and nobody does the member's work until then.
+const REMOVE_WITHOUT_DATA: Duration = Duration::from_secs(5);
+
+/// The value of [`Patience::remove_after`] that chooses between these two. Programs may read it as five minutes. The
+/// extra nanosecond tells it from five minutes that a user has set.
+const REMOVE_BY_DEFAULT: Duration = REMOVE_WITH_DATA.saturating_add(Duration::from_nanos(1));
+
+/// The [`Report::progress`] of a node that keeps no data, and so has nothing to gather. No handoff counts that far.
+pub const KEEPS_NO_DATA: u64 = u64::MAX;
+
 /// The time limits for members of a ring.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
     /// The transition is aborted if a puller reports no progress for this long.
     pub pull_timeout: Duration,
-    /// A member is removed after it was down for this long without a break.
+    /// A member is removed after it was down for this long without a break. The default value stands for five minutes,
+    /// or for five seconds while the ring [keeps no data](Layout::keeps_data). Any other value counts in both cases.
     pub remove_after: Duration,
     /// The time between two collections of deleted and expired records. They come sooner if there are more records than
     /// fit one list. After a node's start, the first one comes after a tenth of this.
@@ -111,8 +128,19 @@ impl Default for Patience {
     fn default() -> Self {
         Patience {
             pull_timeout: Duration::from_secs(30),
-            remove_after: Duration::from_secs(300),
+            remove_after: REMOVE_BY_DEFAULT,
             collect_every: Duration::from_secs(3600),
+        }
+    }
+}
+
+impl Patience {
+    /// How long a member of this ring may be down.
+    pub fn remove_after_in(&self, layout: &Layout) -> Duration {
+        match self.remove_after {
+            REMOVE_BY_DEFAULT if layout.keeps_data() => REMOVE_WITH_DATA,
+            REMOVE_BY_DEFAULT => REMOVE_WITHOUT_DATA,
+            set => set,
         }
     }
 }
@@ -126,7 +154,7 @@ pub struct Report {
     pub synced: Epoch,
     /// The epoch of the Dual for which this failed; 0 = none.
     pub failed: Epoch,
-    /// Grows while it gathers.
+    /// Grows while it gathers. Always [`KEEPS_NO_DATA`] if the node keeps no data.
     pub progress: u64,
     /// It wants to leave.
     pub leaving: bool,
@@ -136,6 +164,13 @@ pub struct Report {
     pub found: Found,
     /// It has no space left for more segments.
     pub full: bool,
+}
+
+impl Report {
+    /// Whether the node may keep data for its segments.
+    pub fn keeps_data(&self) -> bool {
+        self.progress != KEEPS_NO_DATA
+    }
 }
 
 /// How the members should change, and which of them can't take part in the change.
@@ -214,6 +249,8 @@ pub enum RingChange {
     Collect,
     /// Other users. Everything else stays as it is.
     Users(Arc<Users>),
+    /// Whether the ring [keeps data](Layout::keeps_data) from now on. Everything else stays as it is.
+    KeepsData(bool),
     /// Back to the current table.
     Abort {
         /// The node that caused it.
@@ -230,6 +267,9 @@ impl RingChange {
         match (self, layout.phase) {
             (RingChange::Dual(wishes), Phase::Stable) => wishes.dual(layout, down),
             (RingChange::Users(users), _) => Some(layout.with_users(users)),
+            (RingChange::KeepsData(keeps), _) => {
+                Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }.keeping_data(*keeps))
+            }
             (RingChange::ReadNew, Phase::Dual) => Some(layout.read_new()),
             (RingChange::Collect, Phase::Stable) => down.is_empty().then(|| layout.collecting()),
             (RingChange::Settle, Phase::ReadNew) => Some(layout.settled()),
@@ -427,6 +467,9 @@ impl ChangePlanner {
         if self.listens(layout, now, liveness) {
             return None;
         }
+        if let Some(change) = self.about_data(layout, now, liveness) {
+            return Some(change);
+        }
         match layout.phase {
             Phase::Stable => self.next_of_stable(layout, now, liveness),
             Phase::Dual => self.next_of_dual(layout, now, liveness),
@@ -446,6 +489,29 @@ impl ChangePlanner {
         }
     }
 
+    /// What to propose if the layout and the reports disagree on whether the ring keeps data.
+    fn about_data(
+        &mut self,
+        layout: &Layout,
+        now: Moment,
+        liveness: &dyn Fn(NodeId) -> Liveness,
+    ) -> Option<RingChange> {
+        if layout.keeps_data() {
+            let unheard = planted(Mutant::SilenceMeansNoData);
+            let has_none = |id| self.report(id, now).map_or(unheard, |report| !report.keeps_data());
+            let may = layout.kind == Kind::Location && layout.phase == Phase::Stable;
+            return (may && layout.ids().all(has_none)).then_some(RingChange::KeepsData(false));
+        }
+        let keeper = layout.ids().find(|id| self.reports.get(id).is_some_and(|r| r.what.keeps_data()))?;
+        // With data this Dual would need old owners that are down, and the ring could never remove them. So the
+        // joining node has to wait until they are removed.
+        let down = layout.ids().filter(|id| liveness(*id) == Liveness::Down).collect();
+        if layout.phase == Phase::Dual && !layout.clone().keeping_data(true).can_end(&down, &down) {
+            return Some(self.abort(keeper, "it may keep data, and members are down", now));
+        }
+        Some(RingChange::KeepsData(true))
+    }
+
     fn next_of_stable(
         &mut self,
         layout: &Layout,
@@ -456,17 +522,26 @@ impl ChangePlanner {
             return None;
         }
         let backs_off = |id: NodeId| self.back_off.get(&id).is_some_and(|b| now < b.until);
+        // A process that crashes again and again would soon leave a majority of dead members. So it joins only when its
+        // former self can be removed in the same change.
+        let too_early = |join: &Member| {
+            let former = |m: &Member| !m.durable && m.id != join.id && m.address == join.address;
+            !layout.keeps_data()
+                && layout.members.iter().any(|m| former(m) && liveness(m.id) != Liveness::Down)
+        };
         let joins: Vec<Member> = self
             .joining(now)
             .into_iter()
             .filter(|m| {
-                layout.member(m.id).is_none_or(|listed| listed.seat() != m.seat()) && !backs_off(m.id)
+                layout.member(m.id).is_none_or(|listed| listed.seat() != m.seat())
+                    && !backs_off(m.id)
+                    && !too_early(m)
             })
             .cloned()
             .collect();
         let leaves: BTreeSet<_> =
             layout.ids().filter(|id| self.leaving(*id, now) && !backs_off(*id)).collect();
-        let long_down = |since: &Moment| now.saturating_sub(*since) >= self.patience.remove_after;
+        let long_down = |since: &Moment| now.saturating_sub(*since) >= self.patience.remove_after_in(layout);
         let expired = self.down_since.iter().filter(|(_, since)| long_down(since)).map(|(id, _)| *id);
         // A member without durable data is gone for good once another node uses its address.
         let others = || layout.members.iter().chain(&joins);
@@ -555,8 +630,16 @@ impl ChangePlanner {
                 && !planted(Mutant::LeaverNotAwaited)
         };
         let leavers = layout.members.iter().filter(leaves).map(|m| m.id);
+        // A joining node has to say that it keeps no data either, even if it gets no segment.
+        let unheard = |m: &&Member| {
+            m.standing == Standing::Joining
+                && !layout.keeps_data()
+                && !self.reports.contains_key(&m.id)
+                && !planted(Mutant::JoinerNotHeard)
+        };
+        let unheard = layout.members.iter().filter(unheard).map(|m| m.id);
         let missing: BTreeSet<NodeId> =
-            pullers.iter().copied().chain(leavers).filter(|id| !synced(id)).collect();
+            pullers.iter().copied().chain(leavers).chain(unheard).filter(|id| !synced(id)).collect();
         for &id in &missing {
             let why = match (liveness(id), pullers.contains(&id)) {
                 (Liveness::Down, _) => "it is down",
@@ -565,11 +648,16 @@ impl ChangePlanner {
                 _ if stuck(id) => NO_PROGRESS,
                 _ => continue,
             };
-            let length = self.back_off.get(&id).map_or(BACK_OFF, |b| (b.length * 2).min(BACK_OFF_MOST));
-            self.back_off.insert(id, BackOff { until: now + length, length });
-            return Some(RingChange::Abort { blame: id, why });
+            return Some(self.abort(id, why, now));
         }
         (missing.is_empty() || planted(Mutant::ReadNewBeforeSynced)).then_some(RingChange::ReadNew)
+    }
+
+    /// Gives a Dual up because of one node, which then takes part in no change for a while.
+    fn abort(&mut self, blame: NodeId, why: &'static str, now: Moment) -> RingChange {
+        let length = self.back_off.get(&blame).map_or(BACK_OFF, |b| (b.length * 2).min(BACK_OFF_MOST));
+        self.back_off.insert(blame, BackOff { until: now + length, length });
+        RingChange::Abort { blame, why }
     }
 }
 

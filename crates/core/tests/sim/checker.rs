@@ -176,7 +176,9 @@ impl Checker {
     pub(crate) fn installed(&mut self, layout: &Arc<Layout>, gossip: &Gossip, counts: &mut Counts) -> bool {
         let known = self.layouts.get(&(layout.ring, layout.epoch));
         if let Some(known) = known {
-            if !Arc::ptr_eq(known, layout) && known != layout {
+            // Older programs don't keep that a ring has no data.
+            let is_same = || known == layout || Layout::clone(known).keeping_data(true) == **layout;
+            if !Arc::ptr_eq(known, layout) && !is_same() {
                 self.fail(format!("two layouts of epoch {}: {known:?} and {layout:?}", layout.epoch));
             }
             return false;
@@ -194,7 +196,7 @@ impl Checker {
         if let Err(why) = layout.validate() {
             self.fail(format!("the layout of epoch {} is invalid: {why}", layout.epoch));
         }
-        let before = layout.epoch.checked_sub(1).and_then(|epoch| self.layouts.get(&(layout.ring, epoch)));
+        let before = self.before(layout);
         let removed_by_few = before.and_then(|before| removed_by_few(before, layout, gossip));
         let users_changed = before.is_some_and(|before| before.users != layout.users);
         if users_changed {
@@ -227,6 +229,11 @@ impl Checker {
             self.newest = Some(layout.clone());
         }
         true
+    }
+
+    /// The layout of the same ring that this one follows.
+    pub(crate) fn before(&self, layout: &Layout) -> Option<&Arc<Layout>> {
+        self.layouts.get(&(layout.ring, layout.epoch.checked_sub(1)?))
     }
 
     /// The newest layout that any node has installed.

@@ -8,7 +8,7 @@ use crate::client::{self, Client, Command, Reply};
 use crate::counts::Kind;
 use crate::disk::Disk;
 use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, node_id};
-use crate::faults::Fault;
+use crate::faults::{Fault, Theme};
 use crate::node::{Ended, Process};
 use crate::rest::AFTERGLOW;
 use crate::schedule::{Schedule, Strike};
@@ -94,7 +94,8 @@ impl Cluster {
         let segments = SegmentCount::new(segments).expect("a power of two");
         let ring = RingId(u128::from(self.env.rng.next()));
         let first = members.pop().expect("a ring has members");
-        let first = Layout::first(ring, "sim".into(), RingKind::Store, replicas, segments, first);
+        let kind = if self.env.plan.theme == Theme::NoData { RingKind::Location } else { RingKind::Store };
+        let first = Layout::first(ring, "sim".into(), kind, replicas, segments, first);
         let layout = match first.dual(&members, &BTreeSet::new()) {
             Some(dual) => dual.read_new().settled(),
             None => first,

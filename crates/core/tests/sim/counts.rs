@@ -64,6 +64,9 @@ kinds! {
     Epoch = "epochs",
     Transition = "transitions completed",
     Replaced = "transitions that replace all owners of a segment",
+    WithoutOldOwners = "transitions completed without the old owners",
+    DataAgain = "rings without data that got a member with data",
+    BeyondRepair = "rings that lost their majority, or a member while they kept data",
     Aborted = "transitions aborted",
     PullBegun = "handoffs begun",
     PullDone = "handoffs done",
@@ -121,6 +124,9 @@ impl Kind {
     pub(crate) const OF_WATCHES: [Kind; 4] =
         [Kind::WatchedChange, Kind::WatchedExpiry, Kind::WatchReset, Kind::WatchResumed];
 
+    /// The events that need a ring without data.
+    pub(crate) const WITHOUT_DATA: [Kind; 3] = [Kind::WithoutOldOwners, Kind::DataAgain, Kind::BeyondRepair];
+
     /// The number of seeds of which at least 15 should have this event. If it is missing from that many seeds, that
     /// isn't bad luck.
     pub(crate) fn expected_within(self) -> u64 {
@@ -135,7 +141,7 @@ impl Kind {
             | Kind::NotFollowed
             | Kind::ForgotExpired
             | Kind::FreedExpired => 350,
-            Kind::Wiped | Kind::ForcedTwice | Kind::NoRoom | Kind::Followed => 500,
+            Kind::DataAgain | Kind::Wiped | Kind::ForcedTwice | Kind::NoRoom | Kind::Followed => 500,
             Kind::Upgrade | Kind::LeaverUnlocked => 4_000,
             _ => 200,
         }

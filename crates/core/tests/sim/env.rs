@@ -227,6 +227,8 @@ pub(crate) struct Env {
     pub(crate) checker: Checker,
     /// When each node has made progress with a handoff.
     pub(crate) progress: BTreeMap<Index, Vec<Micros>>,
+    /// The newest epoch that each node has installed.
+    pub(crate) reached: BTreeMap<NodeId, Epoch>,
     /// The writes that were acknowledged at `ONE`. Perhaps only one owner has each of them.
     pub(crate) one_has: BTreeSet<Version>,
     /// The running reads of a watch, with what their coordinators have found.
@@ -243,7 +245,7 @@ pub(crate) struct Env {
 impl Env {
     pub(crate) fn new(schedule: &Schedule, traced: bool) -> Self {
         let mut rng = Rng::new(schedule.seed);
-        let mut plan = Plan::random(&mut rng);
+        let mut plan = if schedule.no_data { Plan::without_data(&mut rng) } else { Plan::random(&mut rng) };
         let fate = Rng::new(rng.next());
         plan.calm(&schedule.calm);
         plan.duration = schedule.until.unwrap_or(plan.duration);
@@ -258,6 +260,7 @@ impl Env {
             rng,
             fate,
             progress: BTreeMap::new(),
+            reached: BTreeMap::new(),
             one_has: BTreeSet::new(),
             watched: BTreeMap::new(),
             counts: Counts::default(),

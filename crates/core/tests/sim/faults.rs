@@ -5,6 +5,7 @@
 //! few kinds of fault pile up find more bugs than runs with a little of everything.
 
 use crate::env::{HOUR, MS, Micros, SECOND};
+use crate::no_data::Host;
 use crate::rng::Rng;
 use bytes::Bytes;
 use std::time::Duration;
@@ -136,6 +137,7 @@ pub(crate) enum Theme {
     Collectors,
     Rivals,
     Veterans,
+    NoData,
 }
 
 /// Everything that is fixed at the start of a run.
@@ -143,6 +145,8 @@ pub(crate) enum Theme {
 pub(crate) struct Plan {
     /// Members of the first ring.
     pub(crate) nodes: usize,
+    /// Each node is one of these, by chance.
+    pub(crate) hosts: &'static [Host],
     pub(crate) replicas: Replicas,
     pub(crate) segments: u64,
     pub(crate) keys: Vec<Bytes>,
@@ -250,6 +254,7 @@ impl Plan {
         let pull_timeout = Duration::from_millis(rng.range(1_100, 3_000));
         let mut plan = Plan {
             nodes: rng.range(1, 7) as usize,
+            hosts: &[Host::KeepsData],
             replicas,
             segments: rng.pick(&[1, 1, 1, 2, 2, 4, 8, 16]),
             keys: (0..keys).map(|key| Bytes::from(format!("k{key}"))).collect(),
@@ -326,6 +331,30 @@ impl Plan {
             8.. if luck.chance(500) => plan.collect(&mut luck),
             _ => {}
         }
+        plan
+    }
+
+    /// A ring that only divides work. It has the usual faults, and many of its members die for good.
+    pub(crate) fn without_data(rng: &mut Rng) -> Self {
+        use Host::{KeepsData, KeepsNoData, Older};
+        let mut plans = std::iter::repeat_with(|| Plan::random(rng));
+        let mut plan = plans.find(|plan| plan.theme == Theme::Mixed).expect("there is no last plan");
+        plan.theme = Theme::NoData;
+        plan.hosts = match rng.below(4) {
+            0 => &[KeepsNoData, KeepsNoData, KeepsNoData, KeepsNoData, KeepsData],
+            1 => &[KeepsNoData, KeepsNoData, KeepsNoData, KeepsNoData, Older],
+            _ => &[KeepsNoData],
+        };
+        plan.nodes = rng.range(3, 7) as usize;
+        plan.replicas = Replicas::Count(rng.pick(&[1, 3]));
+        (plan.keys, plan.lasting, plan.clients, plan.collects) = (Vec::new(), 0, 0, false);
+        if rng.chance(700) {
+            plan.patience.remove_after = Patience::default().remove_after;
+        } else {
+            plan.patience.remove_after = Duration::from_millis(rng.range(800, 3_000));
+        }
+        plan.ambushes = &[Fault::Kill, Fault::Kill, Fault::Crash, Fault::Deaf, Fault::Doubt, Fault::Cut];
+        plan.weights.extend([(Fault::Kill, 10), (Fault::Wipe, 10), (Fault::Join, 10)]);
         plan
     }
 

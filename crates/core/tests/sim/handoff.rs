@@ -4,6 +4,7 @@
 
 use crate::counts::Kind;
 use crate::env::{Env, Index, Micros, Packet, PageRefused, index_of};
+use crate::no_data::Host;
 use crate::node::Process;
 use crate::transfer::{Step, Transfer};
 use bytes::Bytes;
@@ -54,6 +55,9 @@ impl Process {
         let layout = self.layout();
         if layout.phase != Phase::Dual {
             return;
+        }
+        if env.plan.host(self.id) != Host::KeepsData {
+            return self.membership.pull_ended(layout.epoch, true);
         }
         let leaves = layout.member(self.id).is_some_and(|member| member.standing == Standing::Leaving);
         let pulls = layout.pulls(self.id);

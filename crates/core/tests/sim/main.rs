@@ -24,6 +24,7 @@
 //! | `faults`, `strikes`, `forcing`, `client` | which faults strike, what they do, and the load |
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
 //! | `long_lived` | what users rely on in a ring that lives for days |
+//! | `no_data` | rings that keep no data, and lose members for good |
 //! | `locks` | keys as locks while one clock is wrong |
 //! | `renewals` | values that are renewed and read in their last moment |
 //! | `watches` | a client that watches keys, and what it must get |
@@ -47,6 +48,7 @@ mod handoff;
 mod linear;
 mod locks;
 mod long_lived;
+mod no_data;
 mod node;
 mod renewals;
 mod repair;
@@ -156,6 +158,11 @@ fn simulate_with_a_watch() {
     check_seeds(Schedule::watched);
 }
 
+#[test]
+fn simulate_rings_without_data() {
+    check_seeds(Schedule::without_data);
+}
+
 fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 200));
     let begun = Instant::now();
@@ -167,8 +174,11 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
         eprintln!("seed {seed}: {why}\nnow shrinking it");
         panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
-    let expected =
-        Kind::ALL.iter().filter(|kind| Kind::OF_WATCHES.contains(kind) == schedule_of(first).watched);
+    let Schedule { watched, no_data, .. } = schedule_of(first);
+    let fits = |kind: &&Kind| {
+        Kind::OF_WATCHES.contains(kind) == watched && Kind::WITHOUT_DATA.contains(kind) == no_data
+    };
+    let expected = Kind::ALL.iter().filter(fits);
     let never = expected.filter(|kind| counts.of(**kind) == 0 && many >= kind.expected_within());
     let never: Vec<_> = never.map(|kind| kind.name()).collect();
     assert!(never.is_empty(), "never happened: {never:?}");
@@ -263,10 +273,14 @@ fn every_mutant_is_caught() {
     let mutants = Mutant::SIMULATED
         .into_iter()
         .chain(Mutant::WATCHES)
+        .chain(Mutant::WITHOUT_DATA)
         .filter(|m| only.as_ref().is_none_or(|only| format!("{m:?}") == *only));
     let mutants: Vec<Mutant> = mutants.collect();
-    let schedule =
-        |mutant, seed| Schedule { watched: Mutant::WATCHES.contains(&mutant), ..Schedule::of(seed) };
+    let schedule = |mutant, seed| Schedule {
+        watched: Mutant::WATCHES.contains(&mutant),
+        no_data: Mutant::WITHOUT_DATA.contains(&mutant),
+        ..Schedule::of(seed)
+    };
     // Panics are caught and reported as failures. Their usual output would drown the table.
     std::panic::set_hook(Box::new(|_| {}));
     let next = AtomicU64::new(0);

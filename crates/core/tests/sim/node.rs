@@ -11,6 +11,7 @@ use crate::disk::{Disk, SharedEngine};
 use crate::env::{Env, Event, Index, MS, Micros, Packet, PageRefused, Timer, index_of};
 use crate::handoff::Handoff;
 use crate::long_lived;
+use crate::no_data::{self, Host};
 use crate::repair::Repair;
 use crate::transfer::Transfer;
 use crate::watches::Waiting;
@@ -103,7 +104,8 @@ impl Process {
         disk: Disk,
         env: &mut Env,
     ) -> Self {
-        let layout = disk.layout.clone().expect("a process needs a layout");
+        let layout = env.plan.as_read_by(member.id, disk.layout.clone().expect("a process needs a layout"));
+        env.reached.insert(member.id, layout.epoch);
         let vote = disk.vote.clone().map(|(epoch, vote)| layout.recalls(epoch + 1, vote)).unwrap_or_default();
         let clock = Clock::resume(disk.mark);
         env.checker.installed(&layout, &env.gossip, &mut env.counts);
@@ -140,6 +142,9 @@ impl Process {
             member,
             ask_join_at: 0,
         };
+        if env.plan.host(process.id) == Host::KeepsNoData {
+            process.membership.keep_no_data();
+        }
         let first = env.rng.below(100 * MS);
         process.wake_after(first, Timer::Tick, env);
         process.apply_membership(env);
@@ -353,7 +358,7 @@ impl Process {
     }
 
     fn install(&mut self, layout: Arc<Layout>, env: &mut Env) {
-        let old = self.layout();
+        let (old, layout) = (self.layout(), env.plan.as_read_by(self.id, layout));
         if layout.ring == old.ring && layout.epoch <= old.epoch {
             return;
         }
@@ -369,11 +374,13 @@ impl Process {
         env.note(|| format!("{} installs {} {}", self.index, layout.epoch, layout.phase.name()));
         if env.checker.installed(&layout, &env.gossip, &mut env.counts) {
             long_lived::check_removals(&layout, env);
+            no_data::check_layout(&layout, env);
             if env.fate.chance(env.plan.ambush) {
                 let delay = env.fate.below(env.plan.ambush_within);
                 env.after(delay, Event::Ambush);
             }
         }
+        env.reached.insert(self.id, layout.epoch);
         // If it is thought to be down, the others don't wait for its records.
         let called_down = old.ids().any(|id| env.gossip.did_call(id, self.id, old.epoch));
         if self.leaving && layout.phase == Phase::ReadNew && !called_down {

@@ -8,6 +8,7 @@ use crate::client::{Command, Reply, Wish};
 use crate::cluster::{Cluster, Seat};
 use crate::counts::Kind;
 use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
+use crate::faults::Theme;
 use crate::node::Process;
 use bytes::Bytes;
 use thrifty_core::replica::engine::Engine;
@@ -31,7 +32,13 @@ impl Cluster {
     pub(crate) fn end(&mut self) -> Result<(), String> {
         self.heal();
         let latest = self.env.now + CONVERGE_WITHIN;
-        self.run_until(|cluster| cluster.env.now >= latest || cluster.is_at_rest())?;
+        self.run_until(|cluster| {
+            cluster.env.now >= latest || cluster.is_at_rest() || cluster.is_beyond_repair()
+        })?;
+        if self.is_beyond_repair() {
+            self.env.count(Kind::BeyondRepair);
+            return Ok(());
+        }
         if !self.is_at_rest() {
             return Err(format!("the ring does not settle:\n{}", self.describe()));
         }
@@ -101,7 +108,9 @@ impl Cluster {
             }
             self.restart_later(index, 200 * MS);
         }
-        self.env.after(SECOND, Event::Operator);
+        if self.env.plan.theme != Theme::NoData {
+            self.env.after(SECOND, Event::Operator);
+        }
     }
 
     /// After the faults, an operator requests the removal of members that are lost, or that had left before a late
@@ -131,6 +140,7 @@ impl Cluster {
         let here: Vec<&Seat> = self.seats.iter().filter(|seat| !seat.gone && !seat.dead).collect();
         layout.phase == Phase::Stable
             && layout.short() == 0
+            && layout.keeps_data() == self.env.plan.has_data(layout)
             && layout.members.len() == here.len()
             && here.iter().all(|seat| {
                 let awake = seat.paused_until <= self.env.now;

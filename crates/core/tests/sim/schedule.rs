@@ -35,6 +35,8 @@ pub(crate) struct Schedule {
     pub(crate) salt: u64,
     /// Whether a client watches keys.
     pub(crate) watched: bool,
+    /// Whether the ring only divides work, see [`no_data`](crate::no_data).
+    pub(crate) no_data: bool,
     /// When the faults end; `None` to use the seed's time.
     pub(crate) until: Option<Micros>,
     /// The clients that send requests; `None` for all.
@@ -56,6 +58,11 @@ impl Schedule {
         Schedule { watched: true, ..Schedule::of(seed) }
     }
 
+    /// What a seed generates for a ring that only divides work.
+    pub(crate) fn without_data(seed: u64) -> Self {
+        Schedule { no_data: true, ..Schedule::of(seed) }
+    }
+
     /// Parses the output of [`Display`](fmt::Display).
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut schedule = Schedule::default();
@@ -67,6 +74,7 @@ impl Schedule {
                 "seed" => schedule.seed = number(1)?,
                 "salt" => schedule.salt = number(1)?,
                 "watched" => schedule.watched = true,
+                "no-data" => schedule.no_data = true,
                 "until" => schedule.until = Some(number(1)?),
                 "clients" => {
                     let clients: Result<Vec<_>, _> = (1..words.len()).map(number).collect();
@@ -99,6 +107,9 @@ impl fmt::Display for Schedule {
         if self.watched {
             writeln!(f, "watched")?;
         }
+        if self.no_data {
+            writeln!(f, "no-data")?;
+        }
         if let Some(until) = self.until {
             writeln!(f, "until {until}")?;
         }
@@ -127,6 +138,7 @@ fn schedule_survives_formatting_and_parsing() {
         seed: 5,
         salt: 2,
         watched: true,
+        no_data: true,
         until: Some(9),
         clients: Some(vec![0, 3]),
         calm: vec!["late"],

@@ -9,14 +9,14 @@ use crate::client;
 use crate::cluster::{Cluster, MOST_NODES, Seat};
 use crate::counts::Kind;
 use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
-use crate::faults::Fault;
+use crate::faults::{Fault, Theme};
 use crate::gossip::Broken;
 use crate::rng::Rng;
 use crate::schedule::Strike;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::request::quorum::{Consistency, all_meet};
-use thrifty_core::ring::layout::{Phase, Replicas};
+use thrifty_core::ring::layout::{Layout, Phase, Replicas};
 use thrifty_core::ring::token::Segment;
 use thrifty_core::ring::users::User;
 
@@ -255,10 +255,27 @@ impl Cluster {
         }
     }
 
-    /// Destroys a node with its disk. Returns false if that could lose data: each set of owners must keep a majority,
-    /// now and in a running change, and no other lost node may still be a member.
+    /// Destroys a node with its disk. Returns false if the ring can't bear that.
     fn kill(&mut self, index: Index) -> bool {
         let Some(layout) = self.env.checker.newest().cloned() else { return false };
+        let bears = match self.env.plan.theme {
+            Theme::NoData => self.keeps_majority_without(index, &layout),
+            _ => self.keeps_data_without(index, &layout),
+        };
+        if !bears {
+            return false;
+        }
+        self.env.count(Kind::Killed);
+        self.env.note(|| format!("{index} is lost for good"));
+        self.crash(index);
+        self.seats[index].dead = true;
+        self.seats[index].disk = None;
+        true
+    }
+
+    /// Whether no data is lost with a node: each set of owners must keep a majority, now and in a running change, and
+    /// no other lost node may still be a member.
+    fn keeps_data_without(&self, index: Index, layout: &Layout) -> bool {
         let counted_on = |seat: &Seat| seat.dead && layout.is_member(seat.member.id);
         let leaving =
             self.seats.iter().filter(|seat| seat.wants_out && layout.is_member(seat.member.id)).count();
@@ -274,14 +291,6 @@ impl Cluster {
         let victim = self.seats[index].member.id;
         let survives =
             |segment| all_meet(&layout.owner_sets(segment), Consistency::Quorum, |id| id != victim);
-        if !layout.segments.all().all(survives) {
-            return false;
-        }
-        self.env.count(Kind::Killed);
-        self.env.note(|| format!("{index} is lost for good"));
-        self.crash(index);
-        self.seats[index].dead = true;
-        self.seats[index].disk = None;
-        true
+        layout.segments.all().all(survives)
     }
 }

@@ -26,6 +26,9 @@ impl Layout {
     ///
     /// A segment keeps those of its owners that remain and answer reads, or else those in the other table. If none
     /// remains in either, its data is lost, and one survivor starts with an empty segment.
+    ///
+    /// The new ring [keeps data](Layout::keeps_data) until its members have said otherwise, because nodes that were
+    /// just joining may be among them.
     pub fn forced(&self, ring: RingId, gone: &BTreeSet<NodeId>) -> Option<Layout> {
         let mut layout = self.clone();
         for member in &mut layout.members {

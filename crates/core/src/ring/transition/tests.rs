@@ -414,3 +414,85 @@ fn a_member_gets_the_zone_and_the_weight_that_it_asks_for() {
     assert_eq!(planner.next(&after, secs(2.0), UP), None);
     assert_eq!(planner.next(&after, secs(2.5), UP), None, "it has them");
 }
+
+/// A ring of location nodes that has not heard yet whether they keep data.
+fn locations(members: u128, replicas: u16) -> Layout {
+    Layout { kind: Kind::Location, ..ring_of(members, replicas, 16) }
+}
+
+fn no_data(layout: &Layout) -> Report {
+    Report { progress: KEEPS_NO_DATA, ..report(layout.epoch, layout.epoch) }
+}
+
+#[test]
+fn a_ring_keeps_no_data_only_if_all_its_members_say_so() {
+    let check = |ring: &Layout, third: Option<Report>, expected: Option<bool>| {
+        let mut planner = ChangePlanner::new(Patience::default());
+        for (id, report) in (1..).zip([no_data(ring), no_data(ring)].into_iter().chain(third)) {
+            planner.hear_report(NodeId(id), report, secs(1.0));
+        }
+        assert_eq!(planner.next(ring, secs(1.0), UP), expected.map(RingChange::KeepsData));
+    };
+    let (ring, store) = (locations(3, 1), ring_of(3, 1, 16));
+    let says_nothing = || Some(report(ring.epoch, 0));
+    check(&ring, Some(no_data(&ring)), Some(false));
+    check(&ring, says_nothing(), None);
+    check(&ring, None, None);
+    check(&store, Some(no_data(&store)), None);
+    let without = ring.clone().keeping_data(false);
+    check(&without, None, None);
+    check(&without, says_nothing(), Some(true));
+    assert_eq!(without.digest(), ring.digest(), "older programs have the same hash");
+}
+
+#[test]
+fn a_ring_without_data_removes_a_dead_member_after_seconds_unless_a_time_is_set() {
+    let check = |ring: &Layout, patience: Patience, expected: Option<u32>| {
+        let (mut planner, liveness) = (ChangePlanner::new(patience), down(&[3]));
+        let removed = (0..400).find(|at| {
+            planner.watch(ring, secs(f64::from(*at)), &liveness);
+            planner.next(ring, secs(f64::from(*at)), &liveness).is_some()
+        });
+        assert_eq!(removed, expected);
+    };
+    let set = |seconds| Patience { remove_after: Duration::from_secs(seconds), ..Patience::default() };
+    for replicas in [1, 3] {
+        let ring = locations(3, replicas).keeping_data(false);
+        check(&ring, Patience::default(), Some(6));
+        check(&ring, set(20), Some(21));
+        check(&ring, set(300), Some(301));
+    }
+    check(&locations(3, 3), Patience::default(), Some(301));
+    check(&locations(3, 1), Patience::default(), None);
+}
+
+#[test]
+fn a_joiner_with_data_waits_until_a_ring_without_data_has_removed_its_dead_owner() {
+    let dual = locations(3, 1).keeping_data(false).dual(&[member(4)], &BTreeSet::from([NodeId(3)])).unwrap();
+    let next = |said: Report, liveness: &dyn Fn(NodeId) -> Liveness| {
+        let mut planner = ChangePlanner::new(Patience::default());
+        (1..=2).for_each(|id| planner.hear_report(NodeId(id), no_data(&dual), secs(1.0)));
+        planner.hear_report(NodeId(4), said, secs(1.0));
+        planner.next(&dual, secs(1.0), liveness)
+    };
+    let with_data = || report(dual.epoch, dual.epoch);
+    assert_eq!(next(no_data(&dual), &down(&[3])), Some(RingChange::ReadNew));
+    assert_eq!(next(with_data(), UP), Some(RingChange::KeepsData(true)));
+    assert!(matches!(next(with_data(), &down(&[3])), Some(RingChange::Abort { blame: NodeId(4), .. })));
+    assert!(!dual.aborted().keeps_data());
+}
+
+#[test]
+fn a_restarted_process_joins_a_ring_without_data_only_in_place_of_its_former_self() {
+    let mut ring = locations(3, 1).keeping_data(false);
+    ring.members[2].durable = false;
+    let members_after = |liveness: &dyn Fn(NodeId) -> Liveness| {
+        let mut planner = ChangePlanner::new(Patience::default());
+        planner.hear_join(Member { id: NodeId(4), ..member(3) }, secs(1.0));
+        let change = [1.0, 1.5].into_iter().find_map(|at| planner.next(&ring, secs(at), liveness))?;
+        let dual = change.apply(&ring, &BTreeSet::from([NodeId(3)]))?;
+        Some(dual.settled().ids().map(|id| id.0).collect::<Vec<_>>())
+    };
+    assert_eq!(members_after(UP), None, "gossip has not noticed the crash yet");
+    assert_eq!(members_after(&down(&[3])), Some(vec![1, 2, 4]));
+}
