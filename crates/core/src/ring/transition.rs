@@ -467,8 +467,12 @@ impl ChangePlanner {
         if self.listens(layout, now, liveness) {
             return None;
         }
-        if let Some(change) = self.about_data(layout, now, liveness) {
-            return Some(change);
+        if layout.keeps_data() {
+            if self.all_keep_no_data(layout, now) {
+                return Some(RingChange::KeepsData(false));
+            }
+        } else if let Some((keeper, _)) = self.reports.iter().find(|(_, heard)| heard.what.keeps_data()) {
+            return self.next_with_keeper(*keeper, layout, now, liveness);
         }
         match layout.phase {
             Phase::Stable => self.next_of_stable(layout, now, liveness),
@@ -489,27 +493,35 @@ impl ChangePlanner {
         }
     }
 
-    /// What to propose if the layout and the reports disagree on whether the ring keeps data.
-    fn about_data(
+    /// Whether all members have said that they keep no data, and the layout can record that now.
+    fn all_keep_no_data(&self, layout: &Layout, now: Moment) -> bool {
+        let unheard = planted(Mutant::SilenceMeansNoData);
+        let has_none = |id| self.report(id, now).map_or(unheard, |report| !report.keeps_data());
+        layout.kind == Kind::Location && layout.phase == Phase::Stable && layout.ids().all(has_none)
+    }
+
+    /// What to propose if the ring keeps no data, but `keeper` has not said that it keeps none.
+    ///
+    /// A ring with data can't remove an owner whose segments have no other copy. So in a Dual, enough old owners first
+    /// have to show that they are alive. If they are down, the joining node waits until they are removed.
+    fn next_with_keeper(
         &mut self,
+        keeper: NodeId,
         layout: &Layout,
         now: Moment,
         liveness: &dyn Fn(NodeId) -> Liveness,
     ) -> Option<RingChange> {
-        if layout.keeps_data() {
-            let unheard = planted(Mutant::SilenceMeansNoData);
-            let has_none = |id| self.report(id, now).map_or(unheard, |report| !report.keeps_data());
-            let may = layout.kind == Kind::Location && layout.phase == Phase::Stable;
-            return (may && layout.ids().all(has_none)).then_some(RingChange::KeepsData(false));
+        let with_data = layout.clone().keeping_data(true);
+        let down: BTreeSet<_> = layout.ids().filter(|id| liveness(*id) == Liveness::Down).collect();
+        let is_silent = |id: &NodeId| self.report(*id, now).is_none_or(|said| said.installed != layout.epoch);
+        let doubtful = &layout.ids().filter(is_silent).collect::<BTreeSet<_>>() | &down;
+        if layout.phase != Phase::Dual || with_data.can_end(&doubtful, &doubtful) {
+            return Some(RingChange::KeepsData(true));
         }
-        let keeper = layout.ids().find(|id| self.reports.get(id).is_some_and(|r| r.what.keeps_data()))?;
-        // With data this Dual would need old owners that are down, and the ring could never remove them. So the
-        // joining node has to wait until they are removed.
-        let down = layout.ids().filter(|id| liveness(*id) == Liveness::Down).collect();
-        if layout.phase == Phase::Dual && !layout.clone().keeping_data(true).can_end(&down, &down) {
-            return Some(self.abort(keeper, "it may keep data, and members are down", now));
-        }
-        Some(RingChange::KeepsData(true))
+        let is_late =
+            now.saturating_sub(self.phase_since.max(self.listens_until)) >= self.patience.pull_timeout;
+        let gives_up = is_late || !with_data.can_end(&down, &down);
+        gives_up.then(|| self.abort(keeper, "it may keep data, and other members don't answer", now))
     }
 
     fn next_of_stable(

@@ -6,6 +6,7 @@
 //! 1. A layout says that the ring keeps no data only if that is true of all members, except those that are joining in a
 //!    Dual.
 //! 2. If a member keeps data, a ReadNew ends only when too few old owners are left at older epochs to answer a read.
+//!    A Dual begins to keep data under the same condition, so that no joining node freezes a ring with a dead owner.
 //! 3. A ring without data settles by itself as long as it has a majority. Its layout then says that it keeps no data.
 
 use crate::cluster::Cluster;
@@ -64,10 +65,10 @@ pub(crate) fn check_layout(layout: &Layout, env: &mut Env) {
             .fail(format!("epoch {epoch} says that the ring keeps no data, but {id:?} has not said so"));
     }
     let Some(before) = env.checker.before(layout).cloned() else { return };
-    if !before.keeps_data() && layout.keeps_data() {
+    let gets_data = !before.keeps_data() && layout.keeps_data() && layout.phase == Phase::Dual;
+    if gets_data {
         env.count(Kind::DataAgain);
-    }
-    if (before.phase, layout.phase) != (Phase::ReadNew, Phase::Stable) {
+    } else if (before.phase, layout.phase) != (Phase::ReadNew, Phase::Stable) {
         return;
     }
     let is_behind = |id: &NodeId| env.reached.get(id).is_none_or(|reached| *reached < before.epoch);
@@ -77,8 +78,7 @@ pub(crate) fn check_layout(layout: &Layout, env: &mut Env) {
     });
     match skipped {
         Some(segment) if env.plan.has_data(&before) => {
-            env.checker
-                .fail(format!("epoch {epoch} ends a change without the old owners of segment {segment}"));
+            env.checker.fail(format!("epoch {epoch} goes on without the old owners of segment {segment}"));
         }
         Some(_) => env.count(Kind::WithoutOldOwners),
         None => {}

@@ -469,16 +469,17 @@ fn a_ring_without_data_removes_a_dead_member_after_seconds_unless_a_time_is_set(
 #[test]
 fn a_joiner_with_data_waits_until_a_ring_without_data_has_removed_its_dead_owner() {
     let dual = locations(3, 1).keeping_data(false).dual(&[member(4)], &BTreeSet::from([NodeId(3)])).unwrap();
-    let next = |said: Report, liveness: &dyn Fn(NodeId) -> Liveness| {
+    let next = |said: Report, reporting: u128, liveness: &dyn Fn(NodeId) -> Liveness| {
         let mut planner = ChangePlanner::new(Patience::default());
-        (1..=2).for_each(|id| planner.hear_report(NodeId(id), no_data(&dual), secs(1.0)));
+        (1..=reporting).for_each(|id| planner.hear_report(NodeId(id), no_data(&dual), secs(1.0)));
         planner.hear_report(NodeId(4), said, secs(1.0));
         planner.next(&dual, secs(1.0), liveness)
     };
     let with_data = || report(dual.epoch, dual.epoch);
-    assert_eq!(next(no_data(&dual), &down(&[3])), Some(RingChange::ReadNew));
-    assert_eq!(next(with_data(), UP), Some(RingChange::KeepsData(true)));
-    assert!(matches!(next(with_data(), &down(&[3])), Some(RingChange::Abort { blame: NodeId(4), .. })));
+    assert_eq!(next(no_data(&dual), 2, &down(&[3])), Some(RingChange::ReadNew));
+    assert_eq!(next(with_data(), 3, UP), Some(RingChange::KeepsData(true)));
+    assert_eq!(next(with_data(), 2, UP), None, "gossip may not have noticed a crash yet");
+    assert!(matches!(next(with_data(), 2, &down(&[3])), Some(RingChange::Abort { blame: NodeId(4), .. })));
     assert!(!dual.aborted().keeps_data());
 }
 
