@@ -108,7 +108,10 @@ impl Cluster {
         }
         let layouts = self.seats.iter().filter_map(|seat| seat.process.as_ref().map(Process::layout));
         let Some(layout) = layouts.max_by_key(|layout| layout.epoch) else { return false };
-        let has_data = layout.keeps_data() && self.env.plan.may_have_data();
+        // A member may have got its copy of this layout from an older program.
+        let mut members = layout.ids().filter_map(|id| self.seats[index_of(id)].process.as_ref());
+        let says_so = |copy: Arc<Layout>| copy.epoch == layout.epoch && copy.keeps_data();
+        let has_data = self.env.plan.may_have_data() && members.any(|member| says_so(member.layout()));
         !layout.has_majority(|id| !self.is_lost(id)) || has_data && layout.ids().any(|id| self.is_lost(id))
     }
 }
