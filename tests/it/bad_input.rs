@@ -395,7 +395,7 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
                 leaving: true,
                 removals: vec![from.clone()],
                 found: 2,
-                full: false,
+                ..Default::default()
             }),
             join: Some(member),
             all_stop: false,

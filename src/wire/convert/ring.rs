@@ -10,7 +10,7 @@ use crate::core::ring::layout::{
 use crate::core::ring::node::Address;
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::token::SegmentCount;
-use crate::core::ring::transition::{MAX_REMOVALS, Report};
+use crate::core::ring::transition::{KEEPS_NO_DATA, MAX_REMOVALS, Report};
 use crate::core::ring::users::Users;
 use crate::wire::location as pb;
 use prost::Message;
@@ -304,7 +304,9 @@ pub fn vote_from_bytes(mut bytes: &[u8]) -> Result<(u64, Vote<Arc<Layout>>), Mal
 
 /// A report to the claimant.
 pub fn report(report: pb::Report) -> Result<Report, Malformed> {
-    let pb::Report { installed, synced, failed, progress, leaving, removals, found, full } = report;
+    let pb::Report { installed, synced, failed, progress, leaving, removals, found, full, keeps_no_data } =
+        report;
+    let progress = if keeps_no_data { KEEPS_NO_DATA } else { progress.min(KEEPS_NO_DATA - 1) };
     if removals.len() > MAX_REMOVALS {
         return Err(Malformed::Range("the number of removals"));
     }
@@ -320,14 +322,26 @@ pub fn report(report: pb::Report) -> Result<Report, Malformed> {
 
 /// The protobuf form.
 pub fn report_to(report: Report) -> pb::Report {
+    let keeps_no_data = !report.keeps_data();
     let Report { installed, synced, failed, progress, leaving, removals, found, full } = report;
+    let progress = if keeps_no_data { 0 } else { progress };
     let removals = removals.into_iter().map(|id| id_bytes(id.0)).collect();
     let found = match found {
         Found::Nothing => pb::Found::Unspecified,
         Found::All => pb::Found::All,
         Found::Full => pb::Found::Full,
     };
-    pb::Report { installed, synced, failed, progress, leaving, removals, found: found.into(), full }
+    pb::Report {
+        installed,
+        synced,
+        failed,
+        progress,
+        leaving,
+        removals,
+        found: found.into(),
+        full,
+        keeps_no_data,
+    }
 }
 
 #[cfg(test)]

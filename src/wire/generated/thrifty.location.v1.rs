@@ -538,7 +538,7 @@ pub struct Report {
     /// The epoch of the DUAL layout for which its part of the handoff failed; 0 = none.
     #[prost(uint64, tag = "3")]
     pub failed: u64,
-    /// Grows while it copies segments. A node that keeps no data always sends 2^64 - 1.
+    /// Grows while it copies segments.
     #[prost(uint64, tag = "4")]
     pub progress: u64,
     /// Whether it wants to leave.
@@ -553,6 +553,9 @@ pub struct Report {
     /// Whether it has no space left for more segments.
     #[prost(bool, tag = "8")]
     pub full: bool,
+    /// Whether it keeps no data for its segments.
+    #[prost(bool, tag = "9")]
+    pub keeps_no_data: bool,
 }
 /// See LocationPeerService.Gossip. Each part may be absent.
 #[derive(Clone, PartialEq, ::prost::Message)]

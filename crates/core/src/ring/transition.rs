@@ -109,6 +109,7 @@ const REMOVE_WITHOUT_DATA: Duration = Duration::from_secs(5);
 const REMOVE_BY_DEFAULT: Duration = REMOVE_WITH_DATA.saturating_add(Duration::from_nanos(1));
 
 /// The [`Report::progress`] of a node that keeps no data, and so has nothing to gather. No handoff counts that far.
+/// A field of its own would break programs that build a [`Report`].
 pub const KEEPS_NO_DATA: u64 = u64::MAX;
 
 /// The time limits for members of a ring.

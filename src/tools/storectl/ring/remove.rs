@@ -90,10 +90,12 @@ fn warning(status: &StatusResponse, layout: &Layout, id: NodeId) -> String {
         .collect();
     let (lost, doubtful) = damage(layout, &gone);
     let all = layout.segments.get();
-    let mut text = format!(
-        "warning: this permanently removes every node that is down ({}). Data is lost that only they hold:",
-        names.join(", ")
-    );
+    let mut text =
+        format!("warning: this permanently removes every node that is down ({}).", names.join(", "));
+    if !layout.keeps_data() {
+        return text + " If they still run somewhere, they may form a second ring, and do the same work";
+    }
+    text += " Data is lost that only they hold:";
     if lost > 0 {
         text += &format!(" every key of {lost} of {all} segments, which have no other owner;");
     }
