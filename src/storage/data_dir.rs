@@ -25,6 +25,7 @@ use crate::storage::vault::{DirVault, sync_folder};
 use fs4::{FileExt, TryLockError};
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
+use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -247,11 +248,20 @@ fn mark(path: &Path) -> io::Result<()> {
     fs::rename(&unfinished, path.join(MARKER))
 }
 
-/// Makes the marker and the folder durable. This is done at every start, because the process that created them may have
-/// been killed before it did so.
+/// Makes the marker, the folder and its parents durable. This is done at every start, because the process that created
+/// them may have been killed before it did so.
 fn sync_names(path: &Path) -> io::Result<()> {
     sync_folder(path).map_err(cause)?;
-    sync_folder(path.parent().unwrap_or(Path::new("."))).map_err(cause)
+    sync_folder(path.parent().unwrap_or(Path::new("."))).map_err(cause)?;
+    for above in path.ancestors().skip(2) {
+        // No node has created anything in a folder that it can't read, or on a file system that can't sync.
+        let not_ours = [PermissionDenied, ReadOnlyFilesystem, InvalidInput, Unsupported];
+        match sync_folder(above).map_err(cause) {
+            Err(error) if not_ours.contains(&error.kind()) => break,
+            synced => synced?,
+        }
+    }
+    Ok(())
 }
 
 /// The error of the operating system alone, for messages that say the rest themselves.

@@ -41,6 +41,9 @@
 //! engine's own threads can fail as well, mostly because the disk is full. That poisons it, too. Reads still work,
 //! since they only show what was merged. The process is about to end anyway.
 //!
+//! A start trusts nothing that the last process may have left unsynced. It writes the frames after the last synced
+//! batch again, and syncs the folders before it deletes anything.
+//!
 //! After a crash, the journal ends at the first frame that isn't whole. That is right for an incomplete last write. But
 //! if a bit is damaged in the middle, all changes after it are missing. Opening then fails, because the numbers of the
 //! batches have a gap, or because `synced` has a higher one.
@@ -482,8 +485,12 @@ impl Engine for DiskEngine {
         if records.tree.disk_space() > free || !self.garbage.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
-        // The old tables are intact if this fails, so the engine is not poisoned.
         let rewritten = records.tree.major_compact(self.data.sizes.table, NEWEST);
-        rewritten.map_err(|error| records::failed("rewriting", &self.data.folder, error))
+        match rewritten.map_err(|error| records::failed("rewriting", &self.data.folder, error)) {
+            // The new tables didn't fit, and the old ones are intact.
+            full @ Err(StorageError::NoSpace { .. }) => full,
+            // After another error, the files may name the new tables while the tree still uses the old ones.
+            rewritten => self.data.written(rewritten),
+        }
     }
 }

@@ -14,8 +14,8 @@
 //!   whatever order their writes arrive.
 //! - *Fail-stop.* After a failed write or sync, the content of the disk is unknown: the kernel may have dropped the
 //!   dirty pages, and report the next `fsync` as a success (Rebello et al., "Can Applications Recover from fsync
-//!   Failures?", 2020). So the engine refuses all further writes, and the caller ends the process. The restart reads
-//!   what is really there.
+//!   Failures?", 2020). So the engine refuses all further writes, and the caller ends the process. The restart may
+//!   still read such pages from the kernel's cache, so it makes durable what it has read.
 //! - *No clock.* The engine returns expired records like others. The reader decides whether they are visible.
 //!
 //! All calls may block. Async code makes them on blocking threads, except reads of a single key and writes to memory,

@@ -73,7 +73,10 @@ impl DirVault {
         }
         // Also done for an existing folder: the process that created it may have been killed before this.
         sync_folder(folder.parent().unwrap_or(Path::new(".")))?;
-        Ok(DirVault { folder, saving: Arc::default() })
+        let vault = DirVault { folder, saving: Arc::default() };
+        // The same for the last rename. A blob that was loaded must not be gone after a power cut.
+        vault.sync()?;
+        Ok(vault)
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -149,9 +152,9 @@ impl Vault for DirVault {
         let file = self.file(name);
         let _one_by_one = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
         match fs::remove_file(&file) {
-            Ok(()) => self.sync(),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(failed("removing", &file, error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("removing", &file, error)),
+            // If the file is missing, an earlier call may have failed at this sync.
+            _ => self.sync(),
         }
     }
 }

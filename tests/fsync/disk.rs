@@ -7,11 +7,14 @@
 //!
 //! The disk can also stop: after a given number of changes, every operation fails. That simulates a power cut or a kill
 //! in the middle of an operation.
+//!
+//! After a failed write to the disk, Linux marks the pages as clean and keeps them in its cache. Reads still show them,
+//! and the next `fsync` succeeds without writing them. See [`Disk::fail_writeback`].
 
 use fuser::Errno;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::sync::Arc;
 
@@ -117,17 +120,49 @@ fn rename(entries: &mut Entries, names: &Names) {
 }
 
 enum Node {
-    File { now: Content, durable: Content, unsynced: Vec<Change> },
-    Folder { now: Entries, durable: Entries, unsynced: Vec<Names> },
+    /// `only_cached` has the pages that count as clean, although they never reached the disk.
+    File {
+        now: Content,
+        durable: Content,
+        unsynced: Vec<Change>,
+        only_cached: BTreeSet<u64>,
+    },
+    Folder {
+        now: Entries,
+        durable: Entries,
+        unsynced: Vec<Names>,
+    },
 }
 
 impl Node {
     fn file(durable: Content) -> Self {
-        Node::File { now: durable.clone(), durable, unsynced: Vec::new() }
+        Node::File { now: durable.clone(), durable, unsynced: Vec::new(), only_cached: BTreeSet::new() }
     }
 
     fn folder(durable: Entries) -> Self {
         Node::Folder { now: durable.clone(), durable, unsynced: Vec::new() }
+    }
+
+    fn fail_writeback(&mut self, evicted: f64, rng: &mut StdRng) {
+        let Node::File { now, durable, unsynced, only_cached } = self else { return };
+        if unsynced.is_empty() {
+            return;
+        }
+        for change in unsynced.extract_if(.., |change| matches!(change, Change::Write(..))) {
+            if let Change::Write(at, bytes) = change {
+                only_cached.extend(pieces(at, &bytes).map(|(at, _)| at / PAGE as u64));
+            }
+        }
+        // The file system keeps lengths in its own journal, so the next sync still saves them.
+        unsynced.push(Change::Length(now.len));
+        let mut on_disk = durable.clone();
+        unsynced.iter().for_each(|change| on_disk.apply(change));
+        only_cached.retain(|page| now.pages.contains_key(page));
+        let gone: Vec<u64> = only_cached.iter().copied().filter(|_| rng.random_bool(evicted)).collect();
+        for page in gone {
+            only_cached.remove(&page);
+            now.pages.insert(page, on_disk.pages.get(&page).cloned().unwrap_or_else(|| Arc::new([0; PAGE])));
+        }
     }
 
     fn after_cut(&self, luck: Luck, rng: &mut StdRng) -> Node {
@@ -175,6 +210,8 @@ pub(crate) struct Disk {
     nodes: BTreeMap<u64, Node>,
     changes: u64,
     stops_at: Option<u64>,
+    /// The number of renames until the disk stops.
+    renames_left: Option<u64>,
     stopped: bool,
     /// The maximum number of pages in use; `None` for no limit.
     most_pages: Option<usize>,
@@ -183,7 +220,7 @@ pub(crate) struct Disk {
 impl Default for Disk {
     fn default() -> Self {
         let nodes = [(ROOT, Node::folder(Entries::new()))].into();
-        Disk { nodes, changes: 0, stops_at: None, stopped: false, most_pages: None }
+        Disk { nodes, changes: 0, stops_at: None, renames_left: None, stopped: false, most_pages: None }
     }
 }
 
@@ -195,9 +232,20 @@ impl Disk {
         self.stops_at = Some(self.changes + changes);
     }
 
+    /// Stops the disk during the last of this many more renames. So the new name is there, but is not synced.
+    pub(crate) fn stop_after_renames(&mut self, renames: u64) {
+        self.renames_left = Some(renames);
+    }
+
+    /// Fails to write all unsynced bytes. The cache keeps their pages as clean ones, and in some runs evicts a part.
+    pub(crate) fn fail_writeback(&mut self, rng: &mut StdRng) {
+        let evicted = [0.0, 0.0, 0.3][rng.random_range(0..3)];
+        self.nodes.values_mut().for_each(|node| node.fail_writeback(evicted, rng));
+    }
+
     /// Makes the disk work again without losing anything, as after the death of a process.
     pub(crate) fn go_on(&mut self) {
-        (self.stops_at, self.stopped) = (None, false);
+        (self.stops_at, self.renames_left, self.stopped) = (None, None, false);
     }
 
     /// Whether the disk has stopped.
@@ -304,7 +352,14 @@ impl Disk {
 
     fn change_file(&mut self, file: u64, change: Change) -> Done<()> {
         self.change(|disk| match disk.nodes.get_mut(&file) {
-            Some(Node::File { now, unsynced, .. }) => {
+            Some(Node::File { now, unsynced, only_cached, .. }) => {
+                // A write makes its whole page dirty again.
+                if let Change::Write(at, bytes) = &change {
+                    let pages = pieces(*at, bytes).map(|(at, _)| at / PAGE as u64);
+                    for at in pages.filter(|page| only_cached.remove(page)).map(|page| page * PAGE as u64) {
+                        unsynced.push(Change::Write(at, now.read(at, PAGE)));
+                    }
+                }
                 now.apply(&change);
                 unsynced.push(change);
                 Ok(())
@@ -349,6 +404,10 @@ impl Disk {
     pub(crate) fn rename(&mut self, folder: u64, from: &OsStr, to: &OsStr) -> Done<()> {
         let number = self.find(folder, from)?;
         let names = vec![(from.to_owned(), None), (to.to_owned(), Some(number))];
+        self.renames_left = self.renames_left.and_then(|left| left.checked_sub(1));
+        if self.renames_left == Some(0) {
+            self.stop_after(1);
+        }
         self.change(|disk| disk.change_names(folder, names))
     }
 

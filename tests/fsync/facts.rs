@@ -64,8 +64,32 @@ fn saves(mount: &Mount, seed: u64, full: bool) -> Result<Run, Failure> {
     Ok(Run::Whole)
 }
 
-/// After any sequence of kills and power cuts, a node has the same id and a new generation. It still knows its layout,
-/// its vote and its clock's mark.
+/// A process may end between a change and the sync of the folder. What the next process loads must still be there after
+/// a power cut.
+pub(crate) fn vault_after_a_restart(mount: &Mount, seed: u64) -> Result<Run, Failure> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    mount.clear();
+    let open = || must("opening the vault", DirVault::open(mount.path().join("vault")));
+    let vault = open()?;
+    must("saving", vault.save("a", b"old"))?;
+    mount.stop_after(1 + seed / 3 % 8);
+    let _may_fail = if seed.is_multiple_of(3) { vault.save("a", b"new") } else { vault.remove("a") };
+    mount.end_process(&mut rng);
+    let shown = if seed % 3 == 2 {
+        // The same process tries again.
+        must("removing again", vault.remove("a")).map(|()| None)?
+    } else {
+        must("loading", open()?.load("a"))?
+    };
+    mount.cut(Luck::Lost, &mut rng);
+    match must("loading after the cut", open()?.load("a"))? {
+        found if found == shown => Ok(Run::Whole),
+        found => Err(format!("{shown:?} before the cut, {found:?} after it")),
+    }
+}
+
+/// After any sequence of kills, failed syncs and power cuts, a node has the same id and a new generation. It still
+/// knows its layout, its vote and its clock's mark.
 pub(crate) fn node_state(mount: &Mount, seed: u64) -> Result<Run, Failure> {
     let mut rng = StdRng::seed_from_u64(seed);
     mount.clear();
@@ -78,7 +102,7 @@ pub(crate) fn node_state(mount: &Mount, seed: u64) -> Result<Run, Failure> {
     for _life in 0..6 {
         mount.stop_after(rng.random_range(1..60));
         let mut lived = || -> Result<(), Failure> {
-            let Ok(dir) = DataDir::open(mount.path().join("node")) else { return stopped(mount) };
+            let Ok(dir) = DataDir::open(mount.path().join("data/ring/node")) else { return stopped(mount) };
             let vault: Arc<dyn Vault> = Arc::new(dir.vault());
             let state = match NodeState::open(vault.clone()) {
                 Ok(state) => state,
@@ -153,7 +177,7 @@ pub(crate) fn node_state(mount: &Mount, seed: u64) -> Result<Run, Failure> {
         if rng.random() {
             mount.cut(Luck::any(&mut rng), &mut rng);
         } else {
-            mount.kill();
+            mount.end_process(&mut rng);
         }
     }
     Ok(Run::Whole)

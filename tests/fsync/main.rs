@@ -106,6 +106,11 @@ fn power_cut_leaves_each_blob_old_or_new() {
 }
 
 #[test]
+fn blob_that_was_loaded_survives_a_power_cut() {
+    holds(facts::vault_after_a_restart, 48);
+}
+
+#[test]
 fn blobs_can_be_replaced_on_a_full_disk() {
     holds(facts::vault_on_a_full_disk, 200);
 }
@@ -118,6 +123,16 @@ fn node_state_survives_kills_and_power_cuts() {
 #[test]
 fn engine_keeps_synced_records_through_kills_and_power_cuts() {
     holds(records::engine, 64);
+}
+
+#[test]
+fn engine_keeps_the_writes_after_a_failed_sync() {
+    holds(records::failed_sync, 32);
+}
+
+#[test]
+fn engine_deletes_no_tables_that_a_power_cut_makes_needed_again() {
+    holds(records::unsynced_tables, 24);
 }
 
 #[test]

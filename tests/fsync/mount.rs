@@ -9,6 +9,7 @@ use fuser::{
     INodeNo, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, Session, TimeOrNow, WriteFlags,
 };
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::ffi::OsStr;
 use std::io;
@@ -66,6 +67,11 @@ impl Mount {
         self.shared.state().disk.stop_after(changes);
     }
 
+    /// See [`Disk::stop_after_renames`].
+    pub(crate) fn stop_after_renames(&self, renames: u64) {
+        self.shared.state().disk.stop_after_renames(renames);
+    }
+
     /// See [`Disk::fill`].
     pub(crate) fn fill(&self) {
         self.shared.state().disk.fill();
@@ -74,6 +80,11 @@ impl Mount {
     /// See [`Disk::make_room`].
     pub(crate) fn make_room(&self) {
         self.shared.state().disk.make_room();
+    }
+
+    /// See [`Disk::go_on`].
+    pub(crate) fn go_on(&self) {
+        self.shared.state().disk.go_on();
     }
 
     pub(crate) fn stopped(&self) -> bool {
@@ -94,6 +105,18 @@ impl Mount {
     /// Simulates the death of the process, while the machine keeps running.
     pub(crate) fn kill(&self) {
         self.all_closed().disk.go_on();
+    }
+
+    /// Simulates a failed sync that ends the process. The machine keeps running, and the disk works again.
+    pub(crate) fn fail_sync(&self, rng: &mut StdRng) {
+        let mut state = self.all_closed();
+        state.disk.fail_writeback(rng);
+        state.disk.go_on();
+    }
+
+    /// Ends the process by a kill or by a failed sync.
+    pub(crate) fn end_process(&self, rng: &mut StdRng) {
+        if rng.random() { self.kill() } else { self.fail_sync(rng) }
     }
 
     fn all_closed(&self) -> MutexGuard<'_, State> {

@@ -76,8 +76,9 @@ fn some_entries(rng: &mut StdRng, clock: &mut u64, large: bool) -> Vec<Entry> {
     (0..many).map(entry).collect()
 }
 
-/// After every kill and every power cut, the engine opens and holds the result of the first merges. These include at
-/// least all merges before the last successful sync. What the engine has shown once after opening must stay, too.
+/// After every kill, failed sync and power cut, the engine opens and holds the result of the first merges. These
+/// include at least all merges before the last successful sync. What the engine has shown once after opening must stay,
+/// too.
 ///
 /// One failure is tolerated, see `storage/disk.rs`: if a power cut kept random pages of a file, the engine may fail to
 /// open with `Corrupt`. Even then it must not lose anything silently.
@@ -145,10 +146,82 @@ pub(crate) fn engine(mount: &Mount, seed: u64) -> Result<Run, Failure> {
             scattered |= luck == Luck::Scattered;
             mount.cut(luck, &mut rng);
         } else {
-            mount.kill();
+            mount.end_process(&mut rng);
         }
     }
     Ok(Run::Whole)
+}
+
+/// Opens the engine, and cuts the power. What the engine showed before the cut, it must show after it.
+fn stays_after_a_cut(mount: &Mount, rng: &mut StdRng, mut clock: u64, writes: bool) -> Result<Run, Failure> {
+    let folder = mount.path().join("engine");
+    let engine = must("restarting", DiskEngine::open(&folder))?;
+    if writes {
+        must("writing", engine.merge(&some_entries(rng, &mut clock, true)).and_then(|_| engine.sync()))?;
+    }
+    let shown = must("reading", everything(&engine))?;
+    drop(engine);
+    mount.cut(Luck::Prefix, rng);
+    let found =
+        must("opening after the cut", DiskEngine::open(&folder).and_then(|engine| everything(&engine)))?;
+    if found == shown { Ok(Run::Whole) } else { Err("other records are there after the cut".into()) }
+}
+
+/// After a failed sync, the restarted engine reads frames that are only in the kernel's cache. They must not become a
+/// hole in front of later writes.
+pub(crate) fn failed_sync(mount: &Mount, seed: u64) -> Result<Run, Failure> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    mount.clear();
+    let mut clock = 0;
+    for _life in 0..rng.random_range(1..3) {
+        let engine = must("opening", DiskEngine::open(mount.path().join("engine")))?;
+        // Some runs reach the second file of the journal.
+        for _ in 0..rng.random_range(0..if seed % 4 == 3 { 120 } else { 4 }) {
+            must(
+                "writing",
+                engine.merge(&some_entries(&mut rng, &mut clock, true)).and_then(|_| engine.sync()),
+            )?;
+        }
+        for _ in 0..rng.random_range(1..4) {
+            must("writing", engine.merge(&some_entries(&mut rng, &mut clock, true)))?;
+        }
+        mount.stop_after(1);
+        if engine.sync().is_ok() {
+            return Err("the sync did not fail".into());
+        }
+        drop(engine);
+        mount.fail_sync(&mut rng);
+    }
+    stays_after_a_cut(mount, &mut rng, clock, seed.is_multiple_of(2))
+}
+
+/// The tree switches to new tables by a rename. If the process ends before it has synced that, the restarted engine
+/// must not delete the old tables while a power cut can bring their list back.
+pub(crate) fn unsynced_tables(mount: &Mount, seed: u64) -> Result<Run, Failure> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    mount.clear();
+    let engine = must("opening", DiskEngine::open(mount.path().join("engine")))?;
+    let mut clock = 0;
+    for _table in 0..2 {
+        must("writing", engine.merge(&some_entries(&mut rng, &mut clock, false)))?;
+        must("sealing", engine.delete_unneeded_files(u64::MAX))?;
+        while engine.unflushed_bytes() > 0 {
+            must("flushing", engine.check())?;
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+    mount.stop_after_renames(1);
+    if engine.reclaim(u64::MAX).is_ok() {
+        return Err("the disk did not stop".into());
+    }
+    mount.go_on();
+    // The next list of tables would overwrite the one that the renamed file points to.
+    if engine.merge(&some_entries(&mut rng, &mut clock, false)).is_ok() {
+        return Err("the engine accepts writes after a failed sync".into());
+    }
+    drop(engine);
+    mount.end_process(&mut rng);
+    stays_after_a_cut(mount, &mut rng, clock, false)
 }
 
 /// A disk that is full at any moment costs nothing that was synced. The engine can be read meanwhile, and written again
@@ -235,7 +308,7 @@ pub(crate) fn creation(mount: &Mount, seed: u64) -> Result<Run, Failure> {
     mount.stop_after(1 + seed % 48);
     drop(DiskEngine::open(&folder));
     match rng.random_range(0..4) {
-        0 => mount.kill(),
+        0 => mount.end_process(&mut rng),
         _ => mount.cut(Luck::any(&mut rng), &mut rng),
     }
     let engine = must("opening again", DiskEngine::open(&folder))?;

@@ -15,7 +15,7 @@
 //! Disk space is reserved for a whole file at once, because a sync is faster if the file doesn't grow. So the last
 //! frame of a file is followed by zeros. The next file is prepared in advance, because creating it may take long.
 //! Before the journal goes on with that file, it syncs the old one. So only the end of the last file with frames can be
-//! missing or incomplete after a crash.
+//! missing or incomplete after a crash. The same end may be only in the kernel's cache, see [`Unsynced`].
 
 use crate::core::mutants::{Mutant, planted};
 use crate::core::replica::engine::codec::Apart;
@@ -139,6 +139,48 @@ impl Frame {
     }
 }
 
+/// The last frames of the journal, of which a start doesn't know whether they are on the disk.
+///
+/// After a failed sync, Linux keeps the pages in its cache and marks them as clean. The next process can read these
+/// frames, but no sync writes them. After a reboot they would be a hole in front of acknowledged writes. So a start
+/// writes them again.
+pub(super) struct Unsynced {
+    start: Position,
+    /// The frames as they were checked. A second read may find other bytes, if the kernel has evicted a page.
+    bytes: Vec<u8>,
+}
+
+impl Unsynced {
+    /// No frames, at the end of the journal.
+    pub(super) fn at(end: Position) -> Self {
+        Unsynced { start: end, bytes: Vec::new() }
+    }
+
+    /// Adds the frame that was read last.
+    pub(super) fn push(&mut self, frames: &Frames) {
+        // A file is synced before the next one gets a frame.
+        if frames.position.file != self.start.file {
+            *self = Unsynced::at(Position { at: 0, ..frames.position });
+        }
+        self.bytes.extend_from_slice(&frames.header);
+        self.bytes.extend_from_slice(&frames.frame);
+    }
+
+    /// The end of the journal.
+    fn end(&self) -> Position {
+        Position { at: self.start.at + self.bytes.len() as u32, ..self.start }
+    }
+
+    /// Writes the frames over themselves. They may have been acknowledged, so they must not be cut off first.
+    fn write_again(&self, folder: &Path) -> io::Result<()> {
+        if self.bytes.is_empty() {
+            return Ok(());
+        }
+        let file = File::options().write(true).open(path(folder, self.start.file))?;
+        file.write_all_at(&self.bytes, self.start.at.into())
+    }
+}
+
 /// The files of the journal. Frames are appended by one thread at a time; everything else may happen at any time.
 pub(super) struct Journal {
     folder: PathBuf,
@@ -165,8 +207,10 @@ struct Next {
 }
 
 impl Journal {
-    /// Opens the journal to continue at `end`. Cuts off everything after it.
-    pub(super) fn open(folder: PathBuf, file_bytes: u32, end: Position) -> io::Result<Self> {
+    /// Opens the journal to continue after its last frames. Makes them durable, and cuts off everything after them.
+    pub(super) fn open(folder: PathBuf, file_bytes: u32, last: &Unsynced) -> io::Result<Self> {
+        last.write_again(&folder)?;
+        let end = last.end();
         let file = Arc::new(reserve(&folder, file_bytes, end)?);
         let next = Mutex::new(Next { number: end.file + 1, file: None });
         let end = Mutex::new(End { file, position: end });
@@ -325,6 +369,9 @@ pub(super) struct Frames {
     file: BufReader<File>,
     left: u64,
     position: Position,
+    /// The length and the checksum of the last frame.
+    header: [u8; 8],
+    /// The rest of that frame.
     frame: Vec<u8>,
 }
 
@@ -335,7 +382,8 @@ impl Frames {
         let length = file.seek(SeekFrom::End(0))?;
         file.seek(SeekFrom::Start(position.at.into()))?;
         let left = length.saturating_sub(position.at.into());
-        Ok(Frames { file: BufReader::with_capacity(1 << 20, file), left, position, frame: Vec::new() })
+        let file = BufReader::with_capacity(1 << 20, file);
+        Ok(Frames { file, left, position, header: [0; 8], frame: Vec::new() })
     }
 
     /// The end of the last frame that was read.
@@ -348,8 +396,8 @@ impl Frames {
         if self.left < FRAME_HEADER as u64 {
             return Ok(None);
         }
-        let mut header = [0; 8];
-        self.file.read_exact(&mut header)?;
+        self.file.read_exact(&mut self.header)?;
+        let header = self.header;
         let [length, check] =
             [[0, 1, 2, 3], [4, 5, 6, 7]].map(|at| u32::from_be_bytes(at.map(|at| header[at])));
         if (length as usize) < FRAME_HEADER || u64::from(length) > self.left {

@@ -1,7 +1,7 @@
 //! Opens an engine: goes on from the last checkpoint, and reads the journal from there on.
 
 use super::data::{Data, Sizes};
-use super::journal::{self, Frames, Journal, Position};
+use super::journal::{self, Frames, Journal, Position, Unsynced};
 use super::records::{KeyChange, Records, Writer, split_stored_key};
 use super::synced::Synced;
 use super::{JOURNAL, TREE, folder, upgrade};
@@ -36,18 +36,22 @@ pub(super) fn open(path: &Path, existed: bool, disk_bytes: Option<u64>) -> Resul
     upgrade::convert(path)?;
     let lock = folder::lock(path)?;
     fs::create_dir_all(&journal).map_err(|error| folder::unreadable(&journal, error))?;
+    // The last process may have switched to new tables without syncing that. Opening the tree deletes the old ones.
+    if tree.exists() {
+        sync_folder(&tree)?;
+    }
     let (records, mut writer) = Records::open(&tree)?;
     let files = Journal::files(&journal)?;
     if existed && files.is_empty() {
         return Err(lost());
     }
     let converted = writer.batches > 0 && writer.sealed == Position::START;
-    let end = replay(&records, &mut writer, &journal, &files)?;
+    let last = replay(&records, &mut writer, &journal, &files, Synced::read(path)?)?;
     // Fails if synced changes are missing. Only after this, the rest of the journal may be cut off.
     let synced = Synced::open(path, writer.batches)?;
     let disk_bytes = disk_bytes.or_else(|| fs4::total_space(path).ok());
     let sizes = Sizes::on_disk(disk_bytes.unwrap_or(u64::MAX));
-    let journal = Journal::open(journal, sizes.journal_file, end);
+    let journal = Journal::open(journal, sizes.journal_file, &last);
     let journal = journal.map_err(|error| journal::failed("opening the journal in", path, error))?;
     if !planted(Mutant::EngineFoldersNotSynced) {
         sync_folder(path)?;
@@ -57,19 +61,20 @@ pub(super) fn open(path: &Path, existed: bool, disk_bytes: Option<u64>) -> Resul
     Ok(Opened { data, synced, converted })
 }
 
-/// Repeats the changes after the last checkpoint. Returns the end of the last whole frame.
+/// Repeats the changes after the last checkpoint. Returns the whole frames after the batch `synced`.
 fn replay(
     records: &Records,
     writer: &mut Writer,
     folder: &Path,
     files: &[u32],
-) -> Result<Position, StorageError> {
+    synced: u64,
+) -> Result<Unsynced, StorageError> {
     let failed = |error| journal::failed("reading the journal in", folder, error);
     let damaged =
         |what: &str| StorageError::corrupt(format!("the journal in {} is damaged: {what}", folder.display()));
     let start = writer.sealed;
-    let mut end = start;
-    if end != Position::START && !files.contains(&end.file) {
+    let mut last = Unsynced::at(start);
+    if start != Position::START && !files.contains(&start.file) {
         return Err(damaged("its last file is missing"));
     }
     for file in files.iter().filter(|file| **file >= start.file) {
@@ -88,10 +93,12 @@ fn replay(
                 let redone = KeyChange { token, before, record: change.record };
                 records.apply(writer, change.key, &redone, change.end, seqno)?;
             }
-        }
-        // The last file may have been prepared and not used yet. The journal then goes on in the one before.
-        if frames.position() != from {
-            end = frames.position();
+            // Only a frame moves the end, because the last file may have been prepared and not used yet.
+            if number > synced {
+                last.push(&frames);
+            } else {
+                last = Unsynced::at(frames.position());
+            }
         }
         writer.files.entry(*file).or_default().bytes = frames.position().at.into();
     }
@@ -102,6 +109,6 @@ fn replay(
     writer.files.retain(|file, usage| usage.live > 0 || files.contains(file));
     match writer.files.keys().find(|file| !files.contains(file)) {
         Some(file) => Err(damaged(&format!("file {file} is missing"))),
-        None => Ok(end),
+        None => Ok(last),
     }
 }

@@ -30,12 +30,8 @@ impl Synced {
     pub(super) fn open(folder: &Path, in_tree: u64) -> Result<Self, StorageError> {
         let path = folder.join(NAME);
         let io = |error| StorageError::io(format!("opening {} failed", path.display()), error);
-        let noted = match fs::read(&path) {
-            Ok(bytes) => parse(&bytes),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => return Err(io(error)),
-        };
-        if let Some(noted) = noted.filter(|noted| *noted > in_tree) {
+        let noted = Synced::read(folder)?;
+        if noted > in_tree {
             return Err(StorageError::corrupt(format!(
                 "the journal in {} is damaged: the last {} batches of writes that were synced are missing",
                 folder.display(),
@@ -44,6 +40,16 @@ impl Synced {
         }
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(io)?;
         Ok(Synced { last: Mutex::new((in_tree, file)), noted: AtomicU64::new(0) })
+    }
+
+    /// The number in the file; 0 if the file is missing or damaged.
+    pub(super) fn read(folder: &Path) -> Result<u64, StorageError> {
+        let path = folder.join(NAME);
+        match fs::read(&path) {
+            Ok(bytes) => Ok(parse(&bytes).unwrap_or(0)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+            Err(error) => Err(StorageError::io(format!("reading {} failed", path.display()), error)),
+        }
     }
 
     /// The last batch that was made durable since the start; 0 if there was none.

@@ -54,7 +54,6 @@ pub(super) fn convert(folder: &Path) -> Result<(), StorageError> {
         Journal::create(&journal).map_err(|error| unreadable(&journal, error))?;
         sync_folder(&journal)?;
         fs::rename(&tree, folder.join(TREE)).map_err(|error| unreadable(&tree, error))?;
-        sync_folder(folder)?;
     } else if !done {
         // Without another keyspace nothing was ever stored. But if the journal has data, the keyspaces were lost.
         for name in old.iter().filter(|name| is_journal(name)) {
@@ -64,6 +63,8 @@ pub(super) fn convert(folder: &Path) -> Result<(), StorageError> {
             }
         }
     }
+    // Also if an earlier process has moved the tree: it may have ended before this.
+    sync_folder(folder)?;
     for name in old {
         let path = folder.join(name);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
