@@ -17,8 +17,12 @@ fn start<'r>(rig: &'r Rig, network: &Network, place: usize, port: u16) -> Node<'
     rig.node_in(Some(&network.namespace(place)), &name, &format!("0.0.0.0:{port}"), &HOW)
 }
 
+/// The number of nodes that have started a ring. Waits until the first one has logged it.
 fn founders(nodes: &[Node<'_>]) -> usize {
-    nodes.iter().filter(|node| node.stderr().contains("started ring")).count()
+    until("a node logs that it has started the ring", || {
+        let founders = nodes.iter().filter(|node| node.stderr().contains("started ring")).count();
+        (founders > 0).then_some(founders)
+    })
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn memory_node_that_cannot_hand_over_serves_until_the_second_ctrl_c() {
     let last = &mut nodes[0];
     last.interrupt();
     last.says("1 of 3 members are up, and a change of the ring needs the votes of 2");
-    assert!(last.stderr().contains("keeps serving"), "{}", last.stderr());
+    last.says("keeps serving");
     assert_eq!(rig.tool("storeget", &["--peer", &last.address(), "Z"]).ok().trim(), "Zulu");
     last.interrupt();
     last.ends_well();

@@ -1,7 +1,7 @@
 //! The log lines of a node, and their formats.
 
 use crate::rig::http::ask;
-use crate::rig::{Rig, until};
+use crate::rig::{Node, Rig, until};
 use serde_json::Value;
 
 #[test]
@@ -60,10 +60,18 @@ fn request_can_be_followed_through_the_logs_of_all_nodes() {
     let answer = put("01");
     assert_eq!(answer.status, 204);
     assert!(answer.header("traceparent").is_some_and(|header| header.contains(id)));
-    let lines = |what: &str| {
-        let logs = nodes.iter().map(|node| node.stderr()).collect::<String>();
-        logs.lines().filter(|line| line.contains(&format!("trace {id}: ")) && line.contains(what)).count()
+    let lines = |node: &Node<'_>, what: &str| {
+        node.stderr()
+            .lines()
+            .filter(|line| line.contains(&format!("trace {id}: ")) && line.contains(what))
+            .count()
     };
-    until("both other owners log it", || (lines("to store a record") == 2).then_some(()));
-    assert_eq!((lines("got the put"), lines("ended well")), (1, 1));
+    // Each node's log is read by another thread, so the lines arrive in any order, and after the reply.
+    until("the receiver, the coordinator and both other owners log it", || {
+        let all = |what| nodes.iter().map(|node| lines(node, what)).sum::<usize>();
+        // A slow owner is asked again, and logs that too.
+        let owners = nodes.iter().filter(|node| lines(node, "to store a record") > 0).count();
+        let counts = (all("got the put"), all("ended well"), owners);
+        if counts == (1, 1, 2) { Ok(()) } else { Err(counts) }
+    });
 }

@@ -52,8 +52,8 @@ fn user_may_use_only_its_keys_until_it_is_removed() {
         assert_ne!(asked.code, Some(0));
         asked.stderr.contains("does not know this token").then_some(())
     });
-    for node in &nodes {
-        assert!(node.stderr().contains("user jobs was removed"), "{}", node.stderr());
+    for node in &mut nodes {
+        node.says("user jobs was removed");
     }
-    assert!(nodes[0].stderr().contains("refused Shutdown to user jobs"));
+    nodes[0].says("refused Shutdown to user jobs");
 }

@@ -28,6 +28,9 @@ impl Node<'_> {
     }
 
     /// Its stderr so far.
+    ///
+    /// Another thread reads it, so the last lines may be missing until the program has ended. To expect a line from a
+    /// running program, use [`Node::says`].
     pub(crate) fn stderr(&self) -> String {
         lock(&self.log.text).clone()
     }
