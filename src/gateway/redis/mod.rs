@@ -479,6 +479,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_transaction_after_a_refused_watch_is_not_carried_out() {
+        let check = async |before: &[&str], is_carried_out: bool| {
+            let commands = [before, &["SET n 1", "EXEC", "GET n", "QUIT"]].concat();
+            let all = replies(1 << 20, &commands).await;
+            let end = if is_carried_out { "*1\r\n+OK\r\n$1\r\n1\r\n" } else { "or a script\r\n$-1\r\n" };
+            assert!(all.ends_with(&format!("{end}+OK\r\n")), "{before:?}: {all}");
+        };
+        check(&["WATCH n", "GET n", "MULTI"], false).await;
+        check(&["WATCH other", "MULTI"], false).await;
+        check(&["WATCH n", "MULTI", "UNWATCH"], false).await;
+        check(&["WATCH n", "EXEC", "DISCARD", "MULTI"], false).await;
+        // The watch ends where it would in Redis, so a connection in a pool stays usable.
+        check(&["WATCH n", "UNWATCH", "MULTI"], true).await;
+        check(&["WATCH n", "RESET", "MULTI"], true).await;
+        check(&["WATCH n", "MULTI", "DISCARD", "MULTI"], true).await;
+        check(&["WATCH n", "MULTI", "EXEC", "MULTI"], true).await;
+        check(&["MULTI", "WATCH n", "EXEC", "MULTI"], true).await;
+    }
+
+    #[tokio::test]
     async fn replies_leave_a_stream_that_buffers_them() {
         let (mut ours, theirs) = tokio::io::duplex(1 << 14);
         tokio::spawn(serve(tokio::io::BufWriter::new(theirs), client(1 << 20).await));

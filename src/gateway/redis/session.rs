@@ -76,6 +76,8 @@ pub(super) struct Session {
     access: Option<Access>,
     /// Whether the client has asked for another database than 0. Then it must not use the keys of that one.
     is_elsewhere: bool,
+    /// Whether a `WATCH` was refused that would apply to the next transaction. Some clients ignore that error.
+    watch_refused: bool,
     transaction: Option<Transaction>,
 }
 
@@ -87,13 +89,24 @@ struct Transaction {
     held: Option<Held>,
     /// Whether one was invalid. Then none is carried out.
     is_broken: bool,
+    /// Whether it follows a refused `WATCH`. Then it is not carried out, because it could overwrite another change.
+    is_watched: bool,
 }
 
 impl Session {
     pub(super) fn new(client: Client) -> Self {
         let access = without_token(client.login.as_ref());
         let (id, version) = (NEXT_ID.fetch_add(1, Ordering::Relaxed), Version::default());
-        Session { client, id, name: Bytes::new(), version, access, is_elsewhere: false, transaction: None }
+        Session {
+            client,
+            id,
+            name: Bytes::new(),
+            version,
+            access,
+            is_elsewhere: false,
+            watch_refused: false,
+            transaction: None,
+        }
     }
 
     /// Whether the client has said who it is, or need not.
@@ -104,6 +117,7 @@ impl Session {
     /// Refuses the next command, which is too large or for which there is no memory. A transaction without it must not
     /// be carried out, so its memory is free again. Otherwise even `EXEC` and `QUIT` might find none.
     pub(super) fn refuse(&mut self, name: &[u8], why: String) -> Step {
+        self.watch_refused |= name.eq_ignore_ascii_case(b"watch") && self.transaction.is_none();
         // For the client, the transaction ends here whatever the reply is.
         if name.eq_ignore_ascii_case(b"exec") || name.eq_ignore_ascii_case(b"discard") {
             self.transaction = None;
@@ -120,6 +134,10 @@ impl Session {
         let name = String::from_utf8_lossy(&name[..name.len().min(64)]).to_ascii_lowercase();
         match (name.as_str(), self.transaction.take()) {
             ("quit", _) => return Step::Last(Reply::OK),
+            // Not null, which means that a key has changed: clients would try again for ever.
+            ("exec", Some(Transaction { is_watched: true, .. })) => {
+                return Step::Reply(Reply::Error(WATCHED.into()));
+            }
             ("exec", Some(Transaction { is_broken: true, .. })) => {
                 let why = "EXECABORT Transaction discarded because of previous errors; nothing was done";
                 return Step::Reply(Reply::Error(why.into()));
@@ -140,6 +158,7 @@ impl Session {
                 self.transaction = Some(transaction);
                 return Step::Reply(Reply::Error("ERR MULTI calls can not be nested".into()));
             }
+            ("watch", None) => self.watch_refused |= !arguments.is_empty(),
             (_, transaction) => self.transaction = transaction,
         }
         // Only a command that doesn't exist or can't have these arguments breaks a transaction.
@@ -152,6 +171,10 @@ impl Session {
             task => task,
         };
         match (task, &mut self.transaction) {
+            // phpredis raises this error, but it takes one of `EXEC` for a list, and waits for its items.
+            (Ok(_), Some(Transaction { is_watched: true, .. })) if name != "multi" => {
+                Step::Reply(Reply::Error(WATCHED.into()))
+            }
             (Ok(task), Some(transaction)) if name != "multi" => {
                 if !transaction.is_broken {
                     transaction.tasks.push(task);
@@ -225,13 +248,18 @@ impl Session {
                 Reply::OK
             }
             ("multi", []) => {
-                self.transaction = Some(Transaction::default());
+                // As in Redis, the watch ends with this transaction, and an `UNWATCH` inside it comes too late.
+                let is_watched = std::mem::take(&mut self.watch_refused);
+                self.transaction = Some(Transaction { is_watched, ..Transaction::default() });
                 Reply::OK
             }
             ("watch", [_, ..]) => {
                 return Err("ERR WATCH is not supported: use SET with IFEQ instead".into());
             }
-            ("unwatch", []) => Reply::OK,
+            ("unwatch", []) => {
+                self.watch_refused = false;
+                Reply::OK
+            }
             ("client", [command, arguments @ ..]) => self.client_command(command, arguments)?,
             ("command", arguments) => about_commands(arguments)?,
             ("script", arguments) => self.client.memory.scripts.manage(arguments)?,
@@ -377,6 +405,9 @@ fn without_token(login: Option<&Login>) -> Option<Access> {
 }
 
 const NO_AUTH: &str = "NOAUTH Authentication required: the password is the token of a user; nothing was done";
+
+const WATCHED: &str = "EXECABORT Transaction discarded because the WATCH before it is not supported; nothing was \
+    done: use SET with IFEQ, or a script";
 
 fn about_commands(arguments: &[Bytes]) -> Result<Reply, String> {
     let about = |known: &Known| {
