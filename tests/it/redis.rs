@@ -212,3 +212,27 @@ fn a_pipeline_may_read_more_than_fits_into_the_memory_of_its_connection() {
     (0..100).for_each(|_| _ = gets.get("a"));
     assert!(gets.query::<Vec<Vec<u8>>>(&mut redis).unwrap() == vec![value; 100]);
 }
+
+#[test]
+fn endless_scripts_do_not_keep_a_node_from_other_clients() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    // Each transaction takes ten minutes.
+    let endless = |keys: usize| {
+        let mut all = pipe();
+        for number in 0..12_000 {
+            all.cmd("EVAL").arg("while true do end").arg(1).arg(number % keys);
+        }
+        let mut stream = TcpStream::connect(nodes[0].address()).unwrap();
+        stream.write_all(&all.atomic().get_packed_pipeline()).unwrap();
+        // After the last `QUEUED`, the scripts begin.
+        stream.read_exact(&mut vec![0; "+OK\r\n".len() + 12_000 * "+QUEUED\r\n".len()]).unwrap();
+        stream
+    };
+    let _running = [1, 1, 100, 100, 12_000, 12_000].map(endless);
+    let mut redis = connect(&nodes[0]);
+    redis.set::<_, _, ()>("n", 1).unwrap();
+    let mut eval = |script: &str| redis::cmd("EVAL").arg(&[script, "1", "n"]).query::<i64>(&mut redis);
+    assert_eq!(eval("return redis.call('incr', KEYS[1])"), Ok(2));
+    assert!(eval("while true do end").unwrap_err().to_string().contains("takes too long"));
+}

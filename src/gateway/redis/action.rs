@@ -1,7 +1,7 @@
 //! What a command does with one key. This only depends on the record that the key has.
 
 use super::resp::Reply;
-use super::script::Script;
+use super::script::{Runner, Script};
 use crate::core::record::ttl::Ttl;
 use crate::core::record::wall::Time;
 use crate::core::record::{MAX_VALUE_BYTES, Record, Version};
@@ -139,6 +139,12 @@ fn until(at_ms: u64, now_ms: u64) -> Ttl {
     }
 }
 
+/// The time, but no later than the last moment of this record.
+fn before_expiry(there: Option<&Record>, time: Time) -> Time {
+    let last_ms = there.and_then(|record| record.expires_at_ms).map_or(u64::MAX, |at| at.saturating_sub(1));
+    Time { now_ms: time.now_ms.min(last_ms), ..time }
+}
+
 fn too_large() -> String {
     format!("ERR a value has at most {MAX_VALUE_BYTES} bytes; nothing was done")
 }
@@ -158,6 +164,7 @@ impl Action {
     pub(super) fn blind(&self, key: &Bytes, time: Time) -> Option<(Change, Reply, Reply)> {
         let now_ms = time.now_ms;
         let (condition, edit, says) = match self {
+            _ if self.has_scripts() => return None,
             Action::All(actions) if actions.first().is_some_and(Action::replaces) => {
                 // The first one makes the record that the others find.
                 let (reply, edit) = self.judge(key, None, time).ok()?;
@@ -188,6 +195,14 @@ impl Action {
             _ => return None,
         };
         Some((Change { condition, edit }, says.reply(true, None), says.reply(false, None)))
+    }
+
+    /// Whether it needs [`Action::judge_with_scripts`].
+    pub(super) fn has_scripts(&self) -> bool {
+        match self {
+            Action::All(actions) => actions.iter().any(Action::has_scripts),
+            action => matches!(action, Action::Run(_)),
+        }
     }
 
     /// Whether it changes nothing.
@@ -228,10 +243,8 @@ impl Action {
         there: Option<&Record>,
         time: Time,
     ) -> Result<(Reply, Option<Edit>), String> {
-        let last_ms =
-            there.and_then(|record| record.expires_at_ms).map_or(u64::MAX, |at| at.saturating_sub(1));
-        let now_ms = time.now_ms.min(last_ms);
-        let time = Time { now_ms, ..time };
+        let time = before_expiry(there, time);
+        let now_ms = time.now_ms;
         let bytes = || there.and_then(|record| record.value.clone()).unwrap_or_default();
         let only_reply = |reply| Ok((reply, None));
         match self {
@@ -314,11 +327,30 @@ impl Action {
                 let replies = actions.iter().map(act).collect();
                 Ok((Reply::List(replies), contents.edit()))
             }
-            Action::Run(script) => {
-                let mut contents = Contents::new(there, time);
-                script.run(key, &mut contents).map(|reply| (reply, contents.edit()))
-            }
+            Action::Run(_) => unreachable!("an action with scripts is judged by `judge_with_scripts`"),
         }
+    }
+
+    /// Like [`Action::judge`], but waits for scripts, which run on other threads.
+    pub(super) async fn judge_with_scripts(
+        &self,
+        key: &Bytes,
+        there: Option<&Record>,
+        time: Time,
+        runner: &Runner,
+    ) -> Result<(Reply, Option<Edit>), String> {
+        let mut contents = Contents::new(there, before_expiry(there, time));
+        let reply = match self {
+            Action::All(actions) => {
+                let mut replies = Vec::with_capacity(actions.len());
+                for action in actions {
+                    replies.push(contents.act_or_run(key, action, runner).await.unwrap_or_else(Reply::Error));
+                }
+                Reply::List(replies)
+            }
+            action => contents.act_or_run(key, action, runner).await?,
+        };
+        Ok((reply, contents.edit()))
     }
 }
 
@@ -372,6 +404,7 @@ fn time_of(there: Option<&Record>, time: impl Fn(u64) -> u64) -> Reply {
 }
 
 /// What a key has while several commands work on it, as one change.
+#[derive(Clone)]
 pub(super) struct Contents {
     record: Option<Record>,
     has_changed: bool,
@@ -393,6 +426,13 @@ impl Contents {
             self.has_changed = true;
         }
         Ok(reply)
+    }
+
+    async fn act_or_run(&mut self, key: &Bytes, action: &Action, runner: &Runner) -> Result<Reply, String> {
+        match action {
+            Action::Run(script) => runner.run(script, key, self).await,
+            action => self.act(key, action),
+        }
     }
 
     /// The change that has the same result, if there was any.

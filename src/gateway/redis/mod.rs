@@ -38,7 +38,7 @@ use futures_util::stream::{FuturesOrdered, StreamExt};
 use listing::Places;
 use output::Output;
 use resp::{Parser, Received, Reply, Rest, Version};
-use script::Scripts;
+use script::{Queues, Runner, Scripts};
 use session::{Session, Step, Task, Work};
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -103,6 +103,7 @@ pub(crate) struct Client {
 #[derive(Default)]
 pub(crate) struct Memory {
     scripts: Scripts,
+    script_queues: Queues,
     places: Places,
     /// The keys for which commands compete that read and then change them.
     contested: KeyTurns,
@@ -134,6 +135,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
         running: Running::new(),
         in_progress: 0,
         turns: Turns::default(),
+        runner: Arc::new(Runner::new(client.memory.script_queues.clone())),
         expected: 0,
         first_gets: Some(0),
         lists: false,
@@ -169,6 +171,7 @@ struct Connection<S> {
     /// The number of commands in `running`.
     in_progress: usize,
     turns: Turns,
+    runner: Arc<Runner>,
     /// The average size of the last replies. The next ones are expected to be as large.
     expected: usize,
     /// The number of `GET`s that have begun, until the first reply to a pipeline.
@@ -347,12 +350,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Starts something for keys.
     fn start(&mut self, mut work: Work, version: Version) {
         let (earlier, turn) = self.turns.take(&work);
-        let client = self.client.clone();
+        let (client, runner) = (self.client.clone(), self.runner.clone());
         let answer = async move {
             for turn in earlier {
                 drop(turn.lock().await);
             }
-            let replies = run::run(&client, &mut work).await;
+            let replies = run::run(&client, &runner, &mut work).await;
             drop(turn);
             work.held.resize(replies.iter().map(Reply::bytes).sum());
             Answer { replies, version, held: Some(work.held) }
@@ -485,6 +488,7 @@ mod tests {
             let all = replies(1 << 20, &commands).await;
             let end = if is_carried_out { "*1\r\n+OK\r\n$1\r\n1\r\n" } else { "or a script\r\n$-1\r\n" };
             assert!(all.ends_with(&format!("{end}+OK\r\n")), "{before:?}: {all}");
+            assert_eq!(all.contains("QUEUED"), is_carried_out, "{before:?}: {all}");
         };
         check(&["WATCH n", "GET n", "MULTI"], false).await;
         check(&["WATCH other", "MULTI"], false).await;
@@ -493,6 +497,7 @@ mod tests {
         // The watch ends where it would in Redis, so a connection in a pool stays usable.
         check(&["WATCH n", "UNWATCH", "MULTI"], true).await;
         check(&["WATCH n", "RESET", "MULTI"], true).await;
+        check(&["WATCH n", "MULTI", "RESET", "MULTI"], true).await;
         check(&["WATCH n", "MULTI", "DISCARD", "MULTI"], true).await;
         check(&["WATCH n", "MULTI", "EXEC", "MULTI"], true).await;
         check(&["MULTI", "WATCH n", "EXEC", "MULTI"], true).await;
@@ -517,6 +522,16 @@ mod tests {
         let large = format!("SET a {}", "x".repeat(2 << 20));
         let all = replies(32 << 20, &["MULTI", "SET a 1", &large, "GET a", "EXEC", "QUIT"]).await;
         assert!(all.contains("*3\r\n+OK\r\n-ERR ") && all.ends_with("$1\r\n1\r\n+OK\r\n"), "{all:.300}");
+    }
+
+    #[tokio::test]
+    async fn scripts_see_the_commands_around_them() {
+        let (adds, fails) = ("EVAL redis.call('incr',KEYS[1]) 1 n", "EVAL redis.call('incr',KEYS[1])+{} 1 n");
+        let all = replies(1 << 20, &["SET n 1", adds, fails, "INCR n", adds, "GET n", "QUIT"]).await;
+        assert!(
+            all.starts_with("+OK\r\n:2\r\n-ERR ") && all.ends_with(":3\r\n:4\r\n$1\r\n4\r\n+OK\r\n"),
+            "{all}"
+        );
     }
 
     #[tokio::test]

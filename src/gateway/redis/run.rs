@@ -4,7 +4,9 @@ use super::Client;
 use super::action::{Action, NOT_AN_INTEGER, sums};
 use super::commands::{Command, Gathered};
 use super::resp::Reply;
+use super::script::Runner;
 use super::session::{Task, Work};
+use crate::core::record::Record;
 use crate::core::record::wall::Time;
 use crate::core::request::change::{Change, Condition, Edit};
 use crate::core::request::quorum::Consistency;
@@ -20,7 +22,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a command may take for one key.
+/// How long a command may take for one key, without the first run of its scripts.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most keys that are worked on at the same time. It limits the memory for values, which is counted only after they
@@ -30,10 +32,10 @@ const KEYS_AT_ONCE: usize = 128;
 const CONTESTED: &str = "TRYAGAIN too many other commands are changing this key; nothing was done";
 
 /// Carries out what a client has sent, and returns the replies.
-pub(super) async fn run(client: &Client, work: &mut Work) -> Vec<Reply> {
+pub(super) async fn run(client: &Client, runner: &Runner, work: &mut Work) -> Vec<Reply> {
     let Work { tasks, is_transaction, access, held } = work;
     let (store, is_transaction, replied) = (&client.store, *is_transaction, &AtomicUsize::new(0));
-    let keys = Keys { client, store, access, is_transaction, held, replied };
+    let keys = Keys { client, runner, store, access, is_transaction, held, replied };
     let replies = keys.carry_out(std::mem::take(tasks)).await;
     if is_transaction { vec![Reply::List(replies)] } else { replies }
 }
@@ -62,6 +64,7 @@ pub(super) fn error(error: &StoreError, reads: bool) -> String {
 #[derive(Clone, Copy)]
 struct Keys<'a> {
     client: &'a Client,
+    runner: &'a Runner,
     store: &'a Store,
     access: &'a Access,
     is_transaction: bool,
@@ -78,6 +81,8 @@ enum Next {
     Reply(Ended),
     /// The key has to be read.
     Read,
+    /// The command's scripts have to run on this record, which was read at this time.
+    Scripts(Option<Record>, Time),
     /// This change has to be made, if the key still has the record that was read. Then this is the reply.
     Change(Condition, Edit, Reply),
 }
@@ -202,12 +207,24 @@ impl Keys<'_> {
 
     /// Changes a key that was read. If another client has changed it since, reads it again. From then on the
     /// commands of this node take turns, because each one that succeeds makes all others begin again.
-    async fn settle(self, key: &Bytes, action: &Action, mut next_is: Next, deadline: Instant) -> Ended {
+    async fn settle(self, key: &Bytes, action: &Action, mut next_is: Next, mut deadline: Instant) -> Ended {
         let mut turn = None;
         loop {
             match next_is {
                 Next::Reply(reply) => return reply,
                 Next::Read => {}
+                Next::Scripts(there, time) => {
+                    let begun = Instant::now();
+                    let judged = action.judge_with_scripts(key, there.as_ref(), time, self.runner).await;
+                    next_is = after_judging(there, judged);
+                    if turn.is_none() {
+                        // Scripts have their own limit. Further runs count, so that the attempts end.
+                        deadline += begun.elapsed();
+                    } else if Instant::now() >= deadline && matches!(next_is, Next::Change(..)) {
+                        return Err(CONTESTED.into());
+                    }
+                    continue;
+                }
                 Next::Change(condition, edit, reply) => {
                     let change = Change { condition: Some(condition), edit };
                     match self.send(key, Operation::Change(change), deadline).await {
@@ -262,7 +279,16 @@ fn next(
         Err(StoreError::NotFound) => None,
         Err(why) => return Next::Reply(Err(error(&why, true))),
     };
-    match action.judge(key, there.as_ref(), time) {
+    if action.has_scripts() {
+        return Next::Scripts(there, time);
+    }
+    let judged = action.judge(key, there.as_ref(), time);
+    after_judging(there, judged)
+}
+
+/// What follows from the reply and the change for a key with this record.
+fn after_judging(there: Option<Record>, judged: Result<(Reply, Option<Edit>), String>) -> Next {
+    match judged {
         Err(why) => Next::Reply(Err(why)),
         Ok((reply, None)) => Next::Reply(Ok(reply)),
         Ok((reply, Some(edit))) => {

@@ -3,9 +3,11 @@
 //! It runs between reading the key and writing it. If another client changes the key meanwhile, it runs again with the
 //! new value, and only the last run counts. Once the result is being written, it never runs again.
 //!
-//! **Limits.** A script has no access to anything but the key. Its memory and time are limited. Functions that could
-//! run for long without a check of the clock are left out, and so is `pcall`, with which a script could catch the error
-//! that ends it.
+//! **Limits.** A script has no access to anything but the key. `script/library.lua` lists the functions that it can
+//! call. Its memory and time are limited, see [`limits`]. The clock is checked while the script is compiled, at each
+//! call of a function, and after some instructions. Nothing can stop a script between two checks.
+
+mod limits;
 
 use super::action::{Action, Contents};
 use super::commands::{Command, Gathered, Known, number, wrong_number};
@@ -13,20 +15,19 @@ use super::resp::Reply;
 use crate::wire::MAX_MESSAGE_BYTES;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use bytes::Bytes;
-use mlua::{HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Value, VmState};
+pub(super) use limits::Queues;
+use limits::{Limits, Timer};
+use mlua::debug::DebugEvent;
+use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
-
-/// How long a script may run. One that checks a lock takes microseconds.
-const TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The number of instructions between two checks of the clock. One of them may copy megabytes.
 const CHECK_EVERY: u32 = 100;
 
-/// The memory that a script may use. The largest value fits several times.
-const MEMORY: usize = 16 << 20;
+/// The bytes of a script that are compiled between two checks of the clock. Some scripts take quadratic time.
+const COMPILE_BYTES: usize = 512;
 
 /// The most arguments of a command in a script. No command for one key needs more.
 const MAX_ARGUMENTS: usize = 16;
@@ -37,37 +38,15 @@ const REMEMBERED_BYTES: usize = 4 << 20;
 /// The same for the number of scripts.
 const REMEMBERED: usize = 1000;
 
-/// What of Lua's basic functions and of its library for strings scripts don't have.
-const LEFT_OUT: [(&str, &[&str]); 2] = [
-    (
-        "",
-        &[
-            "collectgarbage",
-            "coroutine",
-            "dofile",
-            "getfenv",
-            "load",
-            "loadfile",
-            "loadstring",
-            "module",
-            "newproxy",
-            "pcall",
-            "print",
-            "require",
-            "setfenv",
-            "xpcall",
-        ],
-    ),
-    ("string", &["dump", "find", "gmatch", "gsub", "match", "rep"]),
-];
+/// Makes the global variables of a script.
+const LIBRARY: &str = include_str!("script/library.lua");
 
-/// The original moves any number of values, without a check of the clock.
-const INSERT: &str = "
-function table.insert(all, at, value)
-    if value == nil then at, value = #all + 1, at end
-    for i = #all, at, -1 do all[i + 1] = all[i] end
-    all[at] = value
-end";
+const TOO_LONG: &str = "ERR the script takes too long";
+
+const TOO_LARGE: &str = "ERR the script needs too much memory";
+
+/// How Lua says the same.
+const NO_MEMORY: &str = "not enough memory";
 
 /// With this byte, compiled code begins. The interpreter does not check such code.
 const COMPILED: u8 = 0x1b;
@@ -78,6 +57,39 @@ pub(super) struct Script {
     source: Bytes,
     arguments: Vec<Bytes>,
     read_only: bool,
+}
+
+/// Runs the scripts of one connection, one at a time. So a long pipeline takes only one place in the node's queues.
+pub(super) struct Runner {
+    queues: Queues,
+    running: tokio::sync::Mutex<()>,
+}
+
+impl Runner {
+    pub(super) fn new(queues: Queues) -> Self {
+        Runner { queues, running: tokio::sync::Mutex::default() }
+    }
+
+    /// Runs a script on the contents of its key, on another thread. If it fails, they stay as they were.
+    pub(super) async fn run(
+        &self,
+        script: &Script,
+        key: &Bytes,
+        contents: &mut Contents,
+    ) -> Result<Reply, String> {
+        let _one_at_a_time = self.running.lock().await;
+        let job = || {
+            let (script, key, mut changed) = (script.clone(), key.clone(), contents.clone());
+            move |limits| script.run(&key, &mut changed, limits).map(|reply| (reply, changed))
+        };
+        let mut ended = self.queues.quick.run(job()).await;
+        if ended.as_ref().is_err_and(|why| why == TOO_LONG || why == TOO_LARGE) {
+            ended = self.queues.slow.run(job()).await;
+        }
+        let (reply, changed) = ended?;
+        *contents = changed;
+        Ok(reply)
+    }
 }
 
 /// The scripts that clients have sent to this node, by their hashes.
@@ -145,78 +157,93 @@ impl Scripts {
 }
 
 impl Script {
-    /// Runs the script on the contents of its key.
-    pub(super) fn run(&self, key: &Bytes, contents: &mut Contents) -> Result<Reply, String> {
-        self.evaluate(key, contents).map_err(|error| match error {
-            mlua::Error::MemoryError(_) => "ERR the script needs too much memory".into(),
-            error => {
-                let text = error.to_string();
-                // An error of a command that the script has not caught keeps its first word.
-                let first = text.lines().next().unwrap_or_default().trim_start_matches("runtime error: ");
-                let is_of_command = first.split(' ').next().is_some_and(|word| {
-                    !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_uppercase())
-                });
-                if is_of_command { first.to_owned() } else { format!("ERR {first}") }
+    /// Runs the script on this thread.
+    fn run(&self, key: &Bytes, contents: &mut Contents, limits: Limits) -> Result<Reply, String> {
+        self.evaluate(key, contents, limits).map_err(|error| {
+            let text = error.to_string();
+            let first = text.lines().next().unwrap_or_default().trim_start_matches("runtime error: ");
+            // An error of a command that the script has not caught keeps its first word.
+            let is_of_command = first
+                .split(' ')
+                .next()
+                .is_some_and(|word| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_uppercase()));
+            match first {
+                _ if first.ends_with(NO_MEMORY) => TOO_LARGE.to_owned(),
+                _ if is_of_command => first.to_owned(),
+                _ => format!("ERR {first}"),
             }
         })
     }
 
-    fn evaluate(&self, key: &Bytes, contents: &mut Contents) -> mlua::Result<Reply> {
+    fn evaluate(&self, key: &Bytes, contents: &mut Contents, limits: Limits) -> mlua::Result<Reply> {
         if self.source.first() == Some(&COMPILED) {
             return Err(mlua::Error::runtime("ERR a script is text"));
         }
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
-        lua.set_memory_limit(MEMORY)?;
-        let end = Instant::now() + TIMEOUT;
-        lua.set_hook(HookTriggers::new().every_nth_instruction(CHECK_EVERY), move |_, _| {
-            match Instant::now() < end {
-                true => Ok(VmState::Continue),
-                false => Err(mlua::Error::runtime("ERR the script takes too long")),
-            }
-        })?;
-        let globals = lua.globals();
-        for (library, names) in LEFT_OUT {
-            let table = if library.is_empty() { globals.clone() } else { globals.get(library)? };
-            names.iter().try_for_each(|name| table.set(*name, Value::Nil))?;
-        }
-        lua.load(INSERT).exec()?;
-        let texts = |all: &[Bytes]| {
-            lua.create_sequence_from(
-                all.iter().map(|text| lua.create_string(text)).collect::<mlua::Result<Vec<_>>>()?,
-            )
-        };
-        globals.set("KEYS", texts(std::slice::from_ref(key))?)?;
-        globals.set("ARGV", texts(&self.arguments)?)?;
         let contents = RefCell::new(contents);
         let call =
             &|arguments: MultiValue| command(key, arguments, self.read_only, &mut contents.borrow_mut());
         lua.scope(|scope| {
-            let redis = lua.create_table()?;
-            redis.set(
-                "call",
-                scope.create_function(move |lua, arguments| match call(arguments) {
-                    Ok(reply) => to_lua(lua, reply),
-                    Err(why) => Err(mlua::Error::runtime(why)),
-                })?,
-            )?;
-            redis.set(
-                "pcall",
-                scope.create_function(move |lua, arguments| {
-                    to_lua(lua, call(arguments).unwrap_or_else(Reply::Error))
-                })?,
-            )?;
-            for field in ["ok", "err"] {
-                let reply = move |lua: &Lua, text: LuaString| {
-                    let table = lua.create_table()?;
-                    table.set(field, text)?;
-                    Ok(table)
-                };
-                let name = if field == "ok" { "status_reply" } else { "error_reply" };
+            let raising = scope.create_function(move |lua, arguments| match call(arguments) {
+                Ok(reply) => to_lua(lua, reply),
+                Err(why) => Err(mlua::Error::runtime(why)),
+            })?;
+            let protected = scope.create_function(move |lua, arguments| {
+                to_lua(lua, call(arguments).unwrap_or_else(Reply::Error))
+            })?;
+            let globals: Table =
+                lua.load(LIBRARY).set_name("=library").call((raising, protected, MAX_ARGUMENTS))?;
+            let redis: Table = globals.get("redis")?;
+            for (name, field) in [("status_reply", "ok"), ("error_reply", "err")] {
+                let reply = move |lua: &Lua, text: LuaString| lua.create_table_from([(field, text)]);
                 redis.set(name, lua.create_function(reply)?)?;
             }
-            globals.set("redis", redis)?;
-            from_lua(lua.load(&self.source[..]).set_name("=script").eval::<Value>()?, 0, &mut 0)
+            limit(&lua, limits)?;
+            for (name, texts) in [("KEYS", std::slice::from_ref(key)), ("ARGV", &self.arguments)] {
+                // One by one, because Rust can refer to only some thousand values of Lua at a time.
+                let table = lua.create_table()?;
+                texts.iter().try_for_each(|text| table.raw_push(lua.create_string(text)?))?;
+                globals.set(name, table)?;
+            }
+            // A script that is a single expression needs no `return`.
+            let script =
+                compile(&lua, b"return ", &self.source).or_else(|_| compile(&lua, b"", &self.source))?;
+            script.set_environment(globals)?;
+            let result = script.call(())?;
+            // Reading the result runs no code of the script, and its size is limited.
+            lua.remove_global_hook();
+            from_lua(result, 0, &mut 0)
         })
+    }
+}
+
+/// Limits the memory and the time of all that the interpreter does from now on. It then also checks the clock whenever
+/// Rust creates a value in it.
+fn limit(lua: &Lua, limits: Limits) -> mlua::Result<()> {
+    lua.set_memory_limit(limits.memory)?;
+    let timer = Timer::start(limits);
+    lua.set_global_hook(HookTriggers::ON_CALLS.every_nth_instruction(CHECK_EVERY), move |_, at| {
+        if at.event() == DebugEvent::Call {
+            timer.count_call();
+        }
+        if timer.is_over() { Err(mlua::Error::runtime(TOO_LONG)) } else { Ok(VmState::Continue) }
+    })
+}
+
+/// Compiles a script with a text before it. The compiler calls a function for each piece, so the clock is checked.
+fn compile(lua: &Lua, before: &'static [u8], source: &Bytes) -> mlua::Result<Function> {
+    let (mut piece, mut rest) = (Bytes::from_static(before), source.clone());
+    let next_piece = lua.create_function_mut(move |lua, ()| {
+        if piece.is_empty() {
+            piece = rest.split_to(rest.len().min(COMPILE_BYTES));
+        }
+        // An empty piece is the end.
+        lua.create_string(std::mem::take(&mut piece))
+    })?;
+    match lua.globals().get::<Function>("load")?.call((next_piece, "=script"))? {
+        (Some(script), _) => Ok(script),
+        (None, Value::Error(error)) => Err(*error),
+        (None, why) => Err(mlua::Error::SyntaxError { message: why.to_string()?, incomplete_input: false }),
     }
 }
 
@@ -314,7 +341,7 @@ mod tests {
         let mut contents = Contents::new(record.as_ref(), Time { now_ms: 1_000, latest_ms: 1_000 });
         let arguments = arguments.iter().map(|text| Bytes::from((*text).to_owned())).collect();
         let script = Script { source: source.to_owned().into(), arguments, read_only: false };
-        let reply = script.run(&"k".into(), &mut contents);
+        let reply = script.run(&"k".into(), &mut contents, limits::FULL);
         (reply, contents.value())
     }
 
@@ -360,5 +387,116 @@ mod tests {
         fails("return os.time()", "os");
         fails("return ('x'):rep(1e9)", "rep");
         fails("return (", "script");
+    }
+
+    #[test]
+    fn scripts_reach_only_the_listed_functions() {
+        let names = |table: &str| {
+            let list = "local all = {} for name in pairs(TABLE) do all[#all + 1] = name end \
+                        table.sort(all) return table.concat(all, ' ')";
+            run(&list.replace("TABLE", table), &[], None).0
+        };
+        let globals = "ARGV KEYS _G _VERSION assert error gcinfo getmetatable ipairs math next pairs rawequal rawget \
+                       rawset redis select setmetatable string table tonumber tostring type unpack";
+        assert_eq!(names("_G"), Ok(Reply::text(globals)));
+        assert_eq!(
+            names("table"),
+            Ok(Reply::text("concat foreach foreachi getn insert maxn remove setn sort"))
+        );
+        for strings in ["string", "getmetatable('').__index"] {
+            assert_eq!(names(strings), Ok(Reply::text("byte char format len lower reverse sub upper")));
+        }
+    }
+
+    #[test]
+    fn replaced_functions_do_what_the_originals_do() {
+        let lua = Lua::new();
+        for source in [
+            "local t = {1, 2, 3} local a = table.remove(t, 1) return a .. ':' .. table.concat(t)",
+            "local t = {1, 2, 3} local a = table.remove(t) return a .. ':' .. table.concat(t)",
+            "local t = {1, 2, 3} local a = table.remove(t, '2.5') return a .. ':' .. table.concat(t)",
+            "local t = {1, 2} return select('#', table.remove(t, 0)) .. select('#', table.remove(t, 3)) .. #t",
+            "local t = setmetatable({1, nil, 3, 4}, {__index = error}) table.remove(t, 1) return t[2] .. t[3]",
+            "local t = {'b', 'c', 'a'} table.sort(t) return table.concat(t)",
+            "local t = {1, 3, 2} table.sort(t, function(a, b) return a > b end) return table.concat(t)",
+            "return table.concat({unpack({1, 2, 3})}) .. table.concat({unpack({1, 2, 3}, 2)})",
+            "return select('#', unpack({}, -1.5, 2.5)) .. select('#', unpack({}))",
+            "local n = 0 for _ in pairs(math) do n = n + 1 end return ('%d'):format(n)",
+            "function string.twice(s) return s .. s end x = 'a' return _G.x:twice()",
+            "('an expression'):upper()",
+        ] {
+            let original: String = lua.load(source).eval().unwrap();
+            assert_eq!(run(source, &[], None).0, Ok(Reply::text(original)), "{source}");
+        }
+    }
+
+    /// Without a check of the clock, most of these take minutes.
+    #[test]
+    fn no_function_runs_on_after_the_time_is_over() {
+        let keys: String = (0..30).map(|bit| format!("[{}] = 1, ", 1 << bit)).collect();
+        let sparse = format!("local t = {{{keys}}} assert(#t > 1e8)");
+        let long = "local s, t = '\\0', {} for i = 1, 20 do s = s .. s end for i = 1, 5000 do t[i] = s end";
+        for source in [
+            format!("{sparse} table.remove(t, 1)"),
+            format!("{sparse} table.remove(setmetatable(t, {{}}), 1)"),
+            format!("{sparse} table.insert(t, 1, 1)"),
+            format!("{sparse} table.sort(t, rawequal)"),
+            format!("{sparse} table.foreachi(t, math.randomseed)"),
+            format!("{long} table.sort(t)"),
+            format!("{long} while true do s:upper() end"),
+            "error(setmetatable({}, {__tostring = function() while true do end end}))".to_owned(),
+            format!("local a if a then return a{} end", " or a".repeat(60_000)),
+        ] {
+            assert_eq!(run(&source, &[], None).0, Err(TOO_LONG.into()), "{source:.600}");
+        }
+        // Lua's hash of these texts leaves out every other byte, so all have the same.
+        let text = |number| format!("{number:016}").chars().flat_map(|digit| [digit, 'x']).collect();
+        let texts: Vec<String> = (0..100_000).map(text).collect();
+        let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
+        assert_eq!(run("return 1", &texts, None).0, Err(TOO_LONG.into()));
+    }
+
+    #[test]
+    fn large_numbers_of_values_do_not_end_the_node() {
+        let run = |source: &str, arguments: usize| {
+            let time = std::time::Duration::from_secs(600);
+            let arguments = vec!["x".into(); arguments];
+            let script = Script { source: source.to_owned().into(), arguments, read_only: false };
+            let mut contents = Contents::new(None, Time { now_ms: 1_000, latest_ms: 1_000 });
+            script.run(&"k".into(), &mut contents, Limits { time, time_with_calls: time, ..limits::FULL })
+        };
+        let fails = |source: &str, why: &str| {
+            let reply = run(source, 0);
+            assert!(reply.as_ref().is_err_and(|error| error.contains(why)), "{source}: {reply:?}");
+        };
+        fails("return unpack({}, 0, 2^31 - 1)", "a position in a table");
+        fails("return unpack({}, -2^31, 2^31 - 1)", "a position in a table");
+        fails("return unpack({}, 1, 1e6)", "too many results");
+        let twice = "local t = {} for i = 1, 7000 do t[i] = 'x' end \
+                     local function more(n, ...) if n == 0 then return redis.call(...) end \
+                     return more(n - 1, 'x', 'x', 'x', 'x', 'x', 'x', 'x', 'x', 'x', 'x', ...) end \
+                     return more(120, unpack(t))";
+        fails(twice, "too many");
+        assert_eq!(run("return #ARGV", 9000), Ok(Reply::Integer(9000)));
+    }
+
+    #[tokio::test]
+    async fn a_quick_script_does_not_wait_for_slow_ones() {
+        let queues = Queues::default();
+        let run = async |source: &'static str| {
+            let script = Script { source: source.into(), arguments: Vec::new(), read_only: false };
+            let mut contents = Contents::new(None, Time { now_ms: 1_000, latest_ms: 1_000 });
+            (Runner::new(queues.clone()).run(&script, &"k".into(), &mut contents).await, contents.value())
+        };
+        let threads = &queues.slow.threads;
+        let taken = threads.acquire_many(threads.available_permits() as u32).await.unwrap();
+        let slow = run("redis.call('incr', 'k') local s = 'x' for i = 1, 21 do s = s .. s end return #s");
+        let quick = async {
+            assert_eq!(run("return 1").await, (Ok(Reply::Integer(1)), None));
+            drop(taken);
+        };
+        let (slow, ()) = tokio::join!(slow, quick);
+        assert_eq!(slow, (Ok(Reply::Integer(1 << 21)), Some("1".into())), "only its last run counts");
+        assert_eq!(run("redis.call('incr', 'k') while true do end").await, (Err(TOO_LONG.into()), None));
     }
 }

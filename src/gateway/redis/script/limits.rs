@@ -1,0 +1,120 @@
+//! How long scripts may run, and on which threads.
+//!
+//! Scripts run on blocking threads, so they never delay gossip or other requests. Each script first runs with small
+//! limits, which are enough for nearly all. One that exceeds them begins again with the full limits, in another queue.
+//! So slow scripts wait for each other, and hardly delay the quick ones.
+
+use rustix::time::{ClockId, clock_gettime};
+use std::cell::Cell;
+use std::num::NonZero;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+
+/// The limits of the first run. A script that checks a lock takes microseconds.
+const QUICK: Limits =
+    Limits { time: Duration::from_millis(5), time_with_calls: Duration::from_millis(5), memory: 1 << 20 };
+
+/// The limits of a script. The largest value fits into its memory several times.
+pub(super) const FULL: Limits =
+    Limits { time: Duration::from_millis(50), time_with_calls: Duration::from_millis(250), memory: 16 << 20 };
+
+/// The time that a script gets for each call of a function. It makes up for the check of the clock, which takes longer
+/// than many functions.
+const TIME_PER_CALL: Duration = Duration::from_nanos(500);
+
+/// One of this many processors may run slow scripts, but at least one thread.
+const CORES_PER_SLOW_SCRIPT: usize = 2;
+
+/// What one run of a script may use.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    /// The processor time without [`TIME_PER_CALL`].
+    pub(super) time: Duration,
+    /// The most processor time with it.
+    pub(super) time_with_calls: Duration,
+    pub(super) memory: usize,
+}
+
+/// Where the scripts of a node wait for a thread. All clones share the threads.
+#[derive(Clone)]
+pub(in crate::gateway::redis) struct Queues {
+    /// For first runs.
+    pub(super) quick: Queue,
+    /// For scripts that have exceeded the limits of their first run.
+    pub(super) slow: Queue,
+}
+
+impl Default for Queues {
+    fn default() -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let queue = |limits, threads| Queue { limits, threads: Arc::new(Semaphore::new(threads)) };
+        Queues { quick: queue(QUICK, cores), slow: queue(FULL, cores.div_ceil(CORES_PER_SLOW_SCRIPT)) }
+    }
+}
+
+/// The threads for runs with the same limits. Scripts get them in the order of their arrival.
+#[derive(Clone)]
+pub(super) struct Queue {
+    limits: Limits,
+    pub(super) threads: Arc<Semaphore>,
+}
+
+impl Queue {
+    /// Waits for a thread, and runs a script on it.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        script: impl FnOnce(Limits) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let (thread, limits) = (self.threads.clone().acquire_owned().await, self.limits);
+        let ended = tokio::task::spawn_blocking(move || {
+            // The script goes on if its client disconnects, so the permit stays with it.
+            let _thread = thread;
+            script(limits)
+        });
+        match ended.await {
+            Ok(ended) => ended,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_) => Err("TRYAGAIN this node is stopping; nothing was done".into()),
+        }
+    }
+}
+
+/// Measures the processor time of one run. So a script doesn't fail because other threads had the processor.
+pub(super) struct Timer {
+    limits: Limits,
+    /// The processor time of the thread when the run began.
+    began: Duration,
+    calls: Cell<u32>,
+    /// The time can't be over before this. Reading this clock is much faster than reading the processor time.
+    safe_until: Cell<Instant>,
+}
+
+impl Timer {
+    pub(super) fn start(limits: Limits) -> Self {
+        let safe_until = Cell::new(Instant::now() + limits.time);
+        Timer { limits, began: processor_time(), calls: Cell::new(0), safe_until }
+    }
+
+    /// Counts the call of a function.
+    pub(super) fn count_call(&self) {
+        self.calls.set(self.calls.get().saturating_add(1));
+    }
+
+    /// Whether the script has used up its time.
+    pub(super) fn is_over(&self) -> bool {
+        let now = Instant::now();
+        if now < self.safe_until.get() {
+            return false;
+        }
+        let allowed = (self.limits.time + TIME_PER_CALL * self.calls.get()).min(self.limits.time_with_calls);
+        let left = allowed.saturating_sub(processor_time().saturating_sub(self.began));
+        self.safe_until.set(now + left);
+        left.is_zero()
+    }
+}
+
+/// The processor time that this thread has used.
+fn processor_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
