@@ -267,16 +267,18 @@ fn renewal_through_a_node_whose_clock_is_ahead_keeps_the_lock() {
     let Some(clocks) = Clocks::new(&rig) else { return };
     let nodes = clocks.ring(&[0, 0, 1]);
     let (mut right, mut ahead) = (connect(&nodes[0]), connect(&nodes[2]));
-    for key in ["a", "b", "c", "d"] {
-        until("the lock is renewed in its last moment", || {
-            let at_ms = now_ms() + 200;
-            redis::cmd("SET").arg(&[key, "me", "PXAT"]).arg(at_ms).exec(&mut right).ok()?;
+    // A renewal is too late for the keys that this node coordinates itself, so each attempt has another key.
+    let mut keys = (0..).map(|number| format!("lock {number}"));
+    for _ in 0..4 {
+        let key = until("a lock is renewed in its last moment", || {
+            let (key, at_ms) = (keys.next()?, now_ms() + 200);
+            redis::cmd("SET").arg(&[&key, "me", "PXAT"]).arg(at_ms).exec(&mut right).ok()?;
             // The time of a node whose clock is ahead is off by 100 ms.
             until("it has expired at that node", || (now_ms() + 95 >= at_ms).then_some(()));
-            let renewed = redis::cmd("EVAL").arg(&[RENEW, "1", key, "me"]).query(&mut ahead);
-            (renewed == Ok(1)).then_some(())
+            let renewed = redis::cmd("EVAL").arg(&[RENEW, "1", &key, "me"]).query(&mut ahead);
+            (renewed == Ok(1)).then_some(key)
         });
-        let held: Option<String> = until("it is read", || redis::cmd("GET").arg(key).query(&mut right));
+        let held: Option<String> = until("it is read", || redis::cmd("GET").arg(&key).query(&mut right));
         assert_eq!(held.as_deref(), Some("me"), "{key}");
     }
 }
