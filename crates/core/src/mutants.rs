@@ -212,7 +212,7 @@ impl Mutant {
     }
 
     /// The bugs that the simulator has to find.
-    pub const SIMULATED: [Mutant; 54] = [
+    pub const SIMULATED: [Mutant; 53] = [
         Mutant::UnfencedWrites,
         Mutant::UnfencedReads,
         Mutant::SnapshotBeforeInstall,
@@ -259,7 +259,6 @@ impl Mutant {
         Mutant::OlderLockGranted,
         Mutant::LockedCollected,
         Mutant::LocksNotPulled,
-        Mutant::LocksNotCompared,
         Mutant::LockOfOne,
         Mutant::JudgedByFirstGrant,
         Mutant::UpdateBegunAgain,

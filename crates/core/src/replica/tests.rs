@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "some of these tests need threads")]
 
 use super::*;
+use crate::mutants::plant;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, Record, Version};
 use crate::replica::engine::gated::Gated;
 use crate::request::question::Stretch;
@@ -31,6 +32,22 @@ fn absorb(replica: &Replica<Gated>, key: &'static str, record: Record) -> Result
     let slot = layout.slot(NodeId(1), layout.segment(key.as_bytes())).unwrap();
     let page = SnapshotPage { records: vec![(key.into(), record)], next: None, clock: 0 };
     replica.absorb(layout.epoch, slot, page)
+}
+
+#[test]
+fn owners_notice_that_only_one_of_them_has_a_lock() {
+    let differ = || {
+        let [one, other] = [alone(), alone()];
+        ask(&one, "k", Ask::Write(written(5)));
+        ask(&other, "k", Ask::Write(written(5)));
+        ask(&other, "k", Ask::Prepare(written(6).version));
+        let (epoch, segment) = (one.layout().epoch, one.layout().segment(b"k"));
+        one.differs(epoch, segment, other.digest(epoch, segment).unwrap()).unwrap().is_some()
+    };
+    assert!(differ());
+    plant(Some(Mutant::LocksNotCompared));
+    assert!(!differ(), "this test would not notice the mistake");
+    plant(None);
 }
 
 #[test]
