@@ -287,9 +287,7 @@ fn timed(
     let PipelinedRequest { timeout_ms, deadline_us, request, .. } = request;
     let timeout = if timeout_ms == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(timeout_ms.into()) };
     let request = checked(request)?;
-    let late = || {
-        StoreError::unavailable("the write took more than half of its timeout to arrive; nothing was done")
-    };
+    let late = || StoreError::unavailable("the write arrived too late for its timeout; nothing was done");
     let deadline = deadline_of(&request, pipe, (timeout, deadline_us), arrived).ok_or_else(late)?;
     Ok((request, deadline))
 }

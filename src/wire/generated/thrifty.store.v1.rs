@@ -305,7 +305,8 @@ pub struct PipelinedRequest {
     /// When the client stops waiting, as an age of the stream: the last `PipelineResponse.age_us` (0 with the headers of
     /// the response), plus the time since that arrived, plus the timeout, less a thousandth of these two for the drift of
     /// the clocks. Then a write that the network has held back does not begin after the client has given up. One that
-    /// arrives with less than half of its time fails with UNAVAILABLE. 0 = the timeout counts from the arrival.
+    /// arrives with less than 250 ms and less than half of its timeout left fails with UNAVAILABLE. 0 = the timeout counts
+    /// from the arrival.
     #[prost(uint64, tag = "8")]
     pub deadline_us: u64,
     /// The request, with its own options.

@@ -14,6 +14,9 @@ use std::time::Duration;
 /// NTP changes the rate of a clock.
 const DRIFT: u32 = 1000;
 
+/// A write needs this much time, or half of a shorter timeout. With less, its outcome would often be unknown.
+const LEAST_TIME: Duration = Duration::from_millis(250);
+
 /// The last reading of another process's steady clock.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerClock {
@@ -31,12 +34,10 @@ impl PeerClock {
     }
 }
 
-/// The time that is left for a write that arrives `now`; `None` if it must not begin.
-///
-/// With less than half of its timeout, its outcome would often be unknown. So it is refused, and its sender may send it
-/// again. That also helps a sender whose reading was old or late, because the refusal brings a new one.
+/// The time that is left for a write that arrives `now`; `None` if that is too little to begin. Its sender may then send
+/// it again. That also helps a sender whose reading was old or late, because the refusal brings a new one.
 pub fn time_left(timeout: Duration, deadline: Moment, now: Moment) -> Option<Duration> {
-    Some(deadline.saturating_sub(now).min(timeout)).filter(|left| *left >= timeout / 2)
+    Some(deadline.saturating_sub(now).min(timeout)).filter(|left| *left >= LEAST_TIME.min(timeout / 2))
 }
 
 #[cfg(test)]
@@ -65,10 +66,16 @@ mod tests {
     }
 
     #[test]
-    fn a_write_begins_only_with_half_of_its_time_and_gets_no_more_than_all() {
+    fn a_write_begins_unless_its_time_is_almost_over() {
         let at = Duration::from_millis;
         assert_eq!(time_left(TIMEOUT, at(7_000), at(5_010)), Some(at(1_990)));
-        assert_eq!(time_left(TIMEOUT, at(7_000), at(6_001)), None);
+        assert_eq!(
+            time_left(TIMEOUT, at(7_000), at(6_400)),
+            Some(at(600)),
+            "a large value on a slow network"
+        );
+        assert_eq!(time_left(TIMEOUT, at(7_000), at(6_800)), None);
+        assert_eq!(time_left(at(100), at(7_000), at(6_910)), Some(at(90)));
         assert_eq!(time_left(TIMEOUT, Moment::MAX, at(5_000)), Some(TIMEOUT));
     }
 }
