@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a command may take for one key, without the first run of its scripts.
+/// How long a command may take for one key.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most keys that are worked on at the same time. It limits the memory for values, which is counted only after they
@@ -30,6 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const KEYS_AT_ONCE: usize = 128;
 
 const CONTESTED: &str = "TRYAGAIN too many other commands are changing this key; nothing was done";
+
+const LATE: &str = "TRYAGAIN this script and those before it took more than 2 s; nothing was done";
 
 /// Carries out what a client has sent, and returns the replies.
 pub(super) async fn run(client: &Client, runner: &Runner, work: &mut Work) -> Vec<Reply> {
@@ -207,21 +209,17 @@ impl Keys<'_> {
 
     /// Changes a key that was read. If another client has changed it since, reads it again. From then on the
     /// commands of this node take turns, because each one that succeeds makes all others begin again.
-    async fn settle(self, key: &Bytes, action: &Action, mut next_is: Next, mut deadline: Instant) -> Ended {
+    async fn settle(self, key: &Bytes, action: &Action, mut next_is: Next, deadline: Instant) -> Ended {
         let mut turn = None;
         loop {
             match next_is {
                 Next::Reply(reply) => return reply,
                 Next::Read => {}
                 Next::Scripts(there, time) => {
-                    let begun = Instant::now();
                     let judged = action.judge_with_scripts(key, there.as_ref(), time, self.runner).await;
                     next_is = after_judging(there, judged);
-                    if turn.is_none() {
-                        // Scripts have their own limit. Further runs count, so that the attempts end.
-                        deadline += begun.elapsed();
-                    } else if Instant::now() >= deadline && matches!(next_is, Next::Change(..)) {
-                        return Err(CONTESTED.into());
+                    if Instant::now() >= deadline && matches!(next_is, Next::Change(..)) {
+                        return Err(if turn.is_some() { CONTESTED } else { LATE }.into());
                     }
                     continue;
                 }
