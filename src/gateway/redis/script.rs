@@ -364,6 +364,8 @@ mod tests {
         assert_eq!(reply("return 3.9"), Ok(Reply::Integer(3)));
         let numbers = Reply::List([1, 2, 3].map(Reply::Integer).into());
         assert_eq!(reply("local t = {2} table.insert(t, 3) table.insert(t, 1, 1) return t"), Ok(numbers));
+        assert_eq!(reply("local t = {} table.insert(t, '1', 7) return t[1]"), Ok(Reply::Integer(7)));
+        assert_eq!(reply("local t = {5, 6} table.insert(t, 1, nil) return t[3]"), Ok(Reply::Integer(6)));
         assert_eq!(reply("return redis.call('incr', KEYS[1])"), Ok(Reply::Integer(6)));
         assert_eq!(reply("return redis.error_reply('MY error')"), Ok(Reply::Error("MY error".into())));
         assert_eq!(reply("return redis.pcall('incr', KEYS[1], 1)['err'] ~= nil"), Ok(Reply::Integer(1)));
@@ -382,7 +384,8 @@ mod tests {
         fails("while true do end", "takes too long");
         fails("while true do pcall(function() while true do end end) end", "pcall");
         fails("local text = 'x' while true do text = text .. text end", "memory");
-        fails("table.insert({}, -1e12, 1)", "takes too long");
+        fails("table.insert({}, -1e9, 1)", "takes too long");
+        fails("table.insert({}, -1e12, 1)", "a position in a table");
         fails("\x1bLua", "is text");
         fails("return os.time()", "os");
         fails("return ('x'):rep(1e9)", "rep");

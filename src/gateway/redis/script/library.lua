@@ -35,8 +35,9 @@ function allowed.unpack(all, first, last)
 end
 
 -- A table with 30 values can have a length of a billion, and the originals of these two move that many.
-function allowed.table.insert(all, at, value)
-    if value == nil then at, value = #all + 1, at end
+function allowed.table.insert(all, ...)
+    if select("#", ...) ~= 2 then return table.insert(all, ...) end
+    local at, value = position((...)), select(2, ...)
     for i = #all, at, -1 do all[i + 1] = all[i] end
     all[at] = value
 end
