@@ -72,6 +72,10 @@ impl Status {
         }
         match stuck {
             0 => Ok(()),
+            _ if !layout.keeps_data() => Err(Failure::new(
+                Exit::Unavailable,
+                "owners of some segments are down: others take over if a majority of the members is up",
+            )),
             _ => Err(Failure::new(
                 Exit::Unavailable,
                 "some keys have no quorum: requests at QUORUM for them fail until more of their owners are up",
