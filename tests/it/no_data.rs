@@ -79,7 +79,7 @@ fn ctrl_c_ends_a_node_whose_ring_has_no_majority() {
     nodes[0].interrupt();
     nodes[0].ends_well();
     nodes[0].says("a change of the ring needs the votes of 3");
-    // The last one has nobody to ask.
+    // The last one has no other member to ask.
     nodes[1].interrupt();
     nodes[1].ends_well();
     assert_eq!(nodes[1].stderr().matches("was removed").count(), 0, "{}", nodes[1].stderr());

@@ -34,8 +34,8 @@ impl PeerClock {
     }
 }
 
-/// The time that is left for a write that arrives `now`; `None` if that is too little to begin. Its sender may then send
-/// it again. That also helps a sender whose reading was old or late, because the refusal brings a new one.
+/// The time that is left for a write that arrives `now`; `None` if that is too little to begin. Its sender may then
+/// send it again. That also helps a sender whose reading was old or late, because the refusal brings a new one.
 pub fn time_left(timeout: Duration, deadline: Moment, now: Moment) -> Option<Duration> {
     Some(deadline.saturating_sub(now).min(timeout)).filter(|left| *left >= LEAST_TIME.min(timeout / 2))
 }
