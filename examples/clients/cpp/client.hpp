@@ -76,7 +76,7 @@ inline Failure meaning(int code, const std::string& details, bool nothing_done) 
     }
     if (nothing_done) return {NOTHING_DONE, message + " (try again later)"};
     // ABORTED, DEADLINE_EXCEEDED, a broken connection, and any other error of a write.
-    return {OUTCOME_UNKNOWN, message + " (it may have happened or not: read before you repeat it)"};
+    return {OUTCOME_UNKNOWN, message + " (it may or may not have happened, and may still happen)"};
 }
 
 // Translates the error of a call to an exit code.

@@ -118,7 +118,7 @@ function meaning(code, details, nothingDone) {
   if (WRONG.includes(code)) return new Failure(USAGE, message);
   if (nothingDone) return new Failure(NOTHING_DONE, `${message} (try again later)`);
   // ABORTED, DEADLINE_EXCEEDED, a broken connection, and any other error of a write.
-  return new Failure(OUTCOME_UNKNOWN, `${message} (it may have happened or not: read before you repeat it)`);
+  return new Failure(OUTCOME_UNKNOWN, `${message} (it may or may not have happened, and may still happen)`);
 }
 
 async function batchItems() {

@@ -164,7 +164,7 @@ def meaning(code, details, nothing_done):
     if nothing_done:
         return Failure(NOTHING_DONE, f"{message} (try again later)")
     # ABORTED, DEADLINE_EXCEEDED, a broken connection, and any other error of a write.
-    return Failure(OUTCOME_UNKNOWN, f"{message} (it may have happened or not: read before you repeat it)")
+    return Failure(OUTCOME_UNKNOWN, f"{message} (it may or may not have happened, and may still happen)")
 
 
 def batch_item(line):
