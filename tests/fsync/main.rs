@@ -136,6 +136,11 @@ fn engine_deletes_no_tables_that_a_power_cut_makes_needed_again() {
 }
 
 #[test]
+fn engine_flushes_no_pointer_to_a_value_that_a_power_cut_removes() {
+    holds(records::early_flush, 12);
+}
+
+#[test]
 fn engine_loses_nothing_on_a_full_disk() {
     holds(records::full_disk, 48);
 }
@@ -166,6 +171,7 @@ fn every_build_that_skips_a_sync_is_caught() {
         let check: Check = match mutant {
             Mutant::VaultFileNotSynced | Mutant::VaultFolderNotSynced => facts::vault,
             Mutant::AnsweredUnsynced => records::committer,
+            Mutant::EngineSealedUnsynced => records::early_flush,
             Mutant::EngineDeletedUnsynced => records::garbage,
             _ => records::engine,
         };

@@ -195,6 +195,29 @@ pub(crate) fn failed_sync(mount: &Mount, seed: u64) -> Result<Run, Failure> {
     stays_after_a_cut(mount, &mut rng, clock, seed.is_multiple_of(2))
 }
 
+/// A flush may end before the next sync. Its table must not point to values that a power cut takes from the journal.
+pub(crate) fn early_flush(mount: &Mount, seed: u64) -> Result<Run, Failure> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    mount.clear();
+    let folder = mount.path().join("engine");
+    let engine = must("opening", DiskEngine::open(&folder))?;
+    must("writing", engine.merge(&some_entries(&mut rng, &mut 0, true)))?;
+    flush(&engine)?;
+    drop(engine);
+    mount.cut(Luck::Prefix, &mut rng);
+    must("opening again", DiskEngine::open(&folder).and_then(|engine| everything(&engine)))?;
+    Ok(Run::Whole)
+}
+
+fn flush(engine: &DiskEngine) -> Result<(), Failure> {
+    must("sealing", engine.delete_unneeded_files(u64::MAX))?;
+    while engine.unflushed_bytes() > 0 {
+        must("flushing", engine.check())?;
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
 /// The tree switches to new tables by a rename. If the process ends before it has synced that, the restarted engine
 /// must not delete the old tables while a power cut can bring their list back.
 pub(crate) fn unsynced_tables(mount: &Mount, seed: u64) -> Result<Run, Failure> {
@@ -204,11 +227,7 @@ pub(crate) fn unsynced_tables(mount: &Mount, seed: u64) -> Result<Run, Failure> 
     let mut clock = 0;
     for _table in 0..2 {
         must("writing", engine.merge(&some_entries(&mut rng, &mut clock, false)))?;
-        must("sealing", engine.delete_unneeded_files(u64::MAX))?;
-        while engine.unflushed_bytes() > 0 {
-            must("flushing", engine.check())?;
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        flush(&engine)?;
     }
     mount.stop_after_renames(1);
     if engine.reclaim(u64::MAX).is_ok() {
