@@ -12,6 +12,9 @@
 //! kilobyte or more is written once, into the journal, and the record says where it is. So a compaction moves only the
 //! places of large values.
 //!
+//! The latest records are in a *memtable*, a hash table for each slot. When it is full, it is *sealed*, and a thread
+//! sorts it and *flushes* it into the tree.
+//!
 //! # What is durable when
 //!
 //! A `merge` appends one frame to the journal. A frame has a checksum, so after a crash it is there completely or not
@@ -28,8 +31,8 @@
 //! # Costs
 //!
 //! - Opening reads the last checkpoint and up to four files of the journal, however much data there is.
-//! - Merging first reads the stored record, but never its value. For a new key, a Bloom filter mostly answers this. For
-//!   keys that were written lately, the heads of the records are in memory, and nothing is read unless versions tie.
+//! - Merging first reads the stored record, but never its value. For a new key, a Bloom filter mostly answers this. Keys
+//!   that were written lately are in a memtable, and nothing is read unless versions tie.
 //! - Deleting is a write, too. The collector frees the space of large values. That of small ones is free when a
 //!   compaction merges the tombstone with the old record, which may be some levels below. So when space is short,
 //!   `reclaim` rewrites the whole tree, if it fits into the free space.
@@ -50,9 +53,11 @@
 
 mod checkpoint;
 mod collector;
+mod counts;
 mod data;
 mod folder;
 mod journal;
+mod memtable;
 mod open;
 mod records;
 mod synced;
@@ -65,17 +70,18 @@ use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
 use crate::core::record::clock::Stamp;
 use crate::core::ring::token::{Slot, Token};
-use crate::storage::engine::codec::{self, Parts};
+use crate::storage::engine::codec;
 use crate::storage::engine::{Dead, Engine, Entry, Merged, SlotStats, check, decide, decide_by_head};
 use crate::storage::{Batches, StorageError};
 use bytes::Bytes;
-use data::Data;
+use counts::Known;
+use data::{Data, KeyChange};
 use journal::ValuePointer;
-use lsm_tree::{AbstractTree, Guard, Slice};
-use records::{KeyChange, Known, NEWEST, prefix};
+use lsm_tree::AbstractTree;
+use records::{Keyed, NEWEST};
 pub(crate) use records::{split_stored_key, stored_key};
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{HashMap, HashSet, hash_map};
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -102,20 +108,11 @@ const PAGE: usize = 16;
 /// The most damaged values that are listed. The others are found later.
 const MOST_DAMAGED: usize = 1000;
 
-/// The changes of a batch, by their stored keys.
-type Changes = BTreeMap<Vec<u8>, KeyChange<Vec<u8>>>;
-
-/// The end of a slot's range: the next prefix in byte order, if there is one.
-fn end_of(slot: Slot) -> Bound<Vec<u8>> {
-    let mut end = prefix(slot).to_vec();
-    while end.last() == Some(&0xff) {
-        end.pop();
-    }
-    match end.last_mut() {
-        Some(last) => *last += 1,
-        None => return Bound::Unbounded,
-    }
-    Bound::Excluded(end)
+/// Decodes a stored record. If its value is in the journal, it reads as empty, and the pointer says where it is.
+fn decode(stored: &[u8]) -> Result<(Record, Option<ValuePointer>), StorageError> {
+    let parts = codec::parse(stored)?;
+    let pointer = parts.apart.map(ValuePointer::parse).transpose()?;
+    Ok((if pointer.is_some() { parts.with_value(&[]) } else { parts }.to_record()?, pointer))
 }
 
 /// An engine that stores its records in a folder.
@@ -164,60 +161,59 @@ impl DiskEngine {
         self.data.records.unflushed_bytes()
     }
 
-    /// Reads the value of a record that was read from the tree. `None` if the value has moved or was replaced since.
-    fn complete(&self, stored_key: &[u8], parts: Parts<'_>) -> Result<Option<Record>, StorageError> {
-        let Some(apart) = parts.apart else { return parts.to_record().map(Some) };
-        let pointer = ValuePointer::parse(apart)?;
-        let value = match self.data.journal.read(stored_key, pointer) {
-            Ok(Some(value)) => value,
-            Ok(None) => return Ok(None),
+    /// Adds the value from the journal to a [decoded](decode) record. `None` if it has moved or was replaced since.
+    fn complete(
+        &self,
+        slot: Slot,
+        key: &[u8],
+        (record, pointer): (Record, Option<ValuePointer>),
+    ) -> Result<Option<Record>, StorageError> {
+        let Some(pointer) = pointer else { return Ok(Some(record)) };
+        let stored_key = stored_key(slot, key);
+        match self.data.journal.read(&stored_key, pointer) {
+            Ok(value) => Ok(value.map(|value| Record { value: Some(value.into()), ..record })),
             Err(error) => {
                 let mut damaged = self.data.damaged.lock();
                 // It may have been replaced meanwhile.
-                if self.data.records.known(stored_key)?.is_none_or(|known| known.pointer != Some(pointer)) {
+                if self.data.records.known(slot, key)?.is_none_or(|known| known.pointer != Some(pointer)) {
                     return Ok(None);
                 }
-                if damaged.len() < MOST_DAMAGED && damaged.insert(stored_key.to_owned()) {
-                    let key = split_stored_key(stored_key)?.1.escape_ascii();
-                    tracing::error!("the value of the key \"{key}\" can't be read: {error}");
+                if damaged.len() < MOST_DAMAGED && damaged.insert(stored_key) {
+                    tracing::error!("the value of the key \"{}\" can't be read: {error}", key.escape_ascii());
                 }
-                return Err(error);
+                Err(error)
             }
-        };
-        let record = parts.with_value(&[]).to_record()?;
-        Ok(Some(Record { value: Some(value.into()), ..record }))
+        }
     }
 
     /// Reads a record with its value.
-    fn record(&self, stored_key: &[u8]) -> Result<Option<Record>, StorageError> {
+    fn record(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
         let mut missed = None;
         loop {
-            let Some(stored) = self.data.records.read(stored_key)? else { return Ok(None) };
-            let parts = codec::parse(&stored)?;
-            if let Some(record) = self.complete(stored_key, parts)? {
+            let Some((record, pointer)) = self.data.records.read(slot, key, decode)? else { return Ok(None) };
+            if let Some(record) = self.complete(slot, key, (record, pointer))? {
                 return Ok(Some(record));
             }
             // The collector deletes a file after it has moved its values. So the next look finds another pointer.
-            if missed.as_ref() == Some(&stored) {
+            if missed == pointer {
                 let folder = self.data.folder.display();
                 return Err(StorageError::corrupt(format!(
                     "the journal in {folder} has lost the file of a value"
                 )));
             }
-            missed = Some(stored);
+            missed = pointer;
         }
     }
 
-    /// The stored keys that exist already, if these entries are a page of one slot in key order and most of its keys
+    /// The keys that exist already, if these entries are a page of one slot in key order and most of its keys
     /// are new. That is usual while a new owner copies a segment. One look at the tree then replaces one for each key.
-    fn existing(&self, entries: &[Entry]) -> Result<Option<HashSet<Slice>>, StorageError> {
+    fn existing(&self, entries: &[Entry]) -> Result<Option<HashSet<Bytes>>, StorageError> {
         let is_page = entries.len() >= PAGE && entries.is_sorted_by(|a, b| a.slot == b.slot && a.key < b.key);
         let (true, [first, .., last]) = (is_page, entries) else { return Ok(None) };
-        let range = stored_key(first.slot, &first.key)..=stored_key(last.slot, &last.key);
         let most = entries.len() / 4;
-        let records = &self.data.records;
-        let found = records.tree.range(range, NEWEST, None).take(most + 1).map(Guard::key);
-        let found: HashSet<_> = found.collect::<Result<_, _>>().map_err(|error| records.failed(error))?;
+        let found = self.data.records.page(first.slot, Bound::Included(&first.key), most + 1, |_, _| 1)?;
+        let found: HashSet<_> =
+            found.into_iter().map(|(key, _)| key).filter(|key| *key <= last.key).collect();
         Ok(Some(found).filter(|found| found.len() <= most))
     }
 
@@ -225,15 +221,12 @@ impl DiskEngine {
     /// an earlier entry of the batch has written it.
     fn decide_by_value<'a>(
         &self,
-        changed: Option<&[u8]>,
-        stored_key: &[u8],
+        changed: Option<&Record>,
         entry: &'a Entry,
     ) -> Result<(Merged, Option<Cow<'a, Record>>), StorageError> {
-        if let Some(changed) = changed {
-            return decide(Some(&codec::parse(changed)?), entry);
-        }
+        let stored = changed.map_or_else(|| self.record(entry.slot, &entry.key), |it| Ok(Some(it.clone())));
         let mut whole = Vec::new();
-        match (self.record(stored_key), entry.prepares()) {
+        match (stored, entry.prepares()) {
             (Ok(None), _) => return decide(None, entry),
             (Ok(Some(record)), _) => codec::encode(&record, &mut whole),
             // Until the value is mended, it looks as if another conditional write had locked the key.
@@ -241,7 +234,7 @@ impl DiskEngine {
                 return Ok((Merged::Promised(version), None));
             }
             (Err(StorageError::DamagedValue { .. }), None) => {
-                let head = self.data.records.known(stored_key)?.map(|known| known.head);
+                let head = self.head(entry.slot, &entry.key)?;
                 return Ok(match head {
                     Some(head) if head.version > entry.record.version => (Merged::Older(head.version), None),
                     head => {
@@ -256,42 +249,8 @@ impl DiskEngine {
         decide(Some(&codec::parse(&whole)?), entry)
     }
 
-    /// The stored keys and records of a page, without the values that are in the journal. `with_values` says that those
-    /// count, and will be read.
-    fn page(
-        &self,
-        slot: Slot,
-        from: Bound<&[u8]>,
-        max_bytes: usize,
-        with_values: bool,
-    ) -> Result<Vec<(Slice, Slice)>, StorageError> {
-        let start = match from {
-            Bound::Excluded(after) => Bound::Excluded(stored_key(slot, after)),
-            Bound::Included(first) => Bound::Included(stored_key(slot, first)),
-            Bound::Unbounded => Bound::Included(prefix(slot).to_vec()),
-        };
-        let records = &self.data.records;
-        let mut page = Vec::new();
-        let mut left = max_bytes;
-        for record in records.tree.range((start, end_of(slot)), NEWEST, None) {
-            let (stored_key, record) = record.into_inner().map_err(|error| records.failed(error))?;
-            let apart = codec::parse(&record)?.apart.filter(|_| with_values);
-            let key = split_stored_key(&stored_key)?.1;
-            let size = codec::paged_len(key, &record) + apart.map_or(0, |apart| apart.bytes);
-            if size > left && !page.is_empty() {
-                break;
-            }
-            left = left.saturating_sub(size);
-            if let Some(apart) = apart {
-                self.data.journal.will_read(ValuePointer::parse(apart)?);
-            }
-            page.push((stored_key, record));
-        }
-        Ok(page)
-    }
-
     /// Writes the changes of a batch.
-    fn commit(&self, writer: &mut data::Turn<'_>, changes: &Changes) -> Result<(), StorageError> {
+    fn commit(&self, writer: &mut data::Turn<'_>, changes: &[KeyChange<'_>]) -> Result<(), StorageError> {
         self.data.commit(writer, changes)?;
         if !changes.is_empty() {
             self.garbage.store(true, Ordering::Release);
@@ -300,28 +259,26 @@ impl DiskEngine {
     }
 
     /// Removes up to [`DROP_BATCH`] records of a slot. Returns the last one, if there may be more.
-    fn drop_some(&self, slot: Slot, from: Bound<Vec<u8>>) -> Result<Option<Vec<u8>>, StorageError> {
-        let (mut writer, records) = (self.data.turn()?, &self.data.records);
-        let mut changes = Changes::new();
-        for record in records.tree.range((from, end_of(slot)), NEWEST, None).take(DROP_BATCH) {
-            let (stored, record) = record.into_inner().map_err(|error| records.failed(error))?;
-            let token = Token::of(split_stored_key(&stored)?.1);
-            let before = Some(Known::of(&codec::parse(&record)?)?);
-            changes.insert(stored.to_vec(), KeyChange { token, before, record: Vec::new() });
+    fn drop_some(&self, slot: Slot, from: Bound<&[u8]>) -> Result<Option<Bytes>, StorageError> {
+        let mut writer = self.data.turn()?;
+        let page = self.data.records.page(slot, from, DROP_BATCH, |_, _| 1)?;
+        let mut changes = Vec::with_capacity(page.len());
+        for (key, record) in &page {
+            let before = Some(Known::of(record)?);
+            changes.push(KeyChange { slot, token: Token::of(key), key, before, record: None });
         }
         self.commit(&mut writer, &changes)?;
-        let more = changes.len() == DROP_BATCH;
-        Ok(changes.pop_last().filter(|_| more).map(|(last, _)| last))
+        Ok(page.last().filter(|_| page.len() == DROP_BATCH).map(|(last, _)| last.clone()))
     }
 }
 
 impl Engine for DiskEngine {
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
-        self.record(&stored_key(slot, key))
+        self.record(slot, key)
     }
 
     fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError> {
-        Ok(self.data.records.known(&stored_key(slot, key))?.map(|known| known.head))
+        Ok(self.data.records.known(slot, key)?.map(|known| known.head))
     }
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
@@ -329,34 +286,32 @@ impl Engine for DiskEngine {
         let mut writer = self.data.turn()?;
         let existing = self.existing(entries)?;
         let mut merged = Vec::with_capacity(entries.len());
-        let mut changes = Changes::new();
+        let mut changes = Vec::<KeyChange<'_>>::with_capacity(entries.len());
+        // Where the change of each key is.
+        let mut positions = HashMap::<_, usize>::with_capacity(entries.len());
         for entry in entries {
-            let stored_key = stored_key(entry.slot, &entry.key);
-            let changed = changes.get(&stored_key);
-            let before = match changed {
-                Some(change) => change.before,
-                None if existing.as_ref().is_some_and(|existing| !existing.contains(&*stored_key)) => None,
-                None => match writer.heads.get(&stored_key) {
-                    Some(known) => Some(*known),
-                    None => self.data.records.known(&stored_key)?,
-                },
+            let Entry { slot, token, ref key, .. } = *entry;
+            let position = positions.entry((slot, &**key));
+            let (before, changed) = match &position {
+                hash_map::Entry::Occupied(at) => {
+                    (changes[*at.get()].before, changes[*at.get()].record.as_deref())
+                }
+                _ if existing.as_ref().is_some_and(|existing| !existing.contains(key)) => (None, None),
+                _ => (self.data.records.known(slot, key)?, None),
             };
-            let head = match changed {
-                Some(change) => Some(codec::parse(&change.record)?.head()),
-                None => before.map(|before| before.head),
-            };
+            let head = changed.map(codec::Head::from).or(before.map(|before| before.head));
             let (outcome, record) = match head.map(|head| decide_by_head(head, entry)) {
                 None => decide(None, entry)?,
                 Some(Some(decided)) => decided,
-                Some(None) => {
-                    self.decide_by_value(changed.map(|change| &*change.record), &stored_key, entry)?
-                }
+                Some(None) => self.decide_by_value(changed, entry)?,
             };
             merged.push(outcome);
-            if let Some(record) = record {
-                let mut encoded = Vec::with_capacity(codec::encoded_len(&record));
-                codec::encode(&record, &mut encoded);
-                changes.insert(stored_key, KeyChange { token: entry.token, before, record: encoded });
+            if record.is_some() {
+                let at = *position.or_insert(changes.len());
+                match changes.get_mut(at) {
+                    Some(change) => change.record = record,
+                    None => changes.push(KeyChange { slot, token, key, before, record }),
+                }
             }
         }
         self.commit(&mut writer, &changes)?;
@@ -383,14 +338,20 @@ impl Engine for DiskEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        let page = self.page(slot, from, max_bytes, true)?;
+        let size = |key: &[u8], stored: &[u8]| {
+            let apart = codec::parse(stored).ok().and_then(|parts| parts.apart);
+            codec::paged_len(key, stored) + apart.map_or(0, |apart| apart.bytes)
+        };
+        let page = self.data.records.page(slot, from, max_bytes, size)?;
+        for (_, stored) in &page {
+            Known::of(stored)?.pointer.into_iter().for_each(|pointer| self.data.journal.will_read(pointer));
+        }
         let mut found = Vec::with_capacity(page.len());
-        for (stored_key, record) in page {
-            let record = match self.complete(&stored_key, codec::parse(&record)?)? {
+        for (key, stored) in page {
+            let record = match self.complete(slot, &key, decode(&stored)?)? {
                 Some(record) => Some(record),
-                None => self.record(&stored_key)?,
+                None => self.record(slot, &key)?,
             };
-            let key = Bytes::copy_from_slice(split_stored_key(&stored_key)?.1);
             found.extend(record.map(|record| (key, record)));
         }
         Ok(found)
@@ -402,19 +363,19 @@ impl Engine for DiskEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        let empty = |(stored_key, record): (Slice, Slice)| {
-            let (key, parts) = (split_stored_key(&stored_key)?.1, codec::parse(&record)?);
+        let empty = |(key, stored): Keyed| {
+            let parts = codec::parse(&stored)?;
             let has_value = parts.value.is_some() || parts.apart.is_some();
             let record = if has_value { parts.with_value(&[]) } else { parts }.to_record()?;
-            Ok((Bytes::copy_from_slice(key), record))
+            Ok((key, record))
         };
-        self.page(slot, from, max_bytes, false)?.into_iter().map(empty).collect()
+        self.data.records.page(slot, from, max_bytes, codec::paged_len)?.into_iter().map(empty).collect()
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {
         // The lock is released between batches, so that other slots can be written meanwhile.
-        let mut from = Bound::Included(prefix(slot).to_vec());
-        while let Some(last) = self.drop_some(slot, from)? {
+        let mut from = Bound::Unbounded;
+        while let Some(last) = self.drop_some(slot, from.as_ref().map(|key: &Bytes| &**key))? {
             // The removed records would have to be skipped again and again.
             from = Bound::Excluded(last);
         }
@@ -423,26 +384,24 @@ impl Engine for DiskEngine {
 
     fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
         let mut writer = self.data.turn()?;
-        let mut changes = Changes::new();
-        for one in dead {
-            let stored_key = stored_key(one.slot, &one.key);
-            let before = self.data.records.known(&stored_key)?;
-            if before.is_some_and(|before| one.is(before.head)) {
-                changes.insert(stored_key, KeyChange { token: one.token, before, record: Vec::new() });
+        let (mut changes, mut removed) = (Vec::new(), HashSet::new());
+        for one @ &Dead { slot, token, ref key, .. } in dead {
+            let before = self.data.records.known(slot, key)?;
+            if before.is_some_and(|before| one.is(before.head)) && removed.insert((slot, key)) {
+                changes.push(KeyChange { slot, token, key, before, record: None });
             }
         }
         self.commit(&mut writer, &changes)
     }
 
     fn slots(&self) -> Vec<(Slot, SlotStats)> {
-        let stats = self.data.records.stats();
-        let mut slots: Vec<_> = stats.iter().map(|(slot, stats)| (*slot, stats.clone())).collect();
+        let mut slots: Vec<_> = self.data.records.counts().stats.clone().into_iter().collect();
         slots.sort_unstable_by_key(|(slot, _)| *slot);
         slots
     }
 
     fn stats(&self, slot: Slot) -> SlotStats {
-        self.data.records.stats().get(&slot).cloned().unwrap_or_default()
+        self.data.records.counts().stats.get(&slot).cloned().unwrap_or_default()
     }
 
     fn newest_at_open(&self) -> Stamp {

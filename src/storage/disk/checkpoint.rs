@@ -1,9 +1,10 @@
 //! What the engine needs to start without reading its data.
 //!
-//! A checkpoint is written into each memtable just before it is sealed. So the tables always have the one that fits
+//! Each memtable is sealed with a checkpoint, and flushed together with it. So the tables always have the one that fits
 //! them. It says how far the journal is contained in the tables, and has the stats of all slots at that moment. The
 //! next start goes on from there.
 
+use super::counts::Counts;
 use super::journal::{Position, Usage};
 use crate::core::record::clock::Stamp;
 use crate::core::replica::digest::{Digest, PARTS};
@@ -25,29 +26,35 @@ pub(super) struct Checkpoint {
     pub(super) end: Position,
     /// The newest stamp of all records so far.
     pub(super) newest: Stamp,
-    /// The files of the journal.
-    pub(super) files: BTreeMap<u32, Usage>,
-    /// The stats of all slots that are not empty.
-    pub(super) stats: HashMap<Slot, SlotStats>,
+    /// The counts after that batch.
+    pub(super) counts: Counts,
 }
 
 /// The bytes of a slot in a checkpoint.
-pub(super) const SLOT_BYTES: usize = 2 + 4 * 8 + PARTS * 16;
+const SLOT_BYTES: usize = 2 + 4 * 8 + PARTS * 16;
+
+impl Counts {
+    /// About the size of a checkpoint with these counts.
+    pub(super) fn checkpoint_bytes(&self) -> u64 {
+        (64 + self.files.len() * 20 + self.stats.len() * SLOT_BYTES) as u64
+    }
+}
 
 impl Checkpoint {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(64 + self.files.len() * 20 + self.stats.len() * SLOT_BYTES);
+        let Counts { files, stats } = &self.counts;
+        let mut out = Vec::with_capacity(self.counts.checkpoint_bytes() as usize);
         out.put_u64(self.batches);
         out.put_u32(self.end.file);
         out.put_u32(self.end.at);
         out.put_u64(self.newest);
-        out.put_u32(self.files.len() as u32);
-        for (file, usage) in &self.files {
+        out.put_u32(files.len() as u32);
+        for (file, usage) in files {
             out.put_u32(*file);
             out.put_u64(usage.bytes);
             out.put_u64(usage.live);
         }
-        for (slot, stats) in &self.stats {
+        for (slot, stats) in stats {
             out.put_u16(slot.segment.0);
             let numbers = [slot.acquired, stats.keys, stats.records, stats.bytes];
             numbers.into_iter().for_each(|number| out.put_u64(number));
@@ -87,7 +94,7 @@ fn try_parse(mut from: &[u8]) -> Result<Checkpoint, TryGetError> {
         }
         stats.insert(slot, of_slot);
     }
-    Ok(Checkpoint { batches, end, newest, files, stats })
+    Ok(Checkpoint { batches, end, newest, counts: Counts { files, stats } })
 }
 
 #[cfg(test)]
@@ -106,7 +113,7 @@ mod tests {
         }
         let end = Position { file: 7, at: 8 };
         let files = [(3, Usage { bytes: 5, live: 4 }), (7, Usage { bytes: 0, live: 1 << 33 })].into();
-        let checkpoint = Checkpoint { batches: 5, end, newest: 9, files, stats };
+        let checkpoint = Checkpoint { batches: 5, end, newest: 9, counts: Counts { files, stats } };
         let encoded = checkpoint.encode();
         assert_eq!(Checkpoint::parse(&encoded).unwrap(), checkpoint);
         assert!(Checkpoint::parse(&encoded[..encoded.len() - 1]).is_err());

@@ -4,12 +4,15 @@
 //! the file with the most. It writes what is needed again, at the end of the journal, and deletes the file. While the
 //! disk is nearly full, it does so for less garbage, too.
 
-use super::data::Data;
+use super::counts::Known;
+use super::data::{Data, KeyChange};
 use super::journal::{Position, Usage};
-use super::records::{KeyChange, Known, split_stored_key};
+use super::records::split_stored_key;
+use crate::core::record::Record;
 use crate::core::ring::token::Token;
 use crate::storage::StorageError;
-use std::collections::BTreeMap;
+use crate::storage::engine::codec;
+use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 /// The collector begins when a third of all bytes is garbage.
@@ -21,8 +24,8 @@ const GARBAGE_IF_SHORT: u64 = 16;
 /// The collector writes about this many bytes at once. Other writes wait meanwhile.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// A record that was found in the journal, and where it ends there.
-type Found = (Vec<u8>, Position);
+/// A stored key and its record that were found in the journal, and where the record ends there.
+type Found = (Vec<u8>, Record, Position);
 
 /// Moves the values of one file and deletes it, if that is worth it.
 pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
@@ -33,7 +36,7 @@ pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
         return Ok(false);
     };
     let mut frames = data.journal.frames(file);
-    let mut batch = BTreeMap::new();
+    let mut batch = Vec::new();
     let mut bytes = 0;
     // What can't be read stays where it is.
     while let Ok(frames) = &mut frames
@@ -45,9 +48,9 @@ pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
                 continue;
             }
             bytes += change.record.len();
-            batch.insert(change.key.to_owned(), (change.record.to_owned(), change.end));
+            batch.push((change.key.to_owned(), codec::parse(change.record)?.to_record()?, change.end));
             if bytes >= BATCH_BYTES {
-                write_again(data, std::mem::take(&mut batch))?;
+                write_again(data, &std::mem::take(&mut batch))?;
                 bytes = 0;
             }
             if data.stopped.load(Ordering::Acquire) {
@@ -55,9 +58,9 @@ pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
             }
         }
     }
-    write_again(data, batch)?;
+    write_again(data, &batch)?;
     let mut writer = data.writer.lock();
-    let left = writer.files.get(&file).map_or(0, |usage| usage.live);
+    let left = data.records.counts().files.get(&file).map_or(0, |usage| usage.live);
     if left > 0 {
         let folder = data.folder.display();
         tracing::error!(
@@ -70,18 +73,25 @@ pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
 
 /// What is known of a record, if its value is still the one that ends here.
 fn current(data: &Data, stored_key: &[u8], end: Position) -> Result<Option<Known>, StorageError> {
-    let known = data.records.known(stored_key)?;
+    let (slot, key) = split_stored_key(stored_key)?;
+    let known = data.records.known(slot, key)?;
     Ok(known.filter(|known| known.pointer.is_some_and(|pointer| pointer.end() == end)))
 }
 
 /// Writes records at the end of the journal, unless they were replaced meanwhile.
-fn write_again(data: &Data, batch: BTreeMap<Vec<u8>, Found>) -> Result<(), StorageError> {
+fn write_again(data: &Data, batch: &[Found]) -> Result<(), StorageError> {
     let mut turn = data.turn()?;
-    let mut changes = BTreeMap::new();
-    for (stored_key, (record, end)) in batch {
-        if let Some(before) = current(data, &stored_key, end)? {
-            let token = Token::of(split_stored_key(&stored_key)?.1);
-            changes.insert(stored_key, KeyChange { token, before: Some(before), record });
+    let mut changes = Vec::new();
+    for (stored_key, record, end) in batch {
+        if let before @ Some(_) = current(data, stored_key, *end)? {
+            let (slot, key) = split_stored_key(stored_key)?;
+            changes.push(KeyChange {
+                slot,
+                token: Token::of(key),
+                key,
+                before,
+                record: Some(Cow::Borrowed(record)),
+            });
         }
     }
     data.commit(&mut turn, &changes)?;
@@ -94,7 +104,8 @@ fn write_again(data: &Data, batch: BTreeMap<Vec<u8>, Found>) -> Result<(), Stora
 fn choose(data: &Data) -> Option<u32> {
     let flushed = data.flushed.load(Ordering::Acquire);
     let writer = data.writer.lock();
-    let files = writer.files.range(..flushed).filter(|(file, _)| !writer.damaged.contains(file));
+    let counts = data.records.counts();
+    let files = counts.files.range(..flushed).filter(|(file, _)| !writer.damaged.contains(file));
     let garbage = |usage: &Usage| usage.bytes.saturating_sub(usage.live);
     let (all, wasted) =
         files.clone().fold((0, 0), |(all, wasted), (_, usage)| (all + usage.bytes, wasted + garbage(usage)));
@@ -108,8 +119,8 @@ fn choose(data: &Data) -> Option<u32> {
 fn delete_unneeded(data: &Data) -> Result<(), StorageError> {
     let flushed = data.flushed.load(Ordering::Acquire);
     let unneeded: Vec<u32> = {
-        let writer = data.writer.lock();
-        writer.files.range(..flushed).filter(|(_, usage)| usage.live == 0).map(|(file, _)| *file).collect()
+        let counts = data.records.counts();
+        counts.files.range(..flushed).filter(|(_, usage)| usage.live == 0).map(|(file, _)| *file).collect()
     };
     if unneeded.is_empty() {
         return Ok(());
@@ -121,7 +132,7 @@ fn delete_unneeded(data: &Data) -> Result<(), StorageError> {
     }
     for file in unneeded {
         data.journaled("deleting a file of the journal in", data.journal.delete(file))?;
-        data.writer.lock().files.remove(&file);
+        data.records.counts_mut().files.remove(&file);
     }
     Ok(())
 }

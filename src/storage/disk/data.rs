@@ -1,12 +1,16 @@
 //! The data of a running engine, which its threads share.
 
+use super::counts::Known;
 use super::journal::{self, Frame, Journal};
-use super::records::{KeyChange, Records, Writer};
+use super::records::{Records, Writer};
 use crate::core::mutants::{Mutant, planted};
+use crate::core::record::Record;
+use crate::core::ring::token::{Slot, Token};
 use crate::storage::StorageError;
 use lsm_tree::AbstractTree;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::collections::{BTreeMap, BTreeSet};
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -59,6 +63,17 @@ impl Sizes {
         let journal_file = size(JOURNAL_FILE_BYTES) as u32;
         Sizes { memtable: size(MEMTABLE_BYTES), table: size(TABLE_BYTES), journal_file }
     }
+}
+
+/// A change of one key.
+pub(super) struct KeyChange<'a> {
+    pub(super) slot: Slot,
+    pub(super) token: Token,
+    pub(super) key: &'a [u8],
+    /// The record that it replaces.
+    pub(super) before: Option<Known>,
+    /// The new record; `None` removes the key.
+    pub(super) record: Option<Cow<'a, Record>>,
 }
 
 /// See the module's documentation.
@@ -177,7 +192,7 @@ impl Data {
                 return Err(StorageError::Poisoned { what: self.folder.display().to_string() });
             }
             let runs = self.records.tree.l0_run_count();
-            if runs < MOST_RUNS && self.records.tree.sealed_memtable_count() < MOST_SEALED {
+            if runs < MOST_RUNS && self.records.sealed() < MOST_SEALED {
                 sleep(DELAY * runs.saturating_sub(FEW_RUNS) as u32);
                 break;
             }
@@ -188,34 +203,39 @@ impl Data {
         self.check_poison().map(|()| turn)
     }
 
-    /// Writes changes as one batch, by their stored keys. They are visible on return.
+    /// Writes changes of different keys as one batch. They are visible on return.
     pub(super) fn commit(
         &self,
         writer: &mut Turn<'_>,
-        changes: &BTreeMap<Vec<u8>, KeyChange<Vec<u8>>>,
+        changes: &[KeyChange<'_>],
     ) -> Result<(), StorageError> {
         if changes.is_empty() {
             return Ok(());
         }
-        let mut frame = Frame::new(writer.batches + 1);
-        let ends: Vec<_> = changes.iter().map(|(key, change)| frame.push(key, &change.record)).collect();
+        let written = changes.iter().map(|change| (change.slot, change.key, change.record.as_deref()));
+        let frame = Frame::new(writer.batches + 1, written);
         let end = self.journal.end();
-        let start = self.journaled("writing to the journal in", self.journal.append(frame))?;
+        let start = self.journaled("writing to the journal in", self.journal.append(&frame))?;
         writer.batches += 1;
-        writer.files.entry(start.file).or_default();
+        let mut counts = self.records.counts_mut();
+        counts.files.entry(start.file).or_default();
         if start.file != end.file {
-            writer.files.entry(end.file).or_default().bytes = end.at.into();
+            counts.files.entry(end.file).or_default().bytes = end.at.into();
         }
-        let seqno = self.records.next_seqno();
-        for ((key, change), end) in changes.iter().zip(ends) {
-            let end = journal::Position { at: start.at + end, ..start };
-            self.written(self.records.apply(writer, key, change, end, seqno))?;
+        let full = self.sizes.memtable.max(CHECKPOINTS_PER_MEMTABLE * counts.checkpoint_bytes());
+        drop(counts);
+        for (found, change) in frame.changes(start).zip(changes) {
+            self.written(
+                found.and_then(|found| self.records.apply(writer, found, change.token, change.before)),
+            )?;
         }
         self.batches.store(writer.batches, Ordering::Release);
-        self.damaged.lock().retain(|key| !changes.contains_key(key));
-        let checkpoint = self.records.stats().len() * super::checkpoint::SLOT_BYTES;
-        let full = self.sizes.memtable.max(CHECKPOINTS_PER_MEMTABLE * checkpoint as u64);
-        if writer.memtable_bytes >= full || start.file - writer.sealed.file >= FILES_TO_REPLAY {
+        let mut damaged = self.damaged.lock();
+        if !damaged.is_empty() {
+            frame.changes(start).flatten().for_each(|found| _ = damaged.remove(found.key));
+        }
+        drop(damaged);
+        if self.records.is_full(full) || start.file - writer.sealed.file >= FILES_TO_REPLAY {
             self.seal(writer)?;
         }
         Ok(())
@@ -223,16 +243,12 @@ impl Data {
 
     /// Seals the active memtable with a checkpoint. The engine's threads then flush it.
     pub(super) fn seal(&self, writer: &mut Turn<'_>) -> Result<(), StorageError> {
-        let end = self.journal.end();
-        self.records.put_checkpoint(writer, end);
         // A table must not have the pointer to a value that a power cut can still remove from the journal. An older
         // value, which was acknowledged, would be lost with it.
         if !planted(Mutant::EngineSealedUnsynced) {
             self.journaled("syncing the journal in", self.journal.sync())?;
         }
-        self.records.tree.rotate_memtable();
-        writer.sealed = end;
-        writer.memtable_bytes = 0;
+        self.records.seal(writer, self.journal.end());
         self.wake();
         Ok(())
     }

@@ -17,10 +17,14 @@
 //! Before the journal goes on with that file, it syncs the old one. So only the end of the last file with frames can be
 //! missing or incomplete after a crash. The same end may be only in the kernel's cache, see [`Unsynced`].
 
+use super::records::{SLOT_BYTES, prefix};
 use crate::core::mutants::{Mutant, planted};
-use crate::core::replica::engine::codec::Apart;
+use crate::core::record::Record;
+use crate::core::replica::engine::codec::{self, Apart};
+use crate::core::ring::token::Slot;
 use crate::storage::StorageError;
 use crate::storage::vault::sync_folder;
+use bytes::BufMut;
 use crc32fast::Hasher;
 use fs4::FileExt as _;
 use parking_lot::Mutex;
@@ -111,31 +115,42 @@ fn check(key: &[u8], value: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// A frame that is being built.
+/// A frame that is ready to be written.
 pub(super) struct Frame(Vec<u8>);
 
 impl Frame {
-    /// A frame for the batch with this number.
-    pub(super) fn new(number: u64) -> Self {
-        let mut frame = vec![0; FRAME_HEADER];
-        frame[8..].copy_from_slice(&number.to_be_bytes());
+    /// A frame for the batch with this number, with a change for each key. A key without a record is removed.
+    pub(super) fn new<'a>(
+        number: u64,
+        changes: impl Iterator<Item = (Slot, &'a [u8], Option<&'a Record>)> + Clone,
+    ) -> Self {
+        let lengths =
+            |key: &[u8], record: Option<_>| (SLOT_BYTES + key.len(), record.map_or(0, codec::encoded_len));
+        let all = changes.clone().map(|(_, key, record)| lengths(key, record));
+        let bytes: usize = all.map(|(key, record)| CHANGE_HEADER + key + record).sum();
+        let mut frame = Vec::with_capacity(FRAME_HEADER + bytes);
+        frame.put_u32((FRAME_HEADER + bytes) as u32);
+        frame.put_u32(0);
+        frame.put_u64(number);
+        for (slot, key, record) in changes {
+            let (key_bytes, record_bytes) = lengths(key, record);
+            frame.extend_from_slice(&(key_bytes as u16).to_be_bytes());
+            frame.extend_from_slice(&(record_bytes as u32).to_be_bytes());
+            frame.extend_from_slice(&prefix(slot));
+            frame.extend_from_slice(key);
+            record.into_iter().for_each(|record| codec::encode(record, &mut frame));
+        }
+        let check = crc32fast::hash(&frame[8..]).to_be_bytes();
+        frame[4..8].copy_from_slice(&check);
         Frame(frame)
     }
 
-    /// Adds a change; an empty record removes the key. Returns where the record ends in the frame.
-    pub(super) fn push(&mut self, key: &[u8], record: &[u8]) -> u32 {
-        self.0.extend_from_slice(&(key.len() as u16).to_be_bytes());
-        self.0.extend_from_slice(&(record.len() as u32).to_be_bytes());
-        self.0.extend_from_slice(key);
-        self.0.extend_from_slice(record);
-        self.0.len() as u32
-    }
-
-    fn finish(&mut self) {
-        let length = (self.0.len() as u32).to_be_bytes();
-        self.0[..4].copy_from_slice(&length);
-        let check = crc32fast::hash(&self.0[8..]).to_be_bytes();
-        self.0[4..8].copy_from_slice(&check);
+    /// Its changes, if it starts at this position.
+    pub(super) fn changes(&self, start: Position) -> Changes<'_> {
+        Changes {
+            bytes: &self.0[FRAME_HEADER..],
+            position: Position { at: start.at + FRAME_HEADER as u32, ..start },
+        }
     }
 }
 
@@ -242,8 +257,7 @@ impl Journal {
     }
 
     /// Appends a frame. Returns where it starts.
-    pub(super) fn append(&self, mut frame: Frame) -> io::Result<Position> {
-        frame.finish();
+    pub(super) fn append(&self, frame: &Frame) -> io::Result<Position> {
         let mut end = self.end.lock();
         let bytes = frame.0.len() as u32;
         if end.position.at > 0 && end.position.at.saturating_add(bytes) > self.file_bytes {

@@ -2,7 +2,7 @@
 
 use super::data::{Data, Sizes};
 use super::journal::{self, Frames, Journal, Position, Unsynced};
-use super::records::{KeyChange, Records, Writer, split_stored_key};
+use super::records::{Records, Writer, split_stored_key};
 use super::synced::Synced;
 use super::{JOURNAL, TREE, folder, upgrade};
 use crate::core::mutants::{Mutant, planted};
@@ -85,13 +85,10 @@ fn replay(
                 return Err(damaged(&format!("batch {number} follows batch {}", writer.batches)));
             }
             writer.batches = number;
-            let seqno = records.next_seqno();
             for change in changes {
                 let change = change?;
-                let token = Token::of(split_stored_key(change.key)?.1);
-                let before = records.known(change.key)?;
-                let redone = KeyChange { token, before, record: change.record };
-                records.apply(writer, change.key, &redone, change.end, seqno)?;
+                let (slot, key) = split_stored_key(change.key)?;
+                records.apply(writer, change, Token::of(key), records.known(slot, key)?)?;
             }
             // Only a frame moves the end, because the last file may have been prepared and not used yet.
             if number > synced {
@@ -100,14 +97,15 @@ fn replay(
                 last = Unsynced::at(frames.position());
             }
         }
-        writer.files.entry(*file).or_default().bytes = frames.position().at.into();
+        records.counts_mut().files.entry(*file).or_default().bytes = frames.position().at.into();
     }
+    let counted = &mut records.counts_mut().files;
     // Files that are in no checkpoint were needed for their changes only, or were just about to be deleted.
     for file in files {
-        writer.files.entry(*file).or_default();
+        counted.entry(*file).or_default();
     }
-    writer.files.retain(|file, usage| usage.live > 0 || files.contains(file));
-    match writer.files.keys().find(|file| !files.contains(file)) {
+    counted.retain(|file, usage| usage.live > 0 || files.contains(file));
+    match counted.keys().find(|file| !files.contains(file)) {
         Some(file) => Err(damaged(&format!("file {file} is missing"))),
         None => Ok(last),
     }

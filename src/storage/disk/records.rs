@@ -1,23 +1,30 @@
-//! The records in the tree, and what the engine knows about them without reading.
+//! The records in the memtables and in the tree, with their counts.
 //!
-//! The tree has the record of each key. Values from [`LARGE`] on stay in the journal, and the record says where.
+//! A key's record is in the newest memtable that has the key, or else in the tree. Values from [`LARGE`] on stay in the
+//! journal, and the record says where.
+//!
+//! A flush adds the records to the tree before it drops their memtable. So readers look at the memtables first, and
+//! then at the tree. Nobody waits for the disk while the memtables are locked.
 
 use super::checkpoint::{self, Checkpoint};
-use super::journal::{Position, Usage, ValuePointer};
+use super::counts::{Counts, Known};
+use super::journal::{Found, Position, ValuePointer};
+use super::memtable::Memtable;
 use crate::core::record::clock::Stamp;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::StorageError;
-use crate::storage::engine::SlotStats;
-use crate::storage::engine::codec::{self, Head, Parts};
+use crate::storage::engine::codec;
+use bytes::Bytes;
 use lsm_tree::config::PartitioningPolicy;
-use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SeqNo, SequenceNumberCounter, Slice};
-use quick_cache::Weighter;
-use quick_cache::unsync::Cache as HeadCache;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SeqNo, SequenceNumberCounter};
+use lsm_tree::{InternalValue, Slice, ValueType};
+use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::collections::{BTreeSet, VecDeque};
 use std::io::ErrorKind;
+use std::iter::once;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Values of at least this size stay in the journal. Smaller ones are cheaper to read and to move in the tree.
 const LARGE: usize = 1024;
@@ -29,13 +36,6 @@ const BLOCK_CACHE_BYTES: u64 = 64 << 20;
 /// The most open table files. This is half of the default limit of many systems, because sockets need file handles,
 /// too.
 const OPEN_FILES: usize = 512;
-
-/// The memory for the heads of records that were written lately: their versions and sizes. It holds some 100,000 with
-/// short keys.
-const HEADS_BYTES: u64 = 16 << 20;
-
-/// The memory of a head without its key: itself and its place in the cache.
-pub(super) const HEAD_BYTES: u64 = 176;
 
 /// The engine needs no old versions, so reads and compactions always use the newest.
 pub(super) const NEWEST: SeqNo = SeqNo::MAX;
@@ -51,6 +51,19 @@ pub(super) fn prefix(slot: Slot) -> [u8; SLOT_BYTES] {
     prefix
 }
 
+/// The end of a slot's range: the next prefix in byte order, if there is one.
+fn end_of(slot: Slot) -> Bound<Vec<u8>> {
+    let mut end = prefix(slot).to_vec();
+    while end.last() == Some(&0xff) {
+        end.pop();
+    }
+    match end.last_mut() {
+        Some(last) => *last += 1,
+        None => return Bound::Unbounded,
+    }
+    Bound::Excluded(end)
+}
+
 /// The key of a record in the tree.
 pub(crate) fn stored_key(slot: Slot, key: &[u8]) -> Vec<u8> {
     [&prefix(slot), key].concat()
@@ -64,71 +77,47 @@ pub(crate) fn split_stored_key(stored: &[u8]) -> Result<(Slot, &[u8]), StorageEr
     Ok((Slot { segment, acquired: u64::from_be_bytes(*acquired) }, key))
 }
 
-/// What is known of a record without its value.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Known {
-    pub(super) head: Head,
-    /// Where the value is, if it is in the journal.
-    pub(super) pointer: Option<ValuePointer>,
-}
-
-impl Known {
-    pub(super) fn of(parts: &Parts<'_>) -> Result<Self, StorageError> {
-        Ok(Known { head: parts.head(), pointer: parts.apart.map(ValuePointer::parse).transpose()? })
-    }
-}
-
-/// A cache of what is known of records, by stored key. It never differs from the tree, but has only a part of it.
-pub(super) type Heads = HeadCache<Vec<u8>, Known, HeadWeight>;
-
-#[derive(Clone)]
-pub(super) struct HeadWeight;
-
-impl Weighter<Vec<u8>, Known> for HeadWeight {
-    fn weight(&self, stored_key: &Vec<u8>, _: &Known) -> u64 {
-        stored_key.len() as u64 + HEAD_BYTES
-    }
-}
-
-/// A cache that takes at most this many bytes.
-pub(super) fn heads(bytes: u64) -> Heads {
-    HeadCache::with_weighter((bytes / HEAD_BYTES) as usize, bytes, HeadWeight)
-}
-
-/// A change of one key.
-pub(super) struct KeyChange<R> {
-    /// The token of the key.
-    pub(super) token: Token,
-    /// The record that it replaces.
-    pub(super) before: Option<Known>,
-    /// The new record, encoded with its value. Empty if the key is removed.
-    pub(super) record: R,
-}
-
 /// What only the writer changes whose turn it is.
 pub(super) struct Writer {
-    pub(super) heads: Heads,
-    /// The files of the journal.
-    pub(super) files: BTreeMap<u32, Usage>,
     /// The files of the journal that the collector could not read to the end.
     pub(super) damaged: BTreeSet<u32>,
     /// The newest stamp of all records so far.
     pub(super) newest: Stamp,
     /// The number of the last batch.
     pub(super) batches: u64,
-    /// The size of the active memtable.
-    pub(super) memtable_bytes: u64,
     /// The end of the journal in the last checkpoint.
     pub(super) sealed: Position,
+}
+
+/// A key and its encoded record.
+pub(super) type Keyed = (Bytes, Slice);
+
+/// All that is not in the tree yet.
+#[derive(Default)]
+struct Recent {
+    active: Memtable,
+    /// The memtables that wait for their flush, the oldest first.
+    sealed: VecDeque<(Arc<Memtable>, Checkpoint)>,
+    counts: Counts,
+}
+
+impl Recent {
+    /// The newest first.
+    fn memtables(&self) -> impl Iterator<Item = &Memtable> {
+        once(&self.active).chain(self.sealed.iter().rev().map(|(memtable, _)| &**memtable))
+    }
+
+    /// The record of a key; empty if the key was removed.
+    fn get(&self, slot: Slot, key: &[u8]) -> Option<&[u8]> {
+        self.memtables().find_map(|memtable| memtable.table(slot)?.get(key))
+    }
 }
 
 /// See the module's documentation.
 pub(super) struct Records {
     pub(super) tree: AnyTree,
     seqno: SequenceNumberCounter,
-    stats: Mutex<HashMap<Slot, SlotStats>>,
-    /// The size of all memtables.
-    unflushed: AtomicU64,
+    recent: RwLock<Recent>,
     folder: PathBuf,
 }
 
@@ -146,155 +135,185 @@ impl Records {
             .open()
             .map_err(|error| failed("opening", folder, error))?;
         seqno.fetch_max(tree.get_highest_persisted_seqno().map_or(0, |seqno| seqno + 1));
-        let (stats, unflushed) = (Mutex::default(), AtomicU64::new(0));
-        let records = Records { tree, seqno, stats, unflushed, folder: folder.to_owned() };
-        let writer = records.resume()?;
-        Ok((records, writer))
+        let records = Records { tree, seqno, recent: RwLock::default(), folder: folder.to_owned() };
+        let Checkpoint { batches, end, newest, counts } = records.last_checkpoint()?;
+        *records.counts_mut() = counts;
+        Ok((records, Writer { damaged: BTreeSet::new(), newest, batches, sealed: end }))
     }
 
-    fn resume(&self) -> Result<Writer, StorageError> {
-        let start = Checkpoint {
-            batches: 0,
-            end: Position::START,
-            newest: 0,
-            files: BTreeMap::new(),
-            stats: HashMap::new(),
-        };
-        let checkpoint = match self.read(&checkpoint::KEY)? {
-            None => start,
-            Some(found) => match <[u8; 8]>::try_from(&*found) {
-                // Data format 1 only has the number of the last batch.
-                Ok(batches) => {
-                    let (stats, newest) = self.count()?;
-                    Checkpoint { batches: u64::from_be_bytes(batches), newest, stats, ..start }
-                }
-                Err(_) => Checkpoint::parse(&found)?,
-            },
-        };
-        let Checkpoint { batches, end, newest, files, stats } = checkpoint;
-        *self.stats() = stats;
-        Ok(Writer {
-            heads: heads(HEADS_BYTES),
-            files,
-            damaged: BTreeSet::new(),
-            newest,
-            batches,
-            memtable_bytes: 0,
-            sealed: end,
-        })
-    }
-
-    /// Computes the stats of every slot, and the newest stamp.
-    fn count(&self) -> Result<(HashMap<Slot, SlotStats>, Stamp), StorageError> {
-        let (mut stats, mut newest): (HashMap<Slot, SlotStats>, Stamp) = Default::default();
+    fn last_checkpoint(&self) -> Result<Checkpoint, StorageError> {
+        let mut start = Checkpoint { batches: 0, end: Position::START, newest: 0, counts: Counts::default() };
+        let Some(found) = self.in_tree(&checkpoint::KEY)? else { return Ok(start) };
+        let Ok(batches) = <[u8; 8]>::try_from(&*found) else { return Checkpoint::parse(&found) };
+        // Data format 1 only has the number of the last batch.
+        start.batches = u64::from_be_bytes(batches);
         for record in self.tree.range([0; SLOT_BYTES].as_slice().., NEWEST, None) {
-            let (stored, record) = lsm_tree::Guard::into_inner(record).map_err(|error| self.failed(error))?;
-            let (slot, key) = split_stored_key(&stored)?;
-            let head = codec::parse(&record)?.head();
-            stats.entry(slot).or_default().add(Token::of(key), key, head);
-            newest = newest.max(head.newest_stamp());
+            let (stored, record) = record.into_inner().map_err(|error| self.failed(error))?;
+            let ((slot, key), known) = (split_stored_key(&stored)?, Known::of(&record)?);
+            start.counts.replace(slot, Token::of(key), key, None, Some(known));
+            start.newest = start.newest.max(known.head.newest_stamp());
         }
-        Ok((stats, newest))
+        Ok(start)
     }
 
-    pub(super) fn failed(&self, error: lsm_tree::Error) -> StorageError {
+    fn failed(&self, error: lsm_tree::Error) -> StorageError {
         failed("reading", &self.folder, error)
     }
 
-    pub(super) fn stats(&self) -> MutexGuard<'_, HashMap<Slot, SlotStats>> {
-        // The stats match the records, so no subtraction underflows, and no panic leaves a change half done.
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn counts(&self) -> MappedRwLockReadGuard<'_, Counts> {
+        RwLockReadGuard::map(self.recent.read(), |recent| &recent.counts)
     }
 
-    /// Reads a stored record.
-    pub(super) fn read(&self, stored_key: &[u8]) -> Result<Option<Slice>, StorageError> {
+    pub(super) fn counts_mut(&self) -> MappedRwLockWriteGuard<'_, Counts> {
+        RwLockWriteGuard::map(self.recent.write(), |recent| &mut recent.counts)
+    }
+
+    fn in_tree(&self, stored_key: &[u8]) -> Result<Option<Slice>, StorageError> {
         self.tree.get(stored_key, NEWEST).map_err(|error| self.failed(error))
     }
 
+    /// Finds the encoded record of a key, and gives it to `parse`, which must not block.
+    pub(super) fn read<T>(
+        &self,
+        slot: Slot,
+        key: &[u8],
+        parse: impl FnOnce(&[u8]) -> Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        if let Some(record) = self.recent.read().get(slot, key) {
+            return (!record.is_empty()).then(|| parse(record)).transpose();
+        }
+        self.in_tree(&stored_key(slot, key))?.map(|record| parse(&record)).transpose()
+    }
+
     /// What is known of a record.
-    pub(super) fn known(&self, stored_key: &[u8]) -> Result<Option<Known>, StorageError> {
-        self.read(stored_key)?.map(|stored| Known::of(&codec::parse(&stored)?)).transpose()
+    pub(super) fn known(&self, slot: Slot, key: &[u8]) -> Result<Option<Known>, StorageError> {
+        self.read(slot, key, Known::of)
     }
 
-    /// The sequence number of the next batch in the tree.
-    pub(super) fn next_seqno(&self) -> SeqNo {
-        self.seqno.next()
+    /// The first records of a slot in key order: as many as have a `size` of `most` together, but at least one.
+    pub(super) fn page(
+        &self,
+        slot: Slot,
+        from: Bound<&[u8]>,
+        most: usize,
+        size: impl Fn(&[u8], &[u8]) -> usize,
+    ) -> Result<Vec<Keyed>, StorageError> {
+        // These overfill the page by themselves, unless they are all. So it ends before the first one that is missing.
+        let (mut copied, mut total) = (Vec::new(), 0_usize);
+        let recent = self.recent.read();
+        let tables = recent.memtables().filter_map(|memtable| memtable.table(slot));
+        let mut tables: Vec<_> = tables.map(|table| table.sorted(from).peekable()).collect();
+        while total <= most
+            && let Some((key, record)) =
+                tables.iter_mut().filter_map(|it| it.peek().copied()).min_by_key(|it| it.0)
+        {
+            // Of equal keys, the first was chosen, which is the newest.
+            tables.iter_mut().for_each(|table| _ = table.next_if(|(other, _)| *other == key));
+            total = total.saturating_add(if record.is_empty() { 0 } else { size(key, record) });
+            copied.push((Bytes::copy_from_slice(key), Slice::from(record)));
+        }
+        drop(tables);
+        drop(recent);
+
+        let start = match from {
+            Bound::Unbounded => Bound::Included(prefix(slot).to_vec()),
+            from => from.map(|key| stored_key(slot, key)),
+        };
+        let mut flushed = self.tree.range((start, end_of(slot)), NEWEST, None).map(|found| {
+            let (stored, record) = found.into_inner().map_err(|error| self.failed(error))?;
+            Ok::<_, StorageError>((Bytes::copy_from_slice(split_stored_key(&stored)?.1), record))
+        });
+        let (mut copied, mut old) = (copied.into_iter().peekable(), None);
+        let (mut page, mut left) = (Vec::new(), most);
+        loop {
+            if old.is_none() {
+                old = flushed.next().transpose()?;
+            }
+            let new = copied.next_if(|new| old.as_ref().is_none_or(|old: &Keyed| new.0 <= old.0));
+            let not_later = old.take_if(|old| new.as_ref().is_none_or(|new| new.0 == old.0));
+            let Some((key, record)) = new.or(not_later) else { return Ok(page) };
+            if record.is_empty() {
+                continue;
+            }
+            let size = size(&key, &record);
+            if size > left && !page.is_empty() {
+                return Ok(page);
+            }
+            left = left.saturating_sub(size);
+            page.push((key, record));
+        }
     }
 
-    /// Puts a change into the tree that is in the journal already. `end` is where its record ends there.
+    /// Puts a change into the active memtable that is in the journal already. `before` is the record that it replaces.
     pub(super) fn apply(
         &self,
         writer: &mut Writer,
-        stored_key: &[u8],
-        change: &KeyChange<impl AsRef<[u8]>>,
-        end: Position,
-        seqno: SeqNo,
+        Found { key: stored_key, record, end }: Found<'_>,
+        token: Token,
+        before: Option<Known>,
     ) -> Result<(), StorageError> {
         let (slot, key) = split_stored_key(stored_key)?;
-        let KeyChange { token, before, .. } = *change;
-        let record = change.record.as_ref();
-        let (after, (added, memtable_bytes)) = if record.is_empty() {
-            (None, self.tree.remove(stored_key, seqno))
-        } else {
+        let (mut after, mut without_value) = (None, None);
+        if !record.is_empty() {
             let parts = codec::parse(record)?;
-            let large = parts.value.filter(|value| value.len() >= LARGE);
-            let pointer = large.map(|value| (value, ValuePointer::new(stored_key, record, value, end)));
-            let added = match pointer {
-                Some((value, pointer)) => {
-                    let record = codec::without_value(record, value, &pointer.to_bytes());
-                    self.tree.insert(stored_key, record, seqno)
-                }
-                None => self.tree.insert(stored_key, record, seqno),
-            };
-            (Some(Known { head: parts.head(), pointer: pointer.map(|(_, pointer)| pointer) }), added)
-        };
-        writer.memtable_bytes = memtable_bytes;
-        self.unflushed.fetch_add(added, Ordering::Relaxed);
-        if let Some(pointer) = before.and_then(|before| before.pointer)
-            && let Some(file) = writer.files.get_mut(&pointer.position.file)
-        {
-            file.live = file.live.saturating_sub(pointer.change_bytes.into());
+            let pointer = parts.value.filter(|value| value.len() >= LARGE).map(|value| {
+                let pointer = ValuePointer::new(stored_key, record, value, end);
+                without_value = Some(codec::without_value(record, value, &pointer.to_bytes()));
+                pointer
+            });
+            writer.newest = writer.newest.max(parts.head().newest_stamp());
+            after = Some(Known { head: parts.head(), pointer });
         }
-        if let Some(pointer) = after.and_then(|after| after.pointer) {
-            writer.files.entry(pointer.position.file).or_default().live += u64::from(pointer.change_bytes);
-        }
-        let mut all = self.stats();
-        let stats = all.entry(slot).or_default();
-        before.into_iter().for_each(|before| stats.remove(token, key, before.head));
-        after.into_iter().for_each(|after| stats.add(token, key, after.head));
-        if stats.records == 0 {
-            all.remove(&slot);
-        }
-        match after {
-            Some(after) => {
-                writer.newest = writer.newest.max(after.head.newest_stamp());
-                writer.heads.insert(stored_key.to_owned(), after);
-            }
-            None => _ = writer.heads.remove(stored_key),
-        }
+        let mut recent = self.recent.write();
+        recent.active.put(slot, key, without_value.as_deref().unwrap_or(record));
+        recent.counts.replace(slot, token, key, before, after);
         Ok(())
     }
 
-    /// Puts a checkpoint into the active memtable. `end` is the end of the journal.
-    pub(super) fn put_checkpoint(&self, writer: &Writer, end: Position) {
-        let Writer { batches, newest, ref files, .. } = *writer;
-        let (files, stats) = (files.clone(), self.stats().clone());
-        let checkpoint = Checkpoint { batches, end, newest, files, stats };
-        let (added, _) = self.tree.insert(checkpoint::KEY, checkpoint.encode(), self.next_seqno());
-        self.unflushed.fetch_add(added, Ordering::Relaxed);
+    /// Whether the active memtable has reached this size.
+    pub(super) fn is_full(&self, most_bytes: u64) -> bool {
+        self.recent.read().active.is_full(most_bytes)
     }
 
-    /// The size of all memtables.
+    /// Seals the active memtable with a checkpoint. `end` is the end of the journal.
+    pub(super) fn seal(&self, writer: &mut Writer, end: Position) {
+        let mut recent = self.recent.write();
+        let counts = recent.counts.clone();
+        let checkpoint = Checkpoint { batches: writer.batches, end, newest: writer.newest, counts };
+        let memtable = Arc::new(std::mem::take(&mut recent.active));
+        recent.sealed.push_back((memtable, checkpoint));
+        writer.sealed = end;
+    }
+
+    /// The number of sealed memtables.
+    pub(super) fn sealed(&self) -> usize {
+        self.recent.read().sealed.len()
+    }
+
+    /// The size of all memtables, with their checkpoints.
     pub(super) fn unflushed_bytes(&self) -> u64 {
-        self.unflushed.load(Ordering::Relaxed)
+        let recent = self.recent.read();
+        let checkpoints = recent.sealed.iter().map(|(_, checkpoint)| checkpoint.counts.checkpoint_bytes());
+        recent.memtables().map(Memtable::bytes).chain(checkpoints).sum()
     }
 
-    /// Writes all sealed memtables into tables.
-    pub(super) fn flush(&self) -> Result<(), StorageError> {
-        let flushed = self.tree.flush(&self.tree.get_flush_lock(), NEWEST);
-        let flushed = flushed.map_err(|error| failed("flushing", &self.folder, error))?;
-        self.unflushed.fetch_sub(flushed.unwrap_or_default(), Ordering::Relaxed);
-        Ok(())
+    /// Writes the oldest sealed memtable into the tree, if there is one. Returns where the journal ends in its
+    /// checkpoint. Only one thread may call this.
+    pub(super) fn flush(&self) -> Result<Option<Position>, StorageError> {
+        let Some((memtable, checkpoint)) = self.recent.read().sealed.front().cloned() else {
+            return Ok(None);
+        };
+        let seqno = self.seqno.next();
+        let first =
+            InternalValue::from_components(checkpoint::KEY, checkpoint.encode(), seqno, ValueType::Value);
+        let failed = |error| failed("flushing", &self.folder, error);
+        let written = self.tree.flush_to_tables(once(first).chain(memtable.sorted(seqno)).map(Ok));
+        if let Some((tables, _)) = written.map_err(failed)? {
+            self.tree.register_tables(&tables, None, None, &[], NEWEST).map_err(failed)?;
+        }
+        // `memtable` is the last reference, so the records are freed after the lock is released.
+        self.recent.write().sealed.pop_front();
+        Ok(Some(checkpoint.end))
     }
 }
 

@@ -1,6 +1,5 @@
 //! The disk engine against the conformance suite, a restart and damaged folders.
 
-use super::records::{HEAD_BYTES, SLOT_BYTES, heads};
 use super::*;
 use crate::core::record::Version;
 use crate::storage::engine::Sender;
@@ -40,8 +39,7 @@ fn until(what: &str, mut happened: impl FnMut() -> bool) {
 /// Writes everything into tables.
 fn flush(engine: &DiskEngine) {
     engine.data.seal(&mut engine.data.turn().unwrap()).unwrap();
-    let sealed = || engine.data.records.tree.sealed_memtable_count();
-    until("the flush", || sealed() == 0);
+    until("the flush", || engine.data.records.sealed() == 0);
 }
 
 /// Random bytes, which can't be compressed.
@@ -511,61 +509,80 @@ fn a_large_slot_is_dropped_batch_by_batch() {
     let (engine, _folder) = fresh();
     let writes: Vec<_> = (0..2 * DROP_BATCH + 1).map(|i| entry(1, format!("{i}"), 1, Some("v"))).collect();
     engine.merge(&writes).unwrap();
-    assert!(engine.drop_some(slot(1), Bound::Included(prefix(slot(1)).to_vec())).unwrap().is_some());
+    assert!(engine.drop_some(slot(1), Bound::Unbounded).unwrap().is_some());
     assert_eq!(engine.stats(slot(1)).records as usize, DROP_BATCH + 1);
     assert_eq!(engine.stats(slot(1)), counted(&engine, slot(1)));
     engine.drop_slot(slot(1)).unwrap();
     assert_eq!(engine.slots(), []);
 }
 
-#[test]
-fn heads_kept_in_memory_never_change_an_outcome() {
-    let (all_fit, _folder) = fresh();
-    let (few_fit, _other) = fresh();
-    few_fit.data.writer.lock().heads = heads(6 * (HEAD_BYTES + SLOT_BYTES as u64 + 1));
-    let oracle = MemoryEngine::new();
-    let write = (0..2u64, "[a-h]", 0..6u64, proptest::option::of("[ab]{0,3}"));
-    // An empty batch means that the slot is dropped.
-    let batches = proptest::collection::vec(proptest::collection::vec(write, 0..8), 1..30);
-    let mut runner = TestRunner::new(Config { cases: 64, failure_persistence: None, ..Config::default() });
-    let outcome = runner.run(&batches, |batches| {
-        for batch in batches {
-            let entries: Vec<_> = batch
-                .iter()
-                .map(|(which, key, hlc, value)| entry(*which, key, *hlc, value.as_deref()))
-                .collect();
-            let merged = oracle.merge(&entries).unwrap();
-            if entries.is_empty() {
-                oracle.drop_slot(slot(0)).unwrap();
-            }
-            let dead = |entry: &Entry| Dead {
-                slot: entry.slot,
-                token: entry.token,
-                key: entry.key.clone(),
-                version: entry.record.version,
-            };
-            // Some of these versions exist, and some were replaced by newer ones.
-            let dead: Vec<Dead> = entries.iter().step_by(3).map(dead).collect();
-            oracle.forget(&dead).unwrap();
-            for engine in [&all_fit, &few_fit] {
-                prop_assert_eq!(&engine.merge(&entries).unwrap(), &merged);
-                if entries.is_empty() {
-                    engine.drop_slot(slot(0)).unwrap();
-                }
-                engine.forget(&dead).unwrap();
-                prop_assert_eq!(engine.slots(), oracle.slots());
-            }
-        }
-        Ok(())
-    });
-    outcome.unwrap();
-    // Fills the caches again, whatever the last case removed from them.
-    let more: Vec<_> = (b'a'..=b'h').map(|key| entry(1, [key], 9, None)).collect();
-    for engine in [&all_fit, &few_fit] {
-        engine.merge(&more).unwrap();
+/// Opens an engine without its threads. So the test decides when a memtable is flushed.
+fn without_threads(folder: &Path) -> DiskEngine {
+    let open::Opened { data, synced, .. } = open::open(folder, false, Some(0)).unwrap();
+    let data = Arc::new(data);
+    let newest_at_open = data.writer.lock().newest;
+    DiskEngine { workers: Workers::none(&data), data, newest_at_open, synced, garbage: AtomicBool::new(true) }
+}
+
+/// A random write or lock. Most have a stamp near `now`, so that some win and some lose.
+fn some_entry(rng: &mut StdRng, now: u64) -> Entry {
+    let hlc = now - rng.random_range(0..6);
+    let mut entry = entry(rng.random_range(0..2), [rng.random_range(0..24_u8)], hlc, None);
+    let lock = Version { hlc: hlc + rng.random_range(0..8), node: 1 };
+    match rng.random_range(0..8) {
+        0 | 1 => {}
+        2 => entry.record = Record::lock(lock),
+        3 => (entry.record, entry.sender) = (entry.record.with_lock(Some(lock)), Sender::Owner),
+        _ => entry.record.value = Some(noise(hlc, [1, 50, 1024][rng.random_range(0..3)])),
     }
-    let kept = |engine: &DiskEngine| engine.data.writer.lock().heads.len();
-    assert!(kept(&all_fit) > kept(&few_fit) && kept(&few_fit) > 0, "{} {}", kept(&all_fit), kept(&few_fit));
+    entry
+}
+
+#[test]
+fn no_result_depends_on_whether_records_are_active_sealed_or_flushed() {
+    for seed in 0..12 {
+        let (mut rng, folder) = (StdRng::seed_from_u64(seed), tempfile::tempdir().unwrap());
+        let (mut engine, oracle) = (without_threads(folder.path()), MemoryEngine::new());
+        for now in 10..130 {
+            let entries: Vec<_> = (0..rng.random_range(1..6)).map(|_| some_entry(&mut rng, now)).collect();
+            assert_eq!(engine.merge(&entries).unwrap(), oracle.merge(&entries).unwrap(), "{seed} {now}");
+            let Entry { slot, token, key, .. } = some_entry(&mut rng, now);
+            let records = &engine.data.records;
+            match rng.random_range(0..40) {
+                0 => [&engine as &dyn Engine, &oracle].iter().for_each(|it| it.drop_slot(slot).unwrap()),
+                1 => {
+                    drop(engine);
+                    engine = without_threads(folder.path());
+                }
+                2 | 3 => assert_eq!(engine.slots(), oracle.slots(), "{seed} {now}"),
+                4..8 if records.sealed() < 2 && records.tree.l0_run_count() < 6 => {
+                    engine.data.seal(&mut engine.data.turn().unwrap()).unwrap();
+                }
+                4..10 => _ = records.flush().unwrap(),
+                10..20 => {
+                    let version =
+                        oracle.head(slot, &key).unwrap().map_or(Version::ABSENT, |head| head.version);
+                    let dead = [Dead { slot, token, key: key.clone(), version }];
+                    [&engine as &dyn Engine, &oracle].iter().for_each(|it| it.forget(&dead).unwrap());
+                }
+                _ => {}
+            }
+            assert_eq!(engine.get(slot, &key).unwrap(), oracle.get(slot, &key).unwrap(), "{seed} {now}");
+            let page_bytes = rng.random_range(0..2000);
+            assert_eq!(all(&engine, slot, page_bytes), all(&oracle, slot, page_bytes), "{seed} {now}");
+        }
+        assert_eq!(engine.slots(), oracle.slots(), "{seed}");
+    }
+}
+
+#[test]
+fn writes_of_one_key_are_flushed_too_so_that_a_start_repeats_few() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = without_threads(folder.path());
+    for hlc in 1..100 {
+        engine.merge(&[large(1, hlc, 900)]).unwrap();
+    }
+    assert_eq!(engine.data.records.sealed(), 1);
 }
 
 #[test]

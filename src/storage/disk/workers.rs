@@ -47,6 +47,12 @@ impl Workers {
         Ok(workers)
     }
 
+    /// No threads, for a test that does their steps itself.
+    #[cfg(test)]
+    pub(super) fn none(data: &Arc<Data>) -> Self {
+        Workers { data: data.clone(), threads: Mutex::default() }
+    }
+
     fn threads(&self) -> std::sync::MutexGuard<'_, Vec<JoinHandle<Result<(), StorageError>>>> {
         self.threads.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -81,15 +87,10 @@ fn work(data: &Data, step: Step) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Flushes the sealed memtables.
+/// Flushes a sealed memtable.
 fn flush(data: &Data) -> Result<bool, StorageError> {
-    if data.records.tree.sealed_memtable_count() == 0 {
-        return Ok(false);
-    }
-    // Read first: the flush contains at least this checkpoint.
-    let sealed = data.writer.lock().sealed.file;
-    data.records.flush()?;
-    data.flushed.store(sealed, Ordering::Release);
+    let Some(end) = data.records.flush()? else { return Ok(false) };
+    data.flushed.store(end.file, Ordering::Release);
     // The collector may now delete files of the journal.
     data.wake();
     Ok(true)

@@ -36,6 +36,7 @@ mod error;
 pub mod gated;
 pub mod memory;
 pub mod simulated;
+pub mod table;
 
 pub use error::{Batches, StorageError};
 

@@ -356,6 +356,8 @@ impl<E: Engine> Replica<E> {
             };
             handled[at] = match merged {
                 Merged::Equal if planted(Mutant::EqualAnsweredUnsynced) => Handled::Now(answer),
+                // This merge has just noted the key.
+                Merged::Newer if self.waits_for_syncs() => Handled::AfterSync(answer),
                 _ => self.once_durable(entry.token, answer),
             };
         }
@@ -393,11 +395,12 @@ impl<E: Engine> Replica<E> {
         merged
     }
 
+    fn waits_for_syncs(&self) -> bool {
+        self.engine.needs_sync() && !planted(Mutant::UnsyncedReported)
+    }
+
     fn once_durable(&self, key: Token, answer: Answer) -> Handled {
-        if !self.engine.needs_sync() || planted(Mutant::UnsyncedReported) {
-            return Handled::Now(answer);
-        }
-        match self.unsynced().notes.contains_key(&key) {
+        match self.waits_for_syncs() && self.unsynced().notes.contains_key(&key) {
             true => Handled::AfterSync(answer),
             false => Handled::Now(answer),
         }

@@ -144,6 +144,13 @@ pub struct Head {
     pub value_bytes: Option<usize>,
 }
 
+impl From<&Record> for Head {
+    fn from(record: &Record) -> Self {
+        let Record { version, promised, ref value, .. } = *record;
+        Head { version, promised, value_bytes: value.as_ref().map(Bytes::len) }
+    }
+}
+
 impl Head {
     /// The newer stamp of the record and its lock.
     pub fn newest_stamp(&self) -> Stamp {

@@ -1,184 +1,96 @@
 //! The memory engine: keeps records only in memory, so they are lost when the process ends.
 //!
 //! It is for caches, for tests, and for rings that rely on their replicas instead of disks. It is built to hold many
-//! records. Each record is a single allocation with its key, version, flags and value side by side, in the codec's
-//! encoding. Each slot has a B-tree of them. A key of 16 bytes with a value of 100 takes about 170 bytes, so a million
-//! of them take far less than 300 MB.
+//! records. Each slot is a [`Table`] that is never flushed. A key of 16 bytes with a value of 100 takes about 200
+//! bytes there.
 //!
 //! Values are copied when they are written and when they are read. Keeping the caller's `Bytes` would avoid the first
 //! copy. But a `Bytes` is a part of the network buffer in which it arrived, so a value of 100 bytes would keep the
 //! whole buffer in memory, perhaps for years.
 //!
-//! Each slot has its own lock, so that requests for different segments don't wait for each other. The outer lock is
-//! held only to find or create a slot. A write that races with `drop_slot` may go to a table that is already removed.
-//! The result is the same as if it had come just before the drop.
+//! The slots are divided among several locks, so that requests for different segments seldom wait for each other.
 //!
-//! The engine counts the memory of its records, with the overhead of the allocator and the trees
+//! The engine counts the memory of its records, with the overhead of the allocator and the tables
 //! ([`MemoryEngine::used`]). So a node can refuse writes in time.
 //!
 //! Left out on purpose: eviction. A full store that forgets acknowledged writes would be a different product.
 
 use crate::record::Record;
 use crate::record::clock::Stamp;
+use crate::replica::engine::table::Table;
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, check, decide};
 use crate::replica::engine::{StorageError, codec};
 use crate::ring::token::{Slot, Token};
 use bytes::Bytes;
-use std::borrow::Borrow;
-use std::cmp::Ordering;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// A key and its encoded record in one allocation: the key's length, the key, the record. Cells are ordered by key
-/// alone.
-pub(super) struct Cell(Box<[u8]>);
+/// The number of locks. Many more than a node has threads, and few enough that an empty engine is cheap.
+const SHARDS: usize = 128;
 
-impl Cell {
-    /// Creates a cell. The entry must have been checked, so that the key's length fits two bytes.
-    pub(super) fn new(key: &[u8], record: &Record) -> Self {
-        let mut bytes = Vec::with_capacity(2 + key.len() + codec::encoded_len(record));
-        bytes.extend_from_slice(&(key.len() as u16).to_be_bytes());
-        bytes.extend_from_slice(key);
-        codec::encode(record, &mut bytes);
-        Cell(bytes.into_boxed_slice())
-    }
-
-    /// Where the record begins: after the key and the two bytes with its length.
-    fn record_at(&self) -> usize {
-        2 + usize::from(u16::from_be_bytes([self.0[0], self.0[1]]))
-    }
-
-    /// The key.
-    pub(super) fn key(&self) -> &[u8] {
-        &self.0[2..self.record_at()]
-    }
-
-    fn encoded(&self) -> &[u8] {
-        &self.0[self.record_at()..]
-    }
-
-    /// The parsed record.
-    pub(super) fn parts(&self) -> Result<codec::Parts<'_>, StorageError> {
-        codec::parse(self.encoded())
-    }
-}
-
-impl Borrow<[u8]> for Cell {
-    fn borrow(&self) -> &[u8] {
-        self.key()
-    }
-}
-
-impl Ord for Cell {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.key().cmp(other.key())
-    }
-}
-
-impl PartialOrd for Cell {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Cell {
-    fn eq(&self, other: &Self) -> bool {
-        self.key() == other.key()
-    }
-}
-
-impl Eq for Cell {}
-
-/// The memory of a cell in addition to its bytes: its place in a tree whose nodes are half full. They are half full if
-/// keys are inserted in order.
-const PLACE_BYTES: u64 = 40;
-
-/// The memory of a cell. The allocator rounds sizes up to a multiple of 16 bytes, or to one of four sizes between two
-/// powers of two, whichever is more. In measurements, a process grows by up to a tenth more than this.
-fn footprint(cell: &Cell) -> u64 {
-    let len = cell.0.len() as u64;
-    let step = (len.next_power_of_two() / 8).max(16);
-    len.next_multiple_of(step) + PLACE_BYTES
-}
-
-/// The records of one slot, with their stats.
+/// All records of one slot, with their stats.
 #[derive(Default)]
-pub(super) struct Table {
-    cells: BTreeSet<Cell>,
-    stats: SlotStats,
-    /// The memory of its cells.
-    used: u64,
-    /// The memory of all cells of the engine.
-    used_by_all: Arc<AtomicU64>,
+pub(super) struct SlotRecords<S> {
+    table: Table<S>,
+    pub(super) stats: SlotStats,
 }
 
-impl Drop for Table {
-    fn drop(&mut self) {
-        self.used_by_all.fetch_sub(self.used, Relaxed);
-    }
-}
-
-impl Table {
-    fn counted_in(used_by_all: Arc<AtomicU64>) -> Self {
-        let mut table = Table::default();
-        table.used_by_all = used_by_all;
-        table
+impl<S: BuildHasher> SlotRecords<S> {
+    /// The encoded record of a key.
+    pub(super) fn encoded(&self, key: &[u8]) -> Option<&[u8]> {
+        self.table.get(key).filter(|record| !record.is_empty())
     }
 
     /// The parsed record of a key.
     pub(super) fn parts(&self, key: &[u8]) -> Result<Option<codec::Parts<'_>>, StorageError> {
-        self.cells.get(key).map(Cell::parts).transpose()
+        self.encoded(key).map(codec::parse).transpose()
     }
 
     /// The newest stamp of all records.
     pub(super) fn newest(&self) -> Stamp {
-        let heads = self.cells.iter().filter_map(|cell| Some(cell.parts().ok()?.head()));
-        heads.map(|head| head.newest_stamp()).max().unwrap_or_default()
+        let records = self.table.sorted(Bound::Unbounded).filter_map(|(_, record)| codec::parse(record).ok());
+        records.map(|parts| parts.head().newest_stamp()).max().unwrap_or_default()
     }
 
-    /// Stores an entry if it wins. Also returns the cell that it replaced.
-    pub(super) fn merge(&mut self, entry: &Entry) -> Result<(Merged, Option<Cell>), StorageError> {
-        let (merged, record) = decide(self.parts(&entry.key)?.as_ref(), entry)?;
-        let replaced = match record {
-            Some(record) => self.put(entry.token, Cell::new(&entry.key, &record))?,
-            None => None,
-        };
-        Ok((merged, replaced))
-    }
-
-    /// Inserts a cell, even if the old one would win, and returns the old one.
-    pub(super) fn put(&mut self, token: Token, cell: Cell) -> Result<Option<Cell>, StorageError> {
-        self.stats.add(token, cell.key(), cell.parts()?.head());
-        self.used += footprint(&cell);
-        self.used_by_all.fetch_add(footprint(&cell), Relaxed);
-        let old = self.cells.replace(cell);
-        self.subtract_from_stats(token, old.as_ref())?;
-        Ok(old)
-    }
-
-    /// Removes a key, and returns its cell.
-    pub(super) fn take(&mut self, token: Token, key: &[u8]) -> Result<Option<Cell>, StorageError> {
-        let old = self.cells.take(key);
-        self.subtract_from_stats(token, old.as_ref())?;
-        Ok(old)
-    }
-
-    /// Subtracts a cell that is no longer in the table.
-    fn subtract_from_stats(&mut self, token: Token, old: Option<&Cell>) -> Result<(), StorageError> {
-        if let Some(old) = old {
-            self.stats.remove(token, old.key(), old.parts()?.head());
-            self.used -= footprint(old);
-            self.used_by_all.fetch_sub(footprint(old), Relaxed);
+    /// Stores an entry if it wins.
+    pub(super) fn merge(&mut self, entry: &Entry) -> Result<Merged, StorageError> {
+        let place = self.table.place(&entry.key);
+        let stored = place.record().filter(|record| !record.is_empty()).map(codec::parse).transpose()?;
+        let (merged, record) = decide(stored.as_ref(), entry)?;
+        if let Some(record) = record {
+            stored.into_iter().for_each(|old| self.stats.remove(entry.token, &entry.key, old.head()));
+            self.stats.add(entry.token, &entry.key, (&*record).into());
+            place.write(codec::encoded_len(&record), |cell| codec::encode(&record, cell));
         }
+        Ok(merged)
+    }
+
+    /// Stores an encoded record, even if the old one would win. `None` removes the key.
+    pub(super) fn put(
+        &mut self,
+        token: Token,
+        key: &[u8],
+        record: Option<&[u8]>,
+    ) -> Result<(), StorageError> {
+        let new = record.map(codec::parse).transpose()?;
+        let old = self.parts(key)?.map(|old| old.head());
+        old.into_iter().for_each(|old| self.stats.remove(token, key, old));
+        new.into_iter().for_each(|new| self.stats.add(token, key, new.head()));
+        self.table.place(key).put(record.unwrap_or_default());
+        self.table.purge();
         Ok(())
     }
 
-    /// Removes a record if it still has this version.
-    pub(super) fn forget(&mut self, dead: &Dead) -> Result<Option<Cell>, StorageError> {
+    /// Removes a record if it still has this version. Returns whether it had.
+    pub(super) fn forget(&mut self, dead: &Dead) -> Result<bool, StorageError> {
         let there = self.parts(&dead.key)?.is_some_and(|parts| dead.is(parts.head()));
-        if there { self.take(dead.token, &dead.key) } else { Ok(None) }
+        if there {
+            self.put(dead.token, &dead.key, None)?;
+        }
+        Ok(there)
     }
 
     /// See [`Engine::scan`] and [`Engine::outline`].
@@ -190,30 +102,33 @@ impl Table {
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
         let mut found = Vec::new();
         let mut left = max_bytes;
-        for cell in self.cells.range::<[u8], _>((from, Bound::Unbounded)) {
-            let size = codec::paged_len(cell.key(), cell.encoded());
+        for (key, record) in self.table.sorted(from).filter(|(_, record)| !record.is_empty()) {
+            let size = codec::paged_len(key, record);
             if size > left && !found.is_empty() {
                 break;
             }
             left = left.saturating_sub(size);
-            let parts = cell.parts()?;
+            let parts = codec::parse(record)?;
             let parts = if with_values || parts.value.is_none() { parts } else { parts.with_value(&[]) };
-            found.push((Bytes::copy_from_slice(cell.key()), parts.to_record()?));
+            found.push((Bytes::copy_from_slice(key), parts.to_record()?));
         }
         Ok(found)
     }
-
-    /// The stats of all records.
-    pub(super) fn stats(&self) -> SlotStats {
-        self.stats.clone()
-    }
 }
 
+/// The slots under one lock. None of them is empty. Their hashers have the secret of the standard library's maps.
+type Shard = BTreeMap<Slot, Box<SlotRecords<RandomState>>>;
+
 /// An engine that keeps all records in memory.
-#[derive(Default)]
 pub struct MemoryEngine {
-    slots: RwLock<HashMap<Slot, Arc<RwLock<Table>>>>,
-    used: Arc<AtomicU64>,
+    shards: Box<[RwLock<Shard>; SHARDS]>,
+    used: AtomicU64,
+}
+
+impl Default for MemoryEngine {
+    fn default() -> Self {
+        MemoryEngine { shards: Box::new(std::array::from_fn(|_| RwLock::default())), used: AtomicU64::new(0) }
+    }
 }
 
 impl MemoryEngine {
@@ -227,40 +142,53 @@ impl MemoryEngine {
         self.used.load(Relaxed)
     }
 
-    fn table(&self, slot: Slot) -> Option<Arc<RwLock<Table>>> {
-        read(&self.slots).get(&slot).cloned()
+    fn shard(&self, slot: Slot) -> &RwLock<Shard> {
+        &self.shards[slot.segment.index() % SHARDS]
     }
 
-    fn table_or_new(&self, slot: Slot) -> Arc<RwLock<Table>> {
-        let new = || Arc::new(RwLock::new(Table::counted_in(self.used.clone())));
-        self.table(slot).unwrap_or_else(|| write(&self.slots).entry(slot).or_insert_with(new).clone())
+    /// Reads a slot, unless it is empty.
+    fn look<T>(&self, slot: Slot, look: impl FnOnce(&SlotRecords<RandomState>) -> T) -> Option<T> {
+        read(self.shard(slot)).get(&slot).map(|records| look(records))
+    }
+
+    /// Changes a slot, and counts its memory.
+    fn change<T>(&self, slot: Slot, change: impl FnOnce(&mut SlotRecords<RandomState>) -> T) -> T {
+        let mut shard = write(self.shard(slot));
+        let records = shard.entry(slot).or_default();
+        let before = records.table.bytes();
+        let changed = change(records);
+        let mut after = records.table.bytes();
+        if records.stats.records == 0 {
+            shard.remove(&slot);
+            after = 0;
+        }
+        if after != before {
+            // The sum wraps around, so this subtracts, too.
+            self.used.fetch_add(after.wrapping_sub(before), Relaxed);
+        }
+        changed
     }
 }
 
 impl Engine for MemoryEngine {
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
-        let Some(table) = self.table(slot) else { return Ok(None) };
-        let table = read(&table);
-        table.parts(key)?.map(codec::Parts::to_record).transpose()
+        self.look(slot, |records| records.parts(key)?.map(codec::Parts::to_record).transpose())
+            .unwrap_or(Ok(None))
     }
 
     fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError> {
-        let Some(table) = self.table(slot) else { return Ok(None) };
-        let table = read(&table);
-        Ok(table.parts(key)?.map(|parts| parts.head()))
+        self.look(slot, |records| Ok(records.parts(key)?.map(|parts| parts.head()))).unwrap_or(Ok(None))
     }
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
         check(entries)?;
         let mut merged = Vec::with_capacity(entries.len());
         // Locks one slot at a time, for all consecutive entries of that slot. Two locks at once could deadlock with a
-        // batch that takes them in the opposite order. Most batches have few slots.
+        // batch that takes them in the opposite order.
         for run in entries.chunk_by(|a, b| a.slot == b.slot) {
-            let table = self.table_or_new(run[0].slot);
-            let mut table = write(&table);
-            for entry in run {
-                merged.push(table.merge(entry)?.0);
-            }
+            self.change(run[0].slot, |records| {
+                run.iter().try_for_each(|entry| records.merge(entry).map(|outcome| merged.push(outcome)))
+            })?;
         }
         Ok(merged)
     }
@@ -275,7 +203,7 @@ impl Engine for MemoryEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        self.table(slot).map_or(Ok(Vec::new()), |table| read(&table).scan(from, max_bytes, true))
+        self.look(slot, |records| records.scan(from, max_bytes, true)).unwrap_or(Ok(Vec::new()))
     }
 
     fn outline(
@@ -284,36 +212,30 @@ impl Engine for MemoryEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        self.table(slot).map_or(Ok(Vec::new()), |table| read(&table).scan(from, max_bytes, false))
+        self.look(slot, |records| records.scan(from, max_bytes, false)).unwrap_or(Ok(Vec::new()))
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {
-        let table = write(&self.slots).remove(&slot);
         // Freeing many records takes a while, so it happens after the lock is released.
-        drop(table);
+        drop(self.change(slot, std::mem::take));
         Ok(())
     }
 
     fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
-        for dead in dead {
-            if let Some(table) = self.table(dead.slot) {
-                write(&table).forget(dead)?;
-            }
-        }
-        Ok(())
+        dead.iter().try_for_each(|dead| self.change(dead.slot, |records| records.forget(dead)).map(drop))
     }
 
     fn slots(&self) -> Vec<(Slot, SlotStats)> {
-        let tables: Vec<_> = read(&self.slots).iter().map(|(slot, table)| (*slot, table.clone())).collect();
-        let mut slots: Vec<_> =
-            tables.into_iter().map(|(slot, table)| (slot, read(&table).stats())).collect();
-        slots.retain(|(_, stats)| stats.records > 0);
+        let mut slots = Vec::new();
+        for shard in &*self.shards {
+            slots.extend(read(shard).iter().map(|(slot, records)| (*slot, records.stats.clone())));
+        }
         slots.sort_unstable_by_key(|(slot, _)| *slot);
         slots
     }
 
     fn stats(&self, slot: Slot) -> SlotStats {
-        self.table(slot).map_or_else(SlotStats::default, |table| read(&table).stats())
+        self.look(slot, |records| records.stats.clone()).unwrap_or_default()
     }
 
     fn newest_at_open(&self) -> Stamp {

@@ -14,7 +14,7 @@
 //! - An operation is a `merge` that stored something, or a `drop_slot` or `forget` that removed something. It is kept
 //!   or lost as a whole.
 //! - After a crash, everything is synced.
-//! - All maps are ordered, so that no result depends on a hash seed.
+//! - No result depends on a hash seed.
 //!
 //! Left out on purpose: failing writes, because a process ends when its engine fails to write. To others, that is a
 //! crash which keeps some operations. Nor does a crash interrupt a drop: the caller repeats drops at the next start, as
@@ -22,14 +22,18 @@
 
 use crate::record::Record;
 use crate::record::clock::Stamp;
-use crate::replica::engine::memory::{Cell, Table};
+use crate::replica::engine::memory::SlotRecords;
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, check};
 use crate::replica::engine::{StorageError, codec};
 use crate::ring::token::{Slot, Token};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The simulator chooses the keys itself, so their hashes need no secret.
+type Table = SlotRecords<BuildHasherDefault<DefaultHasher>>;
 
 /// How to undo one operation.
 enum Undo {
@@ -44,7 +48,7 @@ struct Replaced {
     slot: Slot,
     token: Token,
     key: Bytes,
-    old: Option<Cell>,
+    old: Option<Vec<u8>>,
 }
 
 #[derive(Default)]
@@ -59,11 +63,8 @@ impl State {
             Undo::Restore(replaced) => {
                 for Replaced { slot, token, key, old } in replaced.into_iter().rev() {
                     let table = self.slots.entry(slot).or_default();
-                    match old {
-                        Some(cell) => table.put(token, cell)?,
-                        None => table.take(token, &key)?,
-                    };
-                    if table.stats().records == 0 {
+                    table.put(token, &key, old.as_deref())?;
+                    if table.stats.records == 0 {
                         self.slots.remove(&slot);
                     }
                 }
@@ -136,7 +137,9 @@ impl Engine for SimulatedEngine {
         let mut merged = Vec::with_capacity(entries.len());
         let mut undo = Vec::new();
         for entry in entries {
-            let (outcome, old) = state.slots.entry(entry.slot).or_default().merge(entry)?;
+            let table = state.slots.entry(entry.slot).or_default();
+            let old = table.encoded(&entry.key).map(<[u8]>::to_vec);
+            let outcome = table.merge(entry)?;
             if outcome == Merged::Newer {
                 // The key is copied, like the value, so that the caller's buffer can be freed.
                 let key = Bytes::copy_from_slice(&entry.key);
@@ -178,11 +181,12 @@ impl Engine for SimulatedEngine {
         for dead in dead {
             let slot = dead.slot;
             let Some(table) = state.slots.get_mut(&slot) else { continue };
-            let old = table.forget(dead)?;
-            if table.stats().records == 0 {
+            let old = table.encoded(&dead.key).map(<[u8]>::to_vec);
+            let removed = table.forget(dead)?;
+            if table.stats.records == 0 {
                 state.slots.remove(&slot);
             }
-            if old.is_some() {
+            if removed {
                 let key = Bytes::copy_from_slice(&dead.key);
                 undo.push(Replaced { slot, token: dead.token, key, old });
             }
@@ -194,11 +198,11 @@ impl Engine for SimulatedEngine {
     }
 
     fn slots(&self) -> Vec<(Slot, SlotStats)> {
-        self.state().slots.iter().map(|(slot, table)| (*slot, table.stats())).collect()
+        self.state().slots.iter().map(|(slot, table)| (*slot, table.stats.clone())).collect()
     }
 
     fn stats(&self, slot: Slot) -> SlotStats {
-        self.state().slots.get(&slot).map_or_else(SlotStats::default, Table::stats)
+        self.state().slots.get(&slot).map_or_else(SlotStats::default, |table| table.stats.clone())
     }
 
     fn newest_at_open(&self) -> Stamp {
