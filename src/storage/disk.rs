@@ -31,8 +31,8 @@
 //! # Costs
 //!
 //! - Opening reads the last checkpoint and up to four files of the journal, however much data there is.
-//! - Merging first reads the stored record, but never its value. For a new key, a Bloom filter mostly answers this. Keys
-//!   that were written lately are in a memtable, and nothing is read unless versions tie.
+//! - Merging needs the stored record, but its value only if versions tie. Keys that were written lately are in a
+//!   memtable. A write that is newer than all in the tree defers the read, see `disk/records.rs`.
 //! - Deleting is a write, too. The collector frees the space of large values. That of small ones is free when a
 //!   compaction merges the tombstone with the old record, which may be some levels below. So when space is short,
 //!   `reclaim` rewrites the whole tree, if it fits into the free space.
@@ -69,6 +69,7 @@ mod workers;
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
 use crate::core::record::clock::Stamp;
+use crate::core::replica::digest::Parts;
 use crate::core::ring::token::{Slot, Token};
 use crate::storage::engine::codec;
 use crate::storage::engine::{Dead, Engine, Entry, Merged, SlotStats, check, decide, decide_by_head};
@@ -78,7 +79,7 @@ use counts::Known;
 use data::{Data, KeyChange};
 use journal::ValuePointer;
 use lsm_tree::AbstractTree;
-use records::{Keyed, NEWEST};
+use records::{Before, Keyed, NEWEST};
 pub(crate) use records::{split_stored_key, stored_key};
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet, hash_map};
@@ -264,7 +265,7 @@ impl DiskEngine {
         let page = self.data.records.page(slot, from, DROP_BATCH, |_, _| 1)?;
         let mut changes = Vec::with_capacity(page.len());
         for (key, record) in &page {
-            let before = Some(Known::of(record)?);
+            let before = Before::Read(Some(Known::of(record)?));
             changes.push(KeyChange { slot, token: Token::of(key), key, before, record: None });
         }
         self.commit(&mut writer, &changes)?;
@@ -285,6 +286,8 @@ impl Engine for DiskEngine {
         check(entries)?;
         let mut writer = self.data.turn()?;
         let existing = self.existing(entries)?;
+        // An empty tree costs nothing to read.
+        let in_tree = Some(writer.newest_sealed).filter(|newest| *newest > 0);
         let mut merged = Vec::with_capacity(entries.len());
         let mut changes = Vec::<KeyChange<'_>>::with_capacity(entries.len());
         // Where the change of each key is.
@@ -296,10 +299,15 @@ impl Engine for DiskEngine {
                 hash_map::Entry::Occupied(at) => {
                     (changes[*at.get()].before, changes[*at.get()].record.as_deref())
                 }
-                _ if existing.as_ref().is_some_and(|existing| !existing.contains(key)) => (None, None),
-                _ => (self.data.records.known(slot, key)?, None),
+                _ if existing.as_ref().is_some_and(|existing| !existing.contains(key)) => {
+                    (Before::Read(None), None)
+                }
+                _ if in_tree.is_some_and(|newest| entry.wins_over_all(newest)) => {
+                    (self.data.records.before_winner(slot, key)?, None)
+                }
+                _ => (Before::Read(self.data.records.known(slot, key)?), None),
             };
-            let head = changed.map(codec::Head::from).or(before.map(|before| before.head));
+            let head = changed.map(codec::Head::from).or(before.known().map(|before| before.head));
             let (outcome, record) = match head.map(|head| decide_by_head(head, entry)) {
                 None => decide(None, entry)?,
                 Some(Some(decided)) => decided,
@@ -388,20 +396,31 @@ impl Engine for DiskEngine {
         for one @ &Dead { slot, token, ref key, .. } in dead {
             let before = self.data.records.known(slot, key)?;
             if before.is_some_and(|before| one.is(before.head)) && removed.insert((slot, key)) {
-                changes.push(KeyChange { slot, token, key, before, record: None });
+                changes.push(KeyChange { slot, token, key, before: Before::Read(before), record: None });
             }
         }
         self.commit(&mut writer, &changes)
     }
 
     fn slots(&self) -> Vec<(Slot, SlotStats)> {
+        let exact = self.estimates().into_iter().map(|(slot, _)| (slot, self.stats(slot)));
+        exact.filter(|(_, stats)| stats.records > 0).collect()
+    }
+
+    fn estimates(&self) -> Vec<(Slot, SlotStats)> {
         let mut slots: Vec<_> = self.data.records.counts().stats.clone().into_iter().collect();
         slots.sort_unstable_by_key(|(slot, _)| *slot);
         slots
     }
 
     fn stats(&self, slot: Slot) -> SlotStats {
-        self.data.records.counts().stats.get(&slot).cloned().unwrap_or_default()
+        // If a read fails, it stays deferred. The flusher then repeats it, and reports the error.
+        let estimate = |_| self.data.records.counts().stats.get(&slot).cloned().unwrap_or_default();
+        self.data.records.settle(slot).unwrap_or_else(estimate)
+    }
+
+    fn digests(&self, slot: Slot) -> Result<Parts, StorageError> {
+        Ok(self.data.records.settle(slot)?.parts)
     }
 
     fn newest_at_open(&self) -> Stamp {

@@ -19,7 +19,7 @@ use thrifty::replica::Replica;
 use thrifty::storage::StorageError;
 use thrifty::storage::data_dir::DataDir;
 use thrifty::storage::disk::DiskEngine;
-use thrifty::storage::engine::{Engine, Entry, Sender};
+use thrifty::storage::engine::{Engine, Entry, Sender, SlotStats};
 use thrifty::store::commit::committer::{AnyEngine, Asked, Committer};
 use thrifty::store::commit::free_space::SpaceGuard;
 use tokio::sync::watch;
@@ -42,8 +42,11 @@ fn slot(segment: u16) -> Slot {
 
 fn everything(engine: &DiskEngine) -> Result<Records, StorageError> {
     let mut all = Records::new();
-    for (slot, _) in engine.slots() {
+    for (slot, stats) in engine.slots() {
         let found = engine.scan(slot, Bound::Unbounded, usize::MAX)?;
+        let mut counted = SlotStats::default();
+        found.iter().for_each(|(key, record)| counted.add(Token::of(key), key, record.into()));
+        assert_eq!(stats, counted, "the stats of {slot:?} are not those of its records");
         all.extend(found.into_iter().map(|(key, record)| ((slot, key), record)));
     }
     Ok(all)
@@ -53,7 +56,8 @@ fn everything(engine: &DiskEngine) -> Result<Records, StorageError> {
 fn some_entries(rng: &mut StdRng, clock: &mut u64, large: bool) -> Vec<Entry> {
     let many = rng.random_range(1..6);
     let entry = |_| {
-        let key = Bytes::from(vec![rng.random_range(0..KEYS)]);
+        // Large values stay in the journal, so long keys have to fill the memtables.
+        let key = Bytes::from(vec![rng.random_range(0..KEYS); if large { 400 } else { 1 }]);
         *clock += 1;
         let version = Version { hlc: *clock, node: 1 };
         let len = match rng.random_range(0..10) {

@@ -7,7 +7,7 @@
 use super::counts::Known;
 use super::data::{Data, KeyChange};
 use super::journal::{Position, Usage};
-use super::records::split_stored_key;
+use super::records::{Before, split_stored_key};
 use crate::core::record::Record;
 use crate::core::ring::token::Token;
 use crate::storage::StorageError;
@@ -59,6 +59,8 @@ pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
         }
     }
     write_again(data, &batch)?;
+    // Otherwise values that were replaced lately would still count as needed.
+    data.records.settle_all()?;
     let mut writer = data.writer.lock();
     let left = data.records.counts().files.get(&file).map_or(0, |usage| usage.live);
     if left > 0 {
@@ -83,7 +85,7 @@ fn write_again(data: &Data, batch: &[Found]) -> Result<(), StorageError> {
     let mut turn = data.turn()?;
     let mut changes = Vec::new();
     for (stored_key, record, end) in batch {
-        if let before @ Some(_) = current(data, stored_key, *end)? {
+        if let before @ Before::Read(Some(_)) = Before::Read(current(data, stored_key, *end)?) {
             let (slot, key) = split_stored_key(stored_key)?;
             changes.push(KeyChange {
                 slot,

@@ -1,8 +1,7 @@
 //! The data of a running engine, which its threads share.
 
-use super::counts::Known;
 use super::journal::{self, Frame, Journal};
-use super::records::{Records, Writer};
+use super::records::{Before, Records, Writer};
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
 use crate::core::ring::token::{Slot, Token};
@@ -70,8 +69,7 @@ pub(super) struct KeyChange<'a> {
     pub(super) slot: Slot,
     pub(super) token: Token,
     pub(super) key: &'a [u8],
-    /// The record that it replaces.
-    pub(super) before: Option<Known>,
+    pub(super) before: Before,
     /// The new record; `None` removes the key.
     pub(super) record: Option<Cow<'a, Record>>,
 }

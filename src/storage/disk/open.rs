@@ -2,7 +2,7 @@
 
 use super::data::{Data, Sizes};
 use super::journal::{self, Frames, Journal, Position, Unsynced};
-use super::records::{Records, Writer, split_stored_key};
+use super::records::{Before, Records, Writer, split_stored_key};
 use super::synced::Synced;
 use super::{JOURNAL, TREE, folder, upgrade};
 use crate::core::mutants::{Mutant, planted};
@@ -88,7 +88,7 @@ fn replay(
             for change in changes {
                 let change = change?;
                 let (slot, key) = split_stored_key(change.key)?;
-                records.apply(writer, change, Token::of(key), records.known(slot, key)?)?;
+                records.apply(writer, change, Token::of(key), Before::Read(records.known(slot, key)?))?;
             }
             // Only a frame moves the end, because the last file may have been prepared and not used yet.
             if number > synced {

@@ -5,6 +5,17 @@
 //!
 //! A flush adds the records to the tree before it drops their memtable. So readers look at the memtables first, and
 //! then at the tree. Nobody waits for the disk while the memtables are locked.
+//!
+//! # Deferred reads
+//!
+//! A write whose stamp is above all stamps in the tree wins over whatever is there. So the old record is not read, and
+//! the counts have both records for a while. *Settling* a slot reads these old records in key order, which is cheaper,
+//! and subtracts them. These rules keep the counts exact where that matters:
+//!
+//! - A read is deferred only if no memtable has the key. So the old record stays in the tree until the flush of the
+//!   new one.
+//! - A flush settles first, and settling also corrects the checkpoints that wait. So those on the disk are exact.
+//! - Digests are settled before they are compared, and the collector settles before it calls a file damaged.
 
 use super::checkpoint::{self, Checkpoint};
 use super::counts::{Counts, Known};
@@ -13,13 +24,14 @@ use super::memtable::Memtable;
 use crate::core::record::clock::Stamp;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::StorageError;
-use crate::storage::engine::codec;
+use crate::storage::engine::{SlotStats, codec};
 use bytes::Bytes;
 use lsm_tree::config::PartitioningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SeqNo, SequenceNumberCounter};
 use lsm_tree::{InternalValue, Slice, ValueType};
-use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::collections::{BTreeSet, VecDeque};
+use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, Mutex};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::iter::once;
 use std::ops::Bound;
@@ -83,6 +95,8 @@ pub(super) struct Writer {
     pub(super) damaged: BTreeSet<u32>,
     /// The newest stamp of all records so far.
     pub(super) newest: Stamp,
+    /// The newest stamp in the last checkpoint. No record or lock outside of the active memtable has a higher one.
+    pub(super) newest_sealed: Stamp,
     /// The number of the last batch.
     pub(super) batches: u64,
     /// The end of the journal in the last checkpoint.
@@ -92,6 +106,32 @@ pub(super) struct Writer {
 /// A key and its encoded record.
 pub(super) type Keyed = (Bytes, Slice);
 
+/// The record that a change replaces.
+#[derive(Clone, Copy)]
+pub(super) enum Before {
+    /// It was read; `None` if there is none.
+    Read(Option<Known>),
+    /// It is in the tree, if there is one, and its read is deferred.
+    Deferred,
+}
+
+impl Before {
+    pub(super) fn known(self) -> Option<Known> {
+        match self {
+            Before::Read(known) => known,
+            Before::Deferred => None,
+        }
+    }
+}
+
+/// A key whose record in the tree is still counted, although it was replaced.
+struct Deferred {
+    key: Box<[u8]>,
+    token: Token,
+    /// The batch that replaced it.
+    batch: u64,
+}
+
 /// All that is not in the tree yet.
 #[derive(Default)]
 struct Recent {
@@ -99,6 +139,10 @@ struct Recent {
     /// The memtables that wait for their flush, the oldest first.
     sealed: VecDeque<(Arc<Memtable>, Checkpoint)>,
     counts: Counts,
+    /// At most one for each key in the memtables. A slot stays listed while it is being settled.
+    deferred: BTreeMap<Slot, Vec<Deferred>>,
+    /// The number of reads that were deferred since somebody last asked.
+    deferred_lately: usize,
 }
 
 impl Recent {
@@ -118,6 +162,8 @@ pub(super) struct Records {
     pub(super) tree: AnyTree,
     seqno: SequenceNumberCounter,
     recent: RwLock<Recent>,
+    /// Locked while a slot is being settled.
+    settling: Mutex<()>,
     folder: PathBuf,
 }
 
@@ -135,10 +181,14 @@ impl Records {
             .open()
             .map_err(|error| failed("opening", folder, error))?;
         seqno.fetch_max(tree.get_highest_persisted_seqno().map_or(0, |seqno| seqno + 1));
-        let records = Records { tree, seqno, recent: RwLock::default(), folder: folder.to_owned() };
+        let (recent, settling) = Default::default();
+        let records = Records { tree, seqno, recent, settling, folder: folder.to_owned() };
         let Checkpoint { batches, end, newest, counts } = records.last_checkpoint()?;
         *records.counts_mut() = counts;
-        Ok((records, Writer { damaged: BTreeSet::new(), newest, batches, sealed: end }))
+        Ok((
+            records,
+            Writer { damaged: BTreeSet::new(), newest, newest_sealed: newest, batches, sealed: end },
+        ))
     }
 
     fn last_checkpoint(&self) -> Result<Checkpoint, StorageError> {
@@ -188,6 +238,63 @@ impl Records {
     /// What is known of a record.
     pub(super) fn known(&self, slot: Slot, key: &[u8]) -> Result<Option<Known>, StorageError> {
         self.read(slot, key, Known::of)
+    }
+
+    /// The record that a write replaces which wins over all in the tree. Only the memtables are read.
+    pub(super) fn before_winner(&self, slot: Slot, key: &[u8]) -> Result<Before, StorageError> {
+        Ok(match self.recent.read().get(slot, key) {
+            None => Before::Deferred,
+            Some([]) => Before::Read(None),
+            Some(record) => Before::Read(Some(Known::of(record)?)),
+        })
+    }
+
+    /// Does the deferred reads of a slot. Returns its exact stats at a moment during the call.
+    pub(super) fn settle(&self, slot: Slot) -> Result<SlotStats, StorageError> {
+        let stats = |recent: &Recent| recent.counts.stats.get(&slot).cloned().unwrap_or_default();
+        let recent = self.recent.read();
+        if !recent.deferred.contains_key(&slot) {
+            return Ok(stats(&recent));
+        }
+        drop(recent);
+        let _one_at_a_time = self.settling.lock();
+        let mut recent = self.recent.write();
+        let mut exact = stats(&recent);
+        let mut deferred = recent.deferred.get_mut(&slot).map(std::mem::take).unwrap_or_default();
+        drop(recent);
+
+        deferred.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        let read = |one: &Deferred| {
+            self.in_tree(&stored_key(slot, &one.key))?.map(|old| Known::of(&old)).transpose()
+        };
+        let found: Result<Vec<Option<Known>>, _> = deferred.iter().map(read).collect();
+
+        let recent = &mut *self.recent.write();
+        let found = found.inspect_err(|_| recent.deferred.entry(slot).or_default().append(&mut deferred))?;
+        for (Deferred { key, token, batch }, old) in deferred.into_iter().zip(found) {
+            let Some(old) = old else { continue };
+            exact.remove(token, &key, old.head);
+            let later =
+                recent.sealed.iter_mut().map(|(_, checkpoint)| checkpoint).filter(|it| it.batches >= batch);
+            for counts in later.map(|checkpoint| &mut checkpoint.counts).chain([&mut recent.counts]) {
+                counts.replace(slot, token, &key, Some(old), None);
+            }
+        }
+        if recent.deferred.get(&slot).is_some_and(Vec::is_empty) {
+            recent.deferred.remove(&slot);
+        }
+        Ok(exact)
+    }
+
+    /// Does all reads that were deferred before the call.
+    pub(super) fn settle_all(&self) -> Result<(), StorageError> {
+        let slots: Vec<Slot> = self.recent.read().deferred.keys().copied().collect();
+        slots.into_iter().try_for_each(|slot| self.settle(slot).map(drop))
+    }
+
+    /// The number of reads that were deferred since the last call.
+    pub(super) fn deferred_lately(&self) -> usize {
+        std::mem::take(&mut self.recent.write().deferred_lately)
     }
 
     /// The first records of a slot in key order: as many as have a `size` of `most` together, but at least one.
@@ -244,13 +351,13 @@ impl Records {
         }
     }
 
-    /// Puts a change into the active memtable that is in the journal already. `before` is the record that it replaces.
+    /// Puts a change into the active memtable that is in the journal already.
     pub(super) fn apply(
         &self,
         writer: &mut Writer,
         Found { key: stored_key, record, end }: Found<'_>,
         token: Token,
-        before: Option<Known>,
+        before: Before,
     ) -> Result<(), StorageError> {
         let (slot, key) = split_stored_key(stored_key)?;
         let (mut after, mut without_value) = (None, None);
@@ -266,7 +373,15 @@ impl Records {
         }
         let mut recent = self.recent.write();
         recent.active.put(slot, key, without_value.as_deref().unwrap_or(record));
-        recent.counts.replace(slot, token, key, before, after);
+        recent.counts.replace(slot, token, key, before.known(), after);
+        if let Before::Deferred = before {
+            recent.deferred.entry(slot).or_default().push(Deferred {
+                key: key.into(),
+                token,
+                batch: writer.batches,
+            });
+            recent.deferred_lately += 1;
+        }
         Ok(())
     }
 
@@ -282,7 +397,7 @@ impl Records {
         let checkpoint = Checkpoint { batches: writer.batches, end, newest: writer.newest, counts };
         let memtable = Arc::new(std::mem::take(&mut recent.active));
         recent.sealed.push_back((memtable, checkpoint));
-        writer.sealed = end;
+        (writer.sealed, writer.newest_sealed) = (end, writer.newest);
     }
 
     /// The number of sealed memtables.
@@ -300,9 +415,11 @@ impl Records {
     /// Writes the oldest sealed memtable into the tree, if there is one. Returns where the journal ends in its
     /// checkpoint. Only one thread may call this.
     pub(super) fn flush(&self) -> Result<Option<Position>, StorageError> {
-        let Some((memtable, checkpoint)) = self.recent.read().sealed.front().cloned() else {
+        if self.sealed() == 0 {
             return Ok(None);
-        };
+        }
+        self.settle_all()?;
+        let (memtable, checkpoint) = self.recent.read().sealed[0].clone();
         let seqno = self.seqno.next();
         let first =
             InternalValue::from_components(checkpoint::KEY, checkpoint.encode(), seqno, ValueType::Value);

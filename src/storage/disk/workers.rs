@@ -22,6 +22,10 @@ const TABLES_PER_COMPACTION: u64 = 13;
 /// How often a thread looks for something to do without being woken.
 const LOOK: Duration = Duration::from_millis(100);
 
+/// If fewer reads were deferred since the last look, they are done now, so that the counts follow the writes closely.
+/// At a higher rate, the next flush comes within seconds.
+const MANY_DEFERRED: usize = 1000;
+
 /// Does some work. Returns whether there may be more to do.
 type Step = fn(&Data) -> Result<bool, StorageError>;
 
@@ -87,9 +91,14 @@ fn work(data: &Data, step: Step) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Flushes a sealed memtable.
+/// Flushes a sealed memtable, or settles the counts.
 fn flush(data: &Data) -> Result<bool, StorageError> {
-    let Some(end) = data.records.flush()? else { return Ok(false) };
+    let Some(end) = data.records.flush()? else {
+        if data.records.deferred_lately() < MANY_DEFERRED {
+            data.records.settle_all()?;
+        }
+        return Ok(false);
+    };
     data.flushed.store(end.file, Ordering::Release);
     // The collector may now delete files of the journal.
     data.wake();

@@ -77,6 +77,11 @@ impl Entry {
         fits("a content type", record.content_type.len(), MAX_CONTENT_TYPE_BYTES)
     }
 
+    /// Whether the entry is stored as it is, whatever the key holds, if no record or lock has a stamp above `newest`.
+    pub fn wins_over_all(&self, newest: Stamp) -> bool {
+        self.record.version.hlc > newest && self.prepares().is_none()
+    }
+
     /// The version for which a coordinator only locks the key.
     pub fn prepares(&self) -> Option<Version> {
         self.record.promised.filter(|_| self.sender == Sender::Coordinator)
@@ -212,11 +217,21 @@ pub trait Engine: Send + Sync + 'static {
     /// durable after [`sync`](Engine::sync). On an error, nothing is removed.
     fn forget(&self, dead: &[Dead]) -> Result<(), StorageError>;
 
-    /// All slots that are not empty, in order.
+    /// All slots that are not empty, in order. May wait for the disk.
     fn slots(&self) -> Vec<(Slot, SlotStats)>;
 
-    /// The stats of one slot; all zero if it is empty.
+    /// Like [`slots`](Engine::slots), but never waits for the disk. Records that were replaced lately may still count.
+    fn estimates(&self) -> Vec<(Slot, SlotStats)> {
+        self.slots()
+    }
+
+    /// The stats of one slot; all zero if it is empty. May wait for the disk.
     fn stats(&self, slot: Slot) -> SlotStats;
+
+    /// The digests in a slot's [`stats`](Engine::stats), for a comparison. Fails if they can't be made exact.
+    fn digests(&self, slot: Slot) -> Result<Parts, StorageError> {
+        Ok(self.stats(slot).parts)
+    }
 
     /// The newest stamp of all records when the engine was opened. The node's clock continues above it, even if the
     /// clock's own mark was lost.
@@ -303,8 +318,16 @@ impl Engine for Arc<dyn Engine> {
         (**self).slots()
     }
 
+    fn estimates(&self) -> Vec<(Slot, SlotStats)> {
+        (**self).estimates()
+    }
+
     fn stats(&self, slot: Slot) -> SlotStats {
         (**self).stats(slot)
+    }
+
+    fn digests(&self, slot: Slot) -> Result<Parts, StorageError> {
+        (**self).digests(slot)
     }
 
     fn newest_at_open(&self) -> Stamp {

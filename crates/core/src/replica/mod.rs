@@ -278,7 +278,7 @@ impl<E: Engine> Replica<E> {
             _ if early => layout.settled().slots(self.me).into_iter().collect(),
             _ => return Vec::new(),
         };
-        let slots = self.engine.slots().into_iter().map(|(slot, _)| slot);
+        let slots = self.engine.estimates().into_iter().map(|(slot, _)| slot);
         slots.filter(|slot| slot.acquired <= layout.epoch && !keeps.contains(slot)).collect()
     }
 
@@ -432,14 +432,14 @@ impl<E: Engine> Replica<E> {
         layout.slot(self.me, segment).ok_or(Refusal::NotHeld(segment))
     }
 
-    /// The digest of a segment at this epoch.
+    /// The digest of a segment at this epoch. May wait for the disk.
     pub fn digest(&self, epoch: Epoch, segment: Segment) -> Result<Digest, Refusal> {
         self.parts(epoch, segment).map(|parts| parts.total())
     }
 
-    /// The digests of the segment's parts.
+    /// The digests of the segment's parts. May wait for the disk.
     pub fn parts(&self, epoch: Epoch, segment: Segment) -> Result<Parts, Refusal> {
-        self.read_at_one_layout(|layout| Ok(self.engine.stats(self.slot_at(layout, epoch, segment)?).parts))
+        self.read_at_one_layout(|layout| Ok(self.engine.digests(self.slot_at(layout, epoch, segment)?)?))
     }
 
     /// Compares a segment with what another owner holds. Returns the digests of its parts if it differs.
@@ -487,12 +487,12 @@ impl<E: Engine> Replica<E> {
         Ok(values.count() as u64)
     }
 
-    /// The totals of all segments that this node owns at its epoch.
+    /// The totals of all segments that this node owns at its epoch. They are [estimates](Engine::estimates).
     pub fn totals(&self) -> SlotStats {
         let layout = self.layout();
         let mut totals = SlotStats::default();
-        for slot in layout.slots(self.me) {
-            let stats = self.engine.stats(slot);
+        let owned: BTreeSet<Slot> = layout.slots(self.me).into_iter().collect();
+        for (_, stats) in self.engine.estimates().iter().filter(|(slot, _)| owned.contains(slot)) {
             totals.keys += stats.keys;
             totals.records += stats.records;
             totals.bytes += stats.bytes;
