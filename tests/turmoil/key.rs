@@ -6,11 +6,14 @@
 //! be a delete that is new enough, or one with an unknown outcome. At the end, the values alone are checked, see
 //! [`linear`].
 //!
+//! A condition that is not met is a read of the version that the error names. Replies of Redis name no versions, so
+//! only the check of the values covers them.
+//!
 //! Expiring values have their own keys, which are checked by versions only. A value expires after its time to live,
 //! which starts while the write runs. The wall clocks of all hosts are the real clock of this process, not simulated
 //! time: a simulated second takes some real milliseconds.
 
-use crate::linear::{self, Operation, Verdict, What};
+use crate::linear::{self, Operation, Value, Verdict, What};
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 use thrifty::client::Found;
@@ -29,11 +32,21 @@ pub(crate) struct Write {
     /// Unique among the writes of the key.
     pub(crate) number: u64,
     pub(crate) deletes: bool,
+    /// If it has a condition: the only value that it may replace.
+    pub(crate) expects: Option<Value>,
 }
 
 impl Write {
+    fn put(number: u64) -> Self {
+        Write { number, deletes: false, expects: None }
+    }
+
+    fn value(self) -> Value {
+        (!self.deletes).then_some(self.number)
+    }
+
     fn what(self) -> What {
-        What::Write((!self.deletes).then_some(self.number))
+        self.expects.map_or(What::Write(self.value()), |old| What::Update(old, self.value()))
     }
 }
 
@@ -45,6 +58,13 @@ pub(crate) struct Begun {
     wall_ms: u64,
 }
 
+impl Begun {
+    /// The same for a request that follows one whose reply had this version.
+    pub(crate) fn after(self, version: Option<Version>) -> Self {
+        Begun { floor: self.floor.max(version.unwrap_or(Version::ABSENT)), ..self }
+    }
+}
+
 /// See the module's documentation.
 #[derive(Default)]
 pub(crate) struct Key {
@@ -54,15 +74,19 @@ pub(crate) struct Key {
     floor: Version,
     /// The writes that were acknowledged or returned, by version.
     known: BTreeMap<Version, Write>,
+    /// The versions of these writes, by number.
+    versions: BTreeMap<u64, Version>,
     /// The numbers of refused writes, which had no effect.
     refused: Vec<u64>,
     /// When each write was sent, in milliseconds since 1970. The first one has number 1.
     sent: Vec<u64>,
-    /// How many deletes and expiring writes are running or have an unknown outcome. Each may explain a read that finds
+    /// How many deletes and expiring writes are running, or ended without a version. Each may explain a read that finds
     /// nothing.
     vague: u64,
     /// The finished operations, timed by the order of events.
     history: Vec<Operation>,
+    /// The versions that made conditions fail, and when these requests began and ended.
+    unmet: Vec<(Version, u64, u64)>,
     time: u64,
 }
 
@@ -79,6 +103,12 @@ impl Key {
         self.ttl
     }
 
+    /// The newest write whose version is known, if it is a put.
+    pub(crate) fn newest(&self) -> Option<(Version, u64)> {
+        let (version, write) = self.known.last_key_value()?;
+        Some((*version, write.value()?))
+    }
+
     fn time(&mut self) -> u64 {
         self.time += 1;
         self.time
@@ -90,7 +120,7 @@ impl Key {
 
     pub(crate) fn writes(&mut self, deletes: bool) -> (Write, Begun) {
         self.sent.push(wall_ms());
-        let write = Write { number: self.sent.len() as u64, deletes };
+        let write = Write { deletes, ..Write::put(self.sent.len() as u64) };
         self.vague += u64::from(self.hides(write));
         (write, self.begins())
     }
@@ -105,18 +135,27 @@ impl Key {
         self.history.push(Operation { begun: begun.time, ended, what });
     }
 
-    /// Records that a version was acknowledged or returned.
-    fn learn(&mut self, version: Version, write: Write, begun: Begun) -> Result<(), String> {
+    /// Records that a write has this version. No other write may have it, and the write no other one.
+    fn identify(&mut self, version: Version, write: Write) -> Result<(), String> {
+        let write = Write { expects: None, ..write };
         let known = *self.known.entry(version).or_insert(write);
-        self.floor = self.floor.max(version);
         if known != write || self.refused.contains(&write.number) || write.number > self.sent.len() as u64 {
             return Err(format!(
                 "{write:?} has {version:?}, which is known of {known:?}, and {:?} were refused",
                 self.refused
             ));
         }
+        match self.versions.insert(write.number, version) {
+            Some(other) if other != version => Err(format!("{write:?} has both {other:?} and {version:?}")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Records that a version was acknowledged or returned.
+    fn reached(&mut self, version: Version, begun: Begun) -> Result<(), String> {
+        self.floor = self.floor.max(version);
         if version < begun.floor {
-            return Err(format!("{write:?} at {version:?} was found, {:?} was known before", begun.floor));
+            return Err(format!("{version:?} was found, {:?} was known before", begun.floor));
         }
         Ok(())
     }
@@ -125,14 +164,29 @@ impl Key {
         &mut self,
         write: Write,
         begun: Begun,
-        version: Version,
+        version: Option<Version>,
     ) -> Result<(), String> {
-        self.vague -= u64::from(self.hides(write));
         self.ended(begun, write.what());
+        let Some(version) = version else { return Ok(()) };
+        self.vague -= u64::from(self.hides(write));
+        match write.expects.map(|old| old.and_then(|number| self.versions.get(&number))) {
+            Some(Some(replaced)) => self.reached(*replaced, begun)?,
+            Some(None) => drop(self.absent_since(begun)?),
+            None => {}
+        }
         if version == begun.floor {
             return Err(format!("{write:?} was given {version:?}, which was known before"));
         }
-        self.learn(version, write, begun)
+        self.identify(version, write)?;
+        self.reached(version, begun)
+    }
+
+    /// Records that a condition was not met, because the key had a value of this version, or none.
+    pub(crate) fn unmet(&mut self, current: Option<Version>, begun: Begun) -> Result<(), String> {
+        let Some(version) = current else { return self.nothing(begun) };
+        let ended = self.time();
+        self.unmet.push((version, begun.time, ended));
+        self.reached(version, begun)
     }
 
     pub(crate) fn unknown(&mut self, write: Write, begun: Begun) {
@@ -143,8 +197,8 @@ impl Key {
     pub(crate) fn refused(&mut self, write: Write) -> Result<(), String> {
         self.vague -= u64::from(self.hides(write));
         self.refused.push(write.number);
-        match self.known.iter().find(|(_, known)| known.number == write.number) {
-            Some((version, _)) => Err(format!("{write:?} was refused, and found before at {version:?}")),
+        match self.versions.get(&write.number) {
+            Some(version) => Err(format!("{write:?} was refused, and found before at {version:?}")),
             None => Ok(()),
         }
     }
@@ -161,7 +215,8 @@ impl Key {
         if end.is_some_and(|end| end <= begun.wall_ms) {
             return Err(format!("{number} was found at {}, it ended at {end:?}", begun.wall_ms));
         }
-        self.learn(found.version, Write { number, deletes: false }, begun)
+        self.identify(found.version, Write::put(number))?;
+        self.reached(found.version, begun)
     }
 
     /// The earliest time at which the value of this write may expire, in milliseconds since 1970.
@@ -170,22 +225,48 @@ impl Key {
         Some(sent + self.ttl?.as_ms())
     }
 
+    /// Records that a read found this value, and no version.
+    pub(crate) fn read(&mut self, value: Value, begun: Begun) -> Result<(), String> {
+        let Some(number) = value else { return self.nothing(begun) };
+        self.ended(begun, What::Read(value));
+        self.versions.get(&number).copied().map_or(Ok(()), |version| self.reached(version, begun))
+    }
+
     /// Records that a read found nothing.
-    pub(crate) fn nothing(&mut self, begun: Begun) -> Result<(), String> {
+    fn nothing(&mut self, begun: Begun) -> Result<(), String> {
         self.ended(begun, What::Read(None));
+        self.floor = self.floor.max(self.absent_since(begun)?);
+        Ok(())
+    }
+
+    /// The lowest version that the key has reached, if it had no value at some time since then.
+    fn absent_since(&self, begun: Begun) -> Result<Version, String> {
         if begun.floor == Version::ABSENT || self.vague > 0 {
-            return Ok(());
+            return Ok(begun.floor);
         }
         let now = wall_ms();
         let absent = |(_, write): &(&Version, &Write)| {
             write.deletes || self.earliest_end(write.number).is_some_and(|end| end <= now)
         };
         // No delete has an unknown outcome, so the read found this one or a newer one.
-        let Some((version, _)) = self.known.range(begun.floor..).find(absent) else {
-            return Err(format!("nothing was found, {:?} was known before", begun.floor));
-        };
-        self.floor = self.floor.max(*version);
-        Ok(())
+        let first = self.known.range(begun.floor..).find(absent).map(|(version, _)| *version);
+        first.ok_or_else(|| format!("nothing was found, {:?} was known before", begun.floor))
+    }
+
+    /// Records that a watch has reported the value of this number.
+    pub(crate) fn watched(&mut self, number: u64, version: Version) -> Result<(), String> {
+        self.identify(version, Write::put(number))
+    }
+
+    /// Checks that a watch has all that was known when it began. It has a value of this version, or none.
+    pub(crate) fn caught_up(&self, has: Option<Version>, begun: Begun) -> Result<(), String> {
+        match has {
+            Some(version) if version < begun.floor => {
+                Err(format!("the watch has caught up with {version:?}, {:?} was known before", begun.floor))
+            }
+            Some(_) => Ok(()),
+            None => self.absent_since(begun).map(drop).map_err(|why| format!("by the watch, {why}")),
+        }
     }
 
     /// Checks that some order of the operations explains all results.
@@ -193,10 +274,16 @@ impl Key {
         if self.ttl.is_some() {
             return Ok(());
         }
-        match linear::check(&self.history, MOST_STEPS) {
+        let read = |&(version, begun, ended): &(Version, u64, u64)| {
+            let what = What::Read(Some(self.known.get(&version)?.number));
+            Some(Operation { begun, ended: Some(ended), what })
+        };
+        let history: Vec<_> =
+            self.history.iter().copied().chain(self.unmet.iter().filter_map(read)).collect();
+        match linear::check(&history, MOST_STEPS) {
             Verdict::Linearizable => Ok(()),
-            Verdict::Not => Err(format!("no order explains {:?}", self.history)),
-            Verdict::Undecided => Err(format!("too long to find an order of {:?}", self.history)),
+            Verdict::Not => Err(format!("no order explains {history:?}")),
+            Verdict::Undecided => Err(format!("too long to find an order of {history:?}")),
         }
     }
 }
@@ -222,7 +309,7 @@ mod tests {
         let begun = key.begins();
         key.nothing(begun).unwrap();
         let (put, begun) = key.writes(false);
-        key.acknowledged(put, begun, at(1)).unwrap();
+        key.acknowledged(put, begun, Some(at(1))).unwrap();
         let begun = key.begins();
         assert!(key.nothing(begun).is_err());
 
@@ -230,7 +317,7 @@ mod tests {
         let (delete, begun) = key.writes(true);
         let meanwhile = key.begins();
         key.nothing(meanwhile).unwrap();
-        key.acknowledged(delete, begun, at(2)).unwrap();
+        key.acknowledged(delete, begun, Some(at(2))).unwrap();
         key.found(1, &found(at(1), None), early).unwrap();
         let late = key.begins();
         assert!(key.found(1, &found(at(1), None), late).is_err(), "it is deleted");
@@ -241,9 +328,9 @@ mod tests {
         let mut key = Key::new(None);
         let (put, begun) = key.writes(false);
         let read = key.begins();
-        key.acknowledged(put, begun, at(1)).unwrap();
+        key.acknowledged(put, begun, Some(at(1))).unwrap();
         let (delete, begun) = key.writes(true);
-        key.acknowledged(delete, begun, at(2)).unwrap();
+        key.acknowledged(delete, begun, Some(at(2))).unwrap();
         key.floor = at(1);
         key.nothing(Begun { floor: at(1), ..read }).unwrap();
         assert_eq!(key.floor, at(2));
@@ -263,10 +350,41 @@ mod tests {
     }
 
     #[test]
+    fn only_one_of_two_writes_with_the_same_condition_may_succeed() {
+        let mut key = Key::new(None);
+        let ((first, begun), (second, also)) = (key.writes(false), key.writes(false));
+        key.acknowledged(Write { expects: Some(None), ..first }, begun, Some(at(1))).unwrap();
+        key.judge().unwrap();
+        key.acknowledged(Write { expects: Some(None), ..second }, also, None).unwrap();
+        assert!(key.judge().is_err());
+    }
+
+    #[test]
+    fn condition_must_not_fail_because_of_an_old_value() {
+        let mut key = Key::new(None);
+        for version in [Some(at(1)), None] {
+            let (put, begun) = key.writes(false);
+            key.acknowledged(put, begun, version).unwrap();
+        }
+        let begun = key.begins();
+        key.unmet(Some(at(1)), begun).unwrap();
+        assert!(key.judge().is_err());
+    }
+
+    #[test]
+    fn version_names_one_write_and_write_has_one_version() {
+        let mut key = Key::new(None);
+        let ((first, _), (second, _)) = (key.writes(false), key.writes(false));
+        key.watched(first.number, at(1)).unwrap();
+        assert!(key.watched(second.number, at(1)).is_err());
+        assert!(key.watched(first.number, at(2)).is_err());
+    }
+
+    #[test]
     fn refused_delete_explains_no_empty_read() {
         let mut key = Key::new(None);
         let (put, begun) = key.writes(false);
-        key.acknowledged(put, begun, at(1)).unwrap();
+        key.acknowledged(put, begun, Some(at(1))).unwrap();
         let (delete, _) = key.writes(true);
         let read = key.begins();
         key.nothing(read).unwrap();
@@ -280,7 +398,7 @@ mod tests {
         let mut key = Key::new(Some(ttl));
         let (put, begun) = key.writes(false);
         let now = key.sent[0];
-        key.acknowledged(put, begun, at(1)).unwrap();
+        key.acknowledged(put, begun, Some(at(1))).unwrap();
         let read = key.begins();
         assert!(key.nothing(read).is_err(), "it has not expired yet");
         assert!(key.found(put.number, &found(at(1), None), read).is_err(), "the expiry is wrong");
@@ -291,7 +409,7 @@ mod tests {
 
         let mut key = Key::new(Some(ttl));
         let (put, begun) = key.writes(false);
-        key.acknowledged(put, begun, at(1)).unwrap();
+        key.acknowledged(put, begun, Some(at(1))).unwrap();
         key.sent = vec![now - 2_000_000];
         let read = key.begins();
         key.nothing(read).unwrap();

@@ -1,34 +1,46 @@
-//! The client: it writes unique values, deletes, reads, and checks every result.
+//! The client: some workers send requests of all kinds, and check every result.
+
+mod redis;
+mod tallies;
+mod values;
+mod watch;
 
 use crate::key::Key;
 use crate::ring::{Ring, address};
 use crate::rng::Rng;
+use crate::tally::{Kind, Tally};
+use futures_util::future::join_all;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig, ClientError, PutOptions};
+use thrifty::core::record::Version;
 use thrifty::core::record::ttl::Ttl;
 use tokio::time::Instant;
 
 /// The numbers of keys whose values last, and of keys whose values expire. Keys with low numbers get the most requests,
 /// so that deleted and expired values of the others stay absent for a while.
-const LASTING: u64 = 6;
-const EXPIRING: u64 = 2;
+const LASTING: usize = 6;
+const EXPIRING: usize = 2;
+
+/// All workers use the keys below this number. Above, each has a key of its own.
+const SHARED: usize = LASTING + EXPIRING;
+const KEYS: usize = SHARED + WORKERS;
 
 /// The time to live of expiring values. It is real time, which corresponds to a few simulated seconds.
 const TTL_MS: u64 = 20;
 
-/// The number of concurrent requests.
-const WORKERS: u64 = 4;
+/// The number of tasks that send requests. Each waits for its results before it sends more.
+const WORKERS: usize = 4;
 
-/// The timeout of a request.
+/// The longest pause of a worker, in milliseconds.
+const PAUSE_MS: u64 = 500;
+
+/// The timeout of a request, and of a command of Redis.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How far a request may exceed its timeout, because timers are rounded to steps of the simulation.
 const SLACK: Duration = Duration::from_millis(100);
-
-/// The size of large values. They fill many packets, so that a fault can interrupt them.
-const LARGE: usize = 300 << 10;
 
 /// The counter for writes with unknown outcomes.
 pub(crate) const UNKNOWN: &str = "writes with an unknown outcome";
@@ -36,112 +48,107 @@ pub(crate) const UNKNOWN: &str = "writes with an unknown outcome";
 /// How often each of the last reads is tried.
 const LAST_TRIES: usize = 10;
 
+/// The counters that a long run must raise.
+pub(crate) fn wanted() -> impl Iterator<Item = &'static str> {
+    let failures = [Failure::Refused, Failure::Unknown, Failure::Unanswered].map(Failure::name);
+    values::WANTED.into_iter().chain(tallies::WANTED).chain(watch::WANTED).chain(failures)
+}
+
+/// What an error says about a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Failure {
+    /// Nothing was done.
+    Refused,
+    /// It may take effect, but it can't begin after its timeout.
+    Unknown,
+    /// It had no deadline and got no reply, so the network may deliver it at any time.
+    Unanswered,
+}
+
+impl Failure {
+    fn name(self) -> &'static str {
+        match self {
+            Failure::Refused => "writes refused",
+            Failure::Unknown => UNKNOWN,
+            Failure::Unanswered => "writes without a reply",
+        }
+    }
+}
+
 struct Load {
     ring: Rc<Ring>,
     client: Client,
+    /// Idle connections for commands of Redis.
+    connections: RefCell<Vec<redis::Connection>>,
     keys: RefCell<Vec<Key>>,
-}
-
-/// The number at the start of a value; `None` if the value is incomplete.
-fn number(value: &[u8]) -> Option<u64> {
-    let number = u64::from_be_bytes(*value.first_chunk()?);
-    (value.len() == length(number) && value[8..].iter().all(|byte| *byte == number as u8)).then_some(number)
-}
-
-fn length(number: u64) -> usize {
-    if number.is_multiple_of(16) { LARGE } else { 16 }
-}
-
-fn value(number: u64) -> Vec<u8> {
-    let mut value = number.to_be_bytes().to_vec();
-    value.resize(length(number), number as u8);
-    value
+    tallies: RefCell<Vec<Tally>>,
+    watched: RefCell<watch::Watched>,
 }
 
 impl Load {
-    fn known<T>(&self, key: u64, tell: impl FnOnce(&mut Key) -> T) -> T {
-        tell(&mut self.keys.borrow_mut()[key as usize])
-    }
-
-    /// Records a result for a key, and reports a violation.
-    fn judge(&self, key: u64, tell: impl FnOnce(&mut Key) -> Result<(), String>) {
-        if let Err(why) = self.known(key, tell) {
-            self.ring.fail(format!("key {key}: {why}"));
-        }
-    }
-
-    async fn write(&self, key: u64, deletes: bool) {
-        let (write, begun) = self.known(key, |known| known.writes(deletes));
-        let (name, start) = (format!("key {key}"), Instant::now());
-        let result = if deletes {
-            self.client.delete(name).await
-        } else {
-            let options = PutOptions { ttl: self.known(key, |known| known.ttl()), ..PutOptions::default() };
-            self.client.put_with(name, value(write.number), options).await
+    async fn work(self: Rc<Self>, own: usize, mut rng: Rng) {
+        let below = |rng: &mut Rng, end: usize| {
+            let most = rng.range(1, end as u64 + 1);
+            rng.below(most) as usize
         };
-        self.timely("write", start);
-        self.ring.tell(format_args!("key {key}: {write:?} {}", said(&result)));
-        match result {
-            Ok(written) => {
-                self.ring.count(if deletes { "deletes acknowledged" } else { "puts acknowledged" });
-                self.judge(key, |known| known.acknowledged(write, begun, written.version));
-            }
-            Err(ClientError::OutcomeUnknown(_)) => {
-                self.ring.count(UNKNOWN);
-                self.known(key, |known| known.unknown(write, begun));
-            }
-            Err(_) => {
-                self.ring.count("writes refused");
-                self.judge(key, |known| known.refused(write));
-            }
-        }
-    }
-
-    async fn get(&self, key: u64) -> bool {
-        let begun = self.known(key, Key::begins);
-        let start = Instant::now();
-        let result = self.client.get(format!("key {key}")).await;
-        self.timely("get", start);
-        self.ring.tell(format_args!("key {key}: get {}", said(&result)));
-        match result {
-            Ok(Some(found)) => match number(&found.value) {
-                Some(number) => self.judge(key, |known| known.found(number, &found, begun)),
-                None => self.ring.fail(format!("key {key}: a value of {} bytes is torn", found.value.len())),
-            },
-            Ok(None) => self.judge(key, |known| known.nothing(begun)),
-            Err(_) => {
-                self.ring.count("gets failed");
-                return false;
-            }
-        }
-        self.ring.count("gets answered");
-        true
-    }
-
-    fn timely(&self, what: &str, begun: Instant) {
-        if begun.elapsed() > TIMEOUT + SLACK {
-            self.ring.fail(format!("a {what} took {:?}", begun.elapsed()));
-        }
-    }
-
-    async fn work(self: Rc<Self>, mut rng: Rng) {
+        // Several requests for a shared key and for the worker's own one, and a few for others.
+        let some_keys = |rng: &mut Rng, end| -> Vec<usize> {
+            let shared = below(rng, end);
+            let key = |rng: &mut Rng| [shared, shared, own, own, below(rng, end)][rng.below(5) as usize];
+            (0..rng.range(1, 7)).map(|_| key(rng)).collect()
+        };
         while !self.ring.over.get() {
-            let most = rng.range(1, LASTING + EXPIRING + 1);
-            let key = rng.below(most);
-            if rng.chance(500) {
-                self.write(key, key < LASTING && rng.chance(300)).await;
-            } else {
-                self.get(key).await;
+            // Requests for one key that begin together compete at its coordinator.
+            let count = if rng.chance(300) { rng.range(2, 5) } else { 1 };
+            let rivals: Vec<_> = (0..count).map(|_| Rng::new(rng.next())).collect();
+            match rng.below(20) {
+                0..10 => {
+                    let key = below(&mut rng, SHARED);
+                    join_all(rivals.into_iter().map(|rng| self.single(rng, key))).await;
+                }
+                10..12 => self.batch(Rng::new(rng.next()), &some_keys(&mut rng, SHARED)).await,
+                // Redis names no versions, without which expiring values can't be checked.
+                12..15 => self.pipeline(Rng::new(rng.next()), &some_keys(&mut rng, LASTING)).await,
+                _ => {
+                    let kind = rng.pick(&[Kind::Counter, Kind::Counter, Kind::Log]);
+                    join_all(rivals.into_iter().map(|rng| self.add(rng, kind))).await;
+                }
             }
-            tokio::time::sleep(Duration::from_millis(rng.range(5, 200))).await;
+            tokio::time::sleep(Duration::from_millis(rng.range(5, PAUSE_MS))).await;
         }
     }
-}
 
-fn said<T: std::fmt::Debug>(result: &Result<T, ClientError>) -> String {
-    match result {
-        Ok(_) => "done".into(),
-        Err(error) => format!("failed: {error}"),
+    /// Reports a violation for a key.
+    fn check(&self, key: &str, result: Result<(), String>) {
+        if let Err(why) = result {
+            self.ring.fail(format!("{key}: {why}"));
+        }
+    }
+
+    fn timely(&self, what: &str, begun: Instant, timeout: Duration) {
+        if begun.elapsed() > timeout + SLACK {
+            self.ring.fail(format!("{what} took {:?}", begun.elapsed()));
+        }
+    }
+
+    fn failure(&self, error: &ClientError) -> Failure {
+        self.ring.tell(format_args!("failed: {error}"));
+        if matches!(error, ClientError::OutcomeUnknown(_)) { Failure::Unknown } else { Failure::Refused }
+    }
+
+    /// Reads a key in the settled ring. If there is a watch, it must arrive at the same version.
+    async fn read_last(&self, key: &str, watches: bool, get: impl AsyncFn() -> Option<Option<Version>>) {
+        let mut why = String::new();
+        for _ in 0..LAST_TRIES {
+            let (read, watched) = (get().await, self.watched.borrow().values.get(key).copied());
+            why = match read {
+                Some(read) if !watches || read == watched => return,
+                Some(read) => format!("the watch ends with {watched:?}, but the key has {read:?}"),
+                None => "it can't be read in a settled ring".into(),
+            };
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        self.check(key, Err(why));
     }
 }
 
@@ -161,17 +168,17 @@ pub(crate) const ALL_STORED: &str = "all values stored";
 
 /// Stores values that expire after this time, and reads them when the faults are over.
 pub(crate) async fn expired(ring: Rc<Ring>, ttl: Ttl) -> turmoil::Result {
-    const KEYS: u64 = 30;
+    const VALUES: u64 = 30;
     let client = connect(&ring).await;
     let options = PutOptions { ttl: Some(ttl), ..PutOptions::default() };
-    for key in 0..KEYS {
+    for key in 0..VALUES {
         client.put_with(key.to_string(), "a", options.clone()).await?;
     }
     ring.count(ALL_STORED);
     while !ring.over.get() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    for key in 0..KEYS {
+    for key in 0..VALUES {
         if let Some(found) = client.get(key.to_string()).await? {
             ring.fail(format!("key {key} was found, it expired at {:?}", found.expires_at_ms));
         }
@@ -182,28 +189,35 @@ pub(crate) async fn expired(ring: Rc<Ring>, ttl: Ttl) -> turmoil::Result {
 /// The whole run of the client.
 pub(crate) async fn run(ring: Rc<Ring>, seed: u64) -> turmoil::Result {
     let client = connect(&ring).await;
-    let ttl = |key| (key >= LASTING).then(|| Ttl::from_ms(TTL_MS)).transpose();
-    let keys = (0..LASTING + EXPIRING).map(|key| ttl(key).map(Key::new)).collect::<Result<_, _>>()?;
-    let keys = RefCell::new(keys);
-    let load = Rc::new(Load { ring: ring.clone(), client, keys });
-    let worker = |number| tokio::task::spawn_local(load.clone().work(Rng::new(seed ^ (number + 1) << 32)));
+    let ttl = |key| (LASTING..SHARED).contains(&key).then(|| Ttl::from_ms(TTL_MS)).transpose();
+    let keys = (0..KEYS).map(|key| ttl(key).map(Key::new)).collect::<Result<_, _>>()?;
+    let load = Rc::new(Load {
+        ring: ring.clone(),
+        client,
+        connections: RefCell::default(),
+        keys: RefCell::new(keys),
+        tallies: RefCell::default(),
+        watched: RefCell::default(),
+    });
+    let rng = |number: usize| Rng::new(seed ^ (number as u64 + 1) << 32);
+    // A watch reads each key that changes. These reads repair copies and end locks, which could hide mistakes.
+    let watches = seed.is_multiple_of(2);
+    let watch = watches.then(|| tokio::task::spawn_local(load.clone().watch(rng(WORKERS))));
+    let worker = |number| tokio::task::spawn_local(load.clone().work(SHARED + number, rng(number)));
     for worker in (0..WORKERS).map(worker).collect::<Vec<_>>() {
         worker.await?;
     }
     while !ring.agreed.get() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    for key in 0..LASTING + EXPIRING {
-        let mut tries = 0;
-        while !load.get(key).await {
-            tries += 1;
-            if tries == LAST_TRIES {
-                load.ring.fail(format!("key {key} can't be read in a settled ring"));
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-        load.judge(key, |known| known.judge());
+    for key in 0..KEYS {
+        load.read_last(&values::name(key), watches, async || load.get(key).await).await;
+        load.check(&values::name(key), load.known(key, |known| known.judge()));
     }
+    for id in load.all_tallies() {
+        let get = async || Some(load.get_tally(id).await?.map(|found| found.version));
+        load.read_last(&id.name(), watches, get).await;
+    }
+    watch.inspect(|watch| watch.abort());
     Ok(())
 }

@@ -10,6 +10,10 @@
 //! - There is one layout per epoch.
 //! - A read returns a value that was written. The value is not older than what was acknowledged or returned before the
 //!   read began, deletes and expired values included.
+//! - Each key is linearizable, with conditions, increments, and the commands, transactions and scripts of Redis.
+//! - The requests of a batch or a pipeline for one key take effect in their order.
+//! - No version names two values, and a write of which "nothing was done" never shows.
+//! - A watch reports only values that were written, never goes back, and ends with the last ones.
 //! - The replicas of a settled ring become equal.
 //! - No request takes longer than its timeout.
 //! - Nothing panics.
@@ -18,14 +22,16 @@
 //! run to run, so a failure repeats often but not always. The simulator in `tests/sim` is fully deterministic.
 //!
 //! More seeds: `THRIFTY_TURMOIL_SEEDS=5000 THRIFTY_TURMOIL_FIRST_SEED=1000 cargo test --release --test turmoil`.
+//! With `THRIFTY_TURMOIL_MUTANT=JudgedByFirstGrant`, the nodes have this planted bug, and the test should fail.
 //!
 //! | file | contents |
 //! | --- | --- |
 //! | `ring` | the hosts, their disks, the network |
 //! | `life` | a disk that a dead node can no longer change |
 //! | `strikes` | the faults |
-//! | `load` | the client |
+//! | `load` | the client: requests for values, for counters and logs, commands of Redis, and a watch |
 //! | `key`, `linear` | what is known about a key, and which results are allowed |
+//! | `tally` | the same for a counter or a log |
 
 mod key;
 mod life;
@@ -36,6 +42,7 @@ mod ring;
 #[path = "../../crates/core/tests/sim/rng.rs"]
 mod rng;
 mod strikes;
+mod tally;
 
 use life::{DELETES_FORGOTTEN, EXPIRED_FORGOTTEN};
 use std::collections::BTreeMap;
@@ -43,6 +50,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
+use thrifty::core::mutants::{self, Mutant};
 
 /// How often each event has happened, by name.
 type Counts = BTreeMap<&'static str, u64>;
@@ -60,6 +68,13 @@ const UNPOISONED: &str = "nothing panics under this lock";
 
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
+}
+
+/// The bug to plant, if any.
+fn mutant() -> Option<Mutant> {
+    let name = std::env::var("THRIFTY_TURMOIL_MUTANT").ok()?;
+    let mut all = Mutant::SIMULATED.into_iter().chain(Mutant::WATCHES);
+    Some(all.find(|mutant| format!("{mutant:?}") == name).expect("a bug of the simulator or of watches"))
 }
 
 /// Runs one seed. Returns what has happened, and the first violation.
@@ -83,6 +98,7 @@ fn rings_recover_from_faults_on_a_simulated_network() {
     let next = AtomicU64::new(first);
     let found = Mutex::new((Counts::new(), None::<String>));
     let work = || {
+        mutants::plant(mutant());
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= first + many || found.lock().expect(UNPOISONED).1.is_some() {
@@ -115,7 +131,8 @@ fn rings_recover_from_faults_on_a_simulated_network() {
         panic!("{why}");
     }
     let strikes = strikes::Strike::ALL.iter().map(|strike| strike.name());
-    let wanted = strikes.chain([ring::COLLECTING]).chain(forgotten.map(|(name, _)| name));
+    let wanted =
+        strikes.chain([ring::COLLECTING]).chain(load::wanted()).chain(forgotten.map(|(name, _)| name));
     let never: Vec<_> = wanted.filter(|name| counts.get(name).is_none_or(|count| *count == 0)).collect();
     assert!(many < SEEDS_FOR_ALL || never.is_empty(), "never happened: {never:?}");
 }

@@ -28,7 +28,7 @@ use thrifty::wire::channel::{self, Stream};
 use tokio::sync::mpsc;
 use turmoil::net::{TcpListener, TcpStream};
 
-const PORT: u16 = 9900;
+pub(crate) const PORT: u16 = 9900;
 
 /// Short times, so that removals and collections happen within a seed's run.
 const PATIENCE: Patience = Patience {
