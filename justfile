@@ -101,9 +101,9 @@ release:
 publish *parts:
     packaging/publish.sh {{parts}}
 
-# Compare thrifty with etcd, Redis and a server that does nothing, and print a table: `just peers 5 5`.
-peers seconds="5" rounds="5":
-    bash benches/peers.sh {{seconds}} {{rounds}}
+# Compare thrifty with etcd, Redis and an earlier build, in all rows or in some: `just peers 5 5 set get`.
+peers seconds="5" rounds="5" *rows:
+    bash benches/peers.sh {{seconds}} {{rounds}} {{rows}}
 
 # Measure how soon watches report writes, beside etcd: `just watch 10`.
 watch seconds="10":

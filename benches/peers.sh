@@ -1,155 +1,257 @@
 #!/usr/bin/env bash
-# Compares thrifty with etcd, with Redis, and with a server that does nothing, side by side on this machine. Prints a
-# table for docs/performance.md. etcd and Redis are left out if they are not installed.
+# Compares thrifty with etcd, with Redis, with a server that does nothing and with an earlier build, side by side on
+# this machine. Prints a table for docs/performance.md, and says which rows it has left out for lack of a program.
 #
-#   bash benches/peers.sh [SECONDS] [ROUNDS]
+#   [PROGRAMS=FOLDER] [EARLIER=STORESERVER] bash benches/peers.sh [SECONDS] [ROUNDS] [ROW...]
+#
+# Without names of rows, it measures all. It starts only the servers that the rows need. For PROGRAMS, see servers.sh.
 #
 # In each round, every server is measured once, so that they all see the same state of the machine. The table has the
 # medians. Everything runs on loopback for a limited time, and the script ends only processes that it started.
 set -euo pipefail
+shopt -s inherit_errexit
 cd "$(dirname "$0")/.."
-seconds=${1:-5} rounds=${2:-5}
-source benches/servers.sh
-mkdir "$work/results"
+seconds=${1:-5} rounds=${2:-5} chosen=("${@:3}")
+
+# ---- Rows -----------------------------------------------------------------------------------
+
+# A measurement is a function below, the name of its servers, and further arguments.
+names=()
+declare -A goal first second text
+row() { # NAME GOAL FIRST SECOND TEXT
+  names+=("$1"); goal[$1]=$2 first[$1]=$3 second[$1]=$4 text[$1]=$5
+}
+row set '≥ 1.0' 'resp disk set 64 16' 'resp replicas set 64 16 1' \
+  '`SET` on disk, three nodes, 64 clients, pipelines of 16 / Redis with two replicas and `WAIT 1`'
+row set-few '≥ 0.8' 'resp disk set 4 16' 'resp replicas set 4 16 1' 'the same with 4 clients'
+row set-large '≥ 0.4' 'resp large set 64 16' 'resp large_replicas set 64 16 1' \
+  'the same with 64 clients and 2,000,000 keys'
+row get '≥ 0.5' 'resp disk get 64 16' 'resp replicas get 64 16' \
+  '`GET` on disk, three nodes, 64 clients, pipelines of 16 / Redis, which asks one node'
+row memory-set '≥ 0.7' 'redis_benchmark one set' 'redis_benchmark redis set' \
+  '`SET` in memory, one node, 16 clients, pipelines of 16 / Redis'
+row memory-get '≥ 0.7' 'redis_benchmark one get' 'redis_benchmark redis get' \
+  '`GET` in memory, one node, 16 clients, pipelines of 16 / Redis'
+row put '≥ 6' 'rust disk put 256' 'etcd_bench etcd put 100000 256' \
+  'puts on disk, three nodes, Rust client, 256 callers / etcd'
+row put-unary '≥ 2.5' 'unary disk put' 'etcd_bench etcd put 100000 64' \
+  'puts on disk, three nodes, one call each, 64 callers / etcd'
+row limiter '≥ 0.5' 'hot disk limiter' 'hot disk incr' \
+  '`MULTI INCR EXPIRE EXEC` on one key, on disk, three nodes, 200 clients / `INCR`'
+row limiter-script '≥ 0.5' 'hot disk script' 'hot disk incr' 'the same as a script / `INCR`'
+row alone-put '≤ 1' 'alone quiet put' 'alone earlier put' \
+  'one put at a time, on disk, three nodes, median in µs / the earlier build'
+row alone-get '≤ 1' 'alone quiet get' 'alone earlier get' 'the same for a get'
+row alone-set '≤ 1' 'alone_resp quiet_one set' 'alone_resp earlier_one set' \
+  'the same for `SET` in memory, one node'
+row replace-hot '' 'etcd_bench disk replace 1 64' 'etcd_bench etcd replace 1 64' 'conditional puts on one key / etcd'
+row replace '' 'etcd_bench disk replace 100000 64' 'etcd_bench etcd replace 100000 64' \
+  'conditional puts on 100,000 keys / etcd'
+for pair in put:set get:get; do
+  operation=${pair%:*}
+  row "rust-$operation" '' "rust one $operation 256" "redis_benchmark redis ${pair#*:}" \
+    "${operation}s in memory, one node, Rust client, 256 callers / Redis, pipelines of 16"
+  row "null-$operation" '' "unary one $operation" "unary null $operation" \
+    "${operation}s in memory, one node, one call each / a server that does nothing"
+  row "three-$operation" '' "rust memory $operation 256" "rust one $operation 256" \
+    "${operation}s in memory, Rust client, 256 callers: three nodes / one node"
+done
+row tail-memory '' 'latency memory p99' 'latency memory p50' \
+  'puts in memory, three nodes, at half of the peak rate, in µs: p99 / median'
+row tail-disk '' 'latency disk p99' 'latency disk p50' \
+  'puts on disk, three nodes, at half of the peak rate, in µs: p99 / median'
+row cost '' 'cost disk' 'cost memory' \
+  'processor time of three nodes for a put, 64 callers, in µs: on disk / in memory'
+row million '≤ 1' 'resident million' 'constant limit 280' \
+  'a node in memory with 1,000,000 keys of 16 B and values of 100 B, in MiB / the limit'
+
+[ ${#chosen[@]} -gt 0 ] || chosen=("${names[@]}")
+for name in "${chosen[@]}"; do
+  [ -n "${text[$name]:-}" ] || { echo "there is no row $name: choose from ${names[*]}" >&2; exit 2; }
+done
 
 # ---- Servers --------------------------------------------------------------------------------
 
-"$bin/storebench" null --listen 127.0.0.1:9800 2>/dev/null & pids+=($!)
-serve one-1 9801 --ring one --bootstrap --memory
-ring memory 9810 --memory
-ring disk 9820
+source benches/servers.sh
+mkdir "$work/results"
+rustc --edition 2024 -O -o "$work/pipelines" benches/pipelines.rs
+
+declare -A port=([null]=9800 [one]=9801 [million]=9802 [quiet_one]=9803 [earlier_one]=9804 [memory]=9810 [disk]=9820
+  [etcd]=9830 [redis]=9850 [replicas]=9851 [large_replicas]=9854 [large]=9860 [quiet]=9870 [earlier]=9880)
+keys() { # SERVERS
+  case $1 in large*) echo 2000000 ;; million) echo 1000000 ;; quiet* | earlier*) echo 1000 ;; *) echo 100000 ;; esac
+}
 versions="thrifty $("$bin/storeserver" --version | cut -d' ' -f2)"
-etcd='' redis=''
-if command -v etcd >/dev/null; then
-  etcd=127.0.0.1:9830
-  versions+=", etcd $(etcd --version | sed -n 's/etcd Version: //p')"
-  etcd_cluster
-fi
-if command -v redis-server >/dev/null; then
-  redis=9850
-  versions+=", Redis $(redis-server --version | sed 's/.* v=\([^ ]*\).*/\1/')"
-  redis-server --port "$redis" --bind 127.0.0.1 --save '' --appendonly no --dir "$work" >"$work/redis.log" 2>&1 & pids+=($!)
-  # A primary with two replicas, all of them on disk.
-  for i in 1 2 3; do
-    mkdir "$work/redis-$i"
-    replica=(); [ "$i" = 1 ] || replica=(--replicaof 127.0.0.1 $((redis + 1)))
-    redis-server --port $((redis + i)) --bind 127.0.0.1 --save '' --appendonly yes --appendfsync always \
-      --repl-diskless-sync-delay 0 "${replica[@]}" --dir "$work/redis-$i" >"$work/redis-$i.log" 2>&1 & pids+=($!)
+
+# Says what a measurement lacks, if anything.
+lacks() { # FUNCTION SERVERS
+  case $2 in
+    etcd) command -v etcd >/dev/null || echo 'etcd is not installed' ;;
+    redis | *replicas) command -v redis-server >/dev/null || echo 'redis-server is not installed' ;;
+    earlier*) [ -x "${EARLIER:-}" ] || echo 'set EARLIER to the storeserver of an earlier build' ;;
+  esac
+  case $1 in
+    etcd_bench) [ -n "$etcd_bench" ] || echo "$deps lacks the program of benches/etcd, see benches/servers.sh" ;;
+    redis_benchmark) command -v redis-benchmark >/dev/null || echo 'redis-benchmark is not installed' ;;
+  esac
+}
+
+start() { # SERVERS
+  local name=$1 at=${port[$1]} storeserver='' redis=(redis-server --bind 127.0.0.1 --save '') i
+  [[ $name != earlier* ]] || storeserver=$(realpath "$EARLIER")
+  case $name in
+    null)
+      launch null-1 "$bin/storebench" null --listen "127.0.0.1:$at"
+      await null bash -c ": </dev/tcp/127.0.0.1/$at" ;;
+    *one | million)
+      serve "$name-1" "$at" --ring "$name" --bootstrap --memory
+      await "$name" logged "$name" 1 'started ring' ;;
+    memory) ring "$name" "$at" --memory ;;
+    disk | large | quiet | earlier) ring "$name" "$at" ;;
+    etcd) etcd_cluster ;;
+    redis)
+      launch redis-1 "${redis[@]}" --port "$at" --appendonly no
+      await redis logged redis 1 'Ready to accept' ;;
+    *replicas)
+      redis+=(--appendonly yes --appendfsync always --repl-diskless-sync-delay 0)
+      launch "$name-1" "${redis[@]}" --port "$at"
+      for i in 1 2; do launch "$name-$((i + 1))" "${redis[@]}" --port $((at + i)) --replicaof 127.0.0.1 "$at"; done
+      await "$name" logged "$name" 2 'sync: Finished with success' ;;
+  esac
+  case $name in
+    etcd) versions+=$'\n'"etcd $(etcd --version | sed -n 's/etcd Version: //p')" ;;
+    redis | *replicas) versions+=$'\n'"Redis $(redis-server --version | sed 's/.* v=\([^ ]*\).*/\1/')" ;;
+    earlier*) versions+=$'\n'"earlier build $("$storeserver" --version | cut -d' ' -f2)" ;;
+  esac
+}
+
+# Stores the keys that a measurement uses, once. Clients of Redis and storebench give them different names.
+declare -A prepared
+prepare() { # FUNCTION SERVERS
+  local name=$2 kind=rust
+  [ "$1" != constant ] || return 0
+  [ -e "$work/$name.pids" ] || start "$name"
+  case $1 in resp | redis_benchmark | alone_resp) kind=resp ;; hot | etcd_bench) return ;; esac
+  [ "$name" != null ] && [ -z "${prepared[$name $kind]:-}" ] || return 0
+  prepared[$name $kind]=yes
+  echo "storing $(keys "$name") keys in $name" >&2
+  if [ $kind = resp ]; then
+    "$work/pipelines" fill "127.0.0.1:${port[$name]}" 1800 "$(keys "$name")" 64 16 >/dev/null
+  else
+    seconds=1 storebench "$name" get --preload --warmup 0 >/dev/null
+  fi
+  settle "$name"
+}
+
+# The processor time of some servers, in hundredths of a second.
+ticks() { # SERVERS
+  sed 's|.*|/proc/&/stat|' "$work/$1.pids" | xargs sed 's/.*) //' | awk '{ sum += $12 + $13 } END { print sum }'
+}
+# Waits for up to 20 s until servers are nearly idle, so that their compactions don't slow down the next measurement.
+settle() { # SERVERS
+  local before try
+  for try in $(seq 100); do
+    before=$(ticks "$1")
+    sleep 0.2
+    [ $(($(ticks "$1") - before)) -gt 3 ] || return 0
   done
-fi
-sleep 5
+}
 
 # ---- Measurements ---------------------------------------------------------------------------
 
-# note NAME VALUE: adds a result.
-note() { echo "$2" >>"$work/results/$1"; }
-median() { # NAME
-  [ -e "$work/results/$1" ] && sort -n "$work/results/$1" | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'
+# Each prints one number: requests per second, unless its comment says otherwise.
+
+storebench() { # SERVERS OPERATION FLAGS...
+  "$bin/storebench" "$2" --peer "127.0.0.1:${port[$1]}" --keys "$(keys "$1")" --key-bytes 16 --value-bytes 100 \
+    --seconds "$seconds" --json "${@:3}" 2>"$work/storebench.log" || { cat "$work/storebench.log" >&2; return 1; }
 }
-# The processor time of a ring's servers, in hundredths of a second.
-ticks() { # RING
-  local pid sum=0
-  for pid in $(cat "$work/$1.pids"); do
-    set -- $(sed 's/.*) //' "/proc/$pid/stat")
-    sum=$((sum + ${12} + ${13}))
-  done
-  echo "$sum"
-}
-rate() { # NAME OPERATION PORT FLAGS...
-  local name=$1 operation=$2 port=$3; shift 3
-  note "$name" "$("$bin/storebench" "$operation" --peer "127.0.0.1:$port" --key-bytes 16 --value-bytes 100 \
-    --seconds "$seconds" --json "$@" 2>/dev/null | sed 's/.*"requests_per_second":\([0-9]*\).*/\1/')"
+field() { sed "s/.*\"$1\":\([0-9.]*\).*/\1/"; }
+rust() { storebench "$1" "$2" --callers "$3" "${@:4}" | field requests_per_second; }
+unary() { rust "$1" "$2" 64 --unary --connections 4; }
+# The median time, in microseconds.
+alone() { storebench "$1" "$2" --callers 1 | field p50; }
+# A quantile of the time of puts, in microseconds, at half of the peak rate. All quantiles of a round are of one run.
+latency() { # SERVERS QUANTILE
+  local report=$work/latency-$1-$round peak="rust $1 put 256"
+  measure "$peak"
+  [ -e "$report" ] ||
+    storebench "$1" put --callers 256 --rate "$(awk 'END { print $1 / 2 }' "$work/results/$peak")" >"$report"
+  field "$2" <"$report"
 }
 # The processor time of all servers for each put, in microseconds.
-cost() { # RING PORT
-  local before
+cost() { # SERVERS
+  local before rate
   before=$(ticks "$1")
-  rate "$1 put" put "$2" --callers 64 --warmup 0
-  note "$1 cost" $((($(ticks "$1") - before) * 10000 / seconds / $(tail -n 1 "$work/results/$1 put")))
+  rate=$(rust "$1" put 64 --warmup 0)
+  echo $((($(ticks "$1") - before) * 10000 / seconds / ${rate%.*}))
 }
-# The median and the p99 of puts, in microseconds, at half of a rate that was just measured.
-latencies() { # NAME PORT
-  local report quantile
-  report=$("$bin/storebench" put --peer "127.0.0.1:$2" --key-bytes 16 --value-bytes 100 --seconds "$seconds" --json \
-    --callers 256 --rate $(($(tail -n 1 "$work/results/$1") / 2)) 2>/dev/null)
-  for quantile in p50 p99; do note "$1 $quantile" "$(sed "s/.*\"$quantile\":\([0-9]*\).*/\1/" <<<"$report")"; done
-}
-etcd_rate() { # NAME OPERATION STORE ADDRESS KEYS CALLERS
-  note "$1" "$("$etcd_bench" "$2" "$3" "$4" "$seconds" "$5" "$6" | cut -d' ' -f1)"
+# The memory of a node, in MiB.
+resident() { awk '/^VmRSS:/ { print $2 / 1024 }' "/proc/$(cat "$work/$1.pids")/status"; }
+constant() { echo "$2"; }
+
+etcd_bench() { # SERVERS OPERATION KEYS CALLERS
+  local store=thrifty
+  [ "$1" != etcd ] || store=etcd
+  "$etcd_bench" "$2" $store "127.0.0.1:${port[$1]}" "$seconds" "$3" "$4" | cut -d' ' -f1
 }
 
-redis_rate() { # NAME OPERATION PORT REQUESTS_PER_SECOND [CLIENTS]
-  note "$1" "$(redis-benchmark -p "$3" -t "$2" -c "${5:-16}" -P 16 -n $((seconds * $4)) -r 100000 -d 100 --csv \
-    | tail -n 1 | cut -d, -f2 | tr -d '"' | cut -d. -f1)"
+# Prints the rate and the median time. Failed requests don't count, and are reported below the table.
+pipelines() { # SERVERS LOAD KEYS CLIENTS PIPELINE [WAIT]
+  local results
+  results=$("$work/pipelines" "$2" "127.0.0.1:${port[$1]}" "$seconds" "${@:3}")
+  [ "${results##* }" = 0 ] ||
+    echo "round $round: ${results##* } requests of \`$2\` with $4 clients failed at $1" >>"$work/notes"
+  echo "${results% *}"
+}
+resp() { pipelines "$1" "$2" "$(keys "$1")" "${@:3}" | cut -d' ' -f1; }
+hot() { pipelines "$1" "$2" 1 200 1 | cut -d' ' -f1; }
+# The median time, in microseconds.
+alone_resp() { pipelines "$1" "$2" "$(keys "$1")" 1 1 | cut -d' ' -f2; }
+redis_benchmark() { # SERVERS OPERATION
+  redis-benchmark -p "${port[$1]}" -t "$2" -c 16 -P 16 -n $((seconds * 200000)) -r "$(keys "$1")" -d 100 --csv \
+    | tail -n 1 | cut -d, -f2 | tr -d '"'
 }
 
-for port in 9801 9810 9820; do "$bin/storebench" get --preload --peer "127.0.0.1:$port" --seconds 1 >/dev/null 2>&1; done
+# Takes a measurement, unless another row has taken it in this round.
+measure() { # MEASUREMENT
+  local results=$work/results/$1 words=($1)
+  touch "$results"
+  [ "$(wc -l <"$results")" -lt "$round" ] || return 0
+  "${words[@]}" >>"$results"
+  [ "${words[0]}" = constant ] || settle "${words[1]}"
+}
+
+touch "$work/notes"
+rows=()
+for name in "${chosen[@]}"; do
+  missing=$(lacks ${first[$name]}; lacks ${second[$name]})
+  if [ -n "$missing" ]; then
+    echo "left out $name: ${missing%%$'\n'*}" | tee -a "$work/notes" >&2
+    continue
+  fi
+  rows+=("$name")
+  prepare ${first[$name]}
+  prepare ${second[$name]}
+done
 for round in $(seq "$rounds"); do
   echo "round $round of $rounds" >&2
-  for operation in put get; do
-    rate "null $operation" "$operation" 9800 --unary --connections 4
-    rate "one unary $operation" "$operation" 9801 --unary --connections 4
-    rate "one $operation" "$operation" 9801 --callers 256
-    rate "three $operation" "$operation" 9810 --callers 256
+  for name in "${rows[@]}"; do
+    measure "${first[$name]}"
+    measure "${second[$name]}"
   done
-  rate "disk unary" put 9820 --unary --connections 4
-  rate "disk 256" put 9820 --callers 256
-  latencies "three put" 9810
-  latencies "disk 256" 9820
-  cost memory 9810
-  cost disk 9820
-  for keys in 1 100000; do etcd_rate "replace $keys" replace thrifty 127.0.0.1:9820 "$keys" 64; done
-  if [ -n "$etcd" ]; then
-    etcd_rate "etcd 64" put etcd "$etcd" 100000 64
-    etcd_rate "etcd 256" put etcd "$etcd" 100000 256
-    for keys in 1 100000; do etcd_rate "etcd replace $keys" replace etcd "$etcd" "$keys" 64; done
-  fi
-  if [ -n "$redis" ]; then
-    for operation in set get; do
-      redis_rate "redis $operation" "$operation" "$redis" 200000
-      redis_rate "one redis $operation" "$operation" 9801 100000
-    done
-    redis_rate "disk redis set" set 9820 20000 64
-    # redis-benchmark can't end each pipeline with WAIT.
-    note "redis pipelines" "$("$pipelines" "127.0.0.1:$((redis + 1))" "$seconds" 1)"
-  fi
 done
 
 # ---- The table ------------------------------------------------------------------------------
 
-row() { # TEXT OURS THEIRS
-  local ours theirs
-  ours=$(median "$2") theirs=$(median "$3") || return 0
-  awk -v t="$1" -v a="$ours" -v b="$theirs" 'BEGIN { printf "| %s | %d | %d | %.2f |\n", t, a, b, a / b }'
-}
-echo "$(date +%F), $(nproc) cores ($(sed -n 's/^model name.*: //p' /proc/cpuinfo | head -n 1)), $versions"
+median() { sort -g "$work/results/$1" | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
+echo "$(date +%F), $(nproc) cores ($(sed -n 's/^model name.*: //p' /proc/cpuinfo | head -n 1))$(awk \
+  '!seen[$0]++ { printf ", %s", $0 }' <<<"$versions")"
 echo
-echo '| measurement | first | second | first / second |'
-echo '| --- | --- | --- | --- |'
-row 'puts on disk, three nodes, one call each, 64 callers / etcd' 'disk unary' 'etcd 64'
-row 'puts on disk, three nodes, Rust client, 256 callers / etcd' 'disk 256' 'etcd 256'
-row 'conditional puts on one key / etcd' 'replace 1' 'etcd replace 1'
-row 'conditional puts on 100,000 keys / etcd' 'replace 100000' 'etcd replace 100000'
-row '`SET` on disk, three nodes, 64 clients, pipelines of 16 / Redis with two replicas and `WAIT 1`' 'disk redis set' \
-  'redis pipelines'
-row '`SET` in memory, one node, 16 clients, pipelines of 16 / Redis' 'one redis set' 'redis set'
-row '`GET` in memory, one node, 16 clients, pipelines of 16 / Redis' 'one redis get' 'redis get'
-row 'puts in memory, one node, Rust client, 256 callers / Redis, pipelines of 16' 'one put' 'redis set'
-row 'gets in memory, one node, Rust client, 256 callers / Redis, pipelines of 16' 'one get' 'redis get'
-row 'puts in memory, one node, one call each / a server that does nothing' 'one unary put' 'null put'
-row 'gets in memory, one node, one call each / a server that does nothing' 'one unary get' 'null get'
-row 'puts in memory, Rust client, 256 callers: three nodes / one node' 'three put' 'one put'
-row 'gets in memory, Rust client, 256 callers: three nodes / one node' 'three get' 'one get'
-row 'puts in memory, three nodes, at half of the peak rate, in µs: p99 / median' 'three put p99' 'three put p50'
-row 'puts on disk, three nodes, at half of the peak rate, in µs: p99 / median' 'disk 256 p99' 'disk 256 p50'
-echo
-echo "processor time of all servers for a put at QUORUM, three nodes: $(median 'disk cost') µs on disk," \
-  "$(median 'memory cost') µs in memory"
-
-serve million-1 9802 --ring million --bootstrap --memory
-resident() { awk '/^VmRSS:/ { printf "%d", $2 / 1024 }' "/proc/${pids[-1]}/status"; }
-until grep -q 'started ring' "$work/million-1/log"; do sleep 0.1; done
-empty=$(resident)
-"$bin/storebench" get --preload --peer 127.0.0.1:9802 --keys 1000000 --key-bytes 16 --value-bytes 100 --seconds 1 \
-  >/dev/null 2>&1
-echo "memory of a node with 1,000,000 keys of 16 B and values of 100 B: $(resident) MiB ($empty MiB with none)"
+echo '| row | measurement | first | second | first / second | goal |'
+echo '| --- | --- | --- | --- | --- | --- |'
+for name in "${rows[@]}"; do
+  awk -v row="$name | ${text[$name]}" -v goal="${goal[$name]}" \
+    -v a="$(median "${first[$name]}")" -v b="$(median "${second[$name]}")" \
+    'BEGIN { printf "| %s | %.0f | %.0f | %s | %s |\n", row, a, b, (b > 0 ? sprintf("%.2f", a / b) : "-"), goal }'
+done
+[ ! -s "$work/notes" ] || { echo; cat "$work/notes"; }

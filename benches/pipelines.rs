@@ -1,62 +1,191 @@
-//! Sends pipelines of `SET` to a server that speaks the protocol of Redis, from 64 connections:
+//! Sends commands to a server that speaks the protocol of Redis:
 //!
 //! ```text
-//! cargo bench --bench pipelines -- HOST:PORT SECONDS [WAIT]
+//! cargo bench --bench pipelines -- LOAD HOST:PORT SECONDS KEYS CLIENTS PIPELINE [WAIT]
 //! ```
 //!
-//! With a number as `WAIT`, each pipeline ends with that command, so that its writes are on so many replicas. It prints
-//! the rate of writes for each second.
+//! | load | each request |
+//! | --- | --- |
+//! | `set`, `get` | writes or reads a random key, with a value of 100 bytes |
+//! | `fill` | writes the next key, until all are there; `SECONDS` is the limit |
+//! | `incr` | increments a counter |
+//! | `limiter`, `script` | increments a counter and sets its expiry, in a transaction or in a script |
+//!
+//! With a number as `WAIT`, each pipeline ends with that command, so that its writes are on so many replicas. The
+//! program prints the successful requests per second, the median time of a pipeline in microseconds, and the number of
+//! failed requests. It uses only the standard library, so that `rustc` alone can build it.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark that is run by hand")]
 
+use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::sync::Barrier;
 use std::time::{Duration, Instant};
-
-const CONNECTIONS: usize = 64;
-
-/// The writes in a pipeline.
-const TOGETHER: usize = 16;
-
-const KEYS: u32 = 100_000;
 
 const VALUE: [u8; 100] = [b'x'; 100];
 
-/// Sends pipelines until this time has passed, and returns how many writes succeeded.
-fn load(address: &str, time: Duration, wait: Option<&str>) -> usize {
-    let mut sender = TcpStream::connect(address).unwrap();
-    sender.set_nodelay(true).unwrap();
-    let mut replies = BufReader::new(sender.try_clone().unwrap()).lines().map(Result::unwrap);
-    let (begun, mut written) = (Instant::now(), 0);
-    while begun.elapsed() < time {
-        let mut pipeline = Vec::new();
-        for _ in 0..TOGETHER {
-            write!(pipeline, "*3\r\n$3\r\nSET\r\n$16\r\nkey:{:012}\r\n", rand::random_range(0..KEYS))
-                .unwrap();
-            write!(pipeline, "${}\r\n", VALUE.len()).unwrap();
-            pipeline.extend_from_slice(&VALUE);
-            pipeline.extend_from_slice(b"\r\n");
+/// The usual rate limiter as a script.
+const SCRIPT: &[u8] =
+    b"local count = redis.call('INCR', KEYS[1]) redis.call('EXPIRE', KEYS[1], 60) return count";
+
+/// A server that doesn't reply for so long is stuck.
+const STUCK: Duration = Duration::from_secs(60);
+
+struct Load<'a> {
+    name: &'a str,
+    address: &'a str,
+    time: Duration,
+    keys: usize,
+    clients: usize,
+    pipeline: usize,
+    wait: Option<&'a String>,
+}
+
+/// The results of one client.
+#[derive(Default)]
+struct Results {
+    done: usize,
+    failed: usize,
+    times: Vec<Duration>,
+}
+
+impl Load<'_> {
+    /// Adds a request to a pipeline, and returns the number of its commands.
+    fn request(&self, pipeline: &mut Vec<u8>, number: usize) -> usize {
+        let (key, counter) = (&key(b"key:", number), &key(b"sum:", number));
+        let commands: &[&[&[u8]]] = match self.name {
+            "set" | "fill" => &[&[b"SET", key, &VALUE]],
+            "get" => &[&[b"GET", key]],
+            "incr" => &[&[b"INCR", counter]],
+            "limiter" => &[&[b"MULTI"], &[b"INCR", counter], &[b"EXPIRE", counter, b"60"], &[b"EXEC"]],
+            "script" => &[&[b"EVAL", SCRIPT, b"1", counter]],
+            other => panic!("there is no load {other}: see the top of benches/pipelines.rs"),
+        };
+        commands.iter().for_each(|words| command(pipeline, words));
+        commands.len()
+    }
+
+    /// Sends one pipeline after the other. It begins when all clients have connected.
+    fn client(&self, client: usize, connected: &Barrier) -> Results {
+        let stream = TcpStream::connect(self.address);
+        connected.wait();
+        let mut stream = &stream.unwrap();
+        stream.set_nodelay(true).unwrap();
+        stream.set_read_timeout(Some(STUCK)).unwrap();
+        let mut replies = Replies { reader: BufReader::new(stream), line: Vec::new() };
+        let (fills, mut filled) = (self.name == "fill", client * self.pipeline);
+        let mut random = RandomState::new().hash_one(client) | 1;
+        let (begun, mut results, mut pipeline) = (Instant::now(), Results::default(), Vec::new());
+        while !fills || filled < self.keys {
+            if begun.elapsed() >= self.time {
+                assert!(!fills, "the keys were not stored in time");
+                break;
+            }
+            pipeline.clear();
+            let mut commands = 0;
+            for at in 0..self.pipeline {
+                let number = if fills { filled + at } else { xorshift(&mut random) };
+                commands = self.request(&mut pipeline, number % self.keys);
+            }
+            if let Some(wait) = self.wait {
+                command(&mut pipeline, &[b"WAIT", wait.as_bytes(), b"0"]);
+            }
+            let sent = Instant::now();
+            stream.write_all(&pipeline).unwrap();
+            let failed = (0..self.pipeline).filter(|_| !replies.are_good(commands)).count();
+            assert!(replies.are_good(self.wait.iter().len()), "WAIT failed");
+            results.times.push(sent.elapsed());
+            results.done += self.pipeline - failed;
+            results.failed += failed;
+            if failed == 0 {
+                filled += self.clients * self.pipeline;
+            }
         }
-        if let Some(wait) = wait {
-            write!(pipeline, "*3\r\n$4\r\nWAIT\r\n${}\r\n{wait}\r\n$1\r\n0\r\n", wait.len()).unwrap();
-        }
-        sender.write_all(&pipeline).unwrap();
-        written += replies.by_ref().take(TOGETHER).filter(|reply| reply == "+OK").count();
-        if wait.is_some() {
-            replies.next().unwrap();
+        results
+    }
+}
+
+/// A key like those of `redis-benchmark`: a prefix and twelve digits.
+fn key(prefix: &[u8; 4], mut number: usize) -> [u8; 16] {
+    let mut key = [0; 16];
+    key[..4].copy_from_slice(prefix);
+    for digit in key[4..].iter_mut().rev() {
+        (*digit, number) = (b'0' + (number % 10) as u8, number / 10);
+    }
+    key
+}
+
+/// Marsaglia's generator of random numbers. The state must not be 0.
+fn xorshift(state: &mut u64) -> usize {
+    *state ^= *state << 13;
+    *state ^= *state >> 7;
+    *state ^= *state << 17;
+    *state as usize
+}
+
+fn command(pipeline: &mut Vec<u8>, words: &[&[u8]]) {
+    write!(pipeline, "*{}\r\n", words.len()).unwrap();
+    for word in words {
+        write!(pipeline, "${}\r\n", word.len()).unwrap();
+        pipeline.extend_from_slice(word);
+        pipeline.extend_from_slice(b"\r\n");
+    }
+}
+
+struct Replies<'a> {
+    reader: BufReader<&'a TcpStream>,
+    line: Vec<u8>,
+}
+
+impl Replies<'_> {
+    /// Reads this many replies. Returns whether none of them has an error or lacks its value.
+    fn are_good(&mut self, count: usize) -> bool {
+        (0..count).filter(|_| !self.is_good()).count() == 0
+    }
+
+    fn is_good(&mut self) -> bool {
+        match self.line() {
+            [b'-', ..] | [b'$' | b'*', b'-', ..] => false,
+            // No value of these loads contains the end of a line.
+            [b'$', ..] => !self.line().is_empty(),
+            [b'*', count @ ..] => {
+                let count = str::from_utf8(count).unwrap().parse().unwrap();
+                self.are_good(count)
+            }
+            _ => true,
         }
     }
-    written
+
+    fn line(&mut self) -> &[u8] {
+        self.line.clear();
+        self.reader.read_until(b'\n', &mut self.line).unwrap();
+        self.line.strip_suffix(b"\r\n").expect("the server has closed the connection")
+    }
 }
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
-    let [address, seconds, wait @ ..] = &arguments[..] else { return };
-    let seconds: u64 = seconds.parse().unwrap();
-    let wait = wait.first().map(String::as_str);
-    let written: usize = std::thread::scope(|scope| {
-        let load = || load(address, Duration::from_secs(seconds), wait);
-        let threads: Vec<_> = (0..CONNECTIONS).map(|_| scope.spawn(load)).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).sum()
+    let [name, address, seconds, keys, clients, pipeline, wait @ ..] = &arguments[..] else {
+        return println!("usage: LOAD HOST:PORT SECONDS KEYS CLIENTS PIPELINE [WAIT]");
+    };
+    let [seconds, keys, clients, pipeline] = [seconds, keys, clients, pipeline].map(|it| it.parse().unwrap());
+    let time = Duration::from_secs(seconds as u64);
+    let load = &Load { name, address, time, keys, clients, pipeline, wait: wait.first() };
+    let connected = &Barrier::new(clients + 1);
+    let (results, time): (Vec<Results>, _) = std::thread::scope(|scope| {
+        let threads: Vec<_> =
+            (0..clients).map(|at| scope.spawn(move || load.client(at, connected))).collect();
+        connected.wait();
+        let begun = Instant::now();
+        (threads.into_iter().map(|thread| thread.join().unwrap()).collect(), begun.elapsed())
     });
-    println!("{}", written as u64 / seconds);
+    let done: usize = results.iter().map(|results| results.done).sum();
+    let failed: usize = results.iter().map(|results| results.failed).sum();
+    let mut times: Vec<_> = results.into_iter().flat_map(|results| results.times).collect();
+    times.sort_unstable();
+    println!(
+        "{:.0} {:.1} {failed}",
+        done as f64 / time.as_secs_f64(),
+        times[times.len() / 2].as_secs_f64() * 1e6
+    );
 }
