@@ -15,6 +15,7 @@ use crate::wire::location::ProbeResponse;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -27,6 +28,8 @@ const ASK_FOR: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct Clocks {
     wall: Mutex<WallClock>,
+    /// Whether the log says that the wall clock is ignored. Any reading of the time may end that, not only a review.
+    is_reported: AtomicBool,
     /// Held while the ring's time is being saved.
     saving: Mutex<()>,
     /// When the last round of questions for other clocks began. Locked while one runs.
@@ -43,6 +46,7 @@ impl Clocks {
         let wall = WallClock::new(wall_ms(), steady(), clock::wall_ms(resumed_at), state.expired_ms);
         Clocks {
             wall: Mutex::new(wall),
+            is_reported: AtomicBool::new(false),
             saving: Mutex::default(),
             asked: Default::default(),
             resumed_at,
@@ -73,10 +77,10 @@ impl Clocks {
     /// node's last stamp, and `others` are the other members.
     pub(crate) fn review(&self, last: Stamp, others: &[NodeId]) {
         let mut wall = self.wall();
-        let (before, shown) = (wall.is_ignored(), wall_ms());
+        let shown = wall_ms();
         wall.review(shown, steady(), clock::wall_ms(last), others);
         let time_ms = wall.time_ms(shown, steady());
-        match (before, wall.is_ignored()) {
+        match (self.is_reported.swap(wall.is_ignored(), Ordering::Relaxed), wall.is_ignored()) {
             (false, true) => {
                 let off = if shown > time_ms { "ahead of" } else { "behind" };
                 tracing::warn!(
