@@ -7,6 +7,7 @@
 //! of the library's interface.
 
 use crate::cache::CacheConfig;
+use crate::core::coordinator::{Operation, Request as StoreRequest};
 use crate::core::record::clock::Stamp;
 use crate::core::request::question::Answer;
 use crate::core::ring::layout::{BadLayout, Layout, Phase, Replicas};
@@ -29,7 +30,6 @@ use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::store::messages::request_to;
 use crate::store::peers::messages;
-use crate::store::requests::request::{Operation, Request as StoreRequest};
 use crate::store::watches::messages as watches;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::{
@@ -500,7 +500,13 @@ fn in_no_ring() -> Vec<Router> {
     let Ok(state) = NodeState::open(Arc::new(MemoryVault::new())) else {
         unreachable!("memory doesn't fail")
     };
-    let store = Store::new(&state, Arc::new(MemoryEngine::new()), None, CacheConfig::default());
+    let store = Store::new(
+        &state,
+        Arc::new(MemoryEngine::new()),
+        None,
+        CacheConfig::default(),
+        crate::gateway::redis::interpreter(),
+    );
     let address = Address::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
     let config = LocationConfig::default();
     let (location, _never_runs) = agent::start(address, config, state, false, Arc::new(store.clone()));

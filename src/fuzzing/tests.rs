@@ -219,6 +219,7 @@ fn store_seeds() -> Vec<Seed> {
     let ask = |number, ask| sp::Question { number, ask: Some(ask), ..Default::default() };
     let forwarded = |request| {
         question::Ask::Forward(sp::ForwardedRequest {
+            program: None,
             deadline_us: 0,
             timeout_ms: 900,
             request: Some(request),

@@ -68,7 +68,7 @@ impl StoreSettings {
     }
 
     pub(super) fn open(self, state: &NodeState) -> Store {
-        Store::new(state, self.engine, self.free_space, self.cache)
+        Store::new(state, self.engine, self.free_space, self.cache, crate::gateway::redis::interpreter())
     }
 }
 

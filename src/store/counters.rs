@@ -1,9 +1,10 @@
 //! Counts clients' requests and how long they took, for status reports and metrics.
 
+use crate::core::coordinator::{Reply, Request, RequestKind};
 use crate::core::request::latency::{BUCKETS, bucket};
 use crate::core::request::quorum::Consistency;
 use crate::location::RequestCounts;
-use crate::store::requests::request::RequestKind;
+use crate::store::error::StoreError;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -49,6 +50,20 @@ pub(crate) enum Ending {
     Refused,
     /// It is not known whether it was carried out.
     Unknown,
+}
+
+impl Ending {
+    pub(super) fn of(request: &Request, result: &Result<Reply, StoreError>) -> Self {
+        match result {
+            Ok(_)
+            | Err(StoreError::NotFound | StoreError::ConditionNotMet(_) | StoreError::Impossible(_)) => {
+                Ending::Answered
+            }
+            Err(StoreError::Internal(_)) if !request.reads() => Ending::Unknown,
+            Err(error) if !request.reads() && error.outcome_unknown() => Ending::Unknown,
+            Err(_) => Ending::Refused,
+        }
+    }
 }
 
 /// All kinds of requests, in their own order.

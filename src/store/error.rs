@@ -5,6 +5,7 @@
 //! [`messages`](super::messages)), or an HTTP response.
 
 use crate::core::record::Version;
+use crate::core::ring::token::Epoch;
 use crate::wire::convert::Malformed;
 use crate::wire::status;
 
@@ -32,6 +33,9 @@ pub enum StoreError {
     /// It is possible later, perhaps at once. Nothing was done.
     #[error("{0}")]
     Unavailable(String),
+    /// This node doesn't coordinate a forwarded request at its epoch, which is given here. Nothing was done.
+    #[error("this node does not coordinate the key at epoch {0}; nothing was done")]
+    PassedBack(Epoch),
     /// The node is overloaded, or has no space. Nothing was done, and an immediate retry would make it worse.
     #[error("{0}")]
     Exhausted(String),

@@ -1,8 +1,9 @@
 //! Requests, replies and errors as protobuf messages and gRPC statuses. Clients and other nodes send the same ones.
 
 use super::error::StoreError;
-use super::requests::request::{Operation, Reply, Request, RequestKind};
+use super::requests::checked;
 use super::requests::scan::{ScanPart, ScanRequest};
+use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
 use crate::core::record::Record;
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
@@ -19,11 +20,11 @@ use tonic::{Code, Status};
 
 fn request(key: Bytes, operation: Operation, options: Option<Options>) -> Result<Request, StoreError> {
     let options = options.unwrap_or_default();
-    let request = Request::new(key, operation, convert::consistency(options.consistency)?)?;
+    let request = checked(key, operation, convert::consistency(options.consistency)?)?;
     Ok(Request {
         fallback_to_one: options.fallback_to_one,
         coordinate_here: options.coordinate_here,
-        trace: Trace::from_halves(options.trace_high, options.trace_low),
+        trace: Trace::from_halves(options.trace_high, options.trace_low).map(Trace::id),
         ..request
     })
 }
@@ -91,7 +92,7 @@ impl TryFrom<Forwarded> for Request {
 
 /// A request as it is sent to another node, which will coordinate it.
 pub(crate) fn request_to(request: &Request) -> Forwarded {
-    let (trace_high, trace_low) = Trace::halves(request.trace);
+    let (trace_high, trace_low) = Trace::halves(request.trace.map(Trace::from));
     let options = Some(Options {
         consistency: convert::consistency_to(request.consistency),
         fallback_to_one: request.fallback_to_one,
@@ -247,7 +248,7 @@ impl StoreError {
             StoreError::Denied(_) => Code::PermissionDenied,
             StoreError::NotFound => Code::NotFound,
             StoreError::ConditionNotMet(_) | StoreError::Impossible(_) => Code::FailedPrecondition,
-            StoreError::Unavailable(_) => Code::Unavailable,
+            StoreError::Unavailable(_) | StoreError::PassedBack(_) => Code::Unavailable,
             StoreError::Exhausted(_) => Code::ResourceExhausted,
             StoreError::TooLarge(_) => Code::OutOfRange,
             StoreError::Aborted(_) => Code::Aborted,
@@ -262,7 +263,7 @@ impl From<StoreError> for Status {
         let (code, message) = (error.code(), error.to_string());
         match error {
             StoreError::ConditionNotMet(current) => status::condition_not_met(current),
-            StoreError::Unavailable(_) => status::unavailable(message),
+            StoreError::Unavailable(_) | StoreError::PassedBack(_) => status::unavailable(message),
             StoreError::Exhausted(_) => status::exhausted(message),
             StoreError::Aborted(_) | StoreError::TimedOut(_) => status::unknown(code, message),
             _ => Status::new(code, message),

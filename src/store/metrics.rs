@@ -270,12 +270,12 @@ impl Metrics {
         self.gauge(
             "requests_in_progress",
             "Clients' requests that were accepted and have not ended.",
-            store.admission.in_flight() as f64,
+            store.coordinator.in_flight() as f64,
         );
         self.counter(
             "requests_rejected_total",
             "Requests that were refused at once, because too many were in progress.",
-            Some(store.admission.refused()),
+            Some(store.coordinator.refused()),
         );
         self.gauge(
             "request_memory_bytes",

@@ -1,7 +1,7 @@
 //! The store: keys and values on the ring. The location service says which nodes own a key; this module reads and
 //! writes it there.
 //!
-//! This is the async layer around the core. The core's `Write` and `Read` decide what a coordinator does next, and
+//! This is the async layer around the core. The core's `Coordinator` decides what happens to each request, and
 //! [`Replica`] decides what a node accepts. The code here carries their questions and answers over the network, and
 //! holds each answer back until the data it names is durable.
 //!
@@ -37,7 +37,7 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::Epoch;
 use crate::location::state::NodeState;
-use crate::location::{Boxed, Holdings, Location, Progress, RequestCounts, SegmentHost, wall_ms};
+use crate::location::{Boxed, Holdings, Location, Progress, RequestCounts, SegmentHost};
 use crate::replica::Replica;
 use crate::storage::vault::Vault;
 use crate::storage::{Batches, StorageError};
@@ -50,21 +50,16 @@ use counters::Counters;
 use error::StoreError;
 use peers::inbound_links::InboundLinks;
 use peers::links::Links;
-use requests::admission::Admission;
-use requests::at_one::own_writes::OwnWrites;
-use requests::keys::increments::Increments;
-pub(crate) use requests::keys::key_turns::KeyTurns;
-use requests::scan;
-use requests::suspension::{BEAT, Pauses, Reading};
+use requests::{Interpreter, scan, task};
 pub(crate) use service::Stage;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use sync::handoff::Clients;
 use sync::{garbage, handoff, mend, repair};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use watches::Watches;
 
 /// The most memory for all clients' requests and their answers together: 256 of the largest.
@@ -87,11 +82,8 @@ struct Inner {
     links: Links,
     inbound_links: InboundLinks,
     streams: watch::Sender<Stage>,
-    key_turns: KeyTurns,
-    increments: Increments,
-    pauses: Mutex<Pauses>,
-    own_writes: OwnWrites,
-    admission: Arc<Admission>,
+    coordinator: task::Handle,
+    interpreter: Arc<dyn Interpreter>,
     counters: Counters,
     budget: Arc<Budget>,
     /// Limits the questions that wait until this node has installed a newer layout.
@@ -130,11 +122,12 @@ impl std::fmt::Debug for Store {
 impl Store {
     /// A store that serves from `engine` as soon as it has a layout. It checks `free_space` before each batch of
     /// writes; without `free_space`, it never refuses writes for lack of space.
-    pub fn new(
+    pub(crate) fn new(
         state: &NodeState,
         engine: AnyEngine,
         free_space: Option<FreeSpace>,
         cache: CacheConfig,
+        interpreter: Arc<dyn Interpreter>,
     ) -> Self {
         Store(Arc::new(Inner {
             engine,
@@ -148,11 +141,8 @@ impl Store {
             links: Links::default(),
             inbound_links: InboundLinks::default(),
             streams: watch::Sender::default(),
-            key_turns: KeyTurns::default(),
-            increments: Increments::default(),
-            pauses: Mutex::default(),
-            own_writes: OwnWrites::default(),
-            admission: Admission::new(),
+            coordinator: task::Handle::new(),
+            interpreter,
             counters: Counters::new(),
             budget: Budget::new(MAX_BYTES),
             ahead: Arc::new(Semaphore::new(peers::MAX_AHEAD)),
@@ -255,7 +245,7 @@ impl Store {
 
     /// How many client requests have been accepted and have not ended.
     pub fn in_flight(&self) -> usize {
-        self.0.admission.in_flight()
+        self.0.coordinator.in_flight()
     }
 
     /// Waits until the storage fails, and returns the reason. The process must then exit, because none of its answers
@@ -271,14 +261,14 @@ impl Store {
 
     /// Runs the background work of the store, for as long as the node runs.
     pub async fn housekeeping(self) {
-        // The heartbeat runs in its own task, so that only a pause of the whole process can delay it. The task ends
-        // with this one.
-        let mut beating = JoinSet::new();
-        beating.spawn(self.clone().beat());
+        // The coordinator has a task of its own, which ends with this one. If it panics, so does this one.
+        let mut coordinating = JoinSet::new();
+        coordinating.spawn(task::run(self.clone()));
         let (repair, collect) = (repair::run(self.clone()), garbage::run(self.clone()));
         let (reclaim, expire) = (self.0.space.reclaim(&self), self.0.space.expire(&self));
         let mend = mend::run(self.clone());
         tokio::join!(
+            coordinating.join_all(),
             repair,
             collect,
             mend,
@@ -294,27 +284,6 @@ impl Store {
         let error = disk_watchdog::death(&self.0.engine).await;
         self.storage_error(&error);
         std::future::pending().await
-    }
-
-    /// Records regularly that the process is running.
-    async fn beat(self) {
-        let mut every = tokio::time::interval(BEAT);
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            every.tick().await;
-            let now = self.reading();
-            self.0.pauses.lock().unwrap_or_else(PoisonError::into_inner).beat(now);
-        }
-    }
-
-    /// Whether a request that is read now may have waited while the process was suspended.
-    fn follows_a_pause(&self) -> bool {
-        let now = self.reading();
-        self.0.pauses.lock().unwrap_or_else(PoisonError::into_inner).follows_a_pause(now)
-    }
-
-    fn reading(&self) -> Reading {
-        Reading { steady: self.now(), wall_ms: wall_ms() }
     }
 
     /// Logs when the disk hangs. Separate from [`Store::maintain`], which may itself wait for the disk.
@@ -469,12 +438,26 @@ impl SegmentHost for Store {
 pub(crate) mod tests {
     use super::*;
     use crate::core::record::{Record, Version};
+    use crate::core::request::judge::{Judged, Judging};
     use crate::core::ring::layout::Kind;
     use crate::core::ring::token::{Segment, Slot, Token};
     use crate::location::{LocationConfig, agent};
     use crate::storage::engine::memory::MemoryEngine;
     use crate::storage::engine::{Engine, Entry, Sender};
     use crate::storage::vault::MemoryVault;
+
+    /// Runs no programs.
+    struct Idle;
+
+    impl Interpreter for Idle {
+        fn judge(&self, judging: Judging) -> Boxed<Judged> {
+            Box::pin(std::future::ready(judging.judge(|_, _| None)))
+        }
+    }
+
+    pub(super) fn new_store(state: &NodeState, engine: AnyEngine, space: Option<FreeSpace>) -> Store {
+        Store::new(state, engine, space, CacheConfig::default(), Arc::new(Idle))
+    }
 
     /// The store of node 1, in memory, in the ring of this layout. The other members don't answer.
     pub(crate) async fn member_of(layout: Layout) -> Store {
@@ -485,12 +468,13 @@ pub(crate) mod tests {
     pub(super) async fn member_with(layout: Layout, engine: AnyEngine, space: Option<FreeSpace>) -> Store {
         let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         (state.id, state.layout) = (NodeId(1), Some(Arc::new(layout)));
-        let store = Store::new(&state, engine, space, CacheConfig::default());
+        let store = new_store(&state, engine, space);
         let config = LocationConfig { kind: Kind::Store, ..LocationConfig::default() };
         let address = "127.0.0.1:1".parse().unwrap();
         let (location, agent) = agent::start(address, config, state, false, Arc::new(store.clone()));
         store.attach(location.clone());
         tokio::spawn(agent);
+        tokio::spawn(task::run(store.clone()));
         location.watch().wait_for(Option::is_some).await.unwrap();
         store
     }
@@ -502,7 +486,7 @@ pub(crate) mod tests {
         let (key, record) = (bytes::Bytes::from("k"), Record::value(Version { hlc: 5, node: 1 }, "old"));
         engine.merge(&[Entry { slot, token: Token::of(&key), key, record, sender: Sender::Owner }]).unwrap();
         let state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
-        let store = Store::new(&state, engine.clone(), None, CacheConfig::default());
+        let store = new_store(&state, engine.clone(), None);
         store.forget_former_life().unwrap();
         assert!(engine.slots().is_empty());
     }

@@ -3,10 +3,10 @@
 mod pipeline;
 
 use super::error::StoreError;
-use super::requests::request::{Reply, Request as StoreRequest, RequestKind};
 use super::requests::time_limit;
 use super::sync::{handoff, repair};
 use super::{Store, messages};
+use crate::core::coordinator::{Reply, Request as StoreRequest, RequestKind};
 use crate::location::access::Access;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::budget::Held;

@@ -102,6 +102,11 @@ impl<F: Frame> Answering<F> {
         time_left(timeout, deadline, arrived - self.opened)
     }
 
+    /// Whether the asking end is gone.
+    pub fn is_closed(&self) -> bool {
+        self.queue.is_closed()
+    }
+
     /// Ends the stream with this error after the last answer.
     pub fn fail(&self, status: Status) {
         *self.unread.failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);

@@ -19,7 +19,7 @@
 
 use crate::core::request::deadline::PeerClock;
 use prost::Message;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -65,6 +65,8 @@ pub trait Protocol: Send + 'static {
     type Questions: Message + 'static;
     /// A frame of answers.
     type Answers: Message;
+    /// Says where an answer belongs that no task waits for, see [`Pipe::reporting_to`].
+    type Tag: Send;
 
     /// Whether a frame can tell the other end which answers are no longer wanted.
     const CANCELS: bool;
@@ -118,7 +120,7 @@ struct State<P: Protocol> {
     /// The size of the questions in the queue.
     queued_bytes: usize,
     /// The questions that were sent and not yet answered, by number.
-    waiting: HashMap<u64, AnswerSender<P>>,
+    waiting: BTreeMap<u64, Asker<P>>,
     /// The numbers of questions that were sent, and whose callers have given up since.
     cancelled: Vec<u64>,
     /// The number of the next question.
@@ -127,16 +129,28 @@ struct State<P: Protocol> {
     heard: Instant,
     /// Wakes the request stream, which waits for questions.
     waker: Option<Waker>,
+    /// What came of tagged questions, until it is reported.
+    outcomes: Outcomes<P>,
+    report: Option<Report<P>>,
 }
 
-type AnswerSender<P> = oneshot::Sender<Result<<P as Protocol>::Answer, Unanswered>>;
+/// What came of tagged questions.
+pub type Outcomes<P> = Vec<(<P as Protocol>::Tag, Result<<P as Protocol>::Answer, Unanswered>)>;
+
+type Report<P> = Box<dyn Fn(Outcomes<P>) + Send>;
+
+/// Where an answer goes.
+enum Asker<P: Protocol> {
+    Task(oneshot::Sender<Result<P::Answer, Unanswered>>),
+    Tagged(P::Tag),
+}
 
 struct Queued<P: Protocol> {
     number: u64,
     ask: P::Ask,
     size: usize,
     since: Instant,
-    reply: AnswerSender<P>,
+    asker: Asker<P>,
 }
 
 impl<P: Protocol> Pipe<P> {
@@ -159,13 +173,31 @@ impl<P: Protocol> Pipe<P> {
             sends: true,
             queue: VecDeque::new(),
             queued_bytes: 0,
-            waiting: HashMap::new(),
+            waiting: BTreeMap::new(),
             cancelled: Vec::new(),
             next: 0,
             heard: Instant::now(),
             waker: None,
+            outcomes: Vec::new(),
+            report: None,
         }))));
         (Pipe(shared.clone()), Frames(shared))
+    }
+
+    /// Opens a pipe for [tagged questions](PipePair::ask_all). `report` gets one outcome for each, those of one frame
+    /// together. It must not use the pipe.
+    pub fn reporting_to<F>(
+        report: impl Fn(Outcomes<P>) + Send + 'static,
+        hello: Option<P::Questions>,
+        call: impl FnOnce(Frames<P>) -> F,
+    ) -> Self
+    where
+        F: Future<Output = Result<Response<Streaming<P::Answers>>, Status>> + Send + 'static,
+    {
+        let (pipe, frames) = Self::new(hello);
+        pipe.0.change(|state| state.report = Some(Box::new(report)));
+        tokio::spawn(run(pipe.0.clone(), call(frames)));
+        pipe
     }
 
     /// Whether new questions need another pipe.
@@ -173,16 +205,11 @@ impl<P: Protocol> Pipe<P> {
         !self.0.lock().as_ref().is_some_and(|state| state.sends)
     }
 
-    /// Whether no answer has come for this long.
-    fn is_silent(&self, long: Duration) -> bool {
-        self.0.lock().as_ref().is_none_or(|state| state.heard.elapsed() >= long)
-    }
-
     /// Sends a question. If the queue is full, the other end hangs or is overloaded, and the question is not sent.
     pub fn ask(&self, ask: P::Ask) -> PendingAnswer<P> {
         let (reply, answer) = oneshot::channel();
         let mut number = 0;
-        self.0.change(|state| number = state.put(ask, reply));
+        self.0.change(|state| number = state.put(ask, Asker::Task(reply), Instant::now()));
         PendingAnswer { shared: self.0.clone(), number, answer, ended: false }
     }
 }
@@ -208,6 +235,7 @@ impl<P: Protocol> Shared<P> {
     fn change(&self, change: impl FnOnce(&mut State<P>)) {
         let waker = self.lock().as_mut().and_then(|state| {
             change(state);
+            state.report();
             state.waker.take()
         });
         waker.into_iter().for_each(Waker::wake);
@@ -220,11 +248,12 @@ impl<P: Protocol> Shared<P> {
             state.read_clock(P::age_us(&frame));
             for (number, answer) in P::answers(frame) {
                 no_more |= number == NO_MORE;
-                if let Some(reply) = state.waiting.remove(&number) {
+                if let Some(asker) = state.waiting.remove(&number) {
                     // An unknown kind of answer still shows that the question was received.
-                    let _caller_gone = reply.send(answer.ok_or(Unanswered::Lost));
+                    state.tell(asker, answer.ok_or(Unanswered::Lost));
                 }
             }
+            state.report();
         }
         if no_more {
             self.end();
@@ -246,9 +275,8 @@ impl<P: Protocol> Shared<P> {
 }
 
 impl<P: Protocol> State<P> {
-    /// Queues a question, and returns its number. Drops it if there are too many, which tells the caller that it was
-    /// never sent.
-    fn put(&mut self, ask: P::Ask, reply: AnswerSender<P>) -> u64 {
+    /// Queues a question, and returns its number. If there are too many, it is never sent.
+    fn put(&mut self, ask: P::Ask, asker: Asker<P>, since: Instant) -> u64 {
         let number = self.next;
         self.next += 1;
         let size = P::size(&ask);
@@ -256,10 +284,34 @@ impl<P: Protocol> State<P> {
             || self.queued_bytes + size > QUEUE_BYTES
             || self.waiting.len() >= MAX_PENDING;
         if self.sends && !full {
-            self.queue.push_back(Queued { number, ask, size, since: Instant::now(), reply });
+            self.queue.push_back(Queued { number, ask, size, since, asker });
             self.queued_bytes += size;
+        } else {
+            self.tell(asker, Err(Unanswered::NeverSent));
         }
         number
+    }
+
+    fn tell(&mut self, asker: Asker<P>, outcome: Result<P::Answer, Unanswered>) {
+        match asker {
+            Asker::Task(task) => _ = task.send(outcome),
+            Asker::Tagged(tag) => self.outcomes.push((tag, outcome)),
+        }
+    }
+
+    fn report(&mut self) {
+        if let Some(report) = self.report.as_ref().filter(|_| !self.outcomes.is_empty()) {
+            report(std::mem::take(&mut self.outcomes));
+        }
+    }
+
+    /// Sends no more questions, not even those in the queue.
+    fn stop_sending(&mut self) {
+        (self.sends, self.queued_bytes) = (false, 0);
+        while let Some(queued) = self.queue.pop_front() {
+            self.tell(queued.asker, Err(Unanswered::NeverSent));
+        }
+        self.report();
     }
 
     fn read_clock(&mut self, age_us: u64) {
@@ -294,16 +346,20 @@ impl<P: Protocol> State<P> {
         let mut bytes = 0;
         while bytes < FRAME_BYTES
             && questions.len() < FRAME_ITEMS
-            && let Some(Queued { number, mut ask, size, since, reply }) = self.queue.pop_front()
+            && let Some(Queued { number, mut ask, size, since, asker }) = self.queue.pop_front()
         {
             self.queued_bytes -= size;
             // The caller may have given up, or its time may have run out while this process was suspended.
-            if !reply.is_closed() && self.schedule(&mut ask, clock, since, now) {
+            let is_gone = matches!(&asker, Asker::Task(task) if task.is_closed());
+            if !is_gone && self.schedule(&mut ask, clock, since, now) {
                 bytes += size;
-                self.waiting.insert(number, reply);
+                self.waiting.insert(number, asker);
                 questions.push((number, ask));
+            } else {
+                self.tell(asker, Err(Unanswered::NeverSent));
             }
         }
+        self.report();
         let cancelled = self.cancelled.len().min(FRAME_ITEMS);
         Poll::Ready(Some(P::frame(questions, self.cancelled.drain(..cancelled).collect())))
     }
@@ -311,10 +367,10 @@ impl<P: Protocol> State<P> {
 
 impl<P: Protocol> Drop for State<P> {
     fn drop(&mut self) {
-        // Dropping the queue drops the senders of its questions. Their callers then get `NeverSent`.
-        for (_, reply) in self.waiting.drain() {
-            let _caller_gone = reply.send(Err(Unanswered::Lost));
+        for (_, asker) in std::mem::take(&mut self.waiting) {
+            self.tell(asker, Err(Unanswered::Lost));
         }
+        self.stop_sending();
     }
 }
 
@@ -335,16 +391,33 @@ impl<P: Protocol> Default for PipePair<P> {
 impl<P: Protocol> PipePair<P> {
     /// Sends a question. If the pipe for its size is missing or broken, `open` opens a new one.
     pub fn ask(&mut self, ask: P::Ask, open: impl FnOnce() -> Pipe<P>) -> PendingAnswer<P> {
-        let pipe = if P::size(&ask) > SMALL { &mut self.large } else { &mut self.small };
-        match pipe {
-            Some(pipe) if !pipe.is_broken() => pipe.ask(ask),
-            missing_or_broken => missing_or_broken.insert(open()).ask(ask),
-        }
+        self.pipe(P::size(&ask) > SMALL, open).ask(ask)
     }
 
-    /// Whether the other end has answered no small question for this long.
-    pub fn is_silent(&self, long: Duration) -> bool {
-        self.small.as_ref().is_some_and(|pipe| pipe.is_silent(long))
+    /// Sends tagged questions. Returns those that no pipe took, because it has just failed.
+    pub fn ask_all(
+        &mut self,
+        mut asks: Vec<(P::Tag, P::Ask)>,
+        open: impl Fn() -> Pipe<P>,
+    ) -> Vec<(P::Tag, P::Ask)> {
+        let (mut large, now): (Vec<_>, _) =
+            (asks.extract_if(.., |(_, ask)| P::size(ask) > SMALL).collect(), Instant::now());
+        for (is_large, asks) in [(false, &mut asks), (true, &mut large)] {
+            if !asks.is_empty() {
+                let put = |state: &mut State<P>| {
+                    asks.drain(..).for_each(|(tag, ask)| _ = state.put(ask, Asker::Tagged(tag), now))
+                };
+                self.pipe(is_large, &open).0.change(put);
+            }
+        }
+        asks.append(&mut large);
+        asks
+    }
+
+    fn pipe(&mut self, is_large: bool, open: impl FnOnce() -> Pipe<P>) -> &Pipe<P> {
+        let pipe = if is_large { &mut self.large } else { &mut self.small };
+        pipe.take_if(|pipe| pipe.is_broken());
+        pipe.get_or_insert_with(open)
     }
 }
 
@@ -385,8 +458,7 @@ impl<P: Protocol> Drop for Frames<P> {
     fn drop(&mut self) {
         // Answers to questions that were sent may still arrive.
         if let Some(state) = self.0.lock().as_mut() {
-            (state.sends, state.queued_bytes) = (false, 0);
-            state.queue.clear();
+            state.stop_sending();
         }
     }
 }
@@ -451,6 +523,7 @@ mod tests {
         /// A size, and the two times.
         type Ask = (usize, (u32, u64));
         type Answer = u64;
+        type Tag = u64;
         type Questions = prost_types::FieldMask;
         type Answers = prost_types::FieldMask;
 
@@ -520,6 +593,25 @@ mod tests {
         answer(&pipe, 0);
         assert_eq!(first.now_or_never(), Some(Ok(0)));
         assert_eq!(next(&mut frames), None);
+    }
+
+    #[test]
+    fn each_tagged_question_has_one_outcome() {
+        let ((pipe, mut frames), (report, reported)) = (pipe(), std::sync::mpsc::channel());
+        pipe.0.change(|state| state.report = Some(Box::new(move |outcomes| report.send(outcomes).unwrap())));
+        let (shared, mut pipes) = (pipe.0.clone(), PipePair { small: Some(pipe), large: None });
+        let mut ask =
+            |tag, times| assert!(pipes.ask_all(vec![(tag, (1, times))], || unreachable!()).is_empty());
+        [LONG, LONG, (0, 0)].into_iter().zip(0..).for_each(|(times, tag)| ask(tag, times));
+        assert_eq!(next(&mut frames).unwrap(), ["0", "1"]);
+        ask(3, LONG);
+        shared.answered(prost_types::FieldMask { paths: vec!["1".into()] });
+        shared.close();
+        let (lost, unsent) = (Err(Unanswered::Lost), Err(Unanswered::NeverSent));
+        assert_eq!(
+            reported.iter().flatten().collect::<Vec<_>>(),
+            [(2, unsent), (1, Ok(1)), (0, lost), (3, unsent)]
+        );
     }
 
     #[test]

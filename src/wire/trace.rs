@@ -3,6 +3,7 @@
 //! A client sends the header `traceparent` (W3C Trace Context) with the flag *sampled*. Then every node that works on
 //! the request logs what it does, together with the id in this header. Nodes pass the id on in their own messages.
 
+use crate::core::coordinator::TraceId;
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,9 +15,15 @@ pub const TRACEPARENT: &str = "traceparent";
 /// The most lines that a node logs in a second for this. Clients must not be able to fill its disk.
 const LINES_PER_SECOND: u32 = 200;
 
-/// The id of a request that is followed. Never 0.
+/// The id of a request that is followed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Trace(u128);
+pub struct Trace(TraceId);
+
+impl From<TraceId> for Trace {
+    fn from(id: TraceId) -> Self {
+        Trace(id)
+    }
+}
 
 tokio::task_local! {
     static CURRENT: Trace;
@@ -39,7 +46,12 @@ impl Trace {
     }
 
     fn new(id: u128) -> Option<Self> {
-        (id != 0).then_some(Trace(id))
+        TraceId::new(id).map(Trace)
+    }
+
+    /// The id, as a request has it.
+    pub fn id(self) -> TraceId {
+        self.0
     }
 
     /// The id from its two halves in a message.
@@ -49,7 +61,7 @@ impl Trace {
 
     /// The two halves of an id for a message; 0 if there is none.
     pub fn halves(trace: Option<Self>) -> (u64, u64) {
-        let id = trace.map_or(0, |trace| trace.0);
+        let id = trace.map_or(0, |trace| trace.0.get());
         ((id >> 64) as u64, id as u64)
     }
 

@@ -4,6 +4,7 @@ use crate::rig::http::ask;
 use crate::rig::{Node, Rig, until};
 use crate::tls;
 use redis::{Commands, Connection, ErrorKind, RedisResult, pipe};
+use rustix::process::Signal;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -171,6 +172,14 @@ fn with_tls_a_user_may_use_its_keys() {
     assert_eq!(code(redis.set::<_, _, ()>("a", "apple").unwrap_err()).as_deref(), Some("NOPERM"));
     assert_eq!(code(redis.keys::<_, Vec<String>>("*").unwrap_err()).as_deref(), Some("NOPERM"));
     assert_eq!(redis.keys("jobs/*"), Ok(vec!["jobs/1".to_owned()]));
+    // A user who may only read can run scripts that change nothing.
+    let add = ["--peer", &at, "--tls", "certs/admin", "user", "add", "reader", "--right", "read"];
+    rig.tool("storectl", &[&add[..], &["--save", "certs/reader"]].concat()).ok();
+    let token = std::fs::read_to_string(rig.data("certs/reader/token")).unwrap();
+    let mut reader = connect(&format!("reader:{}@", token.trim())).unwrap();
+    let mut eval = |script: &str| redis::cmd("EVAL").arg(&[script, "1", "jobs/1"]).query::<i64>(&mut reader);
+    assert_eq!(eval("return redis.call('strlen', KEYS[1])"), Ok(7));
+    assert_eq!(code(eval("return redis.call('del', KEYS[1])").unwrap_err()).as_deref(), Some("NOPERM"));
     let stranger = connect("").and_then(|mut stranger| stranger.get::<_, String>("jobs/1"));
     assert_eq!(code(stranger.unwrap_err()).as_deref(), Some("NOAUTH"));
     assert_eq!(connect("jobs:wrong@").err().map(|error| error.kind()), Some(ErrorKind::AuthenticationFailed));
@@ -225,7 +234,7 @@ fn endless_scripts_do_not_keep_a_node_from_other_clients() {
         }
         let mut stream = TcpStream::connect(nodes[0].address()).unwrap();
         stream.write_all(&all.atomic().get_packed_pipeline()).unwrap();
-        // After the last `QUEUED`, the scripts begin.
+        // The scripts have begun when the last `QUEUED` arrives.
         stream.read_exact(&mut vec![0; "+OK\r\n".len() + 12_000 * "+QUEUED\r\n".len()]).unwrap();
         stream
     };
@@ -235,4 +244,88 @@ fn endless_scripts_do_not_keep_a_node_from_other_clients() {
     let mut eval = |script: &str| redis::cmd("EVAL").arg(&[script, "1", "n"]).query::<i64>(&mut redis);
     assert_eq!(eval("return redis.call('incr', KEYS[1])"), Ok(2));
     assert!(eval("while true do end").unwrap_err().to_string().contains("takes too long"));
+}
+
+/// Sends a pipeline on each of so many connections, all before the first reply is read. Returns the last replies.
+fn at_once(
+    nodes: &[Node<'_>],
+    clients: usize,
+    commands: impl Fn(usize) -> redis::Pipeline,
+) -> Vec<redis::Value> {
+    let mut all: Vec<_> = (0..clients).map(|at| (connect(&nodes[at % nodes.len()]), commands(at))).collect();
+    for (redis, commands) in &mut all {
+        redis.send_packed_command(&commands.get_packed_pipeline()).unwrap();
+    }
+    let last = |(redis, commands): &mut (Connection, redis::Pipeline)| {
+        let mut reply = || redis.recv_response().unwrap().extract_error().unwrap();
+        (1..commands.len()).for_each(|_| drop(reply()));
+        reply()
+    };
+    all.iter_mut().map(last).collect()
+}
+
+#[test]
+fn a_rate_limiter_on_one_key_counts_each_of_many_clients() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    let script = "local n = redis.call('incr', KEYS[1]) redis.call('expire', KEYS[1], 60) return {n, 1}";
+    let replies = at_once(&nodes, 400, |client| {
+        let mut limiter = pipe();
+        match client % 2 {
+            0 => limiter.cmd("MULTI").incr("hits", 1).expire("hits", 60).cmd("EXEC"),
+            _ => limiter.cmd("EVAL").arg(&[script, "1", "hits"]),
+        };
+        limiter
+    });
+    let mut counts: Vec<(i64, i64)> =
+        replies.into_iter().map(|it| redis::from_redis_value(it).unwrap()).collect();
+    counts.sort_unstable();
+    assert_eq!(counts, (1..=400).map(|count| (count, 1)).collect::<Vec<_>>());
+}
+
+#[test]
+fn clients_that_load_keys_with_large_pipelines_get_no_errors() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    at_once(&nodes[..1], 100, |client| {
+        let mut load = pipe();
+        for command in 0..2 {
+            load.mset(&(0..128).map(|at| (format!("{client}/{command}/{at}"), at)).collect::<Vec<_>>());
+        }
+        load
+    });
+    assert_eq!(redis::cmd("DBSIZE").query(&mut connect(&nodes[1])), Ok(100 * 2 * 128));
+}
+
+#[test]
+fn a_key_whose_coordinator_hangs_does_not_fail_others_in_its_pipeline() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    let layout = rig.layout(&nodes[0].address()).unwrap();
+    let key_of = |node: &Node<'_>| {
+        let first =
+            |key: &String| layout.member(layout.coordinators(layout.segment(key.as_bytes()))[0]).unwrap();
+        (0..)
+            .map(|number| format!("k{number}"))
+            .find(|key| first(key).address.as_str() == node.address())
+            .unwrap()
+    };
+    let (hung, healthy, mut redis) = (key_of(&nodes[2]), key_of(&nodes[0]), connect(&nodes[0]));
+    redis.set::<_, _, ()>(&hung, 1).unwrap();
+    nodes[2].signal(Signal::STOP);
+    redis.send_packed_command(&pipe().incr(&hung, 1).append(&healthy, "x").get_packed_pipeline()).unwrap();
+    let replies = [redis.recv_response(), redis.recv_response()];
+    nodes[2].signal(Signal::CONT);
+    assert_eq!(replies[1], Ok(redis::Value::Int(1)), "{replies:?}");
+}
+
+#[test]
+fn a_script_sees_nothing_of_the_scripts_before_it() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let script = "local seen = secret or string.secret or getmetatable('').secret \
+                  secret, string.secret, getmetatable('').secret = ARGV[1], ARGV[1], ARGV[1] return seen";
+    let replies =
+        at_once(&nodes, 50, |client| pipe().cmd("EVAL").arg(&[script, "1", "k"]).arg(client).clone());
+    assert_eq!(replies, vec![redis::Value::Nil; 50]);
 }

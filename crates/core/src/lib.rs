@@ -12,6 +12,7 @@
 //! | [`record`] | what is stored under a key, which of two records wins, and when a value has expired |
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
+//! | [`coordinator`] | where and when a client's request runs, and what the client is told |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //!
@@ -19,6 +20,7 @@
 //! disallowed methods and types, which only this crate denies.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod coordinator;
 pub mod mutants;
 pub mod record;
 pub mod replica;

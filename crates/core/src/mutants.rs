@@ -159,6 +159,18 @@ pub enum Mutant {
     JudgedAfterDeadline,
     /// A read judges whether a value has expired by the time from after it has fetched the record.
     ReadByLateTime,
+    /// In a shared round, only the last stamp has to be above that of the base.
+    FirstStampUnchecked,
+    /// All changes of a shared round have the same stamp.
+    StampShared,
+    /// A write waits for the next round after its own has failed, though its change was sent.
+    SentChangeRepeated,
+    /// A write whose deadline passes during a shared round hears that nothing was done.
+    RunningCalledUndone,
+    /// A write goes to the next owner when the link to its coordinator breaks.
+    LostWriteForwardedAgain,
+    /// The requests of a sequence don't wait for each other.
+    SequenceIgnored,
     /// A watch relies on one owner too few, so that a quorum can do without all of them.
     OneFeedTooFew,
     /// The marker of a watch moves past hints that are not done.
@@ -212,7 +224,7 @@ impl Mutant {
     }
 
     /// The bugs that the simulator has to find.
-    pub const SIMULATED: [Mutant; 53] = [
+    pub const SIMULATED: [Mutant; 59] = [
         Mutant::UnfencedWrites,
         Mutant::UnfencedReads,
         Mutant::SnapshotBeforeInstall,
@@ -266,6 +278,12 @@ impl Mutant {
         Mutant::OutagesAddedUp,
         Mutant::ClaimantUninformed,
         Mutant::LeaverNotAwaited,
+        Mutant::FirstStampUnchecked,
+        Mutant::StampShared,
+        Mutant::SentChangeRepeated,
+        Mutant::RunningCalledUndone,
+        Mutant::LostWriteForwardedAgain,
+        Mutant::SequenceIgnored,
     ];
 
     /// The bugs that the simulator has to find while a client watches keys.

@@ -27,6 +27,7 @@ use super::conditions::{of_item, of_write};
 use super::query::Query;
 use super::text::{given, told};
 use super::{Holds, TIMEOUT, hold, json};
+use crate::core::coordinator::{Operation, Reply, Request as StoreRequest, RequestKind};
 use crate::core::record::Version;
 use crate::core::record::ttl::{BadTtl, Ttl};
 use crate::core::request::change::{Change, Edit};
@@ -34,7 +35,7 @@ use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::store::requests::batch::MAX_ITEMS;
-use crate::store::requests::request::{Operation, Reply, Request as StoreRequest, RequestKind};
+use crate::store::requests::checked;
 use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -268,7 +269,7 @@ pub(super) async fn batch(
     // Parsing copies the keys and values, so this reserves the same memory again.
     hold(&holds, text.len())?;
     let requests = batch_of(&text)?.into_iter().map(|(key, operation)| {
-        Ok(StoreRequest { fallback_to_one, ..StoreRequest::new(key, operation, consistency)? })
+        Ok(StoreRequest { fallback_to_one, ..checked(key, operation, consistency)? })
     });
     let held = holds.as_ref().map(|Extension(held)| &**held);
     let ended = store.batch(requests.collect(), TIMEOUT, held, &access).await?;

@@ -4,6 +4,7 @@ use super::super::body::{BODY_TIMEOUT, ENCODED, IS_FORM, body};
 use super::super::failed::Failed;
 use super::query::{Query, has, key};
 use super::{CONSISTENCY, Holds, TIMEOUT, achieved, conditions, held, hold, watch};
+use crate::core::coordinator::{Operation, Reply, Request as StoreRequest, RequestKind};
 use crate::core::record::{MAX_VALUE_BYTES, Version};
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
@@ -11,7 +12,7 @@ use crate::core::watch::hint::Scope;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::requests::request::{Operation, Reply, Request as StoreRequest, RequestKind};
+use crate::store::requests::checked;
 use crate::store::watches::WatchRequest;
 use crate::wire::convert;
 use axum::body::HttpBody;
@@ -98,7 +99,7 @@ fn asked(
     operation: Operation,
     (consistency, fallback_to_one): (Consistency, bool),
 ) -> Result<StoreRequest, StoreError> {
-    Ok(StoreRequest { fallback_to_one, ..StoreRequest::new(key, operation, consistency)? })
+    Ok(StoreRequest { fallback_to_one, ..checked(key, operation, consistency)? })
 }
 
 /// The response with a value.

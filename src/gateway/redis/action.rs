@@ -1,7 +1,7 @@
 //! What a command does with one key. This only depends on the record that the key has.
 
 use super::resp::Reply;
-use super::script::{Runner, Script};
+use super::script::Script;
 use crate::core::record::ttl::Ttl;
 use crate::core::record::wall::Time;
 use crate::core::record::{MAX_VALUE_BYTES, Record, Version};
@@ -57,7 +57,7 @@ pub(super) enum Says {
 }
 
 impl Says {
-    fn reply(self, changed: bool, old: Option<&Record>) -> Reply {
+    pub(super) fn reply(self, changed: bool, old: Option<&Record>) -> Reply {
         match self {
             Says::Status if changed => Reply::OK,
             Says::Status => Reply::Null,
@@ -99,8 +99,6 @@ pub(super) enum Action {
     /// Changes when the value expires, and returns the value.
     GetAndExpire(Expiry),
     Expire(Expiry, Option<IfExpiry>),
-    /// Several commands, one after another, as one change.
-    All(Vec<Action>),
     Run(Script),
 }
 
@@ -139,12 +137,6 @@ fn until(at_ms: u64, now_ms: u64) -> Ttl {
     }
 }
 
-/// The time, but no later than the last moment of this record.
-fn before_expiry(there: Option<&Record>, time: Time) -> Time {
-    let last_ms = there.and_then(|record| record.expires_at_ms).map_or(u64::MAX, |at| at.saturating_sub(1));
-    Time { now_ms: time.now_ms.min(last_ms), ..time }
-}
-
 fn too_large() -> String {
     format!("ERR a value has at most {MAX_VALUE_BYTES} bytes; nothing was done")
 }
@@ -159,50 +151,29 @@ fn changed(old: Option<&Record>, value: Bytes, now_ms: u64) -> Result<Edit, Stri
 }
 
 impl Action {
-    /// The change that does the same whatever the key has, with the replies for a key that was changed and for one that
-    /// was not. `None` if the record has to be read first.
-    pub(super) fn blind(&self, key: &Bytes, time: Time) -> Option<(Change, Reply, Reply)> {
-        let now_ms = time.now_ms;
-        let (condition, edit, says) = match self {
-            _ if self.has_scripts() => return None,
-            Action::All(actions) if actions.first().is_some_and(Action::replaces) => {
-                // The first one makes the record that the others find.
-                let (reply, edit) = self.judge(key, None, time).ok()?;
-                return Some((Change { condition: None, edit: edit? }, reply, Reply::Null));
-            }
-            Action::All(actions) => {
-                let edit = Edit::Increment { by: sum(actions)?, ttl: None };
-                return Some((Change { condition: None, edit }, Reply::Null, Reply::Null));
-            }
-            Action::Set { value, expiry, only, says: says @ (Says::Status | Says::Number) }
-                if *expiry != Expiry::Keep =>
-            {
+    /// The change of the core that does the same, if there is one.
+    pub(super) fn change(&self) -> Option<Change> {
+        let (condition, edit) = match self {
+            Action::Set { value, expiry, only, says: Says::Status | Says::Number } => {
                 let condition = match only {
                     None => None,
                     Some(If::Absent) => Some(Condition::Absent),
                     Some(If::Present) => Some(Condition::Present),
                     Some(If::Value(_)) => return None,
                 };
-                let ttl = expiry.of(None, now_ms);
-                (condition, Edit::Put { value: value.clone(), content_type: String::new(), ttl }, *says)
+                let ttl = match expiry {
+                    Expiry::Never => None,
+                    Expiry::After(ttl) => Some(*ttl),
+                    Expiry::Keep | Expiry::At(_) => return None,
+                };
+                (condition, Edit::Put { value: value.clone(), content_type: String::new(), ttl })
             }
-            Action::Delete { only: None, says: Says::Number } => {
-                (Some(Condition::Present), Edit::Delete, Says::Number)
-            }
-            Action::Expire(Expiry::After(ttl), None) => (None, Edit::Touch(Some(*ttl)), Says::Number),
-            // Its reply is the sum, which the store returns.
-            Action::Increment(by) => (None, Edit::Increment { by: *by, ttl: None }, Says::Number),
+            Action::Delete { only: None, says: Says::Number } => (Some(Condition::Present), Edit::Delete),
+            Action::Expire(Expiry::After(ttl), None) => (None, Edit::Touch(Some(*ttl))),
+            Action::Increment(by) => (None, Edit::Increment { by: *by, ttl: None }),
             _ => return None,
         };
-        Some((Change { condition, edit }, says.reply(true, None), says.reply(false, None)))
-    }
-
-    /// Whether it needs [`Action::judge_with_scripts`].
-    pub(super) fn has_scripts(&self) -> bool {
-        match self {
-            Action::All(actions) => actions.iter().any(Action::has_scripts),
-            action => matches!(action, Action::Run(_)),
-        }
+        Some(Change { condition, edit })
     }
 
     /// Whether it changes nothing.
@@ -216,34 +187,13 @@ impl Action {
                 | Action::Type
                 | Action::TimeLeft(_)
                 | Action::ExpiresAt(_)
+                | Action::GetAndExpire(Expiry::Keep)
+                | Action::Run(Script { read_only: true, .. })
         )
     }
 
-    /// Whether to carry it out as one change with the next command for the same key. The store adds up the increments
-    /// of many clients, which only works for increments alone.
-    pub(super) fn joins(&self, next: &Action) -> bool {
-        matches!(self, Action::Increment(_)) == matches!(next, Action::Increment(_))
-    }
-
-    /// Whether it replaces any record by the same new one, and its reply doesn't depend on the old one.
-    pub(super) fn replaces(&self) -> bool {
-        match self {
-            Action::Set { value, expiry, only: None, says: Says::Status } => {
-                *expiry != Expiry::Keep && value.len() <= MAX_VALUE_BYTES
-            }
-            _ => false,
-        }
-    }
-
-    /// The reply for a key with this record, and the change to make, if any. The key's coordinator has found that the
-    /// record has not expired, and that counts even if `time` is later.
-    pub(super) fn judge(
-        &self,
-        key: &Bytes,
-        there: Option<&Record>,
-        time: Time,
-    ) -> Result<(Reply, Option<Edit>), String> {
-        let time = before_expiry(there, time);
+    /// The reply for a key with this record, which has not expired, and the change to make, if any.
+    pub(super) fn judge(&self, there: Option<&Record>, time: Time) -> Result<(Reply, Option<Edit>), String> {
         let now_ms = time.now_ms;
         let bytes = || there.and_then(|record| record.value.clone()).unwrap_or_default();
         let only_reply = |reply| Ok((reply, None));
@@ -320,58 +270,9 @@ impl Action {
                 let edit = changes.then(|| expires(*expiry, there, now_ms));
                 Ok((Reply::Integer(changes.into()), edit))
             }
-            // One that fails changes nothing, and the others still count.
-            Action::All(actions) => {
-                let mut contents = Contents::new(there, time);
-                let act = |action| contents.act(key, action).unwrap_or_else(Reply::Error);
-                let replies = actions.iter().map(act).collect();
-                Ok((Reply::List(replies), contents.edit()))
-            }
-            Action::Run(_) => unreachable!("an action with scripts is judged by `judge_with_scripts`"),
+            Action::Run(_) => unreachable!("scripts run on other threads"),
         }
     }
-
-    /// Like [`Action::judge`], but waits for scripts, which run on other threads.
-    pub(super) async fn judge_with_scripts(
-        &self,
-        key: &Bytes,
-        there: Option<&Record>,
-        time: Time,
-        runner: &Runner,
-    ) -> Result<(Reply, Option<Edit>), String> {
-        let mut contents = Contents::new(there, before_expiry(there, time));
-        let reply = match self {
-            Action::All(actions) => {
-                let mut replies = Vec::with_capacity(actions.len());
-                for action in actions {
-                    replies.push(contents.act_or_run(key, action, runner).await.unwrap_or_else(Reply::Error));
-                }
-                Reply::List(replies)
-            }
-            action => contents.act_or_run(key, action, runner).await?,
-        };
-        Ok((reply, contents.edit()))
-    }
-}
-
-/// The sum of increments, if these actions are nothing else. They all have the same sign, so if the sum is possible,
-/// the ones before it are, too.
-fn sum(actions: &[Action]) -> Option<i64> {
-    let by = |action: &Action| if let Action::Increment(by) = action { Some(*by) } else { None };
-    let first = by(actions.first()?)?.signum();
-    actions.iter().try_fold(0_i64, |sum, action| {
-        by(action).filter(|by| by.signum() == first).and_then(|by| sum.checked_add(by))
-    })
-}
-
-/// The replies to increments, of which the last one had this result.
-pub(super) fn sums(actions: &[Action], last: i64) -> Reply {
-    let mut sum = last.wrapping_sub(sum(actions).unwrap_or(0));
-    let reply = |action: &Action| {
-        sum = sum.wrapping_add(if let Action::Increment(by) = action { *by } else { 0 });
-        Reply::Integer(sum)
-    };
-    Reply::List(actions.iter().map(reply).collect())
 }
 
 /// A decimal number, as in `10.5` or `5.0e3`. It is exact, so that 0.1 and 0.2 make 0.3.
@@ -416,8 +317,8 @@ impl Contents {
         Contents { record: there.cloned(), has_changed: false, time }
     }
 
-    pub(super) fn act(&mut self, key: &Bytes, action: &Action) -> Result<Reply, String> {
-        let (reply, edit) = action.judge(key, self.record.as_ref(), self.time)?;
+    pub(super) fn act(&mut self, action: &Action) -> Result<Reply, String> {
+        let (reply, edit) = action.judge(self.record.as_ref(), self.time)?;
         if let Some(edit) = edit {
             let change = Change { condition: None, edit };
             let next = change.apply(self.record.as_ref(), Version::ABSENT, self.time);
@@ -428,15 +329,8 @@ impl Contents {
         Ok(reply)
     }
 
-    async fn act_or_run(&mut self, key: &Bytes, action: &Action, runner: &Runner) -> Result<Reply, String> {
-        match action {
-            Action::Run(script) => runner.run(script, key, self).await,
-            action => self.act(key, action),
-        }
-    }
-
     /// The change that has the same result, if there was any.
-    fn edit(self) -> Option<Edit> {
+    pub(super) fn edit(self) -> Option<Edit> {
         let result = match self.record {
             Some(Record { value: Some(value), content_type, expires_at_ms, .. }) => {
                 let ttl = expires_at_ms.map(|at_ms| until(at_ms, self.time.now_ms));
@@ -474,7 +368,7 @@ mod tests {
 
     /// The reply to an action, and the value and its expiry afterwards.
     fn after(action: &Action, there: Option<&Record>) -> (Reply, Option<(Bytes, Option<u64>)>) {
-        let (reply, edit) = action.judge(&Bytes::new(), there, NOW).unwrap();
+        let (reply, edit) = action.judge(there, NOW).unwrap();
         let next = match edit {
             None => there.cloned(),
             Some(edit) => {
@@ -524,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn blind_changes_do_the_same_as_judged_ones() {
+    fn changes_of_the_core_do_the_same_as_their_actions() {
         let ttl = Ttl::from_ms(500).unwrap();
         let actions = [
             set("new", None, Says::Status),
@@ -535,9 +429,10 @@ mod tests {
         ];
         for there in [None, Some(record("old", None)), Some(record("old", Some(20_000)))] {
             for action in &actions {
-                let (change, done, unmet) = action.blind(&Bytes::new(), NOW).unwrap();
+                let change = action.change().unwrap();
                 let applied = change.apply(there.as_ref(), Version { hlc: 6, node: 1 }, NOW);
-                let reply = if applied.is_ok() { done } else { unmet };
+                let says = if let Action::Set { says, .. } = action { *says } else { Says::Number };
+                let reply = says.reply(applied.is_ok(), None);
                 let next = applied.ok().or(there.clone());
                 let next = next.and_then(|r| Some((r.visible(NOW.now_ms)?.clone(), r.expires_at_ms)));
                 assert_eq!((reply, next), after(action, there.as_ref()), "{action:?} {there:?}");
@@ -554,23 +449,14 @@ mod tests {
         let more = |by: &str| Action::IncrementDecimal(decimal(by.as_bytes()).unwrap());
         assert_eq!(after(&more("0.10"), Some(&there)), (Reply::text("10.1"), left("10.1")));
         assert_eq!(after(&more("-2.0e2"), None), (Reply::text("-200"), Some(("-200".into(), None))));
-        assert_eq!(more("1").judge(&Bytes::new(), Some(&record("x", None)), NOW), Err(NOT_A_FLOAT.into()));
+        assert_eq!(more("1").judge(Some(&record("x", None)), NOW), Err(NOT_A_FLOAT.into()));
         let written = after(&Action::Overwrite(3, "x".into()), Some(&there));
         assert_eq!(written, (Reply::Integer(4), left("10\0x")));
         assert_eq!(after(&Action::Overwrite(3, "".into()), None), (Reply::Integer(0), None));
-        let too_long = Action::Overwrite(MAX_VALUE_BYTES, "x".into()).judge(&Bytes::new(), None, NOW);
-        assert!(
-            too_long.is_err()
-                && Action::Overwrite(usize::MAX, "x".into()).judge(&Bytes::new(), None, NOW).is_err()
-        );
-        assert_eq!(
-            Action::Increment(1).judge(&Bytes::new(), Some(&record("x", None)), NOW),
-            Err(NOT_AN_INTEGER.into())
-        );
-        assert_eq!(
-            Action::Increment(i64::MIN).judge(&Bytes::new(), Some(&record("-1", None)), NOW),
-            Err(OVERFLOW.into())
-        );
+        let too_long = Action::Overwrite(MAX_VALUE_BYTES, "x".into()).judge(None, NOW);
+        assert!(too_long.is_err() && Action::Overwrite(usize::MAX, "x".into()).judge(None, NOW).is_err());
+        assert_eq!(Action::Increment(1).judge(Some(&record("x", None)), NOW), Err(NOT_AN_INTEGER.into()));
+        assert_eq!(Action::Increment(i64::MIN).judge(Some(&record("-1", None)), NOW), Err(OVERFLOW.into()));
     }
 
     #[test]
@@ -595,46 +481,5 @@ mod tests {
         assert_eq!(after(&persist, Some(&never)).0, Reply::Integer(0));
         let left = |there| after(&Action::TimeLeft(1_000), there).0;
         assert_eq!([left(None), left(Some(&never)), left(Some(&soon))], [-2, -1, 10].map(Reply::Integer));
-    }
-
-    #[test]
-    fn several_actions_see_each_other_and_become_one_change() {
-        let actions = vec![
-            set("1", None, Says::Status),
-            Action::Increment(1),
-            Action::Append("x".into()),
-            Action::Increment(1),
-            Action::Get,
-        ];
-        let (reply, next) = after(&Action::All(actions), Some(&record("old", Some(20_000))));
-        let replies = vec![
-            Reply::OK,
-            Reply::Integer(2),
-            Reply::Integer(2),
-            Reply::Error(NOT_AN_INTEGER.into()),
-            Reply::text("2x"),
-        ];
-        assert_eq!((reply, next), (Reply::List(replies), Some(("2x".into(), None))));
-        let both =
-            Action::All(vec![Action::Append("x".into()), Action::Delete { only: None, says: Says::Number }]);
-        assert_eq!(after(&both, None).1, None);
-        let reads = Action::All(vec![Action::Get, Action::Exists]);
-        assert_eq!(reads.judge(&Bytes::new(), None, NOW).unwrap().1, None, "nothing to write");
-    }
-
-    #[test]
-    fn a_value_that_its_coordinator_has_found_is_there_for_the_whole_command() {
-        let there = record("7", Some(NOW.now_ms - 50));
-        let edit = |action| Action::All(vec![action]).judge(&Bytes::new(), Some(&there), NOW).unwrap().1;
-        let written = |action| match edit(action) {
-            Some(Edit::Put { value, ttl, .. }) => (value, ttl.and_then(Ttl::ends_at_ms)),
-            other => panic!("{other:?}"),
-        };
-        let minute = Expiry::After(Ttl::from_ms(60_000).unwrap());
-        assert_eq!(written(Action::Expire(minute, None)), ("7".into(), Some(NOW.latest_ms + 60_000)));
-        assert_eq!(written(Action::Expire(Expiry::Never, None)), ("7".into(), None));
-        assert_eq!(written(Action::Increment(1)), ("8".into(), there.expires_at_ms));
-        assert_eq!(written(Action::Append("x".into())), ("7x".into(), there.expires_at_ms));
-        assert_eq!(after(&Action::TimeLeft(1), Some(&there)).0, Reply::Integer(1));
     }
 }

@@ -1,24 +1,32 @@
 //! The commands for keys: their arguments, and what they do with which keys.
 
 use super::action::{Action, Expiry, If, IfExpiry, NOT_A_FLOAT, NOT_AN_INTEGER, Says, decimal};
+use super::call::Part;
 use super::resp::Reply;
 use crate::core::record::ttl::Ttl;
 use bytes::Bytes;
+use std::borrow::Cow;
 
 const SYNTAX: &str = "ERR syntax error";
+
+/// The usual options. They are read without a copy.
+const OPTIONS: [&str; 4] = ["EX", "PX", "NX", "XX"];
 
 /// A command for some keys, with valid arguments.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Command {
-    /// What it does with each key, in this order.
-    pub(super) parts: Vec<(Bytes, Action)>,
+    /// What it does with its first key.
+    pub(super) first: Part,
+    /// The same for the other keys, in order.
+    pub(super) others: Vec<Part>,
     pub(super) reply: Gathered,
 }
 
 /// How the replies for single keys become one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Gathered {
     /// There is only one.
+    #[default]
     Single,
     List,
     Sum,
@@ -27,13 +35,33 @@ pub(super) enum Gathered {
 }
 
 impl Gathered {
-    pub(super) fn gather(self, mut replies: Vec<Reply>) -> Reply {
-        let number = |reply: &Reply| if let Reply::Integer(number) = reply { *number } else { 0 };
-        match self {
-            Gathered::Single => replies.pop().unwrap_or(Reply::Null),
-            Gathered::List => Reply::List(replies),
-            Gathered::Sum => Reply::Integer(replies.iter().map(number).sum()),
-            Gathered::Ok => Reply::OK,
+    /// The reply to a command, from those for its keys. Each comes with whether the command writes that key.
+    pub(super) fn gather(self, replies: impl ExactSizeIterator<Item = (Reply, bool)>) -> Reply {
+        let (count, mut all, mut sum) = (replies.len(), Vec::new(), 0);
+        let (mut failed, mut first_error, mut may_have_changed) = (0, None, false);
+        for (reply, writes) in replies {
+            may_have_changed |= writes && !matches!(&reply, Reply::Error(why) if !why.starts_with("UNKNOWN"));
+            match reply {
+                _ if self == Gathered::Single => return reply,
+                Reply::Error(why) => (failed, first_error) = (failed + 1, first_error.or(Some(why))),
+                Reply::Integer(number) => sum = number.saturating_add(sum),
+                _ if self == Gathered::List => all.push(reply),
+                _ => {}
+            }
+        }
+        match (first_error, self) {
+            (None, Gathered::Single | Gathered::List) => Reply::List(all),
+            (None, Gathered::Sum) => Reply::Integer(sum),
+            (None, Gathered::Ok) => Reply::OK,
+            (Some(why), _) if count == 1 => Reply::Error(why),
+            (Some(why), _) if may_have_changed => Reply::Error(format!(
+                "UNKNOWN {failed} of {count} keys failed, and others may have changed. For the first one: {why}"
+            )),
+            // The first word stays, because clients look for it.
+            (Some(why), _) => {
+                let (word, why) = why.split_once(' ').unwrap_or(("ERR", &why));
+                Reply::Error(format!("{word} {failed} of {count} keys failed, the first because: {why}"))
+            }
         }
     }
 }
@@ -48,13 +76,13 @@ pub(super) struct Known {
     /// end.
     pub(super) keys: (i64, i64, i64),
     pub(super) writes: bool,
-    read: fn(&mut Arguments) -> Result<Command, String>,
+    read: fn(&mut Arguments<'_>) -> Result<Command, String>,
 }
 
 const fn reads(
     name: &'static str,
     arguments: i64,
-    read: fn(&mut Arguments) -> Result<Command, String>,
+    read: fn(&mut Arguments<'_>) -> Result<Command, String>,
 ) -> Known {
     Known { name, arguments, keys: (1, 1, 1), writes: false, read }
 }
@@ -62,7 +90,7 @@ const fn reads(
 const fn writes(
     name: &'static str,
     arguments: i64,
-    read: fn(&mut Arguments) -> Result<Command, String>,
+    read: fn(&mut Arguments<'_>) -> Result<Command, String>,
 ) -> Known {
     Known { name, arguments, keys: (1, 1, 1), writes: true, read }
 }
@@ -99,7 +127,7 @@ pub(super) const COMMANDS: &[Known] = &[
         a.one(|a| decimal(&a.text()?).map(Action::IncrementDecimal).ok_or_else(|| NOT_A_FLOAT.into()))
     }),
     with_many_keys(reads("mget", -2, |a| a.each(Gathered::List, Action::Get))),
-    Known { keys: (1, -1, 2), ..writes("mset", -3, Arguments::set_many) },
+    Known { keys: (1, -1, 2), ..writes("mset", -3, |a| a.set_many()) },
     writes("persist", 2, |a| a.one(|_| Ok(Action::Expire(Expiry::Never, None)))),
     writes("pexpire", -3, |a| a.one(|a| a.expire(MILLISECOND, false))),
     writes("pexpireat", -3, |a| a.one(|a| a.expire(MILLISECOND, true))),
@@ -136,12 +164,12 @@ impl Known {
         if self.arguments < 0 { count >= -self.arguments } else { count == self.arguments }
     }
 
-    /// Reads the arguments after the name.
-    pub(super) fn command(&self, arguments: Vec<Bytes>) -> Result<Command, String> {
+    /// Reads the arguments after the name. `text` is the whole command.
+    pub(super) fn command(&self, arguments: &[Bytes], text: Bytes) -> Result<Command, String> {
         if !self.takes(arguments.len()) {
             return Err(wrong_number(self.name));
         }
-        (self.read)(&mut Arguments { name: self.name, rest: arguments.into_iter() })
+        (self.read)(&mut Arguments { name: self.name, rest: arguments.iter(), text })
     }
 }
 
@@ -156,54 +184,69 @@ pub(super) fn number(text: &[u8]) -> Result<i64, String> {
 }
 
 /// The arguments of a command that were not read yet.
-struct Arguments {
+struct Arguments<'a> {
     name: &'static str,
-    rest: std::vec::IntoIter<Bytes>,
+    rest: std::slice::Iter<'a, Bytes>,
+    text: Bytes,
 }
 
-impl Arguments {
+impl Arguments<'_> {
     fn text(&mut self) -> Result<Bytes, String> {
-        self.rest.next().ok_or_else(|| SYNTAX.into())
+        self.rest.next().cloned().ok_or_else(|| SYNTAX.into())
     }
 
     fn number(&mut self) -> Result<i64, String> {
-        number(&self.text()?)
+        number(self.rest.next().ok_or(SYNTAX)?)
     }
 
     /// The next option, in capitals.
-    fn option(&mut self) -> Option<String> {
-        self.rest.next().map(|option| String::from_utf8_lossy(&option).to_ascii_uppercase())
+    fn option(&mut self) -> Option<Cow<'static, str>> {
+        let option = self.rest.next()?;
+        let usual = OPTIONS.into_iter().find(|usual| usual.as_bytes().eq_ignore_ascii_case(option));
+        Some(usual.map_or_else(|| String::from_utf8_lossy(option).to_ascii_uppercase().into(), Cow::Borrowed))
     }
 
     /// A command with one key, which is the first argument.
     fn one(&mut self, read: impl FnOnce(&mut Self) -> Result<Action, String>) -> Result<Command, String> {
         let key = self.text()?;
         let action = read(self)?;
+        let first = Part { key, action, text: std::mem::take(&mut self.text) };
         match self.rest.next() {
-            None => Ok(Command { parts: vec![(key, action)], reply: Gathered::Single }),
+            None => Ok(Command { first, others: Vec::new(), reply: Gathered::Single }),
             Some(_) => Err(SYNTAX.into()),
         }
     }
 
     /// A command whose arguments are all keys.
     fn each(&mut self, reply: Gathered, action: Action) -> Result<Command, String> {
-        Ok(Command { parts: self.rest.by_ref().map(|key| (key, action.clone())).collect(), reply })
+        self.many(reply, |_| Ok(action.clone()))
     }
 
     fn set_many(&mut self) -> Result<Command, String> {
-        let mut parts = Vec::with_capacity(self.rest.len() / 2);
-        while let Some(key) = self.rest.next() {
-            let value = self.rest.next().ok_or_else(|| wrong_number(self.name))?;
-            parts.push((key, set(value, Expiry::Never, None, Says::Status)));
-        }
-        Ok(Command { parts, reply: Gathered::Ok })
+        self.many(Gathered::Ok, |a| {
+            let value = a.rest.next().ok_or_else(|| wrong_number(a.name))?;
+            Ok(set(value.clone(), Expiry::Never, None, Says::Status))
+        })
+    }
+
+    /// A command with any number of keys. `read` takes the arguments after each.
+    fn many(
+        &mut self,
+        reply: Gathered,
+        read: impl Fn(&mut Self) -> Result<Action, String>,
+    ) -> Result<Command, String> {
+        let mut parts = std::iter::from_fn(|| {
+            let key = self.rest.next()?.clone();
+            Some(read(self).map(|action| Part { key, action, text: Bytes::new() }))
+        });
+        Ok(Command { first: parts.next().ok_or(SYNTAX)??, others: parts.collect::<Result<_, _>>()?, reply })
     }
 
     fn set(&mut self) -> Result<Action, String> {
         let value = self.text()?;
         let (mut expiry, mut only, mut says) = (None, None, Says::Status);
         while let Some(option) = self.option() {
-            match option.as_str() {
+            match &*option {
                 "GET" => says = Says::OldValue,
                 "NX" if only.is_none() => only = Some(If::Absent),
                 "XX" if only.is_none() => only = Some(If::Present),
@@ -298,11 +341,11 @@ mod tests {
 
     fn read(text: &str) -> Result<Command, String> {
         let mut words = text.split(' ').map(|word| Bytes::from(word.to_owned()));
-        Known::named(&words.next().unwrap()).expect(text).command(words.collect())
+        Known::named(&words.next().unwrap()).expect(text).command(&words.collect::<Vec<_>>(), Bytes::new())
     }
 
     fn action(text: &str) -> Action {
-        read(text).unwrap().parts.pop().unwrap().1
+        read(text).unwrap().first.action
     }
 
     #[test]
@@ -344,10 +387,13 @@ mod tests {
     #[test]
     fn a_command_may_have_many_keys() {
         let command = read("MSET a 1 b 2").unwrap();
-        let keys: Vec<_> = command.parts.iter().map(|(key, _)| &key[..]).collect();
+        let keys = vec![&command.first.key[..], &command.others[0].key];
         assert_eq!((keys, command.reply), (vec![&b"a"[..], b"b"], Gathered::Ok));
-        assert_eq!(read("del a b a").unwrap().parts.len(), 3);
-        assert_eq!(Gathered::Sum.gather(vec![Reply::Integer(1), Reply::Integer(0)]), Reply::Integer(1));
+        assert_eq!(read("del a b a").unwrap().others.len(), 2);
+        assert_eq!(
+            Gathered::Sum.gather([1, 0].map(|n| (Reply::Integer(n), true)).into_iter()),
+            Reply::Integer(1)
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@ use super::Client;
 use super::commands::number;
 use super::pattern::Pattern;
 use super::resp::Reply;
+use crate::core::coordinator::Operation;
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
@@ -14,7 +15,7 @@ use crate::core::ring::token::Segment;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::requests::request::{Operation, Request};
+use crate::store::requests::checked;
 use crate::store::requests::scan::{ScanRequest, Scanning};
 use crate::wire::convert::{self, Cursor};
 use bytes::Bytes;
@@ -77,7 +78,7 @@ impl Listing {
             Listing::Count => count(store, access).await,
             Listing::Flush => flush(store, access).await,
         };
-        listed.unwrap_or_else(|error| Reply::Error(super::run::error(&error, reads)))
+        listed.unwrap_or_else(|error| super::call::error(&error, reads))
     }
 }
 
@@ -237,7 +238,7 @@ async fn flush(store: &Store, access: &Access) -> Result<Reply, StoreError> {
     while let Some(part) = parts.next().await {
         let delete = |(key, _)| async {
             let change = Change { condition: None, edit: Edit::Delete };
-            let request = Request::new(key, Operation::Change(change), Consistency::Quorum)?;
+            let request = checked(key, Operation::Change(change), Consistency::Quorum)?;
             store.carry_out(request, TIMEOUT, access).await
         };
         let mut deleted =

@@ -1,61 +1,60 @@
 //! The store for clients of Redis. They connect to the same port as all others.
 //!
-//! A client may send many commands without waiting for the replies. They run at the same time, in one task. Those for
-//! the same key wait for each other, and the replies come in the order of the commands. If the client disconnects, the
-//! commands in progress are dropped, like requests over HTTP.
+//! This front end only translates. Commands become requests of the store, and its results become replies. The core
+//! keeps the order of each key, and the key's coordinator carries out all that depends on its value.
+//!
+//! A client may send many commands without waiting for the replies, which come in the order of the commands. If it
+//! sends more than the node can take, the connection stops reading. If it disconnects, commands that have not begun are
+//! dropped, like requests over HTTP.
 //!
 //! | module | what it does |
 //! | --- | --- |
 //! | `resp` | reads commands and writes replies |
-//! | `output` | sends the replies |
 //! | `session` | knows the user, and answers commands that concern no key |
 //! | `commands` | reads the arguments of commands for keys |
+//! | `pipeline` | submits the commands of a connection, and puts their replies in order |
+//! | `call` | chooses the request for the commands of one key |
+//! | `program` | carries out such commands on the key's coordinator |
 //! | `action` | decides what a command does with a key |
-//! | `run` | carries that out |
 //! | `script` | runs Lua scripts on one key |
 //! | `listing` | lists keys |
 //! | `pattern` | tells which keys match |
+//! | `output` | sends the replies |
 
 mod action;
+mod call;
 mod commands;
 mod listing;
 mod output;
 mod pattern;
+mod pipeline;
+mod program;
 mod resp;
-mod run;
 mod script;
 mod session;
 
-use crate::core::record::MAX_VALUE_BYTES;
+pub(crate) use program::interpreter;
+
 use crate::location::access::Access;
-use crate::store::{KeyTurns, Stage, Store};
+use crate::store::{Stage, Store};
 use crate::wire::budget::{Budget, Held};
 use crate::wire::token::Token;
-use bytes::BytesMut;
-use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, ready};
-use futures_util::stream::{FuturesOrdered, StreamExt};
+use bytes::{Bytes, BytesMut};
 use listing::Places;
 use output::Output;
-use resp::{Parser, Received, Reply, Rest, Version};
-use script::{Queues, Runner, Scripts};
-use session::{Session, Step, Task, Work};
-use std::collections::hash_map::RandomState;
-use std::hash::BuildHasher;
+use pipeline::Pipeline;
+use resp::{Parser, Received, Reply, Rest};
+use script::Scripts;
+use session::{Session, Step, Task};
+use std::future::poll_fn;
 use std::io::{self, ErrorKind};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
-
-/// The most commands of one connection that run at the same time.
-const AT_ONCE: usize = 128;
-
-/// A pipeline begins with at most so many `GET`s, whose values fit into the memory of a connection. Their replies show
-/// how large the next ones are.
-const FIRST_GETS: usize = 24;
 
 /// The memory of a command while it runs, besides its arguments and its reply.
 const COMMAND_BYTES: usize = 1 << 10;
@@ -69,6 +68,9 @@ const READ_AHEAD: usize = 64 << 10;
 /// The most bytes that are read at once.
 const READ_BYTES: usize = 8 << 10;
 
+/// After a command of this size, the buffers that it needed are freed. Otherwise idle connections would keep them.
+const LARGE: usize = 16 << 10;
+
 /// How long a command may take to arrive completely.
 const ARRIVAL: Duration = Duration::from_secs(12);
 
@@ -78,8 +80,11 @@ const DELIVERY: Duration = Duration::from_secs(30);
 /// How long the rest of what a client sends is read after its last reply.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// While an incomplete command has to wait for memory, the node looks this often whether there is some.
+/// While a command has to wait for memory, the node looks this often whether there is some.
 const MEMORY_CHECK: Duration = Duration::from_millis(10);
+
+/// How long a command waits for memory that other connections use. They may be waiting, too.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 const TOO_LARGE: &str = "ERR a command has at most 4 MiB and 131072 arguments; nothing was done";
 
@@ -103,21 +108,8 @@ pub(crate) struct Client {
 #[derive(Default)]
 pub(crate) struct Memory {
     scripts: Scripts,
-    script_queues: Queues,
     places: Places,
-    /// The keys for which commands compete that read and then change them.
-    contested: KeyTurns,
 }
-
-/// Replies to commands that were carried out together, and the memory that they take until they are sent.
-struct Answer {
-    replies: Vec<Reply>,
-    version: Version,
-    held: Option<Held>,
-}
-
-/// The commands in progress, in the order in which the client gets the replies.
-type Running = FuturesOrdered<BoxFuture<'static, Answer>>;
 
 /// Serves a connection until the client or the node ends it.
 pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
@@ -126,19 +118,15 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
     let mut connection = Connection {
         reader,
         writer,
+        pipeline: Pipeline::new(client.clone(), held.another_beyond(0)),
         output: Output::new(held),
         received: BytesMut::new(),
         parser: Parser::default(),
+        arguments: Vec::new(),
         arriving: None,
         discarding: None,
         session: Session::new(client.clone()),
-        running: Running::new(),
-        in_progress: 0,
-        turns: Turns::default(),
-        runner: Arc::new(Runner::new(client.memory.script_queues.clone())),
-        expected: 0,
-        first_gets: Some(0),
-        lists: false,
+        lacks_memory: None,
         reads: true,
         client,
     };
@@ -161,23 +149,17 @@ struct Connection<S> {
     /// What was received and not taken yet.
     received: BytesMut,
     parser: Parser,
+    /// The name and the arguments of the command that is being taken.
+    arguments: Vec<Bytes>,
     /// Set while the next command is incomplete.
     arriving: Option<Arriving>,
     /// The rest of a command that is too large.
     discarding: Option<Rest>,
     client: Client,
     session: Session,
-    running: Running,
-    /// The number of commands in `running`.
-    in_progress: usize,
-    turns: Turns,
-    runner: Arc<Runner>,
-    /// The average size of the last replies. The next ones are expected to be as large.
-    expected: usize,
-    /// The number of `GET`s that have begun, until the first reply to a pipeline.
-    first_gets: Option<usize>,
-    /// Whether a command for all keys runs. Later ones wait for it.
-    lists: bool,
+    pipeline: Pipeline,
+    /// Since when the connection has had no memory for its next command.
+    lacks_memory: Option<Instant>,
     /// Whether further commands are taken.
     reads: bool,
 }
@@ -197,7 +179,7 @@ impl Arriving {
         while self.counted < needed {
             match self.held.grow(needed - self.counted) {
                 Ok(()) => self.counted = needed,
-                Err(_) => tokio::time::sleep(MEMORY_CHECK).await,
+                Err(_) => sleep(MEMORY_CHECK).await,
             }
         }
     }
@@ -205,11 +187,12 @@ impl Arriving {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn run(&mut self, mut stage: watch::Receiver<Stage>) -> io::Result<()> {
+        let mut stopping = pin!(changed(&mut stage, |stage| stage != Stage::Open));
         loop {
-            self.start_commands();
+            let is_waiting = self.advance();
             let reads = self.reads && (self.arriving.is_some() || self.received.len() < READ_AHEAD);
             let deadline = self.arriving.as_ref().map(|arriving| arriving.since + ARRIVAL);
-            let stuck_at = self.output.stuck_at();
+            let is_running = self.pipeline.is_running();
             let received = async {
                 if let Some(arriving) = &mut self.arriving {
                     arriving.make_room(self.received.len()).await;
@@ -219,24 +202,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             };
             tokio::select! {
                 biased;
-                // All replies that are ready are sent together.
-                Some(Answer { replies, version, held }) = self.running.next(), if !self.running.is_empty() => {
-                    self.in_progress -= replies.len();
-                    self.expected = replies.iter().map(Reply::bytes).sum::<usize>() / replies.len().max(1);
-                    self.first_gets = (self.in_progress == 0 && self.received.is_empty()).then_some(0);
-                    self.output.push(&replies, version);
-                    drop(held);
-                }
-                sent = self.output.send(&mut self.writer), if !self.output.is_empty() => sent?,
-                () = sleep_until(stuck_at), if !self.output.is_empty() && Instant::now() < stuck_at => {}
-                () = changed(&mut stage, |stage| stage != Stage::Open), if self.reads => self.reads = false,
+                () = poll_fn(|context| self.pipeline.poll_results(context)), if is_running => {}
+                sent = self.output.send(&mut self.writer), if self.output.is_due() => sent?,
+                () = &mut stopping, if self.reads => self.reads = false,
                 received = received, if reads => {
                     if received? == 0 {
                         // The client is gone. Its commands must not begin any more.
                         return Ok(());
                     }
                 }
-                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if reads && deadline.is_some() => {
+                () = async { sleep(MEMORY_CHECK).await }, if is_waiting && !is_running => {}
+                () = async { sleep_until(deadline.unwrap_or_else(Instant::now)).await },
+                    if reads && deadline.is_some() =>
+                {
                     return Err(ErrorKind::TimedOut.into());
                 }
                 else => return self.end().await,
@@ -257,153 +235,152 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         timeout(DISCARD_TIMEOUT, discard).await.unwrap_or(Ok(()))
     }
 
-    /// Starts the commands that have arrived. Those for keys are carried out together, as far as they follow each
-    /// other.
-    fn start_commands(&mut self) {
-        self.lists &= !self.running.is_empty();
-        let mut together: Option<(Work, Version)> = None;
-        while let Some(step) = self.next_step() {
-            let version = self.session.version;
-            let step = match (step, &mut together) {
-                (Step::Run(next), Some((work, of))) if *of == version && work.is_open() && next.is_open() => {
-                    work.join(next);
-                    continue;
-                }
-                (step, _) => step,
-            };
-            together.take().into_iter().for_each(|(work, version)| self.start(work, version));
+    /// Delivers the replies that are ready, and begins the commands that have arrived. Returns whether some of them
+    /// have to wait.
+    fn advance(&mut self) -> bool {
+        self.pipeline.deliver(&mut self.output);
+        if self.pipeline.is_behind() {
+            self.submit();
+        }
+        while !self.pipeline.is_behind() && self.take_commands() {
+            self.pipeline.end_read();
+            self.submit();
+        }
+        let is_waiting =
+            self.pipeline.is_behind() || (self.reads && !self.received.is_empty() && self.arriving.is_none());
+        if is_waiting {
+            // It is not the client that is slow now.
+            self.arriving = None;
+        } else if self.received.is_empty() {
+            self.lacks_memory = None;
+            self.pipeline.forget_sizes();
+        }
+        is_waiting
+    }
+
+    fn submit(&mut self) {
+        self.pipeline.submit(self.frees_memory());
+        self.pipeline.deliver(&mut self.output);
+    }
+
+    /// Whether this connection will have more memory soon, because its commands end or the client reads its replies.
+    fn frees_memory(&self) -> bool {
+        self.pipeline.is_running() || (self.output.is_due() && Instant::now() < self.output.stuck_at())
+    }
+
+    /// Whether a command for which there is no memory should wait for it. Otherwise it is refused.
+    fn waits_for_memory(&mut self) -> bool {
+        let is_own = self.client.budget.held() + COMMAND_BYTES > self.client.budget.most();
+        self.frees_memory()
+            || (!is_own && self.lacks_memory.get_or_insert_with(Instant::now).elapsed() < MEMORY_TIMEOUT)
+    }
+
+    /// Takes the commands that have arrived, as far as there is memory for them. Returns whether there were any.
+    fn take_commands(&mut self) -> bool {
+        let mut has_taken = false;
+        while self.reads && !self.received.is_empty() {
+            let reserved = self.pipeline.reserve(COMMAND_BYTES);
+            if reserved.is_ok() {
+                self.lacks_memory = None;
+            } else if has_taken || self.waits_for_memory() {
+                self.arriving = None;
+                break;
+            }
+            let Some((step, bytes)) = self.next_step(reserved) else { break };
+            (has_taken, self.arriving) = (true, None);
+            if let Some(access) = self.session.new_access.take() {
+                self.pipeline.log_in(access);
+            }
+            self.pipeline.queued_bytes = self.session.queued_bytes();
             match step {
-                Step::Run(work) => together = Some((work, version)),
-                Step::Reply(reply) | Step::Last(reply) => {
-                    let answer = Answer { replies: vec![reply], version, held: None };
-                    self.running.push_back(ready(answer).boxed());
+                Step::One(task) => self.pipeline.add(task, bytes, self.session.version),
+                Step::All(tasks) => self.pipeline.add_all(tasks, self.session.version),
+                Step::Last(reply) => {
+                    self.pipeline.add(Task::Done(reply), bytes, self.session.version);
+                    self.reads = false;
                 }
             }
         }
-        together.into_iter().for_each(|(work, version)| self.start(work, version));
+        self.arguments.clear();
+        has_taken
     }
 
-    /// Takes the next command that has arrived, if it can begin now.
-    fn next_step(&mut self) -> Option<Step> {
-        while self.reads
-            && !self.lists
-            && !self.received.is_empty()
-            && self.in_progress < AT_ONCE
-            && self.first_gets != Some(FIRST_GETS)
-        {
-            let budget = match &self.client.strangers {
-                Some(strangers) if !self.session.is_known() => strangers,
-                _ => &self.client.budget,
-            };
-            let held = budget.hold(COMMAND_BYTES + self.expected.min(MAX_VALUE_BYTES));
-            let may_read = || !self.output.is_empty() && Instant::now() < self.output.stuck_at();
-            if held.is_err() && (self.in_progress > 0 || may_read()) {
-                return None; // The memory is free again when the client has read these replies.
-            }
+    /// What follows from the next command if it is complete, and the memory that it takes.
+    fn next_step(&mut self, reserved: Result<(), Status>) -> Option<(Step, usize)> {
+        loop {
             let received = match &mut self.discarding {
                 Some(rest) => rest.discard(&mut self.received).map(|all| match all {
                     true => Received::TooLarge(*rest),
                     false => Received::Part,
                 }),
-                None => self.parser.command(&mut self.received),
+                None => self.parser.command(&mut self.received, &mut self.arguments),
             };
-            let step = match received {
+            match received {
+                Ok(Received::Part) if self.received.is_empty() && self.discarding.is_none() => return None,
                 Ok(Received::Part) => {
+                    let strangers = self.client.strangers.as_ref().filter(|_| !self.session.is_known());
                     let arriving = || {
-                        let held = budget.hold(0).ok()?;
+                        let held = strangers.unwrap_or(&self.client.budget).hold(0).ok()?;
                         Some(Arriving { since: Instant::now(), held, counted: 0 })
                     };
                     self.arriving = self.arriving.take().or_else(arriving);
                     return None;
                 }
-                Ok(Received::TooLarge(rest)) if self.discarding.is_none() => {
-                    self.discarding = Some(rest);
-                    continue;
-                }
+                Ok(Received::TooLarge(rest)) if self.discarding.is_none() => self.discarding = Some(rest),
                 Ok(Received::TooLarge(_)) => {
                     self.discarding = None;
-                    self.session.refuse(b"", TOO_LARGE.into())
+                    return Some((self.session.refuse(b"", TOO_LARGE.into()), 0));
                 }
-                Ok(Received::Command(arguments)) if arguments.is_empty() => continue,
-                Ok(Received::Command(arguments)) => match held {
-                    Ok(held) => {
-                        held.grow_beyond(
-                            arguments.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum(),
-                        );
-                        let is_get = arguments[0].eq_ignore_ascii_case(b"get");
-                        self.first_gets = self.first_gets.map(|gets| gets + usize::from(is_get));
-                        self.session.take(arguments, held)
+                Ok(Received::Command(text)) => {
+                    let Some((name, arguments)) = self.arguments.split_first() else { continue };
+                    let is_large = text.len() > LARGE;
+                    let bytes = COMMAND_BYTES + text.len() + ARGUMENT_BYTES * arguments.len();
+                    let step = match reserved {
+                        Ok(()) => self.session.take(name, arguments, text, bytes),
+                        Err(status) => self.session.refuse(name, format!("OOM {}", status.message())),
+                    };
+                    if is_large {
+                        (self.parser, self.arguments) = Default::default();
+                        self.received = BytesMut::from(&self.received[..]);
                     }
-                    Err(status) => self.session.refuse(&arguments[0], format!("OOM {}", status.message())),
-                },
-                Err(malformed) => Step::Last(Reply::Error(malformed.to_string())),
-            };
-            self.arriving = None;
-            self.reads = !matches!(step, Step::Last(_));
-            self.lists = matches!(&step, Step::Run(work) if work.lists());
-            self.in_progress += 1;
-            return Some(step);
-        }
-        None
-    }
-
-    /// Starts something for keys.
-    fn start(&mut self, mut work: Work, version: Version) {
-        let (earlier, turn) = self.turns.take(&work);
-        let (client, runner) = (self.client.clone(), self.runner.clone());
-        let answer = async move {
-            for turn in earlier {
-                drop(turn.lock().await);
-            }
-            let replies = run::run(&client, &runner, &mut work).await;
-            drop(turn);
-            work.held.resize(replies.iter().map(Reply::bytes).sum());
-            Answer { replies, version, held: Some(work.held) }
-        };
-        self.running.push_back(answer.boxed());
-    }
-}
-
-/// Is locked while commands run.
-type Turn = Arc<Mutex<()>>;
-
-/// Keeps the commands for each key in their order. A key is known by a hash, so sometimes two keys wait for each other.
-#[derive(Default)]
-struct Turns {
-    hasher: RandomState,
-    /// What runs, with its keys in order.
-    running: Vec<(Vec<u64>, Turn)>,
-}
-
-impl Turns {
-    /// The earlier turns for which these commands have to wait, and their own one.
-    fn take(&mut self, work: &Work) -> (Vec<Turn>, Option<OwnedMutexGuard<()>>) {
-        self.running.retain(|(_, turn)| turn.try_lock().is_err());
-        let mut keys = Vec::with_capacity(work.tasks.len());
-        for task in &work.tasks {
-            if let Task::Command(command) = task {
-                keys.extend(command.parts.iter().map(|(key, _)| self.hasher.hash_one(key)));
+                    return Some((step, bytes));
+                }
+                Err(malformed) => return Some((Step::Last(Reply::Error(malformed.to_string())), 0)),
             }
         }
-        keys.sort_unstable();
-        let waits = |of: &[u64]| work.lists() || keys.iter().any(|key| of.binary_search(key).is_ok());
-        let earlier = self.running.iter().filter(|(of, _)| waits(of)).map(|(_, turn)| turn.clone()).collect();
-        let turn = Turn::default();
-        let guard = turn.clone().try_lock_owned().ok();
-        self.running.push((keys, turn));
-        (earlier, guard)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::ring::layout::Kind;
+    use crate::core::ring::node::NodeId;
     use crate::core::testing::ring_of;
-    use crate::store::tests::member_of;
+    use crate::location::state::NodeState;
+    use crate::location::{LocationConfig, agent};
+    use crate::storage::engine::memory::MemoryEngine;
+    use crate::storage::vault::MemoryVault;
+
+    /// The only member of a ring. It runs programs.
+    async fn store() -> Store {
+        let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
+        (state.id, state.layout) = (NodeId(1), Some(Arc::new(ring_of(1, 1, 4))));
+        let store =
+            Store::new(&state, Arc::new(MemoryEngine::new()), None, Default::default(), interpreter());
+        let config = LocationConfig { kind: Kind::Store, ..LocationConfig::default() };
+        let address = "127.0.0.1:1".parse().unwrap();
+        let (location, agent) = agent::start(address, config, state, false, Arc::new(store.clone()));
+        store.attach(location.clone());
+        tokio::spawn(agent);
+        tokio::spawn(store.clone().housekeeping());
+        location.watch().wait_for(Option::is_some).await.unwrap();
+        store
+    }
 
     async fn client(budget: usize) -> Client {
         let (budget, memory) = (Budget::new(budget), Arc::default());
-        let store = member_of(ring_of(1, 1, 4)).await;
+        let store = store().await;
         Client { store, budget, strangers: None, login: None, memory }
     }
 
@@ -468,6 +445,19 @@ mod tests {
         let (set, get) = (format!("SET a {}", "x".repeat(10_000)), format!("MGET{}", " a".repeat(100)));
         let all = replies(200_000, &[&set, &get, "GET a", "QUIT"]).await;
         assert!(all.starts_with("+OK\r\n-OOM ") && all.len() < 20_000, "{:.200}", all);
+    }
+
+    #[tokio::test]
+    async fn commands_wait_for_memory_that_other_connections_use() {
+        let (all, client) = (Budget::new(1 << 20), client(0).await);
+        let others = all.hold(all.most()).unwrap();
+        let (mut ours, theirs) = tokio::io::duplex(1 << 14);
+        ours.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n").await.unwrap();
+        let mut serving = Box::pin(serve(theirs, Client { budget: all.share(1 << 19), ..client }));
+        assert!(futures_util::poll!(&mut serving).is_pending());
+        drop(others);
+        tokio::spawn(serving);
+        assert_eq!(ours.read_u8().await.unwrap(), b'+');
     }
 
     #[tokio::test]

@@ -16,8 +16,13 @@ use tokio::time::{Instant, timeout_at};
 /// After this time without any progress, the client doesn't seem to read its replies yet.
 const STUCK: Duration = Duration::from_secs(1);
 
+/// Replies of this size are sent without waiting for the other replies of their read.
+const WORTH_SENDING: usize = 16 << 10;
+
 pub(super) struct Output {
     bytes: BytesMut,
+    /// Whether `bytes` are to be sent now. Each write to a socket costs as much as several commands.
+    is_due: bool,
     /// Whether the stream may still hold back some of what it has accepted, as TLS does while the network is busy.
     unflushed: bool,
     held: Held,
@@ -30,11 +35,19 @@ pub(super) struct Output {
 impl Output {
     /// `held` belongs to the memory of the connection.
     pub(super) fn new(held: Held) -> Self {
-        Output { bytes: BytesMut::new(), unflushed: false, held, due: None, progress: Instant::now() }
+        Output {
+            bytes: BytesMut::new(),
+            is_due: false,
+            unflushed: false,
+            held,
+            due: None,
+            progress: Instant::now(),
+        }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.bytes.is_empty() && !self.unflushed
+    /// Whether there is something to send now.
+    pub(super) fn is_due(&self) -> bool {
+        self.is_due || self.unflushed
     }
 
     /// When the client has to have read something, or else it is stuck.
@@ -42,18 +55,25 @@ impl Output {
         self.progress + STUCK
     }
 
-    pub(super) fn push(&mut self, replies: &[Reply], version: Version) {
-        if self.is_empty() {
+    pub(super) fn push(&mut self, reply: &Reply, version: Version) {
+        reply.encode(version, &mut self.bytes);
+    }
+
+    /// Counts the memory of the replies that were pushed. Unless they are due, they may wait for further ones.
+    pub(super) fn end_push(&mut self, is_due: bool) {
+        if self.bytes.is_empty() {
+            return;
+        }
+        if !self.is_due() {
             self.progress = Instant::now();
         }
-        self.bytes.reserve(replies.iter().map(Reply::bytes).sum());
-        replies.iter().for_each(|reply| reply.encode(version, &mut self.bytes));
+        self.is_due |= is_due || self.bytes.len() >= WORTH_SENDING;
         self.held.resize(self.bytes.len());
     }
 
     /// Sends what the client accepts now. Waits until that is something.
     pub(super) async fn send(&mut self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-        if self.bytes.is_empty() {
+        if !self.is_due {
             timeout_at(self.progress + DELIVERY, stream.flush()).await??;
             self.unflushed = false;
             return Ok(());
@@ -70,7 +90,7 @@ impl Output {
         self.bytes.advance(sent);
         if self.bytes.is_empty() {
             // Its memory may be much more than the next replies need.
-            self.bytes = BytesMut::new();
+            (self.bytes, self.is_due) = (BytesMut::new(), false);
         }
         self.held.resize(self.bytes.len());
         Ok(())

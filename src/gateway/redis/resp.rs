@@ -2,7 +2,7 @@
 //! differ only in their replies.
 //!
 //! Libraries for RESP read any kind of message, nested to any depth, and check its size when it is there. This module
-//! reads nothing but commands, and refuses one that is too large before it arrives.
+//! reads only commands and the replies of programs, and refuses a command that is too large before it arrives.
 
 use crate::wire::MAX_MESSAGE_BYTES;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -26,11 +26,12 @@ pub(crate) enum Version {
 /// The largest argument that Redis accepts. A client that announces a larger one is not understood.
 const MAX_ARGUMENT_BYTES: usize = 512 << 20;
 
-/// The most arguments of a command. Each takes some hundred bytes of memory while the command runs, however short it is.
+/// The most arguments of a command. Each takes some hundred bytes of memory while the command runs, however short it
+/// is.
 const MAX_ARGUMENTS: usize = 1 << 17;
 
-/// After a command of this size, the buffers that it needed are freed. Otherwise idle connections would keep them.
-const LARGE: usize = 16 << 10;
+/// Replies have lists in lists up to this depth.
+pub(crate) const DEEPEST: usize = 8;
 
 /// The client does not speak RESP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -42,7 +43,8 @@ pub(crate) struct Malformed;
 pub(crate) enum Received {
     /// The next command is not complete.
     Part,
-    Command(Vec<Bytes>),
+    /// Has its whole text.
+    Command(Bytes),
     TooLarge(Rest),
 }
 
@@ -85,8 +87,13 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
-    /// Takes the next command out of what was received.
-    pub(crate) fn command(&mut self, received: &mut BytesMut) -> Result<Received, Malformed> {
+    /// Takes the next command out of what was received, and puts its name and arguments into `into`.
+    pub(crate) fn command(
+        &mut self,
+        received: &mut BytesMut,
+        into: &mut Vec<Bytes>,
+    ) -> Result<Received, Malformed> {
+        into.clear();
         if self.at == 0 {
             // Some programs send an empty line between two commands.
             received.advance(received.iter().take_while(|byte| b"\r\n".contains(byte)).count());
@@ -110,12 +117,8 @@ impl Parser {
             self.at = end + 2;
         }
         let whole = received.split_to(std::mem::take(&mut self.at)).freeze();
-        let command =
-            self.arguments.drain(..).map(|at| whole.slice(at.start as usize..at.end as usize)).collect();
-        if whole.len() > LARGE {
-            (*self, *received) = (Parser::default(), BytesMut::from(&received[..]));
-        }
-        Ok(Received::Command(command))
+        into.extend(self.arguments.drain(..).map(|at| whole.slice(at.start as usize..at.end as usize)));
+        Ok(Received::Command(whole))
     }
 }
 
@@ -153,6 +156,8 @@ pub(crate) enum Reply {
     Text(Bytes),
     Null,
     List(Vec<Reply>),
+    /// The beginning of a list. So many of the next replies are its items.
+    ListOf(usize),
     /// In version 2, a list with the keys and values.
     Map(Vec<(Reply, Reply)>),
 }
@@ -173,28 +178,22 @@ impl Reply {
             Reply::List(all) => all.iter().map(Reply::bytes).sum(),
             Reply::Map(all) => all.iter().map(|(key, value)| key.bytes() + value.bytes()).sum(),
             Reply::Word(text) => text.len(),
-            Reply::Integer(_) | Reply::Null => 0,
+            Reply::Integer(_) | Reply::Null | Reply::ListOf(_) => 0,
         };
         size_of::<Reply>() + inside
     }
 
     /// Appends its encoded form.
     pub(crate) fn encode(&self, version: Version, out: &mut BytesMut) {
-        let mut line = |sign: char, number: i64| {
-            // Writing to memory can't fail.
-            let _written = write!(out, "{sign}{number}\r\n");
-        };
+        let mut line = |sign, number| encode_number(sign, number, out);
         match self {
             Reply::Integer(number) => line(':', *number),
             Reply::Word(text) => encode_line(b'+', text, out),
             Reply::Error(text) => encode_line(b'-', text, out),
-            Reply::Text(text) => {
-                line('$', text.len() as i64);
-                out.extend_from_slice(text);
-                out.extend_from_slice(b"\r\n");
-            }
+            Reply::Text(text) => encode_text(text, out),
             Reply::Null if version == Version::Two => line('$', -1),
             Reply::Null => out.extend_from_slice(b"_\r\n"),
+            Reply::ListOf(count) => line('*', *count as i64),
             Reply::List(all) => {
                 line('*', all.len() as i64);
                 all.iter().for_each(|reply| reply.encode(version, out));
@@ -211,6 +210,48 @@ impl Reply {
             }
         }
     }
+
+    /// Reads a reply of version 2 at this position, inside so many lists. Returns `None` if there is none.
+    pub(crate) fn decode(all: &Bytes, at: &mut usize, depth: usize) -> Option<Reply> {
+        let (sign, rest) = all.get(*at..)?.split_first()?;
+        let line = std::str::from_utf8(&rest[..rest.iter().position(|byte| *byte == b'\r')?]).ok()?;
+        *at += 1 + line.len() + 2;
+        Some(match sign {
+            b'+' if line == "OK" => Reply::OK,
+            b'+' => Reply::Word(line.to_owned().into()),
+            b'-' => Reply::Error(line.into()),
+            b':' => Reply::Integer(line.parse().ok()?),
+            b'$' if line == "-1" => Reply::Null,
+            b'$' => {
+                let text = all.get(*at..)?.get(..line.parse().ok()?)?;
+                *at += text.len() + 2;
+                Reply::Text(all.slice_ref(text))
+            }
+            b'*' if depth < DEEPEST => {
+                let items = (0..line.parse::<usize>().ok()?).map(|_| Reply::decode(all, at, depth + 1));
+                Reply::List(items.collect::<Option<_>>()?)
+            }
+            _ => return None,
+        })
+    }
+}
+
+/// Appends a command with these arguments, and then those.
+pub(crate) fn encode_command(first: &[&[u8]], others: &[Bytes], out: &mut BytesMut) {
+    encode_number('*', (first.len() + others.len()) as i64, out);
+    first.iter().copied().chain(others.iter().map(|it| &it[..])).for_each(|it| encode_text(it, out));
+}
+
+fn encode_number(sign: char, number: i64, out: &mut BytesMut) {
+    // Writing to memory can't fail.
+    let _written = write!(out, "{sign}{number}\r\n");
+}
+
+fn encode_text(text: &[u8], out: &mut BytesMut) {
+    encode_number('$', text.len() as i64, out);
+    out.reserve(text.len() + 2);
+    out.extend_from_slice(text);
+    out.extend_from_slice(b"\r\n");
 }
 
 /// Appends a text that is a line. The end of another line in it would begin another reply.
@@ -226,8 +267,9 @@ mod tests {
 
     /// The next command, if it is complete.
     fn next(parser: &mut Parser, received: &mut BytesMut) -> Option<Result<Vec<Bytes>, Malformed>> {
-        match parser.command(received) {
-            Ok(Received::Command(command)) => Some(Ok(command)),
+        let mut arguments = Vec::new();
+        match parser.command(received, &mut arguments) {
+            Ok(Received::Command(_)) => Some(Ok(arguments)),
             Ok(_) => None,
             Err(malformed) => Some(Err(malformed)),
         }
@@ -279,7 +321,8 @@ mod tests {
         let sent = format!("*4\r\n$4\r\nMSET\r\n${}\r\n{long}\r\n$2\r\n\r\n\r\n$1\r\na\r\n", long.len());
         for cut in [30, 1000, sent.len() - 15, sent.len() - 8, sent.len() - 1] {
             let mut received = BytesMut::from(&sent[..cut]);
-            let Ok(Received::TooLarge(mut rest)) = Parser::default().command(&mut received) else {
+            let Ok(Received::TooLarge(mut rest)) = Parser::default().command(&mut received, &mut Vec::new())
+            else {
                 panic!("{cut}")
             };
             assert_eq!(rest.discard(&mut received), Ok(false));
@@ -288,6 +331,19 @@ mod tests {
             assert_eq!(rest.discard(&mut received), Ok(true));
             assert_eq!(all(received), (Ok(vec![vec!["PING".into()]]), 0));
         }
+    }
+
+    #[test]
+    fn replies_are_read_back_unless_they_are_cut_or_too_deep() {
+        let decode = |text: &[u8]| Reply::decode(&Bytes::copy_from_slice(text), &mut 0, 0);
+        let items = [Reply::OK, Reply::Null, Reply::Integer(-3), Reply::text("\r\n"), Reply::text("")];
+        let reply = Reply::List(vec![Reply::List(items.into()), Reply::Error("ERR a".into())]);
+        let mut out = BytesMut::new();
+        reply.encode(Version::Two, &mut out);
+        assert_eq!(decode(&out), Some(reply));
+        (0..out.len() - 1).for_each(|cut| assert_eq!(decode(&out[..cut]), None, "{cut}"));
+        assert_eq!(decode(format!("{}:1\r\n", "*1\r\n".repeat(DEEPEST + 1)).as_bytes()), None);
+        assert_eq!(decode(b"*18446744073709551615\r\n$18446744073709551615\r\n"), None);
     }
 
     #[test]

@@ -1,7 +1,10 @@
 //! Lua scripts, as clients use them for locks and rate limits. A script works on one key.
 //!
-//! It runs between reading the key and writing it. If another client changes the key meanwhile, it runs again with the
-//! new value, and only the last run counts. Once the result is being written, it never runs again.
+//! It is a part of a [program](super::program), so it runs on the key's coordinator. It may run more than once, and
+//! only the last run counts.
+//!
+//! **Isolation.** Each thread reuses its interpreter, with the scripts that it has compiled. A run gets its own copy of
+//! every table that it can reach. An interpreter is discarded when a script has failed in it, or when it has grown.
 //!
 //! **Limits.** A script has no access to anything but the key. `script/library.lua` lists the functions that it can
 //! call. Its memory and time are limited, see [`limits`]. The clock is checked while the script is compiled, at each
@@ -10,18 +13,19 @@
 mod limits;
 
 use super::action::{Action, Contents};
+use super::call::Part;
 use super::commands::{Command, Gathered, Known, number, wrong_number};
-use super::resp::Reply;
+use super::resp::{DEEPEST, Reply, encode_command};
 use crate::wire::MAX_MESSAGE_BYTES;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use bytes::Bytes;
-pub(super) use limits::Queues;
-use limits::{Limits, Timer};
+use bytes::{Bytes, BytesMut};
+use limits::{Limits, QUICK, Queues, Timer};
 use mlua::debug::DebugEvent;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState};
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
+use tokio::sync::OwnedMutexGuard;
 
 /// The number of instructions between two checks of the clock. One of them may copy megabytes.
 const CHECK_EVERY: u32 = 100;
@@ -37,6 +41,9 @@ const REMEMBERED_BYTES: usize = 4 << 20;
 
 /// The same for the number of scripts.
 const REMEMBERED: usize = 1000;
+
+/// An interpreter that uses more memory after a run is discarded. This limits its compiled scripts, too.
+const KEPT_BYTES: usize = 512 << 10;
 
 /// Makes the global variables of a script.
 const LIBRARY: &str = include_str!("script/library.lua");
@@ -56,40 +63,67 @@ const COMPILED: u8 = 0x1b;
 pub(super) struct Script {
     source: Bytes,
     arguments: Vec<Bytes>,
-    read_only: bool,
+    pub(super) read_only: bool,
 }
 
-/// Runs the scripts of one connection, one at a time. So a long pipeline takes only one place in the node's queues.
+/// Shares the processors among the scripts of this process.
+pub(super) static RUNNER: LazyLock<Runner> = LazyLock::new(Runner::default);
+
+/// Runs scripts on other threads.
+#[derive(Default)]
 pub(super) struct Runner {
     queues: Queues,
-    running: tokio::sync::Mutex<()>,
+    /// The connections whose scripts run or wait, each with the lock that they wait for.
+    clients: Mutex<HashMap<Bytes, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 impl Runner {
-    pub(super) fn new(queues: Queues) -> Self {
-        Runner { queues, running: tokio::sync::Mutex::default() }
+    /// Waits for the earlier scripts of a connection. So a long pipeline takes only one place in the queues.
+    pub(super) async fn wait_for_others_of(&self, client: &[u8]) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+            if clients.len() == clients.capacity() {
+                clients.retain(|_, lock| lock.strong_count() > 0);
+            }
+            let known = clients.entry(Bytes::copy_from_slice(client)).or_default();
+            let lock = known.upgrade().unwrap_or_default();
+            *known = Arc::downgrade(&lock);
+            lock
+        };
+        lock.lock_owned().await
     }
 
-    /// Runs a script on the contents of its key, on another thread. If it fails, they stay as they were.
+    /// Runs a script on the contents of its key, with the full limits if it needs them.
     pub(super) async fn run(
         &self,
         script: &Script,
         key: &Bytes,
         contents: &mut Contents,
     ) -> Result<Reply, String> {
-        let _one_at_a_time = self.running.lock().await;
         let job = || {
             let (script, key, mut changed) = (script.clone(), key.clone(), contents.clone());
-            move |limits| script.run(&key, &mut changed, limits).map(|reply| (reply, changed))
+            move |limits| (script.run(&key, &mut changed, limits), changed)
         };
         let mut ended = self.queues.quick.run(job()).await;
-        if ended.as_ref().is_err_and(|why| why == TOO_LONG || why == TOO_LARGE) {
+        if ended.as_ref().is_some_and(|(reply, _)| exceeds_limits(reply)) {
             ended = self.queues.slow.run(job()).await;
         }
-        let (reply, changed) = ended?;
+        let (reply, changed) = ended.ok_or("TRYAGAIN this node is stopping; nothing was done")?;
         *contents = changed;
-        Ok(reply)
+        reply
     }
+
+    /// Does work that calls [`Script::run_quickly`]. Returns `None` if the node stops first.
+    pub(super) async fn quickly<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        self.queues.quick.run(|_| work()).await
+    }
+}
+
+fn exceeds_limits(reply: &Result<Reply, String>) -> bool {
+    reply.as_ref().is_err_and(|why| why == TOO_LONG || why == TOO_LARGE)
 }
 
 /// The scripts that clients have sent to this node, by their hashes.
@@ -100,7 +134,8 @@ impl Scripts {
     /// Remembers a script, and returns its hash.
     fn add(&self, source: &Bytes) -> String {
         let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, source);
-        let name: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        let digits = hash.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
+        let name: String = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !all.contains_key(&name) {
             if all.len() >= REMEMBERED
@@ -120,7 +155,7 @@ impl Scripts {
 
     /// Reads the arguments of `EVAL` or `EVALSHA`.
     pub(super) fn command(&self, name: &str, arguments: &[Bytes]) -> Result<Command, String> {
-        let [script, keys, rest @ ..] = arguments else { return Err(wrong_number(name)) };
+        let [script, _, ..] = arguments else { return Err(wrong_number(name)) };
         let source = match name.starts_with("evalsha") {
             true => self.named(script).ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
             false => {
@@ -128,14 +163,7 @@ impl Scripts {
                 script.clone()
             }
         };
-        match (number(keys)?, rest) {
-            (1, [key, arguments @ ..]) => {
-                let script =
-                    Script { source, arguments: arguments.to_vec(), read_only: name.ends_with("_ro") };
-                Ok(Command { parts: vec![(key.clone(), Action::Run(script))], reply: Gathered::Single })
-            }
-            _ => Err("ERR a script works on exactly one key: EVAL script 1 key [arguments]".into()),
-        }
+        Script::command(source, &arguments[1..], name.ends_with("_ro"))
     }
 
     /// Carries out `SCRIPT`.
@@ -157,7 +185,29 @@ impl Scripts {
 }
 
 impl Script {
-    /// Runs the script on this thread.
+    /// Reads the arguments of `EVAL` that follow the script.
+    pub(super) fn command(source: Bytes, arguments: &[Bytes], read_only: bool) -> Result<Command, String> {
+        let keys = arguments.first().map(|keys| number(keys)).transpose()?;
+        let (Some(1), [_, key, arguments @ ..]) = (keys, arguments) else {
+            return Err("ERR a script works on exactly one key: EVAL script 1 key [arguments]".into());
+        };
+        let action = Action::Run(Script { source, arguments: arguments.to_vec(), read_only });
+        let first = Part { key: key.clone(), action, text: Bytes::new() };
+        Ok(Command { first, others: Vec::new(), reply: Gathered::Single })
+    }
+
+    /// Appends the command that runs it on a key.
+    pub(super) fn encode(&self, key: &[u8], out: &mut BytesMut) {
+        let name = if self.read_only { "EVAL_RO" } else { "EVAL" };
+        encode_command(&[name.as_bytes(), &self.source, b"1", key], &self.arguments, out);
+    }
+
+    /// Runs the script on this thread. Returns `None` if it needs more than the limits of a first run.
+    pub(super) fn run_quickly(&self, key: &Bytes, contents: &mut Contents) -> Option<Result<Reply, String>> {
+        Some(self.run(key, contents, QUICK)).filter(|reply| !exceeds_limits(reply))
+    }
+
+    /// Runs the script on this thread. If it fails, the contents stay as they were.
     fn run(&self, key: &Bytes, contents: &mut Contents, limits: Limits) -> Result<Reply, String> {
         self.evaluate(key, contents, limits).map_err(|error| {
             let text = error.to_string();
@@ -179,48 +229,83 @@ impl Script {
         if self.source.first() == Some(&COMPILED) {
             return Err(mlua::Error::runtime("ERR a script is text"));
         }
+        let machine = MACHINE.take().map_or_else(Machine::new, Ok)?;
+        let Machine { lua, new_globals, compiled } = &machine;
+        lua.set_app_data(Run { key: key.clone(), contents: contents.clone(), read_only: self.read_only });
+        let (globals, of_strings): (Table, Table) = new_globals.call(())?;
+        lua.set_type_metatable::<LuaString>(Some(of_strings));
+        limit(lua, limits)?;
+        for (name, texts) in [("KEYS", std::slice::from_ref(key)), ("ARGV", &self.arguments)] {
+            // One by one, because Rust can refer to only some thousand values of Lua at a time.
+            let table = lua.create_table()?;
+            texts.iter().try_for_each(|text| table.raw_push(lua.create_string(text)?))?;
+            globals.raw_set(name, table)?;
+        }
+        let source = lua.create_string(&self.source)?;
+        let script = match compiled.raw_get::<Option<Function>>(&source)? {
+            Some(script) => script,
+            None => {
+                // A script that is a single expression needs no `return`.
+                let script =
+                    compile(lua, b"return ", &self.source).or_else(|_| compile(lua, b"", &self.source))?;
+                compiled.raw_set(source, &script)?;
+                script
+            }
+        };
+        script.set_environment(globals)?;
+        let result = script.call(())?;
+        // Reading the result runs no code of the script, and its size is limited.
+        lua.remove_global_hook();
+        lua.set_memory_limit(0)?;
+        let reply = from_lua(result, 0, &mut 0)?;
+        lua.remove_app_data::<Run>().into_iter().for_each(|run| *contents = run.contents);
+        MACHINE.set((lua.used_memory() <= KEPT_BYTES).then_some(machine));
+        Ok(reply)
+    }
+}
+
+thread_local! {
+    static MACHINE: Cell<Option<Machine>> = const { Cell::new(None) };
+}
+
+/// An interpreter between two runs.
+struct Machine {
+    /// See `script/library.lua`.
+    new_globals: Function,
+    /// Scripts by their sources.
+    compiled: Table,
+    lua: Lua,
+}
+
+/// What the commands of the running script work on.
+struct Run {
+    key: Bytes,
+    contents: Contents,
+    read_only: bool,
+}
+
+impl Machine {
+    fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
-        let contents = RefCell::new(contents);
-        let call =
-            &|arguments: MultiValue| command(key, arguments, self.read_only, &mut contents.borrow_mut());
-        lua.scope(|scope| {
-            let raising = scope.create_function(move |lua, arguments| match call(arguments) {
-                Ok(reply) => to_lua(lua, reply),
-                Err(why) => Err(mlua::Error::runtime(why)),
-            })?;
-            let protected = scope.create_function(move |lua, arguments| {
-                to_lua(lua, call(arguments).unwrap_or_else(Reply::Error))
-            })?;
-            let globals: Table =
-                lua.load(LIBRARY).set_name("=library").call((raising, protected, MAX_ARGUMENTS))?;
-            let redis: Table = globals.get("redis")?;
-            for (name, field) in [("status_reply", "ok"), ("error_reply", "err")] {
-                let reply = move |lua: &Lua, text: LuaString| lua.create_table_from([(field, text)]);
-                redis.set(name, lua.create_function(reply)?)?;
-            }
-            limit(&lua, limits)?;
-            for (name, texts) in [("KEYS", std::slice::from_ref(key)), ("ARGV", &self.arguments)] {
-                // One by one, because Rust can refer to only some thousand values of Lua at a time.
-                let table = lua.create_table()?;
-                texts.iter().try_for_each(|text| table.raw_push(lua.create_string(text)?))?;
-                globals.set(name, table)?;
-            }
-            // A script that is a single expression needs no `return`.
-            let script =
-                compile(&lua, b"return ", &self.source).or_else(|_| compile(&lua, b"", &self.source))?;
-            script.set_environment(globals)?;
-            let result = script.call(())?;
-            // Reading the result runs no code of the script, and its size is limited.
-            lua.remove_global_hook();
-            from_lua(result, 0, &mut 0)
-        })
+        let raising = lua.create_function(|lua, arguments| {
+            to_lua(lua, command(lua, arguments).map_err(mlua::Error::runtime)?)
+        })?;
+        let protected = lua.create_function(|lua, arguments| {
+            to_lua(lua, command(lua, arguments).unwrap_or_else(Reply::Error))
+        })?;
+        let reply = |field: &'static str| {
+            lua.create_function(move |lua, text: LuaString| lua.create_table_from([(field, text)]))
+        };
+        let given = (raising, protected, reply("ok")?, reply("err")?, MAX_ARGUMENTS);
+        let new_globals = lua.load(LIBRARY).set_name("=library").call(given)?;
+        Ok(Machine { new_globals, compiled: lua.create_table()?, lua })
     }
 }
 
 /// Limits the memory and the time of all that the interpreter does from now on. It then also checks the clock whenever
 /// Rust creates a value in it.
 fn limit(lua: &Lua, limits: Limits) -> mlua::Result<()> {
-    lua.set_memory_limit(limits.memory)?;
+    lua.set_memory_limit(lua.used_memory() + limits.memory)?;
     let timer = Timer::start(limits);
     lua.set_global_hook(HookTriggers::ON_CALLS.every_nth_instruction(CHECK_EVERY), move |_, at| {
         if at.event() == DebugEvent::Call {
@@ -248,12 +333,8 @@ fn compile(lua: &Lua, before: &'static [u8], source: &Bytes) -> mlua::Result<Fun
 }
 
 /// Carries out a command of a script, which has to be for its key.
-fn command(
-    key: &Bytes,
-    arguments: MultiValue,
-    read_only: bool,
-    contents: &mut Contents,
-) -> Result<Reply, String> {
+fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, String> {
+    let mut run = lua.app_data_mut::<Run>().ok_or("ERR no script is running")?;
     let text = |argument: &Value| match argument {
         Value::String(text) => Ok(Bytes::copy_from_slice(&text.as_bytes())),
         Value::Integer(number) => Ok(number.to_string().into()),
@@ -264,21 +345,19 @@ fn command(
     if bytes.sum::<usize>() > MAX_MESSAGE_BYTES || arguments.len() > MAX_ARGUMENTS {
         return Err("ERR the arguments of redis.call are too many or too large".into());
     }
-    let mut arguments = arguments.iter().map(text).collect::<Result<Vec<_>, _>>()?;
-    if arguments.is_empty() {
-        return Err("ERR redis.call needs a command".into());
-    }
-    let name = arguments.remove(0);
-    let known = Known::named(&name).ok_or("ERR a script can only use commands for its key")?;
-    if read_only && known.writes {
+    let arguments = arguments.iter().map(text).collect::<Result<Vec<_>, _>>()?;
+    let (name, arguments) = arguments.split_first().ok_or("ERR redis.call needs a command")?;
+    let known = Known::named(name).ok_or("ERR a script can only use commands for its key")?;
+    if run.read_only && known.writes {
         return Err("ERR a read-only script can't change its key: use EVAL".into());
     }
-    let Command { parts, reply } = known.command(arguments)?;
-    if parts.iter().any(|(other, _)| other != key) {
+    let Command { first, others, reply } = known.command(arguments, Bytes::new())?;
+    let parts = || std::iter::once(&first).chain(&others);
+    if parts().any(|part| part.key != run.key) {
         return Err("ERR a script can only use its own key, KEYS[1]".into());
     }
-    let replies = parts.iter().map(|(_, action)| contents.act(key, action)).collect::<Result<_, _>>()?;
-    Ok(reply.gather(replies))
+    let replies = parts().map(|part| Ok((run.contents.act(&part.action)?, false)));
+    Ok(reply.gather(replies.collect::<Result<Vec<_>, String>>()?.into_iter()))
 }
 
 fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
@@ -297,14 +376,13 @@ fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
             let all = all.into_iter().map(|one| to_lua(lua, one)).collect::<mlua::Result<Vec<_>>>()?;
             Ok(Value::Table(lua.create_sequence_from(all)?))
         }
-        Reply::Map(_) => Ok(Value::Nil),
+        Reply::Map(_) | Reply::ListOf(_) => Ok(Value::Nil),
     }
 }
 
 /// The result of a script, in tables up to so many levels deep. `bytes` counts its size: a small table may contain
 /// itself or a long text any number of times.
 fn from_lua(value: Value, depth: usize, bytes: &mut usize) -> mlua::Result<Reply> {
-    const DEEPEST: usize = 8;
     let reply = match value {
         Value::Integer(number) => Reply::Integer(number),
         Value::Number(number) => Reply::Integer(number as i64),
@@ -412,6 +490,38 @@ mod tests {
     }
 
     #[test]
+    fn a_reused_interpreter_keeps_nothing_of_earlier_runs() {
+        let spoil = "local tables = {_G, string, table, math, redis, KEYS, ARGV, getmetatable('')} \
+                     local pairs, setmetatable, seen = pairs, setmetatable, 0 \
+                     for _, t in pairs(tables) do \
+                       if t.mark or getmetatable(t) then seen = seen + 1 end \
+                     end \
+                     seen = seen + #('x'):upper() + redis.call('exists', KEYS[1]) + #ARGV \
+                     redis.call('set', KEYS[1], 1) \
+                     for _, t in pairs(tables) do \
+                       for name in pairs(t) do t[name] = nil end \
+                       t.mark, t.__metatable = true, true \
+                       setmetatable(t, {__metatable = true}) \
+                     end \
+                     return seen";
+        let address = || run("return tostring(redis.call)", &[], None).0;
+        let before = address();
+        assert_eq!(run(spoil, &["x"], None).0, Ok(Reply::Integer(2)));
+        assert_eq!(run(spoil, &[], None).0, Ok(Reply::Integer(1)));
+        assert_eq!(address(), before, "it is the same interpreter");
+    }
+
+    #[test]
+    fn an_interpreter_keeps_only_so_many_compiled_scripts() {
+        for number in 0..200 {
+            run(&format!("return {number} --{}", "x".repeat(10_000)), &[], None).0.unwrap();
+            let machine = MACHINE.take();
+            assert!(machine.as_ref().is_none_or(|machine| machine.lua.used_memory() <= KEPT_BYTES));
+            MACHINE.set(machine);
+        }
+    }
+
+    #[test]
     fn replaced_functions_do_what_the_originals_do() {
         let lua = Lua::new();
         for source in [
@@ -485,13 +595,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_quick_script_does_not_wait_for_slow_ones() {
-        let queues = Queues::default();
+        let runner = Runner::default();
         let run = async |source: &'static str| {
             let script = Script { source: source.into(), arguments: Vec::new(), read_only: false };
             let mut contents = Contents::new(None, Time { now_ms: 1_000, latest_ms: 1_000 });
-            (Runner::new(queues.clone()).run(&script, &"k".into(), &mut contents).await, contents.value())
+            (runner.run(&script, &"k".into(), &mut contents).await, contents.value())
         };
-        let threads = &queues.slow.threads;
+        let threads = &runner.queues.slow.threads;
         let taken = threads.acquire_many(threads.available_permits() as u32).await.unwrap();
         let slow = run("redis.call('incr', 'k') local s = 'x' for i = 1, 21 do s = s .. s end return #s");
         let quick = async {

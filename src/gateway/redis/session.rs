@@ -9,7 +9,6 @@ use super::{Client, Login};
 use crate::core::request::quorum::majority;
 use crate::core::ring::token::Segment;
 use crate::location::access::Access;
-use crate::wire::budget::Held;
 use crate::wire::token::Token;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -20,42 +19,24 @@ const LIKE_REDIS: &str = "7.2.0";
 /// The longest name of a connection.
 const MAX_NAME_BYTES: usize = 256;
 
+/// So much of the name of a command is looked at.
+const MAX_COMMAND_NAME_BYTES: usize = 64;
+
 /// The id of the next connection.
 static NEXT_ID: AtomicI64 = AtomicI64::new(1);
 
 /// What follows from a command.
 pub(super) enum Step {
-    Reply(Reply),
+    One(Task),
+    /// The commands between `MULTI` and `EXEC`, each with the memory that it takes.
+    All(Vec<(Task, usize)>),
     /// The connection ends after this reply.
     Last(Reply),
-    Run(Work),
 }
 
-/// Something to do with keys.
-pub(super) struct Work {
-    /// One task, or those between `MULTI` and `EXEC`.
-    pub(super) tasks: Vec<Task>,
-    pub(super) is_transaction: bool,
-    pub(super) access: Access,
-    /// The memory that it takes.
-    pub(super) held: Held,
-}
-
-impl Work {
-    /// Whether it concerns all keys.
-    pub(super) fn lists(&self) -> bool {
-        self.tasks.iter().any(|task| matches!(task, Task::List(_)))
-    }
-
-    /// Whether others can be carried out with it.
-    pub(super) fn is_open(&self) -> bool {
-        !self.is_transaction && !self.lists()
-    }
-
-    /// Carries out another one with this one.
-    pub(super) fn join(&mut self, next: Work) {
-        self.tasks.extend(next.tasks);
-        self.held.absorb(next.held);
+impl Step {
+    fn reply(reply: Reply) -> Self {
+        Step::One(Task::Done(reply))
     }
 }
 
@@ -74,6 +55,10 @@ pub(super) struct Session {
     pub(super) version: Version,
     /// `None` until the client has said who it is.
     access: Option<Access>,
+    /// The same, until the connection has taken it for the commands that follow.
+    pub(super) new_access: Option<Access>,
+    /// Whether this node was seen in a ring.
+    has_ring: bool,
     /// Whether the client has asked for another database than 0. Then it must not use the keys of that one.
     is_elsewhere: bool,
     /// Whether a `WATCH` was refused that would apply to the next transaction. Some clients ignore that error.
@@ -84,9 +69,9 @@ pub(super) struct Session {
 /// The commands since `MULTI`.
 #[derive(Default)]
 struct Transaction {
-    tasks: Vec<Task>,
+    tasks: Vec<(Task, usize)>,
     /// The memory for them.
-    held: Option<Held>,
+    bytes: usize,
     /// Whether one was invalid. Then none is carried out.
     is_broken: bool,
     /// Whether it follows a refused `WATCH`. Then it is not carried out, because it could overwrite another change.
@@ -102,7 +87,9 @@ impl Session {
             id,
             name: Bytes::new(),
             version,
+            new_access: access.clone(),
             access,
+            has_ring: false,
             is_elsewhere: false,
             watch_refused: false,
             transaction: None,
@@ -125,38 +112,39 @@ impl Session {
         if let Some(transaction) = &mut self.transaction {
             *transaction = Transaction { is_broken: true, ..Transaction::default() };
         }
-        Step::Reply(Reply::Error(why))
+        Step::reply(Reply::Error(why))
     }
 
-    /// Takes the next command. `held` is the memory for it.
-    pub(super) fn take(&mut self, mut arguments: Vec<Bytes>, held: Held) -> Step {
-        let name = arguments.remove(0);
-        let name = String::from_utf8_lossy(&name[..name.len().min(64)]).to_ascii_lowercase();
-        match (name.as_str(), self.transaction.take()) {
+    /// The memory for the commands since `MULTI`.
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.transaction.as_ref().map_or(0, |transaction| transaction.bytes)
+    }
+
+    /// Takes the next command. `text` is all of it, and it takes `bytes` of memory.
+    pub(super) fn take(&mut self, name: &[u8], arguments: &[Bytes], text: Bytes, bytes: usize) -> Step {
+        let mut lower = [0; MAX_COMMAND_NAME_BYTES];
+        let lower = &mut lower[..name.len().min(MAX_COMMAND_NAME_BYTES)];
+        lower.iter_mut().zip(name).for_each(|(to, from)| *to = from.to_ascii_lowercase());
+        let name = &*String::from_utf8_lossy(lower);
+        match (name, self.transaction.take()) {
             ("quit", _) => return Step::Last(Reply::OK),
             // Not null, which means that a key has changed: clients would try again for ever.
             ("exec", Some(Transaction { is_watched: true, .. })) => {
-                return Step::Reply(Reply::Error(WATCHED.into()));
+                return Step::reply(Reply::Error(WATCHED.into()));
             }
             ("exec", Some(Transaction { is_broken: true, .. })) => {
                 let why = "EXECABORT Transaction discarded because of previous errors; nothing was done";
-                return Step::Reply(Reply::Error(why.into()));
+                return Step::reply(Reply::Error(why.into()));
             }
-            ("exec", Some(Transaction { tasks, held: earlier, .. })) => {
-                earlier.into_iter().for_each(|earlier| held.absorb(earlier));
-                return match self.access.clone() {
-                    Some(access) => Step::Run(Work { tasks, is_transaction: true, access, held }),
-                    None => Step::Reply(Reply::Error(NO_AUTH.into())),
-                };
-            }
-            ("discard", Some(_)) => return Step::Reply(Reply::OK),
+            ("exec", Some(Transaction { tasks, .. })) => return Step::All(tasks),
+            ("discard", Some(_)) => return Step::reply(Reply::OK),
             ("exec" | "discard", None) => {
                 let why = format!("ERR {} without MULTI", name.to_ascii_uppercase());
-                return Step::Reply(Reply::Error(why));
+                return Step::reply(Reply::Error(why));
             }
             ("multi", Some(transaction)) => {
                 self.transaction = Some(transaction);
-                return Step::Reply(Reply::Error("ERR MULTI calls can not be nested".into()));
+                return Step::reply(Reply::Error("ERR MULTI calls can not be nested".into()));
             }
             ("watch", None) => self.watch_refused |= !arguments.is_empty(),
             (_, transaction) => self.transaction = transaction,
@@ -164,7 +152,7 @@ impl Session {
         // Only a command that doesn't exist or can't have these arguments breaks a transaction.
         let count = arguments.len();
         let is_known = || Known::named(name.as_bytes()).is_some_and(|known| known.takes(count));
-        let task = match self.task(&name, arguments) {
+        let task = match self.task(name, arguments, text) {
             Err(why) if self.transaction.is_some() && is_known() && self.check_keys().is_ok() => {
                 Ok(Task::Done(Reply::Error(why)))
             }
@@ -173,56 +161,51 @@ impl Session {
         match (task, &mut self.transaction) {
             // phpredis raises this error, but it takes one of `EXEC` for a list, and waits for its items.
             (Ok(_), Some(Transaction { is_watched: true, .. })) if name != "multi" => {
-                Step::Reply(Reply::Error(WATCHED.into()))
+                Step::reply(Reply::Error(WATCHED.into()))
             }
             (Ok(task), Some(transaction)) if name != "multi" => {
                 if !transaction.is_broken {
-                    transaction.tasks.push(task);
-                    transaction.held.get_or_insert_with(|| held.another_beyond(0)).absorb(held);
+                    transaction.tasks.push((task, bytes));
+                    transaction.bytes += bytes;
                 }
-                Step::Reply(Reply::Word("QUEUED".into()))
+                Step::reply(Reply::Word("QUEUED".into()))
             }
-            (Ok(Task::Done(reply)), _) => Step::Reply(reply),
-            (Ok(task), _) => match self.access.clone() {
-                Some(access) => Step::Run(Work { tasks: vec![task], is_transaction: false, access, held }),
-                None => Step::Reply(Reply::Error(NO_AUTH.into())),
-            },
+            (Ok(task), _) => Step::One(task),
             (Err(why), transaction) => {
                 transaction.iter_mut().for_each(|transaction| transaction.is_broken = true);
-                Step::Reply(Reply::Error(why))
+                Step::reply(Reply::Error(why))
             }
         }
     }
 
     /// What a command asks for. Those that concern only the connection are carried out at once.
-    fn task(&mut self, name: &str, arguments: Vec<Bytes>) -> Result<Task, String> {
-        if ["eval", "evalsha", "eval_ro", "evalsha_ro"].contains(&name) {
-            self.check_keys()?;
-            return self.client.memory.scripts.command(name, &arguments).map(Task::Command);
-        }
+    fn task(&mut self, name: &str, arguments: &[Bytes], text: Bytes) -> Result<Task, String> {
         if let Some(known) = Known::named(name.as_bytes()) {
             self.check_keys()?;
-            return known.command(arguments).map(Task::Command);
+            return known.command(arguments, text).map(Task::Command);
         }
-        match Listing::read(name, &arguments) {
+        if ["eval", "evalsha", "eval_ro", "evalsha_ro"].contains(&name) {
+            self.check_keys()?;
+            return self.client.memory.scripts.command(name, arguments).map(Task::Command);
+        }
+        match Listing::read(name, arguments) {
             Some(listing) => self.check_keys().and(listing).map(Task::List),
-            None => self.reply(name, &arguments).map(Task::Done),
+            None => self.reply(name, arguments).map(Task::Done),
         }
     }
 
     /// Fails if this connection can't use any keys now.
-    fn check_keys(&self) -> Result<(), String> {
+    fn check_keys(&mut self) -> Result<(), String> {
         if !self.is_known() {
             return Err(NO_AUTH.into());
         }
         if self.is_elsewhere {
             return Err("ERR there is only database 0: SELECT 0 to use it; nothing was done".into());
         }
-        match self.client.store.location().layout() {
-            Some(_) => Ok(()),
-            // Clients wait a little after this word.
-            None => Err("LOADING this node is not yet part of a ring; nothing was done".into()),
-        }
+        self.has_ring = self.has_ring || self.client.store.location().layout().is_some();
+        // Clients wait a little after this word.
+        let loading = "LOADING this node is not yet part of a ring; nothing was done";
+        if self.has_ring { Ok(()) } else { Err(loading.into()) }
     }
 
     fn reply(&mut self, name: &str, arguments: &[Bytes]) -> Result<Reply, String> {
@@ -333,6 +316,7 @@ impl Session {
         let token = token.filter(|token| [b"", &b"default"[..], token.user.as_bytes()].contains(&user));
         let token = token.ok_or("WRONGPASS the password must be the token of this user")?;
         self.access = Some(login(Some(token)).map_err(|status| format!("WRONGPASS {}", status.message()))?);
+        self.new_access.clone_from(&self.access);
         Ok(Reply::OK)
     }
 

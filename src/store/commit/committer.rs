@@ -47,6 +47,9 @@ const GATHER: Duration = Duration::from_micros(200);
 /// A batch ends when its values have this many bytes. The last value may exceed it.
 const MAX_BATCH_BYTES: usize = 16 << 20;
 
+/// The most reads from a disk in one group. All of them wait if one has to.
+const READS_TOGETHER: usize = 16;
+
 /// The engine of a running node.
 pub type AnyEngine = Arc<dyn Engine>;
 
@@ -66,10 +69,16 @@ pub enum Asked {
 }
 
 /// Questions that are collected to be asked together. Each has a `T` that says where its answer belongs.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Questions<T> {
     reads: (Vec<T>, Vec<Question>),
     writes: (Vec<T>, Vec<Question>),
+}
+
+impl<T> Default for Questions<T> {
+    fn default() -> Self {
+        Questions { reads: Default::default(), writes: Default::default() }
+    }
 }
 
 impl<T> Questions<T> {
@@ -187,15 +196,15 @@ impl Committer {
         &self.replica
     }
 
-    /// Divides questions into groups that are asked together. Each read from a disk is alone, because others would have
-    /// to wait for it.
-    pub fn groups<T>(&self, Questions { reads, writes }: Questions<T>) -> Vec<(Vec<T>, Vec<Question>)> {
-        let mut groups = match self.jobs {
-            Some(_) => {
-                reads.0.into_iter().zip(reads.1).map(|(asker, read)| (vec![asker], vec![read])).collect()
-            }
-            None => vec![reads],
-        };
+    /// Divides questions into groups that are asked together. While reads wait for the disk, each of them is alone.
+    pub fn groups<T>(&self, Questions { mut reads, writes }: Questions<T>) -> Vec<(Vec<T>, Vec<Question>)> {
+        let mut groups = Vec::new();
+        let together = if self.slow_reads.expected() { 1 } else { READS_TOGETHER };
+        while self.jobs.is_some() && reads.0.len() > together {
+            let rest = reads.0.len() - together;
+            groups.push((reads.0.split_off(rest), reads.1.split_off(rest)));
+        }
+        groups.push(reads);
         groups.push(writes);
         groups.retain(|(askers, _)| !askers.is_empty());
         groups
@@ -240,7 +249,7 @@ impl Committer {
         let begun = Instant::now();
         let handled = self.replica.handle(&questions);
         if self.jobs.is_some() && !questions.iter().any(|question| matches!(question.ask, Ask::Page(_))) {
-            self.slow_reads.took(begun.elapsed());
+            self.slow_reads.took(begun.elapsed() / questions.len().max(1) as u32);
         }
         let handled = match handled {
             Ok(handled) => handled,
@@ -268,8 +277,8 @@ impl Committer {
         self.commit(bytes, answers.len(), done(), |asker| Job::Hold(answers, asker))
     }
 
-    /// Queues a job for a number of questions. `bytes` is the size of its data. If the queue is full, nothing is done, and
-    /// the job gets [`Answer::Silence`] after [`REFUSED_AFTER`].
+    /// Queues a job for a number of questions. `bytes` is the size of its data. If the queue is full, nothing is done,
+    /// and the job gets [`Answer::Silence`] after [`REFUSED_AFTER`].
     fn commit(&self, bytes: usize, questions: usize, done: Done, job: impl FnOnce(Asker) -> Job) -> Asked {
         let Some(jobs) = &self.jobs else { return Asked::Now(silence(questions)) };
         match (self.budget.hold(size_of::<Job>() + bytes), jobs.try_reserve()) {

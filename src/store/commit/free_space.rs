@@ -206,7 +206,6 @@ impl SpaceGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cache::CacheConfig;
     use crate::core::record::{Record, Version};
     use crate::core::request::question::{Answer, Ask, Question};
     use crate::core::testing::ring_of;
@@ -216,6 +215,7 @@ mod tests {
     use crate::storage::vault::MemoryVault;
     use crate::store::commit::committer::Asked;
     use crate::store::tests::member_with;
+    use crate::store::tests::new_store;
     use std::sync::atomic::{AtomicU64, Ordering};
     use tokio::sync::oneshot;
 
@@ -245,7 +245,7 @@ mod tests {
         state.id = layout.members[0].id;
         let engine = Arc::new(MemoryEngine::new());
         let free_space = FreeSpace::in_memory(engine.clone(), 1 << 20);
-        let store = Store::new(&state, engine.clone(), Some(free_space), CacheConfig::default());
+        let store = new_store(&state, engine.clone(), Some(free_space));
         store.install(layout.clone()).unwrap();
         let write = |key: u64, record| {
             let request =
@@ -307,7 +307,7 @@ mod tests {
         };
         let free_space = FreeSpace { folder: None, bytes: Box::new(bytes), reserve: RESERVE };
         let engine = Arc::new(SimulatedEngine::new());
-        let store = Store::new(&state, engine, Some(free_space), CacheConfig::default());
+        let store = new_store(&state, engine, Some(free_space));
         store.install(layout.clone()).unwrap();
         let committer = store.committer().unwrap();
         assert!(committer.replica().is_full());

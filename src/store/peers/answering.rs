@@ -1,7 +1,8 @@
 //! Answers the questions that other nodes send over their [links](super::links).
 
 use super::inbound_links::InboundLink;
-use super::messages::{answer_to, attempt_to};
+use super::messages::{answer_to, result_to};
+use crate::core::coordinator::{Operation, Reply, Request};
 use crate::core::record::clock::Stamp;
 use crate::core::request::question::{Answer, Ask, Question};
 use crate::core::ring::node::NodeId;
@@ -9,15 +10,14 @@ use crate::core::ring::token::Epoch;
 use crate::store::Store;
 use crate::store::commit::committer::{Asked, Committer, Done, Questions, value_bytes};
 use crate::store::error::StoreError;
-use crate::store::requests::request::{Operation, Request};
-use crate::store::requests::routing::Attempt;
-use crate::store::requests::together::{self, Sender, Timed};
-use crate::store::requests::{DEFAULT_TIMEOUT, deadline_of};
+use crate::store::requests::{Call, DEFAULT_TIMEOUT, Recipient, checked, deadline_of};
 use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
+use crate::wire::budget::Held;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::{self as pb, question};
 use crate::wire::trace::Trace;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -42,7 +42,24 @@ struct Together {
     /// For this node's replica.
     questions: Questions<u64>,
     /// Requests that this node has to coordinate.
-    forwarded: Vec<(u64, Timed)>,
+    forwarded: Vec<Call>,
+}
+
+/// Takes the results of the requests that one frame has forwarded.
+struct Forwarder {
+    answers: AnswerSender,
+    /// The memory of the requests.
+    _held: Held,
+}
+
+impl Recipient for Forwarder {
+    fn receive(&self, number: u64, result: Result<Reply, StoreError>) {
+        send_result(&self.answers, number, result);
+    }
+
+    fn is_gone(&self, _: u64) -> bool {
+        self.answers.is_closed()
+    }
 }
 
 impl Store {
@@ -117,10 +134,15 @@ impl Store {
             Together { arrived, latest, questions: Questions::default(), forwarded: Vec::new() };
         questions.into_iter().try_for_each(|question| self.take(from, question, answers, &mut together))?;
         self.answer_from_replica(from, together.questions, answers)?;
-        let mut forwarded = together.forwarded;
-        while !forwarded.is_empty() {
-            let some = forwarded.split_off(forwarded.len().saturating_sub(together::MOST));
-            tokio::spawn(self.clone().answer_forwarded(some, answers.clone()));
+        let calls = together.forwarded;
+        match self.0.budget.hold(calls.iter().map(|call| call.request.bytes()).sum()) {
+            Ok(_) if calls.is_empty() => {}
+            Ok(_held) => {
+                self.begin(calls, true, &(Arc::new(Forwarder { answers: answers.clone(), _held }) as _))
+            }
+            Err(full) => {
+                calls.iter().for_each(|call| send_result(answers, call.number, Err(full.clone().into())))
+            }
         }
         Ok(())
     }
@@ -142,19 +164,20 @@ impl Store {
             question::Ask::Forward(forward) => {
                 let request = forward.request.ok_or(Malformed::Missing("a forwarded request"))?;
                 let times = (Duration::from_millis(forward.timeout_ms.into()), forward.deadline_us);
-                match Request::try_from(request) {
-                    Ok(mut request) => {
-                        if forward.whole_record {
-                            request.operation = Operation::GetRecord;
-                        }
-                        match deadline_of(&request, answers, times, together.arrived) {
-                            Some(deadline) => together.forwarded.push((number, (request, deadline))),
-                            None => {
-                                send_attempt(answers, number, Ok(Attempt::PassedBack(self.layout()?.epoch)))
-                            }
-                        }
+                let call = Request::try_from(request).and_then(|mut request| {
+                    if let Some(program) = forward.program {
+                        request = checked(request.key, Operation::Run(program), request.consistency)?;
+                    } else if forward.whole_record {
+                        request.operation = Operation::GetRecord;
                     }
-                    Err(error) => send_attempt(answers, number, Err(error)),
+                    match deadline_of(&request, answers, times, together.arrived) {
+                        Some(deadline) => Ok(self.call(number, request, deadline)),
+                        None => Err(StoreError::PassedBack(self.layout()?.epoch)),
+                    }
+                });
+                match call {
+                    Ok(call) => together.forwarded.push(call),
+                    Err(error) => send_result(answers, number, Err(error)),
                 }
             }
             question::Ask::Poll(poll) => {
@@ -209,25 +232,6 @@ impl Store {
             }
         }
         Ok(())
-    }
-
-    /// Coordinates requests that another node has forwarded. They have these numbers.
-    async fn answer_forwarded(self, forwarded: Vec<(u64, Timed)>, answers: AnswerSender) {
-        let (numbers, requests): (Vec<u64>, Vec<Timed>) = forwarded.into_iter().unzip();
-        let alone = |place: usize| {
-            let (store, answers, number) = (self.clone(), answers.clone(), numbers[place]);
-            let (request, deadline) = requests[place].clone();
-            tokio::spawn(async move {
-                let timeout = deadline.saturating_duration_since(Instant::now());
-                let attempt = store.coordinate_forwarded(&request, timeout).await;
-                send_attempt(&answers, number, attempt);
-            });
-        };
-        let ends = |place: usize, result: Option<Result<_, StoreError>>| match result {
-            Some(result) => send_attempt(&answers, numbers[place], result.map(Attempt::Done)),
-            None => alone(place),
-        };
-        self.carry_out_together(&requests, Sender::Node, ends).await;
     }
 
     /// Has this node's replica answer questions, which have these numbers. If one is of a newer epoch, that layout is
@@ -312,8 +316,8 @@ fn weight(question: &Question) -> u32 {
 }
 
 /// Sends what came of a forwarded request.
-fn send_attempt(answers: &AnswerSender, number: u64, attempt: Result<Attempt, StoreError>) {
-    answers.send(pb::Answer { number, answer: Some(attempt_to(attempt)) });
+fn send_result(answers: &AnswerSender, number: u64, result: Result<Reply, StoreError>) {
+    answers.send(pb::Answer { number, answer: Some(result_to(result)) });
 }
 
 /// Sends answers over the link that their questions came from. Missing ones count as silence.

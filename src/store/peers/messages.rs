@@ -1,14 +1,19 @@
 //! Questions between nodes, and their answers, as protobuf messages.
 
+use crate::core::coordinator::{Failure, Operation, Reply, Request, RequestKind};
 use crate::core::record::Version;
 use crate::core::record::clock::Stamp;
+use crate::core::request::change::Unmet;
 use crate::core::request::question::{Answer, Ask, Question};
+use crate::core::ring::node::NodeId;
 use crate::store::error::StoreError;
-use crate::store::requests::request::{Reply, RequestKind};
-use crate::store::requests::routing::Attempt;
+use crate::store::messages::request_to;
 use crate::wire::convert;
+use crate::wire::pipe::Unanswered;
 use crate::wire::store::answer::Answer as Wire;
 use crate::wire::store::{self as pb, PrepareQuestion, ReadQuestion, WriteQuestion, question};
+use std::time::Duration;
+use tonic::Code;
 
 /// A question to the replica of another node.
 pub(super) fn question_to(Question { epoch, key, ask }: Question) -> question::Ask {
@@ -62,8 +67,18 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
         | Wire::Increment(_)
         | Wire::Touch(_)
         | Wire::Hints(_)
+        | Wire::Ran(_)
         | Wire::Failure(_)
         | Wire::NotOwnerEpoch(_) => Answer::Silence,
+    }
+}
+
+/// The same, if there is an answer.
+pub(super) fn answer_or_none(outcome: Result<Wire, Unanswered>, latest: Stamp) -> Answer {
+    match outcome {
+        Ok(wire) => answer(wire, latest),
+        Err(Unanswered::Lost) => Answer::Silence,
+        Err(Unanswered::NeverSent) => Answer::Unsent,
     }
 }
 
@@ -86,38 +101,77 @@ pub(crate) fn answer_to(answer: Answer) -> Wire {
     }
 }
 
-/// What came of a request of this kind that was forwarded to another node.
-pub(in crate::store) fn attempt(answer: Wire, kind: RequestKind) -> Result<Attempt, StoreError> {
-    let reply = match answer {
-        Wire::NotOwnerEpoch(epoch) => return Ok(Attempt::PassedBack(epoch)),
-        Wire::Failure(failure) => return Err(failure.into()),
-        Wire::Get(get) => Some(get.into()),
-        // It doesn't move this node's clock, so its stamp may be any.
-        Wire::Record(record) => convert::record(record, Stamp::MAX).ok().map(Reply::of_record),
-        Wire::Put(put) => Some(put.into()),
-        Wire::Delete(delete) => Some(delete.into()),
-        Wire::Increment(increment) => Some(increment.into()),
-        Wire::Touch(touch) => Some(touch.into()),
-        _ => None,
-    };
-    reply.filter(|reply: &Reply| reply.kind == kind).map(Attempt::Done).ok_or_else(|| {
-        tracing::warn!(request = kind.name(), "a coordinator sent the wrong kind of answer");
-        StoreError::Aborted("the coordinator sent the wrong kind of answer".into())
+/// A request that another node should coordinate within this time.
+pub(super) fn forward_to(request: &Request, timeout: Duration) -> question::Ask {
+    question::Ask::Forward(pb::ForwardedRequest {
+        timeout_ms: timeout.as_millis() as u32,
+        deadline_us: 0,
+        request: Some(request_to(request)),
+        whole_record: request.operation == Operation::GetRecord,
+        program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
     })
 }
 
-/// The reverse of [`attempt`].
-pub(super) fn attempt_to(attempt: Result<Attempt, StoreError>) -> Wire {
-    match attempt {
-        Ok(Attempt::Done(Reply { record: Some(record), .. })) => Wire::Record(convert::record_to(*record)),
-        Ok(Attempt::Done(reply)) => match reply.kind {
+/// Whether a node has taken a forwarded program for a get, because it is too old to run it.
+pub(super) fn was_only_read(outcome: &Result<Wire, Unanswered>) -> bool {
+    match outcome {
+        Ok(Wire::Failure(failure)) => failure.code == Code::NotFound as i32,
+        outcome => matches!(outcome, Ok(Wire::Get(_))),
+    }
+}
+
+/// What came of a request of this kind that was forwarded to a node.
+pub(super) fn result(
+    outcome: Result<Wire, Unanswered>,
+    node: NodeId,
+    kind: RequestKind,
+) -> Result<Reply, Failure> {
+    let reply = match outcome {
+        Err(Unanswered::NeverSent) => return Err(Failure::Unsent),
+        Err(Unanswered::Lost) => return Err(Failure::CoordinatorLost(node)),
+        Ok(Wire::NotOwnerEpoch(epoch)) => return Err(Failure::PassedBack(epoch)),
+        Ok(Wire::Failure(failure)) => return Err(reported(failure)),
+        Ok(Wire::Get(get)) => Some(get.into()),
+        // It doesn't move this node's clock, so its stamp may be any.
+        Ok(Wire::Record(record)) => convert::record(record, Stamp::MAX).ok().map(Reply::of_record),
+        Ok(Wire::Put(put)) => Some(put.into()),
+        Ok(Wire::Ran(ran)) => Some(Reply { kind: RequestKind::Put, ..ran.into() }),
+        Ok(Wire::Delete(delete)) => Some(delete.into()),
+        Ok(Wire::Increment(increment)) => Some(increment.into()),
+        Ok(Wire::Touch(touch)) => Some(touch.into()),
+        Ok(_) => None,
+    };
+    reply.filter(|reply: &Reply| reply.kind == kind).ok_or_else(|| {
+        tracing::warn!(request = kind.name(), "a coordinator sent the wrong kind of answer");
+        reported(StoreError::Aborted("the coordinator sent the wrong kind of answer".into()).into())
+    })
+}
+
+fn reported(
+    pb::Failure { code, message, outcome_unknown, condition_not_met, current, .. }: pb::Failure,
+) -> Failure {
+    if condition_not_met {
+        Failure::Unmet(Unmet::Condition, current.map(|version| convert::version(Some(version))))
+    } else if code == Code::NotFound as i32 {
+        Failure::NotFound
+    } else {
+        Failure::Reported { code, message, is_unknown: outcome_unknown }
+    }
+}
+
+/// The reverse of [`result`].
+pub(super) fn result_to(result: Result<Reply, StoreError>) -> Wire {
+    match result {
+        Ok(Reply { record: Some(record), .. }) => Wire::Record(convert::record_to(*record)),
+        Ok(reply) => match reply.kind {
             RequestKind::Get => Wire::Get(reply.into()),
-            RequestKind::Put => Wire::Put(reply.into()),
+            RequestKind::Put if reply.value.is_empty() => Wire::Put(reply.into()),
+            RequestKind::Put => Wire::Ran(reply.into()),
             RequestKind::Delete => Wire::Delete(reply.into()),
             RequestKind::Increment => Wire::Increment(reply.into()),
             RequestKind::Touch => Wire::Touch(reply.into()),
         },
-        Ok(Attempt::PassedBack(epoch)) => Wire::NotOwnerEpoch(epoch),
+        Err(StoreError::PassedBack(epoch)) => Wire::NotOwnerEpoch(epoch),
         Err(error) => Wire::Failure(error.into()),
     }
 }

@@ -1,24 +1,18 @@
 //! Many requests in one call.
 
+use super::{Call, channel, stopped};
+use crate::core::coordinator::{Reply, Request};
+use crate::core::request::read::HEDGE;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::requests::request::{Reply, Request};
 use crate::wire::budget::Held;
-use bytes::Bytes;
-use futures_util::StreamExt;
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use std::vec::IntoIter;
 use tokio::time::Instant;
 
-/// The most keys that a batch works on at the same time. It limits the memory for values, which is counted only after
-/// they have arrived.
+/// The most items that a batch has in progress. It limits the memory for values, which is counted only after they have
+/// arrived, and keeps a few batches from filling the node.
 const AT_ONCE: usize = 128;
-
-/// The keys whose items are carried out together. If one of them takes long, the others of other keys go on.
-const TOGETHER: usize = 16;
 
 /// The most items in one batch.
 pub(crate) const MAX_ITEMS: usize = 1000;
@@ -37,7 +31,7 @@ type Ended = Result<Reply, StoreError>;
 struct Answers<'a> {
     /// The batch's share of the node's memory budget, if the server counts it.
     held: Option<&'a Held>,
-    bytes: AtomicUsize,
+    bytes: usize,
 }
 
 impl Answers<'_> {
@@ -49,25 +43,25 @@ impl Answers<'_> {
 
     /// Fails for a read if the answer is full already.
     fn has_room_for(&self, request: &Request) -> Result<(), StoreError> {
-        let full = self.bytes.load(Ordering::Relaxed) >= MAX_ANSWER_BYTES;
+        let full = self.bytes >= MAX_ANSWER_BYTES;
         if full && request.reads() { Err(Self::too_large()) } else { Ok(()) }
     }
 
     /// Counts a result. A value that doesn't fit is replaced by an error. The result of a write is always kept, because
     /// the client must know it.
-    fn fit(&self, ended: Ended) -> Ended {
+    fn fit(&mut self, ended: Ended) -> Ended {
         let size = match &ended {
             Ok(reply) => REPLY_BYTES + reply.value.len() + reply.content_type.len(),
             Err(error) => REPLY_BYTES + error.to_string().len(),
         };
-        let before = self.bytes.fetch_add(size, Ordering::Relaxed);
-        let room = match before + size <= MAX_ANSWER_BYTES {
+        self.bytes += size;
+        let room = match self.bytes <= MAX_ANSWER_BYTES {
             true => self.held.map_or(Ok(()), |held| held.grow(size)).map_err(StoreError::from),
             false => Err(Self::too_large()),
         };
         match (room, ended) {
             (Err(error), Ok(reply)) if !reply.value.is_empty() => {
-                self.bytes.fetch_sub(size, Ordering::Relaxed);
+                self.bytes -= size;
                 Err(error)
             }
             (_, ended) => ended,
@@ -91,53 +85,34 @@ impl Store {
                 "a batch has at most {MAX_ITEMS} items, this one has {count}; nothing was done"
             )));
         }
-        let (deadline, answers) = (Instant::now() + timeout, Answers { held, bytes: AtomicUsize::new(0) });
-        let mut results = Vec::with_capacity(count);
-        let mut by_key: HashMap<Bytes, Vec<(usize, Request)>> = HashMap::new();
-        for (at, item) in items.into_iter().enumerate() {
-            match item {
-                Ok(request) => by_key.entry(request.key.clone()).or_default().push((at, request)),
-                Err(invalid) => results.push((at, answers.fit(Err(invalid)))),
-            }
-        }
-        let (mut queues, mut all): (Vec<_>, _) =
-            (by_key.into_values().map(Vec::into_iter).collect(), Vec::new());
-        while !queues.is_empty() {
-            let some = queues.split_off(queues.len().saturating_sub(TOGETHER));
-            all.push(self.in_turns(some, deadline, &answers, access));
-        }
-        let mut all = futures_util::stream::iter(all).buffer_unordered(AT_ONCE / TOGETHER);
-        while let Some(ended) = all.next().await {
-            results.extend(ended);
-        }
-        drop(all);
-        results.sort_unstable_by_key(|(at, _)| *at);
-        Ok(results.into_iter().map(|(_, result)| result).collect())
-    }
-
-    /// Carries out the items of some keys. The next items begin when the last one of each key has ended.
-    async fn in_turns(
-        &self,
-        mut queues: Vec<IntoIter<(usize, Request)>>,
-        deadline: Instant,
-        answers: &Answers<'_>,
-        access: &Access,
-    ) -> Vec<(usize, Ended)> {
-        let mut ended = Vec::new();
-        while queues.iter().any(|queue| queue.len() > 0) {
-            let (mut places, mut requests) = (Vec::new(), Vec::new());
-            for (at, request) in queues.iter_mut().filter_map(Iterator::next) {
-                match answers.has_room_for(&request) {
-                    Ok(()) => {
-                        places.push(at);
-                        requests.push((request, deadline));
-                    }
-                    Err(error) => ended.push((at, answers.fit(Err(error)))),
+        let (deadline, mut answers) = (Instant::now() + timeout, Answers { held, bytes: 0 });
+        let sequence = items.iter().flatten().any(|request| !request.reads()).then(|| self.new_sequence());
+        let ((to, mut ended), mut items) = (channel(), items.into_iter().enumerate().peekable());
+        let (mut results, mut came): (Vec<Option<Ended>>, _) = (vec![None; count], Vec::new());
+        let (mut running, mut hangs) = (0, false);
+        loop {
+            // While items hang, later writes begin all the same, so that their time doesn't run out.
+            let (mut calls, most) = (Vec::new(), if hangs { running + AT_ONCE } else { AT_ONCE });
+            let fits = |item: &Result<Request, _>, running| {
+                running < if item.as_ref().is_ok_and(Request::reads) { AT_ONCE } else { most }
+            };
+            while let Some((at, item)) = items.next_if(|(_, item)| fits(item, running + calls.len())) {
+                match item.and_then(|request| answers.has_room_for(&request).map(|()| request)) {
+                    Ok(request) => calls.push(Call { sequence, ..self.call(at as u64, request, deadline) }),
+                    Err(error) => results[at] = Some(answers.fit(Err(error))),
                 }
             }
-            let results = self.carry_out_all(&requests, access).await;
-            ended.extend(places.into_iter().zip(results).map(|(at, result)| (at, answers.fit(result))));
+            running += calls.len();
+            if running == 0 || self.0.coordinator.has_stopped() {
+                return Ok(results
+                    .into_iter()
+                    .map(|result| result.unwrap_or_else(|| Err(stopped())))
+                    .collect());
+            }
+            self.submit(calls, access, &to);
+            hangs = tokio::time::timeout(HEDGE, ended.recv_many(&mut came, MAX_ITEMS)).await.is_err();
+            running -= came.len();
+            came.drain(..).for_each(|(at, result)| results[at as usize] = Some(answers.fit(result)));
         }
-        ended
     }
 }

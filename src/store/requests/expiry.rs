@@ -1,6 +1,7 @@
-//! Decides whether values have expired, for all requests alike: by the [time of the ring](crate::core::record::wall).
+//! Decides whether values have expired, for scans, watches and upkeep: by the [time of the
+//! ring](crate::core::record::wall).
 //!
-//! A read takes that time *before* it asks the owners. A later one could call a value expired that was renewed in time,
+//! A scan takes that time *before* it asks the owners. A later one could call a value expired that was renewed in time,
 //! after the owners had answered.
 //!
 //! A node saves that time before it says that a value has expired. So the value stays expired after a restart, even if
@@ -69,19 +70,10 @@ impl Store {
 mod tests {
     use super::*;
     use crate::core::record::Version;
-    use crate::core::record::ttl::Ttl;
-    use crate::core::request::change::{Change, Edit};
-    use crate::core::request::quorum::Consistency;
     use crate::core::testing::ring_of;
-    use crate::location::access::Access;
     use crate::location::state::NodeState;
     use crate::location::wall_ms;
-    use crate::storage::engine::gated::Gated;
-    use crate::store::requests::request::{Operation, Request};
-    use crate::store::tests::{member_of, member_with};
-    use std::sync::{Arc, mpsc};
-    use std::time::Duration;
-    use tokio::time::Instant;
+    use crate::store::tests::member_of;
 
     #[tokio::test]
     async fn the_time_is_saved_before_a_node_says_that_a_value_has_expired() {
@@ -96,41 +88,5 @@ mod tests {
         assert_eq!(saved(), 0);
         store.time_for(None, [&value(now_ms)]).await.unwrap();
         assert!(saved() >= now_ms);
-    }
-
-    #[tokio::test]
-    async fn a_slow_read_judges_a_value_by_the_time_before_it_asked() {
-        const TIMEOUT: Duration = Duration::from_secs(60);
-        let engine = Arc::new(Gated::default());
-        let store = member_with(ring_of(1, 1, 4), engine.clone(), None).await;
-        let request = |operation| Request::new("k".into(), operation, Consistency::Quorum).unwrap();
-        for together in [false, true] {
-            // On a busy machine, the value may expire before the read has begun. Then it gets more time.
-            for ttl_ms in (0..).map(|round| 50 << round) {
-                let at_ms = wall_ms() + ttl_ms;
-                let ttl = Some(Ttl::from_ms(ttl_ms).unwrap().ending_at(Some(at_ms)));
-                let edit = Edit::Put { value: "v".into(), content_type: String::new(), ttl };
-                let put = request(Operation::Change(Change { condition: None, edit }));
-                store.carry_out(put, TIMEOUT, &Access::FULL).await.unwrap();
-                let (began, began_ms) = mpsc::channel();
-                *engine.during_read.lock().unwrap() = Some(Box::new(move || {
-                    began.send(wall_ms()).unwrap();
-                    while wall_ms() <= at_ms {
-                        std::thread::yield_now();
-                    }
-                }));
-                let get = request(Operation::Get);
-                let found = match together {
-                    true => {
-                        store.carry_out_all(&[(get, Instant::now() + TIMEOUT)], &Access::FULL).await.remove(0)
-                    }
-                    false => store.carry_out(get, TIMEOUT, &Access::FULL).await,
-                };
-                if began_ms.recv().unwrap() + 1 < at_ms {
-                    assert_eq!(found.unwrap().value, "v");
-                    break;
-                }
-            }
-        }
     }
 }

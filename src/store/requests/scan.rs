@@ -7,27 +7,24 @@
 //! There are a thousand or more segments, and most have few matching keys or none. So the scan first asks each owner
 //! for the first pages of many segments in one call. It then reads only the remaining pages segment by segment.
 
-use crate::core::record::{Record, Version};
-use crate::core::request::machine::{Action, Machine, Terms};
-use crate::core::request::question::{Answer, Ask, ScanPage, Stretch};
+use crate::core::coordinator::{self, Operation, Request};
+use crate::core::record::Record;
+use crate::core::request::machine::{Action, Terms};
+use crate::core::request::question::{Ask, ScanPage, Stretch};
 use crate::core::request::quorum::Consistency;
-use crate::core::request::scan::Scan;
-use crate::core::ring::node::{Liveness, NodeId};
+use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::requests::coordinator::{Coordinated, ended};
 use crate::wire::budget::Held;
 use crate::wire::convert::{self, Cursor};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -119,9 +116,21 @@ struct Wanted {
 }
 
 impl Wanted {
-    fn stretch(&self, segment: Segment, after: Bytes) -> Stretch {
+    fn step(
+        &self,
+        segment: Segment,
+        after: Bytes,
+        pages: Vec<Given>,
+        silent: &BTreeSet<NodeId>,
+    ) -> coordinator::Scanning {
         let (prefix, keys_only) = (self.prefix.clone(), self.keys_only);
-        Stretch { segment, prefix, after, keys_only, max_bytes: PAGE_BYTES }
+        let stretch = Stretch { segment, prefix, after, keys_only, max_bytes: PAGE_BYTES };
+        coordinator::Scanning {
+            stretch,
+            is_local: self.local,
+            pages,
+            silent: silent.iter().copied().collect(),
+        }
     }
 }
 
@@ -279,22 +288,11 @@ impl Store {
                 let now_ms = if read.is_empty() { store.time_of_read() } else { began_ms };
                 let scanning =
                     async move { store.stretch(&wanted, segment, after, read, now_ms, &silent).await };
-                let mut scanning = Box::pin(scanning);
-                let scanned = match futures_util::poll!(&mut scanning) {
-                    Poll::Ready(scanned) => Ok(scanned),
-                    // In a separate task, so that it continues, and meets its timeout, while the caller takes other
-                    // results.
-                    Poll::Pending => tokio::spawn(scanning).await,
-                };
-                (segment, scanned)
+                (segment, scanning.await)
             }
         });
         let mut begins = futures_util::stream::iter(begins).buffered(AHEAD);
-        while let Some((segment, scanned)) = begins.next().await {
-            let broken = |panic: JoinError| {
-                Some(StoreError::Internal(format!("an internal error on this node: {panic}")))
-            };
-            let mut scanned = scanned.map_err(broken)?;
+        while let Some((segment, mut scanned)) = begins.next().await {
             loop {
                 let Scanned { page, achieved, epoch, now_ms } = scanned?;
                 let mut cursor = Cursor { segment, after: Bytes::new() };
@@ -339,11 +337,13 @@ impl Store {
         after: &Bytes,
         silent: &mut BTreeSet<NodeId>,
     ) -> Result<HashMap<Segment, Vec<Given>>, StoreError> {
-        let terms = self.terms(wanted.consistency, wanted.fallback_to_one, GROUP_TIMEOUT);
+        let (layout, now, liveness) = (self.layout()?, self.now(), |id| self.location().liveness(id));
+        let terms = Terms::new(wanted.consistency, wanted.fallback_to_one, now, now + GROUP_TIMEOUT);
         let mut questions: BTreeMap<NodeId, Vec<(Epoch, Stretch)>> = BTreeMap::new();
         for segment in group {
             let after = if segment == &group[0] { after.clone() } else { Bytes::new() };
-            let (_, asks) = self.begin_scan(wanted.stretch(*segment, after), wanted.local, terms, silent)?;
+            let (step, mut asks) = (wanted.step(*segment, after, Vec::new(), silent), Vec::new());
+            step.start(self.0.me, layout.clone(), terms, now, &liveness, &mut asks);
             for ask in asks {
                 if let Action::Ask(node, epoch, Ask::Page(stretch)) = ask {
                     questions.entry(node).or_default().push((epoch, stretch));
@@ -372,51 +372,6 @@ impl Store {
         Ok(read)
     }
 
-    /// Starts to scan a part of a segment: the ring's records, or only those of this node if `local`. Members in
-    /// `silent` did not answer lately, and are asked last.
-    fn begin_scan(
-        &self,
-        stretch: Stretch,
-        local: bool,
-        terms: Terms,
-        silent: &BTreeSet<NodeId>,
-    ) -> Result<(Scan, Vec<Action>), StoreError> {
-        let (me, layout, mut out) = (self.location().me(), self.layout()?, Vec::with_capacity(4));
-        let liveness = |id| match self.location().liveness(id) {
-            Liveness::Up if silent.contains(&id) => Liveness::Suspect,
-            liveness => liveness,
-        };
-        let scan = match local {
-            true => Scan::local(me, layout, stretch, terms, self.now(), &mut out),
-            false => Scan::start(me, layout, stretch, terms, self.now(), &liveness, &mut out),
-        };
-        Ok((scan, out))
-    }
-
-    /// Scans a part of a segment. `read` has the pages that some owners have sent already.
-    async fn scan_stretch(
-        &self,
-        (mut scan, asks): (Scan, Vec<Action>),
-        read: Vec<(NodeId, Epoch, ScanPage)>,
-        terms: Terms,
-    ) -> Result<Coordinated<ScanPage>, StoreError> {
-        let mut out = Vec::with_capacity(asks.len());
-        for ask in asks {
-            let page = read
-                .iter()
-                .find(|(node, epoch, _)| matches!(&ask, Action::Ask(n, e, _) if (n, e) == (node, epoch)));
-            match page {
-                Some((node, epoch, page)) => {
-                    scan.answered(*node, *epoch, Answer::Page(page.clone()), self.now(), &mut out);
-                }
-                None => out.push(ask),
-            }
-        }
-        let scan = self.drive(Bytes::new(), scan, out, terms.deadline).await;
-        let outcome = ended(scan.outcome());
-        Ok(Coordinated { outcome, epoch: scan.epoch(), version: Version::ABSENT, full: Vec::new() })
-    }
-
     /// Scans one stretch. `read` has the pages that were read ahead.
     async fn stretch(
         &self,
@@ -429,11 +384,11 @@ impl Store {
     ) -> Result<Scanned, Stopped> {
         let left = wanted.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = left.unwrap_or(STRETCH_TIMEOUT).min(STRETCH_TIMEOUT);
-        let terms = self.terms(wanted.consistency, wanted.fallback_to_one, timeout);
-        let begun = self.begin_scan(wanted.stretch(segment, after), wanted.local, terms, silent)?;
-        let scanned = self.scan_stretch(begun, read, terms).await?;
-        let epoch = scanned.epoch;
-        let (page, achieved) = self.result_of(scanned, segment, terms)?;
-        Ok(Scanned { page, achieved, epoch, now_ms })
+        let operation = Operation::Scan(Box::new(wanted.step(segment, after, read, silent)));
+        let request = Request::new(Bytes::new(), operation, wanted.consistency);
+        let request = Request { fallback_to_one: wanted.fallback_to_one, ..request };
+        let reply = self.carry_out_own(self.call(0, request, Instant::now() + timeout), false).await?;
+        let page = *reply.page.unwrap_or_default();
+        Ok(Scanned { page, achieved: reply.consistency, epoch: reply.epoch, now_ms })
     }
 }

@@ -1,17 +1,15 @@
 //! Pipelines: many requests of a client on one stream.
 //!
-//! Requests that arrive in one message are carried out [together](crate::store::requests::together), as far as
-//! possible. Each of the others runs in its own task, as if it had come in a call of its own. If the client cancels a
-//! request or disconnects, its task is aborted. That matters most after this process was suspended: a write that its
-//! client has given up must then not begin any more, see [`suspension`](crate::store::requests::suspension).
+//! The requests of one message are submitted as one batch. A request that its client has cancelled, or whose client has
+//! disconnected, doesn't begin any more. That matters most after this process was suspended.
 
+use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
+use crate::core::request::change::{Change, Edit};
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::store::requests::batch::MAX_ITEMS;
-use crate::store::requests::request::{Reply, Request, RequestKind};
-use crate::store::requests::together::{self, Sender, Timed};
-use crate::store::requests::{DEFAULT_TIMEOUT, deadline_of};
+use crate::store::requests::{DEFAULT_TIMEOUT, Recipient, deadline_of};
 use crate::wire::answers::{Answering, Answers, Frame};
 use crate::wire::budget::Held;
 use crate::wire::pipe::NO_MORE;
@@ -19,11 +17,13 @@ use crate::wire::store::pipelined_request::Request as Pipelined;
 use crate::wire::store::pipelined_response::Response;
 use crate::wire::store::{Failure, PipelineRequest, PipelineResponse, PipelinedRequest, PipelinedResponse};
 use crate::wire::{PIPELINED_BYTES, REQUEST_BYTES};
+use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::task::AbortHandle;
@@ -54,70 +54,57 @@ pub(crate) enum Stage {
     Ended,
 }
 
-/// The requests in progress of one pipeline, by number; `None` once the client is gone. Cheap to clone.
-#[derive(Clone)]
-struct InProgress(Arc<Mutex<Option<Tasks>>>);
+/// Takes the results of a pipeline.
+struct Serving {
+    answering: Answering<PipelineResponse>,
+    /// The requests in progress, by number.
+    running: Mutex<HashMap<u64, Running>>,
+}
 
-/// The tasks of requests; `None` for a request that has no task of its own, or not yet.
-type Tasks = HashMap<u64, Option<AbortHandle>>;
+struct Running {
+    /// Its part of the memory budget.
+    held: Option<Held>,
+    is_cancelled: bool,
+}
 
-impl InProgress {
-    fn lock(&self) -> MutexGuard<'_, Option<Tasks>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+impl Serving {
     /// Adds a request. Fails if another one has the same number.
-    fn add(&self, number: u64) -> Result<Ends, StoreError> {
-        match self.lock().as_mut().map(|running| running.entry(number)) {
-            Some(Entry::Vacant(entry)) => _ = entry.insert(None),
-            Some(Entry::Occupied(_)) => {
-                let why = format!("two requests in progress have the number {number}");
-                return Err(StoreError::Invalid(why));
+    fn add(&self, number: u64, held: Option<Held>) -> Result<(), StoreError> {
+        match self.running.lock().entry(number) {
+            Entry::Vacant(entry) => _ = entry.insert(Running { held, is_cancelled: false }),
+            Entry::Occupied(_) => {
+                return Err(StoreError::Invalid(format!(
+                    "two requests in progress have the number {number}"
+                )));
             }
-            None => return Err(StoreError::Aborted("the client is gone".into())),
         }
-        Ok(Ends { running: self.clone(), number })
-    }
-
-    /// Runs a request that was added in a task of its own, unless the client has cancelled it.
-    fn start(&self, number: u64, request: impl Future<Output = ()> + Send + 'static) {
-        // Not locked here: a runtime that is shutting down drops the task at once, and with it the request's `Ends`.
-        let task = tokio::spawn(request);
-        match self.lock().as_mut().and_then(|running| running.get_mut(&number)) {
-            Some(started) => *started = Some(task.abort_handle()),
-            // It has ended already, or was cancelled.
-            None => task.abort(),
-        }
+        Ok(())
     }
 
     fn cancel(&self, number: u64) {
-        let task = self.lock().as_mut().and_then(|running| running.remove(&number));
-        task.flatten().inspect(AbortHandle::abort);
-    }
-
-    /// Cancels all requests, and starts no more.
-    fn end(&self) {
-        let running = self.lock().take();
-        running.iter().flat_map(HashMap::values).flatten().for_each(AbortHandle::abort);
+        self.running.lock().entry(number).and_modify(|running| running.is_cancelled = true);
     }
 }
 
-/// Removes a request from [`InProgress`] when it ends, even by a panic.
-struct Ends {
-    running: InProgress,
-    number: u64,
-}
+impl Recipient for Serving {
+    fn receive(&self, number: u64, result: Result<Reply, StoreError>) {
+        let Some(Running { held, is_cancelled: false }) = self.running.lock().remove(&number) else { return };
+        let result = result.and_then(|reply| {
+            held.as_ref().map_or(Ok(()), |held| held.grow(reply.value.len()))?;
+            Ok(reply)
+        });
+        self.answering.send_held(PipelinedResponse { number, response: Some(answer(result)) }, held);
+    }
 
-impl Drop for Ends {
-    fn drop(&mut self) {
-        self.running.lock().as_mut().and_then(|running| running.remove(&self.number));
+    fn is_gone(&self, number: u64) -> bool {
+        self.answering.is_closed()
+            || self.running.lock().get(&number).is_none_or(|running| running.is_cancelled)
     }
 }
 
 /// The response stream of a pipeline. The transport drops it when the client is gone. That cancels all requests.
 pub struct Responses {
     answers: Answers<PipelineResponse>,
-    running: InProgress,
     reading: AbortHandle,
 }
 
@@ -132,7 +119,6 @@ impl Stream for Responses {
 impl Drop for Responses {
     fn drop(&mut self) {
         self.reading.abort();
-        self.running.end();
     }
 }
 
@@ -150,22 +136,21 @@ impl Store {
         access: Access,
     ) -> Responses {
         let (answering, answers) = Answers::channel();
-        let running = InProgress(Arc::new(Mutex::new(Some(HashMap::new()))));
-        let (store, started) = (self.clone(), running.clone());
+        let (store, serving) = (self.clone(), Arc::new(Serving { answering, running: Mutex::default() }));
         let reading = tokio::spawn(async move {
             // The node waits until this is dropped.
-            let mut stage = store.stage();
+            let (mut stage, answering) = (store.stage(), &serving.answering);
             let stopped = async {
                 drop(stage.wait_for(|stage| *stage != Stage::Open).await);
                 answering.send(refusal(NO_MORE));
                 drop(stage.wait_for(|stage| *stage == Stage::Ended).await);
             };
             let ended = tokio::select! {
-                ended = store.start_all(frames, held.as_deref(), &access, &started, &answering) => {
+                ended = store.start_all(frames, held.as_deref(), &access, &serving) => {
                     ended.map_err(Status::from)
                 }
                 () = stopped => {
-                    started.end();
+                    serving.running.lock().clear();
                     // Some of the requests may have been carried out.
                     Err(Status::unavailable("this node has stopped"))
                 }
@@ -174,7 +159,7 @@ impl Store {
                 answering.fail(status);
             }
         });
-        Responses { answers, running, reading: reading.abort_handle() }
+        Responses { answers, reading: reading.abort_handle() }
     }
 
     /// Starts the requests of a pipeline, until there are no more.
@@ -183,15 +168,9 @@ impl Store {
         mut frames: Streaming<PipelineRequest>,
         held: Option<&Held>,
         access: &Access,
-        running: &InProgress,
-        answering: &Answering<PipelineResponse>,
+        serving: &Arc<Serving>,
     ) -> Result<(), StoreError> {
-        let serving = Serving {
-            store: self.clone(),
-            access: access.clone(),
-            answering: answering.clone(),
-            running: running.clone(),
-        };
+        let (answering, recipient) = (&serving.answering, serving.clone() as Arc<dyn Recipient>);
         while answering.wait_for_capacity().await
             && let Some(frame) = frames.message().await?
         {
@@ -199,9 +178,8 @@ impl Store {
                 let why = format!("a message may have at most {MAX_ITEMS} requests, and cancel as many");
                 return Err(StoreError::Invalid(why));
             }
-            frame.cancelled.into_iter().for_each(|number| running.cancel(number));
-            let (arrived, count) = (Instant::now(), frame.requests.len());
-            let (mut accepted, mut requests) = (Vec::with_capacity(count), Vec::with_capacity(count));
+            frame.cancelled.into_iter().for_each(|number| serving.cancel(number));
+            let (arrived, mut calls) = (Instant::now(), Vec::with_capacity(frame.requests.len()));
             for request in frame.requests {
                 // A client that always has more requests must not keep this thread from others.
                 tokio::task::coop::consume_budget().await;
@@ -215,66 +193,18 @@ impl Store {
                 };
                 let held = held.map_err(StoreError::from);
                 match held.and_then(|held| Ok((held, timed(request, answering, arrived)?))) {
-                    Ok((held, timed)) => {
-                        accepted.push(Some((running.add(number)?, held)));
-                        requests.push(timed);
+                    Ok((held, (request, deadline))) => {
+                        serving.add(number, held)?;
+                        calls.push(self.call(number, request, deadline));
                     }
                     Err(error) => {
                         answering.send(PipelinedResponse { number, response: Some(answer(Err(error))) });
                     }
                 }
             }
-            while !requests.is_empty() {
-                let rest = requests.len().saturating_sub(together::MOST);
-                let (accepted, requests) = (accepted.split_off(rest), requests.split_off(rest));
-                tokio::spawn(serving.clone().respond_to_all(accepted, requests));
-            }
+            self.submit(calls, access, &recipient);
         }
         Ok(())
-    }
-}
-
-/// A request that was accepted, with its part of the memory budget.
-type Accepted = (Ends, Option<Held>);
-
-/// What serves the requests of a pipeline. Cheap to clone.
-#[derive(Clone)]
-struct Serving {
-    store: Store,
-    access: Access,
-    answering: Answering<PipelineResponse>,
-    running: InProgress,
-}
-
-impl Serving {
-    /// Carries out requests that have arrived together.
-    async fn respond_to_all(self, mut accepted: Vec<Option<Accepted>>, requests: Vec<Timed>) {
-        let ends = |place: usize, result| match (accepted[place].take(), result) {
-            (Some(accepted), Some(result)) => self.send(accepted, result),
-            (Some(accepted), None) => self.respond_alone(accepted, requests[place].clone()),
-            (None, _) => {}
-        };
-        self.store.carry_out_together(&requests, Sender::Client(&self.access), ends).await;
-    }
-
-    /// Carries out a request in a task of its own.
-    fn respond_alone(&self, (ends, held): Accepted, (request, deadline): Timed) {
-        let serving = self.clone();
-        self.running.start(ends.number, async move {
-            let timeout = deadline.saturating_duration_since(Instant::now());
-            // Boxed, because it is large, and a task is moved several times before it runs.
-            let reply = Box::pin(serving.store.carry_out(request, timeout, &serving.access)).await;
-            serving.send((ends, held), reply);
-        });
-    }
-
-    fn send(&self, (ends, held): Accepted, reply: Result<Reply, StoreError>) {
-        let reply = reply.and_then(|reply| {
-            held.as_ref().map_or(Ok(()), |held| held.grow(reply.value.len()))?;
-            Ok(reply)
-        });
-        let response = PipelinedResponse { number: ends.number, response: Some(answer(reply)) };
-        self.answering.send_held(response, held);
     }
 }
 
@@ -283,7 +213,7 @@ fn timed(
     request: PipelinedRequest,
     pipe: &Answering<PipelineResponse>,
     arrived: Instant,
-) -> Result<Timed, StoreError> {
+) -> Result<(Request, Instant), StoreError> {
     let PipelinedRequest { timeout_ms, deadline_us, request, .. } = request;
     let timeout = if timeout_ms == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(timeout_ms.into()) };
     let request = checked(request)?;
@@ -301,7 +231,12 @@ fn checked(request: Option<Pipelined>) -> Result<Request, StoreError> {
         Some(Pipelined::Touch(touch)) => touch.try_into(),
         None => Err(StoreError::Invalid("the request is empty; nothing was done".into())),
     }?;
-    request.detach();
+    // The key and the value are parts of the buffer in which a whole message arrived. Without a copy, a small request
+    // that waits would keep up to 4 MiB in memory.
+    request.key = Bytes::copy_from_slice(&request.key);
+    if let Operation::Change(Change { edit: Edit::Put { value, .. }, .. }) = &mut request.operation {
+        *value = Bytes::copy_from_slice(value);
+    }
     Ok(request)
 }
 

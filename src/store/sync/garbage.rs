@@ -238,12 +238,14 @@ impl Store {
         dead: DeadKeys,
     ) -> Result<Vec<bool>, StoreError> {
         let now = self.saved_time().await?;
-        self.blocking(move |store| {
-            let held = store.replica()?.confirm(epoch, segment, &dead, now);
-            let held = held.map_err(|refusal| store.refused(&refusal))?;
-            Ok(unless_written(&dead, held, |key| store.0.key_turns.is_written(key)))
-        })
-        .await
+        let asked = dead.clone();
+        let confirm = move |store: &Store| {
+            store.replica()?.confirm(epoch, segment, &asked, now).map_err(|refusal| store.refused(&refusal))
+        };
+        let held = self.blocking(confirm).await?;
+        let written = self.0.coordinator.written(dead.iter().map(|(key, _)| key.clone()).collect()).await;
+        let written = written.ok_or_else(|| StoreError::unavailable("this node has stopped"))?;
+        Ok(unless_written(&dead, held, |key| written.contains(key)))
     }
 
     /// Removes these records. Fails unless the node has installed the collecting layout of this epoch. Without records,
@@ -271,10 +273,14 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::coordinator::{Operation, Request};
     use crate::core::record::Version;
     use crate::core::record::clock::{Clock, at_ms};
     use crate::core::replica::collection::Found;
+    use crate::core::request::change::{Change, Edit};
+    use crate::core::request::quorum::Consistency;
     use crate::core::testing::ring_of;
+    use crate::location::access::Access;
     use crate::location::state::NodeState;
     use crate::replica::SnapshotPage;
     use crate::store::tests::member_of;
@@ -299,7 +305,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_confirms_no_tombstone_of_a_key_that_it_is_writing() {
-        let ring = ring_of(1, 1, 4);
+        // The other owners don't answer, so the write goes on.
+        let ring = ring_of(3, 3, 4);
         let store = member_of(ring.clone()).await;
         let (key, segment) = (Bytes::from("k"), ring.segment(b"k"));
         let version = Version { hlc: at_ms(1), node: 2 };
@@ -307,10 +314,19 @@ mod tests {
             SnapshotPage { records: vec![(key.clone(), Record::tombstone(version))], next: None, clock: 0 };
         store.replica().unwrap().absorb(ring.epoch, ring.slot(NodeId(1), segment).unwrap(), page).unwrap();
         let confirm = || store.confirm_garbage(ring.epoch, segment, vec![(key.clone(), version)]);
-        let writing = store.0.key_turns.write(&key).await.unwrap();
-        assert_eq!(confirm().await.unwrap(), [false]);
-        drop(writing);
         assert_eq!(confirm().await.unwrap(), [true]);
+        // This node's own copy stays as it is, because its disk is full.
+        store.replica().unwrap().set_exhausted(true);
+        let delete = Operation::Change(Change { condition: None, edit: Edit::Delete });
+        let delete = Request::new(key.clone(), delete, Consistency::Quorum);
+        let delete = Request { coordinate_here: true, ..delete };
+        let mut writing = Box::pin(store.carry_out(delete, Duration::from_secs(60), &Access::FULL));
+        assert!(futures_util::poll!(&mut writing).is_pending());
+        assert_eq!(confirm().await.unwrap(), [false]);
+        assert_eq!(
+            store.0.engine.head(ring.slot(NodeId(1), segment).unwrap(), &key).unwrap().unwrap().version,
+            version
+        );
     }
 
     #[tokio::test]

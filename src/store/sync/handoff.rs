@@ -7,7 +7,7 @@
 
 mod pages;
 
-pub(in crate::store) use pages::{MAX_PULLERS, compare, digests, outline, serve, snapshot, tell_digests};
+pub(in crate::store) use pages::{MAX_PULLERS, compare, outline, own_digests, serve, snapshot, tell_digests};
 
 use crate::core::replica::handoff::{Leaver, Offer, PullTask, Puller};
 use crate::core::request::question::Answer;
@@ -76,7 +76,7 @@ pub(in crate::store) async fn gather(store: &Store, layout: &Arc<Layout>, progre
             running.push(async move {
                 let mut received = BTreeSet::new();
                 let pulled = async {
-                    let wanted = digests(store, layout.epoch, &segments)?;
+                    let wanted = own_digests(store, layout.epoch, segments).await?;
                     pull(store, layout, (source, client?), wanted, progress, &mut received).await
                 };
                 let result = pulled.await;
@@ -289,7 +289,7 @@ async fn carry_out(
                 epoch: layout.epoch,
                 ring_id: id_bytes(layout.ring.0),
                 from: id_bytes(store.location().me().0),
-                segments: digests(store, layout.epoch, &segments)?,
+                segments: own_digests(store, layout.epoch, segments).await?,
                 to: id_bytes(heir.0),
                 in_parts: false,
             });

@@ -147,18 +147,22 @@ async fn compare(
         epoch: layout.epoch,
         ring_id: id_bytes(layout.ring.0),
         from: id_bytes(store.location().me().0),
-        segments: handoff::digests(store, layout.epoch, segments)?,
+        segments: handoff::own_digests(store, layout.epoch, segments.to_vec()).await?,
         to: id_bytes(owner.0),
         in_parts: true,
     });
     request.set_timeout(handoff::COMPARE_TIMEOUT);
     let response = clients.of(store, owner)?.compare_digests(request).await?.into_inner();
-    let differing = response.differing.into_iter().zip(response.parts).map(|(segment, theirs)| {
-        let (segment, theirs) = (convert::segment(segment)?, convert::parts(&theirs)?);
-        let own = store.replica()?.parts(layout.epoch, segment);
-        Ok((segment, own.map_err(|refusal| store.refused(&refusal))?.differing(&theirs)))
-    });
-    Ok(RepairResult::Differing(differing.collect::<Result<_, StoreError>>()?))
+    let epoch = layout.epoch;
+    let compare = move |store: &Store| {
+        let differing = response.differing.into_iter().zip(response.parts).map(|(segment, theirs)| {
+            let (segment, theirs) = (convert::segment(segment)?, convert::parts(&theirs)?);
+            let own = store.replica()?.parts(epoch, segment);
+            Ok((segment, own.map_err(|refusal| store.refused(&refusal))?.differing(&theirs)))
+        });
+        differing.collect()
+    };
+    store.blocking(compare).await.map(RepairResult::Differing)
 }
 
 /// Copies what this node lacks in some parts of a segment. `held` are the fingerprints of the records that it has
@@ -172,7 +176,7 @@ async fn pull(
     (parts, held): (PartSet, Vec<u64>),
 ) -> Result<RepairResult, StoreError> {
     let began = Instant::now();
-    let digest = handoff::digests(store, layout.epoch, &[segment])?.remove(0);
+    let digest = handoff::own_digests(store, layout.epoch, vec![segment]).await?.remove(0);
     let wanted = SegmentDigest { parts: parts.0, has: held, ..digest };
     let sent = wanted.encoded_len() as u64;
     let (progress, mut received) = (Progress::default(), BTreeSet::new());

@@ -3,18 +3,17 @@
 //! It reads keys only while no events wait. So a slow client skips values, and they don't pile up in the node.
 
 use super::{Message, marker_to};
+use crate::core::coordinator::Reply;
 use crate::core::record::Record;
-use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::users::Level;
 use crate::core::watch::hint::{Hints, Scope};
 use crate::core::watch::{Marker, Watch, WatchAction};
 use crate::location::access::Access;
 use crate::store::error::StoreError;
-use crate::store::requests::DEFAULT_TIMEOUT;
-use crate::store::requests::request::{Operation, Reply, Request};
 use crate::store::{Stage, Store};
 use crate::wire::budget::Held;
+use crate::wire::convert;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -234,15 +233,13 @@ fn check(access: &Access, scope: &Scope) -> Result<(), StoreError> {
 }
 
 /// Reads keys through their coordinators. There, a read waits until the write has ended that caused the hint.
-async fn read(store: Store, number: u64, keys: Vec<Bytes>) -> Found {
+async fn read(store: Store, number: u64, mut keys: Vec<Bytes>) -> Found {
     let _permits = store.0.watches.reads.acquire_many(keys.len() as u32).await;
-    let deadline = Instant::now() + DEFAULT_TIMEOUT;
-    let request = |key| Some((Request::new(key, Operation::GetRecord, Consistency::Quorum).ok()?, deadline));
     // No owner has a key that is invalid.
-    let requests: Vec<_> = keys.into_iter().filter_map(request).collect();
-    let records = store.carry_out_all(&requests, &Access::FULL).await.into_iter().map(|ended| match ended {
+    keys.retain(|key| convert::key(key).is_ok());
+    let records = store.records(&keys).await.into_iter().map(|ended| match ended {
         Err(StoreError::NotFound) => Ok(Record::as_read(None, 0)),
         ended => ended.map(Reply::into_record),
     });
-    (number, requests.into_iter().map(|(request, _)| request.key).zip(records).collect())
+    (number, keys.into_iter().zip(records).collect())
 }

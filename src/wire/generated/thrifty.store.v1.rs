@@ -752,6 +752,9 @@ pub struct ForwardedRequest {
     /// `not_owner_epoch`.
     #[prost(uint64, tag = "8")]
     pub deadline_us: u64,
+    /// Run these Redis commands on the key of `get`. Nodes up to version 0.2.0 answer the get instead.
+    #[prost(bytes = "bytes", optional, tag = "9")]
+    pub program: ::core::option::Option<::prost::bytes::Bytes>,
     /// The request.
     #[prost(oneof = "forwarded_request::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<forwarded_request::Request>,
@@ -800,7 +803,7 @@ pub struct Answer {
     /// The answer.
     #[prost(
         oneof = "answer::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
     )]
     pub answer: ::core::option::Option<answer::Answer>,
 }
@@ -865,6 +868,9 @@ pub mod answer {
         /// The answer to a poll.
         #[prost(message, tag = "19")]
         Hints(super::Hints),
+        /// A forwarded program has run. The value is what it has returned.
+        #[prost(message, tag = "20")]
+        Ran(super::GetResponse),
     }
 }
 /// Asks an owner which records it has stored, for a watch.

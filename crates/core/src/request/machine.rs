@@ -1,11 +1,10 @@
 //! What the state machines of requests have in common: [`Write`](super::write::Write), [`Read`](super::read::Read),
 //! [`Scan`](super::scan::Scan) and [`Update`](super::update::Update).
 //!
-//! A coordinator starts one of them for each request, and drives it: it carries out the [`Action`]s, and passes on
+//! The [coordinator](crate::coordinator) starts one for each round. It carries out the [`Action`]s, and passes on
 //! answers, new layouts and the time until the request has ended.
 
 use crate::record::Version;
-use crate::record::wall::Time;
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, OwnerSet, all_meet};
 use crate::ring::layout::Layout;
@@ -69,12 +68,6 @@ pub trait Machine {
         out: &mut Vec<Action>,
     );
 
-    /// The version that [`Action::Stamp`] asked for, and the time at which it was made.
-    fn stamped(&mut self, _version: Version, _time: Time, _out: &mut Vec<Action>) {}
-
-    /// The ring's time that [`Action::Time`] asked for. It was read before `now`.
-    fn timed(&mut self, _time: Time, _now: Moment, _out: &mut Vec<Action>) {}
-
     /// Sends the requests that are due and checks the deadline. To be called regularly.
     fn tick(&mut self, now: Moment, out: &mut Vec<Action>);
 }
@@ -84,10 +77,10 @@ pub trait Machine {
 pub enum Action {
     /// Send this to a replica, at this epoch.
     Ask(NodeId, Epoch, Ask),
-    /// Make a version above all that this node has seen, and pass it to [`Machine::stamped`].
+    /// Make stamps above all that this node has seen, for [`Update::stamped`](super::update::Update::stamped).
     Stamp,
-    /// Read the ring's time, and pass it to [`Machine::timed`].
-    Time,
+    /// Read the ring's time, and judge what [`Update::judging`](super::update::Update::judging) returns.
+    Judge,
     /// Fetch a layout of at least this epoch from this node, install it, and pass it to [`Machine::installed`].
     Fetch(NodeId, Epoch),
 }
@@ -138,6 +131,19 @@ pub enum Outcome<T> {
 }
 
 impl<T> Outcome<T> {
+    /// The same outcome with a reference to its value.
+    pub fn as_ref(&self) -> Outcome<&T> {
+        match self {
+            Outcome::Done(value, consistency) => Outcome::Done(value, *consistency),
+            Outcome::Unavailable => Outcome::Unavailable,
+            Outcome::NoSpace => Outcome::NoSpace,
+            Outcome::Aborted => Outcome::Aborted,
+            Outcome::Collected => Outcome::Collected,
+            Outcome::TimedOut => Outcome::TimedOut,
+            Outcome::Locked => Outcome::Locked,
+        }
+    }
+
     /// The same outcome with another value.
     pub fn map<U>(self, to: impl FnOnce(T) -> U) -> Outcome<U> {
         match self {

@@ -1,13 +1,15 @@
 //! Whom a request asks, and when it has ended.
 //!
 //! The coordinator of a request runs a state machine: [`read`], [`mod@write`], [`scan`], or [`update`] for a
-//! [`change`] that depends on the value. [`machine`] has what all of them have in common. [`question`] says what they
-//! ask, `answers` collects what comes back, and [`quorum`] says how many answers they need. [`latency`] measures them.
+//! [`change`] that depends on the value, which [`judge`] applies. [`machine`] has what all of them have in common.
+//! [`question`] says what they ask, `answers` collects what comes back, and [`quorum`] says how many answers they need.
+//! [`latency`] measures them.
 //! [`deadline`] keeps a write from beginning after its sender has given up.
 
 mod answers;
 pub mod change;
 pub mod deadline;
+pub mod judge;
 pub mod latency;
 pub mod machine;
 pub mod question;

@@ -62,6 +62,8 @@ impl Holding {
 pub struct Read {
     me: NodeId,
     segment: Segment,
+    /// Whether only this node's own copy is read.
+    is_local: bool,
     terms: Terms,
     consistency: Consistency,
     answers: OwnerAnswers<Holding>,
@@ -88,13 +90,40 @@ impl Read {
         liveness: &dyn Fn(NodeId) -> Liveness,
         out: &mut Vec<Action>,
     ) -> Self {
-        let achievable = achievable(&terms, &layout.owner_sets(segment), liveness);
-        let mut read = Read {
+        let mut read = Read::new(me, layout.clone(), segment, terms);
+        match achievable(&terms, &layout.owner_sets(segment), liveness) {
+            Some(consistency) => {
+                read.consistency = consistency;
+                read.begin(layout, now, liveness, out);
+            }
+            None => read.outcome = Some(Outcome::Unavailable),
+        }
+        read
+    }
+
+    /// Reads this node's own copy, which may be stale. There is no record if the node is no owner.
+    pub fn local(
+        me: NodeId,
+        layout: Arc<Layout>,
+        segment: Segment,
+        terms: Terms,
+        now: Moment,
+        out: &mut Vec<Action>,
+    ) -> Self {
+        let mut read = Read::new(me, layout.clone(), segment, terms);
+        (read.is_local, read.consistency) = (true, Consistency::One);
+        read.begin(layout, now, &|_| Liveness::Up, out);
+        read
+    }
+
+    fn new(me: NodeId, layout: Arc<Layout>, segment: Segment, terms: Terms) -> Self {
+        Read {
             me,
             segment,
+            is_local: false,
             terms,
-            consistency: achievable.unwrap_or(terms.consistency),
-            answers: OwnerAnswers::new(layout.clone(), OwnerSets::new(), now),
+            consistency: terms.consistency,
+            answers: OwnerAnswers::new(layout, OwnerSets::new(), Moment::ZERO),
             read_set: OwnerSet::new(Owners::new()),
             record: None,
             fetching: None,
@@ -102,12 +131,7 @@ impl Read {
             target: None,
             locks: None,
             outcome: None,
-        };
-        match achievable {
-            Some(_) => read.begin(layout, now, liveness, out),
-            None => read.outcome = Some(Outcome::Unavailable),
         }
-        read
     }
 
     /// The outcome; `None` while the read is in progress.
@@ -123,8 +147,15 @@ impl Read {
         liveness: &dyn Fn(NodeId) -> Liveness,
         out: &mut Vec<Action>,
     ) {
-        let sets = layout.owner_sets(self.segment);
-        self.read_set = OwnerSet::new(layout.read_owners(self.segment));
+        let sets = if self.is_local {
+            self.read_set =
+                OwnerSet::new(layout.slot(self.me, self.segment).map(|_| self.me).into_iter().collect());
+            self.outcome = self.read_set.owners().is_empty().then_some(Outcome::Done(None, Consistency::One));
+            OwnerSets::from([self.read_set.clone()])
+        } else {
+            self.read_set = OwnerSet::new(layout.read_owners(self.segment));
+            layout.owner_sets(self.segment)
+        };
         self.answers.begin(layout, sets, now + HEDGE, |holding| {
             planted(Mutant::ReadKnowledgeKept) && matches!(holding, Holding::Version(_))
         });

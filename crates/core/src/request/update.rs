@@ -1,5 +1,5 @@
 //! One conditional write, as its coordinator drives it: answers, versions and ticks go in, requests and an outcome come
-//! out.
+//! out. It stands for all [mutations](Mutation) that waited for the key.
 //!
 //! A plain write replaces whatever the key has. A conditional write may only replace the record that it was judged by,
 //! its *base*. So no other write may come between the two. It has three steps:
@@ -7,9 +7,9 @@
 //! 1. *Prepare.* The coordinator takes a new version, and asks all owners to lock the key for it. From then on they
 //!    accept nothing older. A quorum of each owner set must grant this at one epoch. The newest record among their
 //!    answers is the base.
-//! 2. *Judge.* The coordinator reads the ring's time, and the [`Change`] says what becomes of the base at that time. An
+//! 2. *Judge.* The coordinator reads the ring's time, and [judges](super::judge) the mutations at that time. An
 //!    earlier time would not do: until the key was locked, a read may have found that the base has expired.
-//! 3. *Write.* The new record is written under that version, like any other record. If the change can't be
+//! 3. *Write.* The new record is written under that version, like any other record. If no change can be
 //!    made, the content of the base is written again. That unlocks the owners' copies.
 //!
 //! If an owner refuses in step 1, the coordinator begins again with a newer version after a pause. That is safe,
@@ -29,7 +29,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
 use crate::request::answers::{Consent, OwnerAnswers};
-use crate::request::change::{Change, Edit, Unmet, renewed};
+use crate::request::judge::{Effect, Judged, Judging, Mutation, first_stamp};
 use crate::request::machine::{Action, Locks, Machine, Outcome, Terms, achievable};
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, Owners, Verdict, everyone};
@@ -38,6 +38,7 @@ use crate::request::write::Write;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::{Epoch, Segment};
+use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,11 +56,10 @@ const LAST_ANSWERS: Duration = Duration::from_millis(100);
 /// How a conditional write ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Updated {
-    /// The record that the key has now; `None` if it never had one. If the change was not made, this is the record that
-    /// it was judged by.
+    /// The record that the key has now; `None` if it has none.
     pub record: Option<Record>,
-    /// Whether the change was made.
-    pub made: Result<(), Unmet>,
+    /// What came of the first mutations. The others were not judged.
+    pub effects: Vec<Effect>,
     /// The time by which it was judged, in milliseconds since 1970.
     pub now_ms: u64,
 }
@@ -88,11 +88,16 @@ enum Step {
     /// The driver has to make a version.
     Stamp,
     Prepare(Prepare),
+    /// The key is locked, and the driver judges the mutations.
+    Judge {
+        version: Version,
+        base: Version,
+        silent: Owners,
+    },
     Write {
         write: Box<Write>,
-        record: Record,
+        judged: Judged,
         base: Version,
-        updated: Updated,
         /// The owners that have not answered whether they lock the key.
         silent: Owners,
     },
@@ -113,12 +118,12 @@ struct Prepare {
 pub struct Update {
     me: NodeId,
     segment: Segment,
-    change: Change,
+    mutations: Vec<Mutation>,
     terms: Terms,
     layout: Arc<Layout>,
     /// The owners that were not up when the layout was installed or the request began.
     unresponsive: Vec<(NodeId, Liveness)>,
-    /// The time before the last read of the key, or after it was locked.
+    /// The time before the last read of the key.
     time: Time,
     /// Whether a quorum was read, because the change can't be made to this node's own copy.
     has_read: bool,
@@ -139,7 +144,7 @@ impl Update {
         me: NodeId,
         layout: Arc<Layout>,
         segment: Segment,
-        change: Change,
+        mutations: Vec<Mutation>,
         terms: Terms,
         liveness: &dyn Fn(NodeId) -> Liveness,
         out: &mut Vec<Action>,
@@ -149,7 +154,7 @@ impl Update {
         let mut update = Update {
             me,
             segment,
-            change,
+            mutations,
             terms,
             layout,
             unresponsive: Vec::new(),
@@ -183,25 +188,96 @@ impl Update {
     /// The record that is being written, if it is known already.
     pub fn writing(&self) -> Option<Writing<'_>> {
         match &self.step {
-            Step::Write { record, base, updated, .. } => {
-                Some(Writing { record, base: *base, renews: self.renews(updated), now_ms: updated.now_ms })
-            }
+            Step::Write { judged, base, .. } => Some(Writing {
+                record: &judged.record,
+                base: *base,
+                renews: judged.renews(),
+                now_ms: judged.now_ms,
+            }),
             _ => None,
         }
+    }
+
+    /// What came of the mutations, once their record is being written.
+    pub fn effects(&self) -> &[Effect] {
+        if let Step::Write { judged, .. } = &self.step { &judged.effects } else { &[] }
+    }
+
+    /// Whether it waits for [`Update::judged`].
+    pub fn is_judging(&self) -> bool {
+        matches!(self.step, Step::Judge { .. })
+    }
+
+    /// How many stamps [`Action::Stamp`] asks for.
+    pub fn stamps(&self) -> usize {
+        self.mutations.len()
+    }
+
+    /// The last of the stamps that [`Action::Stamp`] asked for, and the time at which they were made.
+    pub fn stamped(&mut self, version: Version, time: Time, out: &mut Vec<Action>) {
+        if self.outcome.is_some() || !matches!(self.step, Step::Stamp) {
+            return;
+        }
+        // The clock of a former owner may be behind tombstones that the owners have collected since.
+        if !self.layout.may_coordinate(self.me, self.segment) {
+            self.outcome = Some(self.nothing_done());
+            return;
+        }
+        self.time = time;
+        self.step = Step::Look(version);
+        out.push(Action::Ask(self.me, self.layout.epoch, Ask::Read));
+    }
+
+    /// What [`Action::Judge`] asks to judge, unless it is too late. `time` was read after the key was locked, and
+    /// before `now`.
+    pub fn judging(&mut self, key: Bytes, time: Time, now: Moment) -> Option<Judging> {
+        let Step::Prepare(prepare) = &mut self.step else { return None };
+        if self.outcome.is_some() || prepare.verdict() != Verdict::Met {
+            return None;
+        }
+        if now >= self.terms.judge_by && !planted(Mutant::JudgedAfterDeadline) {
+            self.outcome = Some(self.nothing_done());
+            return None;
+        }
+        let mut silent = prepare.answers.ids();
+        silent.retain(|id| prepare.answers.of(*id).is_none());
+        let (version, base) = (prepare.version, prepare.base.take());
+        self.step =
+            Step::Judge { version, base: base.as_ref().map_or(Version::ABSENT, |base| base.version), silent };
+        let time = if planted(Mutant::JudgedByEarlyTime) { self.time } else { time };
+        Some(Judging { key, mutations: self.mutations.clone(), base, version, time })
+    }
+
+    /// Writes the result of [`Update::judging`].
+    pub fn judged(&mut self, judged: Judged, now: Moment, out: &mut Vec<Action>) {
+        let Step::Judge { version, base, silent } = &self.step else { return };
+        if self.outcome.is_some() || judged.record.version != *version {
+            return;
+        }
+        if now >= self.terms.judge_by && !planted(Mutant::JudgedAfterDeadline) {
+            self.outcome = Some(self.nothing_done());
+            return;
+        }
+        let (layout, record) = (self.layout.clone(), judged.record.clone());
+        let write =
+            Write::under_lock(self.me, layout, self.segment, record, judged.renews(), self.terms, out);
+        self.refused_at = None;
+        self.step = Step::Write { write: Box::new(write), judged, base: *base, silent: silent.clone() };
     }
 
     /// The version for which owners are asked to lock the key, or that they are asked to store.
     fn version(&self) -> Option<Version> {
         match &self.step {
             Step::Prepare(prepare) => Some(prepare.version),
-            Step::Write { record, .. } => Some(record.version),
+            Step::Judge { version, .. } => Some(*version),
+            Step::Write { judged, .. } => Some(judged.record.version),
             _ => None,
         }
     }
 
-    /// Whether the record that is written for this result has the same content as its base.
-    fn renews(&self, updated: &Updated) -> bool {
-        updated.made.is_err() || self.change.edit == Edit::Nothing
+    /// What comes of the mutations, if none of them can be made to this record.
+    fn unmet(&self, record: Option<&Record>) -> Option<Vec<Effect>> {
+        self.mutations.iter().map(|mutation| mutation.unmet(record, self.time.now_ms)).collect()
     }
 
     fn note(&mut self, liveness: &dyn Fn(NodeId) -> Liveness) {
@@ -244,7 +320,7 @@ impl Update {
             }
         }
         let record = record.and_then(Record::unlocked);
-        if self.has_read || self.change.unmet(record.as_ref(), self.time.now_ms).is_none() {
+        if self.has_read || self.unmet(record.as_ref()).is_none() {
             return self.prepare(version, now, out);
         }
         self.has_read = true;
@@ -266,9 +342,9 @@ impl Update {
                 None => {}
                 Some(Outcome::Done(record, _)) => {
                     let record = record.clone();
-                    match self.change.unmet(record.as_ref(), self.time.now_ms) {
-                        Some(why) => {
-                            let updated = Updated { record, made: Err(why), now_ms: self.time.now_ms };
+                    match self.unmet(record.as_ref()) {
+                        Some(effects) => {
+                            let updated = Updated { record, effects, now_ms: self.time.now_ms };
                             self.outcome = Some(Outcome::Done(updated, Consistency::Quorum));
                         }
                         None => self.stamp(out),
@@ -280,29 +356,34 @@ impl Update {
             Step::Prepare(prepare) => match prepare.verdict() {
                 Verdict::Pending if self.is_refused(now) => self.pause(now),
                 Verdict::Pending => {}
-                Verdict::Met => out.push(Action::Time),
+                // The owners have checked only the last stamp. The first one is a lock's token, too.
+                Verdict::Met if !prepare.is_above_base(&self.mutations) => self.stamp(out),
+                Verdict::Met => out.push(Action::Judge),
                 Verdict::Lost if !prepare.no_space.is_empty() => {
                     self.no_space.clone_from(&prepare.no_space);
                     self.outcome = Some(Outcome::NoSpace);
                 }
                 Verdict::Lost => self.pause(now),
             },
-            Step::Write { write, updated, .. } => {
+            Step::Write { write, judged, .. } => {
                 let given_up = self.is_refused(now).then_some(&Outcome::Aborted);
                 let Some(outcome) = write.outcome().or(given_up) else { return };
                 self.outcome = match outcome {
-                    Outcome::Done((), consistency) => Some(Outcome::Done(updated.clone(), *consistency)),
+                    Outcome::Done((), consistency) => {
+                        let Judged { record, effects, now_ms } = judged.clone();
+                        Some(Outcome::Done(Updated { record: Some(record), effects, now_ms }, *consistency))
+                    }
                     // Nothing would have changed, so the request can begin again.
-                    Outcome::Aborted | Outcome::Collected if self.renews(updated) => return self.pause(now),
+                    Outcome::Aborted | Outcome::Collected if judged.renews() => return self.pause(now),
                     Outcome::Aborted if planted(Mutant::UpdateBegunAgain) => return self.pause(now),
-                    _ if self.renews(updated) => Some(self.nothing_done()),
+                    _ if judged.renews() => Some(self.nothing_done()),
                     Outcome::NoSpace => Some(Outcome::NoSpace),
                     Outcome::TimedOut => Some(Outcome::TimedOut),
                     Outcome::Collected => Some(Outcome::Collected),
                     Outcome::Aborted | Outcome::Unavailable | Outcome::Locked => Some(Outcome::Aborted),
                 };
             }
-            Step::Look(_) | Step::Pause(_) | Step::Stamp => {}
+            Step::Look(_) | Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}
         }
     }
 
@@ -316,32 +397,6 @@ impl Update {
         let longest = (PAUSE * (1 << self.attempts.min(10))).min(MAX_PAUSE);
         let luck = (self.me.low() ^ now.as_nanos() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
         self.step = Step::Pause(now + longest / 4 + longest * luck as u32 / (1 << 16));
-    }
-
-    /// Judges the change, and writes the result.
-    fn write(&mut self, out: &mut Vec<Action>) {
-        let Step::Prepare(Prepare { version, base, answers, .. }) = &mut self.step else { return };
-        let mut silent = answers.ids();
-        silent.retain(|id| answers.of(*id).is_none());
-        let (version, base, now_ms) = (*version, base.take(), self.time.now_ms);
-        let (record, updated) = match self.change.apply(base.as_ref(), version, self.time) {
-            Ok(record) => {
-                let updated = Updated { record: Some(record.clone()), made: Ok(()), now_ms };
-                (record, updated)
-            }
-            Err(why) => {
-                let record = renewed(base.as_ref(), version);
-                let updated =
-                    Updated { record: base.is_some().then(|| record.clone()), made: Err(why), now_ms };
-                (record, updated)
-            }
-        };
-        let write_back = self.renews(&updated);
-        let (layout, segment) = (self.layout.clone(), self.segment);
-        let write = Write::under_lock(self.me, layout, segment, record.clone(), write_back, self.terms, out);
-        let base = base.map_or(Version::ABSENT, |base| base.version);
-        self.refused_at = None;
-        self.step = Step::Write { write: Box::new(write), record, base, updated, silent };
     }
 }
 
@@ -371,6 +426,10 @@ impl Machine for Update {
         }
         match &mut self.step {
             Step::Read(read) => read.answered(from, epoch, answer, now, out),
+            // A late grant stores no record, and the owner's next answer is about the record.
+            Step::Write { judged, silent, .. } if is_grant_of(&answer, judged.record.version) => {
+                silent.retain(|id| *id != from);
+            }
             Step::Write { write, silent, .. } => {
                 // This may be the answer to the earlier question. Then the owner may still store the record.
                 let is_unclear = matches!(answer, Answer::NoSpace | Answer::Unsent) && silent.contains(&from);
@@ -383,7 +442,7 @@ impl Machine for Update {
                     self.looked(answer, version, now, out);
                 }
             }
-            Step::Pause(_) | Step::Stamp => {}
+            Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}
             Step::Prepare(prepare) => {
                 if prepare.answers.counts(from, epoch, &answer, out) {
                     prepare.answered(from, answer, now);
@@ -411,6 +470,7 @@ impl Machine for Update {
             Step::Look(_) | Step::Pause(_) | Step::Stamp => {}
             // The locks of this request may have been collected since.
             Step::Prepare(prepare) if layout.collected > prepare.began => self.stamp(out),
+            Step::Judge { .. } => self.stamp(out),
             Step::Prepare(prepare) => {
                 let sets = layout.owner_sets(self.segment);
                 prepare.answers.begin(layout, sets, now, |_| false);
@@ -422,35 +482,6 @@ impl Machine for Update {
         self.advance(now, out);
     }
 
-    fn stamped(&mut self, version: Version, time: Time, out: &mut Vec<Action>) {
-        if self.outcome.is_some() || !matches!(self.step, Step::Stamp) {
-            return;
-        }
-        // The clock of a former owner may be behind tombstones that the owners have collected since.
-        if !self.layout.may_coordinate(self.me, self.segment) {
-            self.outcome = Some(self.nothing_done());
-            return;
-        }
-        self.time = time;
-        self.step = Step::Look(version);
-        out.push(Action::Ask(self.me, self.layout.epoch, Ask::Read));
-    }
-
-    fn timed(&mut self, time: Time, now: Moment, out: &mut Vec<Action>) {
-        let is_locked = matches!(&self.step, Step::Prepare(prepare) if prepare.verdict() == Verdict::Met);
-        if self.outcome.is_some() || !is_locked {
-            return;
-        }
-        if now >= self.terms.judge_by && !planted(Mutant::JudgedAfterDeadline) {
-            self.outcome = Some(self.nothing_done());
-            return;
-        }
-        if !planted(Mutant::JudgedByEarlyTime) {
-            self.time = time;
-        }
-        self.write(out);
-    }
-
     fn tick(&mut self, now: Moment, out: &mut Vec<Action>) {
         if self.outcome.is_some() {
             return;
@@ -459,7 +490,7 @@ impl Machine for Update {
             Step::Read(read) => read.tick(now, out),
             Step::Write { write, .. } => write.tick(now, out),
             Step::Pause(until) if now >= *until => self.stamp(out),
-            Step::Look(_) | Step::Pause(_) | Step::Stamp => {}
+            Step::Look(_) | Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}
             Step::Prepare(prepare) => prepare.ask(now, out),
         }
         self.advance(now, out);
@@ -468,6 +499,10 @@ impl Machine for Update {
             self.outcome = Some(self.nothing_done());
         }
     }
+}
+
+fn is_grant_of(answer: &Answer, version: Version) -> bool {
+    matches!(answer, Answer::Granted(granted, _) if *granted == version)
 }
 
 impl Prepare {
@@ -500,6 +535,12 @@ impl Prepare {
             }
             _ => {}
         }
+    }
+
+    /// Whether the stamps of all mutations are above that of the base.
+    fn is_above_base(&self, mutations: &[Mutation]) -> bool {
+        self.base.as_ref().is_none_or(|base| base.version.hlc < first_stamp(self.version, mutations))
+            || planted(Mutant::FirstStampUnchecked)
     }
 
     fn verdict(&self) -> Verdict {

@@ -19,6 +19,7 @@ use thrifty_core::replica::engine::memory::MemoryEngine;
 use thrifty_core::replica::engine::simulated::SimulatedEngine;
 use thrifty_core::replica::{Handled, Replica, SnapshotPage};
 use thrifty_core::request::change::{Change, Edit};
+use thrifty_core::request::judge::Mutation;
 use thrifty_core::request::machine::{Action, Machine as _, Outcome, Terms};
 use thrifty_core::request::question::{Answer, Question};
 use thrifty_core::request::read::{HEDGE, Read};
@@ -350,7 +351,8 @@ impl Machine {
         let me = node_id(origin.request.at);
         let machine = match origin.request.writes {
             Some(rank) if origin.request.follows => {
-                let mut update = Update::start(me, layout, SEGMENT, change(rank), terms, UP, &mut out);
+                let mutations = vec![Mutation::Change(change(rank))];
+                let mut update = Update::start(me, layout, SEGMENT, mutations, terms, UP, &mut out);
                 update.stamped(version(rank), Time::default(), &mut out);
                 Machine::Update(Box::new(update))
             }
@@ -378,8 +380,10 @@ impl Machine {
             }
             (Machine::Update(update), Event::Answered(from, epoch, said)) => {
                 update.answered(node_id(from), epoch, said.answer(), Moment::ZERO, &mut out);
-                if out.contains(&Action::Time) {
-                    update.timed(Time::default(), Moment::ZERO, &mut out);
+                if out.contains(&Action::Judge)
+                    && let Some(judging) = update.judging(KEY.into(), Time::default(), Moment::ZERO)
+                {
+                    update.judged(judging.judge(|_, _| None), Moment::ZERO, &mut out);
                 }
             }
             (Machine::Update(update), Event::Installed(id)) => {
@@ -522,7 +526,7 @@ fn change(rank: Rank) -> Change {
 fn questions(actions: Vec<Action>) -> Arc<[NodeQuestion]> {
     let question = |action| match action {
         Action::Ask(to, epoch, ask) => Some((node_of(to), epoch, Put::of(&ask))),
-        Action::Fetch(..) | Action::Stamp | Action::Time => None,
+        Action::Fetch(..) | Action::Stamp | Action::Judge => None,
     };
     actions.into_iter().filter_map(question).collect()
 }

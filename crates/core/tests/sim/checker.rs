@@ -26,8 +26,8 @@
 //! The second rule is checked twice: by versions during the run, and by values alone at its end, see [`linear`].
 //! [`rest`](crate::rest) checks that all owners of a segment hold the same records in the end, tombstones included.
 //!
-//! Operations are timed at the coordinator. That is stricter than at the client: the intervals are shorter, so fewer
-//! orders are allowed.
+//! An operation is a round, timed at its coordinator. That is stricter than at the client: the intervals are shorter,
+//! so fewer orders are allowed. [`results`](crate::results) checks what the clients hear of the rounds.
 //!
 //! Values that expire have their own keys, which are checked by versions only. One coordinator's clock may show a value
 //! as absent while another's still shows it, so no order need explain the values. The records themselves are returned
@@ -80,7 +80,7 @@ struct Key {
     writes: BTreeMap<Version, usize>,
     /// The version that each conditional write was judged by.
     bases: BTreeMap<Version, Version>,
-    /// The request that sent each conditional write.
+    /// When the round began that sent each conditional write. No two begin at the same time.
     updates: BTreeMap<Version, u64>,
     /// The versions that took effect: they were acknowledged or returned, or a version that took effect is based on
     /// them.
@@ -170,6 +170,10 @@ impl Checker {
 
     pub(crate) fn fail(&mut self, why: String) {
         self.failure.get_or_insert(why);
+    }
+
+    pub(crate) fn verify(&mut self, rule: Result<(), String>) {
+        self.failure = self.failure.take().or(rule.err());
     }
 
     /// Records that a node installs a layout. Returns whether it is the first node to install this one.
@@ -368,16 +372,9 @@ impl Checker {
         record.map(Record::shown_version)
     }
 
-    /// Records that the conditional write of this number, which began at `begun`, sends its record. Its
-    /// coordinator's time is `ahead_ms` ahead of the right one.
-    pub(crate) fn updates(
-        &mut self,
-        key: usize,
-        number: u64,
-        writing: Writing<'_>,
-        begun: u64,
-        ahead_ms: i64,
-    ) {
+    /// Records that the conditional write that began at `begun` sends its record. Its coordinator's time is `ahead_ms`
+    /// ahead of the right one.
+    pub(crate) fn updates(&mut self, key: usize, begun: u64, writing: Writing<'_>, ahead_ms: i64) {
         let Writing { record, mut base, renews, now_ms } = writing;
         let (version, state) = (record.version, &mut self.keys[key]);
         let is_there = state.written.get(&base).is_some_and(|base| base.visible(now_ms).is_some());
@@ -398,7 +395,7 @@ impl Checker {
         for (at, state) in self.keys.iter_mut().enumerate().filter(|(_, state)| state.of == of) {
             known = state.written.insert(version, record.clone());
             if !renews {
-                state.updates.insert(version, number);
+                state.updates.insert(version, begun);
                 let to = value(record);
                 let what = if at == key { What::Update(from, to) } else { What::Write(to) };
                 state.writes.insert(version, state.history.len());
@@ -548,13 +545,22 @@ impl Checker {
         gone
     }
 
-    /// Records that a node judges values by this time. It may go back only if it was far ahead of all clocks.
-    pub(crate) fn shows(&mut self, node: Index, now_ms: u64) {
+    /// Records that a node judges values by this time. It may be before what the node has shown only if that was far
+    /// ahead of all clocks.
+    pub(crate) fn judges_by(&mut self, node: Index, now_ms: u64) {
         self.latest_shown_ms = self.latest_shown_ms.max(now_ms);
-        let shown = self.shown.insert(node, now_ms).unwrap_or_default();
-        if (1..=APART_MS.unsigned_abs()).contains(&shown.saturating_sub(now_ms)) {
-            self.fail(format!("{node} brings back values that expired {} ms ago", shown - now_ms));
+        let shown = self.shown.entry(node).or_default();
+        let back_ms = shown.saturating_sub(now_ms);
+        *shown -= back_ms;
+        if (1..=APART_MS.unsigned_abs()).contains(&back_ms) {
+            self.fail(format!("{node} brings back values that expired {back_ms} ms ago"));
         }
+    }
+
+    /// Records that a node shows that values have expired by this time.
+    pub(crate) fn shows(&mut self, node: Index, at_ms: u64) {
+        let shown = self.shown.entry(node).or_default();
+        *shown = at_ms.max(*shown);
     }
 
     /// Records that one of these owners collects a version. Returns whether the record had expired; otherwise it was a
@@ -579,6 +585,11 @@ impl Checker {
         if state.written.get(&version).is_none_or(|record| record.visible(now_ms).is_some()) {
             self.fail(format!("key {key}: the value of {version:?} was freed before it expired"));
         }
+    }
+
+    /// The record that was written under this version.
+    pub(crate) fn written(&self, key: usize, version: Version) -> Option<&Record> {
+        self.keys[key].written.get(&version)
     }
 
     /// Whether an owner has freed the space of this value.

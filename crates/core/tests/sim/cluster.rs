@@ -4,10 +4,10 @@
 //! all nodes that can come back do, and the ring must settle in a Stable layout of exactly the live nodes. Finally
 //! every key is read, and the [checker](crate::checker) verifies the result.
 
-use crate::client::{self, Client, Command, Reply};
+use crate::client::{self, Burst, Client, Command, Reply, Wish};
 use crate::counts::Kind;
 use crate::disk::Disk;
-use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, node_id};
+use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, index_of, node_id};
 use crate::faults::{Fault, Theme};
 use crate::node::{Ended, Process};
 use crate::rest::AFTERGLOW;
@@ -419,9 +419,9 @@ impl Cluster {
         let Some(node) = self.env.with_luck(luck, |env| client::choose(env, &running)) else {
             return self.think(client);
         };
-        let command = self.env.with_luck(luck, client::command);
-        self.clients[client].waits_for = Some(command.number);
-        self.submit(node, command);
+        let burst = self.env.with_luck(luck, client::burst);
+        self.clients[client].waits_for = burst.commands.last().map(|command| command.number);
+        self.submit_burst(node, &burst);
     }
 
     fn think(&mut self, client: usize) {
@@ -430,14 +430,35 @@ impl Cluster {
     }
 
     pub(crate) fn submit(&mut self, node: Index, command: Command) {
-        // A client may give up long before the coordinator does.
-        self.env.after(command.patience.min(LONGEST_WAIT), Event::GivenUp(command.number));
+        self.submit_burst(node, &Burst { commands: vec![command], is_sequence: false });
+    }
+
+    fn submit_burst(&mut self, node: Index, burst: &Burst) {
+        for command in &burst.commands {
+            // A client may give up long before the coordinator does.
+            self.env.after(command.patience.min(LONGEST_WAIT), Event::GivenUp(command.number));
+        }
+        let rival = self.rival(node, burst.commands[0]);
+        let node = rival.unwrap_or(node);
         let seat = &mut self.seats[node];
         // A request to a paused node is lost: its client does not wait that long.
         if let Some(process) = seat.process.as_mut().filter(|_| seat.paused_until <= self.env.now) {
-            process.submit(command, &mut self.env);
+            process.submit(burst, rival.is_some(), &mut self.env);
+            process.drain(&mut self.env);
             self.handle_end(node);
         }
+    }
+
+    /// Now and then any owner of the key, which then coordinates the request. So two owners may write a key at once, as
+    /// they do when nodes disagree about liveness.
+    fn rival(&mut self, node: Index, command: Command) -> Option<Index> {
+        let (env, layout) = (&mut self.env, self.seats[node].process.as_ref()?.layout());
+        if env.healed || command.wish == Wish::Scan || !env.rng.chance(env.plan.raced) {
+            return None;
+        }
+        env.count(Kind::Raced);
+        let owners = layout.coordinators(layout.segment(&env.plan.keys[command.key]));
+        Some(index_of(env.rng.pick(&owners)))
     }
 
     fn replied(&mut self, command: u64, reply: Option<Reply>) {

@@ -201,8 +201,7 @@ impl Process {
                 return CollectionResult::Failed;
             }
             CollectionTask::Confirm(_, segment, dead) => {
-                let number = |key: &Bytes| env.plan.keys.iter().position(|known| known == key);
-                let is_written = |key: &Bytes| number(key).is_some_and(|key| self.requests.writes(key));
+                let is_written = |key: &Bytes| self.requests.coordinator.is_written(key);
                 let held = self.replica.confirm(epoch, segment, &dead, now_ms);
                 held.map(|held| CollectionResult::Held(unless_written(&dead, held, is_written)))
             }

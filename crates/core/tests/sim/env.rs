@@ -5,10 +5,12 @@
 //! in the order in which they were created, so a seed determines the whole run.
 
 use crate::checker::Checker;
-use crate::client::{Command, Reply};
+use crate::client::Reply;
+use crate::coordinator::{Forward, Outcome};
 use crate::counts::{Counts, Kind};
 use crate::faults::Plan;
 use crate::gossip::Gossip;
+use crate::results::Results;
 use crate::rng::Rng;
 use crate::schedule::{Schedule, Strike};
 use bytes::Bytes;
@@ -16,6 +18,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Arc;
+use thrifty_core::coordinator::{Need, RoundId};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::collection;
@@ -97,15 +100,15 @@ pub(crate) enum Packet {
     /// Its reply.
     Hints { ask_id: u64, hints: Hints },
     /// Asks the receiver to coordinate a request.
-    Forward(Command),
+    Forward(Forward),
     /// The outcome of a forwarded request.
-    Done { command: u64, reply: Reply },
+    Done { ask_id: u64, result: Outcome },
 }
 
 /// Why a node wakes up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Timer {
-    /// The tick of the membership core.
+    /// The tick of the membership core, and of an idle coordinator.
     Tick,
     /// Writes are made durable.
     Sync,
@@ -113,6 +116,10 @@ pub(crate) enum Timer {
     Tidy,
     /// Requests and handoffs check their deadlines.
     Deadlines,
+    /// The node has got what requests wait for.
+    Provide(Need),
+    /// The programs of a round have run.
+    Judged(RoundId),
 }
 
 /// Something that happens at a point in time.
@@ -225,13 +232,14 @@ pub(crate) struct Env {
     pub(crate) plan: Plan,
     pub(crate) gossip: Gossip,
     pub(crate) checker: Checker,
+    pub(crate) results: Results,
     /// When each node has made progress with a handoff.
     pub(crate) progress: BTreeMap<Index, Vec<Micros>>,
     /// The newest epoch that each node has installed.
     pub(crate) reached: BTreeMap<NodeId, Epoch>,
     /// The writes that were acknowledged at `ONE`. Perhaps only one owner has each of them.
     pub(crate) one_has: BTreeSet<Version>,
-    /// The running reads of a watch, with what their coordinators have found.
+    /// The running reads of a watch, with what they have found.
     pub(crate) watched: BTreeMap<u64, Option<Record>>,
     pub(crate) counts: Counts,
     pub(crate) trace: Trace,
@@ -256,6 +264,7 @@ impl Env {
             now: 0,
             gossip: Gossip::new(plan.detect, plan.suspicion),
             checker: Checker::new(plan.keys.len(), plan.lasting),
+            results: Results::default(),
             plan,
             rng,
             fate,

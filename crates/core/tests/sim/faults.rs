@@ -112,6 +112,7 @@ pub(crate) const CALMED: &[&str] = &[
     "scans",
     "conditional",
     "collect",
+    "bursts",
 ];
 
 impl Fault {
@@ -201,8 +202,8 @@ pub(crate) struct Plan {
     pub(crate) skew_ms: u64,
     /// The longest time that a crashed node stays down.
     pub(crate) down: Micros,
-    /// Whether a coordinator serves the requests for one key one after the other.
-    pub(crate) in_turn: bool,
+    /// Whether clients send several requests for one key at once, and programs.
+    pub(crate) bursts: bool,
     /// How many requests in a thousand go to another owner than the first.
     pub(crate) raced: u64,
 
@@ -286,7 +287,7 @@ impl Plan {
             patience: Patience { pull_timeout, remove_after, ..Patience::default() },
             skew_ms: rng.pick(&[0, 5, 500, 20_000]),
             down: rng.pick(&[100 * MS, 500 * MS, SECOND, 3 * SECOND]),
-            in_turn: rng.chance(500),
+            bursts: rng.chance(500),
             raced: rng.pick(&[0, 50, 300, 700]),
             repair_every: rng.pick(&[0, 0, 0, SECOND, 3 * SECOND]),
             fault_every: rng.range(100 * MS, 900 * MS),
@@ -603,6 +604,7 @@ impl Plan {
                 "scans" => self.scans = 0,
                 "conditional" => self.conditional = 0,
                 "collect" => self.collects = false,
+                "bursts" => self.bursts = false,
                 _ => unreachable!("named in CALMED"),
             }
         }

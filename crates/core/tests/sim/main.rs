@@ -21,14 +21,14 @@
 //! | `cluster`, `rest` | all nodes together, and the phases of a run |
 //! | `node`, `coordinator`, `scans`, `handoff`, `repair`, `transfer`, `collecting`, `disk` | one node with the core |
 //! | `env`, `gossip` | time, network and event queue; which nodes are thought to be alive |
-//! | `faults`, `strikes`, `forcing`, `client` | which faults strike, what they do, and the load |
+//! | `faults`, `strikes`, `forcing`, `client`, `programs` | which faults strike, what they do, and the load |
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
 //! | `long_lived` | what users rely on in a ring that lives for days |
 //! | `no_data` | rings that keep no data, and lose members for good |
 //! | `locks` | keys as locks while one clock is wrong |
 //! | `renewals` | values that are renewed and read in their last moment |
 //! | `watches` | a client that watches keys, and what it must get |
-//! | `checker`, `linear`, `counts` | what must hold, and what must have happened |
+//! | `rounds`, `checker`, `linear`, `results`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
 //!
 //! gRPC, files and threads are left out on purpose: other tests cover them with real processes.
@@ -50,10 +50,13 @@ mod locks;
 mod long_lived;
 mod no_data;
 mod node;
+mod programs;
 mod renewals;
 mod repair;
 mod rest;
+mod results;
 mod rng;
+mod rounds;
 mod scans;
 mod schedule;
 mod shrink;

@@ -118,10 +118,10 @@ impl Process {
             life,
             skew_ms,
             wall: WallClock::new(env.wall_ms(skew_ms), env.moment(), wall_ms(disk.mark), disk.expired_ms),
+            requests: Requests::new(member.id, layout.clone()),
             membership: Membership::new(member.id, layout, vote, env.plan.patience),
             replica,
             disk,
-            requests: Requests::default(),
             handoff: None,
             overtaken: Vec::new(),
             repair: None,
@@ -168,7 +168,7 @@ impl Process {
         self.wall.time(env.wall_ms(self.skew_ms), env.moment(), alone)
     }
 
-    fn wake_after(&self, delay: Micros, timer: Timer, env: &mut Env) {
+    pub(crate) fn wake_after(&self, delay: Micros, timer: Timer, env: &mut Env) {
         env.after(delay, Event::Wake { node: self.index, life: self.life, timer });
     }
 
@@ -190,15 +190,18 @@ impl Process {
                 self.tick(env);
                 self.repair(env);
                 self.collect(env);
+                self.requests.beat(env);
             }
             Timer::Tidy => self.replica.tidy(&self.replica.layout()).expect("no engine fails here"),
             Timer::Sync => {
                 self.sync_due = false;
                 self.sync(env);
             }
+            Timer::Provide(need) => self.provide(need, env),
+            Timer::Judged(round) => self.requests.judged(round),
             Timer::Deadlines => {
                 self.deadline_check_due = false;
-                self.check_request_deadlines(env);
+                self.requests.tick(env.now);
                 self.continue_handoff(env);
                 self.fetch_wanted(env);
             }
@@ -323,8 +326,8 @@ impl Process {
             Packet::Collected { ask_id, answer } => self.collected(ask_id, answer, env),
             Packet::Poll { ask_id, poll } => self.serve_poll(from, ask_id, poll, env),
             Packet::Hints { .. } => unreachable!("the cluster gives them to the watch"),
-            Packet::Forward(command) => self.forwarded(from, command, env),
-            Packet::Done { command, reply } => self.forward_ended(command, reply, env),
+            Packet::Forward(forward) => self.forwarded(from, forward, env),
+            Packet::Done { ask_id, result } => self.requests.forward_ended(ask_id, result),
         }
         self.drain(env);
     }
@@ -400,7 +403,7 @@ impl Process {
         self.membership.installed(layout.clone(), env.moment());
         self.wanted = self.wanted.filter(|(_, epoch)| *epoch > layout.epoch);
         self.apply_membership(env);
-        self.requests_installed(&layout, env);
+        self.step(env);
         for early in std::mem::take(&mut self.early) {
             match early {
                 Early::Ask { from, ask_id, request } => self.serve(from, ask_id, request, env),

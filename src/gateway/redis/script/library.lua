@@ -1,9 +1,10 @@
--- All that a script can use. This returns its global variables; the interpreter's own are out of its reach.
+-- All that a script can use. This returns a function that makes the global variables of one run, and the metatable of
+-- its strings. They are copies, so no run sees what another one did. The interpreter's own are out of its reach.
 --
 -- The clock is checked at each call of a function. So a function of the interpreter may be listed if the time of one
 -- call is at most proportional to the script's memory. The others are replaced below.
 
-local call, protected_call, most_arguments = ...
+local call, protected_call, status_reply, error_reply, most_arguments = ...
 
 local function only(library, names)
     local chosen = {}
@@ -14,12 +15,10 @@ end
 -- `pcall` is missing, because it could catch the error that ends a script.
 local allowed = only(_G, [[_VERSION assert error gcinfo getmetatable ipairs next pairs rawequal rawget rawset select
     setmetatable tonumber tostring type]])
-allowed._G = allowed
 allowed.table = only(table, "concat foreach foreachi getn maxn setn")
 allowed.math = only(math, [[abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max min
     mod modf pi pow rad random randomseed sin sinh sqrt tan tanh]])
 allowed.string = only(string, "byte char format len lower reverse sub upper")
-getmetatable("").__index = allowed.string
 
 -- A position in a table. The interpreter's functions overflow with larger ones.
 local function position(given)
@@ -71,6 +70,24 @@ local function limited(command)
     end
 end
 
-allowed.redis = { call = limited(call), pcall = limited(protected_call) }
+allowed.redis = {
+    call = limited(call), pcall = limited(protected_call), status_reply = status_reply, error_reply = error_reply,
+}
 
-return allowed
+-- The source of a constructor that copies a table with the tables in it. It is several times as fast as a loop.
+local function copy(original, path)
+    local fields = {}
+    for name, value in pairs(original) do
+        local from = path .. "." .. name
+        fields[#fields + 1] = name .. " = " .. (type(value) == "table" and copy(value, from) or from)
+    end
+    return "{" .. table.concat(fields, ", ") .. "}"
+end
+
+local copied = loadstring("local allowed = ... return " .. copy(allowed, "allowed"), "=library")
+
+return function()
+    local globals = copied(allowed)
+    globals._G = globals
+    return globals, { __index = globals.string }
+end

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// The limits of the first run. A script that checks a lock takes microseconds.
-const QUICK: Limits =
+pub(super) const QUICK: Limits =
     Limits { time: Duration::from_millis(5), time_with_calls: Duration::from_millis(5), memory: 1 << 20 };
 
 /// The limits of a script. The largest value fits into its memory several times.
@@ -36,9 +36,8 @@ pub(super) struct Limits {
     pub(super) memory: usize,
 }
 
-/// Where the scripts of a node wait for a thread. All clones share the threads.
-#[derive(Clone)]
-pub(in crate::gateway::redis) struct Queues {
+/// Where scripts wait for a thread.
+pub(super) struct Queues {
     /// For first runs.
     pub(super) quick: Queue,
     /// For scripts that have exceeded the limits of their first run.
@@ -54,18 +53,17 @@ impl Default for Queues {
 }
 
 /// The threads for runs with the same limits. Scripts get them in the order of their arrival.
-#[derive(Clone)]
 pub(super) struct Queue {
     limits: Limits,
     pub(super) threads: Arc<Semaphore>,
 }
 
 impl Queue {
-    /// Waits for a thread, and runs a script on it.
+    /// Waits for a thread, and runs scripts on it. Returns `None` if the node stops first.
     pub(super) async fn run<T: Send + 'static>(
         &self,
-        script: impl FnOnce(Limits) -> Result<T, String> + Send + 'static,
-    ) -> Result<T, String> {
+        script: impl FnOnce(Limits) -> T + Send + 'static,
+    ) -> Option<T> {
         let (thread, limits) = (self.threads.clone().acquire_owned().await, self.limits);
         let ended = tokio::task::spawn_blocking(move || {
             // The script goes on if its client disconnects, so the permit stays with it.
@@ -73,9 +71,9 @@ impl Queue {
             script(limits)
         });
         match ended.await {
-            Ok(ended) => ended,
+            Ok(ended) => Some(ended),
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => Err("TRYAGAIN this node is stopping; nothing was done".into()),
+            Err(_) => None,
         }
     }
 }

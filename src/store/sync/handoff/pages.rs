@@ -117,11 +117,16 @@ pub(in crate::store) fn compare(
 }
 
 /// The digests of this node's segments, as they are sent.
-pub(in crate::store) fn digests(
+pub(in crate::store) async fn own_digests(
     store: &Store,
     epoch: Epoch,
-    segments: &[Segment],
+    segments: Vec<Segment>,
 ) -> Result<Vec<SegmentDigest>, StoreError> {
+    store.blocking(move |store| digests(store, epoch, &segments)).await
+}
+
+/// The same on this thread, which may have to wait for the disk.
+fn digests(store: &Store, epoch: Epoch, segments: &[Segment]) -> Result<Vec<SegmentDigest>, StoreError> {
     let replica = store.replica()?;
     let digest = |segment: &Segment| {
         let digest = replica.digest(epoch, *segment).map_err(|refusal| store.refused(&refusal))?;

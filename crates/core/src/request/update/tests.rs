@@ -1,5 +1,5 @@
 use super::*;
-use crate::request::change::Condition;
+use crate::request::change::{Change, Condition, Edit, Unmet};
 use crate::testing::{member, ring_of};
 use std::collections::BTreeSet;
 
@@ -30,18 +30,24 @@ struct Run {
 
 impl Run {
     fn of(layout: &Layout, condition: Option<Condition>, edit: Edit) -> Self {
+        Run::of_all(layout, vec![Mutation::Change(Change { condition, edit })])
+    }
+
+    fn of_all(layout: &Layout, mutations: Vec<Mutation>) -> Self {
         let terms = Terms::new(Consistency::Quorum, false, T0, DEADLINE);
-        let (layout, change, mut out) = (Arc::new(layout.clone()), Change { condition, edit }, Vec::new());
+        let (layout, mut out) = (Arc::new(layout.clone()), Vec::new());
         let epoch = layout.epoch;
-        let update = Update::start(A, layout, Segment(0), change, terms, UP, &mut out);
+        let update = Update::start(A, layout, Segment(0), mutations, terms, UP, &mut out);
         Run { update, epoch, clocks: (Time::default(), T0), out }
     }
 
     fn answer(&mut self, from: NodeId, answer: Answer) -> &mut Self {
         self.out.clear();
         self.update.answered(from, self.epoch, answer, T0, &mut self.out);
-        if self.out.pop_if(|action| *action == Action::Time).is_some() {
-            self.update.timed(self.clocks.0, self.clocks.1, &mut self.out);
+        if self.out.pop_if(|action| *action == Action::Judge).is_some()
+            && let Some(judging) = self.update.judging("k".into(), self.clocks.0, self.clocks.1)
+        {
+            self.update.judged(judging.judge(|_, _| None), self.clocks.1, &mut self.out);
         }
         self
     }
@@ -78,7 +84,10 @@ impl Run {
 
     fn done(&self) -> (Option<Record>, Result<(), Unmet>) {
         match self.update.outcome() {
-            Some(Outcome::Done(updated, _)) => (updated.record.clone(), updated.made),
+            Some(Outcome::Done(updated, _)) => match updated.effects[..] {
+                [Effect::Unmet(why, _)] => (updated.record.clone(), Err(why)),
+                _ => (updated.record.clone(), Ok(())),
+            },
             other => panic!("{other:?}"),
         }
     }
@@ -110,6 +119,16 @@ fn a_change_that_can_be_made_is_written_under_the_version_that_locked_the_key() 
     assert_eq!(run.update.outcome(), None);
     run.answer(C, Answer::Accepted(at(9)));
     assert_eq!(run.done(), (Some(new), Ok(())));
+}
+
+#[test]
+fn the_stamps_of_all_mutations_are_above_that_of_the_base() {
+    let mutation = Mutation::Change(Change { condition: None, edit: put("new") });
+    let mut run = Run::of_all(&ring_of(3, 3, 1), vec![mutation; 3]);
+    let base = Some(Record::value(Version { hlc: 7, node: 2 }, "old"));
+    run.prepare(9).answer(A, Answer::Granted(at(9), None)).answer(B, Answer::Granted(at(9), base.clone()));
+    run.prepare(10).answer(A, Answer::Granted(at(10), None)).answer(B, Answer::Granted(at(10), base));
+    assert_eq!(run.asked(&Ask::Write(Record::value(at(10), "new"))).len(), 3);
 }
 
 #[test]

@@ -4,52 +4,57 @@
 //! cache. So a request is forwarded only once, and a cached value is at most one `ttl` old. Nodes that own the key also
 //! ask its coordinator, because their own replicas may have missed a write.
 
-use crate::cache::Changing;
+use super::{Call, Recipient};
 use crate::client::Found;
+use crate::core::coordinator::{Limit, Operation, Reply, RequestKind};
 use crate::core::request::quorum::Consistency;
+use crate::core::ring::layout::Layout;
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::requests::request::{Reply, Request, RequestKind};
-use std::time::Duration;
-use tokio::time::Instant;
+use std::sync::Arc;
 
 impl Store {
-    /// Whether a read may be answered from the cache: it asks for ONE, and would otherwise be forwarded.
-    pub(in crate::store::requests) fn may_be_cached(&self, get: &Request) -> bool {
-        if !self.0.cache.is_on() || get.consistency != Consistency::One || get.fallback_to_one {
-            return false;
-        }
-        let Some(layout) = self.location().layout() else { return false };
-        let candidates = self.candidates(&layout, layout.segment(&get.key));
-        candidates.first() != Some(&self.location().me())
+    /// Whether a call may be answered from the cache: it is a read at ONE that would be forwarded, and that waits for
+    /// no other request.
+    pub(super) fn may_be_cached(&self, Call { request, sequence, .. }: &Call, layout: &Layout) -> bool {
+        let is_at_one = request.consistency == Consistency::One && !request.fallback_to_one;
+        let candidates =
+            || layout.candidates(layout.segments.segment(request.token), &|id| self.location().liveness(id));
+        is_at_one
+            && request.operation == Operation::Get
+            && sequence.is_none()
+            && self.0.cache.is_on()
+            && candidates().first() != Some(&self.0.me)
     }
 
     /// Answers a read from the cache, or loads the value into it first.
-    pub(in crate::store::requests) async fn get_cached(
+    pub(super) fn get_cached(&self, get: Call, to: &Arc<dyn Recipient>) {
+        let number = get.number;
+        if let Some(found) = self.0.cache.kept(&get.request.key) {
+            return to.receive(number, self.reply(found));
+        }
+        let (store, to) = (self.clone(), to.clone());
+        tokio::spawn(async move {
+            to.receive(number, store.load(get).await.and_then(|found| store.reply(found)))
+        });
+    }
+
+    fn reply(
         &self,
-        get: Request,
-        timeout: Duration,
+        Found { value, version, content_type, expires_at_ms, .. }: Found,
     ) -> Result<Reply, StoreError> {
-        let found = match self.0.cache.kept(&get.key) {
-            Some(found) => Some(found),
-            None => self.load(&get, timeout).await?,
-        };
-        let Found { value, version, content_type, expires_at_ms, .. } = found.ok_or(StoreError::NotFound)?;
-        let epoch = self.layout()?.epoch;
-        let reply = Reply::new(RequestKind::Get, version, Consistency::One, epoch);
+        let reply = Reply::new(RequestKind::Get, version, Consistency::One, self.layout()?.epoch);
         Ok(Reply { value, content_type, expires_at_ms, ..reply })
     }
 
-    /// While a write is running, the cache does not return its key.
-    pub(in crate::store::requests) fn changing<'a>(&'a self, request: &'a Request) -> Option<Changing<'a>> {
-        (!request.reads()).then(|| self.0.cache.changing(&request.key))
-    }
-
-    async fn load(&self, get: &Request, timeout: Duration) -> Result<Option<Found>, StoreError> {
-        let deadline = Instant::now() + timeout;
-        let _admitted = self.0.admission.admit()?;
+    async fn load(&self, get: Call) -> Result<Found, StoreError> {
+        let key = get.request.key.clone();
+        let deadline = self.at(match get.limit {
+            Limit::Deadline(deadline) => deadline,
+            Limit::Patient(timeout) => self.now() + timeout,
+        });
         let load = async {
-            match self.try_owners(get, deadline).await {
+            match self.carry_out_own(get, false).await {
                 Ok(Reply { value, version, content_type, expires_at_ms, consistency, .. }) => {
                     Ok(Some(Found { value, version, content_type, expires_at_ms, consistency }))
                 }
@@ -57,26 +62,27 @@ impl Store {
                 Err(error) => Err(error),
             }
         };
-        let loaded = tokio::time::timeout_at(deadline, self.0.cache.load(&get.key, load)).await;
-        loaded.map_err(|_elapsed| {
-            StoreError::unavailable("timed out while waiting for another read of this key; nothing was done")
-        })?
+        let loaded = tokio::time::timeout_at(deadline, self.0.cache.load(&key, load)).await;
+        let late = "timed out while waiting for another read of this key; nothing was done";
+        loaded.map_err(|_elapsed| StoreError::unavailable(late))??.ok_or(StoreError::NotFound)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::coordinator::Request;
     use crate::core::testing::ring_of;
     use crate::location::access::Access;
-    use crate::store::requests::request::Operation;
     use crate::store::tests::member_of;
     use bytes::Bytes;
     use futures_util::poll;
     use std::pin::pin;
+    use std::time::Duration;
+    use tokio::time::Instant;
 
     fn get(key: &Bytes, consistency: Consistency, fallback_to_one: bool) -> Request {
-        Request { fallback_to_one, ..Request::new(key.clone(), Operation::Get, consistency).unwrap() }
+        Request { fallback_to_one, ..Request::new(key.clone(), Operation::Get, consistency) }
     }
 
     #[tokio::test]
@@ -86,10 +92,15 @@ mod tests {
         let first = |key: &Bytes| layout.coordinators(layout.segment(key))[0];
         for key in (0..100).map(|number| Bytes::from(number.to_string())) {
             let forwarded = first(&key) != store.location().me();
-            assert_eq!(store.may_be_cached(&get(&key, Consistency::One, false)), forwarded);
-            assert!(!store.may_be_cached(&get(&key, Consistency::One, true)));
-            assert!(!store.may_be_cached(&get(&key, Consistency::Quorum, false)));
-            assert!(!store.may_be_cached(&get(&key, Consistency::All, false)));
+            let may_be_cached = |consistency, fallback_to_one| {
+                store.may_be_cached(
+                    &store.call(0, get(&key, consistency, fallback_to_one), Instant::now()),
+                    &layout,
+                )
+            };
+            assert_eq!(may_be_cached(Consistency::One, false), forwarded);
+            assert!(!may_be_cached(Consistency::One, true));
+            assert!(!may_be_cached(Consistency::Quorum, false) && !may_be_cached(Consistency::All, false));
         }
     }
 

@@ -1,0 +1,212 @@
+//! What goes into a [`Coordinator`](super::Coordinator), and what comes out of it.
+
+use super::request::{Failure, Reply, Request, TraceId};
+use crate::record::clock::Clock;
+use crate::record::wall::Time;
+use crate::record::{Record, Version};
+use crate::request::judge::{Judged, Judging};
+use crate::request::machine::Outcome;
+use crate::request::question::{Answer, Question};
+use crate::ring::layout::Layout;
+use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::ring::token::Epoch;
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+
+slotmap::new_key_type! {
+    /// A request in progress. A later one never has the same id.
+    pub struct RequestId;
+
+    /// A round in progress: one read, write or scan of the owners.
+    pub struct RoundId;
+}
+
+/// The client or node that waits for the result of a request.
+pub trait Waiter {
+    /// Whether it has stopped waiting. Its request then doesn't begin any more.
+    fn is_gone(&self) -> bool;
+}
+
+/// What the node knows at one step. The clocks are read after the inputs of the step have arrived, `moment` last.
+pub struct Now<'a> {
+    /// The installed layout.
+    pub layout: &'a Arc<Layout>,
+    /// The steady clock.
+    pub moment: Moment,
+    /// The machine's wall clock, in milliseconds since 1970. It shows that the machine has slept.
+    pub wall_ms: u64,
+    /// The node's time, which its stamps follow, in milliseconds since 1970.
+    pub node_ms: u64,
+    /// The ring's time.
+    pub time: Time,
+    /// Whether the node has heard enough other clocks to know `time`.
+    pub knows_time: bool,
+    /// Whether a value that expires at this time could return after a restart, because the saved time is earlier.
+    pub must_save: &'a dyn Fn(u64) -> bool,
+    /// What gossip says about a node.
+    pub liveness: &'a dyn Fn(NodeId) -> Liveness,
+    /// The node's hybrid logical clock.
+    pub clock: &'a dyn Fn() -> MutexGuard<'a, Clock>,
+}
+
+/// Something that has happened.
+#[derive(Debug)]
+pub enum Input<W> {
+    /// Requests have arrived.
+    Requests(Vec<Submitted<W>>),
+    /// The replica of this node has answered questions. Each question gets at most one answer.
+    Answers(NodeId, Vec<(Ticket, Answer)>),
+    /// This node has ended requests that were forwarded to it. Each of them gets at most one result.
+    Results(NodeId, Vec<(RequestId, Result<Reply, Failure>)>),
+    /// What [`Outputs::judgings`] asked for.
+    Judged(RoundId, Judged),
+    /// The node has tried to get what [`Outputs::needs`] asked for.
+    Provided(Need),
+    /// Time has passed, see [`Coordinator::tick_every`](super::Coordinator::tick_every).
+    Tick,
+}
+
+/// A request, as it arrives at a node.
+#[derive(Debug)]
+pub struct Submitted<W> {
+    /// The request.
+    pub request: Request,
+    /// The waiter for its result.
+    pub waiter: W,
+    /// Whether a node has chosen this one as the coordinator. The request is then never forwarded.
+    pub is_routed: bool,
+    /// Requests for one key with the same number here are carried out in the order of their arrival.
+    pub sequence: Option<u64>,
+    /// How long it may take.
+    pub limit: Limit,
+}
+
+/// How long a request may take.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Limit {
+    /// Until this moment. An overloaded node refuses the request.
+    Deadline(Moment),
+    /// For this long, once it may begin. A busy node accepts it later, which slows its client down.
+    Patient(Duration),
+}
+
+/// Says where the answer to a question belongs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Ticket {
+    pub(super) round: RoundId,
+    pub(super) epoch: Epoch,
+}
+
+/// Something that requests wait for, and that takes the node a while.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Need {
+    /// Ask other members for their clocks.
+    Time,
+    /// Save the ring's time.
+    SavedTime,
+    /// Save the [mark](Clock::mark_due) of the hybrid logical clock.
+    Mark,
+}
+
+/// What the node has to do after a step. It empties the lists.
+#[derive(Debug)]
+pub struct Outputs<W> {
+    /// What to send, with one frame for each node. Questions for this node go to its own replica.
+    pub frames: Vec<Frame>,
+    /// The requests that have ended.
+    pub ended: Vec<Ended<W>>,
+    /// Mutations with programs to run. The result is [`Input::Judged`].
+    pub judgings: Vec<(RoundId, Judging)>,
+    /// What requests wait for. Each is followed by [`Input::Provided`].
+    pub needs: Vec<Need>,
+    /// A node from which to fetch a layout of at least this epoch.
+    pub fetch: Option<(NodeId, Epoch)>,
+    /// What has happened to requests that are followed through the logs.
+    pub notes: Vec<(Vec<TraceId>, Note)>,
+}
+
+/// All that one step sends to one node.
+#[derive(Debug)]
+pub struct Frame {
+    /// The node.
+    pub to: NodeId,
+    /// Questions for its replica.
+    pub questions: Vec<(Ticket, Question, Option<TraceId>)>,
+    /// Requests that it should coordinate, with the time that they have left.
+    pub forwards: Vec<(RequestId, Request, Duration)>,
+}
+
+/// A request that has ended.
+#[derive(Debug)]
+pub struct Ended<W> {
+    /// The request.
+    pub request: Request,
+    /// The waiter for its result.
+    pub waiter: W,
+    /// Its result.
+    pub result: Result<Reply, Failure>,
+    /// How long it took, if this node has decided the result. So only one node counts each request.
+    pub took: Option<Duration>,
+}
+
+/// A step of some requests.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Note {
+    /// It was sent to this coordinator.
+    Forwarded(NodeId),
+    /// They have the turn on their key, and share a round.
+    Began,
+    /// Their record is sent to the owners.
+    Sent {
+        /// The record.
+        record: Record,
+        /// The version of the record by which they were judged; `None` for a plain write.
+        base: Option<Version>,
+        /// Whether the record has the same content as its base.
+        renews: bool,
+        /// The time by which they were judged, in milliseconds since 1970.
+        now_ms: u64,
+    },
+    /// Their round has ended.
+    Ended {
+        /// The record that a read or a conditional write has found or left.
+        outcome: Outcome<Option<Record>>,
+        /// The time by which that record is judged, in milliseconds since 1970.
+        now_ms: u64,
+    },
+}
+
+impl<W> Default for Outputs<W> {
+    fn default() -> Self {
+        let (frames, ended, judgings) = (Vec::new(), Vec::new(), Vec::new());
+        Outputs { frames, ended, judgings, needs: Vec::new(), fetch: None, notes: Vec::new() }
+    }
+}
+
+impl<W> Outputs<W> {
+    pub(super) fn frame(&mut self, to: NodeId) -> &mut Frame {
+        let at = self.frames.iter().position(|frame| frame.to == to).unwrap_or_else(|| {
+            self.frames.push(Frame { to, questions: Vec::new(), forwards: Vec::new() });
+            self.frames.len() - 1
+        });
+        &mut self.frames[at]
+    }
+
+    pub(super) fn need(&mut self, need: Need) {
+        if !self.needs.contains(&need) {
+            self.needs.push(need);
+        }
+    }
+
+    pub(super) fn fetch(&mut self, from: NodeId, epoch: Epoch) {
+        if self.fetch.is_none_or(|(_, known)| known < epoch) {
+            self.fetch = Some((from, epoch));
+        }
+    }
+
+    pub(super) fn note(&mut self, traces: &[TraceId], note: impl FnOnce() -> Note) {
+        if !traces.is_empty() {
+            self.notes.push((traces.to_vec(), note()));
+        }
+    }
+}

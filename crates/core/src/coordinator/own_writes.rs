@@ -1,0 +1,137 @@
+//! Lets reads at ONE see what was written through the same node.
+//!
+//! A write at QUORUM is acknowledged when most owners have it. A read at ONE may then ask an owner that doesn't have it
+//! yet. So each node remembers the versions that were lately written through it. If a read at ONE returns an older
+//! version, the node reads from a quorum instead. If that fails, the client gets what the first read has found.
+
+use super::{Coordinator, Failure, Now, Operation, Reply, RequestId, RequestKind, Waiter};
+use crate::record::Version;
+use crate::request::quorum::Consistency;
+use crate::ring::token::Token;
+use foldhash::fast::FixedState;
+use std::collections::HashMap;
+
+/// The number of writes that are remembered: about those of one second. A new write replaces an older one.
+const SLOTS: u64 = 14_000;
+
+/// A write that was acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct Written {
+    token: Token,
+    version: Version,
+    /// Whether the key may be absent now, because it was deleted or has expired.
+    may_be_absent: bool,
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(super) struct OwnWrites(HashMap<u16, Written, FixedState>);
+
+/// A read at ONE that has missed a write, while it asks a quorum.
+#[derive(Debug)]
+pub(super) struct Reread {
+    found: Result<Reply, Failure>,
+    missed: Version,
+}
+
+fn slot(token: Token) -> u16 {
+    (token.0 as u64 % SLOTS) as u16
+}
+
+impl OwnWrites {
+    pub(super) fn new(hasher: FixedState) -> Self {
+        OwnWrites(HashMap::with_hasher(hasher))
+    }
+
+    /// Records a write that was acknowledged through this node, or that a quorum found the key absent.
+    fn remember(&mut self, token: Token, version: Version, may_be_absent: bool) {
+        let written = Written { token, version, may_be_absent };
+        let known = self.0.entry(slot(token)).or_insert(written);
+        if known.token != token || known.version <= version {
+            *known = written;
+        }
+    }
+
+    /// The version that was written through this node, if a read missed it. `found` is the version that the read
+    /// returned, or `None` for "no such key".
+    fn missed(&self, token: Token, found: Option<Version>) -> Option<Version> {
+        let known = self.0.get(&slot(token)).filter(|known| known.token == token)?;
+        found.map_or(!known.may_be_absent, |found| found < known.version).then_some(known.version)
+    }
+}
+
+impl<W: Waiter> Coordinator<W> {
+    /// The result for the client of a request; `None` if it is a read that has to ask a quorum first.
+    pub(super) fn unless_stale(
+        &mut self,
+        id: RequestId,
+        result: Result<Reply, Failure>,
+        now: &Now<'_>,
+    ) -> Option<Result<Reply, Failure>> {
+        let pending = &mut self.requests[id];
+        let (request, token) = (&pending.request, pending.request.token);
+        if let Some(reread) = pending.reread.take() {
+            pending.request.consistency = Consistency::One;
+            if result == Err(Failure::NotFound) {
+                // The key was deleted or has expired since. The next read at ONE need not ask a quorum again.
+                self.own_writes.remember(token, reread.missed, true);
+            }
+            return Some(if matches!(result, Ok(_) | Err(Failure::NotFound)) {
+                result
+            } else {
+                reread.found
+            });
+        }
+        let reads_at_one = request.consistency == Consistency::One && request.operation == Operation::Get;
+        let missed = match &result {
+            _ if pending.is_routed => None,
+            Ok(reply) if !request.reads() && reply.version != Version::ABSENT => {
+                self.own_writes.remember(token, reply.version, reply.kind == RequestKind::Delete);
+                None
+            }
+            Ok(reply) if reads_at_one => self.own_writes.missed(token, Some(reply.version)),
+            Err(Failure::NotFound) if reads_at_one => self.own_writes.missed(token, None),
+            _ => None,
+        };
+        let Some(missed) = missed else { return Some(result) };
+        pending.reread = Some(Box::new(Reread { found: result, missed }));
+        (pending.request.consistency, pending.request.fallback_to_one) = (Consistency::Quorum, false);
+        pending.deadline = now.moment + pending.deadline.saturating_sub(now.moment) / 2;
+        self.renew(id, now);
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: Token = Token(1);
+
+    fn version(hlc: u64) -> Version {
+        Version { hlc, node: 1 }
+    }
+
+    #[test]
+    fn a_read_that_brings_something_older_missed_a_write() {
+        let mut writes = OwnWrites::new(FixedState::default());
+        assert_eq!(writes.missed(KEY, None), None);
+        writes.remember(KEY, version(5), false);
+        assert_eq!(writes.missed(KEY, None), Some(version(5)));
+        assert_eq!(writes.missed(KEY, Some(version(4))), Some(version(5)));
+        assert_eq!(writes.missed(KEY, Some(version(5))), None);
+        assert_eq!(writes.missed(KEY, Some(version(6))), None, "of another writer");
+        assert_eq!(writes.missed(Token(1 + u128::from(SLOTS)), None), None);
+    }
+
+    #[test]
+    fn a_key_that_was_deleted_may_be_absent_but_not_older() {
+        let mut writes = OwnWrites::new(FixedState::default());
+        writes.remember(KEY, version(5), true);
+        assert_eq!(writes.missed(KEY, None), None);
+        assert_eq!(writes.missed(KEY, Some(version(4))), Some(version(5)));
+        // The answer to an older write arrives late.
+        writes.remember(KEY, version(3), false);
+        assert_eq!(writes.missed(KEY, None), None);
+    }
+}

@@ -1,0 +1,259 @@
+//! Results: what the outcome of a round means for each of its requests.
+//!
+//! A request hears "nothing was done" only if no record with its change was sent. One that changed nothing in a round
+//! that failed waits for the next round, because it was judged by changes that may never take effect.
+//!
+//! A node saves the ring's time before it says that a value has expired. So the value stays expired after a restart,
+//! even if clocks are set back meanwhile. One save is enough for all values that have expired by then.
+
+use super::rounds::{Round, Task};
+use super::{
+    Coordinator, Due, Failure, Need, Note, Now, Operation, Place, Reply, Request, RequestId, RequestKind,
+    RoundId, Waiter,
+};
+use crate::mutants::{Mutant, planted};
+use crate::record::{Record, Version};
+use crate::request::judge::Effect;
+use crate::request::machine::{Machine, Outcome};
+use crate::request::quorum::Consistency;
+use crate::request::update::{Update, Updated};
+use crate::ring::node::NodeId;
+use crate::ring::token::Epoch;
+use std::collections::VecDeque;
+
+/// The outcome of a machine that has ended.
+fn ended<T>(outcome: Option<&Outcome<T>>) -> &Outcome<T> {
+    outcome.unwrap_or(&Outcome::TimedOut)
+}
+
+/// The value and the consistency of an outcome, or why there are none.
+fn done<'a, T>(outcome: &'a Outcome<T>, full: &[NodeId]) -> Result<(&'a T, Consistency), Failure> {
+    match outcome {
+        Outcome::Done(value, achieved) => Ok((value, *achieved)),
+        failed => Err(Failure::Owners(failed.as_ref().map(drop), full.to_vec())),
+    }
+}
+
+/// When a record has expired, if it has.
+fn expired(record: Option<&Record>, now_ms: u64) -> Option<u64> {
+    record?.expires_at_ms.filter(|at_ms| *at_ms <= now_ms)
+}
+
+/// The reply to a read that has found this record.
+fn found(request: &Request, record: Option<&Record>, reply: Reply, now_ms: u64) -> Result<Reply, Failure> {
+    if request.operation == Operation::GetRecord && record.is_some() {
+        return Ok(Reply::of_record(Record::as_read(record.cloned(), now_ms)));
+    }
+    match record.and_then(|record| Some((record, record.visible(now_ms)?))) {
+        Some((record, value)) => Ok(Reply {
+            version: record.shown_version(),
+            value: value.clone(),
+            content_type: record.content_type.clone(),
+            expires_at_ms: record.expires_at_ms,
+            ..reply
+        }),
+        None if reply.consistency < request.consistency && request.operation != Operation::GetLocal => {
+            Err(Failure::PerhapsNotFound)
+        }
+        None => Err(Failure::NotFound),
+    }
+}
+
+/// The reply to a mutation that had this effect.
+fn changed(kind: RequestKind, effect: &Effect, epoch: Epoch) -> Result<Reply, Failure> {
+    let (version, output) = match effect {
+        Effect::Changed(version, output) => (*version, output),
+        Effect::Unchanged(output) => (Version::ABSENT, output),
+        Effect::Unmet(why, current) => return Err(Failure::Unmet(*why, *current)),
+    };
+    let reply = Reply::new(kind, version, Consistency::Quorum, epoch);
+    let sum = || str::from_utf8(output).ok()?.parse().ok();
+    Ok(match kind {
+        RequestKind::Increment => Reply { sum: sum().unwrap_or_default(), ..reply },
+        _ => Reply { value: output.clone(), ..reply },
+    })
+}
+
+impl<W: Waiter> Coordinator<W> {
+    /// Ends a round whose machine has an outcome.
+    pub(super) fn conclude(&mut self, id: RoundId, now: &Now<'_>) {
+        let Some(round) = self.remove_round(id, now) else { return };
+        let first = round.requests[0];
+        let kind = self.requests.get(first).map(|pending| pending.request.kind());
+        match &round.task {
+            Task::Read(read, now_ms) => {
+                let outcome = ended(read.outcome());
+                let now_ms = if planted(Mutant::ReadByLateTime) { Some(now.time.now_ms) } else { *now_ms };
+                let note = || Note::Ended { outcome: outcome.clone(), now_ms: now_ms.unwrap_or(0) };
+                self.out.note(&round.traces, note);
+                if kind.is_some() {
+                    self.has_read(first, outcome, read.epoch(), now_ms, now);
+                }
+            }
+            Task::Write(write, version) => {
+                let outcome = ended(write.outcome());
+                self.out.note(&round.traces, || Note::Ended {
+                    outcome: outcome.clone().map(|()| None),
+                    now_ms: 0,
+                });
+                let Some(kind) = kind else { return };
+                let reply = |(_, achieved)| Reply::new(kind, *version, achieved, write.epoch());
+                self.end(first, done(outcome, write.without_space()).map(reply), now);
+            }
+            Task::Scan(scan) if kind.is_some() => {
+                let result = done(ended(scan.outcome()), &[]).map(|(page, achieved)| Reply {
+                    page: Some(Box::new(page.clone())),
+                    ..Reply::new(RequestKind::Get, Version::ABSENT, achieved, scan.epoch())
+                });
+                self.end_as(first, result, false, now);
+            }
+            Task::Update(update) => self.has_updated(&round, update, now),
+            Task::Scan(_) | Task::Unstamped => {}
+        }
+    }
+
+    /// Ends a round that has sent no record.
+    pub(super) fn abandon(&mut self, id: RoundId, failure: &Failure, now: &Now<'_>) {
+        let Some(round) = self.remove_round(id, now) else { return };
+        self.out.note(&round.traces, || Note::Ended { outcome: Outcome::Unavailable, now_ms: 0 });
+        for id in round.requests {
+            if self.requests.contains_key(id) && self.keeps(id, now) {
+                self.end(id, Err(failure.clone()), now);
+            }
+        }
+    }
+
+    fn remove_round(&mut self, id: RoundId, now: &Now<'_>) -> Option<Round> {
+        let round = self.rounds.remove(id)?;
+        if let Some(turn) = round.turn {
+            self.end_turn(round.token, turn);
+            self.admission.round_ended(now.moment.saturating_sub(round.since), now.moment);
+        }
+        Some(round)
+    }
+
+    fn has_read(
+        &mut self,
+        id: RequestId,
+        outcome: &Outcome<Option<Record>>,
+        epoch: Epoch,
+        now_ms: Option<u64>,
+        now: &Now<'_>,
+    ) {
+        let pending = &mut self.requests[id];
+        // A conditional write was given up, and has left the key locked.
+        if *outcome == Outcome::Locked && now.moment < pending.deadline {
+            pending.unlocks = true;
+            return self.coordinate(id, now);
+        }
+        let (record, achieved) = match done(outcome, &[]) {
+            Ok((record, achieved)) => (record.as_ref(), achieved),
+            Err(failure) => return self.end(id, Err(failure), now),
+        };
+        if now_ms.is_none() && record.is_some_and(|record| record.expires_at_ms.is_some()) {
+            // This read needs the time after all, and must have it before it asks.
+            pending.place = Place::Time;
+            return self.out.need(Need::Time);
+        }
+        let (reply, now_ms) =
+            (Reply::new(RequestKind::Get, Version::ABSENT, achieved, epoch), now_ms.unwrap_or(0));
+        let result = found(&pending.request, record, reply, now_ms);
+        self.end_once_saved(id, result, expired(record, now_ms), now);
+    }
+
+    fn has_updated(&mut self, round: &Round, update: &Update, now: &Now<'_>) {
+        let outcome = ended(update.outcome());
+        self.out.note(&round.traces, || {
+            let now_ms = if let Outcome::Done(updated, _) = outcome { updated.now_ms } else { 0 };
+            Note::Ended { outcome: outcome.as_ref().map(|updated| updated.record.clone()), now_ms }
+        });
+        let (result, mut again) = (done(outcome, update.without_space()), VecDeque::new());
+        for (at, &id) in round.requests.iter().enumerate() {
+            let waits = self.requests.contains_key(id)
+                && match &result {
+                    Ok((updated, _)) => self.has_judged(id, updated, at, update.epoch(), now),
+                    Err(failure) => self.has_failed(id, failure, (round, update), at, now),
+                };
+            if waits {
+                self.requests[id].place = Place::Turn;
+                again.push_back(id);
+            }
+        }
+        if !again.is_empty() {
+            self.turns.wait_again(round.token, again);
+            self.due.push_back(Due::Key(round.token));
+        }
+    }
+
+    /// Ends the request at this place of a round that has succeeded. Returns whether it needs another round instead.
+    fn has_judged(
+        &mut self,
+        id: RequestId,
+        updated: &Updated,
+        at: usize,
+        epoch: Epoch,
+        now: &Now<'_>,
+    ) -> bool {
+        let (pending, Some(effect)) = (&mut self.requests[id], updated.effects.get(at)) else { return true };
+        if pending.unlocks {
+            pending.unlocks = false;
+            self.coordinate(id, now);
+        } else {
+            let expired = expired(updated.record.as_ref(), updated.now_ms).filter(|_| !effect.changes());
+            let result = changed(pending.request.kind(), effect, epoch);
+            self.end_once_saved(id, result, expired, now);
+        }
+        false
+    }
+
+    /// The same for a round that has failed.
+    fn has_failed(
+        &mut self,
+        id: RequestId,
+        failure: &Failure,
+        (round, update): (&Round, &Update),
+        at: usize,
+        now: &Now<'_>,
+    ) -> bool {
+        let pending = &mut self.requests[id];
+        let owns = self.layout.may_coordinate(self.me, self.layout.segments.segment(round.token));
+        let waits = match failure {
+            _ if failure.is_unknown() && planted(Mutant::SentChangeRepeated) => true,
+            _ if failure.is_unknown() => !update.effects().get(at).is_some_and(Effect::changes),
+            _ if now.moment >= pending.deadline => false,
+            // There may be space for some of the writes, such as deletes.
+            Failure::Owners(Outcome::NoSpace, _) => {
+                pending.is_alone = true;
+                round.requests.len() > 1
+            }
+            _ => now.moment >= round.terms.judge_by || !owns,
+        };
+        if !waits {
+            let failure = match (update.is_judging(), round.lacks_stamps) {
+                (true, _) => Failure::SlowProgram,
+                (_, true) => Failure::SlowDisk,
+                _ => failure.clone(),
+            };
+            self.end(id, Err(failure), now);
+        }
+        waits
+    }
+
+    /// Ends a request whose result may show that a value has expired at this time.
+    pub(super) fn end_once_saved(
+        &mut self,
+        id: RequestId,
+        result: Result<Reply, Failure>,
+        expired_at_ms: Option<u64>,
+        now: &Now<'_>,
+    ) {
+        let Some(at_ms) =
+            expired_at_ms.filter(|at_ms| (now.must_save)(*at_ms) && !planted(Mutant::ExpiryNotDurable))
+        else {
+            return self.end(id, result, now);
+        };
+        let pending = &mut self.requests[id];
+        (pending.place, pending.held) = (Place::SavedTime(at_ms), Some(Box::new(result)));
+        self.out.need(Need::SavedTime);
+    }
+}

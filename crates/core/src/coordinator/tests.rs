@@ -1,0 +1,295 @@
+//! One coordinator with real replicas. A test decides which questions arrive, and plays the other coordinators.
+
+use super::admission::MOST;
+use super::*;
+use crate::record::clock::{Clock, at_ms};
+use crate::record::ttl::Ttl;
+use crate::record::wall::Time;
+use crate::record::{Record, Version};
+use crate::replica::engine::memory::MemoryEngine;
+use crate::replica::{Handled, Replica};
+use crate::request::change::{Change, Condition, Edit, Unmet};
+use crate::request::judge::Judging;
+use crate::request::question::{Ask, Question};
+use crate::request::quorum::Consistency;
+use crate::ring::node::Liveness;
+use crate::ring::token::Segment;
+use crate::testing::ring_of;
+use bytes::Bytes;
+use std::cell::Cell;
+use std::mem::take;
+use std::rc::Rc;
+
+/// The owners of all keys in their order, and a member that owns nothing.
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+const OUTSIDER: usize = 3;
+
+/// The ring's time when a test begins.
+const START_MS: u64 = 1_000_000;
+const TIMEOUT_MS: u64 = 2_000;
+const TIMED_OUT: Failure = Failure::Owners(Outcome::TimedOut, Vec::new());
+
+/// The number of a request, and whether all clients have gone away.
+struct Client(usize, Rc<Cell<bool>>);
+
+impl Waiter for Client {
+    fn is_gone(&self) -> bool {
+        self.1.get()
+    }
+}
+
+struct Rig {
+    coordinator: Coordinator<Client>,
+    me: usize,
+    nodes: Vec<NodeId>,
+    replicas: Vec<Replica<MemoryEngine>>,
+    layout: Arc<Layout>,
+    ms: u64,
+    knows_time: bool,
+    saved_ms: u64,
+    down: Vec<usize>,
+    /// Questions for these nodes stay on their way.
+    slow: Vec<usize>,
+    are_gone: Rc<Cell<bool>>,
+    frames: Vec<Frame>,
+    forwards: Vec<(usize, RequestId, Request)>,
+    needs: Vec<Need>,
+    judgings: Vec<(RoundId, Judging)>,
+    fetch: Option<(NodeId, Epoch)>,
+    /// The numbers of the requests of each round so far.
+    rounds: Vec<Vec<usize>>,
+    results: Vec<Option<Result<Reply, Failure>>>,
+}
+
+impl Rig {
+    fn at(me: usize) -> Self {
+        let layout = Arc::new(ring_of(4, 3, 1));
+        let mut nodes = layout.coordinators(Segment(0)).to_vec();
+        nodes.extend((1..=4).map(NodeId).find(|id| !nodes.contains(id)));
+        let replica = |id: &NodeId| {
+            let replica = Replica::new(*id, MemoryEngine::new(), layout.clone(), Clock::resume(0)).unwrap();
+            replica.clock().marked(at_ms(2 * START_MS));
+            replica
+        };
+        Rig {
+            coordinator: Coordinator::new(nodes[me], layout.clone(), 0),
+            me,
+            replicas: nodes.iter().map(replica).collect(),
+            nodes,
+            layout,
+            ms: 0,
+            knows_time: true,
+            saved_ms: u64::MAX,
+            down: Vec::new(),
+            slow: Vec::new(),
+            are_gone: Rc::default(),
+            frames: Vec::new(),
+            forwards: Vec::new(),
+            needs: Vec::new(),
+            judgings: Vec::new(),
+            fetch: None,
+            rounds: Vec::new(),
+            results: Vec::new(),
+        }
+    }
+
+    fn step(&mut self, input: Input<Client>) {
+        let node = |id| self.nodes.iter().position(|node| *node == id).unwrap();
+        let now_ms = START_MS + self.ms;
+        let now = Now {
+            layout: &self.layout,
+            moment: Duration::from_millis(self.ms),
+            wall_ms: now_ms,
+            node_ms: now_ms,
+            time: Time { now_ms, latest_ms: now_ms },
+            knows_time: self.knows_time,
+            must_save: &|at_ms| at_ms > self.saved_ms,
+            liveness: &|id| if self.down.contains(&node(id)) { Liveness::Down } else { Liveness::Up },
+            clock: &|| self.replicas[self.me].clock(),
+        };
+        let out = take(self.coordinator.step([input], &now));
+        for mut frame in out.frames {
+            let to = node(frame.to);
+            self.forwards.extend(frame.forwards.drain(..).map(|(id, request, _)| (to, id, request)));
+            self.frames.push(frame);
+        }
+        for (traces, _) in out.notes.iter().filter(|(_, note)| *note == Note::Began) {
+            self.rounds.push(traces.iter().map(|trace| trace.get() as usize - 1).collect());
+        }
+        for Ended { waiter, result, .. } in out.ended {
+            assert_eq!(self.results[waiter.0].replace(result), None, "a request ends once");
+        }
+        self.needs.extend(out.needs);
+        self.judgings.extend(out.judgings);
+        self.fetch = out.fetch.or(self.fetch);
+    }
+
+    /// Submits a batch. Requests are numbered from 0 on.
+    fn submit_as(&mut self, all: impl IntoIterator<Item = Request>, adjust: impl Fn(&mut Submitted<Client>)) {
+        let batch = all.into_iter().map(|request| {
+            self.results.push(None);
+            let mut submitted = Submitted {
+                request: Request { trace: TraceId::new(self.results.len() as u128), ..request },
+                waiter: Client(self.results.len() - 1, self.are_gone.clone()),
+                is_routed: false,
+                sequence: None,
+                limit: until(self.ms + TIMEOUT_MS),
+            };
+            adjust(&mut submitted);
+            submitted
+        });
+        let batch = batch.collect();
+        self.step(Input::Requests(batch));
+    }
+
+    fn submit(&mut self, all: impl IntoIterator<Item = Request>) {
+        self.submit_as(all, |_| {});
+    }
+
+    fn ask(&self, node: usize, question: Question) -> Answer {
+        match self.replicas[node].handle(&[question]).unwrap().remove(0) {
+            Handled::Now(answer) | Handled::AfterSync(answer) => answer,
+            Handled::Behind => Answer::Silence,
+        }
+    }
+
+    /// Asks the owners something about the key "k", as another coordinator would.
+    fn ask_owners(&self, ask: &Ask) {
+        for node in [A, B, C] {
+            self.ask(node, Question { epoch: self.layout.epoch, key: "k".into(), ask: ask.clone() });
+        }
+    }
+
+    /// One round trip. Returns whether there was a frame to deliver.
+    fn deliver(&mut self) -> bool {
+        let mut has_delivered = false;
+        for frame in take(&mut self.frames) {
+            let node = self.nodes.iter().position(|node| *node == frame.to).unwrap();
+            if self.slow.contains(&node) {
+                self.frames.push(frame);
+            } else if !frame.questions.is_empty() {
+                let answers = frame.questions.into_iter().map(|(ticket, it, _)| (ticket, self.ask(node, it)));
+                self.step(Input::Answers(frame.to, answers.collect()));
+                has_delivered = true;
+            }
+        }
+        has_delivered
+    }
+
+    fn settle(&mut self) {
+        while self.deliver() {}
+    }
+
+    /// Delivers questions until a round that has begun after so many others is about to send its record.
+    fn until_judged(&mut self, before: usize) {
+        let is_record = |(_, question, _): &(_, Question, _)| question.ask.record().is_some();
+        let sends = |rig: &Rig| rig.frames.iter().flat_map(|frame| &frame.questions).any(is_record);
+        while self.rounds.len() <= before || !sends(self) {
+            assert!(self.deliver());
+        }
+    }
+
+    fn pass(&mut self, ms: u64) {
+        self.settle();
+        for _ in 0..ms / 5 {
+            self.ms += 5;
+            self.step(Input::Tick);
+            self.settle();
+        }
+    }
+
+    /// The nodes that have got a request and have not ended it.
+    fn away(&self) -> Vec<usize> {
+        self.forwards.iter().map(|(to, ..)| *to).collect()
+    }
+
+    /// This node ends the first request that it has got.
+    fn reply(&mut self, from: usize, result: Result<Reply, Failure>) {
+        let (_, id, _) = self.forwards.remove(self.away().iter().position(|to| *to == from).unwrap());
+        self.step(Input::Results(self.nodes[from], vec![(id, result)]));
+    }
+
+    fn provide(&mut self, need: Need) {
+        assert_eq!(take(&mut self.needs), [need]);
+        self.step(Input::Provided(need));
+        self.settle();
+    }
+
+    fn install_next(&mut self) {
+        self.layout = Arc::new(Layout { epoch: self.layout.epoch + 1, ..(*self.layout).clone() });
+        self.replicas.iter().for_each(|replica| replica.install(self.layout.clone()));
+        self.step(Input::Tick);
+    }
+
+    #[track_caller]
+    fn ok(&self, number: usize) -> Reply {
+        self.results[number].clone().unwrap().unwrap()
+    }
+
+    #[track_caller]
+    fn failure(&self, number: usize) -> Failure {
+        self.results[number].clone().unwrap().unwrap_err()
+    }
+
+    fn run(&mut self, request: Request) -> Result<Reply, Failure> {
+        self.submit([request]);
+        self.settle();
+        self.results.last().cloned().flatten().unwrap()
+    }
+}
+
+/// Every test ends all its requests, and nothing of them may be left.
+impl Drop for Rig {
+    fn drop(&mut self) {
+        let it = &self.coordinator;
+        let is_idle = it.in_flight() == 0 && it.rounds.is_empty();
+        assert!(
+            std::thread::panicking() || (is_idle && it.turns.is_empty() && it.last_in_sequence.is_empty())
+        );
+    }
+}
+
+fn until(ms: u64) -> Limit {
+    Limit::Deadline(Duration::from_millis(ms))
+}
+
+fn get(key: &str) -> Request {
+    Request::new(key.to_owned().into(), Operation::Get, Consistency::Quorum)
+}
+
+fn change(condition: Option<Condition>, edit: Edit) -> Request {
+    Request { operation: Operation::Change(Change { condition, edit }), ..get("k") }
+}
+
+fn value(value: &'static str, ttl_ms: Option<u64>) -> Edit {
+    let ttl = ttl_ms.map(|ms| Ttl::from_ms(ms).unwrap());
+    Edit::Put { value: value.into(), content_type: String::new(), ttl }
+}
+
+fn put(text: &'static str) -> Request {
+    change(None, value(text, None))
+}
+
+fn add(by: i64) -> Request {
+    change(None, Edit::Increment { by, ttl: None })
+}
+
+fn gets(count: usize) -> impl Iterator<Item = Request> {
+    (0..count).map(|number| get(&number.to_string()))
+}
+
+/// A version of another coordinator.
+fn version(ms: u64) -> Version {
+    Version { hlc: at_ms(ms), node: 99 }
+}
+
+fn found(at: Version) -> Result<Reply, Failure> {
+    Ok(Reply::new(RequestKind::Get, at, Consistency::Quorum, 1))
+}
+
+mod keys;
+mod load;
+mod routing;
+mod time;

@@ -1,0 +1,79 @@
+//! A node that has too many requests, or was suspended.
+
+use super::*;
+
+fn patient(submitted: &mut Submitted<Client>) {
+    submitted.limit = Limit::Patient(Duration::from_millis(50));
+}
+
+#[test]
+fn a_full_node_refuses_a_request_but_lets_a_patient_one_wait_beyond_its_timeout() {
+    let mut rig = Rig::at(A);
+    rig.submit(gets(MOST + 1));
+    assert_eq!(rig.failure(MOST), Failure::Overloaded);
+    rig.submit_as([put("x")], patient);
+    rig.ms = 90;
+    rig.step(Input::Tick);
+    assert_eq!((rig.coordinator.in_flight(), rig.rounds.len()), (MOST + 1, MOST));
+    rig.settle();
+    assert_eq!(rig.ok(MOST + 1).kind, RequestKind::Put);
+}
+
+#[test]
+fn the_time_of_a_patient_request_begins_when_the_one_before_it_has_ended() {
+    let mut rig = Rig::at(A);
+    rig.slow = vec![B, C];
+    rig.submit_as([put("x"), put("y")], |it| {
+        patient(it);
+        it.sequence = Some(1);
+    });
+    rig.pass(95);
+    rig.slow.clear();
+    rig.settle();
+    assert_eq!((rig.failure(0), rig.ok(1).kind), (TIMED_OUT, RequestKind::Put));
+}
+
+#[test]
+fn on_a_slow_node_a_request_waits_for_a_permit_for_half_of_its_time() {
+    let mut rig = Rig::at(A);
+    rig.slow = vec![B, C];
+    rig.submit_as([get("k")], |it| it.limit = until(100));
+    rig.pass(100);
+    rig.submit(gets(300));
+    let running = rig.rounds.len() - 1;
+    assert!(running < 300);
+    rig.submit_as([put("x")], |it| it.limit = until(140));
+    rig.pass(15);
+    assert_eq!(rig.results[301], None);
+    rig.pass(5);
+    assert_eq!(rig.failure(301), Failure::Overloaded);
+    rig.slow.clear();
+    rig.settle();
+    assert_eq!(rig.rounds.concat(), (0..=300).collect::<Vec<_>>(), "in order");
+}
+
+#[test]
+fn after_a_suspension_a_write_begins_only_if_its_client_still_waits() {
+    for is_gone in [false, true] {
+        let mut rig = Rig::at(A);
+        rig.step(Input::Tick);
+        rig.ms = 5_000;
+        rig.submit([put("x"), get("k")]);
+        rig.submit_as([put("y")], |it| it.is_routed = true);
+        rig.pass(45);
+        assert_eq!(rig.rounds, [[1]]);
+        rig.are_gone.set(is_gone);
+        rig.pass(5);
+        assert_eq!(rig.results[0].clone().unwrap().err(), is_gone.then_some(Failure::Late));
+        assert_eq!(rig.failure(2), Failure::PassedBack(rig.layout.epoch));
+    }
+}
+
+#[test]
+fn a_request_whose_client_has_gone_does_not_take_its_turn() {
+    let mut rig = Rig::at(A);
+    rig.submit([put("x"), get("k"), put("y")]);
+    rig.are_gone.set(true);
+    rig.settle();
+    assert_eq!((rig.failure(1), rig.failure(2), rig.rounds.len()), (Failure::Late, Failure::Late, 1));
+}

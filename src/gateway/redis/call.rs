@@ -1,0 +1,142 @@
+//! Translates commands for one key into a request for the store, always at `QUORUM`, and its result into their replies.
+
+use super::action::{Action, NOT_AN_INTEGER, Says};
+use super::program::{self, MOST_BYTES};
+use super::resp::Reply;
+use crate::core::coordinator::{Operation, Reply as Stored, RequestKind};
+use crate::core::record::MAX_VALUE_BYTES;
+use crate::core::record::wall::Time;
+use crate::store::error::StoreError;
+use bytes::Bytes;
+
+/// The most commands of a pipeline that share a request.
+const MOST_COMMANDS: usize = 128;
+
+/// The most values in the output of a program. It leaves space for the replies of the other commands.
+const VALUES_PER_PROGRAM: usize = MOST_BYTES / MAX_VALUE_BYTES;
+
+/// The most values that are taken from one read. Each becomes a copy when it is sent.
+const VALUES_PER_READ: usize = 16;
+
+/// What a command does with one of its keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Part {
+    pub(super) key: Bytes,
+    pub(super) action: Action,
+    /// The command as the client has sent it. Empty for scripts, and for commands that can have several keys.
+    pub(super) text: Bytes,
+}
+
+/// The sum of the parts that share a request.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Group {
+    count: usize,
+    /// The size of their program, roughly.
+    bytes: usize,
+    /// How many of the largest values their replies may hold.
+    pub(super) values: usize,
+    pub(super) writes: bool,
+    pub(super) has_scripts: bool,
+}
+
+impl Group {
+    pub(super) fn with(self, Part { key, action, text }: &Part) -> Group {
+        let (values, bytes) = match action {
+            Action::Run(_) => (MOST_BYTES.div_ceil(MAX_VALUE_BYTES), 0),
+            Action::Get | Action::Part(..) | Action::GetAndExpire(_) => (1, 0),
+            Action::Set { value, says, .. } => (usize::from(*says == Says::OldValue), value.len()),
+            Action::Delete { says, .. } => (usize::from(*says == Says::OldValue), 0),
+            _ => (0, 0),
+        };
+        Group {
+            count: self.count + 1,
+            bytes: self.bytes + text.len().max(key.len() + bytes),
+            values: self.values + values,
+            writes: self.writes || !action.only_reads(),
+            has_scripts: self.has_scripts || matches!(action, Action::Run(_)),
+        }
+    }
+
+    /// Whether its program and its output fit into a message, whatever the key has. Commands of a pipeline share a
+    /// request only then, so that none fails because of the others.
+    pub(super) fn surely_fits(self) -> bool {
+        let values = if self.writes || self.has_scripts { VALUES_PER_PROGRAM } else { VALUES_PER_READ };
+        self.count <= MOST_COMMANDS && self.bytes <= MAX_VALUE_BYTES && self.values <= values
+    }
+}
+
+/// How the result of a request becomes replies.
+#[derive(Default)]
+pub(super) enum Way {
+    /// The commands look at the record that was read.
+    #[default]
+    Read,
+    /// The only command is a change that the core knows.
+    Change,
+    /// The key's coordinator has run the commands.
+    Program,
+    /// This program runs here, on the record that was read. If it changes that, its commands get this error.
+    ReadOnly(Bytes, String),
+}
+
+/// The operation for a group of parts. `denied` tells the error for a user who may not write their key.
+pub(super) fn operation<'a>(
+    group: Group,
+    parts: impl Iterator<Item = &'a Part> + Clone,
+    client: u64,
+    denied: impl FnOnce() -> Option<String>,
+) -> Result<(Operation, Way), StoreError> {
+    if !group.writes && !group.has_scripts {
+        return Ok((Operation::Get, Way::Read));
+    }
+    if let Some(change) = parts.clone().next().filter(|_| group.count == 1).and_then(|it| it.action.change())
+    {
+        return Ok((Operation::Change(change), Way::Change));
+    }
+    let program = program::write(parts, group.has_scripts.then_some(client))?;
+    let denied = if group.writes { group.has_scripts.then(denied).flatten() } else { Some(String::new()) };
+    Ok(match denied {
+        Some(why) => (Operation::Get, Way::ReadOnly(program, why)),
+        None => (Operation::Run(program), Way::Program),
+    })
+}
+
+/// The time of a read. Without a value, no reply depends on it.
+pub(super) fn time_of(read: &Result<Stored, StoreError>) -> Time {
+    let now_ms = read.as_ref().map_or(0, |found| found.now_ms);
+    Time { now_ms, latest_ms: now_ms }
+}
+
+/// The reply to an action that was sent as a [change](Action::change).
+pub(super) fn changed(action: &Action, result: &Result<Stored, StoreError>) -> Reply {
+    let says = if let Action::Set { says, .. } = action { *says } else { Says::Number };
+    match result {
+        Ok(Stored { kind: RequestKind::Increment, sum, .. }) => Reply::Integer(*sum),
+        Ok(_) => says.reply(true, None),
+        Err(StoreError::ConditionNotMet(_)) => says.reply(false, None),
+        Err(StoreError::Impossible(why)) if matches!(action, Action::Increment(_)) => {
+            Reply::Error(format!("{NOT_AN_INTEGER}: {why}"))
+        }
+        Err(why) => error(why, false),
+    }
+}
+
+/// An error as clients know it. Its first word says what kind of error it is.
+pub(super) fn error(error: &StoreError, reads: bool) -> Reply {
+    let word = match error {
+        StoreError::Unauthenticated(_) => "NOAUTH",
+        StoreError::Denied(_) => "NOPERM",
+        StoreError::Unavailable(_) | StoreError::PassedBack(_) => "TRYAGAIN",
+        StoreError::Exhausted(_) => "OOM",
+        StoreError::Aborted(_) | StoreError::TimedOut(_) if reads => "TRYAGAIN",
+        // No client repeats a command by itself after this.
+        StoreError::Aborted(_) | StoreError::TimedOut(_) => "UNKNOWN",
+        StoreError::Invalid(_)
+        | StoreError::NotFound
+        | StoreError::ConditionNotMet(_)
+        | StoreError::Impossible(_)
+        | StoreError::TooLarge(_)
+        | StoreError::Internal(_) => "ERR",
+    };
+    Reply::Error(format!("{word} {error}"))
+}

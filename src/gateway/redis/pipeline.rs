@@ -1,0 +1,433 @@
+//! The commands of one connection, from their arrival to their replies.
+//!
+//! Each key of a command has a slot, in the order of the replies. The slots of one read for the same key share a
+//! request, and all requests of that read are submitted together. The connection is one sequence, so the core keeps the
+//! order of each key. Results arrive in any order, and fill their slots.
+//!
+//! Requests wait here only for the limits of the connection, and for commands that concern all keys.
+
+use super::Client;
+use super::call::{self, Group, Part, Way};
+use super::commands::{Command, Gathered};
+use super::listing::Listing;
+use super::output::Output;
+use super::program;
+use super::resp::{Reply, Version};
+use super::session::Task;
+use crate::core::coordinator::{Limit, Reply as Stored};
+use crate::core::request::quorum::Consistency;
+use crate::core::ring::users::Level;
+use crate::location::access::Access;
+use crate::store::error::StoreError;
+use crate::store::requests::{Call, Recipient, checked};
+use crate::wire::budget::Held;
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use std::collections::{HashMap, VecDeque};
+use std::mem::{replace, take};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// How long a request may take, once it may begin.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The most requests in flight. A node accepts a few times as many, so one connection can't take all places.
+const REQUESTS_AT_ONCE: usize = 512;
+
+/// The most values that are asked for at the same time. Their size is known only after they have arrived.
+const VALUES_AT_ONCE: usize = 128;
+
+/// A pipeline first asks for so many values, which fit into the memory of a connection. They show how large the next
+/// ones are.
+const FIRST_VALUES: usize = 24;
+
+/// Memory is reserved in steps of this size, which is enough for the commands of a usual read.
+const RESERVED_BYTES: usize = 64 << 10;
+
+/// An idle connection keeps space for so many slots.
+const IDLE_SLOTS: usize = 32;
+
+/// One key of a command, or a command without keys.
+#[derive(Default)]
+struct Slot {
+    part: Option<Part>,
+    reply: Option<Reply>,
+    /// The memory that is counted for it.
+    bytes: usize,
+    /// In the first slot of a command: how many others it has, and how their replies become one.
+    command: (usize, Gathered),
+    version: Version,
+    /// Whether it is the last one of its read. The replies up to here are then sent together.
+    is_last: bool,
+    /// The number of the next slot of its request.
+    next: Option<u64>,
+    /// In the first slot of a request, whose number the request has.
+    group: Group,
+    way: Way,
+    /// The memory that is reserved for the values of its request.
+    reserved: usize,
+}
+
+/// What has not begun yet.
+enum Job {
+    Request(u64),
+    /// It runs alone, so it sees all commands before it and none after it.
+    List(u64, Listing),
+    /// The client has logged in.
+    Access(Access),
+}
+
+/// See the module's documentation.
+pub(super) struct Pipeline {
+    client: Client,
+    /// `None` until the client has logged in.
+    access: Option<Access>,
+    sequence: u64,
+    /// Tells the scripts of this connection from those of others, on all nodes.
+    id: u64,
+    slots: VecDeque<Slot>,
+    /// The number of the first slot.
+    first: u64,
+    /// So many of the first slots are known to have their replies.
+    filled: usize,
+    jobs: VecDeque<Job>,
+    /// The first and the last slot of the requests that further commands can join, by their keys.
+    open: HashMap<Bytes, (u64, u64)>,
+    recipient: Arc<dyn Recipient>,
+    results: mpsc::UnboundedReceiver<(u64, Result<Stored, StoreError>)>,
+    /// What runs on this node, one at a time: read-only scripts, or a listing.
+    local: VecDeque<BoxFuture<'static, (u64, Vec<Reply>)>>,
+    /// The requests in flight, and the values that they may return.
+    running: usize,
+    values: usize,
+    lists: bool,
+    /// The size that the next values are expected to have; `None` until the first ones of a pipeline have arrived.
+    expected: Option<usize>,
+    held: Held,
+    /// The memory that the slots use. `held` is more while a read is taken in.
+    bytes: usize,
+    /// The memory of the commands since `MULTI`.
+    pub(super) queued_bytes: usize,
+}
+
+impl Pipeline {
+    /// `held` belongs to the memory of the connection.
+    pub(super) fn new(client: Client, held: Held) -> Self {
+        let (sender, results) = mpsc::unbounded_channel();
+        Pipeline {
+            sequence: client.store.new_sequence(),
+            client,
+            access: None,
+            id: rand::random(),
+            slots: VecDeque::new(),
+            first: 0,
+            filled: 0,
+            jobs: VecDeque::new(),
+            open: HashMap::new(),
+            recipient: Arc::new(sender),
+            results,
+            local: VecDeque::new(),
+            running: 0,
+            values: 0,
+            lists: false,
+            expected: None,
+            held,
+            bytes: 0,
+            queued_bytes: 0,
+        }
+    }
+
+    /// Whether results are still to come.
+    pub(super) fn is_running(&self) -> bool {
+        self.running > 0
+    }
+
+    /// Whether some commands have not begun.
+    pub(super) fn is_behind(&self) -> bool {
+        !self.jobs.is_empty()
+    }
+
+    /// Reserves the memory for so many more bytes.
+    pub(super) fn reserve(&self, more: usize) -> Result<(), tonic::Status> {
+        match (self.bytes + self.queued_bytes + more).saturating_sub(self.held.bytes()) {
+            0 => Ok(()),
+            lacking => self.held.grow(lacking.max(RESERVED_BYTES)).or_else(|_| self.held.grow(lacking)),
+        }
+    }
+
+    /// The following commands have these rights.
+    pub(super) fn log_in(&mut self, access: Access) {
+        self.open.clear();
+        self.jobs.push_back(Job::Access(access));
+    }
+
+    /// Adds a command that takes so much memory.
+    pub(super) fn add(&mut self, task: Task, bytes: usize, version: Version) {
+        self.add_task(task, bytes, version, false);
+    }
+
+    /// Adds a transaction. What it does with one key is one request, and so one change.
+    pub(super) fn add_all(&mut self, tasks: Vec<(Task, usize)>, version: Version) {
+        self.open.clear();
+        self.add(Task::Done(Reply::ListOf(tasks.len())), 0, version);
+        tasks.into_iter().for_each(|(task, bytes)| self.add_task(task, bytes, version, true));
+        self.open.clear();
+    }
+
+    fn add_task(&mut self, task: Task, bytes: usize, version: Version, is_transaction: bool) {
+        match task {
+            Task::Done(reply) => {
+                self.push(Slot { bytes: reply.bytes(), reply: Some(reply), version, ..Slot::default() });
+            }
+            Task::List(listing) => {
+                self.open.clear();
+                let number = self.push(Slot { bytes, version, ..Slot::default() });
+                self.jobs.push_back(Job::List(number, listing));
+            }
+            Task::Command(Command { first, others, reply }) => {
+                let (command, bytes) = ((others.len(), reply), bytes / (1 + others.len()));
+                for part in std::iter::once(first).chain(others) {
+                    let group = self.join(&part, is_transaction);
+                    self.push(Slot { part: Some(part), bytes, command, version, group, ..Slot::default() });
+                }
+                if command.0 > 0 && !is_transaction {
+                    // Its replies may use up the memory. The next commands must be able to wait for it.
+                    self.open.clear();
+                }
+            }
+        }
+    }
+
+    /// Finds the request for the next slot, which gets this part. Returns the group of a new request.
+    fn join(&mut self, part: &Part, is_transaction: bool) -> Group {
+        let number = self.first + self.slots.len() as u64;
+        let (first, last) = self.open.entry(part.key.clone()).or_insert((number, number));
+        if *first != number {
+            let group = &mut self.slots[(*first - self.first) as usize].group;
+            let joined = group.with(part);
+            if is_transaction || joined.surely_fits() {
+                *group = joined;
+                self.slots[(replace(last, number) - self.first) as usize].next = Some(number);
+                return Group::default();
+            }
+            (*first, *last) = (number, number);
+        }
+        self.jobs.push_back(Job::Request(number));
+        Group::default().with(part)
+    }
+
+    fn push(&mut self, slot: Slot) -> u64 {
+        self.bytes += slot.bytes;
+        self.slots.push_back(slot);
+        self.first + self.slots.len() as u64 - 1
+    }
+
+    fn slot(&mut self, number: u64) -> &mut Slot {
+        &mut self.slots[(number - self.first) as usize]
+    }
+
+    /// The commands of a read have been added.
+    pub(super) fn end_read(&mut self) {
+        self.open.clear();
+        self.slots.back_mut().into_iter().for_each(|slot| slot.is_last = true);
+    }
+
+    /// Begins what the limits allow. Without memory for the expected values, requests wait if they `may_wait`.
+    pub(super) fn submit(&mut self, mut may_wait: bool) {
+        let mut calls = Vec::with_capacity(self.jobs.len().min(REQUESTS_AT_ONCE - self.running));
+        while let Some(job) = self.jobs.pop_front() {
+            match job {
+                Job::Request(number) if self.admits(number, &mut may_wait) => match self.call(number) {
+                    Ok(call) => calls.push(call),
+                    Err(why) => self.recipient.receive(number, Err(why)),
+                },
+                Job::List(number, listing) if self.running == 0 => {
+                    let (client, access) = (self.client.clone(), self.access().clone());
+                    let listed = async move { (number, vec![listing.carry_out(&client, &access).await]) };
+                    self.local.push_back(listed.boxed());
+                    (self.running, self.lists) = (1, true);
+                }
+                Job::Access(access) => {
+                    self.send(take(&mut calls));
+                    self.access = Some(access);
+                }
+                job => {
+                    self.jobs.push_front(job);
+                    break;
+                }
+            }
+        }
+        self.send(calls);
+    }
+
+    fn access(&self) -> &Access {
+        self.access.as_ref().unwrap_or_else(|| unreachable!("the session refuses keys to strangers"))
+    }
+
+    fn send(&self, calls: Vec<Call>) {
+        if !calls.is_empty() {
+            self.client.store.submit(calls, self.access(), &self.recipient);
+        }
+    }
+
+    /// Counts a request as running, if it can begin now.
+    fn admits(&mut self, number: u64, may_wait: &mut bool) -> bool {
+        let values = self.slot(number).group.values;
+        let most = if self.expected.is_some() { VALUES_AT_ONCE } else { FIRST_VALUES };
+        let mut reserved = values * self.expected.unwrap_or(0);
+        if self.lists
+            || self.running >= REQUESTS_AT_ONCE
+            || (values > 0 && self.values > 0 && self.values + values > most)
+        {
+            return false;
+        }
+        match (reserved > 0).then(|| self.reserve(reserved)) {
+            Some(Err(_)) if *may_wait => return false,
+            // Each value then needs memory when it arrives.
+            Some(Err(_)) => reserved = 0,
+            // This memory will be free again, so the next requests can wait for it.
+            Some(Ok(())) => *may_wait = true,
+            None => {}
+        }
+        self.slot(number).reserved = reserved;
+        self.bytes += reserved;
+        self.values += values;
+        self.running += 1;
+        true
+    }
+
+    fn call(&mut self, number: u64) -> Result<Call, StoreError> {
+        let slot = |number: u64| &self.slots[(number - self.first) as usize];
+        let slots = std::iter::successors(Some(slot(number)), |before| before.next.map(slot));
+        let parts = slots.filter_map(|slot| slot.part.as_ref());
+        let key = parts.clone().next().map(|part| part.key.clone()).unwrap_or_default();
+        let denied = || {
+            let may = self.access().check_some(Level::Write);
+            let why = may.and_then(|()| self.access().check(Level::Write, &key)).err()?;
+            Some(format!("NOPERM {}", why.message()))
+        };
+        let (operation, way) = call::operation(slot(number).group, parts, self.id, denied)?;
+        self.slot(number).way = way;
+        let request = checked(key, operation, Consistency::Quorum)?;
+        Ok(Call { number, request, sequence: Some(self.sequence), limit: Limit::Patient(TIMEOUT) })
+    }
+
+    /// Takes in the results that have arrived. Is ready if there were any.
+    pub(super) fn poll_results(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let mut polled = Poll::Pending;
+        if let Poll::Ready(mut next) = self.results.poll_recv(context) {
+            while let Some((number, result)) = next {
+                self.receive(number, result);
+                (next, polled) = (self.results.try_recv().ok(), Poll::Ready(()));
+            }
+        }
+        while let Some(Poll::Ready((number, replies))) =
+            self.local.front_mut().map(|it| it.poll_unpin(context))
+        {
+            self.local.pop_front();
+            self.fill_from(number, replies);
+            (self.lists, polled) = (false, Poll::Ready(()));
+        }
+        polled
+    }
+
+    fn receive(&mut self, number: u64, result: Result<Stored, StoreError>) {
+        let time = call::time_of(&result);
+        match (take(&mut self.slot(number).way), result) {
+            (Way::Change, result) => {
+                self.fill(number, |part| part.map_or(Reply::Null, |it| call::changed(&it.action, &result)));
+            }
+            (Way::Program, Ok(ran)) => self.fill_from(number, program::replies(&ran.value)),
+            (Way::Read, read @ (Ok(_) | Err(StoreError::NotFound))) => {
+                let there = read.ok().map(Stored::into_record);
+                self.fill(number, |part| match part.map(|it| it.action.judge(there.as_ref(), time)) {
+                    Some(Ok((reply, _))) => reply,
+                    Some(Err(why)) => Reply::Error(why),
+                    None => Reply::Null,
+                });
+            }
+            (Way::ReadOnly(text, denied), read @ (Ok(_) | Err(StoreError::NotFound))) => {
+                let key = self.slot(number).part.as_ref().map(|part| part.key.clone()).unwrap_or_default();
+                let there = read.ok().map(Stored::into_record);
+                let ran = async move {
+                    match program::run(&text, &key, there.as_ref(), time).await {
+                        (output, None) => (number, program::replies(&output)),
+                        (_, Some(_)) => (number, vec![Reply::Error(denied)]),
+                    }
+                };
+                self.local.push_back(ran.boxed());
+            }
+            // The commands of a program take effect together, so they all get the same error.
+            (way, Err(why)) => self.fill_from(number, vec![call::error(&why, !matches!(way, Way::Program))]),
+        }
+    }
+
+    /// Ends a request with these replies. A single error stands for all of them.
+    fn fill_from(&mut self, number: u64, replies: Vec<Reply>) {
+        let failed = if let [error @ Reply::Error(_)] = &replies[..] { Some(error.clone()) } else { None };
+        let mut replies = replies.into_iter();
+        self.fill(number, |_| replies.next().or_else(|| failed.clone()).unwrap_or_else(program::unreadable));
+    }
+
+    /// Ends a request, and gives each of its slots a reply. A value for which there is no memory is left out, unless
+    /// its command has changed something.
+    fn fill(&mut self, number: u64, mut reply: impl FnMut(Option<&Part>) -> Reply) {
+        let Slot { group: Group { values, .. }, reserved, .. } = *self.slot(number);
+        self.bytes -= reserved;
+        self.values -= values;
+        self.running -= 1;
+        let mut next = Some(number);
+        while let Some(number) = next {
+            let slot = self.slot(number);
+            let mut reply = reply(slot.part.as_ref());
+            let (size, counted) = (reply.bytes(), slot.bytes);
+            if size > counted
+                && slot.part.as_ref().is_some_and(|part| part.action.only_reads())
+                && let Err(status) = self.reserve(size)
+            {
+                reply = Reply::Error(format!("OOM {}", status.message()));
+            }
+            if values > 0 {
+                // One large value counts for a while, because others like it may follow.
+                self.expected = Some(self.expected.map_or(0, |before| before - before / 64).max(size));
+            }
+            let size = reply.bytes();
+            self.bytes += size;
+            let slot = self.slot(number);
+            (slot.bytes, slot.reply, next) = (counted + size, Some(reply), slot.next);
+        }
+    }
+
+    /// Moves the replies that are next in order to the output, and frees the memory that is not used.
+    pub(super) fn deliver(&mut self, output: &mut Output) {
+        self.filled += self.slots.range(self.filled..).take_while(|slot| slot.reply.is_some()).count();
+        let mut is_due = !self.is_running();
+        while let Some(&Slot { command: (others, gathered), version, .. }) =
+            self.slots.front().filter(|slot| slot.command.0 < self.filled)
+        {
+            let replies = self.slots.drain(..=others).map(|slot| {
+                self.bytes -= slot.bytes;
+                is_due |= slot.is_last;
+                (slot.reply.unwrap_or(Reply::Null), slot.part.is_some_and(|part| !part.action.only_reads()))
+            });
+            output.push(&gathered.gather(replies), version);
+            self.first += others as u64 + 1;
+            self.filled -= others + 1;
+        }
+        if self.slots.is_empty() {
+            self.slots.shrink_to(IDLE_SLOTS);
+            self.jobs.shrink_to(IDLE_SLOTS);
+            self.open.shrink_to(IDLE_SLOTS);
+        }
+        output.end_push(is_due);
+        self.held.resize(self.bytes + self.queued_bytes);
+    }
+
+    /// The client has all its replies and has sent nothing more. Its next values may have another size.
+    pub(super) fn forget_sizes(&mut self) {
+        self.expected = self.expected.filter(|_| !self.slots.is_empty());
+    }
+}

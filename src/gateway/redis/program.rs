@@ -1,0 +1,294 @@
+//! Programs: commands for one key that its coordinator carries out as one change, under the key's lock.
+//!
+//! **Format.** Nodes of other versions read it, so it must not change. A program is its commands in RESP, as a client
+//! sends them, with the source of each script instead of its hash. A program with scripts begins with `CLIENT id`,
+//! which names the connection. The output is the replies in RESP 2. If the program fails as a whole, the output is one
+//! error, and nothing changes.
+//!
+//! **Time.** The first program of a judging always runs, and its scripts may use the full limits. The others get
+//! [`OTHERS`] together, because other nodes take over a lock after 100 ms. Those that don't end by then, or exceed the
+//! limits of a quick script, change nothing and wait for the next round.
+
+use super::action::{Action, Contents};
+use super::call::Part;
+use super::commands::Known;
+use super::pipeline::TIMEOUT;
+use super::resp::{Parser, Received, Reply, Version, encode_command};
+use super::script::{RUNNER, Script};
+use crate::core::record::Record;
+use crate::core::record::wall::Time;
+use crate::core::request::judge::{Judged, Judging, Ran};
+use crate::store::error::StoreError;
+use crate::store::requests::Interpreter;
+use crate::wire::MAX_MESSAGE_BYTES;
+use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The most bytes of a program, and of its output. The rest of a message between nodes is for the key and the like.
+pub(super) const MOST_BYTES: usize = MAX_MESSAGE_BYTES - (64 << 10);
+
+/// See the module's documentation.
+const OTHERS: Duration = Duration::from_millis(20);
+
+/// A long program lets other tasks run after so many commands. Each of them may copy a whole value.
+const COMMANDS_AT_ONCE: usize = 128;
+
+/// How a program with scripts begins.
+const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
+
+const TOO_LARGE: &str =
+    "the commands for one key, or their replies, exceed 4032 KiB; nothing was done: send fewer at once";
+
+const LATE: &str = "TRYAGAIN this command and those before it took more than 2 s; nothing was done";
+
+const UNKNOWN_COMMAND: &str =
+    "ERR the key's coordinator can't read this command; nothing was done: upgrade all nodes to one version";
+
+/// Runs the programs of the keys that a node coordinates.
+pub(crate) fn interpreter() -> Arc<dyn Interpreter> {
+    Arc::new(Programs)
+}
+
+struct Programs;
+
+impl Interpreter for Programs {
+    fn judge(&self, judging: Judging) -> BoxFuture<'static, Judged> {
+        judge(Arc::new(judging)).boxed()
+    }
+}
+
+async fn judge(judging: Arc<Judging>) -> Judged {
+    let mut first = None;
+    let before = judging.judge(|program, there| {
+        first = Some((program.clone(), there.cloned()));
+        None
+    });
+    let Some((program, there)) = first else { return before };
+    let mut first = Some(run(&program, &judging.key, there.as_ref(), judging.time).await);
+    let has_scripts = judging.programs().skip(1).any(|program| program.starts_with(WITH_SCRIPTS));
+    let mut all = move || {
+        let until = Instant::now() + OTHERS;
+        judging.judge(|program, there| first.take().or_else(|| run_until(program, &judging, there, until)))
+    };
+    if has_scripts { RUNNER.quickly(all).await.unwrap_or(before) } else { all() }
+}
+
+/// Runs a program on a key with this record. Its scripts wait for other threads.
+pub(super) async fn run(program: &Bytes, key: &Bytes, there: Option<&Record>, time: Time) -> Ran {
+    let ran = async {
+        let until = Instant::now() + TIMEOUT;
+        let mut running = Running::new(program, key, there, time);
+        let _one_at_a_time = match running.client() {
+            Some(client) => Some(RUNNER.wait_for_others_of(&client).await),
+            None => None,
+        };
+        let mut count = 0;
+        while let Some(action) = running.next()? {
+            if Instant::now() >= until {
+                return Err(LATE.to_owned());
+            }
+            if count > 0 && count % COMMANDS_AT_ONCE == 0 {
+                tokio::task::yield_now().await;
+            }
+            let reply = match action {
+                Action::Run(script) => RUNNER.run(&script, key, &mut running.contents).await,
+                action => running.contents.act(&action),
+            };
+            running.reply(reply)?;
+            count += 1;
+        }
+        Ok(running.end())
+    };
+    ran.await.unwrap_or_else(failed)
+}
+
+/// Runs a program on this thread. Returns `None` if it needs more time or memory.
+fn run_until(program: &Bytes, judging: &Judging, there: Option<&Record>, until: Instant) -> Option<Ran> {
+    let mut running = Running::new(program, &judging.key, there, judging.time);
+    running.client();
+    while Instant::now() < until {
+        let reply = match running.next() {
+            Ok(Some(Action::Run(script))) => script.run_quickly(&judging.key, &mut running.contents)?,
+            Ok(Some(action)) => running.contents.act(&action),
+            Ok(None) => return Some(running.end()),
+            Err(why) => return Some(failed(why)),
+        };
+        if let Err(why) = running.reply(reply) {
+            return Some(failed(why));
+        }
+    }
+    None
+}
+
+fn failed(why: String) -> Ran {
+    let mut output = BytesMut::new();
+    Reply::Error(why).encode(Version::Two, &mut output);
+    (output.freeze(), None)
+}
+
+/// A program in progress. It comes from another node, so it may be anything.
+struct Running<'a> {
+    key: &'a Bytes,
+    has_scripts: bool,
+    parser: Parser,
+    rest: BytesMut,
+    arguments: Vec<Bytes>,
+    contents: Contents,
+    output: BytesMut,
+}
+
+impl<'a> Running<'a> {
+    fn new(program: &[u8], key: &'a Bytes, there: Option<&Record>, time: Time) -> Self {
+        Running {
+            key,
+            has_scripts: program.starts_with(WITH_SCRIPTS),
+            parser: Parser::default(),
+            rest: program.into(),
+            arguments: Vec::new(),
+            contents: Contents::new(there, time),
+            output: BytesMut::new(),
+        }
+    }
+
+    /// Reads the beginning of a program with scripts.
+    fn client(&mut self) -> Option<Bytes> {
+        self.has_scripts.then(|| self.parser.command(&mut self.rest, &mut self.arguments))?.ok()?;
+        self.arguments.pop().filter(|id| id.len() <= size_of::<u64>())
+    }
+
+    fn next(&mut self) -> Result<Option<Action>, String> {
+        if self.rest.is_empty() {
+            return Ok(None);
+        }
+        let Ok(Received::Command(text)) = self.parser.command(&mut self.rest, &mut self.arguments) else {
+            return Err(UNKNOWN_COMMAND.into());
+        };
+        let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
+        let command = match (Known::named(name), &name[..], arguments) {
+            (Some(known), ..) => known.command(arguments, text),
+            (None, b"EVAL" | b"EVAL_RO", [source, rest @ ..]) if self.has_scripts => {
+                Script::command(source.clone(), rest, name == "EVAL_RO")
+            }
+            _ => Err(String::new()),
+        };
+        let command = command.ok().filter(|it| it.first.key == self.key && it.others.is_empty());
+        Ok(Some(command.ok_or(UNKNOWN_COMMAND)?.first.action))
+    }
+
+    /// A command that fails changes nothing, and the others still count.
+    fn reply(&mut self, reply: Result<Reply, String>) -> Result<(), String> {
+        reply.unwrap_or_else(Reply::Error).encode(Version::Two, &mut self.output);
+        if self.output.len() > MOST_BYTES { Err(format!("ERR {TOO_LARGE}")) } else { Ok(()) }
+    }
+
+    fn end(self) -> Ran {
+        (self.output.freeze(), self.contents.edit())
+    }
+}
+
+/// The program for these parts, which have the same key. `client` is set if they have scripts.
+pub(super) fn write<'a>(
+    parts: impl Iterator<Item = &'a Part>,
+    client: Option<u64>,
+) -> Result<Bytes, StoreError> {
+    let mut program = BytesMut::new();
+    if let Some(client) = client {
+        encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
+    }
+    for Part { key, action, text } in parts {
+        match action {
+            _ if !text.is_empty() => program.extend_from_slice(text),
+            Action::Run(script) => script.encode(key, &mut program),
+            Action::Get => encode_command(&[b"GET", key], &[], &mut program),
+            Action::Exists => encode_command(&[b"EXISTS", key], &[], &mut program),
+            Action::Delete { .. } => encode_command(&[b"DEL", key], &[], &mut program),
+            Action::Set { value, .. } => encode_command(&[b"SET", key, value], &[], &mut program),
+            _ => unreachable!("no command with several keys does this"),
+        }
+        if program.len() > MOST_BYTES {
+            return Err(StoreError::TooLarge(TOO_LARGE.into()));
+        }
+    }
+    Ok(program.freeze())
+}
+
+/// The replies in the output of a program, as far as they can be read.
+pub(super) fn replies(output: &Bytes) -> Vec<Reply> {
+    let mut at = 0;
+    std::iter::from_fn(|| Reply::decode(output, &mut at, 0)).collect()
+}
+
+/// Stands for a reply that the output of a program lacks.
+pub(super) fn unreadable() -> Reply {
+    Reply::Error("UNKNOWN this node can't read the reply of the key's coordinator".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::record::{MAX_VALUE_BYTES, Version};
+    use crate::core::request::judge::{Effect, Mutation};
+
+    /// A program for the key `k`. Each word is an argument.
+    fn program(commands: &[&str]) -> Bytes {
+        let mut program = BytesMut::new();
+        for command in commands {
+            encode_command(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &[], &mut program);
+        }
+        program.freeze()
+    }
+
+    fn judged(value: &str, programs: &[Bytes]) -> BoxFuture<'static, (Vec<Vec<Reply>>, Option<Bytes>)> {
+        let judged = Programs.judge(Judging {
+            key: "k".into(),
+            mutations: programs.iter().cloned().map(Mutation::Program).collect(),
+            base: Some(Record::value(Version { hlc: 1, node: 1 }, value.to_owned())),
+            version: Version { hlc: 100, node: 1 },
+            time: Time { now_ms: 1_000, latest_ms: 1_000 },
+        });
+        let output = |effect: &Effect| match effect {
+            Effect::Changed(_, output) | Effect::Unchanged(output) => replies(output),
+            Effect::Unmet(..) => panic!("{effect:?}"),
+        };
+        judged.map(move |judged| (judged.effects.iter().map(output).collect(), judged.record.value)).boxed()
+    }
+
+    #[test]
+    fn commands_without_scripts_are_judged_at_once_and_fail_by_themselves() {
+        let commands = program(&["INCR k", "EXPIRE k 5", "APPEND k x", "INCR k", "PTTL k", "GET k"]);
+        let (replies, value) = judged("1", &[commands]).now_or_never().unwrap();
+        let error = Reply::Error(super::super::action::NOT_AN_INTEGER.into());
+        let [two, one, left] = [2, 1, 5_000].map(Reply::Integer);
+        assert_eq!(replies, [[two.clone(), one, two, error, left, Reply::text("2x")]]);
+        assert_eq!(value, Some("2x".into()));
+    }
+
+    #[tokio::test]
+    async fn a_program_that_is_wrong_or_returns_too_much_changes_nothing() {
+        let value = "x".repeat(MAX_VALUE_BYTES);
+        let cut = program(&["DEL k", "GET k"]);
+        for wrong in [
+            program(&["DEL k", "GET other"]),
+            program(&["DEL k", "MGET k k"]),
+            program(&["DEL k", "FLUSHALL"]),
+            program(&["DEL k", "EVAL return(1) 1 k"]),
+            cut.slice(..cut.len() - 1),
+            program(&["GET k", "GET k", "GET k", "GETDEL k"]),
+        ] {
+            let (replies, left) = judged(&value, std::slice::from_ref(&wrong)).await;
+            assert!(matches!(&replies[0][..], [Reply::Error(why)] if why.contains("nothing")), "{wrong:?}");
+            assert!(left.is_some(), "{wrong:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_first_program_may_be_slow() {
+        let large = "EVAL s='x';for\ti=1,21\tdo\ts=s..s;end;return(redis.call('incr','k')) 1 k";
+        let (slow, quick) = (program(&["CLIENT a", "INCR k", large]), program(&["INCR k"]));
+        let (replies, value) = judged("0", &[slow.clone(), slow, quick]).await;
+        assert_eq!((replies, value), (vec![[1, 2].map(Reply::Integer).into()], Some("2".into())));
+    }
+}

@@ -1,0 +1,158 @@
+//! Turns the failure of a request into an error that says what happened, why, and whether anything was done.
+
+use crate::core::coordinator::{Failure, Operation, Request};
+use crate::core::request::change::Unmet;
+use crate::core::request::machine::Outcome;
+use crate::core::ring::layout::Layout;
+use crate::core::ring::node::{Liveness, NodeId};
+use crate::core::ring::token::Segment;
+use crate::store::Store;
+use crate::store::error::StoreError;
+use crate::wire::{status, store as pb};
+
+impl Store {
+    /// The error of a request that has failed at this layout.
+    pub(super) fn explain(&self, failure: Failure, request: &Request, layout: &Layout) -> StoreError {
+        let (epoch, segment) = match &request.operation {
+            Operation::Scan(scanning) => (layout.epoch, scanning.stretch.segment),
+            _ => (layout.epoch, layout.segments.segment(request.token)),
+        };
+        let nothing_done = |why: &str| StoreError::Unavailable(format!("{why}; nothing was done"));
+        let coordinator = |node: NodeId| {
+            let address = self.location().address_of(node).map(|address| address.to_string());
+            format!("the coordinator {node:.8} at {}", address.unwrap_or_default())
+        };
+        match failure {
+            Failure::NotFound => StoreError::NotFound,
+            Failure::PerhapsNotFound => StoreError::unavailable(
+                "too few owners are up: the one that answered has no value, and the others may have one",
+            ),
+            Failure::Unmet(Unmet::Condition, current) => StoreError::ConditionNotMet(current),
+            Failure::Unmet(Unmet::NotANumber, _) => StoreError::Impossible(
+                "the value is not a whole number from -2^63 to 2^63-1, so it can't be incremented; nothing was done"
+                    .into(),
+            ),
+            Failure::Unmet(Unmet::Overflow, _) => {
+                StoreError::Impossible("the sum would be above 2^63-1 or below -2^63; nothing was done".into())
+            }
+            Failure::Overloaded => StoreError::exhausted("this node is overloaded; nothing was done"),
+            Failure::Crowded => nothing_done("too many requests for this key are waiting"),
+            Failure::KeyBusy => nothing_done("timed out while waiting for other requests for this key"),
+            Failure::Late => nothing_done("the deadline passed before this node could begin the request"),
+            Failure::TooOld => StoreError::Unavailable(status::too_old(layout)),
+            Failure::NoOwnerUp => nothing_done(&format!("no owner of segment {segment} is up at epoch {epoch}")),
+            Failure::NoOwnerReached | Failure::Unsent => {
+                nothing_done(&format!("no owner of segment {segment} could be reached in time at epoch {epoch}"))
+            }
+            Failure::NoStamps => nothing_done("this node's clock has no stamps left"),
+            Failure::Owners(Outcome::TimedOut, _) if request.operation == Operation::GetLocal => {
+                StoreError::unavailable("this node's disk did not answer in time")
+            }
+            Failure::SlowDisk => nothing_done("this node's disk did not answer in time"),
+            Failure::SlowProgram => nothing_done("the scripts for this key took too long"),
+            Failure::Owners(outcome, full) => {
+                let (consistency, owners) = (request.consistency.name(), self.describe_owners(segment));
+                let whom = format!("segment {segment} at epoch {epoch}, {consistency} of {owners}");
+                self.of_owners(&outcome, &full, &whom)
+            }
+            Failure::PassedBack(epoch) => StoreError::PassedBack(epoch),
+            Failure::CoordinatorLost(node) => {
+                StoreError::Aborted(format!("the connection to {} broke", coordinator(node)))
+            }
+            Failure::CoordinatorSilent(node) => {
+                StoreError::TimedOut(format!("{} did not answer in time", coordinator(node)))
+            }
+            Failure::Reported { code, message, is_unknown } => {
+                pb::Failure { code, message, outcome_unknown: is_unknown, ..pb::Failure::default() }.into()
+            }
+        }
+    }
+
+    /// Why the owners have not carried out a request. `whom` says who was asked.
+    fn of_owners(&self, outcome: &Outcome<()>, full: &[NodeId], whom: &str) -> StoreError {
+        let (is_full, full) = (!full.is_empty(), self.describe_full(full));
+        match outcome {
+            Outcome::Unavailable => {
+                StoreError::Unavailable(format!("too few owners are up ({whom}); nothing was done"))
+            }
+            Outcome::NoSpace => {
+                StoreError::Exhausted(format!("the owners' {full} ({whom}); nothing was done"))
+            }
+            Outcome::Aborted if is_full => StoreError::Aborted(format!("too many owners' {full} ({whom})")),
+            Outcome::Aborted => {
+                StoreError::Aborted(format!("another writer was faster, or owners refused ({whom})"))
+            }
+            Outcome::Locked => StoreError::Unavailable(format!(
+                "other conditional writes of the key were faster until the deadline ({whom}); nothing was done"
+            )),
+            Outcome::Collected => {
+                StoreError::Aborted(format!("the key has moved to other owners meanwhile ({whom})"))
+            }
+            Outcome::TimedOut if is_full => StoreError::TimedOut(format!(
+                "some owners' {full}, and too few others answered in time ({whom})"
+            )),
+            Outcome::TimedOut => StoreError::TimedOut(format!("too few owners answered in time ({whom})")),
+            Outcome::Done(..) => {
+                StoreError::Internal(format!("a request that was done counts as failed ({whom})"))
+            }
+        }
+    }
+
+    /// Names the disks or memories that are full, for messages. This node's own disk is named by its folder, others by
+    /// the node's address.
+    fn describe_full(&self, full: &[NodeId]) -> String {
+        let place = |id: &NodeId| match self.0.space.folder().filter(|_| *id == self.location().me()) {
+            Some(folder) => folder.display().to_string(),
+            None => self.location().address_of(*id).map(|a| format!("that of {a}")).unwrap_or_default(),
+        };
+        let on_disk = |id| self.location().layout().and_then(|layout| Some(layout.member(id)?.durable));
+        let what = match full.iter().any(|id| on_disk(*id) != Some(false)) {
+            true => "disks are full",
+            false => "memory is full",
+        };
+        format!("{what}: {}", full.iter().map(place).collect::<Vec<_>>().join(", "))
+    }
+
+    /// The owners of a segment and their liveness, for messages.
+    fn describe_owners(&self, segment: Segment) -> String {
+        let Some(layout) = self.location().layout() else { return String::new() };
+        let name = |id: NodeId| {
+            let address = self.location().address_of(id).map(|a| a.to_string()).unwrap_or_default();
+            let liveness = match self.location().liveness(id) {
+                Liveness::Up => "up",
+                Liveness::Suspect => "suspect",
+                Liveness::Down => "down",
+            };
+            format!("{address} {liveness}")
+        };
+        let mut owners: Vec<NodeId> =
+            layout.current_owners(segment).chain(layout.next_owners(segment)).collect();
+        owners.sort_unstable();
+        owners.dedup();
+        owners.into_iter().map(name).collect::<Vec<_>>().join(", ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::request::quorum::Consistency;
+    use crate::core::testing::ring_of;
+    use crate::store::tests::member_of;
+
+    #[tokio::test]
+    async fn errors_name_the_full_owners_even_if_the_outcome_is_unknown() {
+        let layout = ring_of(3, 3, 4);
+        let store = member_of(layout.clone()).await;
+        let request = Request::new("k".into(), Operation::Get, Consistency::Quorum);
+        for (outcome, unknown) in
+            [(Outcome::NoSpace, false), (Outcome::Aborted, true), (Outcome::TimedOut, true)]
+        {
+            let error = store.explain(Failure::Owners(outcome, vec![NodeId(2)]), &request, &layout);
+            assert_eq!(error.outcome_unknown(), unknown, "{error}");
+            let address = layout.member(NodeId(2)).unwrap().address.to_string();
+            let named = format!("disks are full: that of {address}");
+            assert!(error.to_string().contains(&named), "{error}");
+        }
+    }
+}
