@@ -141,7 +141,7 @@ struct Recent {
     counts: Counts,
     /// At most one for each key in the memtables. A slot stays listed while it is being settled.
     deferred: BTreeMap<Slot, Vec<Deferred>>,
-    /// The number of reads that were deferred since somebody last asked.
+    /// The number of reads that were deferred since this count was last taken.
     deferred_lately: usize,
 }
 

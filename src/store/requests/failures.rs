@@ -68,7 +68,7 @@ impl Store {
         }
     }
 
-    /// Why the owners have not carried out a request. `whom` says who was asked.
+    /// Why the owners have not carried out a request. `whom` names the segment and its owners.
     fn of_owners(&self, outcome: &Outcome<()>, full: &[NodeId], whom: &str) -> StoreError {
         let (is_full, full) = (!full.is_empty(), self.describe_full(full));
         match outcome {
