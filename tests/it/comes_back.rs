@@ -109,7 +109,12 @@ fn copy(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let (path, to) = (entry.path(), to.join(entry.file_name()));
-        if path.is_dir() { copy(&path, &to) } else { _ = fs::copy(path, to).unwrap() }
+        if path.is_dir() {
+            copy(&path, &to)
+        } else if let Err(error) = fs::copy(&path, to) {
+            // The node is running, and may have renamed a temporary file.
+            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{}", path.display());
+        }
     }
 }
 
