@@ -14,6 +14,7 @@ pub mod logging;
 pub mod options;
 pub mod server;
 pub mod setting;
+pub(crate) mod socket;
 pub mod text;
 pub mod value;
 

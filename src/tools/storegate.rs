@@ -6,6 +6,7 @@ use crate::cli::caching::Caching;
 use crate::cli::hosts::AllowHosts;
 use crate::cli::logging::Logging;
 use crate::cli::options::Connect;
+use crate::cli::socket::{BACKLOG, bound};
 use crate::cli::{Exit, Failure, listen};
 use crate::client::ClientError;
 use crate::gateway::dialects::Dialect;
@@ -17,7 +18,6 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
-use tokio::net::TcpSocket;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -28,9 +28,6 @@ const MOST_THREADS: usize = 8;
 
 /// The longest time that a stopping gate waits for requests in progress, even if `--timeout` is longer.
 const LONGEST_GRACE: Duration = Duration::from_secs(30);
-
-/// Connections that may wait to be accepted.
-const BACKLOG: u32 = 1024;
 
 const EXAMPLES: &str = "\
 Dialects:
@@ -142,15 +139,6 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         None => news!("stopped"),
     }
     Ok(())
-}
-
-/// A socket that is bound to the address and doesn't accept connections yet.
-fn bound(address: SocketAddr) -> std::io::Result<TcpSocket> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Connections of an earlier gate at this address may still be closing.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    Ok(socket)
 }
 
 fn signals() -> Result<[Signal; 2], Failure> {

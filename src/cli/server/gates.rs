@@ -6,6 +6,7 @@ mod redis;
 use super::place::PlaceError;
 use crate::cache::CacheConfig;
 use crate::cli::listen;
+use crate::cli::socket;
 use crate::client::ClientConfig;
 use crate::gateway::dialects::{BadDialect, Dialect};
 use crate::gateway::gate::{Gate, Wanted};
@@ -52,10 +53,10 @@ pub(crate) struct Open {
 
 impl Gates {
     /// Binds the ports.
-    pub(crate) async fn bind(asked: &[Asked]) -> Result<Self, PlaceError> {
+    pub(crate) fn bind(asked: &[Asked]) -> Result<Self, PlaceError> {
         let mut bound = Vec::new();
         for &(dialect, address) in asked {
-            let listener = TcpListener::bind(address).await.map_err(|source| match source.kind() {
+            let listener = socket::listen(address).map_err(|source| match source.kind() {
                 ErrorKind::AddrInUse => PlaceError::GateInUse(address),
                 _ => PlaceError::Unbound { address, source },
             })?;

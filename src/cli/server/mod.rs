@@ -126,8 +126,8 @@ async fn run_node(
     manager: &Manager,
 ) -> anyhow::Result<Run> {
     // The gates bind first, so that a start that fails because of a gate changes nothing.
-    let gates = Gates::bind(&options.gate).await?;
-    let Place { listener, address, directory, replaces, known } = place::choose(kind, options, again).await?;
+    let gates = Gates::bind(&options.gate)?;
+    let Place { listener, address, directory, replaces, known } = place::choose(kind, options, again)?;
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let vault: Arc<dyn Vault> = match &directory {
         Some(directory) => Arc::new(directory.vault()),

@@ -9,6 +9,7 @@
 //! one.
 
 use super::options::Parsed;
+use crate::cli::socket;
 use crate::core::ring::layout::{Kind, Layout};
 use crate::core::ring::node::{Address, NodeId};
 use crate::location::LocationError;
@@ -124,12 +125,12 @@ pub(crate) struct Place {
 }
 
 /// Chooses a place. `again` is the place of the former node if this process starts over with a new one.
-pub(crate) async fn choose(kind: Kind, options: &Parsed, again: Option<&Former>) -> anyhow::Result<Place> {
+pub(crate) fn choose(kind: Kind, options: &Parsed, again: Option<&Former>) -> anyhow::Result<Place> {
     let listen = again.map(|former| former.bound).or(options.listen);
     if options.memory {
         let listener = match listen {
-            Some(address) => bind(address).await?,
-            None => next_free_port(|_| true).await?,
+            Some(address) => bind(address)?,
+            None => next_free_port(|_| true)?,
         };
         return place(options, listener, None);
     }
@@ -137,8 +138,8 @@ pub(crate) async fn choose(kind: Kind, options: &Parsed, again: Option<&Former>)
     // "directory in use", and a start that fails must not leave a new directory behind.
     if let Some(path) = again.and_then(|former| former.path.as_ref()).or(options.data_dir.as_ref()) {
         let listener = match listen {
-            Some(address) => bind(address).await?,
-            None => next_free_port(|_| true).await?,
+            Some(address) => bind(address)?,
+            None => next_free_port(|_| true)?,
         };
         let directory = DataDir::open(path)?;
         fits(kind, options, &directory)?;
@@ -146,7 +147,7 @@ pub(crate) async fn choose(kind: Kind, options: &Parsed, again: Option<&Former>)
     }
     let root = root(kind);
     if let Some(address) = listen {
-        let listener = bind(address).await?;
+        let listener = bind(address)?;
         let port = listener.local_addr()?.port();
         let directory = DataDir::open(root.join(port.to_string()))?;
         fits(kind, options, &directory)?;
@@ -162,14 +163,14 @@ pub(crate) async fn choose(kind: Kind, options: &Parsed, again: Option<&Former>)
             if memory != wanted || ring.as_deref() != Some(&options.ring) {
                 continue;
             }
-            match TcpListener::bind(("127.0.0.1", *port)).await {
+            match socket::listen(([127, 0, 0, 1], *port)) {
                 Ok(listener) => return place(options, listener, Some(directory)),
                 Err(_) => elsewhere = elsewhere.or(Some((port, directory))),
             }
         }
         // A node's id doesn't depend on its port, so it can resume on another one.
         if let Some((port, directory)) = elsewhere {
-            let listener = next_free_port(|port| directories.iter().all(|(of, _)| *of != port)).await?;
+            let listener = next_free_port(|port| directories.iter().all(|(of, _)| *of != port))?;
             news!(
                 "port {port} is in use by another program: the node of that port continues on another port"
             );
@@ -184,8 +185,7 @@ pub(crate) async fn choose(kind: Kind, options: &Parsed, again: Option<&Former>)
                 fits(kind, options, d).is_ok() && peek(&d.vault()).is_ok_and(|(m, _)| m == Memory::Fresh)
             });
             directory.is_some()
-        })
-        .await?;
+        })?;
         if let Some(directory) = directory {
             return place_in(root, kind, options, listener, directory);
         }
@@ -323,17 +323,17 @@ fn fits(kind: Kind, options: &Parsed, directory: &DataDir) -> anyhow::Result<()>
     }
 }
 
-async fn bind(address: SocketAddr) -> Result<TcpListener, PlaceError> {
-    TcpListener::bind(address).await.map_err(|source| match source.kind() {
+fn bind(address: SocketAddr) -> Result<TcpListener, PlaceError> {
+    socket::listen(address).map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => PlaceError::InUse(address),
         _ => PlaceError::Unbound { address, source },
     })
 }
 
 /// The first port of the range that can be bound and that `suits`.
-async fn next_free_port(mut suits: impl FnMut(u16) -> bool) -> Result<TcpListener, PlaceError> {
+fn next_free_port(mut suits: impl FnMut(u16) -> bool) -> Result<TcpListener, PlaceError> {
     for port in LOOPBACK_PORTS {
-        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)).await
+        if let Ok(listener) = socket::listen(([127, 0, 0, 1], port))
             && suits(port)
         {
             return Ok(listener);
