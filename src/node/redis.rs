@@ -31,7 +31,8 @@ pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         }
         (connection, _) => Either::Right(std::future::ready(Some(connection))),
     };
-    incoming.map(sorted).buffer_unordered(most).filter_map(std::future::ready)
+    // One more than the limit, so that `incoming` is still polled at the limit, and rejects or replaces connections.
+    incoming.map(sorted).buffer_unordered(most + 1).filter_map(std::future::ready)
 }
 
 /// Serves a client of Redis until it is gone. Returns any other connection as soon as it has sent something.
