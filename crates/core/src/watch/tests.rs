@@ -96,3 +96,14 @@ fn one_unreadable_key_stalls_the_watch_while_others_are_read() {
     story.after(3);
     assert!(story.watch.has_stalled(story.now));
 }
+
+/// The other half could complete a transition, and the new owners would then take writes that this half never sees.
+#[test]
+fn half_of_the_owners_do_not_sync_a_watch() {
+    for (owners, is_synced) in [(3, true), (4, false)] {
+        let layout = Arc::new(ring_of(owners.into(), owners, 4));
+        let watch = Watch::start(Scope::Prefix("".into()), Marker::default(), layout);
+        let events = Story { watch, ..Story::new() }.after(2);
+        assert_eq!(events.contains(&Event::Synced), is_synced, "2 of {owners} owners answer");
+    }
+}

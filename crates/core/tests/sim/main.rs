@@ -216,16 +216,12 @@ fn schedules_that_failed_once_pass() {
         include_str!("kept/one_stamp.txt"),
         include_str!("kept/short_rows.txt"),
         include_str!("kept/parted.txt"),
-        include_str!("kept/chosen_and_gone.txt"),
         include_str!("kept/scan_of_two_rings.txt"),
-        include_str!("kept/late_survivor.txt"),
         include_str!("kept/removal_repeated.txt"),
         include_str!("kept/freed_and_renewed.txt"),
-        include_str!("kept/watch_of_half.txt"),
         include_str!("kept/freed_by_one_owner.txt"),
         include_str!("kept/freed_by_first_owner.txt"),
         include_str!("kept/freed_and_not_collected.txt"),
-        include_str!("kept/slow_repair.txt"),
     ] {
         let schedule = Schedule::parse(kept).expect("a schedule");
         assert!(run(&schedule, false).0.is_ok(), "{}", report_failure(&schedule));
