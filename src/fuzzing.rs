@@ -9,7 +9,8 @@
 use crate::cache::CacheConfig;
 use crate::core::coordinator::{Operation, Request as StoreRequest};
 use crate::core::record::clock::Stamp;
-use crate::core::request::question::Answer;
+use crate::core::replica::batch::Batch;
+use crate::core::request::question::{Answer, Question};
 use crate::core::ring::layout::{BadLayout, Layout, Phase, Replicas};
 use crate::core::ring::node::{Address, NodeId, RingId};
 use crate::core::ring::token::SegmentCount;
@@ -28,8 +29,8 @@ use crate::storage::vault::{self, MemoryVault, Vault};
 use crate::storage::{StorageError, disk};
 use crate::store::Store;
 use crate::store::error::StoreError;
+use crate::store::links::{messages, older};
 use crate::store::messages::request_to;
-use crate::store::peers::messages;
 use crate::store::watches::messages as watches;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::{
@@ -323,15 +324,22 @@ fn link_request(link: sp::LinkRequest) -> Result<(), Malformed> {
         ids([&hello.from, &hello.to, &hello.ring_id])?;
     }
     link.questions.into_iter().filter_map(|question| question.ask).try_for_each(|ask| match ask {
-        question::Ask::Write(write) => keyed_record(&write.key, write.record),
-        question::Ask::Read(read) => convert::key(&read.key),
-        question::Ask::Prepare(prepare) => convert::key(&prepare.key),
-        question::Ask::Page(page) => convert::stretch(page).map(|_| ()),
+        question::Ask::Batch(sp::BatchQuestion { epoch, items, large_value }) => {
+            let batch = Batch::received(epoch, items, large_value).ok_or(Malformed::Range("a batch"))?;
+            batch.items().filter_map(|item| item.question()).for_each(survives_a_batch);
+            Ok(())
+        }
         question::Ask::Poll(poll) => {
             watches::poll(poll).map(|poll| survives(&poll, watches::poll_to, watches::poll))
         }
         question::Ask::Forward(forward) => forward.request.map_or(Ok(()), request),
+        single => older::question(single).map(survives_a_batch),
     })
+}
+
+fn survives_a_batch(question: Question) {
+    let batch = Batch::from(&question);
+    assert!(batch.items().all(|item| item.ask().is_none_or(|ask| ask == question.ask)));
 }
 
 fn link_answer(answer: WireAnswer) {

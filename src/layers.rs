@@ -53,6 +53,39 @@ fn no_layer_uses_one_above_it() {
 }
 
 #[test]
+fn no_part_of_the_store_uses_a_later_one() {
+    let store = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/store");
+    let essay = fs::read_to_string(store.join("mod.rs")).unwrap();
+    let parts: Vec<&str> =
+        essay.lines().filter_map(|line| line.strip_prefix("//! | ")?.split('`').nth(1)).collect();
+    let mut files = Vec::new();
+    sources(&store, &mut files);
+    // These two put all parts together, and report on all of them.
+    for file in files.iter().filter(|file| !["mod.rs", "metrics.rs"].map(|it| store.join(it)).contains(file))
+    {
+        let own = Path::new(file.strip_prefix(&store).unwrap().iter().next().unwrap()).file_stem().unwrap();
+        let own = parts.iter().position(|part| own == *part).expect("each part is in the table");
+        let source = fs::read_to_string(file).unwrap();
+        let code = source
+            .split("#[cfg(test)]")
+            .next()
+            .unwrap()
+            .lines()
+            .filter(|line| !line.trim().starts_with("//"));
+        let is_at_top = file.parent() == Some(&store) || file.ends_with("mod.rs");
+        for (line, later) in
+            code.flat_map(|line| parts[own + 1..].iter().chain(&["Store"]).map(move |it| (line, it)))
+        {
+            let uses = |parent| {
+                line.contains(&format!("{parent}::{later}::"))
+                    || line.contains(&format!("{parent}::{later};"))
+            };
+            assert!(!(uses("crate::store") || is_at_top && uses("super")), "{} has {line}", file.display());
+        }
+    }
+}
+
+#[test]
 fn the_check_sees_paths_in_code_and_not_in_comments() {
     let source = "use crate::core::ring::node;\n// crate::store\nlet x = crate::wire::convert::y();";
     assert_eq!(named(source), [(1, "core".into()), (3, "wire".into())]);

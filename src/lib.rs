@@ -22,7 +22,7 @@
 //! - `cache`: keeps often read values in the process that reads them (feature `client`)
 //! - `location`: the members of the ring and the owners of keys (feature `location`)
 //! - `store`: keys and values (feature `store`)
-//! - `gateway`: the store over plain HTTP (feature `store`)
+//! - `gateway`: the store over gRPC, plain HTTP and the protocol of Redis (feature `store`)
 //! - `node`: runs all of these as one node (feature `location`)
 //! - `testing`: starts a ring inside of a test (feature `store`)
 

@@ -19,6 +19,7 @@ use prost::Message;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tonic::codegen::http::HeaderValue;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 /// The messages of a pipeline.
@@ -46,7 +47,11 @@ impl Protocol for Pipeline {
         frame.age_us
     }
 
-    fn frame(requests: Vec<(u64, PipelinedRequest)>, cancelled: Vec<u64>) -> PipelineRequest {
+    fn frame(
+        requests: Vec<(u64, PipelinedRequest)>,
+        cancelled: Vec<u64>,
+        _: &MetadataMap,
+    ) -> PipelineRequest {
         let numbered = |(number, request)| PipelinedRequest { number, ..request };
         PipelineRequest { requests: requests.into_iter().map(numbered).collect(), cancelled }
     }
@@ -103,7 +108,7 @@ impl Connection {
         }
         pipelines.pipes.ask(request, || {
             let (mut client, denied) = (store(self.in_ring.clone()), self.denied.clone());
-            Pipe::open(None, |frames| async move {
+            Pipe::open(|frames| async move {
                 let opened = client.pipeline(frames).await;
                 let why = opened.as_ref().err().filter(|status| is_denied(status)).cloned();
                 *denied.lock().unwrap_or_else(PoisonError::into_inner) = why;

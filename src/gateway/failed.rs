@@ -59,7 +59,9 @@ impl From<StoreError> for Failed {
             StoreError::NotFound => StatusCode::NOT_FOUND,
             StoreError::ConditionNotMet(_) => StatusCode::PRECONDITION_FAILED,
             StoreError::Impossible(_) => StatusCode::CONFLICT,
-            StoreError::Unavailable(_) | StoreError::PassedBack(_) => StatusCode::SERVICE_UNAVAILABLE,
+            StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             StoreError::Exhausted(_) => StatusCode::TOO_MANY_REQUESTS,
             StoreError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             StoreError::Aborted(_) | StoreError::TimedOut(_) => StatusCode::GATEWAY_TIMEOUT,

@@ -1,6 +1,7 @@
-//! The store for clients that speak other protocols than gRPC:
+//! The front ends of the store. Each translates the protocol of some clients:
 //!
-//! - [`native`] is plain HTTP. Every node serves it, on the same port as gRPC. [`json`] has the format of its reports.
+//! - `grpc` is the service `StoreService`.
+//! - [`native`] is plain HTTP. Every node serves it, on the same port. [`json`] has the format of its reports.
 //! - [`gate`] is a separate frontend without data. It speaks the [`dialects`] of three older stores.
 //! - `redis` is for clients of Redis, also on that port.
 
@@ -9,6 +10,7 @@ mod body;
 pub mod dialects;
 mod failed;
 pub mod gate;
+pub(crate) mod grpc;
 pub mod json;
 pub mod native;
 pub mod pages;

@@ -3,7 +3,7 @@
 use super::NodeError;
 use super::role::Extension;
 use crate::cache::CacheConfig;
-use crate::gateway::{native, pages::Hosts};
+use crate::gateway::{grpc, native, pages::Hosts};
 use crate::location::state::{Memory, NodeState, peek};
 use crate::location::{Boxed, Location, LocationError, SegmentHost};
 use crate::storage::StorageError;
@@ -14,8 +14,6 @@ use crate::storage::engine::memory::MemoryEngine;
 use crate::store::Store;
 use crate::store::commit::committer::AnyEngine;
 use crate::store::commit::free_space::{FreeSpace, default_reserve};
-use crate::store::peers::service::peer_service;
-use crate::store::service::store_service;
 use crate::wire::budget::Budget;
 use crate::wire::store::store_service_server;
 use std::fmt;
@@ -107,7 +105,7 @@ impl Extension for Store {
     fn prepare(&self) -> Boxed<Result<(), NodeError>> {
         let store = self.clone();
         Box::pin(async move {
-            match spawn_blocking(move || store.forget_former_life()).await {
+            match spawn_blocking(move || store.owner.forget_former_life()).await {
                 Ok(forgotten) => forgotten.map_err(|error| NodeError::Storage(error.to_string())),
                 Err(panic) => std::panic::resume_unwind(panic.into_panic()),
             }
@@ -115,7 +113,7 @@ impl Extension for Store {
     }
 
     fn add_services(&self, routes: Routes) -> Routes {
-        routes.add_service(store_service(self.clone())).add_service(peer_service(self.clone()))
+        routes.add_service(grpc::service(self.clone())).add_service(self.peers.service())
     }
 
     fn client_services(&self) -> Vec<&'static str> {
@@ -131,7 +129,7 @@ impl Extension for Store {
     }
 
     fn budget(&self) -> Option<Arc<Budget>> {
-        Some(Store::budget(self).clone())
+        Some(self.requests.budget.clone())
     }
 
     fn run(&self) -> Boxed<NodeError> {
@@ -141,7 +139,7 @@ impl Extension for Store {
             let mut housekeeping = JoinSet::new();
             housekeeping.spawn(store.clone().housekeeping());
             tokio::select! {
-                why = store.failed() => NodeError::Storage(why),
+                why = store.owner.failed() => NodeError::Storage(why),
                 Some(ended) = housekeeping.join_next() => NodeError::Housekeeping(
                     ended.map_or_else(|panic| panic.to_string(), |()| "it ended".to_owned()),
                 ),
@@ -159,7 +157,7 @@ impl Extension for Store {
     fn flush(&self) -> Boxed<Result<(), NodeError>> {
         let store = self.clone();
         Box::pin(async move {
-            match spawn_blocking(move || Store::flush(&store)).await {
+            match spawn_blocking(move || store.owner.flush()).await {
                 Ok(flushed) => flushed.map_err(|error| NodeError::Storage(error.to_string())),
                 Err(panic) => Err(NodeError::Storage(panic.to_string())),
             }

@@ -1,22 +1,24 @@
 //! Requests, replies and errors as protobuf messages and gRPC statuses. Clients and other nodes send the same ones.
 
+use super::calls::checked;
 use super::error::StoreError;
-use super::requests::checked;
-use super::requests::scan::{ScanPart, ScanRequest};
 use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
-use crate::core::record::Record;
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
+use crate::wire::budget::Held;
 use crate::wire::convert;
 use crate::wire::status;
 use crate::wire::store::forwarded_request::Request as Forwarded;
 use crate::wire::store::{
-    self as sp, DeleteRequest, DeleteResponse, Failure, GetRequest, GetResponse, IncrementRequest,
-    IncrementResponse, Options, PutRequest, PutResponse, TouchRequest, TouchResponse, Version,
+    DeleteRequest, DeleteResponse, Failure, GetRequest, GetResponse, IncrementRequest, IncrementResponse,
+    Options, PutRequest, PutResponse, TouchRequest, TouchResponse, Version,
 };
 use crate::wire::trace::Trace;
 use bytes::Bytes;
-use tonic::{Code, Status};
+use std::pin::Pin;
+use std::sync::Arc;
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Code, Response, Status};
 
 fn request(key: Bytes, operation: Operation, options: Option<Options>) -> Result<Request, StoreError> {
     let options = options.unwrap_or_default();
@@ -169,38 +171,6 @@ impl From<Reply> for TouchResponse {
     }
 }
 
-/// Checks the options of a scan. The scan itself checks its prefix and token.
-pub(super) fn scan_request(scan: sp::ScanRequest) -> Result<ScanRequest, StoreError> {
-    let options = scan.options.unwrap_or_default();
-    Ok(ScanRequest {
-        prefix: scan.prefix,
-        page_token: scan.page_token,
-        limit: scan.limit,
-        keys_only: scan.keys_only,
-        local: scan.local,
-        consistency: convert::consistency(options.consistency)?,
-        fallback_to_one: options.fallback_to_one,
-    })
-}
-
-impl From<ScanPart> for sp::ScanResponse {
-    fn from(part: ScanPart) -> Self {
-        let item = |(key, record): (Bytes, Record)| sp::ScanItem {
-            key,
-            version: Some(convert::version_to(record.shown_version())),
-            value: record.value.unwrap_or_default(),
-            content_type: record.content_type,
-            expires_at_ms: record.expires_at_ms,
-        };
-        sp::ScanResponse {
-            items: part.items.into_iter().map(item).collect(),
-            page_token: part.next,
-            consistency: convert::consistency_to(part.consistency),
-            epoch: part.epoch,
-        }
-    }
-}
-
 /// The reply of another node. A consistency that this version does not know counts as the lowest.
 fn reply(kind: RequestKind, version: Option<Version>, consistency: i32, epoch: u64) -> Reply {
     let consistency = convert::consistency(consistency).unwrap_or(Consistency::One);
@@ -248,7 +218,7 @@ impl StoreError {
             StoreError::Denied(_) => Code::PermissionDenied,
             StoreError::NotFound => Code::NotFound,
             StoreError::ConditionNotMet(_) | StoreError::Impossible(_) => Code::FailedPrecondition,
-            StoreError::Unavailable(_) | StoreError::PassedBack(_) => Code::Unavailable,
+            StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => Code::Unavailable,
             StoreError::Exhausted(_) => Code::ResourceExhausted,
             StoreError::TooLarge(_) => Code::OutOfRange,
             StoreError::Aborted(_) => Code::Aborted,
@@ -263,7 +233,9 @@ impl From<StoreError> for Status {
         let (code, message) = (error.code(), error.to_string());
         match error {
             StoreError::ConditionNotMet(current) => status::condition_not_met(current),
-            StoreError::Unavailable(_) | StoreError::PassedBack(_) => status::unavailable(message),
+            StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => {
+                status::unavailable(message)
+            }
             StoreError::Exhausted(_) => status::exhausted(message),
             StoreError::Aborted(_) | StoreError::TimedOut(_) => status::unknown(code, message),
             _ => Status::new(code, message),
@@ -328,4 +300,19 @@ impl From<Status> for StoreError {
         }
         .into()
     }
+}
+
+/// The memory that was reserved for a request when it arrived, if the server counts it.
+pub(crate) fn held<T>(request: &tonic::Request<T>) -> Option<Arc<Held>> {
+    request.extensions().get::<Arc<Held>>().cloned()
+}
+
+/// A stream of responses.
+pub(crate) type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// Responds with a stream.
+pub(crate) fn streamed<T>(
+    stream: impl Stream<Item = Result<T, StoreError>> + Send + 'static,
+) -> Response<Streamed<T>> {
+    Response::new(Box::pin(stream.map(|part| part.map_err(Status::from))))
 }

@@ -13,7 +13,6 @@ use crate::store::counters::Timings;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -231,7 +230,7 @@ impl Metrics {
 
     /// The watches of keys.
     fn of_watches(&mut self, store: &Store) {
-        let watches = &store.0.watches;
+        let watches = &store.watches;
         self.gauge("watches", "Watches of keys that this node serves.", watches.count.held() as f64);
         self.gauge(
             "watch_memory_bytes",
@@ -248,7 +247,8 @@ impl Metrics {
             "Watches that ended because of a slow client, too few owners, or too many keys.",
             Some(watches.cut_off.load(Ordering::Relaxed)),
         );
-        let logged = store.replica().ok().and_then(|replica| Some(replica.change_log().as_ref()?.bytes()));
+        let logged =
+            store.owner.replica().ok().and_then(|replica| Some(replica.change_log().as_ref()?.bytes()));
         self.gauge(
             "change_log_bytes",
             "Memory for the latest changes of this node's keys. It is 0 while no client watches any of them.",
@@ -258,36 +258,36 @@ impl Metrics {
 
     /// Clients' requests, and repair.
     fn of_requests(&mut self, store: &Store) {
-        let store = &store.0;
+        let Store { requests, upkeep, .. } = store;
         self.durations(
             "request_duration_seconds",
             "How long requests took that this node coordinated, without reads from the cache. A refused one failed and \
              changed nothing. An unknown one may have been carried out or not.",
-            store.counters.requests().map(|([kind, consistency, outcome], timings)| {
+            requests.counters.requests().map(|([kind, consistency, outcome], timings)| {
                 ([("kind", kind), ("consistency", consistency), ("outcome", outcome)], timings)
             }),
         );
         self.gauge(
             "requests_in_progress",
             "Clients' requests that were accepted and have not ended.",
-            store.coordinator.in_flight() as f64,
+            requests.in_flight() as f64,
         );
         self.counter(
             "requests_rejected_total",
             "Requests that were refused at once, because too many were in progress.",
-            Some(store.coordinator.refused()),
+            Some(requests.refused.load(Ordering::Relaxed)),
         );
         self.gauge(
             "request_memory_bytes",
             "Memory that requests and their answers take now.",
-            store.budget.held() as f64,
+            requests.budget.held() as f64,
         );
         self.gauge(
             "request_memory_limit_bytes",
             "The most memory that requests and their answers may take.",
-            store.budget.most() as f64,
+            requests.budget.most() as f64,
         );
-        let repaired = *store.repaired.lock().unwrap_or_else(PoisonError::into_inner);
+        let repaired = *upkeep.repaired.lock();
         self.gauge(
             "repair_comparisons",
             "Comparisons with other owners in the present round of repair, or in the last one.",
@@ -301,21 +301,20 @@ impl Metrics {
         self.counter(
             "repaired_keys_total",
             "Keys that this node lacked, and that repair has copied from other owners.",
-            Some(store.keys_repaired.load(Ordering::Relaxed)),
+            Some(upkeep.keys_repaired.load(Ordering::Relaxed)),
         );
     }
 
     /// Writing, and free space.
     fn of_disk(&mut self, store: &Store) {
-        let store = &store.0;
-        let committer = store.committer.get();
+        let committer = store.owner.committer().ok();
         self.durations(
             "sync_duration_seconds",
             "How long it took to make a batch of writes durable.",
             committer.map(|committer| ([], &committer.watchdog().syncs)),
         );
         // The space was checked before there was a committer.
-        let space = committer.and_then(|_| store.space.last_seen());
+        let space = committer.and_then(|_| store.owner.space.last_seen());
         self.gauge(
             "free_bytes",
             "Free space for data, on the disk or in memory.",

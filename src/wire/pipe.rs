@@ -20,6 +20,7 @@
 use crate::core::request::deadline::PeerClock;
 use prost::Message;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -27,13 +28,14 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_stream::Stream;
+use tonic::metadata::MetadataMap;
 use tonic::{Response, Status, Streaming};
 
 /// The size at which a frame is closed. It is large enough for an efficient write, and small enough to be written
 /// quickly.
 pub const FRAME_BYTES: usize = 256 << 10;
 
-/// The most questions or answers in one frame.
+/// A frame is also closed when it has this many questions or answers.
 pub const FRAME_ITEMS: usize = 512;
 
 /// Larger questions use a pipe of their own, and larger answers are sent in separate frames. So small ones never wait
@@ -47,7 +49,7 @@ const QUEUE: usize = 8192;
 /// until the connection is found to be broken.
 const QUEUE_BYTES: usize = 32 << 20;
 
-/// The most questions that are sent and not yet answered. It limits the memory that a hanging node can cost this
+/// The most questions that have no answer yet. It limits the memory that a hanging node can cost this
 /// process.
 const MAX_PENDING: usize = 65_536;
 
@@ -57,7 +59,7 @@ pub const NO_MORE: u64 = u64::MAX;
 
 /// The messages of a pipe.
 pub trait Protocol: Send + 'static {
-    /// A question, without its number.
+    /// A question without its number, or a batch of questions. These get consecutive numbers.
     type Ask: Send;
     /// An answer, without its number.
     type Answer: Send;
@@ -77,8 +79,10 @@ pub trait Protocol: Send + 'static {
     /// The fields `timeout_ms` and `deadline_us` of a question, if it has them. The pipe sets them when it sends it.
     fn times(ask: &mut Self::Ask) -> Option<(&mut u32, &mut u64)>;
 
-    /// Makes a frame of questions and of the numbers of earlier ones that are cancelled.
-    fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>) -> Self::Questions;
+    /// Makes a frame of questions and of the numbers of earlier ones that are cancelled. The other end has sent
+    /// `headers` when it accepted the pipe.
+    fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>, headers: &MetadataMap)
+    -> Self::Questions;
 
     /// The field `age_us` of a frame.
     fn age_us(frame: &Self::Answers) -> u64;
@@ -113,20 +117,19 @@ struct State<P: Protocol> {
     opened: Instant,
     /// The other end's clock, once that has accepted the pipe. Each end counts from when the pipe began there.
     clock: Option<PeerClock>,
+    headers: MetadataMap,
     /// Whether questions can still be sent.
     sends: bool,
     /// Questions that were not sent yet.
     queue: VecDeque<Queued<P>>,
     /// The size of the questions in the queue.
     queued_bytes: usize,
-    /// The questions that were sent and not yet answered, by number.
+    /// The questions that have no answer yet, by number. Those in the queue are here, too.
     waiting: BTreeMap<u64, Asker<P>>,
     /// The numbers of questions that were sent, and whose callers have given up since.
     cancelled: Vec<u64>,
     /// The number of the next question.
     next: u64,
-    /// When the last answer came, or the pipe was opened.
-    heard: Instant,
     /// Wakes the request stream, which waits for questions.
     waker: Option<Waker>,
     /// What came of tagged questions, until it is reported.
@@ -146,21 +149,19 @@ enum Asker<P: Protocol> {
 }
 
 struct Queued<P: Protocol> {
-    number: u64,
+    numbers: Range<u64>,
     ask: P::Ask,
     size: usize,
     since: Instant,
-    asker: Asker<P>,
 }
 
 impl<P: Protocol> Pipe<P> {
-    /// Opens a pipe, driven by its own task. `call` starts the gRPC call with the request stream that it gets. The
-    /// first message is `hello`, if the protocol has one.
-    pub fn open<F>(hello: Option<P::Questions>, call: impl FnOnce(Frames<P>) -> F) -> Self
+    /// Opens a pipe, driven by its own task. `call` starts the gRPC call with the request stream that it gets.
+    pub fn open<F>(call: impl FnOnce(Frames<P>) -> F) -> Self
     where
         F: Future<Output = Result<Response<Streaming<P::Answers>>, Status>> + Send + 'static,
     {
-        let (pipe, frames) = Self::new(hello);
+        let (pipe, frames) = Self::new(None);
         tokio::spawn(run(pipe.0.clone(), call(frames)));
         pipe
     }
@@ -170,13 +171,13 @@ impl<P: Protocol> Pipe<P> {
             hello,
             opened: Instant::now(),
             clock: None,
+            headers: MetadataMap::new(),
             sends: true,
             queue: VecDeque::new(),
             queued_bytes: 0,
             waiting: BTreeMap::new(),
             cancelled: Vec::new(),
             next: 0,
-            heard: Instant::now(),
             waker: None,
             outcomes: Vec::new(),
             report: None,
@@ -185,16 +186,16 @@ impl<P: Protocol> Pipe<P> {
     }
 
     /// Opens a pipe for [tagged questions](PipePair::ask_all). `report` gets one outcome for each, those of one frame
-    /// together. It must not use the pipe.
+    /// together. It must not use the pipe. The first message is `hello`.
     pub fn reporting_to<F>(
         report: impl Fn(Outcomes<P>) + Send + 'static,
-        hello: Option<P::Questions>,
+        hello: P::Questions,
         call: impl FnOnce(Frames<P>) -> F,
     ) -> Self
     where
         F: Future<Output = Result<Response<Streaming<P::Answers>>, Status>> + Send + 'static,
     {
-        let (pipe, frames) = Self::new(hello);
+        let (pipe, frames) = Self::new(Some(hello));
         pipe.0.change(|state| state.report = Some(Box::new(report)));
         tokio::spawn(run(pipe.0.clone(), call(frames)));
         pipe
@@ -209,7 +210,7 @@ impl<P: Protocol> Pipe<P> {
     pub fn ask(&self, ask: P::Ask) -> PendingAnswer<P> {
         let (reply, answer) = oneshot::channel();
         let mut number = 0;
-        self.0.change(|state| number = state.put(ask, Asker::Task(reply), Instant::now()));
+        self.0.change(|state| number = state.put(ask, [Asker::Task(reply)], Instant::now()));
         PendingAnswer { shared: self.0.clone(), number, answer, ended: false }
     }
 }
@@ -244,14 +245,11 @@ impl<P: Protocol> Shared<P> {
     fn answered(&self, frame: P::Answers) {
         let mut no_more = false;
         if let Some(state) = self.lock().as_mut() {
-            state.heard = Instant::now();
             state.read_clock(P::age_us(&frame));
             for (number, answer) in P::answers(frame) {
                 no_more |= number == NO_MORE;
-                if let Some(asker) = state.waiting.remove(&number) {
-                    // An unknown kind of answer still shows that the question was received.
-                    state.tell(asker, answer.ok_or(Unanswered::Lost));
-                }
+                // An unknown kind of answer still shows that the question was received.
+                state.tell(number, answer.ok_or(Unanswered::Lost));
             }
             state.report();
         }
@@ -275,28 +273,39 @@ impl<P: Protocol> Shared<P> {
 }
 
 impl<P: Protocol> State<P> {
-    /// Queues a question, and returns its number. If there are too many, it is never sent.
-    fn put(&mut self, ask: P::Ask, asker: Asker<P>, since: Instant) -> u64 {
-        let number = self.next;
-        self.next += 1;
-        let size = P::size(&ask);
+    /// Queues questions, and returns the number of the first. If there are too many, they are never sent.
+    fn put(&mut self, ask: P::Ask, askers: impl IntoIterator<Item = Asker<P>>, since: Instant) -> u64 {
+        let (first, size) = (self.next, P::size(&ask));
         let full = self.queue.len() >= QUEUE
             || self.queued_bytes + size > QUEUE_BYTES
             || self.waiting.len() >= MAX_PENDING;
+        for asker in askers {
+            self.waiting.insert(self.next, asker);
+            self.next += 1;
+        }
         if self.sends && !full {
-            self.queue.push_back(Queued { number, ask, size, since, asker });
+            self.queue.push_back(Queued { numbers: first..self.next, ask, size, since });
             self.queued_bytes += size;
         } else {
-            self.tell(asker, Err(Unanswered::NeverSent));
+            self.never_sent(first..self.next);
         }
-        number
+        first
     }
 
-    fn tell(&mut self, asker: Asker<P>, outcome: Result<P::Answer, Unanswered>) {
-        match asker {
-            Asker::Task(task) => _ = task.send(outcome),
-            Asker::Tagged(tag) => self.outcomes.push((tag, outcome)),
+    fn tell(&mut self, number: u64, outcome: Result<P::Answer, Unanswered>) {
+        match self.waiting.remove(&number) {
+            Some(Asker::Task(task)) => _ = task.send(outcome),
+            Some(Asker::Tagged(tag)) => self.outcomes.push((tag, outcome)),
+            None => {}
         }
+    }
+
+    fn never_sent(&mut self, numbers: Range<u64>) {
+        numbers.for_each(|number| self.tell(number, Err(Unanswered::NeverSent)));
+    }
+
+    fn is_queued(&self, number: u64) -> bool {
+        self.queue.binary_search_by_key(&number, |queued| queued.numbers.start).is_ok()
     }
 
     fn report(&mut self) {
@@ -309,7 +318,7 @@ impl<P: Protocol> State<P> {
     fn stop_sending(&mut self) {
         (self.sends, self.queued_bytes) = (false, 0);
         while let Some(queued) = self.queue.pop_front() {
-            self.tell(queued.asker, Err(Unanswered::NeverSent));
+            self.never_sent(queued.numbers);
         }
         self.report();
     }
@@ -343,34 +352,33 @@ impl<P: Protocol> State<P> {
         };
         let now = Instant::now();
         let mut questions = Vec::with_capacity(self.queue.len().min(FRAME_ITEMS));
-        let mut bytes = 0;
+        let (mut bytes, mut count) = (0, 0);
         while bytes < FRAME_BYTES
-            && questions.len() < FRAME_ITEMS
-            && let Some(Queued { number, mut ask, size, since, asker }) = self.queue.pop_front()
+            && count < FRAME_ITEMS
+            && let Some(Queued { numbers, mut ask, size, since }) = self.queue.pop_front()
         {
             self.queued_bytes -= size;
             // The caller may have given up, or its time may have run out while this process was suspended.
-            let is_gone = matches!(&asker, Asker::Task(task) if task.is_closed());
-            if !is_gone && self.schedule(&mut ask, clock, since, now) {
-                bytes += size;
-                self.waiting.insert(number, asker);
-                questions.push((number, ask));
+            if self.waiting.contains_key(&numbers.start) && self.schedule(&mut ask, clock, since, now) {
+                questions.push((numbers.start, ask));
+                (bytes, count) = (bytes + size, count + numbers.count());
             } else {
-                self.tell(asker, Err(Unanswered::NeverSent));
+                self.never_sent(numbers);
             }
         }
         self.report();
         let cancelled = self.cancelled.len().min(FRAME_ITEMS);
-        Poll::Ready(Some(P::frame(questions, self.cancelled.drain(..cancelled).collect())))
+        Poll::Ready(Some(P::frame(questions, self.cancelled.drain(..cancelled).collect(), &self.headers)))
     }
 }
 
 impl<P: Protocol> Drop for State<P> {
     fn drop(&mut self) {
-        for (_, asker) in std::mem::take(&mut self.waiting) {
-            self.tell(asker, Err(Unanswered::Lost));
-        }
         self.stop_sending();
+        while let Some((&number, _)) = self.waiting.first_key_value() {
+            self.tell(number, Err(Unanswered::Lost));
+        }
+        self.report();
     }
 }
 
@@ -394,24 +402,24 @@ impl<P: Protocol> PipePair<P> {
         self.pipe(P::size(&ask) > SMALL, open).ask(ask)
     }
 
-    /// Sends tagged questions. Returns those that no pipe took, because it has just failed.
+    /// Sends questions with their tags. Returns the tags of those that no pipe took, because it has just failed.
     pub fn ask_all(
         &mut self,
-        mut asks: Vec<(P::Tag, P::Ask)>,
+        asks: impl IntoIterator<Item = (impl IntoIterator<Item = P::Tag>, P::Ask)>,
         open: impl Fn() -> Pipe<P>,
-    ) -> Vec<(P::Tag, P::Ask)> {
-        let (mut large, now): (Vec<_>, _) =
-            (asks.extract_if(.., |(_, ask)| P::size(ask) > SMALL).collect(), Instant::now());
-        for (is_large, asks) in [(false, &mut asks), (true, &mut large)] {
-            if !asks.is_empty() {
-                let put = |state: &mut State<P>| {
-                    asks.drain(..).for_each(|(tag, ask)| _ = state.put(ask, Asker::Tagged(tag), now))
-                };
-                self.pipe(is_large, &open).0.change(put);
-            }
+    ) -> Vec<P::Tag> {
+        let (mut asks, mut unsent, now) = (asks.into_iter().peekable(), Vec::new(), Instant::now());
+        while let Some((_, first)) = asks.peek() {
+            let is_large = P::size(first) > SMALL;
+            let mut alike =
+                std::iter::from_fn(|| asks.next_if(|(_, ask)| (P::size(ask) > SMALL) == is_large));
+            self.pipe(is_large, &open).0.change(|state| {
+                (&mut alike)
+                    .for_each(|(tags, ask)| _ = state.put(ask, tags.into_iter().map(Asker::Tagged), now));
+            });
+            unsent.extend(alike.flat_map(|(tags, _)| tags));
         }
-        asks.append(&mut large);
-        asks
+        unsent
     }
 
     fn pipe(&mut self, is_large: bool, open: impl FnOnce() -> Pipe<P>) -> &Pipe<P> {
@@ -427,8 +435,11 @@ async fn run<P: Protocol>(
     call: impl Future<Output = Result<Response<Streaming<P::Answers>>, Status>>,
 ) {
     let outcome = async {
-        let mut answers = call.await?.into_inner();
-        shared.change(|state| state.read_clock(0));
+        let (headers, mut answers, _) = call.await?.into_parts();
+        shared.change(|state| {
+            state.headers = headers;
+            state.read_clock(0);
+        });
         while let Some(frame) = answers.message().await? {
             shared.answered(frame);
         }
@@ -474,9 +485,7 @@ pub struct PendingAnswer<P: Protocol> {
 impl<P: Protocol> PendingAnswer<P> {
     /// Whether the question waits in the queue and was not sent yet.
     pub fn is_queued(&self) -> bool {
-        let shared = self.shared.lock();
-        let queue = shared.as_ref().map(|state| &state.queue);
-        queue.is_some_and(|queue| queue.binary_search_by_key(&self.number, |queued| queued.number).is_ok())
+        self.shared.lock().as_ref().is_some_and(|state| state.is_queued(self.number))
     }
 }
 
@@ -492,13 +501,12 @@ impl<P: Protocol> Future for PendingAnswer<P> {
 
 impl<P: Protocol> Drop for PendingAnswer<P> {
     fn drop(&mut self) {
-        if !P::CANCELS || self.ended {
+        if self.ended {
             return;
         }
-        // A question that is still queued is skipped, because its caller is gone.
-        self.answer.close();
+        // A question that is still queued is skipped, because nobody waits for it.
         self.shared.change(|state| {
-            if state.waiting.remove(&self.number).is_some() {
+            if state.waiting.remove(&self.number).is_some() && P::CANCELS && !state.is_queued(self.number) {
                 state.cancelled.push(self.number);
             }
         });
@@ -541,7 +549,7 @@ mod tests {
             AGE_US
         }
 
-        fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>) -> Self::Questions {
+        fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>, _: &MetadataMap) -> Self::Questions {
             let asked = questions.into_iter().map(|(number, _)| number.to_string());
             let cancelled = cancelled.into_iter().map(|number| format!("not {number}"));
             prost_types::FieldMask { paths: asked.chain(cancelled).collect() }
@@ -600,17 +608,16 @@ mod tests {
         let ((pipe, mut frames), (report, reported)) = (pipe(), std::sync::mpsc::channel());
         pipe.0.change(|state| state.report = Some(Box::new(move |outcomes| report.send(outcomes).unwrap())));
         let (shared, mut pipes) = (pipe.0.clone(), PipePair { small: Some(pipe), large: None });
-        let mut ask =
-            |tag, times| assert!(pipes.ask_all(vec![(tag, (1, times))], || unreachable!()).is_empty());
-        [LONG, LONG, (0, 0)].into_iter().zip(0..).for_each(|(times, tag)| ask(tag, times));
-        assert_eq!(next(&mut frames).unwrap(), ["0", "1"]);
-        ask(3, LONG);
+        let mut ask = |tags: Range<u64>, times| pipes.ask_all([(tags, (1, times))], || unreachable!());
+        assert!(ask(0..2, LONG).is_empty() && ask(2..3, (0, 0)).is_empty());
+        assert_eq!(next(&mut frames).unwrap(), ["0"]);
+        assert!(ask(3..5, LONG).is_empty());
         shared.answered(prost_types::FieldMask { paths: vec!["1".into()] });
         shared.close();
         let (lost, unsent) = (Err(Unanswered::Lost), Err(Unanswered::NeverSent));
         assert_eq!(
             reported.iter().flatten().collect::<Vec<_>>(),
-            [(2, unsent), (1, Ok(1)), (0, lost), (3, unsent)]
+            [(2, unsent), (1, Ok(1)), (3, unsent), (4, unsent), (0, lost)]
         );
     }
 

@@ -20,7 +20,7 @@ use thrifty::storage::StorageError;
 use thrifty::storage::data_dir::DataDir;
 use thrifty::storage::disk::DiskEngine;
 use thrifty::storage::engine::{Engine, Entry, Sender, SlotStats};
-use thrifty::store::commit::committer::{AnyEngine, Asked, Committer};
+use thrifty::store::commit::committer::{AnyEngine, Committer};
 use thrifty::store::commit::free_space::SpaceGuard;
 use tokio::sync::watch;
 
@@ -385,8 +385,8 @@ pub(crate) fn committer(mount: &Mount, seed: u64) -> Result<Run, Failure> {
                         }
                         let _gone = heard.send(());
                     });
-                    let asked = committer.ask(vec![Question { epoch: 1, key, ask }], || done);
-                    debug_assert!(matches!(asked, Asked::Later));
+                    let asked = committer.ask((&Question { epoch: 1, key, ask }).into(), || done);
+                    debug_assert!(asked.is_none());
                     // In some cases several writes are pending at the same time.
                     if rng.random() && hear.await.is_err() {
                         break;

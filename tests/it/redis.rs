@@ -320,6 +320,23 @@ fn a_key_whose_coordinator_hangs_does_not_fail_others_in_its_pipeline() {
 }
 
 #[test]
+fn the_commands_of_a_transaction_and_their_replies_may_exceed_a_message_between_nodes() {
+    let rig = Rig::new();
+    let value = |byte| vec![byte; 1 << 20];
+    // One of the nodes coordinates the key, and the other forwards it.
+    for mut redis in rig.ring_of(2).iter().map(connect) {
+        let (mut writes, mut reads) = (pipe(), pipe());
+        (0..5).for_each(|byte| _ = writes.set("k", value(byte)));
+        writes.atomic().exec(&mut redis).unwrap();
+        (0..5).for_each(|_| _ = reads.get("k"));
+        assert!(
+            reads.del("k").ignore().atomic().query::<Vec<Vec<u8>>>(&mut redis).unwrap() == vec![value(4); 5]
+        );
+        assert_eq!(redis.exists("k"), Ok(false));
+    }
+}
+
+#[test]
 fn a_script_sees_nothing_of_the_scripts_before_it() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);

@@ -12,8 +12,8 @@
 //! | [`record`] | what is stored under a key, which of two records wins, and when a value has expired |
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
-//! | [`coordinator`] | where and when a client's request runs, and what the client is told |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
+//! | [`coordinator`] | where and when a client's request runs, and what the client is told |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //!
 //! Cargo and Clippy enforce the rules above: the crate depends on nothing that does I/O, and `clippy.toml` lists the

@@ -24,7 +24,7 @@ async fn layout(service: &Service) -> Result<Layout, Status> {
 
 pub(super) async fn status(State(store): State<Store>, holds: Holds, uri: Uri) -> Result<Response, Failed> {
     Query::of(&uri, &[])?;
-    let service = Service::new(store.location().clone());
+    let service = Service::new(store.ring.location().clone());
     let mut status = service.status(Request::new(StatusRequest::default())).await?.into_inner();
     told::from_median(&mut status.nodes);
     answer(&holds, &told::status(&status, &layout(&service).await?))
@@ -32,7 +32,7 @@ pub(super) async fn status(State(store): State<Store>, holds: Holds, uri: Uri) -
 
 pub(super) async fn ring(State(store): State<Store>, holds: Holds, uri: Uri) -> Result<Response, Failed> {
     Query::of(&uri, &[])?;
-    let service = Service::new(store.location().clone());
+    let service = Service::new(store.ring.location().clone());
     answer(&holds, &told::ring(&layout(&service).await?))
 }
 

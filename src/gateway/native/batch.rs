@@ -33,9 +33,9 @@ use crate::core::record::ttl::{BadTtl, Ttl};
 use crate::core::request::change::{Change, Edit};
 use crate::location::access::Access;
 use crate::store::Store;
+use crate::store::calls::checked;
 use crate::store::error::StoreError;
 use crate::store::requests::batch::MAX_ITEMS;
-use crate::store::requests::checked;
 use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -272,7 +272,7 @@ pub(super) async fn batch(
         Ok(StoreRequest { fallback_to_one, ..checked(key, operation, consistency)? })
     });
     let held = holds.as_ref().map(|Extension(held)| &**held);
-    let ended = store.batch(requests.collect(), TIMEOUT, held, &access).await?;
+    let ended = store.requests.batch(requests.collect(), TIMEOUT, held, &access).await?;
     let mut told = b"{\"results\":[".to_vec();
     for (at, result) in ended.iter().enumerate() {
         if at > 0 {

@@ -11,8 +11,8 @@ use crate::core::request::quorum::Consistency;
 use crate::core::watch::hint::Scope;
 use crate::location::access::Access;
 use crate::store::Store;
+use crate::store::calls::checked;
 use crate::store::error::StoreError;
-use crate::store::requests::checked;
 use crate::store::watches::WatchRequest;
 use crate::wire::convert;
 use axum::body::HttpBody;
@@ -50,7 +50,7 @@ pub(super) async fn read(
     let access = Access::of(request.extensions())?;
     let got = match query.wait()? {
         Some(wait) => next_value(&store, get, request.headers(), wait, &holds, access).await?,
-        None => store.carry_out(get, TIMEOUT, &access).await?,
+        None => store.requests.carry_out(get, TIMEOUT, &access).await?,
     };
     let has_it = conditions::has_it(request.headers(), &etag(got.version))?;
     hold(&holds, got.value.len())?;
@@ -79,9 +79,9 @@ async fn next_value(
     let has_none = headers.get(header::IF_NONE_MATCH).is_none_or(|tags| tags == "\"\"");
     let deadline = Instant::now() + wait;
     let watch = WatchRequest { scope: Scope::Key(get.key.clone()), marker: String::new(), keys_only: true };
-    let mut messages = store.watch(watch, held(holds), access.clone())?;
+    let mut messages = store.watches.start(watch, held(holds), access.clone())?;
     loop {
-        match store.carry_out(get.clone(), TIMEOUT, &access).await {
+        match store.requests.carry_out(get.clone(), TIMEOUT, &access).await {
             got if Instant::now() >= deadline => return Ok(got?),
             Ok(got) if conditions::has_it(headers, &etag(got.version))? => {}
             Err(StoreError::NotFound) if has_none => {}
@@ -145,7 +145,7 @@ pub(super) async fn write(State(store): State<Store>, request: Request) -> Resul
         }
     };
     let write = asked(key, Operation::Change(Change { condition, edit }), options)?;
-    match store.carry_out(write, TIMEOUT, &access).await {
+    match store.requests.carry_out(write, TIMEOUT, &access).await {
         Ok(written) => Ok(changed(written)),
         Err(StoreError::ConditionNotMet(None)) if touch.is_some() && condition.is_none() => {
             Err(Failed::new(StatusCode::NOT_FOUND, "no such key; nothing was done"))
@@ -195,7 +195,7 @@ pub(super) async fn remove(State(store): State<Store>, request: Request) -> Resu
     let (key, options) = (key(request.uri(), &query)?, query.consistency()?);
     let change = Change { condition: conditions::of_write(request.headers())?, edit: Edit::Delete };
     let delete = asked(key, Operation::Change(change), options)?;
-    let deleted = store.carry_out(delete, TIMEOUT, &Access::of(request.extensions())?).await?;
+    let deleted = store.requests.carry_out(delete, TIMEOUT, &Access::of(request.extensions())?).await?;
     Ok((StatusCode::NO_CONTENT, [(CONSISTENCY, achieved(deleted.consistency))]).into_response())
 }
 

@@ -163,7 +163,7 @@ pub(super) async fn list(
     let mut page = Page { text, values, consistency: None, next };
     let deadline = Instant::now() + PAGE_TIMEOUT;
     let held = holds.as_ref().map(|Extension(held)| held.clone());
-    let mut parts = store.scan(asked, Some(deadline), held, &access)?;
+    let mut parts = store.requests.scan(asked, Some(deadline), held, &access)?;
     while !page.is_enough() {
         let before = page.text.len();
         match parts.next().await {

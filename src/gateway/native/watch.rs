@@ -44,7 +44,7 @@ pub(super) fn watch(store: &Store, holds: &Holds, request: &Request) -> Result<R
         .then(|| Ok(b": this watches one key; for all with a prefix, use /v1/kv?prefix=P&watch\n".to_vec()));
     let values = !asked.keys_only;
     let is_browser = request.headers().get(header::ACCEPT).is_some_and(|kind| kind == EVENT_STREAM);
-    let messages = match store.watch(asked, held(holds), Access::of(request.extensions())?) {
+    let messages = match store.watches.start(asked, held(holds), Access::of(request.extensions())?) {
         // After any status but 200, an `EventSource` never tries again.
         Err(error @ (StoreError::Unavailable(_) | StoreError::Exhausted(_))) if is_browser => {
             stream::iter([Err(error)]).boxed()

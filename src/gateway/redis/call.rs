@@ -1,11 +1,12 @@
 //! Translates commands for one key into a request for the store, always at `QUORUM`, and its result into their replies.
 
 use super::action::{Action, NOT_AN_INTEGER, Says};
-use super::program::{self, MOST_BYTES};
+use super::program;
 use super::resp::Reply;
 use crate::core::coordinator::{Operation, Reply as Stored, RequestKind};
 use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::record::wall::Time;
+use crate::core::request::judge::MOST_SENT;
 use crate::store::error::StoreError;
 use bytes::Bytes;
 
@@ -13,7 +14,7 @@ use bytes::Bytes;
 const MOST_COMMANDS: usize = 128;
 
 /// The most values in the output of a program. It leaves space for the replies of the other commands.
-const VALUES_PER_PROGRAM: usize = MOST_BYTES / MAX_VALUE_BYTES;
+const VALUES_PER_PROGRAM: usize = MOST_SENT / MAX_VALUE_BYTES;
 
 /// The most values that are taken from one read. Each becomes a copy when it is sent.
 const VALUES_PER_READ: usize = 16;
@@ -42,7 +43,7 @@ pub(super) struct Group {
 impl Group {
     pub(super) fn with(self, Part { key, action, text }: &Part) -> Group {
         let (values, bytes) = match action {
-            Action::Run(_) => (MOST_BYTES.div_ceil(MAX_VALUE_BYTES), 0),
+            Action::Run(_) => (MOST_SENT.div_ceil(MAX_VALUE_BYTES), 0),
             Action::Get | Action::Part(..) | Action::GetAndExpire(_) => (1, 0),
             Action::Set { value, says, .. } => (usize::from(*says == Says::OldValue), value.len()),
             Action::Delete { says, .. } => (usize::from(*says == Says::OldValue), 0),
@@ -126,7 +127,7 @@ pub(super) fn error(error: &StoreError, reads: bool) -> Reply {
     let word = match error {
         StoreError::Unauthenticated(_) => "NOAUTH",
         StoreError::Denied(_) => "NOPERM",
-        StoreError::Unavailable(_) | StoreError::PassedBack(_) => "TRYAGAIN",
+        StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => "TRYAGAIN",
         StoreError::Exhausted(_) => "OOM",
         StoreError::Aborted(_) | StoreError::TimedOut(_) if reads => "TRYAGAIN",
         // No client repeats a command by itself after this.

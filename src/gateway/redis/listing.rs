@@ -14,8 +14,8 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::token::Segment;
 use crate::location::access::Access;
 use crate::store::Store;
+use crate::store::calls::checked;
 use crate::store::error::StoreError;
-use crate::store::requests::checked;
 use crate::store::requests::scan::{ScanRequest, Scanning};
 use crate::wire::convert::{self, Cursor};
 use bytes::Bytes;
@@ -163,7 +163,7 @@ fn keys_from(
         consistency: Consistency::Quorum,
         fallback_to_one: false,
     };
-    store.scan(request, Some(Instant::now() + TIMEOUT), None, access)
+    store.requests.scan(request, Some(Instant::now() + TIMEOUT), None, access)
 }
 
 /// The next keys. Those that don't match count as well, so that the call ends soon.
@@ -174,7 +174,7 @@ async fn some(
     pattern: &Pattern,
     count: u64,
 ) -> Result<Reply, StoreError> {
-    let layout = client.store.layout()?;
+    let layout = client.store.ring.layout()?;
     let from = client.memory.places.position(from, &layout);
     let (mut parts, mut keys) =
         (keys_from(&client.store, access, &from, pattern.prefix(), count)?, Vec::new());
@@ -211,7 +211,7 @@ async fn all(store: &Store, access: &Access, pattern: &Pattern) -> Result<Reply,
 
 /// The first key after a random place.
 async fn any(store: &Store, access: &Access) -> Result<Reply, StoreError> {
-    let segments = store.layout()?.segments.get();
+    let segments = store.ring.layout()?.segments.get();
     for segment in [rand::random_range(0..segments) as u16, 0] {
         let from = Cursor { segment: Segment(segment), after: Bytes::new() };
         let mut parts = keys_from(store, access, &from, Bytes::new(), 1)?;
@@ -239,7 +239,7 @@ async fn flush(store: &Store, access: &Access) -> Result<Reply, StoreError> {
         let delete = |(key, _)| async {
             let change = Change { condition: None, edit: Edit::Delete };
             let request = checked(key, Operation::Change(change), Consistency::Quorum)?;
-            store.carry_out(request, TIMEOUT, access).await
+            store.requests.carry_out(request, TIMEOUT, access).await
         };
         let mut deleted =
             futures_util::stream::iter(part?.items.into_iter().map(delete)).buffer_unordered(DELETES);

@@ -36,7 +36,8 @@ mod session;
 pub(crate) use program::interpreter;
 
 use crate::location::access::Access;
-use crate::store::{Stage, Store};
+use crate::store::Store;
+use crate::store::calls::Stage;
 use crate::wire::budget::{Budget, Held};
 use crate::wire::token::Token;
 use bytes::{Bytes, BytesMut};
@@ -113,7 +114,7 @@ pub(crate) struct Memory {
 
 /// Serves a connection until the client or the node ends it.
 pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
-    let (mut stage, Ok(held)) = (client.store.stage(), client.budget.hold(0)) else { return };
+    let (mut stage, Ok(held)) = (client.store.stage.subscribe(), client.budget.hold(0)) else { return };
     let (reader, writer) = tokio::io::split(stream);
     let mut connection = Connection {
         reader,
@@ -264,8 +265,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Whether this connection will have more memory soon, because its commands end or the client reads its replies.
+    /// A client can be stuck only if the node has stopped reading what it sends.
     fn frees_memory(&self) -> bool {
-        self.pipeline.is_running() || (self.output.is_due() && Instant::now() < self.output.stuck_at())
+        let is_stuck = || self.received.len() >= READ_AHEAD && Instant::now() >= self.output.stuck_at();
+        self.pipeline.is_running() || (self.output.is_due() && !is_stuck())
     }
 
     /// Whether a command for which there is no memory should wait for it. Otherwise it is refused.
@@ -382,6 +385,24 @@ mod tests {
         let (budget, memory) = (Budget::new(budget), Arc::default());
         let store = store().await;
         Client { store, budget, strangers: None, login: None, memory }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_has_sent_its_whole_pipeline_may_read_slowly() {
+        let (mut ours, theirs) = tokio::io::duplex(1 << 14);
+        tokio::spawn(serve(theirs, client(4 << 20).await));
+        let value = format!("$100000\r\n{}\r\n", "x".repeat(100_000));
+        let mut expect = async |sent: String, expected: String| {
+            ours.write_all(sent.as_bytes()).await.unwrap();
+            sleep(Duration::from_secs(5)).await;
+            let mut replies = vec![0; expected.len()];
+            for (part, expected) in replies.chunks_mut(100).zip(expected.as_bytes().chunks(100)) {
+                ours.read_exact(part).await.unwrap();
+                assert_eq!(part.escape_ascii().to_string(), expected.escape_ascii().to_string());
+            }
+        };
+        expect(format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}"), "+OK\r\n".into()).await;
+        expect("*2\r\n$3\r\nGET\r\n$1\r\nk\r\n".repeat(100), value.repeat(100)).await;
     }
 
     /// The replies to these commands, of which each word is an argument. They are sent before the first reply is read.

@@ -1,8 +1,8 @@
 //! Replies on their way to the client.
 //!
 //! Some clients send a whole pipeline before they read the first reply. So the connection goes on reading commands
-//! while replies wait here. They count against its memory. When that is full and the client still reads nothing,
-//! further commands are refused. Otherwise both ends would wait for each other.
+//! while replies wait here. They count against its memory. When that is full, and the client sends more and
+//! still reads nothing, further commands are refused. Otherwise both ends would wait for each other.
 
 use super::DELIVERY;
 use super::resp::{Reply, Version};
@@ -18,6 +18,9 @@ const STUCK: Duration = Duration::from_secs(1);
 
 /// Replies of this size are sent without waiting for the other replies of their read.
 const WORTH_SENDING: usize = 16 << 10;
+
+/// Space for the replies of a usual read, so that the buffer need not grow step by step.
+const USUAL: usize = 2 << 10;
 
 pub(super) struct Output {
     bytes: BytesMut,
@@ -56,6 +59,9 @@ impl Output {
     }
 
     pub(super) fn push(&mut self, reply: &Reply, version: Version) {
+        if self.bytes.is_empty() {
+            self.bytes.reserve(USUAL);
+        }
         reply.encode(version, &mut self.bytes);
     }
 

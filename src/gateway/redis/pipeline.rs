@@ -18,8 +18,8 @@ use crate::core::coordinator::{Limit, Reply as Stored};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
+use crate::store::calls::{Call, Recipient, checked};
 use crate::store::error::StoreError;
-use crate::store::requests::{Call, Recipient, checked};
 use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -118,7 +118,7 @@ impl Pipeline {
     pub(super) fn new(client: Client, held: Held) -> Self {
         let (sender, results) = mpsc::unbounded_channel();
         Pipeline {
-            sequence: client.store.new_sequence(),
+            sequence: client.store.requests.new_sequence(),
             client,
             access: None,
             id: rand::random(),
@@ -269,7 +269,7 @@ impl Pipeline {
 
     fn send(&self, calls: Vec<Call>) {
         if !calls.is_empty() {
-            self.client.store.submit(calls, self.access(), &self.recipient);
+            self.client.store.requests.submit(calls, self.access(), &self.recipient);
         }
     }
 

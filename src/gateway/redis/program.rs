@@ -18,17 +18,14 @@ use super::script::{RUNNER, Script};
 use crate::core::record::Record;
 use crate::core::record::wall::Time;
 use crate::core::request::judge::{Judged, Judging, Ran};
+use crate::store::calls::Interpreter;
 use crate::store::error::StoreError;
-use crate::store::requests::Interpreter;
-use crate::wire::MAX_MESSAGE_BYTES;
+use crate::wire::MAX_CONNECTION_BYTES;
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-/// The most bytes of a program, and of its output. The rest of a message between nodes is for the key and the like.
-pub(super) const MOST_BYTES: usize = MAX_MESSAGE_BYTES - (64 << 10);
 
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
@@ -39,8 +36,8 @@ const COMMANDS_AT_ONCE: usize = 128;
 /// How a program with scripts begins.
 const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
 
-const TOO_LARGE: &str =
-    "the commands for one key, or their replies, exceed 4032 KiB; nothing was done: send fewer at once";
+const TOO_LARGE: &str = "OOM the commands for one key, or their replies, need more memory than a connection has; \
+    nothing was done: send fewer at once";
 
 const LATE: &str = "TRYAGAIN this command and those before it took more than 2 s; nothing was done";
 
@@ -81,7 +78,7 @@ pub(super) async fn run(program: &Bytes, key: &Bytes, there: Option<&Record>, ti
     let ran = async {
         let until = Instant::now() + TIMEOUT;
         let mut running = Running::new(program, key, there, time);
-        let _one_at_a_time = match running.client() {
+        let mut turn = match running.client() {
             Some(client) => Some(RUNNER.wait_for_others_of(&client).await),
             None => None,
         };
@@ -93,9 +90,12 @@ pub(super) async fn run(program: &Bytes, key: &Bytes, there: Option<&Record>, ti
             if count > 0 && count % COMMANDS_AT_ONCE == 0 {
                 tokio::task::yield_now().await;
             }
-            let reply = match action {
-                Action::Run(script) => RUNNER.run(&script, key, &mut running.contents).await,
-                action => running.contents.act(&action),
+            let reply = match (action, &mut turn) {
+                (Action::Run(script), Some(client)) => {
+                    RUNNER.run(&script, key, &mut running.contents, client).await
+                }
+                (Action::Run(_), None) => return Err(UNKNOWN_COMMAND.to_owned()),
+                (action, _) => running.contents.act(&action),
             };
             running.reply(reply)?;
             count += 1;
@@ -181,7 +181,7 @@ impl<'a> Running<'a> {
     /// A command that fails changes nothing, and the others still count.
     fn reply(&mut self, reply: Result<Reply, String>) -> Result<(), String> {
         reply.unwrap_or_else(Reply::Error).encode(Version::Two, &mut self.output);
-        if self.output.len() > MOST_BYTES { Err(format!("ERR {TOO_LARGE}")) } else { Ok(()) }
+        if self.output.len() > MAX_CONNECTION_BYTES { Err(TOO_LARGE.into()) } else { Ok(()) }
     }
 
     fn end(self) -> Ran {
@@ -208,8 +208,8 @@ pub(super) fn write<'a>(
             Action::Set { value, .. } => encode_command(&[b"SET", key, value], &[], &mut program),
             _ => unreachable!("no command with several keys does this"),
         }
-        if program.len() > MOST_BYTES {
-            return Err(StoreError::TooLarge(TOO_LARGE.into()));
+        if program.len() > MAX_CONNECTION_BYTES {
+            return Err(StoreError::exhausted(TOO_LARGE.trim_start_matches("OOM ")));
         }
     }
     Ok(program.freeze())
@@ -244,7 +244,11 @@ mod tests {
     fn judged(value: &str, programs: &[Bytes]) -> BoxFuture<'static, (Vec<Vec<Reply>>, Option<Bytes>)> {
         let judged = Programs.judge(Judging {
             key: "k".into(),
-            mutations: programs.iter().cloned().map(Mutation::Program).collect(),
+            mutations: programs
+                .iter()
+                .cloned()
+                .map(|program| Mutation::Program(program, usize::MAX))
+                .collect(),
             base: Some(Record::value(Version { hlc: 1, node: 1 }, value.to_owned())),
             version: Version { hlc: 100, node: 1 },
             time: Time { now_ms: 1_000, latest_ms: 1_000 },
@@ -276,7 +280,7 @@ mod tests {
             program(&["DEL k", "FLUSHALL"]),
             program(&["DEL k", "EVAL return(1) 1 k"]),
             cut.slice(..cut.len() - 1),
-            program(&["GET k", "GET k", "GET k", "GETDEL k"]),
+            program(&[&["GET k"; 31][..], &["GETDEL k"]].concat()),
         ] {
             let (replies, left) = judged(&value, std::slice::from_ref(&wrong)).await;
             assert!(matches!(&replies[0][..], [Reply::Error(why)] if why.contains("nothing")), "{wrong:?}");

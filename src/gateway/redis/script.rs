@@ -74,12 +74,21 @@ pub(super) static RUNNER: LazyLock<Runner> = LazyLock::new(Runner::default);
 pub(super) struct Runner {
     queues: Queues,
     /// The connections whose scripts run or wait, each with the lock that they wait for.
-    clients: Mutex<HashMap<Bytes, Weak<tokio::sync::Mutex<()>>>>,
+    clients: Mutex<HashMap<Bytes, Weak<tokio::sync::Mutex<Author>>>>,
+    /// The connections whose last script has exceeded the full limits take turns. So they have one place in the queues
+    /// together, however many they are, and the scripts of others end in time.
+    exceeding: tokio::sync::Mutex<()>,
+}
+
+/// What is known of a connection while its scripts run or wait.
+#[derive(Default)]
+pub(super) struct Author {
+    has_exceeded: bool,
 }
 
 impl Runner {
     /// Waits for the earlier scripts of a connection. So a long pipeline takes only one place in the queues.
-    pub(super) async fn wait_for_others_of(&self, client: &[u8]) -> OwnedMutexGuard<()> {
+    pub(super) async fn wait_for_others_of(&self, client: &[u8]) -> OwnedMutexGuard<Author> {
         let lock = {
             let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
             if clients.len() == clients.capacity() {
@@ -99,7 +108,9 @@ impl Runner {
         script: &Script,
         key: &Bytes,
         contents: &mut Contents,
+        author: &mut Author,
     ) -> Result<Reply, String> {
+        let _turn = if author.has_exceeded { Some(self.exceeding.lock().await) } else { None };
         let job = || {
             let (script, key, mut changed) = (script.clone(), key.clone(), contents.clone());
             move |limits| (script.run(&key, &mut changed, limits), changed)
@@ -109,7 +120,7 @@ impl Runner {
             ended = self.queues.slow.run(job()).await;
         }
         let (reply, changed) = ended.ok_or("TRYAGAIN this node is stopping; nothing was done")?;
-        *contents = changed;
+        (*contents, author.has_exceeded) = (changed, exceeds_limits(&reply));
         reply
     }
 
@@ -599,7 +610,7 @@ mod tests {
         let run = async |source: &'static str| {
             let script = Script { source: source.into(), arguments: Vec::new(), read_only: false };
             let mut contents = Contents::new(None, Time { now_ms: 1_000, latest_ms: 1_000 });
-            (runner.run(&script, &"k".into(), &mut contents).await, contents.value())
+            (runner.run(&script, &"k".into(), &mut contents, &mut Author::default()).await, contents.value())
         };
         let threads = &runner.queues.slow.threads;
         let taken = threads.acquire_many(threads.available_permits() as u32).await.unwrap();
@@ -611,5 +622,19 @@ mod tests {
         let (slow, ()) = tokio::join!(slow, quick);
         assert_eq!(slow, (Ok(Reply::Integer(1 << 21)), Some("1".into())), "only its last run counts");
         assert_eq!(run("redis.call('incr', 'k') while true do end").await, (Err(TOO_LONG.into()), None));
+    }
+
+    #[tokio::test]
+    async fn connections_with_endless_scripts_have_one_place_in_the_queue_together() {
+        let (runner, runs) = (Runner::default(), Cell::new(0));
+        let script = Script { source: "while true do end".into(), arguments: Vec::new(), read_only: false };
+        let run = async |has_exceeded| {
+            let (mut contents, mut author) = (Contents::new(None, Time::default()), Author { has_exceeded });
+            runner.run(&script, &"k".into(), &mut contents, &mut author).await.unwrap_err();
+            assert!(author.has_exceeded);
+            runs.replace(runs.get() + 1)
+        };
+        let (_, before) = tokio::join!(futures_util::future::join_all([true; 8].map(run)), run(false));
+        assert!(before < 4, "a new connection has waited for {before} scripts");
     }
 }

@@ -202,7 +202,7 @@ impl Session {
         if self.is_elsewhere {
             return Err("ERR there is only database 0: SELECT 0 to use it; nothing was done".into());
         }
-        self.has_ring = self.has_ring || self.client.store.location().layout().is_some();
+        self.has_ring = self.has_ring || self.client.store.ring.location().layout().is_some();
         // Clients wait a little after this word.
         let loading = "LOADING this node is not yet part of a ring; nothing was done";
         if self.has_ring { Ok(()) } else { Err(loading.into()) }
@@ -248,9 +248,9 @@ impl Session {
             ("script", arguments) => self.client.memory.scripts.manage(arguments)?,
             ("config", [get, names @ ..]) if get.eq_ignore_ascii_case(b"get") => settings(names),
             ("config", _) => return Err("ERR there are no settings to change here".into()),
-            ("info", _) => Reply::text(info(self.client.store.location().layout().is_none())),
+            ("info", _) => Reply::text(info(self.client.store.ring.location().layout().is_none())),
             ("time", []) => {
-                let now_ms = self.client.store.location().ring_time().now_ms;
+                let now_ms = self.client.store.ring.location().ring_time().now_ms;
                 let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
                 Reply::List(parts.map(|part| Reply::text(part.to_string())).into())
             }
@@ -356,7 +356,7 @@ impl Session {
 
     /// How many owners besides the coordinator have each write that was acknowledged, at least.
     fn copies_beside_the_first(&self) -> i64 {
-        let layout = self.client.store.location().layout();
+        let layout = self.client.store.ring.location().layout();
         let owners = layout.map_or(0, |layout| layout.current_owners(Segment(0)).count());
         majority(owners).saturating_sub(1) as i64
     }

@@ -1,12 +1,13 @@
 //! Group commit: writes that wait at the same time share one fsync.
 //!
-//! All writes of a node go through one thread, the committer. While the disk syncs one batch, the next one collects in
-//! the queue. So batches grow with the load, and a single write never waits for others. An engine that keeps nothing on
+//! All writes of a node go through one thread, the committer. While the disk syncs one commit, the next one collects in
+//! the queue. So commits grow with the load, and a single write never waits for others. An engine that keeps nothing on
 //! a disk needs no thread: its writes are done at once.
 
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::clock::{Clock, Stamp};
-use crate::core::request::question::{Answer, Ask, Question};
+use crate::core::replica::batch::{Batch, Kind, MOST_ITEMS};
+use crate::core::request::question::Answer;
 use crate::location::state::save_clock;
 use crate::replica::{Handled, Replica};
 use crate::storage::StorageError;
@@ -33,19 +34,19 @@ const QUEUE_BYTES: usize = 64 << 20;
 /// the delay, the coordinator could send a megabyte again before there is space for it.
 const REFUSED_AFTER: Duration = Duration::from_millis(200);
 
-/// The most writes in one batch. It is large enough that all writes which a node has in flight share an fsync, and
+/// The most writes in one commit. It is large enough that all writes which a node has in flight share an fsync, and
 /// small enough that the first does not wait long for the last.
-const MAX_BATCH: usize = 1024;
+const MAX_COMMIT: usize = 1024;
 
-/// After a batch of this size, the committer waits for [`GATHER`] before it takes the next one. With so many clients,
-/// fewer and larger batches save more time than the wait costs. After smaller batches it does not wait.
+/// After a commit of this size, the committer waits for [`GATHER`] before it takes the next one. With so many clients,
+/// fewer and larger commits save more time than the wait costs. After smaller commits it does not wait.
 const MANY: usize = 8;
 
-/// How long the committer lets a large batch grow. It is about the time of an fsync on a fast disk.
+/// How long the committer lets a large commit grow. It is about the time of an fsync on a fast disk.
 const GATHER: Duration = Duration::from_micros(200);
 
-/// A batch ends when its values have this many bytes. The last value may exceed it.
-const MAX_BATCH_BYTES: usize = 16 << 20;
+/// A commit ends when its values have this many bytes. The last value may exceed it.
+const MAX_COMMIT_BYTES: usize = 16 << 20;
 
 /// The most reads from a disk in one group. All of them wait if one has to.
 const READS_TOGETHER: usize = 16;
@@ -57,42 +58,20 @@ pub type AnyEngine = Arc<dyn Engine>;
 /// get no answer.
 pub type Done = Box<dyn FnOnce(Vec<Answer>) + Send>;
 
-/// How the node's own replica responds to questions.
-#[derive(Debug)]
-pub enum Asked {
-    /// The answers are here.
-    Now(Vec<Answer>),
-    /// The answers will go to the [`Done`] that the caller gave.
-    Later,
-    /// A question is from a newer epoch. The caller has to install that layout, then ask again.
-    Behind(Vec<Question>),
-}
-
-/// Questions that are collected to be asked together. Each has a `T` that says where its answer belongs.
-#[derive(Debug)]
-pub struct Questions<T> {
-    reads: (Vec<T>, Vec<Question>),
-    writes: (Vec<T>, Vec<Question>),
-}
-
-impl<T> Default for Questions<T> {
-    fn default() -> Self {
-        Questions { reads: Default::default(), writes: Default::default() }
-    }
-}
-
-impl<T> Questions<T> {
-    /// Adds a question.
-    pub fn push(&mut self, asker: T, question: Question) {
-        let (askers, questions) = if question.ask.writes() { &mut self.writes } else { &mut self.reads };
-        askers.push(asker);
-        questions.push(question);
-    }
+/// Questions of a batch that are asked together. The numbers tell groups of the same kind apart.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Group {
+    /// All its writes.
+    Writes,
+    /// Some of its reads.
+    Reads(usize),
+    /// One page, which is for [`Committer::ask_here`] on a thread that may wait.
+    Page(usize),
 }
 
 enum Job {
     /// Carry out writes, and answer when they are durable.
-    Write(Vec<Question>, Asker),
+    Write(Batch, Asker),
     /// Send these answers after the next sync, because they show data that is not durable yet.
     Hold(Vec<Answer>, Asker),
 }
@@ -196,77 +175,73 @@ impl Committer {
         &self.replica
     }
 
-    /// Divides questions into groups that are asked together. While reads wait for the disk, each of them is alone.
-    pub fn groups<T>(&self, Questions { mut reads, writes }: Questions<T>) -> Vec<(Vec<T>, Vec<Question>)> {
-        let mut groups = Vec::new();
-        let together = if self.slow_reads.expected() { 1 } else { READS_TOGETHER };
-        while self.jobs.is_some() && reads.0.len() > together {
-            let rest = reads.0.len() - together;
-            groups.push((reads.0.split_off(rest), reads.1.split_off(rest)));
-        }
-        groups.push(reads);
-        groups.push(writes);
-        groups.retain(|(askers, _)| !askers.is_empty());
-        groups
-    }
-
-    /// Asks the replica one question, or [a group](Committer::groups) of them. Calls `done` only if the answers have to
-    /// wait.
-    pub fn ask(&self, questions: Vec<Question>, done: impl FnOnce() -> Done) -> Asked {
-        let writes = questions.iter().any(|question| question.ask.writes());
-        // Pages are read by threads that may wait.
-        let is_page = questions.iter().any(|question| matches!(question.ask, Ask::Page(_)));
-        let is_slow = !writes && !is_page && self.slow_reads.expected();
-        if self.jobs.is_none() || !(writes || is_slow) {
-            return self.ask_here(questions, done);
-        }
-        // The epoch is checked before the questions are queued, because the other threads can't fetch a layout.
-        let epoch = self.replica.layout().epoch;
-        if questions.iter().any(|question| question.epoch > epoch) {
-            return Asked::Behind(questions);
-        }
-        if writes {
-            let bytes =
-                |question: &Question| size_of::<Question>() + question.key.len() + value_bytes(question);
-            let bytes = questions.iter().map(bytes).sum();
-            return self.commit(bytes, questions.len(), done(), |asker| Job::Write(questions, asker));
-        }
-        let (committer, mut unused) = (self.clone(), Some(done()));
-        self.slow_reads.run(move || {
-            let asked = committer.ask_here(questions, || unused.take().unwrap_or_else(|| Box::new(drop)));
-            if let (Asked::Now(answers), Some(done)) = (asked, unused) {
-                done(answers);
+    /// Divides a batch into groups that are asked together. While reads wait for the disk, each of them is alone.
+    pub fn groups<T>(&self, batch: Batch, tags: Vec<T>) -> Vec<(Group, Batch, Vec<T>)> {
+        let together = match self.jobs {
+            Some(_) if self.slow_reads.expected() => 1,
+            Some(_) => READS_TOGETHER,
+            None => MOST_ITEMS,
+        };
+        let mut reads = 0;
+        batch.split(tags, |item| {
+            reads += usize::from(!item.kind.writes());
+            match item.kind {
+                Kind::Write | Kind::WriteBack | Kind::Prepare => Group::Writes,
+                Kind::Read | Kind::Version => Group::Reads((reads - 1) / together),
+                Kind::Page => Group::Page(reads),
             }
-        });
-        Asked::Later
+        })
     }
 
-    /// Asks the replica on this thread, which may have to wait for the disk.
-    fn ask_here(&self, questions: Vec<Question>, done: impl FnOnce() -> Done) -> Asked {
-        if questions.iter().any(|question| question.ask.writes()) {
-            self.space.look(&self.replica);
+    /// Asks the replica a [group](Committer::groups) of writes or of reads. Returns the answers, unless they have to
+    /// wait. Only then it calls `done`.
+    pub fn ask(&self, batch: Batch, done: impl FnOnce() -> Done) -> Option<Vec<Answer>> {
+        match (&self.jobs, batch.writes()) {
+            (Some(_), true) => {
+                self.commit(batch.bytes(), batch.count(), done(), |asker| Job::Write(batch, asker))
+            }
+            (Some(_), false) if self.slow_reads.expected() => {
+                let (committer, mut unused) = (self.clone(), Some(done()));
+                self.slow_reads.run(move || {
+                    let answers =
+                        committer.read_timed(batch, || unused.take().unwrap_or_else(|| Box::new(drop)));
+                    answers.zip(unused).into_iter().for_each(|(answers, done)| done(answers));
+                });
+                None
+            }
+            (Some(_), false) => self.read_timed(batch, done),
+            (None, writes) => {
+                if writes {
+                    self.space.look(&self.replica);
+                }
+                self.ask_here(batch, done)
+            }
         }
-        let begun = Instant::now();
-        let handled = self.replica.handle(&questions);
-        if self.jobs.is_some() && !questions.iter().any(|question| matches!(question.ask, Ask::Page(_))) {
-            self.slow_reads.took(begun.elapsed() / questions.len().max(1) as u32);
-        }
-        let handled = match handled {
+    }
+
+    fn read_timed(&self, batch: Batch, done: impl FnOnce() -> Done) -> Option<Vec<Answer>> {
+        let (begun, count) = (Instant::now(), batch.count() as u32);
+        let answers = self.ask_here(batch, done);
+        self.slow_reads.took(begun.elapsed() / count);
+        answers
+    }
+
+    /// Like [`Committer::ask`], but always on this thread, which may have to wait for the disk.
+    pub fn ask_here(&self, batch: Batch, done: impl FnOnce() -> Done) -> Option<Vec<Answer>> {
+        let count = batch.count();
+        let handled = match self.replica.answer(&[batch]) {
             Ok(handled) => handled,
             Err(error) => {
                 if error.is_fatal() {
                     self.fail(&error);
                 }
-                return Asked::Now(silence(questions.len()));
+                return Some(silence(count));
             }
         };
-        if handled.contains(&Handled::Behind) {
-            return Asked::Behind(questions);
-        }
         let waits = handled.iter().any(|handled| matches!(handled, Handled::AfterSync(_)));
-        let answers: Vec<Answer> = handled.into_iter().map(answer_of).collect();
+        let answers: Vec<Answer> = handled.into_iter().map(Answer::from).collect();
         if !waits {
-            return Asked::Now(answers);
+            return Some(answers);
         }
         let bytes = |answer: &Answer| match answer {
             Answer::Record(Some(record)) => record.value.as_ref().map_or(0, Bytes::len),
@@ -279,16 +254,22 @@ impl Committer {
 
     /// Queues a job for a number of questions. `bytes` is the size of its data. If the queue is full, nothing is done,
     /// and the job gets [`Answer::Silence`] after [`REFUSED_AFTER`].
-    fn commit(&self, bytes: usize, questions: usize, done: Done, job: impl FnOnce(Asker) -> Job) -> Asked {
-        let Some(jobs) = &self.jobs else { return Asked::Now(silence(questions)) };
-        match (self.budget.hold(size_of::<Job>() + bytes), jobs.try_reserve()) {
+    fn commit(
+        &self,
+        bytes: usize,
+        questions: usize,
+        done: Done,
+        job: impl FnOnce(Asker) -> Job,
+    ) -> Option<Vec<Answer>> {
+        let Some(jobs) = &self.jobs else { return Some(silence(questions)) };
+        match (self.budget.hold(questions * size_of::<Handled>() + bytes), jobs.try_reserve()) {
             (Ok(_held), Ok(place)) => place.send(job(Asker { done, _held })),
             _ => drop(tokio::spawn(async move {
                 tokio::time::sleep(REFUSED_AFTER).await;
                 done(silence(questions));
             })),
         }
-        Asked::Later
+        None
     }
 
     /// Detects a disk that hangs.
@@ -325,42 +306,42 @@ impl Committer {
     }
 }
 
-/// The committer's thread: takes a batch of jobs, applies it, syncs once, and releases the answers.
+/// The committer's thread: takes the jobs that wait, applies them, syncs once, and releases the answers.
 fn commit_all(
     marker: &Marker,
     space: &SpaceGuard,
     watchdog: &DiskWatchdog,
     mut inbox: mpsc::Receiver<Job>,
-    release: &mpsc::UnboundedSender<Batch>,
+    release: &mpsc::UnboundedSender<Synced>,
     unsynced: bool,
 ) -> Result<(), StorageError> {
     let replica = &*marker.replica;
-    let (mut questions, mut askers, mut held) = (Vec::new(), Vec::new(), Vec::new());
-    let mut last_batch = 0;
+    let (mut batches, mut askers, mut held) = (Vec::new(), Vec::new(), Vec::new());
+    let mut last_commit = 0;
     while let Some(first) = inbox.blocking_recv() {
-        if last_batch >= MANY {
+        if last_commit >= MANY {
             std::thread::sleep(GATHER);
         }
-        let mut bytes = 0;
+        let (mut bytes, mut writes) = (0, 0);
         let mut next = Some(first);
         while let Some(job) = next.take() {
             match job {
-                Job::Write(asked, asker) => {
-                    bytes += asked.iter().map(value_bytes).sum::<usize>();
-                    askers.push((asked.len(), asker));
-                    questions.extend(asked);
+                Job::Write(batch, asker) => {
+                    (bytes, writes) = (bytes + batch.bytes(), writes + batch.count());
+                    askers.push((batch.count(), asker));
+                    batches.push(batch);
                 }
                 Job::Hold(answers, asker) => held.push((answers, asker)),
             }
-            if questions.len() + held.len() < MAX_BATCH && bytes < MAX_BATCH_BYTES {
+            if writes + held.len() < MAX_COMMIT && bytes < MAX_COMMIT_BYTES {
                 next = inbox.try_recv().ok();
             }
         }
-        last_batch = questions.len();
+        last_commit = writes;
         watchdog.begins();
         space.look(replica);
-        let handled = replica.handle(&questions)?;
-        questions.clear();
+        let handled = replica.answer(&batches)?;
+        batches.clear();
         if !unsynced {
             let begun = Instant::now();
             replica.sync()?;
@@ -368,20 +349,11 @@ fn commit_all(
         }
         marker.raise(Clock::mark_due)?;
         watchdog.ends();
-        let mut answers = handled.into_iter().map(answer_of);
+        let mut answers = handled.into_iter().map(Answer::from);
         let answered = askers.drain(..).map(|(count, asker)| (answers.by_ref().take(count).collect(), asker));
         let _node_gone = release.send(answered.chain(held.drain(..)).collect());
     }
     Ok(())
-}
-
-/// The answer of the replica, once it may be sent.
-fn answer_of(handled: Handled) -> Answer {
-    match handled {
-        Handled::Now(answer) | Handled::AfterSync(answer) => answer,
-        // Can't happen: the epoch was checked before, and epochs only grow. If it does, the coordinator retries.
-        Handled::Behind => Answer::Silence,
-    }
 }
 
 /// [`Answer::Silence`] for each question.
@@ -390,21 +362,16 @@ fn silence(questions: usize) -> Vec<Answer> {
 }
 
 /// Answers whose data became durable in the same sync.
-type Batch = Vec<(Vec<Answer>, Asker)>;
+type Synced = Vec<(Vec<Answer>, Asker)>;
 
-/// Delivers the answers on the runtime's threads. The committer wakes the runtime once a batch, not once an answer, and
-/// answers of one batch share network frames.
-async fn deliver(mut released: mpsc::UnboundedReceiver<Batch>) {
-    while let Some(batch) = released.recv().await {
-        for (answers, asker) in batch {
+/// Delivers the answers on the runtime's threads. The committer wakes the runtime once a commit, not once an answer,
+/// and answers of one commit share network frames.
+async fn deliver(mut released: mpsc::UnboundedReceiver<Synced>) {
+    while let Some(synced) = released.recv().await {
+        for (answers, asker) in synced {
             (asker.done)(answers);
         }
     }
-}
-
-/// The size of the value in a question.
-pub(in crate::store) fn value_bytes(question: &Question) -> usize {
-    question.ask.record().and_then(|record| record.value.as_ref()).map_or(0, Bytes::len)
 }
 
 /// The message of a panic.
@@ -417,7 +384,7 @@ pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
 mod tests {
     use super::*;
     use crate::core::record::{Record, Version};
-    use crate::core::request::question::Ask;
+    use crate::core::request::question::{Ask, Question};
     use crate::core::ring::node::NodeId;
     use crate::core::testing::ring_of;
     use crate::location::state::NodeState;
@@ -480,8 +447,8 @@ mod tests {
         let (done, answers) = oneshot::channel();
         let ask = Ask::Write(Record::value(Version { hlc, node: 1 }, vec![0; bytes]));
         let question = Question { epoch: committer.replica().layout().epoch, key: "k".into(), ask };
-        let asked = committer.ask(vec![question], || Box::new(move |answers| _ = done.send(answers)));
-        assert!(matches!(asked, Asked::Later));
+        let asked = committer.ask(Batch::from(&question), || Box::new(move |answers| _ = done.send(answers)));
+        assert_eq!(asked, None);
         answers
     }
 

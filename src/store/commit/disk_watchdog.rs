@@ -123,7 +123,6 @@ mod tests {
     use crate::core::testing::ring_of;
     use crate::location::SegmentHost;
     use crate::storage::engine::gated::Gated;
-    use crate::store::commit::committer::Asked;
     use crate::store::tests::member_with;
     use std::sync::atomic::Ordering;
     use std::sync::{Arc, Barrier};
@@ -152,11 +151,11 @@ mod tests {
         engine.gate.set(gate.clone()).unwrap();
         let store = member_with(ring.clone(), engine.clone(), None).await;
         tokio::spawn(store.clone().housekeeping());
-        let committer = store.committer().unwrap();
-        let request = |key: &'static str, ask| Question { epoch: ring.epoch, key: key.into(), ask };
+        let committer = store.owner.committer().unwrap();
+        let request = |key: &'static str, ask| (&Question { epoch: ring.epoch, key: key.into(), ask }).into();
         let record = Record::value(Version { hlc: 1, node: 1 }, "v");
-        let write = committer.ask(vec![request("written", Ask::Write(record))], || Box::new(|_| ()));
-        assert!(matches!(write, Asked::Later));
+        let write = committer.ask(request("written", Ask::Write(record)), || Box::new(|_| ()));
+        assert_eq!(write, None);
         gate.wait();
         let (host, next) = (store.clone(), Arc::new(ring.collecting()));
         // The location's agent installs layouts the same way. The test does not join this thread, because it may hang
@@ -164,13 +163,12 @@ mod tests {
         let installing = std::thread::spawn(move || host.install(next).unwrap());
         for _ in 0..20 {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            let read = committer.ask(vec![request("read", Ask::Version)], || Box::new(|_| ()));
-            let Asked::Now(answers) = read else { panic!("{read:?}") };
-            assert_eq!(answers, [Answer::Version(Version::ABSENT)]);
+            let read = committer.ask(request("read", Ask::Version), || Box::new(|_| ()));
+            assert_eq!(read.unwrap(), [Answer::Version(Version::ABSENT)]);
         }
         assert!(!installing.is_finished());
         engine.dead.store(true, Ordering::Relaxed);
-        let why = tokio::time::timeout(Duration::from_secs(10), store.failed()).await.expect("it ends");
+        let why = tokio::time::timeout(Duration::from_secs(10), store.owner.failed()).await.expect("it ends");
         assert!(why.contains("has free space"), "{why}");
         gate.wait();
     }

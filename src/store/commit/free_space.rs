@@ -16,14 +16,10 @@
 use crate::replica::Replica;
 use crate::storage::StorageError;
 use crate::storage::engine::memory::MemoryEngine;
-use crate::store::Store;
 use crate::store::commit::committer::AnyEngine;
-use crate::store::error::StoreError;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// The default reserve on a large disk. It covers what was accepted before the last check: a batch, some pages, and up
 /// to 130 MiB of memtables that are not flushed yet. It also covers a compaction, which writes up to some 400 MiB of
@@ -81,20 +77,6 @@ fn refused(free: u64, reserve: u64, before: bool) -> Refused {
     Refused { values: free < enough, all: free < reserve / 2 }
 }
 
-/// How often the engine deletes files that it no longer needs, while values are refused. This is often, because each
-/// compaction leaves some files, and deletes are refused too if they fill the disk.
-const DELETE_FILES: Duration = Duration::from_secs(1);
-
-/// The pause between two searches for expired values.
-const SEARCH: Duration = Duration::from_secs(1);
-
-/// The pause is also at least so many times as long as the last search, which reads all keys.
-const SEARCH_SHARE: u32 = 10;
-
-/// In one of this many rounds, the engine frees the space of deleted keys instead. This is seldom, because it rewrites
-/// all data that is left.
-const RECLAIM_EVERY: u32 = 10;
-
 /// Watches the space of one node.
 pub struct SpaceGuard {
     free_space: Option<FreeSpace>,
@@ -120,59 +102,9 @@ impl SpaceGuard {
         Some((self.free.load(Ordering::Relaxed), *reserve))
     }
 
-    /// While values are refused, makes the engine free the space of unneeded files and deleted keys. Runs as long as
-    /// the node.
-    pub(in crate::store) async fn reclaim(&self, store: &Store) {
-        for round in (1..=RECLAIM_EVERY).cycle() {
-            tokio::time::sleep(DELETE_FILES).await;
-            let full = store.replica().is_ok_and(Replica::is_full);
-            let Some(Ok(free)) = self.free_space.as_ref().filter(|_| full).map(|space| (space.bytes)())
-            else {
-                continue;
-            };
-            // Leaves a quarter of the free space for writes that come meanwhile.
-            let free = free / 4 * 3;
-            let given_back = store.blocking(move |store| {
-                let engine = &store.0.engine;
-                Ok(match round {
-                    RECLAIM_EVERY => engine.reclaim(free),
-                    _ => engine.delete_unneeded_files(free),
-                })
-            });
-            if let Ok(Err(error)) = given_back.await {
-                tracing::warn!(%error, "could not free disk space that the engine doesn't need");
-            }
-        }
-    }
-
-    /// While values are refused, frees the space of expired ones. Runs as long as the node.
-    pub(in crate::store) async fn expire(&self, store: &Store) {
-        let mut searched_for = Duration::ZERO;
-        loop {
-            tokio::time::sleep(SEARCH.max(searched_for * SEARCH_SHARE)).await;
-            if !store.replica().is_ok_and(Replica::is_full) {
-                continue;
-            }
-            let began = Instant::now();
-            if let Err(error) = self.free_expired(store).await {
-                tracing::debug!(%error, "could not free the space of expired values");
-            }
-            searched_for = began.elapsed();
-        }
-    }
-
-    /// Frees the space of all expired values on this node.
-    async fn free_expired(&self, store: &Store) -> Result<(), StoreError> {
-        let now_ms = store.saved_time().await?;
-        for slot in store.layout()?.slots(store.location().me()) {
-            let free = move |store: &Store| {
-                let replica = store.replica()?;
-                store.0.space.look(replica);
-                replica.free_expired(slot, now_ms).map_err(|refusal| store.refused(&refusal))
-            };
-            store.blocking(free).await?;
-        }
-        Ok(())
+    /// The free bytes now; `None` if they are not checked, or can't be read.
+    pub fn free_bytes(&self) -> Option<u64> {
+        (self.free_space.as_ref()?.bytes)().ok()
     }
 
     /// Checks the free space, and makes the replica refuse or accept writes accordingly. If the check fails, nothing
@@ -213,7 +145,6 @@ mod tests {
     use crate::location::state::NodeState;
     use crate::storage::engine::simulated::SimulatedEngine;
     use crate::storage::vault::MemoryVault;
-    use crate::store::commit::committer::Asked;
     use crate::store::tests::member_with;
     use crate::store::tests::new_store;
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -250,10 +181,7 @@ mod tests {
         let write = |key: u64, record| {
             let request =
                 Question { epoch: layout.epoch, key: key.to_string().into(), ask: Ask::Write(record) };
-            match store.committer().unwrap().ask(vec![request], || Box::new(|_| ())) {
-                Asked::Now(mut answers) => answers.remove(0),
-                other => panic!("{other:?}"),
-            }
+            store.owner.committer().unwrap().ask((&request).into(), || Box::new(drop)).unwrap().remove(0)
         };
         let version = |hlc| Version { hlc, node: 1 };
         let full = (0..).find(|key| write(*key, Record::value(version(1), vec![0; 1000])) == Answer::NoSpace);
@@ -278,18 +206,15 @@ mod tests {
             let record = Record::value(Version { hlc: 1, node: 1 }, vec![0; 1000]);
             let ask = Ask::Write(Record { expires_at_ms, ..record });
             let request = Question { epoch: layout.epoch, key: key.to_string().into(), ask };
-            match store.committer().unwrap().ask(vec![request], || Box::new(|_| ())) {
-                Asked::Now(mut answers) => answers.remove(0),
-                other => panic!("{other:?}"),
-            }
+            store.owner.committer().unwrap().ask((&request).into(), || Box::new(drop)).unwrap().remove(0)
         };
         (0..100).for_each(|key| assert_ne!(write(key, None), Answer::NoSpace));
         let full = (100..).find(|key| write(*key, Some(1)) == Answer::NoSpace).unwrap();
-        store.0.space.free_expired(&store).await.unwrap();
+        store.owner.free_expired().await.unwrap();
         assert!(engine.used() < 250_000, "{}", engine.used());
         assert_ne!(write(full, None), Answer::NoSpace);
         // The versions are still there, so that older values can't come back.
-        assert_eq!(store.replica().unwrap().totals().records, full + 1);
+        assert_eq!(store.owner.replica().unwrap().totals().records, full + 1);
         // A coordinator that didn't get the answer may send the same record again.
         assert_eq!(write(100, Some(1)), Answer::Accepted(Version { hlc: 1, node: 1 }));
     }
@@ -309,14 +234,14 @@ mod tests {
         let engine = Arc::new(SimulatedEngine::new());
         let store = new_store(&state, engine, Some(free_space));
         store.install(layout.clone()).unwrap();
-        let committer = store.committer().unwrap();
+        let committer = store.owner.committer().unwrap();
         assert!(committer.replica().is_full());
         let write = async |hlc| {
             let version = Version { hlc, node: 1 };
             let ask = Ask::Write(Record::value(version, "v"));
             let (done, answers) = oneshot::channel();
             let request = Question { epoch: layout.epoch, key: "k".into(), ask };
-            committer.ask(vec![request], || Box::new(|answers| done.send(answers).unwrap()));
+            committer.ask((&request).into(), || Box::new(|answers| done.send(answers).unwrap()));
             answers.await.unwrap().remove(0)
         };
         assert_eq!(write(1).await, Answer::NoSpace);

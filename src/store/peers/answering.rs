@@ -1,16 +1,17 @@
-//! Answers the questions that other nodes send over their [links](super::links).
+//! Answers the questions that other nodes send over their [links](crate::store::links).
 
+use super::Peers;
 use super::inbound_links::InboundLink;
-use super::messages::{answer_to, result_to};
 use crate::core::coordinator::{Operation, Reply, Request};
-use crate::core::record::clock::Stamp;
-use crate::core::request::question::{Answer, Ask, Question};
+use crate::core::replica::batch::{Batch, Kind, Questions};
+use crate::core::request::question::{Answer, Question};
 use crate::core::ring::node::NodeId;
-use crate::core::ring::token::Epoch;
-use crate::store::Store;
-use crate::store::commit::committer::{Asked, Committer, Done, Questions, value_bytes};
+use crate::core::ring::token::Token;
+use crate::store::calls::{Call, Recipient, checked, deadline_of};
 use crate::store::error::StoreError;
-use crate::store::requests::{Call, DEFAULT_TIMEOUT, Recipient, checked, deadline_of};
+use crate::store::links::messages::{answer_to, result_to};
+use crate::store::links::older;
+use crate::store::owner::paired;
 use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
 use crate::wire::budget::Held;
@@ -26,24 +27,8 @@ use tonic::Streaming;
 /// waits then if this node is about to join the ring.
 const HELLO: Duration = Duration::from_secs(3);
 
-/// The most memory, in KiB, for questions that wait until this node has installed the layout of their epoch. It is
-/// enough for 4096 small ones, which is more than arrive in that short time. The others get no answer, and their
-/// senders retry.
-pub(in crate::store) const MAX_AHEAD: usize = 65_536;
-
 /// Queues the answers of a link.
 type AnswerSender = Answering<pb::LinkResponse>;
-
-/// The questions of one frame that are answered together, with their numbers.
-struct Together {
-    arrived: Instant,
-    /// The latest stamp that this node accepts.
-    latest: Stamp,
-    /// For this node's replica.
-    questions: Questions<u64>,
-    /// Requests that this node has to coordinate.
-    forwarded: Vec<Call>,
-}
 
 /// Takes the results of the requests that one frame has forwarded.
 struct Forwarder {
@@ -62,7 +47,7 @@ impl Recipient for Forwarder {
     }
 }
 
-impl Store {
+impl Peers {
     /// Serves one link. Until the first message names a member, the link counts as a stranger's.
     pub(super) async fn serve_link(
         &self,
@@ -76,15 +61,15 @@ impl Store {
                 .map_err(|_elapsed| StoreError::unavailable("the link's hello did not come in time"))??;
             let hello = first.and_then(|frame| frame.hello).ok_or(Malformed::Missing("the link's hello"))?;
             // Another node may have had this address before.
-            if convert::node_id(&hello.to)? == self.location().me() {
-                self.location().taken_in(HELLO).await;
+            if convert::node_id(&hello.to)? == self.ring.me {
+                self.ring.location().taken_in(HELLO).await;
             }
             Ok(hello)
         };
         let hello = stranger.keeps(hello).await?;
         let from = self.greeted(&hello.from, &hello.to, &hello.ring_id)?;
-        let mut link = match self.layout()?.is_member(from) {
-            true => self.0.inbound_links.take(Some(from)),
+        let mut link = match self.ring.layout()?.is_member(from) {
+            true => self.inbound_links.take(Some(from)),
             false => stranger,
         };
         let questions = async {
@@ -100,46 +85,63 @@ impl Store {
 
     /// Checks that a request is meant for this node in this ring, and returns its sender.
     pub(super) fn greeted(&self, from: &[u8], to: &[u8], ring_id: &[u8]) -> Result<NodeId, StoreError> {
-        if convert::node_id(to)? != self.location().me() {
+        if convert::node_id(to)? != self.ring.me {
             return Err(StoreError::Impossible("this address now belongs to another node".into()));
         }
-        let layout = self.layout()?;
+        let layout = self.ring.layout()?;
         if convert::ring_id(ring_id)? != layout.ring {
             return Err(StoreError::Impossible(format!("this node is in another ring, {:.8}", layout.ring)));
         }
         Ok(convert::node_id(from)?)
     }
 
-    /// Waits until this node has installed the layout of an epoch or a newer one. Fetches it from the node that named
-    /// the epoch.
-    pub(in crate::store) async fn reach(&self, from: NodeId, epoch: Epoch) -> Result<(), StoreError> {
-        let deadline = Instant::now() + DEFAULT_TIMEOUT;
-        match self.location().catch_up(from, epoch, deadline).await {
-            Some(_) => Ok(()),
-            None => {
-                Err(StoreError::Unavailable(format!("this node could not fetch the layout of epoch {epoch}")))
-            }
-        }
-    }
-
-    /// Answers the questions of one frame: at once if possible, otherwise from separate tasks.
+    /// Begins to answer the questions of one frame.
     fn answer_all(
         &self,
         from: NodeId,
         questions: Vec<pb::Question>,
         answers: &AnswerSender,
     ) -> Result<(), StoreError> {
-        let (arrived, latest) = (Instant::now(), self.location().clocks().latest_accepted());
-        let mut together =
-            Together { arrived, latest, questions: Questions::default(), forwarded: Vec::new() };
-        questions.into_iter().try_for_each(|question| self.take(from, question, answers, &mut together))?;
-        self.answer_from_replica(from, together.questions, answers)?;
-        let calls = together.forwarded;
-        match self.0.budget.hold(calls.iter().map(|call| call.request.bytes()).sum()) {
-            Ok(_) if calls.is_empty() => {}
-            Ok(_held) => {
-                self.begin(calls, true, &(Arc::new(Forwarder { answers: answers.clone(), _held }) as _))
+        let (arrived, mut calls, mut translated) = (Instant::now(), Vec::new(), Questions::default());
+        for pb::Question { number, ask, trace_high, trace_low } in questions {
+            match ask.ok_or(Malformed::Missing("a question"))? {
+                question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value }) => {
+                    let batch =
+                        Batch::received(epoch, items, large_value).ok_or(Malformed::Range("a batch"))?;
+                    let numbers = (0..batch.count() as u64).map(|at| number.wrapping_add(at)).collect();
+                    self.ask_replica(from, (batch, numbers), answers);
+                }
+                question::Ask::Forward(forward) => match self.call(number, forward, answers, arrived) {
+                    Ok(call) => calls.push(call),
+                    Err(error) => send_result(answers, number, Err(error)),
+                },
+                question::Ask::Poll(poll) => {
+                    let (poll, watches, answers) =
+                        (watches::poll(poll)?, self.watches.clone(), answers.clone());
+                    tokio::spawn(async move {
+                        let hints =
+                            watches.answer_poll(poll).await.map(|it| pb::answer::Answer::Hints(hints_to(it)));
+                        answers.send(pb::Answer {
+                            number,
+                            answer: Some(hints.unwrap_or(answer_to(Answer::Silence))),
+                        });
+                    });
+                }
+                single => {
+                    let Question { epoch, key, ask } = older::question(single)?;
+                    let trace = Trace::from_halves(trace_high, trace_low).map(Trace::id);
+                    translated.push(number, epoch, (&key, Token::of(&key)), &ask, trace);
+                }
             }
+        }
+        translated.into_batches().into_iter().for_each(|batch| self.ask_replica(from, batch, answers));
+        match self.requests.budget.hold(calls.iter().map(|call| call.request.bytes()).sum()) {
+            Ok(_) if calls.is_empty() => {}
+            Ok(_held) => self.requests.begin(
+                calls,
+                true,
+                &(Arc::new(Forwarder { answers: answers.clone(), _held }) as _),
+            ),
             Err(full) => {
                 calls.iter().for_each(|call| send_result(answers, call.number, Err(full.clone().into())))
             }
@@ -147,172 +149,63 @@ impl Store {
         Ok(())
     }
 
-    /// Takes a question. Most are answered together with others of their frame.
-    fn take(
+    /// Checks a forwarded request, and gives it its deadline.
+    fn call(
         &self,
-        from: NodeId,
-        question: pb::Question,
-        answers: &AnswerSender,
-        together: &mut Together,
-    ) -> Result<(), StoreError> {
-        let (number, trace) = (question.number, Trace::from_halves(question.trace_high, question.trace_low));
-        let ask = question.ask.ok_or(Malformed::Missing("a question"))?;
-        if let (Some(trace), Some(what)) = (trace, asked_of_replica(&ask)) {
-            trace.say(format_args!("node {from:.8} asks this one to {what}"));
+        number: u64,
+        forward: pb::ForwardedRequest,
+        link: &AnswerSender,
+        arrived: Instant,
+    ) -> Result<Call, StoreError> {
+        let mut request =
+            Request::try_from(forward.request.ok_or(Malformed::Missing("a forwarded request"))?)?;
+        if let Some(program) = forward.program {
+            request = checked(request.key, Operation::Run(program), request.consistency)?;
+        } else if forward.whole_record {
+            request.operation = Operation::GetRecord;
         }
-        match ask {
-            question::Ask::Forward(forward) => {
-                let request = forward.request.ok_or(Malformed::Missing("a forwarded request"))?;
-                let times = (Duration::from_millis(forward.timeout_ms.into()), forward.deadline_us);
-                let call = Request::try_from(request).and_then(|mut request| {
-                    if let Some(program) = forward.program {
-                        request = checked(request.key, Operation::Run(program), request.consistency)?;
-                    } else if forward.whole_record {
-                        request.operation = Operation::GetRecord;
-                    }
-                    match deadline_of(&request, answers, times, together.arrived) {
-                        Some(deadline) => Ok(self.call(number, request, deadline)),
-                        None => Err(StoreError::PassedBack(self.layout()?.epoch)),
-                    }
-                });
-                match call {
-                    Ok(call) => together.forwarded.push(call),
-                    Err(error) => send_result(answers, number, Err(error)),
-                }
-            }
-            question::Ask::Poll(poll) => {
-                let (poll, store, answers) = (watches::poll(poll)?, self.clone(), answers.clone());
-                tokio::spawn(async move {
-                    let hints =
-                        store.answer_poll(poll).await.map(|hints| pb::answer::Answer::Hints(hints_to(hints)));
-                    answers.send(pb::Answer {
-                        number,
-                        answer: Some(hints.unwrap_or(answer_to(Answer::Silence))),
-                    });
-                });
-            }
-            question::Ask::Page(page) => {
-                let (epoch, stretch) = convert::stretch(page)?;
-                let (store, answers) = (self.clone(), answers.clone());
-                tokio::spawn(async move {
-                    let answer = store.page(from, epoch, stretch).await;
-                    send_back(&answers, &[number], vec![answer]);
-                });
-            }
-            question::Ask::Write(pb::WriteQuestion { epoch, key, record, write_back }) => {
-                convert::key(&key)?;
-                self.0.cache.forget(&key);
-                let record = record.ok_or(Malformed::Missing("a record"))?;
-                match convert::record(record, together.latest) {
-                    Ok(record) => {
-                        let ask = if write_back { Ask::WriteBack(record) } else { Ask::Write(record) };
-                        together.questions.push(number, Question { epoch, key, ask });
-                    }
-                    // The stamp is too far ahead. Only this question gets no answer, because the link serves many
-                    // others.
-                    Err(Malformed::Stamp(_)) => send_back(answers, &[number], Vec::new()),
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            question::Ask::Prepare(pb::PrepareQuestion { epoch, key, version }) => {
-                convert::key(&key)?;
-                let version = convert::version(version);
-                match convert::stamp(version.hlc, together.latest) {
-                    Ok(_) => {
-                        let ask = Ask::Prepare(version);
-                        together.questions.push(number, Question { epoch, key, ask });
-                    }
-                    Err(_) => send_back(answers, &[number], Vec::new()),
-                }
-            }
-            question::Ask::Read(pb::ReadQuestion { epoch, key, version_only }) => {
-                convert::key(&key)?;
-                let ask = if version_only { Ask::Version } else { Ask::Read };
-                together.questions.push(number, Question { epoch, key, ask });
-            }
+        let times = (Duration::from_millis(forward.timeout_ms.into()), forward.deadline_us);
+        match deadline_of(&request, link, times, arrived) {
+            Some(deadline) => Ok(self.requests.call(number, request, deadline)),
+            None => Err(StoreError::PassedBack(self.ring.layout()?.epoch)),
         }
-        Ok(())
     }
 
-    /// Has this node's replica answer questions, which have these numbers. If one is of a newer epoch, that layout is
-    /// installed first.
-    fn answer_from_replica(
-        &self,
-        from: NodeId,
-        asked: Questions<u64>,
-        answers: &AnswerSender,
-    ) -> Result<(), StoreError> {
-        let committer = self.committer()?;
-        for (numbers, questions) in committer.groups(asked) {
-            let Some(questions) = ask(committer, questions, &numbers, answers) else { continue };
-            let weight = questions.iter().map(weight).sum();
-            match self.0.ahead.clone().try_acquire_many_owned(weight) {
-                Ok(permit) => {
-                    let (store, answers) = (self.clone(), answers.clone());
-                    tokio::spawn(async move {
-                        store.answer_when_there(from, questions, &numbers, &answers).await;
-                        drop(permit);
-                    });
-                }
-                // The asking node retries, and by then the layout is probably installed.
-                Err(_too_many) => send_back(answers, &numbers, Vec::new()),
-            }
-        }
-        Ok(())
-    }
-
-    /// Installs the layout of the questions' epoch, then answers.
-    async fn answer_when_there(
-        &self,
-        from: NodeId,
-        questions: Vec<Question>,
-        numbers: &[u64],
-        answers: &AnswerSender,
-    ) {
-        let epoch = questions.iter().map(|question| question.epoch).max().unwrap_or_default();
-        let behind = match (self.reach(from, epoch).await, self.committer()) {
-            (Ok(()), Ok(committer)) => ask(committer, questions, numbers, answers),
-            _ => Some(questions),
+    /// Has this node's replica answer a batch, whose questions have these numbers.
+    fn ask_replica(&self, from: NodeId, (batch, numbers): (Batch, Vec<u64>), answers: &AnswerSender) {
+        let (latest, answers) = (self.ring.location().clocks().latest_accepted(), answers.clone());
+        let send = move |given: Vec<(u64, Answer)>| {
+            given
+                .into_iter()
+                .for_each(|(number, it)| answers.send(pb::Answer { number, answer: Some(answer_to(it)) }));
         };
-        if behind.is_some() {
-            send_back(answers, numbers, Vec::new());
+        let groups = batch.split(numbers, |item| {
+            if let (Some(trace), Some(what)) = (item.trace, asked_of_replica(item.kind)) {
+                Trace::from(trace).say(format_args!("node {from:.8} asks this one to {what}"));
+            }
+            if matches!(item.kind, Kind::Write | Kind::WriteBack) {
+                self.requests.cache.forget(&item.shared_key());
+            }
+            convert::stamp(item.newest_stamp(), latest).is_ok()
+        });
+        for (is_credible, batch, numbers) in groups {
+            // Only the questions whose stamps are too far ahead get no answer, because the link serves many others.
+            send(match is_credible {
+                true => self.owner.ask(from, (batch, numbers), &send),
+                false => paired(numbers, Vec::new()).collect(),
+            });
         }
     }
-}
-
-/// Asks the replica, and sends its answers back as soon as they are there. Returns the questions if one of them is of a
-/// newer epoch.
-fn ask(
-    committer: &Committer,
-    questions: Vec<Question>,
-    numbers: &[u64],
-    answers: &AnswerSender,
-) -> Option<Vec<Question>> {
-    let later = || -> Done {
-        let (answers, numbers) = (answers.clone(), numbers.to_vec());
-        Box::new(move |given| send_back(&answers, &numbers, given))
-    };
-    match committer.ask(questions, later) {
-        Asked::Now(given) => send_back(answers, numbers, given),
-        Asked::Later => {}
-        Asked::Behind(questions) => return Some(questions),
-    }
-    None
 }
 
 /// What a question asks of this node's replica, for the log.
-fn asked_of_replica(ask: &question::Ask) -> Option<&'static str> {
-    match ask {
-        question::Ask::Write(_) => Some("store a record"),
-        question::Ask::Read(_) => Some("read a record"),
-        question::Ask::Prepare(_) => Some("lock the key for a conditional write"),
-        question::Ask::Forward(_) | question::Ask::Page(_) | question::Ask::Poll(_) => None,
+fn asked_of_replica(kind: Kind) -> Option<&'static str> {
+    match kind {
+        Kind::Write | Kind::WriteBack => Some("store a record"),
+        Kind::Read | Kind::Version => Some("read a record"),
+        Kind::Prepare => Some("lock the key for a conditional write"),
+        Kind::Page => None,
     }
-}
-
-/// What a question counts towards [`MAX_AHEAD`].
-fn weight(question: &Question) -> u32 {
-    16 + (value_bytes(question) >> 10) as u32
 }
 
 /// Sends what came of a forwarded request.
@@ -320,40 +213,15 @@ fn send_result(answers: &AnswerSender, number: u64, result: Result<Reply, StoreE
     answers.send(pb::Answer { number, answer: Some(result_to(result)) });
 }
 
-/// Sends answers over the link that their questions came from. Missing ones count as silence.
-fn send_back(answers: &AnswerSender, numbers: &[u64], given: Vec<Answer>) {
-    let given = given.into_iter().chain(std::iter::repeat(Answer::Silence));
-    for (number, answer) in numbers.iter().copied().zip(given) {
-        answers.send(pb::Answer { number, answer: Some(answer_to(answer)) });
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::messages;
     use super::*;
     use crate::core::testing::ring_of;
+    use crate::store::links::messages;
     use crate::store::tests::member_of;
     use crate::wire::answers::Answers;
     use crate::wire::store::answer;
     use futures_util::StreamExt;
-
-    #[tokio::test]
-    async fn questions_of_a_newer_epoch_wait_up_to_a_limit() {
-        let layout = ring_of(1, 3, 4);
-        let store = member_of(layout.clone()).await;
-        let (sender, mut answers) = Answers::channel();
-        let waiting = MAX_AHEAD as u64 / 16;
-        for number in 0..=waiting {
-            let read = pb::ReadQuestion { epoch: layout.epoch + 1, key: "k".into(), version_only: true };
-            let question =
-                pb::Question { number, ask: Some(question::Ask::Read(read)), ..Default::default() };
-            store.answer_all(NodeId(2), vec![question], &sender).unwrap();
-        }
-        let first = answers.next().await.unwrap().unwrap().answers.remove(0);
-        assert_eq!(first.number, waiting, "the others wait");
-        assert!(matches!(first.answer, Some(answer::Answer::Silence(_))));
-    }
 
     #[tokio::test]
     async fn a_stamp_too_far_ahead_is_refused_and_does_not_move_the_clock() {
@@ -365,7 +233,7 @@ mod tests {
         let (epoch, written) = (layout.epoch, Some(record.clone()));
         let ask = pb::WriteQuestion { epoch, key: "k".into(), record: written, write_back: false };
         let question = pb::Question { number: 1, ask: Some(question::Ask::Write(ask)), ..Default::default() };
-        store.answer_all(NodeId(2), vec![question], &sender).unwrap();
+        store.peers.answer_all(NodeId(2), vec![question], &sender).unwrap();
         let answer = answers.next().await.unwrap().unwrap().answers.remove(0).answer;
         assert!(matches!(answer, Some(answer::Answer::Silence(_))), "{answer:?}");
         let version = record.version.unwrap();
@@ -375,9 +243,9 @@ mod tests {
             answer::Answer::Accepted(version),
             answer::Answer::Record(record),
         ] {
-            let latest = store.location().clocks().latest_accepted();
+            let latest = store.ring.location().clocks().latest_accepted();
             assert_eq!(messages::answer(answer, latest), Answer::Silence);
         }
-        assert!(store.replica().unwrap().clock().last() < u64::MAX);
+        assert!(store.owner.replica().unwrap().clock().last() < u64::MAX);
     }
 }

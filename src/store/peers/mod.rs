@@ -1,17 +1,44 @@
-//! Questions between nodes.
+//! What this node does for other nodes.
 //!
-//! A node sends its questions over [`links`]. The other node answers them in `answering`; `inbound_links` limits how
-//! many links others may open. `pages` reads parts of segments for scans. `messages` has the conversions from and to
-//! protobuf, and `older` translates programs for nodes that can't run them. [`service`] is the gRPC service for all
-//! this, and for handoff and repair.
+//! `answering` serves their [links](super::links), and `inbound_links` limits how many they may open. `service` is the
+//! gRPC service for links, and for handoff, repair and garbage collection. All work is done by the other parts.
 
 mod answering;
-pub(super) mod inbound_links;
-pub mod links;
-pub(crate) mod messages;
-mod older;
-mod pages;
-pub mod service;
+mod inbound_links;
+mod service;
 
-pub(super) use answering::MAX_AHEAD;
-pub(super) use pages::MAX_PAGES;
+use super::owner::Owner;
+use super::requests::Requests;
+use super::ring::Ring;
+use super::upkeep::Upkeep;
+use super::watches::Watches;
+use inbound_links::InboundLinks;
+use std::sync::Arc;
+
+/// See the module's documentation. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Peers {
+    ring: Arc<Ring>,
+    owner: Arc<Owner>,
+    requests: Arc<Requests>,
+    watches: Arc<Watches>,
+    upkeep: Arc<Upkeep>,
+    inbound_links: InboundLinks,
+}
+
+impl Peers {
+    pub(super) fn new(
+        ring: Arc<Ring>,
+        owner: Arc<Owner>,
+        requests: Arc<Requests>,
+        watches: Arc<Watches>,
+        upkeep: Arc<Upkeep>,
+    ) -> Self {
+        Peers { ring, owner, requests, watches, upkeep, inbound_links: InboundLinks::default() }
+    }
+
+    /// Closes the links from other nodes.
+    pub(super) fn close(&self) {
+        self.inbound_links.end();
+    }
+}

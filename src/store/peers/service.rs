@@ -1,8 +1,13 @@
 //! The gRPC service `StorePeerService`, for the ring's own nodes.
 
-use crate::store::Store;
-use crate::store::service::{Streamed, held, streamed};
-use crate::store::sync::handoff;
+use super::Peers;
+use crate::core::request::question::ScanPage;
+use crate::core::ring::token::Segment;
+use crate::store::error::StoreError;
+use crate::store::links::TAKES_BATCHES;
+use crate::store::messages::{Streamed, held, streamed};
+use crate::store::owner::{Owner, segments};
+use crate::store::requests::scan::GROUP;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::answers::Answers;
 use crate::wire::convert::{self, Malformed};
@@ -10,21 +15,17 @@ use crate::wire::store as pb;
 use crate::wire::store::store_peer_service_server::{StorePeerService, StorePeerServiceServer};
 use tonic::{Request, Response, Status, Streaming};
 
-/// The service of a node.
-pub fn peer_service(store: Store) -> StorePeerServiceServer<Service> {
-    StorePeerServiceServer::new(Service { store })
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-/// See the module's documentation.
-#[derive(Debug, Clone)]
-pub struct Service {
-    store: Store,
+impl Peers {
+    /// The service of a node.
+    pub(crate) fn service(&self) -> StorePeerServiceServer<Peers> {
+        StorePeerServiceServer::new(self.clone())
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
 }
 
 #[tonic::async_trait]
-impl StorePeerService for Service {
+impl StorePeerService for Peers {
     type LinkStream = Answers<pb::LinkResponse>;
 
     async fn link(
@@ -32,14 +33,16 @@ impl StorePeerService for Service {
         request: Request<Streaming<pb::LinkRequest>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
         let (sender, answers) = Answers::channel();
-        let (store, frames) = (self.store.clone(), request.into_inner());
-        let stranger = store.0.inbound_links.take(None);
+        let (peers, frames) = (self.clone(), request.into_inner());
+        let stranger = self.inbound_links.take(None);
         tokio::spawn(async move {
-            if let Err(error) = store.serve_link(stranger, frames, &sender).await {
+            if let Err(error) = peers.serve_link(stranger, frames, &sender).await {
                 tracing::debug!(%error, "a link to this node ended");
             }
         });
-        Ok(Response::new(answers))
+        let mut accepted = Response::new(answers);
+        accepted.metadata_mut().insert(TAKES_BATCHES, 1.into());
+        Ok(accepted)
     }
 
     type PullSegmentStream = Streamed<pb::PullSegmentResponse>;
@@ -49,9 +52,9 @@ impl StorePeerService for Service {
         request: Request<pb::PullSegmentRequest>,
     ) -> Result<Response<Self::PullSegmentStream>, Status> {
         let request = request.into_inner();
-        let from = self.store.greeted(&request.from, &request.to, &request.ring_id)?;
-        self.store.reach(from, request.epoch).await?;
-        Ok(streamed(handoff::serve(self.store.clone(), request)?))
+        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
+        self.ring.reach(from, request.epoch).await?;
+        Ok(streamed(segments::serve(self.owner.clone(), request)?))
     }
 
     async fn confirm_garbage(
@@ -59,11 +62,11 @@ impl StorePeerService for Service {
         request: Request<pb::ConfirmGarbageRequest>,
     ) -> Result<Response<pb::ConfirmGarbageResponse>, Status> {
         let request = request.into_inner();
-        let from = self.store.greeted(&request.from, &request.to, &request.ring_id)?;
-        self.store.reach(from, request.epoch).await?;
+        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
+        self.ring.reach(from, request.epoch).await?;
         let (segment, dead) =
             convert::garbage(request.garbage.ok_or(Malformed::Missing("what to confirm"))?)?;
-        let held = self.store.confirm_garbage(request.epoch, segment, dead).await?;
+        let held = self.upkeep.confirm_garbage(request.epoch, segment, dead).await?;
         Ok(Response::new(pb::ConfirmGarbageResponse { held }))
     }
 
@@ -72,9 +75,9 @@ impl StorePeerService for Service {
         request: Request<pb::ForgetGarbageRequest>,
     ) -> Result<Response<pb::ForgetGarbageResponse>, Status> {
         let request = request.into_inner();
-        let from = self.store.greeted(&request.from, &request.to, &request.ring_id)?;
-        self.store.reach(from, request.epoch).await?;
-        self.store.forget_garbage(request.epoch, request.garbage).await?;
+        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
+        self.ring.reach(from, request.epoch).await?;
+        self.upkeep.forget_garbage(request.epoch, request.garbage).await?;
         Ok(Response::new(pb::ForgetGarbageResponse {}))
     }
 
@@ -83,8 +86,21 @@ impl StorePeerService for Service {
         request: Request<pb::ReadPagesRequest>,
     ) -> Result<Response<pb::ReadPagesResponse>, Status> {
         let request = request.into_inner();
-        let from = self.store.greeted(&request.from, &request.to, &request.ring_id)?;
-        Ok(Response::new(self.store.read_pages(from, request.questions).await?))
+        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
+        if request.questions.len() > GROUP {
+            return Err(
+                StoreError::Invalid(format!("pages of at most {GROUP} segments are read at once")).into()
+            );
+        }
+        let epoch = request.questions.first().map_or(0, |question| question.epoch);
+        let questions = request.questions.into_iter().filter(|question| question.epoch == epoch);
+        let stretches = questions.map(|question| convert::stretch(question).map(|(_, stretch)| stretch));
+        let pages = self.owner.pages(from, epoch, stretches.collect::<Result<_, _>>()?).await?;
+        let page = |(segment, page): (Segment, ScanPage)| pb::SegmentPage {
+            segment: segment.0.into(),
+            page: Some(convert::page_to(page)),
+        };
+        Ok(Response::new(pb::ReadPagesResponse { pages: pages.into_iter().map(page).collect() }))
     }
 
     async fn compare_digests(
@@ -92,9 +108,9 @@ impl StorePeerService for Service {
         request: Request<pb::CompareDigestsRequest>,
     ) -> Result<Response<pb::CompareDigestsResponse>, Status> {
         let (held, request) = (held(&request), request.into_inner());
-        let from = self.store.greeted(&request.from, &request.to, &request.ring_id)?;
-        self.store.reach(from, request.epoch).await?;
-        let compared = move |store: &Store| handoff::compare(store, request, held.as_deref());
-        Ok(Response::new(self.store.blocking(compared).await?))
+        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
+        self.ring.reach(from, request.epoch).await?;
+        let compared = move |owner: &Owner| segments::compare(owner, request, held.as_deref());
+        Ok(Response::new(self.owner.blocking(compared).await?))
     }
 }

@@ -1,12 +1,12 @@
 //! Many requests in one call.
 
-use super::{Call, channel, stopped};
+use super::{Call, Requests, channel, stopped};
 use crate::core::coordinator::{Reply, Request};
 use crate::core::request::read::HEDGE;
 use crate::location::access::Access;
-use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -69,11 +69,11 @@ impl Answers<'_> {
     }
 }
 
-impl Store {
+impl Requests {
     /// Carries out all items of a batch: those for one key in order, the others at the same time. An invalid item fails
     /// by itself. `held` is the batch's share of the node's memory budget.
     pub(crate) async fn batch(
-        &self,
+        self: &Arc<Self>,
         items: Vec<Result<Request, StoreError>>,
         timeout: Duration,
         held: Option<&Held>,
@@ -103,7 +103,7 @@ impl Store {
                 }
             }
             running += calls.len();
-            if running == 0 || self.0.coordinator.has_stopped() {
+            if running == 0 || self.inbox.0.is_closed() {
                 return Ok(results
                     .into_iter()
                     .map(|result| result.unwrap_or_else(|| Err(stopped())))

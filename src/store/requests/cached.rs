@@ -4,38 +4,38 @@
 //! cache. So a request is forwarded only once, and a cached value is at most one `ttl` old. Nodes that own the key also
 //! ask its coordinator, because their own replicas may have missed a write.
 
-use super::{Call, Recipient};
+use super::{Call, Recipient, Requests};
 use crate::client::Found;
 use crate::core::coordinator::{Limit, Operation, Reply, RequestKind};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
-use crate::store::Store;
 use crate::store::error::StoreError;
 use std::sync::Arc;
 
-impl Store {
+impl Requests {
     /// Whether a call may be answered from the cache: it is a read at ONE that would be forwarded, and that waits for
     /// no other request.
     pub(super) fn may_be_cached(&self, Call { request, sequence, .. }: &Call, layout: &Layout) -> bool {
         let is_at_one = request.consistency == Consistency::One && !request.fallback_to_one;
-        let candidates =
-            || layout.candidates(layout.segments.segment(request.token), &|id| self.location().liveness(id));
+        let candidates = || {
+            layout.candidates(layout.segments.segment(request.token), &|id| self.ring.location().liveness(id))
+        };
         is_at_one
             && request.operation == Operation::Get
             && sequence.is_none()
-            && self.0.cache.is_on()
-            && candidates().first() != Some(&self.0.me)
+            && self.cache.is_on()
+            && candidates().first() != Some(&self.ring.me)
     }
 
     /// Answers a read from the cache, or loads the value into it first.
-    pub(super) fn get_cached(&self, get: Call, to: &Arc<dyn Recipient>) {
+    pub(super) fn get_cached(self: &Arc<Self>, get: Call, to: &Arc<dyn Recipient>) {
         let number = get.number;
-        if let Some(found) = self.0.cache.kept(&get.request.key) {
+        if let Some(found) = self.cache.kept(&get.request.key) {
             return to.receive(number, self.reply(found));
         }
-        let (store, to) = (self.clone(), to.clone());
+        let (requests, to) = (self.clone(), to.clone());
         tokio::spawn(async move {
-            to.receive(number, store.load(get).await.and_then(|found| store.reply(found)))
+            to.receive(number, requests.load(get).await.and_then(|found| requests.reply(found)))
         });
     }
 
@@ -43,15 +43,15 @@ impl Store {
         &self,
         Found { value, version, content_type, expires_at_ms, .. }: Found,
     ) -> Result<Reply, StoreError> {
-        let reply = Reply::new(RequestKind::Get, version, Consistency::One, self.layout()?.epoch);
+        let reply = Reply::new(RequestKind::Get, version, Consistency::One, self.ring.layout()?.epoch);
         Ok(Reply { value, content_type, expires_at_ms, ..reply })
     }
 
     async fn load(&self, get: Call) -> Result<Found, StoreError> {
         let key = get.request.key.clone();
-        let deadline = self.at(match get.limit {
+        let deadline = self.ring.at(match get.limit {
             Limit::Deadline(deadline) => deadline,
-            Limit::Patient(timeout) => self.now() + timeout,
+            Limit::Patient(timeout) => self.ring.now() + timeout,
         });
         let load = async {
             match self.carry_out_own(get, false).await {
@@ -62,7 +62,7 @@ impl Store {
                 Err(error) => Err(error),
             }
         };
-        let loaded = tokio::time::timeout_at(deadline, self.0.cache.load(&key, load)).await;
+        let loaded = tokio::time::timeout_at(deadline, self.cache.load(&key, load)).await;
         let late = "timed out while waiting for another read of this key; nothing was done";
         loaded.map_err(|_elapsed| StoreError::unavailable(late))??.ok_or(StoreError::NotFound)
     }
@@ -91,10 +91,10 @@ mod tests {
         let store = member_of(layout.clone()).await;
         let first = |key: &Bytes| layout.coordinators(layout.segment(key))[0];
         for key in (0..100).map(|number| Bytes::from(number.to_string())) {
-            let forwarded = first(&key) != store.location().me();
+            let forwarded = first(&key) != store.ring.location().me();
             let may_be_cached = |consistency, fallback_to_one| {
-                store.may_be_cached(
-                    &store.call(0, get(&key, consistency, fallback_to_one), Instant::now()),
+                store.requests.may_be_cached(
+                    &store.requests.call(0, get(&key, consistency, fallback_to_one), Instant::now()),
                     &layout,
                 )
             };
@@ -110,14 +110,15 @@ mod tests {
         let store = member_of(layout.clone()).await;
         let mut keys = (0..).map(|number: u32| Bytes::from(number.to_string()));
         let key =
-            keys.find(|key| !layout.may_coordinate(store.location().me(), layout.segment(key))).unwrap();
+            keys.find(|key| !layout.may_coordinate(store.ring.location().me(), layout.segment(key))).unwrap();
         let get = || get(&key, Consistency::One, false);
         // No node answers it.
-        let mut patient = pin!(store.carry_out(get(), Duration::from_secs(3600), &Access::FULL));
+        let mut patient = pin!(store.requests.carry_out(get(), Duration::from_secs(3600), &Access::FULL));
         assert!(poll!(&mut patient).is_pending());
-        let error = store.carry_out(get(), Duration::from_millis(50), &Access::FULL).await.unwrap_err();
+        let error =
+            store.requests.carry_out(get(), Duration::from_millis(50), &Access::FULL).await.unwrap_err();
         assert!(matches!(&error, StoreError::Unavailable(why) if why.contains("another read")), "{error}");
-        assert_eq!(store.in_flight(), 1);
+        assert_eq!(store.requests.in_flight(), 1);
         assert!(poll!(&mut patient).is_pending());
     }
 }

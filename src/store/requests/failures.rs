@@ -1,16 +1,16 @@
 //! Turns the failure of a request into an error that says what happened, why, and whether anything was done.
 
+use super::Requests;
 use crate::core::coordinator::{Failure, Operation, Request};
 use crate::core::request::change::Unmet;
 use crate::core::request::machine::Outcome;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Segment;
-use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::wire::{status, store as pb};
 
-impl Store {
+impl Requests {
     /// The error of a request that has failed at this layout.
     pub(super) fn explain(&self, failure: Failure, request: &Request, layout: &Layout) -> StoreError {
         let (epoch, segment) = match &request.operation {
@@ -19,7 +19,7 @@ impl Store {
         };
         let nothing_done = |why: &str| StoreError::Unavailable(format!("{why}; nothing was done"));
         let coordinator = |node: NodeId| {
-            let address = self.location().address_of(node).map(|address| address.to_string());
+            let address = self.ring.location().address_of(node).map(|address| address.to_string());
             format!("the coordinator {node:.8} at {}", address.unwrap_or_default())
         };
         match failure {
@@ -55,6 +55,7 @@ impl Store {
                 let whom = format!("segment {segment} at epoch {epoch}, {consistency} of {owners}");
                 self.of_owners(&outcome, &full, &whom)
             }
+            Failure::PutOff => StoreError::PutOff,
             Failure::PassedBack(epoch) => StoreError::PassedBack(epoch),
             Failure::CoordinatorLost(node) => {
                 StoreError::Aborted(format!("the connection to {} broke", coordinator(node)))
@@ -101,11 +102,11 @@ impl Store {
     /// Names the disks or memories that are full, for messages. This node's own disk is named by its folder, others by
     /// the node's address.
     fn describe_full(&self, full: &[NodeId]) -> String {
-        let place = |id: &NodeId| match self.0.space.folder().filter(|_| *id == self.location().me()) {
+        let place = |id: &NodeId| match self.owner.space.folder().filter(|_| *id == self.ring.me) {
             Some(folder) => folder.display().to_string(),
-            None => self.location().address_of(*id).map(|a| format!("that of {a}")).unwrap_or_default(),
+            None => self.ring.location().address_of(*id).map(|a| format!("that of {a}")).unwrap_or_default(),
         };
-        let on_disk = |id| self.location().layout().and_then(|layout| Some(layout.member(id)?.durable));
+        let on_disk = |id| self.ring.location().layout().and_then(|layout| Some(layout.member(id)?.durable));
         let what = match full.iter().any(|id| on_disk(*id) != Some(false)) {
             true => "disks are full",
             false => "memory is full",
@@ -115,10 +116,10 @@ impl Store {
 
     /// The owners of a segment and their liveness, for messages.
     fn describe_owners(&self, segment: Segment) -> String {
-        let Some(layout) = self.location().layout() else { return String::new() };
+        let Some(layout) = self.ring.location().layout() else { return String::new() };
         let name = |id: NodeId| {
-            let address = self.location().address_of(id).map(|a| a.to_string()).unwrap_or_default();
-            let liveness = match self.location().liveness(id) {
+            let address = self.ring.location().address_of(id).map(|a| a.to_string()).unwrap_or_default();
+            let liveness = match self.ring.location().liveness(id) {
                 Liveness::Up => "up",
                 Liveness::Suspect => "suspect",
                 Liveness::Down => "down",
@@ -148,7 +149,7 @@ mod tests {
         for (outcome, unknown) in
             [(Outcome::NoSpace, false), (Outcome::Aborted, true), (Outcome::TimedOut, true)]
         {
-            let error = store.explain(Failure::Owners(outcome, vec![NodeId(2)]), &request, &layout);
+            let error = store.requests.explain(Failure::Owners(outcome, vec![NodeId(2)]), &request, &layout);
             assert_eq!(error.outcome_unknown(), unknown, "{error}");
             let address = layout.member(NodeId(2)).unwrap().address.to_string();
             let named = format!("disks are full: that of {address}");

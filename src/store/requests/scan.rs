@@ -7,6 +7,7 @@
 //! There are a thousand or more segments, and most have few matching keys or none. So the scan first asks each owner
 //! for the first pages of many segments in one call. It then reads only the remaining pages segment by segment.
 
+use super::Requests;
 use crate::core::coordinator::{self, Operation, Request};
 use crate::core::record::Record;
 use crate::core::request::machine::{Action, Terms};
@@ -15,12 +16,12 @@ use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::location::access::Access;
-use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use crate::wire::convert::{self, Cursor};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::Either;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +48,7 @@ const GROUP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The most scans that a node serves at the same time. A slow caller keeps its scan running, and each scan may hold a
 /// few megabytes if values are large.
-pub(in crate::store) const MAX_SCANS: usize = 32;
+pub(super) const MAX_SCANS: usize = 32;
 
 /// The memory that a scan reserves from the budget of the node and of its connection. It covers the pages of some
 /// owners for each segment ahead, and two messages.
@@ -200,15 +201,15 @@ struct Scanned {
     page: ScanPage,
     achieved: Consistency,
     epoch: Epoch,
-    /// The [time](Store::time_of_read) before the owners were asked.
+    /// The [time](crate::store::owner::Owner::time_of_read) before the owners were asked.
     now_ms: Option<u64>,
 }
 
-impl Store {
+impl Requests {
     /// Starts a scan, which runs as fast as the caller takes its results. `deadline` is for the whole scan, and `held`
     /// is the call's share of the memory budget.
     pub(crate) fn scan(
-        &self,
+        self: &Arc<Self>,
         request: ScanRequest,
         deadline: Option<Instant>,
         held: Option<Arc<Held>>,
@@ -223,14 +224,14 @@ impl Store {
             fallback_to_one: request.fallback_to_one,
             deadline,
         };
-        let segments = self.layout()?.segments;
+        let segments = self.ring.layout()?.segments;
         let from = match request.page_token.is_empty() {
             true => Cursor { segment: Segment(0), after: Bytes::new() },
             false => convert::page_token(&request.page_token, segments)?,
         };
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
-        let (store, access) = (self.clone(), access.clone());
-        let scans = self.0.scans.clone().try_acquire_owned();
+        let (requests, access) = (self.clone(), access.clone());
+        let scans = self.scans.clone().try_acquire_owned();
         let permit = scans.map_err(|_none_left| {
             StoreError::Exhausted(format!("this node is already running {MAX_SCANS} scans; nothing was done"))
         })?;
@@ -238,7 +239,7 @@ impl Store {
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             let mut message = Message::new(sender, access, wanted.prefix.clone(), limit);
-            let ended = store.scan_from(&wanted, from, segments.get(), &mut message).await;
+            let ended = requests.scan_from(&wanted, from, segments.get(), &mut message).await;
             if let Err(Some(error)) = ended {
                 let _caller_gone = message.sender.send_timeout(Err(error), TAKE_TIMEOUT).await;
             }
@@ -248,7 +249,7 @@ impl Store {
     }
 
     async fn scan_from(
-        &self,
+        self: &Arc<Self>,
         wanted: &Wanted,
         from: Cursor,
         segments: usize,
@@ -269,7 +270,7 @@ impl Store {
 
     /// Scans a group of consecutive segments. `after` is a key in the first one, where the scan continues.
     async fn scan_group(
-        &self,
+        self: &Arc<Self>,
         wanted: &Wanted,
         group: Vec<Segment>,
         after: Bytes,
@@ -277,17 +278,17 @@ impl Store {
         silent: &mut BTreeSet<NodeId>,
         message: &mut Message,
     ) -> Result<(), Stopped> {
-        let began_ms = self.time_of_read();
+        let began_ms = self.owner.time_of_read();
         let mut read = self.read_ahead(wanted, &group, &after, silent).await?;
         let (first, silent) = (group[0], Arc::new(silent.clone()));
         let begins = group.into_iter().map(|segment| {
             let after = if segment == first { after.clone() } else { Bytes::new() };
             let read = read.remove(&segment).unwrap_or_default();
-            let (store, wanted, silent) = (self.clone(), wanted.clone(), silent.clone());
+            let (requests, wanted, silent) = (self.clone(), wanted.clone(), silent.clone());
             async move {
-                let now_ms = if read.is_empty() { store.time_of_read() } else { began_ms };
+                let now_ms = if read.is_empty() { requests.owner.time_of_read() } else { began_ms };
                 let scanning =
-                    async move { store.stretch(&wanted, segment, after, read, now_ms, &silent).await };
+                    async move { requests.stretch(&wanted, segment, after, read, now_ms, &silent).await };
                 (segment, scanning.await)
             }
         });
@@ -299,7 +300,8 @@ impl Store {
                 cursor.after = page.records.last().map(|(key, _)| key.clone()).unwrap_or_default();
                 message.epoch = epoch;
                 message.consistency = Some(message.consistency.unwrap_or(achieved).min(achieved));
-                let now_ms = self.time_for(now_ms, page.records.iter().map(|(_, record)| record)).await?;
+                let now_ms =
+                    self.owner.time_for(now_ms, page.records.iter().map(|(_, record)| record)).await?;
                 for (key, record) in page.records {
                     if record.visible(now_ms).is_none() {
                         continue;
@@ -321,8 +323,9 @@ impl Store {
                 if page.last {
                     break;
                 }
-                scanned =
-                    self.stretch(wanted, segment, next.after, Vec::new(), self.time_of_read(), &silent).await;
+                scanned = self
+                    .stretch(wanted, segment, next.after, Vec::new(), self.owner.time_of_read(), &silent)
+                    .await;
             }
         }
         Ok(())
@@ -337,26 +340,30 @@ impl Store {
         after: &Bytes,
         silent: &mut BTreeSet<NodeId>,
     ) -> Result<HashMap<Segment, Vec<Given>>, StoreError> {
-        let (layout, now, liveness) = (self.layout()?, self.now(), |id| self.location().liveness(id));
+        let (layout, now, liveness) =
+            (self.ring.layout()?, self.ring.now(), |id| self.ring.location().liveness(id));
         let terms = Terms::new(wanted.consistency, wanted.fallback_to_one, now, now + GROUP_TIMEOUT);
-        let mut questions: BTreeMap<NodeId, Vec<(Epoch, Stretch)>> = BTreeMap::new();
+        let mut questions: BTreeMap<NodeId, Vec<Stretch>> = BTreeMap::new();
         for segment in group {
             let after = if segment == &group[0] { after.clone() } else { Bytes::new() };
             let (step, mut asks) = (wanted.step(*segment, after, Vec::new(), silent), Vec::new());
-            step.start(self.0.me, layout.clone(), terms, now, &liveness, &mut asks);
+            step.start(self.ring.me, layout.clone(), terms, now, &liveness, &mut asks);
             for ask in asks {
-                if let Action::Ask(node, epoch, Ask::Page(stretch)) = ask {
-                    questions.entry(node).or_default().push((epoch, stretch));
+                if let Action::Ask(node, _, Ask::Page(stretch)) = ask {
+                    questions.entry(node).or_default().push(stretch);
                 }
             }
         }
-        let asked = questions.into_iter().map(|(node, questions)| async move {
-            let epoch = questions.first().map_or(0, |(epoch, _)| *epoch);
-            let pages = tokio::time::timeout(GROUP_TIMEOUT, self.ask_for_pages(node, epoch, questions)).await;
-            (node, epoch, pages)
+        let epoch = layout.epoch;
+        let asked = questions.into_iter().map(|(node, stretches)| async move {
+            let pages = match node == self.ring.me {
+                true => Either::Left(self.owner.pages(node, epoch, stretches)),
+                false => Either::Right(self.links.pages(node, epoch, stretches)),
+            };
+            (node, tokio::time::timeout(GROUP_TIMEOUT, pages).await)
         });
         let mut read: HashMap<Segment, Vec<Given>> = HashMap::new();
-        for (node, epoch, pages) in futures_util::future::join_all(asked).await {
+        for (node, pages) in futures_util::future::join_all(asked).await {
             match pages {
                 Ok(Ok(pages)) => {
                     for (segment, page) in pages {

@@ -8,11 +8,15 @@ pub(crate) mod messages;
 mod polls;
 mod serving;
 
+use super::calls::Stage;
+use super::links::Links;
+use super::owner::Owner;
+use super::requests::Requests;
+use super::ring::Ring;
 use crate::core::ring::token::Epoch;
 use crate::core::watch::hint::Scope;
 use crate::core::watch::{Event, Marker};
 use crate::location::access::Access;
-use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::wire::budget::{Budget, Held};
 use base64::Engine;
@@ -22,7 +26,7 @@ use parking_lot::Mutex;
 use serving::Serving;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 /// The most watches of a node. Each may take a connection, and half of those are left for others.
@@ -63,7 +67,12 @@ pub(crate) struct Message {
 pub(crate) type Watching = BoxStream<'static, Result<Message, StoreError>>;
 
 /// What the watches of a node share.
-pub(super) struct Watches {
+pub(crate) struct Watches {
+    ring: Arc<Ring>,
+    owner: Arc<Owner>,
+    links: Arc<Links>,
+    requests: Arc<Requests>,
+    stage: watch::Sender<Stage>,
     /// The number of watches, not bytes.
     pub(super) count: Arc<Budget>,
     pub(super) keys: Arc<Budget>,
@@ -77,9 +86,20 @@ pub(super) struct Watches {
     listings: Semaphore,
 }
 
-impl Default for Watches {
-    fn default() -> Self {
+impl Watches {
+    pub(super) fn new(
+        ring: Arc<Ring>,
+        owner: Arc<Owner>,
+        links: Arc<Links>,
+        requests: Arc<Requests>,
+        stage: watch::Sender<Stage>,
+    ) -> Self {
         Watches {
+            ring,
+            owner,
+            links,
+            requests,
+            stage,
             count: Budget::new(MAX_WATCHES),
             keys: Budget::new(KEYS_BYTES),
             events: AtomicU64::new(0),
@@ -90,24 +110,22 @@ impl Default for Watches {
             listings: Semaphore::new(LISTINGS),
         }
     }
-}
 
-impl Store {
     /// Starts a watch. `held` is the call's share of the memory budget, if the server counts it.
-    pub(crate) fn watch(
-        &self,
+    pub(crate) fn start(
+        self: &Arc<Self>,
         request: WatchRequest,
         held: Option<&Held>,
         access: Access,
     ) -> Result<Watching, StoreError> {
         let scope = messages::checked(&request.scope)?;
         let marker = marker(&request.marker, &scope)?;
-        let counted = self.0.watches.count.hold(1).map_err(|_none_left| {
+        let counted = self.count.hold(1).map_err(|_none_left| {
             StoreError::Exhausted(format!(
                 "this node already serves {MAX_WATCHES} watches: use another node, or one prefix for many keys"
             ))
         })?;
-        let values = held.map_or_else(|| self.0.budget.hold(0), |held| held.another(0))?;
+        let values = held.map_or_else(|| self.requests.budget.hold(0), |held| held.another(0))?;
         let mut serving = Serving::new(self.clone(), scope, marker, request.keys_only, access, values)?;
         let (sender, mut receiver) = mpsc::channel(1);
         let task = tokio::spawn(async move {

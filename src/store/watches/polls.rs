@@ -1,14 +1,14 @@
 //! Polls: how a watch gets the hints of an owner, which may be this node.
 
-use super::messages;
+use super::{Watches, messages};
 use crate::core::replica::Replica;
 use crate::core::replica::change_log::ChangeLog;
-use crate::core::ring::node::{Liveness, NodeId};
+use crate::core::ring::node::NodeId;
 use crate::core::watch::hint::{Hints, LONG_POLL, Poll};
+use crate::store::calls::Stage;
 use crate::store::commit::committer::AnyEngine;
-use crate::store::{Stage, Store};
-use crate::wire::store::answer::Answer;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::Poll::{Pending, Ready};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -37,34 +37,29 @@ impl Drop for Subscribed<'_> {
     }
 }
 
-impl Store {
+impl Watches {
     /// Asks an owner for hints; `None` if it gives none.
-    pub(super) async fn poll(self, owner: NodeId, poll: Poll) -> Option<Hints> {
-        if owner == self.0.me {
+    pub(super) async fn poll(self: Arc<Self>, owner: NodeId, poll: Poll) -> Option<Hints> {
+        if owner == self.ring.me {
             return self.answer_poll(poll).await;
         }
-        let location = self.location();
-        let address = location.address_of(owner).filter(|_| location.liveness(owner) != Liveness::Down)?;
-        let ring = location.layout()?.ring;
-        match self.0.links.poll(location, owner, &address, ring, messages::poll_to(poll)).await {
-            Ok(Answer::Hints(hints)) => messages::hints(hints).ok(),
-            _ => None,
-        }
+        messages::hints(self.links.poll(owner, messages::poll_to(poll)).await?).ok()
     }
 
     /// Answers a poll, at once or after a change; `None` if this node can't.
     pub(in crate::store) async fn answer_poll(&self, mut poll: Poll) -> Option<Hints> {
-        let (replica, watches, mut stage) = (self.replica().ok()?, &self.0.watches, self.stage());
-        let _held = watches.polls.hold(POLL_BYTES + poll.scope.bytes().len()).ok()?;
-        *watches.last_poll.lock() = Instant::now();
+        let (replica, mut stage) = (self.owner.replica().ok()?, self.stage.subscribe());
+        let _held = self.polls.hold(POLL_BYTES + poll.scope.bytes().len()).ok()?;
+        *self.last_poll.lock() = Instant::now();
         replica.change_log().get_or_insert_with(|| ChangeLog::new(rand::random(), LOG_BYTES));
         if poll.list_after.is_some()
-            && let Ok(_turn) = timeout(LISTING_WAIT, watches.listings.acquire()).await
+            && let Ok(_turn) = timeout(LISTING_WAIT, self.listings.acquire()).await
         {
-            let listed = self.blocking(move |store| {
-                store.replica()?.hints(&poll, HINTS_BYTES).map_err(|error| store.storage_error(&error))
-            });
-            return listed.await.ok()?;
+            return self
+                .owner
+                .with_replica(move |replica| Ok(replica.hints(&poll, HINTS_BYTES)?))
+                .await
+                .ok()?;
         }
         poll.list_after = None;
         let hints = replica.hints(&poll, HINTS_BYTES).ok()??;
@@ -86,14 +81,17 @@ impl Store {
         replica.hints(&poll, HINTS_BYTES).ok()?
     }
 
-    /// Drops the change log if no watch has asked for it lately.
-    pub(in crate::store) fn drop_unused_change_log(&self) {
-        if let Ok(replica) = self.replica()
-            && self.0.watches.last_poll.lock().elapsed() >= LOG_KEPT
-        {
-            let unused = replica.change_log().take_if(|log| !log.has_subscriptions());
-            // After the lock is released, because it takes a while.
-            drop(unused);
+    /// Drops the change log whenever no watch has asked for it lately, for as long as the node runs.
+    pub(in crate::store) async fn run(&self) {
+        loop {
+            tokio::time::sleep(LOG_KEPT / 100).await;
+            if let Ok(replica) = self.owner.replica()
+                && self.last_poll.lock().elapsed() >= LOG_KEPT
+            {
+                let unused = replica.change_log().take_if(|log| !log.has_subscriptions());
+                // After the lock is released, because it takes a while.
+                drop(unused);
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! It reads keys only while no events wait. So a slow client skips values, and they don't pile up in the node.
 
-use super::{Message, marker_to};
+use super::{Message, Watches, marker_to};
 use crate::core::coordinator::Reply;
 use crate::core::record::Record;
 use crate::core::ring::node::NodeId;
@@ -10,8 +10,8 @@ use crate::core::ring::users::Level;
 use crate::core::watch::hint::{Hints, Scope};
 use crate::core::watch::{Marker, Watch, WatchAction};
 use crate::location::access::Access;
+use crate::store::calls::Stage;
 use crate::store::error::StoreError;
-use crate::store::{Stage, Store};
 use crate::wire::budget::Held;
 use crate::wire::convert;
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
@@ -52,7 +53,7 @@ type Found = (u64, Vec<(Bytes, Result<Record, StoreError>)>);
 
 /// See the module's documentation.
 pub(super) struct Serving {
-    store: Store,
+    watches: Arc<Watches>,
     scope: Scope,
     keys_only: bool,
     access: Access,
@@ -72,7 +73,7 @@ pub(super) struct Serving {
 
 impl Serving {
     pub(super) fn new(
-        store: Store,
+        watches: Arc<Watches>,
         scope: Scope,
         marker: Marker,
         keys_only: bool,
@@ -81,11 +82,11 @@ impl Serving {
     ) -> Result<Self, StoreError> {
         check(&access, &scope)?;
         let (watch, keys) =
-            (Watch::start(scope.clone(), marker, store.layout()?), store.0.watches.keys.hold(0)?);
+            (Watch::start(scope.clone(), marker, watches.ring.layout()?), watches.keys.hold(0)?);
         let (polls, reads, reading, value_bytes) =
             (BTreeMap::new(), FuturesUnordered::new(), 0, MESSAGE_BYTES);
         Ok(Serving {
-            store,
+            watches,
             scope,
             keys_only,
             access,
@@ -105,7 +106,7 @@ impl Serving {
         client: &mpsc::Sender<(Message, Held)>,
     ) -> Result<Infallible, StoreError> {
         let (mut layouts, mut stage, mut sent) =
-            (self.store.location().watch(), self.store.stage(), Instant::now());
+            (self.watches.ring.location().watch(), self.watches.stage.subscribe(), Instant::now());
         let mut stopping = pin!(stage.wait_for(|stage| *stage != Stage::Open).map(drop));
         let mut timer = pin!(sleep_until(sent));
         loop {
@@ -139,7 +140,7 @@ impl Serving {
                 Some(found) = self.reads.next() => self.take(found)?,
                 (owner, number, hints) = answered => {
                     self.polls.remove(&owner);
-                    self.watch.answered(owner, number, hints, self.store.now());
+                    self.watch.answered(owner, number, hints, self.watches.ring.now());
                 }
                 Ok(()) = layouts.changed() => {}
                 () = &mut timer => {}
@@ -150,13 +151,13 @@ impl Serving {
     /// Starts the polls and reads that are due. Returns when to call this again at the latest.
     fn advance(&mut self) -> Result<Instant, StoreError> {
         let (now, now_ms, mut actions) =
-            (self.store.now(), self.store.location().ring_time().now_ms, Vec::new());
+            (self.watches.ring.now(), self.watches.ring.location().ring_time().now_ms, Vec::new());
         let mut reads = 0;
         if !self.watch.has_events() {
             self.values.resize(0);
             reads = (READ_BYTES / self.value_bytes).clamp(1, MOST_READS).saturating_sub(self.reading);
         }
-        self.watch.installed(self.store.layout()?);
+        self.watch.installed(self.watches.ring.layout()?);
         let due = self.watch.advance(now, now_ms, reads, &mut actions);
         if self.watch.has_stalled(now) {
             return Err(self.cut_off(StoreError::unavailable(STALLED)));
@@ -170,21 +171,21 @@ impl Serving {
         for action in actions {
             match action {
                 WatchAction::Poll(owner, number, poll) => {
-                    self.polls.insert(owner, (number, self.store.clone().poll(owner, poll).boxed()));
+                    self.polls.insert(owner, (number, self.watches.clone().poll(owner, poll).boxed()));
                 }
                 WatchAction::Read(number, keys) => {
                     self.reading += keys.len();
-                    self.reads.push(read(self.store.clone(), number, keys).boxed());
+                    self.reads.push(read(self.watches.clone(), number, keys).boxed());
                 }
             }
         }
-        Ok(self.store.at(due))
+        Ok(self.watches.ring.at(due))
     }
 
     /// Passes on what a read has found. A value for which there is no memory is read again later.
     fn take(&mut self, (number, found): Found) -> Result<(), StoreError> {
         self.reading -= found.len();
-        let now = self.store.now();
+        let now = self.watches.ring.now();
         for (key, mut record) in found {
             if let Some(value) = record.as_mut().ok().and_then(|record| record.value.as_mut()) {
                 self.value_bytes = value.len().max(self.value_bytes - self.value_bytes / 16);
@@ -211,16 +212,19 @@ impl Serving {
         // The user may have lost the right since the watch began.
         check(&self.access, &self.scope)?;
         let (events, marker) = self.watch.take_events(MESSAGE_BYTES);
-        self.store.0.watches.events.fetch_add(events.len() as u64, Ordering::Relaxed);
-        let message =
-            Message { events, marker: marker_to(marker, &self.scope), epoch: self.store.layout()?.epoch };
+        self.watches.events.fetch_add(events.len() as u64, Ordering::Relaxed);
+        let message = Message {
+            events,
+            marker: marker_to(marker, &self.scope),
+            epoch: self.watches.ring.layout()?.epoch,
+        };
         // The memory for all events goes with the last of them.
         let bytes = if self.watch.has_events() { 0 } else { self.values.bytes() };
         Ok((message, self.values.another_beyond(bytes)))
     }
 
     fn cut_off(&self, why: StoreError) -> StoreError {
-        self.store.0.watches.cut_off.fetch_add(1, Ordering::Relaxed);
+        self.watches.cut_off.fetch_add(1, Ordering::Relaxed);
         why
     }
 }
@@ -233,11 +237,11 @@ fn check(access: &Access, scope: &Scope) -> Result<(), StoreError> {
 }
 
 /// Reads keys through their coordinators. There, a read waits until the write has ended that caused the hint.
-async fn read(store: Store, number: u64, mut keys: Vec<Bytes>) -> Found {
-    let _permits = store.0.watches.reads.acquire_many(keys.len() as u32).await;
+async fn read(watches: Arc<Watches>, number: u64, mut keys: Vec<Bytes>) -> Found {
+    let _permits = watches.reads.acquire_many(keys.len() as u32).await;
     // No owner has a key that is invalid.
     keys.retain(|key| convert::key(key).is_ok());
-    let records = store.records(&keys).await.into_iter().map(|ended| match ended {
+    let records = watches.requests.records(&keys).await.into_iter().map(|ended| match ended {
         Err(StoreError::NotFound) => Ok(Record::as_read(None, 0)),
         ended => ended.map(Reply::into_record),
     });

@@ -611,13 +611,13 @@ pub struct Question {
     /// See Options.trace_low.
     #[prost(fixed64, tag = "8")]
     pub trace_low: u64,
-    /// The question.
-    #[prost(oneof = "question::Ask", tags = "2, 3, 4, 5, 6, 9")]
+    /// The question. `write`, `read`, `page` and `prepare` are for nodes up to version 0.2.0, which know no `batch`.
+    #[prost(oneof = "question::Ask", tags = "2, 3, 4, 5, 6, 9, 10")]
     pub ask: ::core::option::Option<question::Ask>,
 }
 /// Nested message and enum types in `Question`.
 pub mod question {
-    /// The question.
+    /// The question. `write`, `read`, `page` and `prepare` are for nodes up to version 0.2.0, which know no `batch`.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Ask {
         /// Store this record.
@@ -638,7 +638,23 @@ pub mod question {
         /// Return hints for a watch. Nodes of version 0.1.0 close the link at this, so polls have a link of their own.
         #[prost(message, tag = "9")]
         Poll(super::Poll),
+        /// Many questions for the replica. Only if the node has sent the header `thrifty-batches` when it accepted the link.
+        #[prost(message, tag = "10")]
+        Batch(super::BatchQuestion),
     }
+}
+/// Up to 128 questions for a replica. They have consecutive numbers, and each gets an answer of its own.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BatchQuestion {
+    /// The caller's epoch.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// The questions, in the format that crates/core/src/replica/batch.rs describes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub items: ::prost::bytes::Bytes,
+    /// The value of the only question, if it is large.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub large_value: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// Asks a replica to lock the key for a conditional write, and to return its record. From then on the replica refuses
 /// everything older than this version.
@@ -752,7 +768,8 @@ pub struct ForwardedRequest {
     /// `not_owner_epoch`.
     #[prost(uint64, tag = "8")]
     pub deadline_us: u64,
-    /// Run these Redis commands on the key of `get`. Nodes up to version 0.2.0 answer the get instead.
+    /// Run these Redis commands on the key of `get`. Nodes up to version 0.2.0 answer the get instead. If their replies
+    /// don't fit into a message, nothing is changed, and the answer is `put`.
     #[prost(bytes = "bytes", optional, tag = "9")]
     pub program: ::core::option::Option<::prost::bytes::Bytes>,
     /// The request.
@@ -803,7 +820,7 @@ pub struct Answer {
     /// The answer.
     #[prost(
         oneof = "answer::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
     )]
     pub answer: ::core::option::Option<answer::Answer>,
 }
@@ -871,6 +888,9 @@ pub mod answer {
         /// A forwarded program has run. The value is what it has returned.
         #[prost(message, tag = "20")]
         Ran(super::GetResponse),
+        /// A forwarded program has not run, because others for its key came first. It may be sent again.
+        #[prost(message, tag = "21")]
+        PutOff(super::Nothing),
     }
 }
 /// Asks an owner which records it has stored, for a watch.

@@ -13,23 +13,14 @@
 //!
 //! Only the coordinator of a request needs a permit. If the node that forwards it needed one too, two nodes that
 //! forward to each other could block each other.
-//!
-//! [Patient](super::Limit::Patient) requests are never refused at once. They are accepted in order, and only so many at
-//! a time that they end in time. Their connections limit the memory of those that wait.
 
-use super::{Request, RequestId, Submitted};
+use super::RequestId;
 use crate::ring::node::Moment;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The most requests that a node accepts. If it is fast enough, it runs all of them at once.
 pub(super) const MOST: usize = 8192;
-
-/// The most patient requests that a node accepts. Several nodes may forward theirs to one coordinator.
-const MOST_PATIENT: usize = MOST / 4;
-
-/// The most bytes of keys and values in these requests. A slow disk writes them in a fraction of their timeout.
-const MOST_PATIENT_BYTES: usize = 16 << 20;
 
 /// The lowest limit of running rounds, however slow the node is. A few clients have about this many in flight.
 const FEWEST: usize = 256;
@@ -43,16 +34,16 @@ const WINDOW: Duration = Duration::from_millis(100);
 
 /// The limit of running rounds, and what was measured in the current window.
 #[derive(Debug)]
-struct Pace {
+struct Throttle {
     limit: usize,
     begun: Moment,
     ended: usize,
     slow: usize,
 }
 
-impl Pace {
+impl Throttle {
     fn new(limit: usize, begun: Moment) -> Self {
-        Pace { limit, begun, ended: 0, slow: 0 }
+        Throttle { limit, begun, ended: 0, slow: 0 }
     }
 
     fn ended(&mut self, took: Duration, now: Moment) {
@@ -60,7 +51,7 @@ impl Pace {
         self.slow += usize::from(took >= LONG);
         let elapsed = now.saturating_sub(self.begun);
         if elapsed >= WINDOW {
-            *self = Pace::new(self.next(elapsed), now);
+            *self = Throttle::new(self.next(elapsed), now);
         }
     }
 
@@ -78,27 +69,27 @@ impl Pace {
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub(super) struct Admission<W> {
-    pace: Pace,
+pub(super) struct Admission {
+    throttle: Throttle,
     /// The requests that wait for a permit. Some may have ended.
     unpermitted: VecDeque<RequestId>,
-    /// The patient requests that are not accepted yet.
-    patient: VecDeque<Submitted<W>>,
-    /// The number and the size of those that are.
-    accepted: (usize, usize),
 }
 
-impl<W> Default for Admission<W> {
+impl Default for Admission {
     fn default() -> Self {
-        let (unpermitted, patient) = (VecDeque::new(), VecDeque::new());
-        Admission { pace: Pace::new(MOST, Moment::ZERO), unpermitted, patient, accepted: (0, 0) }
+        Admission { throttle: Throttle::new(MOST, Moment::ZERO), unpermitted: VecDeque::new() }
     }
 }
 
-impl<W> Admission<W> {
+impl Admission {
+    /// How many rounds may run at once.
+    pub(super) fn limit(&self) -> usize {
+        self.throttle.limit
+    }
+
     /// Whether a request may begin a round while so many run. Otherwise it waits for [`Admission::next_permitted`].
     pub(super) fn permits(&mut self, id: RequestId, running: usize) -> bool {
-        let permits = running < self.pace.limit && self.unpermitted.is_empty();
+        let permits = running < self.throttle.limit && self.unpermitted.is_empty();
         if !permits {
             self.unpermitted.push_back(id);
         }
@@ -107,7 +98,7 @@ impl<W> Admission<W> {
 
     /// The next request that waits for a permit, if there is one for it.
     pub(super) fn next_permitted(&mut self, running: usize) -> Option<RequestId> {
-        if running < self.pace.limit { self.unpermitted.pop_front() } else { None }
+        if running < self.throttle.limit { self.unpermitted.pop_front() } else { None }
     }
 
     /// Forgets the first requests that wait for a permit, as far as they have ended.
@@ -118,30 +109,7 @@ impl<W> Admission<W> {
     }
 
     pub(super) fn round_ended(&mut self, took: Duration, now: Moment) {
-        self.pace.ended(took, now);
-    }
-
-    pub(super) fn wait_patiently(&mut self, submitted: Submitted<W>) {
-        self.patient.push_back(submitted);
-    }
-
-    pub(super) fn patient_waiting(&self) -> usize {
-        self.patient.len()
-    }
-
-    /// The next patient request, if it can be accepted beside so many others.
-    pub(super) fn next_patient(&mut self, all: usize) -> Option<Submitted<W>> {
-        let (count, bytes) = self.accepted;
-        if count >= self.pace.limit.min(MOST_PATIENT) || bytes >= MOST_PATIENT_BYTES || all >= MOST {
-            return None;
-        }
-        let next = self.patient.pop_front()?;
-        self.accepted = (count + 1, bytes + next.request.bytes());
-        Some(next)
-    }
-
-    pub(super) fn patient_ended(&mut self, request: &Request) {
-        self.accepted = (self.accepted.0 - 1, self.accepted.1 - request.bytes());
+        self.throttle.ended(took, now);
     }
 }
 
@@ -151,12 +119,12 @@ mod tests {
 
     /// The limit after a window with these rounds, given as counts and durations.
     fn next(limit: usize, rounds: &[(usize, Duration)]) -> usize {
-        let mut pace = Pace::new(limit, Moment::ZERO);
+        let mut throttle = Throttle::new(limit, Moment::ZERO);
         for (count, took) in rounds {
-            (0..*count).for_each(|_| pace.ended(*took, Moment::ZERO));
+            (0..*count).for_each(|_| throttle.ended(*took, Moment::ZERO));
         }
-        pace.ended(Duration::ZERO, WINDOW);
-        pace.limit
+        throttle.ended(Duration::ZERO, WINDOW);
+        throttle.limit
     }
 
     #[test]

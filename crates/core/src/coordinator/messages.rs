@@ -1,12 +1,13 @@
 //! What goes into a [`Coordinator`](super::Coordinator), and what comes out of it.
 
-use super::request::{Failure, Reply, Request, TraceId};
+use super::request::{Failure, Reply, Request};
 use crate::record::clock::Clock;
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
+use crate::replica::batch::Questions;
 use crate::request::judge::{Judged, Judging};
 use crate::request::machine::Outcome;
-use crate::request::question::{Answer, Question};
+use crate::request::question::{Answer, TraceId};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -131,7 +132,7 @@ pub struct Frame {
     /// The node.
     pub to: NodeId,
     /// Questions for its replica.
-    pub questions: Vec<(Ticket, Question, Option<TraceId>)>,
+    pub questions: Questions<Ticket>,
     /// Requests that it should coordinate, with the time that they have left.
     pub forwards: Vec<(RequestId, Request, Duration)>,
 }
@@ -186,7 +187,7 @@ impl<W> Default for Outputs<W> {
 impl<W> Outputs<W> {
     pub(super) fn frame(&mut self, to: NodeId) -> &mut Frame {
         let at = self.frames.iter().position(|frame| frame.to == to).unwrap_or_else(|| {
-            self.frames.push(Frame { to, questions: Vec::new(), forwards: Vec::new() });
+            self.frames.push(Frame { to, questions: Questions::default(), forwards: Vec::new() });
             self.frames.len() - 1
         });
         &mut self.frames[at]

@@ -5,6 +5,7 @@
 //!
 //! | module | what it decides |
 //! | --- | --- |
+//! | `pacing` | when the node accepts a request whose client is slowed down instead of refused |
 //! | `admission` | whether the node accepts the request, and how many run at once |
 //! | `routing` | which owner of the key coordinates it: this node, or one to which it is forwarded |
 //! | `turns` | on that owner, when it is the request's turn to work on its key |
@@ -26,6 +27,7 @@
 mod admission;
 mod messages;
 mod own_writes;
+mod pacing;
 mod request;
 mod results;
 mod rounds;
@@ -33,10 +35,11 @@ mod routing;
 mod suspension;
 mod turns;
 
+pub use crate::request::question::TraceId;
 pub use messages::{
     Ended, Frame, Input, Limit, Need, Note, Now, Outputs, RequestId, RoundId, Submitted, Ticket, Waiter,
 };
-pub use request::{Failure, Operation, Reply, Request, RequestKind, Scanning, TraceId};
+pub use request::{Failure, Operation, Reply, Request, RequestKind, Scanning};
 
 use crate::mutants::{Mutant, planted};
 use crate::request::machine::{Action, Outcome};
@@ -47,6 +50,7 @@ use crate::ring::token::{Epoch, Token};
 use admission::Admission;
 use foldhash::fast::FixedState;
 use own_writes::{OwnWrites, Reread};
+use pacing::Pacing;
 use rounds::Round;
 use routing::Route;
 use slotmap::SlotMap;
@@ -70,7 +74,8 @@ pub struct Coordinator<W> {
     layout: Arc<Layout>,
     requests: SlotMap<RequestId, Pending<W>>,
     rounds: SlotMap<RoundId, Round>,
-    admission: Admission<W>,
+    admission: Admission,
+    pacing: Pacing<W>,
     /// The last request of each sequence for each key.
     last_in_sequence: HashMap<(u64, Token), RequestId, FixedState>,
     turns: Turns,
@@ -153,6 +158,7 @@ impl<W: Waiter> Coordinator<W> {
             requests: SlotMap::with_key(),
             rounds: SlotMap::with_key(),
             admission: Admission::default(),
+            pacing: Pacing::new(hasher),
             last_in_sequence: HashMap::with_hasher(hasher),
             turns: Turns::new(hasher),
             heard: BTreeMap::new(),
@@ -200,9 +206,9 @@ impl<W: Waiter> Coordinator<W> {
         if self.requests.is_empty() && self.rounds.is_empty() { suspension::BEAT } else { TICK }
     }
 
-    /// How many requests have been accepted and have not ended.
+    /// How many requests have been submitted and have not ended.
     pub fn in_flight(&self) -> usize {
-        self.requests.len() + self.admission.patient_waiting()
+        self.requests.len() + self.pacing.waiting()
     }
 
     /// Whether a write of this key may have a version. Garbage collection relies on this, see
@@ -218,12 +224,11 @@ impl<W: Waiter> Coordinator<W> {
             Some(Due::Key(token)) => self.next_turn(token, now),
             None => match self.admission.next_permitted(self.rounds.len()) {
                 Some(id) => self.permitted(id, now),
-                None => {
-                    let Some(submitted) = self.admission.next_patient(self.requests.len()) else {
-                        return false;
-                    };
-                    self.accept(submitted, now);
-                }
+                None if self.requests.len() >= admission::MOST => return false,
+                None => match self.pacing.next(self.admission.limit(), now.moment) {
+                    Some(submitted) => self.accept(submitted, now),
+                    None => return false,
+                },
             },
         }
         true
@@ -233,7 +238,7 @@ impl<W: Waiter> Coordinator<W> {
         // Scans have a limit of their own.
         let is_scan = matches!(submitted.request.operation, Operation::Scan(_));
         if matches!(submitted.limit, Limit::Patient(_)) {
-            self.admission.wait_patiently(submitted);
+            self.pacing.wait(submitted);
         } else if self.requests.len() < admission::MOST || is_scan {
             self.accept(submitted, now);
         } else {
@@ -244,7 +249,7 @@ impl<W: Waiter> Coordinator<W> {
 
     fn accept(&mut self, submitted: Submitted<W>, now: &Now<'_>) {
         let Submitted { request, waiter, is_routed, sequence, limit } = submitted;
-        let (token, sequence) = (request.token, sequence.filter(|_| !planted(Mutant::SequenceIgnored)));
+        let (token, ordered) = (request.token, sequence.filter(|_| !planted(Mutant::SequenceIgnored)));
         let id = self.requests.insert(Pending {
             request,
             waiter,
@@ -262,7 +267,7 @@ impl<W: Waiter> Coordinator<W> {
             held: None,
             reread: None,
         });
-        match sequence.and_then(|sequence| self.last_in_sequence.insert((sequence, token), id)) {
+        match ordered.and_then(|sequence| self.last_in_sequence.insert((sequence, token), id)) {
             Some(before) => self.requests[before].next = Some(id),
             None => self.start(id, now),
         }
@@ -285,7 +290,7 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Ends a request with a result that this node has decided.
     fn end(&mut self, id: RequestId, result: Result<Reply, Failure>, now: &Now<'_>) {
-        let is_decided = !matches!(result, Err(Failure::PassedBack(_)));
+        let is_decided = !matches!(result, Err(Failure::PassedBack(_) | Failure::PutOff));
         self.end_as(id, result, is_decided, now);
     }
 
@@ -295,13 +300,18 @@ impl<W: Waiter> Coordinator<W> {
             self.turns.leave(token, id);
             self.due.push_back(Due::Key(token));
         }
+        if let (Err(Failure::PutOff), Limit::Patient(timeout)) = (&result, self.requests[id].limit) {
+            let pending = &mut self.requests[id];
+            (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
+            return self.renew(id, now);
+        }
         let Some(mut result) = self.unless_stale(id, result, now) else { return };
         let Some(Pending { request, waiter, sequence, next, limit, since, .. }) = self.requests.remove(id)
         else {
             return;
         };
         if matches!(limit, Limit::Patient(_)) {
-            self.admission.patient_ended(&request);
+            self.pacing.end(sequence, &request);
         }
         match (next, sequence) {
             (Some(next), _) => self.due.push_back(Due::Start(next)),

@@ -4,18 +4,14 @@
 
 use crate::record::{Record, Version};
 use crate::request::change::{Change, Edit, Unmet};
-use crate::request::judge::Mutation;
+use crate::request::judge::{MOST_SENT, Mutation};
 use crate::request::machine::Outcome;
-use crate::request::question::{ScanPage, Stretch};
+use crate::request::question::{ScanPage, Stretch, TraceId};
 use crate::request::quorum::Consistency;
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Token};
 use crate::ring::users::Level;
 use bytes::Bytes;
-use std::num::NonZeroU128;
-
-/// The id of a request that is followed through the logs of all nodes.
-pub type TraceId = NonZeroU128;
 
 /// What a client wants to do with a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -143,11 +139,14 @@ impl Request {
         }
     }
 
-    /// What it does under the lock of its key. A read only unlocks it.
-    pub fn mutation(&self) -> Mutation {
+    /// What it does under the lock of its key. A read only unlocks it. The output of a program that [is
+    /// routed](super::Submitted::is_routed) has to fit into a message.
+    pub fn mutation(&self, is_routed: bool) -> Mutation {
         match &self.operation {
             Operation::Change(change) => Mutation::Change(change.clone()),
-            Operation::Run(program) => Mutation::Program(program.clone()),
+            Operation::Run(program) => {
+                Mutation::Program(program.clone(), if is_routed { MOST_SENT } else { usize::MAX })
+            }
             _ => Mutation::Change(Change { condition: None, edit: Edit::Nothing }),
         }
     }
@@ -243,6 +242,8 @@ pub enum Failure {
     SlowDisk,
     /// The programs for the key had not ended at the deadline.
     SlowProgram,
+    /// Other programs for the key came first, and half of the time has passed. A patient request begins again.
+    PutOff,
     /// The owners of the key did not carry it out. Has those that refused it because they are full.
     Owners(Outcome<()>, Vec<NodeId>),
     /// The request was never sent to the coordinator.

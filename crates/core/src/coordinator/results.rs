@@ -194,7 +194,16 @@ impl<W: Waiter> Coordinator<W> {
         epoch: Epoch,
         now: &Now<'_>,
     ) -> bool {
-        let (pending, Some(effect)) = (&mut self.requests[id], updated.effects.get(at)) else { return true };
+        let pending = &mut self.requests[id];
+        let Some(effect) = updated.effects.get(at) else {
+            let is_late =
+                now.moment.saturating_sub(pending.since) >= pending.deadline.saturating_sub(now.moment);
+            let goes_back = is_late && matches!(pending.request.operation, Operation::Run(_));
+            if goes_back {
+                self.end(id, Err(Failure::PutOff), now);
+            }
+            return !goes_back;
+        };
         if pending.unlocks {
             pending.unlocks = false;
             self.coordinate(id, now);

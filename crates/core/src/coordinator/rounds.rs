@@ -14,7 +14,7 @@ use crate::record::Version;
 use crate::request::change::Edit;
 use crate::request::judge::Judged;
 use crate::request::machine::{Action, Machine, Terms};
-use crate::request::question::{Answer, Question};
+use crate::request::question::Answer;
 use crate::request::quorum::Consistency;
 use crate::request::read::Read;
 use crate::request::scan::Scan;
@@ -56,19 +56,15 @@ pub(super) struct Round {
     pause: Duration,
 }
 
-/// What a round does.
+/// What a round does. The machines are large, and boxes keep them from being copied.
 #[derive(Debug)]
-#[allow(
-    clippy::large_enum_variant,
-    reason = "reads and plain writes are the common case, and need no allocation"
-)]
 pub(super) enum Task {
     /// A read, with the ring's time before it asked if the node knew that. A later time could call a value expired
     /// that was renewed in time, after the owners had answered.
-    Read(Read, Option<u64>),
+    Read(Box<Read>, Option<u64>),
     /// A plain write that has no version yet.
     Unstamped,
-    Write(Write, Version),
+    Write(Box<Write>, Version),
     Update(Box<Update>),
     Scan(Box<Scan>),
 }
@@ -76,9 +72,9 @@ pub(super) enum Task {
 impl Task {
     fn machine(&mut self) -> Option<&mut dyn Machine> {
         match self {
-            Task::Read(read, _) => Some(read),
+            Task::Read(read, _) => Some(&mut **read),
             Task::Unstamped => None,
-            Task::Write(write, _) => Some(write),
+            Task::Write(write, _) => Some(&mut **write),
             Task::Update(update) => Some(&mut **update),
             Task::Scan(scan) => Some(&mut **scan),
         }
@@ -260,7 +256,13 @@ impl<W: Waiter> Coordinator<W> {
         let (layout, terms) = (self.layout.clone(), pending.terms(now.moment));
         let segment = layout.segments.segment(pending.request.token);
         let read = Read::start(self.me, layout, segment, terms, now.moment, now.liveness, &mut self.actions);
-        self.begin(smallvec![id], Task::Read(read, self.time_of_read(id, now)), Some(Turn::Read), terms, now);
+        self.begin(
+            smallvec![id],
+            Task::Read(Box::new(read), self.time_of_read(id, now)),
+            Some(Turn::Read),
+            terms,
+            now,
+        );
     }
 
     /// Begins a request that any node carries out itself: a scan, or a read of the own copy.
@@ -276,7 +278,7 @@ impl<W: Waiter> Coordinator<W> {
             _ => {
                 let segment = layout.segments.segment(pending.request.token);
                 let read = Read::local(self.me, layout, segment, terms, now.moment, &mut self.actions);
-                Task::Read(read, self.time_of_read(id, now))
+                Task::Read(Box::new(read), self.time_of_read(id, now))
             }
         };
         self.begin(smallvec![id], task, None, terms, now);
@@ -292,7 +294,7 @@ impl<W: Waiter> Coordinator<W> {
         let (judge_by, deadline) = all()
             .fold((Moment::MAX, Moment::ZERO), |(min, max), it| (min.min(it.deadline), max.max(it.deadline)));
         let terms = Terms { judge_by, ..Terms::new(Consistency::Quorum, false, now.moment, deadline) };
-        let mutations = all().map(|pending| pending.request.mutation()).collect();
+        let mutations = all().map(|pending| pending.request.mutation(pending.is_routed)).collect();
         let (layout, segment) = (self.layout.clone(), self.layout.segments.segment(first.request.token));
         let update =
             Update::start(self.me, layout, segment, mutations, terms, now.liveness, &mut self.actions);
@@ -346,9 +348,14 @@ impl<W: Waiter> Coordinator<W> {
             for action in self.actions.drain(..) {
                 match action {
                     Action::Ask(to, epoch, ask) => {
-                        let question = Question { epoch, key: round.key.clone(), ask };
                         let (ticket, trace) = (Ticket { round: id, epoch }, round.traces.first().copied());
-                        self.out.frame(to).questions.push((ticket, question, trace));
+                        self.out.frame(to).questions.push(
+                            ticket,
+                            epoch,
+                            (&round.key, round.token),
+                            &ask,
+                            trace,
+                        );
                     }
                     Action::Fetch(from, epoch) => self.out.fetch(from, epoch),
                     Action::Stamp | Action::Judge => follows = Some(action),
@@ -404,7 +411,7 @@ impl<W: Waiter> Coordinator<W> {
         let layout = self.layout.clone();
         let write =
             Write::start(self.me, layout, segment, record, round.terms, now.liveness, &mut self.actions);
-        round.task = Task::Write(write, version);
+        round.task = Task::Write(Box::new(write), version);
         Ok(())
     }
 

@@ -6,10 +6,11 @@ use crate::record::clock::{Clock, at_ms};
 use crate::record::ttl::Ttl;
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
+use crate::replica::Replica;
+use crate::replica::batch::{Batch, Kind};
 use crate::replica::engine::memory::MemoryEngine;
-use crate::replica::{Handled, Replica};
 use crate::request::change::{Change, Condition, Edit, Unmet};
-use crate::request::judge::Judging;
+use crate::request::judge::{Judging, MOST_SENT};
 use crate::request::question::{Ask, Question};
 use crate::request::quorum::Consistency;
 use crate::ring::node::Liveness;
@@ -53,7 +54,8 @@ struct Rig {
     /// Questions for these nodes stay on their way.
     slow: Vec<usize>,
     are_gone: Rc<Cell<bool>>,
-    frames: Vec<Frame>,
+    /// The batches on their way, each for one node.
+    batches: Vec<(usize, Batch, Vec<Ticket>)>,
     forwards: Vec<(usize, RequestId, Request)>,
     needs: Vec<Need>,
     judgings: Vec<(RoundId, Judging)>,
@@ -85,7 +87,7 @@ impl Rig {
             down: Vec::new(),
             slow: Vec::new(),
             are_gone: Rc::default(),
-            frames: Vec::new(),
+            batches: Vec::new(),
             forwards: Vec::new(),
             needs: Vec::new(),
             judgings: Vec::new(),
@@ -110,10 +112,11 @@ impl Rig {
             clock: &|| self.replicas[self.me].clock(),
         };
         let out = take(self.coordinator.step([input], &now));
-        for mut frame in out.frames {
-            let to = node(frame.to);
-            self.forwards.extend(frame.forwards.drain(..).map(|(id, request, _)| (to, id, request)));
-            self.frames.push(frame);
+        for Frame { to, questions, forwards } in out.frames {
+            self.forwards.extend(forwards.into_iter().map(|(id, request, _)| (node(to), id, request)));
+            self.batches.extend(
+                questions.into_batches().into_iter().map(|(batch, tickets)| (node(to), batch, tickets)),
+            );
         }
         for (traces, _) in out.notes.iter().filter(|(_, note)| *note == Note::Began) {
             self.rounds.push(traces.iter().map(|trace| trace.get() as usize - 1).collect());
@@ -148,34 +151,30 @@ impl Rig {
         self.submit_as(all, |_| {});
     }
 
-    fn ask(&self, node: usize, question: Question) -> Answer {
-        match self.replicas[node].handle(&[question]).unwrap().remove(0) {
-            Handled::Now(answer) | Handled::AfterSync(answer) => answer,
-            Handled::Behind => Answer::Silence,
-        }
+    fn ask(&self, node: usize, batch: &Batch) -> Vec<Answer> {
+        // This computes the tokens again, because a test may have faked one.
+        let questions: Vec<_> = batch.items().filter_map(|item| item.question()).collect();
+        self.replicas[node].handle(&questions).unwrap().into_iter().map(Answer::from).collect()
     }
 
     /// Asks the owners something about the key "k", as another coordinator would.
     fn ask_owners(&self, ask: &Ask) {
         for node in [A, B, C] {
-            self.ask(node, Question { epoch: self.layout.epoch, key: "k".into(), ask: ask.clone() });
+            self.ask(
+                node,
+                &Batch::from(&Question { epoch: self.layout.epoch, key: "k".into(), ask: ask.clone() }),
+            );
         }
     }
 
-    /// One round trip. Returns whether there was a frame to deliver.
+    /// One round trip. Returns whether there was a batch to deliver.
     fn deliver(&mut self) -> bool {
-        let mut has_delivered = false;
-        for frame in take(&mut self.frames) {
-            let node = self.nodes.iter().position(|node| *node == frame.to).unwrap();
-            if self.slow.contains(&node) {
-                self.frames.push(frame);
-            } else if !frame.questions.is_empty() {
-                let answers = frame.questions.into_iter().map(|(ticket, it, _)| (ticket, self.ask(node, it)));
-                self.step(Input::Answers(frame.to, answers.collect()));
-                has_delivered = true;
-            }
+        let due: Vec<_> = self.batches.extract_if(.., |(node, ..)| !self.slow.contains(node)).collect();
+        for (node, batch, tickets) in &due {
+            let answers = self.ask(*node, batch);
+            self.step(Input::Answers(self.nodes[*node], tickets.iter().copied().zip(answers).collect()));
         }
-        has_delivered
+        !due.is_empty()
     }
 
     fn settle(&mut self) {
@@ -184,8 +183,9 @@ impl Rig {
 
     /// Delivers questions until a round that has begun after so many others is about to send its record.
     fn until_judged(&mut self, before: usize) {
-        let is_record = |(_, question, _): &(_, Question, _)| question.ask.record().is_some();
-        let sends = |rig: &Rig| rig.frames.iter().flat_map(|frame| &frame.questions).any(is_record);
+        let has_record =
+            |batch: &Batch| batch.items().any(|item| matches!(item.kind, Kind::Write | Kind::WriteBack));
+        let sends = |rig: &Rig| rig.batches.iter().any(|(_, batch, _)| has_record(batch));
         while self.rounds.len() <= before || !sends(self) {
             assert!(self.deliver());
         }

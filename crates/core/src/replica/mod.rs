@@ -27,13 +27,14 @@
 //! result is [`Handled::AfterSync`]. The caller then holds the answer back until a [`Replica::sync`] has ended that
 //! started later. An engine without durable data needs no sync, and all its answers may be sent at once.
 //!
-//! An [`engine`] stores the records. [`digest`] summarizes them, so that owners can compare what they hold: in
-//! [`repair`] regularly, and in [`handoff`] when a node gets new segments. [`collection`] decides when deleted keys are
-//! forgotten. The [`change_log`] tells watches what was stored.
+//! Questions arrive in a [`batch`]. An [`engine`] stores the records. [`digest`] summarizes them, so that owners can
+//! compare what they hold: in [`repair`] regularly, and in [`handoff`] when a node gets new segments. [`collection`]
+//! decides when deleted keys are forgotten. The [`change_log`] tells watches what was stored.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
 
+pub mod batch;
 pub mod change_log;
 pub mod collection;
 pub mod digest;
@@ -56,6 +57,7 @@ use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Segment, Slot, Token};
 use crate::watch::hint::Hint;
 use arc_swap::ArcSwap;
+use batch::Batch;
 use bytes::Bytes;
 use change_log::ChangeLog;
 use std::collections::{BTreeSet, HashMap};
@@ -75,6 +77,16 @@ pub enum Handled {
     AfterSync(Answer),
     /// The sender's epoch is newer. Install its layout, then try the request again.
     Behind,
+}
+
+/// The answer, once it may be sent. A coordinator whose epoch is newer gets none, and asks again.
+impl From<Handled> for Answer {
+    fn from(handled: Handled) -> Self {
+        match handled {
+            Handled::Now(answer) | Handled::AfterSync(answer) => answer,
+            Handled::Behind => Answer::Silence,
+        }
+    }
 }
 
 /// Why a replica refuses a request that doesn't come from a coordinator. Such requests are part of handoff, repair and
@@ -282,69 +294,71 @@ impl<E: Engine> Replica<E> {
         slots.filter(|slot| slot.acquired <= layout.epoch && !keeps.contains(slot)).collect()
     }
 
-    /// Answers questions of coordinators, in order. Writes are visible when this returns. They may block for as long
-    /// as the disk stalls. An error comes from the engine and is fatal; an invalid question gets an answer instead.
-    pub fn handle(&self, questions: &[Question]) -> Result<Vec<Handled>, StorageError> {
-        if questions.iter().any(|question| question.ask.writes()) {
+    /// Answers the questions of coordinators, in order. The reads don't see the writes. These are visible when this
+    /// returns, and may block for as long as the disk stalls. An error comes from the engine and is fatal; an invalid
+    /// question gets an answer instead.
+    pub fn answer(&self, batches: &[Batch]) -> Result<Vec<Handled>, StorageError> {
+        if batches.iter().any(Batch::writes) {
             let (_guard, layout) = self.guard();
-            return self.handle_at(&layout, questions);
+            return self.answer_at(&layout, batches);
         }
-        self.read_at_one_layout(|layout| self.handle_at(layout, questions))
+        self.read_at_one_layout(|layout| self.answer_at(layout, batches))
     }
 
-    fn handle_at(&self, layout: &Layout, questions: &[Question]) -> Result<Vec<Handled>, StorageError> {
-        let mut handled = Vec::with_capacity(questions.len());
-        let writes = questions.iter().filter(|question| question.ask.writes()).count();
-        let mut entries = Vec::with_capacity(writes);
+    /// [Answers](Replica::answer) each question as a batch of one.
+    pub fn handle(&self, questions: &[Question]) -> Result<Vec<Handled>, StorageError> {
+        self.answer(&questions.iter().map(Batch::from).collect::<Vec<_>>())
+    }
+
+    fn answer_at(&self, layout: &Layout, batches: &[Batch]) -> Result<Vec<Handled>, StorageError> {
+        let count = batches.iter().map(Batch::count).sum();
+        let (mut handled, mut entries) = (Vec::with_capacity(count), Vec::new());
         // Where in `handled` the answer for each entry belongs. It is known after the merge.
-        let mut writers = Vec::with_capacity(writes);
-        for question in questions {
-            let writes = question.ask.writes();
-            let unfenced = planted(if writes { Mutant::UnfencedWrites } else { Mutant::UnfencedReads });
-            if question.epoch > layout.epoch && !unfenced && !planted(Mutant::NewerEpochsServed) {
+        let mut writers = Vec::new();
+        for item in batches.iter().flat_map(Batch::items) {
+            let unfenced =
+                planted(if item.kind.writes() { Mutant::UnfencedWrites } else { Mutant::UnfencedReads });
+            if item.epoch() > layout.epoch && !unfenced && !planted(Mutant::NewerEpochsServed) {
                 handled.push(Handled::Behind);
                 continue;
             }
-            if question.epoch < layout.epoch && !unfenced {
+            if item.epoch() < layout.epoch && !unfenced {
                 handled.push(Handled::Now(Answer::Stale(layout.epoch)));
                 continue;
             }
-            let token = Token::of(&question.key);
-            let segment = match &question.ask {
-                Ask::Page(stretch) => stretch.segment,
+            let (token, ask) = (item.token, item.ask());
+            let segment = match &ask {
+                Some(Ask::Page(stretch)) => stretch.segment,
                 _ => layout.segments.segment(token),
             };
-            let Some(slot) = layout.slot(self.me, segment) else {
-                // This node doesn't own the segment at this epoch. A correct coordinator never asks for it.
+            let (Some(ask), Some(slot)) = (ask, layout.slot(self.me, segment)) else {
+                // A correct coordinator asks only valid questions, and only about segments that this node owns.
                 handled.push(Handled::Now(Answer::Silence));
                 continue;
             };
-            match &question.ask {
-                ask if !self.has_room_for(slot, &question.key, ask) => {
-                    handled.push(Handled::Now(Answer::NoSpace))
+            let record = match ask {
+                ask if !self.has_room_for(slot, item.key, &ask) => {
+                    handled.push(Handled::Now(Answer::NoSpace));
+                    continue;
                 }
-                Ask::Write(_) | Ask::WriteBack(_) | Ask::Prepare(_) => {
-                    if let Some(entry) = entry(slot, token, question) {
-                        writers.push(handled.len());
-                        entries.push(entry);
-                    }
-                    handled.push(Handled::Now(Answer::Silence));
+                Ask::Write(record) | Ask::WriteBack(record) => Record { promised: None, ..record },
+                Ask::Prepare(version) => Record::lock(version),
+                Ask::Read | Ask::Version => {
+                    handled.push(self.once_durable(token, self.read(slot, item.key, &ask)?));
+                    continue;
                 }
-                Ask::Read => {
-                    let answer = Answer::Record(self.engine.get(slot, &question.key)?);
-                    handled.push(self.once_durable(token, answer));
+                Ask::Page(stretch) => {
+                    handled.push(self.page(slot, &stretch)?);
+                    continue;
                 }
-                Ask::Version => {
-                    let answer = match self.engine.head(slot, &question.key)? {
-                        Some(head) if head.promised.is_some() => {
-                            Answer::Record(self.engine.get(slot, &question.key)?)
-                        }
-                        head => Answer::Version(head.map_or(Version::ABSENT, |head| head.version)),
-                    };
-                    handled.push(self.once_durable(token, answer));
-                }
-                Ask::Page(stretch) => handled.push(self.page(slot, stretch)?),
+            };
+            let entry = Entry { slot, token, key: item.shared_key(), record, sender: Sender::Coordinator };
+            if entry.check().is_ok() {
+                entries.reserve(count - handled.len());
+                entries.push(entry);
+                writers.push(handled.len());
             }
+            handled.push(Handled::Now(Answer::Silence));
         }
         let merged = self.merge(&entries)?;
         for ((at, entry), merged) in writers.into_iter().zip(&entries).zip(merged) {
@@ -362,6 +376,20 @@ impl<E: Engine> Replica<E> {
             };
         }
         Ok(handled)
+    }
+
+    /// The answer to [`Ask::Read`] or [`Ask::Version`].
+    fn read(&self, slot: Slot, key: &[u8], ask: &Ask) -> Result<Answer, StorageError> {
+        if *ask == Ask::Version {
+            let head = self.engine.head(slot, key)?;
+            if head.is_none_or(|head| head.promised.is_none()) {
+                return Ok(Answer::Version(head.map_or(Version::ABSENT, |head| head.version)));
+            }
+        }
+        match self.engine.get(slot, key) {
+            Err(StorageError::DamagedValue { .. }) => Ok(Answer::Silence),
+            record => record.map(Answer::Record),
+        }
     }
 
     /// The answer to a request for whose version the key is locked.
@@ -499,17 +527,6 @@ impl<E: Engine> Replica<E> {
         }
         totals
     }
-}
-
-/// What a question writes. A record that is too large or has no version stays unanswered. A correct coordinator never
-/// sends one.
-fn entry(slot: Slot, token: Token, question: &Question) -> Option<Entry> {
-    let record = match &question.ask {
-        Ask::Prepare(version) => Record::lock(*version),
-        ask => ask.record().cloned().and_then(Record::unlocked)?,
-    };
-    let entry = Entry { slot, token, key: question.key.clone(), record, sender: Sender::Coordinator };
-    entry.check().is_ok().then_some(entry)
 }
 
 #[cfg(test)]

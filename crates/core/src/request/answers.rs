@@ -57,12 +57,15 @@ impl<T> OwnerAnswers<T> {
         others_at: Moment,
         keeps: impl Fn(&T) -> bool,
     ) {
-        let old = std::mem::replace(self, OwnerAnswers::new(layout, sets, others_at));
-        for (id, state) in old.owners {
-            if matches!(&state, OwnerState::Answered(answer) if keeps(answer)) {
-                self.change(id, state);
+        self.owners.retain(|(_, state)| matches!(state, OwnerState::Answered(answer) if keeps(answer)));
+        let kept: Vec<_> = self.owners.drain(..).collect();
+        for id in sets.iter().flat_map(OwnerSet::owners) {
+            if self.state(*id).is_none() {
+                self.owners.push((*id, OwnerState::Unasked));
             }
         }
+        (self.layout, self.sets, self.others_at) = (layout, sets, others_at);
+        kept.into_iter().for_each(|(id, state)| self.change(id, state));
     }
 
     pub(crate) fn layout(&self) -> &Arc<Layout> {
@@ -165,12 +168,15 @@ pub(crate) fn enough(
 ) -> Owners {
     let mut chosen = Owners::new();
     for set in sets {
-        let mut owners = Owners::from_slice(set.owners());
-        // Cached, because gossip may change what it says during the sort.
-        owners.sort_by_cached_key(|id| (*id != me, !chosen.contains(id), liveness(*id) != Liveness::Up));
-        owners.truncate(consistency.need(owners.len()));
-        owners.retain(|id| !chosen.contains(id));
-        chosen.extend(owners);
+        let rank =
+            |(at, id): (usize, &NodeId)| (*id != me, !chosen.contains(id), liveness(*id) != Liveness::Up, at);
+        let mut ranks: SmallVec<[_; 4]> = set.owners().iter().enumerate().map(rank).collect();
+        ranks.sort_unstable();
+        for (_, is_new, _, at) in ranks.iter().take(consistency.need(ranks.len())) {
+            if *is_new {
+                chosen.push(set.owners()[*at]);
+            }
+        }
     }
     chosen
 }

@@ -12,13 +12,18 @@ use crate::record::{Record, Version};
 use crate::request::change::{Change, Edit, Unmet, renewed};
 use bytes::Bytes;
 
+/// The most bytes of a program, or of its output, in a message between nodes. The rest of its 4 MiB is for the key, and
+/// for what is in the message already.
+pub const MOST_SENT: usize = (4 << 20) - (512 << 10);
+
 /// A change of a key that may depend on its record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Mutation {
     /// A condition and an edit.
     Change(Change),
-    /// Commands or a script of Redis. The core doesn't look into it: the caller of [`Judging::judge`] runs it.
-    Program(Bytes),
+    /// Commands or a script of Redis. The core doesn't look into it: the caller of [`Judging::judge`] runs it. If it
+    /// returns more than this many bytes, it changes nothing and its output is empty.
+    Program(Bytes, usize),
 }
 
 /// What a program has returned, and how it changes the key.
@@ -94,7 +99,7 @@ impl Judging {
     /// The programs among the mutations.
     pub fn programs(&self) -> impl Iterator<Item = &Bytes> {
         self.mutations.iter().filter_map(|mutation| match mutation {
-            Mutation::Program(program) => Some(program),
+            Mutation::Program(program, _) => Some(program),
             Mutation::Change(_) => None,
         })
     }
@@ -109,9 +114,10 @@ impl Judging {
                 if planted(Mutant::StampShared) { self.version } else { Version { hlc, ..self.version } };
             effects.push(match mutation {
                 Mutation::Change(change) => self.apply(change, version, &mut record, None),
-                Mutation::Program(program) => {
+                Mutation::Program(program, most_bytes) => {
                     let there = record.as_ref().filter(|record| record.visible(now_ms).is_some());
-                    let Some((output, edit)) = run(program, there) else { break };
+                    let Some(ran) = run(program, there) else { break };
+                    let (output, edit) = if ran.0.len() > *most_bytes { Ran::default() } else { ran };
                     let change = Change { condition: None, edit: edit.unwrap_or(Edit::Nothing) };
                     self.apply(&change, version, &mut record, Some(output))
                 }
@@ -215,7 +221,7 @@ mod tests {
 
     #[test]
     fn mutations_after_a_program_that_is_put_off_are_not_judged() {
-        let program = |text: &'static str| Mutation::Program(text.into());
+        let program = |text: &'static str| Mutation::Program(text.into(), usize::MAX);
         let judged = judge(None, vec![add(1), program("7"), program("stop"), add(1)]);
         assert_eq!(
             judged.effects,

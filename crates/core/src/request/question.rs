@@ -6,10 +6,14 @@
 use crate::record::{Record, Version};
 use crate::ring::token::{Epoch, Segment};
 use bytes::Bytes;
+use std::num::NonZeroU128;
 
 #[deprecated(note = "it is called `ScanPage`")]
 #[doc(hidden)]
 pub use ScanPage as Page;
+
+/// The id of a request that is followed through the logs of all nodes.
+pub type TraceId = NonZeroU128;
 
 /// A part of a segment, in key order.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -91,10 +91,11 @@ impl Read {
         out: &mut Vec<Action>,
     ) -> Self {
         let mut read = Read::new(me, layout.clone(), segment, terms);
-        match achievable(&terms, &layout.owner_sets(segment), liveness) {
+        read.find_owners(layout, now);
+        match achievable(&terms, read.answers.sets(), liveness) {
             Some(consistency) => {
                 read.consistency = consistency;
-                read.begin(layout, now, liveness, out);
+                read.ask_enough(liveness, out);
             }
             None => read.outcome = Some(Outcome::Unavailable),
         }
@@ -112,7 +113,8 @@ impl Read {
     ) -> Self {
         let mut read = Read::new(me, layout.clone(), segment, terms);
         (read.is_local, read.consistency) = (true, Consistency::One);
-        read.begin(layout, now, &|_| Liveness::Up, out);
+        read.find_owners(layout, now);
+        read.ask_enough(&|_| Liveness::Up, out);
         read
     }
 
@@ -139,14 +141,8 @@ impl Read {
         self.outcome.as_ref()
     }
 
-    /// Asks just enough owners of each set. At ONE, only the read set counts, because new owners may still be empty.
-    fn begin(
-        &mut self,
-        layout: Arc<Layout>,
-        now: Moment,
-        liveness: &dyn Fn(NodeId) -> Liveness,
-        out: &mut Vec<Action>,
-    ) {
+    /// Begins with the owners of this layout.
+    fn find_owners(&mut self, layout: Arc<Layout>, now: Moment) {
         let sets = if self.is_local {
             self.read_set =
                 OwnerSet::new(layout.slot(self.me, self.segment).map(|_| self.me).into_iter().collect());
@@ -162,10 +158,12 @@ impl Read {
         self.record = None;
         self.fetching = None;
         self.target = None;
+    }
 
-        let only_read_set = [self.read_set.clone()];
-        let sets =
-            if self.consistency == Consistency::One { &only_read_set[..] } else { self.answers.sets() };
+    /// Asks just enough owners of each set. At ONE, only the read set counts, because new owners may still be empty.
+    fn ask_enough(&mut self, liveness: &dyn Fn(NodeId) -> Liveness, out: &mut Vec<Action>) {
+        let only_read_set = std::slice::from_ref(&self.read_set);
+        let sets = if self.consistency == Consistency::One { only_read_set } else { self.answers.sets() };
         let mut asked = enough(sets, self.consistency, self.me, liveness);
         // One owner sends the full record: this node, or else the first one of the read set. The others send versions.
         asked.sort_by_key(|id| (*id != self.me, !self.read_set.owners().contains(id)));
@@ -222,7 +220,9 @@ impl Read {
         let was_locked =
             |id: &NodeId| matches!(self.answers.of(*id), Some(Holding::Locked(_, at)) if now >= *at);
         let mut due = self.answers.due(now);
-        due.extend(self.answers.ids().into_iter().filter(was_locked));
+        if self.locks.is_some() {
+            due.extend(self.answers.ids().into_iter().filter(was_locked));
+        }
         due
     }
 
@@ -274,7 +274,7 @@ impl Read {
     /// Sends the target's record to owners with older versions, so that a quorum of each set holds it.
     fn write_back(&mut self, out: &mut Vec<Action>) {
         let Some(target) = self.target else { return };
-        let Some(record) = self.record.clone().filter(|r| r.version == target) else {
+        let Some(record) = self.record.as_ref().filter(|r| r.version == target) else {
             if target == Version::ABSENT {
                 // There is no record to send, so all other owners have to confirm that they hold none.
                 let unasked = |(id, state): (NodeId, &_)| (*state == OwnerState::Unasked).then_some(id);
@@ -328,7 +328,7 @@ impl Read {
             && let Some(greatest) = self.greatest()
             && self.quorum_holds(greatest)
         {
-            let record = self.record.clone().filter(|r| r.version == greatest);
+            let record = self.record.take_if(|r| r.version == greatest);
             if record.is_some() || greatest == Version::ABSENT {
                 self.outcome = Some(Outcome::Done(record, self.consistency));
                 return;
@@ -411,7 +411,8 @@ impl Machine for Read {
         out: &mut Vec<Action>,
     ) {
         if self.outcome.is_none() && layout.epoch > self.epoch() {
-            self.begin(layout, now, liveness, out);
+            self.find_owners(layout, now);
+            self.ask_enough(liveness, out);
         }
     }
 

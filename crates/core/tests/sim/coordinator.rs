@@ -315,7 +315,10 @@ impl Process {
             to == self.id || env.healed || env.gossip.view(self.index, env.now).of(to) == Liveness::Up;
         let is_unsent = !is_up && env.rng.chance(100);
         env.counts.add(Kind::Unsent, is_unsent.into());
-        for (id, question, trace) in questions {
+        // The network treats each question by itself, which covers all that can happen to a batch.
+        let batches = questions.into_batches();
+        for (item, &id) in batches.iter().flat_map(|(batch, tickets)| batch.items().zip(tickets)) {
+            let (question, trace) = (item.question().expect("a valid question"), item.trace);
             if matches!(question.ask, Ask::WriteBack(_)) && self.requests.rounds.is_read(trace) {
                 env.count(Kind::WriteBack);
             }

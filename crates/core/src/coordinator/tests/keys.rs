@@ -138,6 +138,24 @@ fn a_program_that_is_put_off_waits_for_the_next_round_and_a_late_one_does_nothin
 }
 
 #[test]
+fn a_forwarded_program_whose_output_fits_no_message_changes_nothing() {
+    for is_routed in [false, true] {
+        let mut rig = Rig::at(A);
+        let run = Request { operation: Operation::Run(Bytes::new()), ..get("k") };
+        rig.submit_as([run], |it| it.is_routed = is_routed);
+        rig.settle();
+        let (round, judging) = rig.judgings.remove(0);
+        let output = Bytes::from(vec![0; MOST_SENT + 1]);
+        rig.step(Input::Judged(
+            round,
+            judging.judge(|_, _| Some((output.clone(), Some(value("new", None))))),
+        ));
+        rig.settle();
+        assert_eq!((rig.ok(0).value.is_empty(), rig.run(get("k")).is_err()), (is_routed, is_routed));
+    }
+}
+
+#[test]
 fn a_sequence_keeps_its_order_for_each_key() {
     let mut rig = Rig::at(A);
     rig.submit_as([put("1"), add(1), get("k"), get("other"), add(1)], |it| it.sequence = Some(7));

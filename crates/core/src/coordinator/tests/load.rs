@@ -2,6 +2,8 @@
 
 use super::*;
 
+const TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS);
+
 fn patient(submitted: &mut Submitted<Client>) {
     submitted.limit = Limit::Patient(Duration::from_millis(50));
 }
@@ -17,6 +19,47 @@ fn a_full_node_refuses_a_request_but_lets_a_patient_one_wait_beyond_its_timeout(
     assert_eq!((rig.coordinator.in_flight(), rig.rounds.len()), (MOST + 1, MOST));
     rig.settle();
     assert_eq!(rig.ok(MOST + 1).kind, RequestKind::Put);
+}
+
+#[test]
+fn a_node_forwards_only_as_many_patient_requests_as_a_slow_coordinator_ends_in_time() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.submit_as(gets(2_000), |it| it.limit = Limit::Patient(TIMEOUT));
+    // It ends 200 in a second.
+    while rig.coordinator.in_flight() > 0 {
+        rig.pass(5);
+        rig.reply(A, found(version(1)));
+    }
+    assert!(rig.results.iter().all(|result| matches!(result, Some(Ok(_)))));
+}
+
+#[test]
+fn a_sequence_does_not_wait_for_the_slow_requests_of_another() {
+    let mut rig = Rig::at(OUTSIDER);
+    for (sequence, count) in [(1, 500), (2, 1)] {
+        rig.submit_as(gets(count), |it| (it.limit, it.sequence) = (Limit::Patient(TIMEOUT), Some(sequence)));
+    }
+    assert!(rig.forwards.len() < 500);
+    assert_eq!(rig.forwards.last().unwrap().2.trace, TraceId::new(501));
+    while rig.coordinator.in_flight() > 0 {
+        rig.reply(A, found(version(1)));
+    }
+}
+
+#[test]
+fn patient_programs_do_not_run_out_of_time_while_others_for_their_key_succeed() {
+    let mut rig = Rig::at(A);
+    let run = Request { operation: Operation::Run(Bytes::new()), ..get("k") };
+    rig.submit_as(vec![run; 100], |it| it.limit = Limit::Patient(TIMEOUT));
+    rig.settle();
+    // Each round takes 100 ms, and runs one of them.
+    while let Some((round, judging)) = rig.judgings.pop() {
+        rig.pass(100);
+        let mut first = Some(("said".into(), None));
+        rig.step(Input::Judged(round, judging.judge(|_, _| first.take())));
+        rig.settle();
+    }
+    assert!((0..100).all(|number| rig.ok(number).value == "said"));
 }
 
 #[test]

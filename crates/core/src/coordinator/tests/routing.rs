@@ -6,13 +6,13 @@ use super::*;
 fn a_batch_has_one_frame_for_each_node() {
     let mut rig = Rig::at(A);
     rig.submit(gets(20).map(|get| Request { operation: put("x").operation, ..get }));
-    assert_eq!(rig.frames.iter().map(|frame| frame.questions.len()).collect::<Vec<_>>(), [20; 3]);
+    assert_eq!(rig.batches.iter().map(|(_, batch, _)| batch.count()).collect::<Vec<_>>(), [20; 3]);
     rig.deliver();
     assert!((0..20).all(|number| rig.ok(number).kind == RequestKind::Put));
 
     let mut rig = Rig::at(B);
     rig.submit(gets(2));
-    assert_eq!((rig.frames.len(), rig.away()), (1, vec![A, A]));
+    assert_eq!((rig.batches.len(), rig.away()), (0, vec![A, A]));
     (0..2).for_each(|_| rig.reply(A, Err(Failure::NotFound)));
 }
 
@@ -121,7 +121,7 @@ fn a_read_at_one_that_misses_an_own_write_asks_a_quorum() {
     let at_one = Request { consistency: Consistency::One, ..get("k") };
     rig.slow = vec![A];
     rig.run(put("x")).unwrap();
-    (rig.slow, rig.frames) = (vec![], vec![]);
+    (rig.slow, rig.batches) = (vec![], vec![]);
     assert_eq!(rig.run(at_one.clone()).unwrap().value, "x");
     assert_eq!(rig.run(at_one).unwrap().consistency, Consistency::One, "the own copy was repaired");
     assert_eq!(rig.rounds, [[0], [1], [1], [2]]);

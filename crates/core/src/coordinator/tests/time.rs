@@ -55,7 +55,7 @@ fn no_stamp_is_sent_before_the_mark_covers_it() {
         rig.pass(20);
         assert_eq!((rig.failure(0), take(&mut rig.needs)), (Failure::SlowDisk, vec![Need::Mark]));
         rig.submit([request]);
-        assert!(rig.frames.is_empty() && rig.coordinator.is_written(b"k"));
+        assert!(rig.batches.is_empty() && rig.coordinator.is_written(b"k"));
         rig.replicas[A].clock().marked(u64::MAX);
         rig.provide(Need::Mark);
         assert!(rig.ok(1).version.hlc > at_ms(3 * START_MS));

@@ -119,7 +119,7 @@ pub struct Parts<'a> {
     /// The value that is kept apart, if there is one.
     pub apart: Option<Apart<'a>>,
     promised: Option<Version>,
-    renews: Option<Version>,
+    pub(crate) renews: Option<Version>,
     expires_at_ms: Option<u64>,
     content_type: &'a [u8],
 }

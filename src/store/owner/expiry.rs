@@ -7,26 +7,27 @@
 //! A node saves that time before it says that a value has expired. So the value stays expired after a restart, even if
 //! clocks are set back meanwhile. One save is enough for all values that have expired by then.
 
+use super::Owner;
 use crate::core::record::Record;
-use crate::store::Store;
 use crate::store::error::StoreError;
+use std::sync::Arc;
 
 /// The node also saves the time if the last one is older than this, in milliseconds: a minute. If it restarts alone,
 /// its values expire late by the time since then, because it knows no other clock.
 const SAVED_WITHIN_MS: u64 = 60_000;
 
-impl Store {
+impl Owner {
     /// The time for a read that begins now; `None` if this node doesn't know the ring's time yet. The read doesn't wait
     /// for it, because most records never expire.
     pub(in crate::store) fn time_of_read(&self) -> Option<u64> {
-        let now_ms = self.location().ring_time().now_ms;
-        self.location().knows_time().then_some(now_ms)
+        let now_ms = self.ring.location().ring_time().now_ms;
+        self.ring.location().knows_time().then_some(now_ms)
     }
 
     /// The time that tells which of these records have expired. It is `now_ms`, if their request has a time. It is
     /// durable if any of them has expired.
     pub(in crate::store) async fn time_for(
-        &self,
+        self: &Arc<Self>,
         now_ms: Option<u64>,
         records: impl IntoIterator<Item = &Record>,
     ) -> Result<u64, StoreError> {
@@ -34,7 +35,7 @@ impl Store {
         let now_ms = match now_ms {
             Some(now_ms) => now_ms,
             None if times.is_empty() => 0,
-            None => self.location().learn_time().await.now_ms,
+            None => self.ring.location().learn_time().await.now_ms,
         };
         if let Some(at_ms) = times.into_iter().filter(|at_ms| *at_ms <= now_ms).max() {
             self.save_expired(at_ms).await?;
@@ -43,24 +44,24 @@ impl Store {
     }
 
     /// The time by which values have expired. It is durable.
-    pub(in crate::store) async fn saved_time(&self) -> Result<u64, StoreError> {
-        let now_ms = self.location().ring_time().now_ms;
+    pub(in crate::store) async fn saved_time(self: &Arc<Self>) -> Result<u64, StoreError> {
+        let now_ms = self.ring.location().ring_time().now_ms;
         self.save_expired(now_ms).await?;
         Ok(now_ms)
     }
 
     /// Saves the ring's time if the last one is old.
-    pub(in crate::store) async fn save_expired_soon(&self) -> Result<(), StoreError> {
-        self.save_expired(self.location().ring_time().now_ms.saturating_sub(SAVED_WITHIN_MS)).await
+    pub(super) async fn save_expired_soon(self: &Arc<Self>) -> Result<(), StoreError> {
+        self.save_expired(self.ring.location().ring_time().now_ms.saturating_sub(SAVED_WITHIN_MS)).await
     }
 
-    async fn save_expired(&self, at_ms: u64) -> Result<(), StoreError> {
-        if !self.location().clocks().must_save(at_ms) {
+    async fn save_expired(self: &Arc<Self>, at_ms: u64) -> Result<(), StoreError> {
+        if !self.ring.location().clocks().must_save(at_ms) {
             return Ok(());
         }
-        self.blocking(move |store| {
-            let saved = store.location().save_expired(at_ms, &*store.0.vault);
-            saved.map_err(|error| store.storage_error(&error))
+        self.blocking(move |owner| {
+            let saved = owner.ring.location().save_expired(at_ms, &*owner.vault);
+            saved.map_err(|error| owner.storage_error(&error))
         })
         .await
     }
@@ -82,11 +83,11 @@ mod tests {
             expires_at_ms: Some(expires_at_ms),
             ..Record::value(Version { hlc: 1, node: 1 }, "x")
         };
-        let saved = || NodeState::open(store.0.vault.clone()).unwrap().expired_ms;
+        let saved = || NodeState::open(store.owner.vault.clone()).unwrap().expired_ms;
         let now_ms = wall_ms();
-        assert!(store.time_for(None, [&value(now_ms + 60_000)]).await.unwrap() >= now_ms);
+        assert!(store.owner.time_for(None, [&value(now_ms + 60_000)]).await.unwrap() >= now_ms);
         assert_eq!(saved(), 0);
-        store.time_for(None, [&value(now_ms)]).await.unwrap();
+        store.owner.time_for(None, [&value(now_ms)]).await.unwrap();
         assert!(saved() >= now_ms);
     }
 }

@@ -1,38 +1,19 @@
-//! Questions between nodes, and their answers, as protobuf messages.
+//! Forwarded requests, and the answers of other nodes, as protobuf messages.
 
 use crate::core::coordinator::{Failure, Operation, Reply, Request, RequestKind};
 use crate::core::record::Version;
 use crate::core::record::clock::Stamp;
 use crate::core::request::change::Unmet;
-use crate::core::request::question::{Answer, Ask, Question};
+use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
 use crate::store::error::StoreError;
 use crate::store::messages::request_to;
 use crate::wire::convert;
 use crate::wire::pipe::Unanswered;
 use crate::wire::store::answer::Answer as Wire;
-use crate::wire::store::{self as pb, PrepareQuestion, ReadQuestion, WriteQuestion, question};
+use crate::wire::store::{self as pb, question};
 use std::time::Duration;
 use tonic::Code;
-
-/// A question to the replica of another node.
-pub(super) fn question_to(Question { epoch, key, ask }: Question) -> question::Ask {
-    let write = |record, write_back| {
-        let record = Some(convert::record_to(record));
-        question::Ask::Write(WriteQuestion { epoch, key: key.clone(), record, write_back })
-    };
-    match ask {
-        Ask::Write(record) => write(record, false),
-        Ask::WriteBack(record) => write(record, true),
-        Ask::Prepare(version) => {
-            let version = Some(convert::version_to(version));
-            question::Ask::Prepare(PrepareQuestion { epoch, key, version })
-        }
-        Ask::Read => question::Ask::Read(ReadQuestion { epoch, key, version_only: false }),
-        Ask::Version => question::Ask::Read(ReadQuestion { epoch, key, version_only: true }),
-        Ask::Page(stretch) => question::Ask::Page(convert::stretch_to(epoch, stretch)),
-    }
-}
 
 /// The answer of another node's replica. An invalid one becomes [`Answer::Silence`], also if it has a stamp later than
 /// `latest`.
@@ -68,6 +49,7 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
         | Wire::Touch(_)
         | Wire::Hints(_)
         | Wire::Ran(_)
+        | Wire::PutOff(_)
         | Wire::Failure(_)
         | Wire::NotOwnerEpoch(_) => Answer::Silence,
     }
@@ -112,11 +94,12 @@ pub(super) fn forward_to(request: &Request, timeout: Duration) -> question::Ask 
     })
 }
 
-/// Whether a node has taken a forwarded program for a get, because it is too old to run it.
-pub(super) fn was_only_read(outcome: &Result<Wire, Unanswered>) -> bool {
+/// Whether a forwarded program has changed nothing, and has no output: it was too large, or the node is so old that it
+/// took the program for a get.
+pub(super) fn was_not_run(outcome: &Result<Wire, Unanswered>) -> bool {
     match outcome {
         Ok(Wire::Failure(failure)) => failure.code == Code::NotFound as i32,
-        outcome => matches!(outcome, Ok(Wire::Get(_))),
+        outcome => matches!(outcome, Ok(Wire::Get(_) | Wire::Put(_))),
     }
 }
 
@@ -130,6 +113,7 @@ pub(super) fn result(
         Err(Unanswered::NeverSent) => return Err(Failure::Unsent),
         Err(Unanswered::Lost) => return Err(Failure::CoordinatorLost(node)),
         Ok(Wire::NotOwnerEpoch(epoch)) => return Err(Failure::PassedBack(epoch)),
+        Ok(Wire::PutOff(_)) => return Err(Failure::PutOff),
         Ok(Wire::Failure(failure)) => return Err(reported(failure)),
         Ok(Wire::Get(get)) => Some(get.into()),
         // It doesn't move this node's clock, so its stamp may be any.
@@ -160,7 +144,7 @@ fn reported(
 }
 
 /// The reverse of [`result`].
-pub(super) fn result_to(result: Result<Reply, StoreError>) -> Wire {
+pub(in crate::store) fn result_to(result: Result<Reply, StoreError>) -> Wire {
     match result {
         Ok(Reply { record: Some(record), .. }) => Wire::Record(convert::record_to(*record)),
         Ok(reply) => match reply.kind {
@@ -172,6 +156,7 @@ pub(super) fn result_to(result: Result<Reply, StoreError>) -> Wire {
             RequestKind::Touch => Wire::Touch(reply.into()),
         },
         Err(StoreError::PassedBack(epoch)) => Wire::NotOwnerEpoch(epoch),
+        Err(StoreError::PutOff) => Wire::PutOff(pb::Nothing {}),
         Err(error) => Wire::Failure(error.into()),
     }
 }

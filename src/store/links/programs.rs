@@ -1,8 +1,10 @@
-//! Programs for coordinators of version 0.2.0 and before, which can't run them.
+//! Programs that their coordinator can't run: it is of version 0.2.0 or before, or the program or its output is too
+//! large for a message.
 //!
 //! This node reads the key through that coordinator, runs the program itself, and has the result written if the key
 //! still has the same version. If another client was faster, it begins again.
 
+use super::Links;
 use crate::core::coordinator::{Failure, Operation, Reply, Request, RequestKind};
 use crate::core::record::ttl::Ttl;
 use crate::core::record::wall::Time;
@@ -11,20 +13,20 @@ use crate::core::request::change::{Change, Condition, Edit, Unmet};
 use crate::core::request::judge::{Effect, Judging};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::NodeId;
-use crate::store::Store;
+use std::sync::Arc;
 use tokio::time::Instant;
 
-impl Store {
+impl Links {
     /// Carries out a request that is a program, with `node` as its coordinator.
-    pub(super) async fn run_for_older(
-        &self,
+    pub(super) async fn run_here(
+        self: &Arc<Self>,
         node: NodeId,
         run: &Request,
         deadline: Instant,
     ) -> Result<Reply, Failure> {
         let request = |operation| Request { operation, ..run.clone() };
         // Each program that succeeds makes the others for its key begin again. So those of this node take turns.
-        let _turn = self.0.links.older[run.token.0 as u8 as usize].lock().await;
+        let _turn = self.turns[run.token.0 as u8 as usize].lock().await;
         loop {
             let base = match self.forward(node, &request(Operation::Get), deadline).await {
                 Ok(found) => Some(found.into_record()),
@@ -37,11 +39,11 @@ impl Store {
             // The coordinator has found that the value has not expired, and that counts.
             let last_ms =
                 base.as_ref().and_then(|base| base.expires_at_ms).map_or(u64::MAX, |at| at.saturating_sub(1));
-            let time = self.location().ring_time();
+            let time = self.ring.location().ring_time();
             let time = Time { now_ms: time.now_ms.min(last_ms), ..time };
-            let (key, mutations) = (run.key.clone(), vec![run.mutation()]);
+            let (key, mutations) = (run.key.clone(), vec![run.mutation(false)]);
             let judging = Judging { key, mutations, base, version: Version::ABSENT, time };
-            let mut judged = self.0.interpreter.judge(judging).await;
+            let mut judged = self.interpreter.judge(judging).await;
             let value = match judged.effects.pop() {
                 Some(Effect::Changed(_, output)) => output,
                 Some(Effect::Unchanged(value)) => {

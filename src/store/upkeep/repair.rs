@@ -3,21 +3,22 @@
 //! [`core::replica::repair`](crate::core::replica::repair) decides when to compare, with whom, and what to ask. This
 //! module sends the requests and limits how much they take from the clients' share of disk and network.
 
+use super::Upkeep;
+use super::handoff::{self, Clients};
 use crate::core::replica::digest::PartSet;
 use crate::core::replica::repair::{RepairProgress, RepairResult, RepairTask, Round, Schedule};
 use crate::core::ring::layout::{Layout, Phase};
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Segment;
 use crate::location::Progress;
-use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::sync::handoff::{self, Clients};
+use crate::store::owner::{Owner, segments};
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::store::{CompareDigestsRequest, RepairResponse, SegmentDigest};
 use prost::Message;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -33,25 +34,26 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const BYTES_PER_SECOND: f64 = 64e6;
 
 /// Compares again and again, for as long as the node runs.
-pub(in crate::store) async fn run(store: Store) {
+pub(super) async fn run(upkeep: &Upkeep) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut schedule = Schedule::default();
     loop {
         tick.tick().await;
-        let Some(layout) = store.location().layout().filter(|layout| layout.phase == Phase::Stable) else {
+        let Some(layout) = upkeep.ring.location().layout().filter(|layout| layout.phase == Phase::Stable)
+        else {
             continue;
         };
-        let is_down = |id: &NodeId| store.location().liveness(*id) == Liveness::Down;
+        let is_down = |id: &NodeId| upkeep.ring.location().liveness(*id) == Liveness::Down;
         let down: BTreeSet<NodeId> = layout.ids().filter(is_down).collect();
         // A connection to a node that was cut off may keep waiting long after the node is back.
-        if let Ok(mut clients) = store.0.repairing.try_lock() {
+        if let Ok(mut clients) = upkeep.repairing.try_lock() {
             clients.retain(|id| !down.contains(&id));
         }
-        if !schedule.is_due(&layout, down, store.now()) {
+        if !schedule.is_due(&layout, down, upkeep.ring.now()) {
             continue;
         }
-        match round(&store, &mut |_| ()).await {
+        match round(upkeep, &mut |_| ()).await {
             Ok(progress) if progress.keys > 0 => {
                 let s = if progress.keys == 1 { "" } else { "s" };
                 news!(
@@ -63,31 +65,31 @@ pub(in crate::store) async fn run(store: Store) {
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "the comparison with other owners ended early"),
         }
-        schedule.ended(store.now());
+        schedule.ended(upkeep.ring.now());
     }
 }
 
 /// Runs one round, and makes durable what it copied. Only one round runs at a time.
 pub(in crate::store) async fn round(
-    store: &Store,
+    upkeep: &Upkeep,
     report: &mut (dyn FnMut(RepairProgress) + Send),
 ) -> Result<RepairProgress, StoreError> {
-    let mut clients = store.0.repairing.lock().await;
-    let layout = store.layout()?;
+    let mut clients = upkeep.repairing.lock().await;
+    let layout = upkeep.ring.layout()?;
     if layout.phase != Phase::Stable {
         return Err(StoreError::unavailable("the ring is changing: owners are compared when it is done"));
     }
     clients.retain(|id| layout.is_member(id));
-    let mut round = Round::new(&layout, store.location().me());
+    let mut round = Round::new(&layout, upkeep.ring.me);
     while let Some(task) = round.next_task() {
         let owner = match &task {
             RepairTask::Compare(owner, _) | RepairTask::Pull(owner, ..) => Some(*owner),
             RepairTask::Read(..) => None,
         };
-        let answer = match carry_out(store, &layout, &mut clients, task).await {
+        let answer = match carry_out(upkeep, &layout, &mut clients, task).await {
             Ok(answer) => answer,
             Err(error) => {
-                let now = store.layout()?;
+                let now = upkeep.ring.layout()?;
                 if (now.ring, now.epoch) != (layout.ring, layout.epoch) {
                     let why = format!("the ring has changed: owners are compared when it is done ({error})");
                     return Err(StoreError::Unavailable(why));
@@ -101,43 +103,43 @@ pub(in crate::store) async fn round(
         let before = round.progress().keys;
         round.answered(answer);
         let progress = round.progress();
-        store.0.keys_repaired.fetch_add(progress.keys - before, Ordering::Relaxed);
-        *store.0.repaired.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+        upkeep.keys_repaired.fetch_add(progress.keys - before, Ordering::Relaxed);
+        *upkeep.repaired.lock() = progress;
         report(progress);
     }
     let progress = round.progress();
     // Deletes are not counted as keys.
     if progress.differing > 0 || progress.keys > 0 {
-        store.keep_pulled().await?;
+        upkeep.owner.keep_pulled().await?;
     }
     Ok(progress)
 }
 
 async fn carry_out(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Arc<Layout>,
     clients: &mut Clients,
     task: RepairTask,
 ) -> Result<RepairResult, StoreError> {
     match task {
         RepairTask::Compare(owner, _) | RepairTask::Pull(owner, ..)
-            if store.location().liveness(owner) == Liveness::Down =>
+            if upkeep.ring.location().liveness(owner) == Liveness::Down =>
         {
             Err(StoreError::unavailable("it is down"))
         }
-        RepairTask::Compare(owner, segments) => compare(store, layout, clients, owner, &segments).await,
-        RepairTask::Read(segment, after) => {
-            Ok(RepairResult::Records(handoff::outline(store, layout.epoch, segment, after).await?.records))
-        }
+        RepairTask::Compare(owner, segments) => compare(upkeep, layout, clients, owner, &segments).await,
+        RepairTask::Read(segment, after) => Ok(RepairResult::Records(
+            segments::outline(&upkeep.owner, layout.epoch, segment, after).await?.records,
+        )),
         RepairTask::Pull(owner, segment, parts, held) => {
-            pull(store, layout, clients, owner, segment, (parts, held)).await
+            pull(upkeep, layout, clients, owner, segment, (parts, held)).await
         }
     }
 }
 
 /// Asks an owner which of these segments differ, and in which parts.
 async fn compare(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Layout,
     clients: &mut Clients,
     owner: NodeId,
@@ -146,29 +148,29 @@ async fn compare(
     let mut request = Request::new(CompareDigestsRequest {
         epoch: layout.epoch,
         ring_id: id_bytes(layout.ring.0),
-        from: id_bytes(store.location().me().0),
-        segments: handoff::own_digests(store, layout.epoch, segments.to_vec()).await?,
+        from: id_bytes(upkeep.ring.me.0),
+        segments: segments::own_digests(&upkeep.owner, layout.epoch, segments.to_vec()).await?,
         to: id_bytes(owner.0),
         in_parts: true,
     });
     request.set_timeout(handoff::COMPARE_TIMEOUT);
-    let response = clients.of(store, owner)?.compare_digests(request).await?.into_inner();
+    let response = clients.of(&upkeep.ring, owner)?.compare_digests(request).await?.into_inner();
     let epoch = layout.epoch;
-    let compare = move |store: &Store| {
+    let compare = move |owner: &Owner| {
         let differing = response.differing.into_iter().zip(response.parts).map(|(segment, theirs)| {
             let (segment, theirs) = (convert::segment(segment)?, convert::parts(&theirs)?);
-            let own = store.replica()?.parts(epoch, segment);
-            Ok((segment, own.map_err(|refusal| store.refused(&refusal))?.differing(&theirs)))
+            let own = owner.replica()?.parts(epoch, segment);
+            Ok((segment, own.map_err(|refusal| owner.refused(&refusal))?.differing(&theirs)))
         });
         differing.collect()
     };
-    store.blocking(compare).await.map(RepairResult::Differing)
+    upkeep.owner.blocking(compare).await.map(RepairResult::Differing)
 }
 
 /// Copies what this node lacks in some parts of a segment. `held` are the fingerprints of the records that it has
 /// there.
 async fn pull(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Arc<Layout>,
     clients: &mut Clients,
     owner: NodeId,
@@ -176,26 +178,26 @@ async fn pull(
     (parts, held): (PartSet, Vec<u64>),
 ) -> Result<RepairResult, StoreError> {
     let began = Instant::now();
-    let digest = handoff::own_digests(store, layout.epoch, vec![segment]).await?.remove(0);
+    let digest = segments::own_digests(&upkeep.owner, layout.epoch, vec![segment]).await?.remove(0);
     let wanted = SegmentDigest { parts: parts.0, has: held, ..digest };
     let sent = wanted.encoded_len() as u64;
     let (progress, mut received) = (Progress::default(), BTreeSet::new());
-    let owner = (owner, clients.of(store, owner)?);
-    let pulled = handoff::pull(store, layout, owner, vec![wanted], &progress, &mut received).await?;
+    let owner = (owner, clients.of(&upkeep.ring, owner)?);
+    let pulled = handoff::pull(upkeep, layout, owner, vec![wanted], &progress, &mut received).await?;
     let bytes = sent + pulled.bytes;
     tokio::time::sleep_until(began + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND)).await;
     Ok(RepairResult::Pulled { keys: pulled.keys, bytes })
 }
 
 /// Starts a round now, and returns its progress. It ends early when the client stops reading that.
-pub(in crate::store) fn on_demand(
-    store: Store,
+pub(crate) fn on_demand(
+    upkeep: Arc<Upkeep>,
 ) -> impl Stream<Item = Result<RepairResponse, StoreError>> + Send + 'static {
     let (sender, receiver) = watch::channel(None);
     tokio::spawn(async move {
         let mut report = |progress| _ = sender.send_replace(Some(Ok(response(progress, false))));
         let ended = tokio::select! {
-            ended = round(&store, &mut report) => ended,
+            ended = round(&upkeep, &mut report) => ended,
             () = sender.closed() => return,
         };
         sender.send_replace(Some(ended.map(|progress| response(progress, true))));
@@ -212,7 +214,6 @@ fn response(progress: RepairProgress, done: bool) -> RepairResponse {
 mod tests {
     use super::*;
     use crate::core::testing::ring_of;
-    use crate::store::peers::service::peer_service;
     use crate::store::tests::member_of;
     use tonic::transport::Server;
     use tonic::transport::server::TcpIncoming;
@@ -226,16 +227,16 @@ mod tests {
         }
         let store = member_of(layout).await;
         // This very node answers where it looks for the others.
-        let server = Server::builder().add_service(peer_service(store.clone()));
+        let server = Server::builder().add_service(store.peers.service());
         tokio::spawn(server.serve_with_incoming(at_it));
         let mut refused = Vec::new();
         for id in [NodeId(2), NodeId(3)] {
-            assert_ne!(store.location().liveness(id), Liveness::Down);
+            assert_ne!(store.ring.location().liveness(id), Liveness::Down);
             let request = CompareDigestsRequest { to: id_bytes(id.0), ..Default::default() };
-            let mut client = Clients::default().of(&store, id).unwrap();
+            let mut client = Clients::default().of(&store.ring, id).unwrap();
             refused.push(client.compare_digests(request).await.unwrap_err().code());
         }
         assert_eq!(refused, [tonic::Code::FailedPrecondition; 2]);
-        assert_eq!(round(&store, &mut |_| ()).await.unwrap().unreachable, 2);
+        assert_eq!(round(&store.upkeep, &mut |_| ()).await.unwrap().unreachable, 2);
     }
 }

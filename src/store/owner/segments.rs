@@ -1,13 +1,12 @@
 //! The serving side of handoff and repair: sends pages of segments to nodes that copy them, and digests to nodes that
 //! compare them.
 
+use super::Owner;
 use crate::core::replica::digest::PartSet;
 use crate::core::replica::handoff::Wanted;
 use crate::core::replica::repair::MAX_COMPARED;
 use crate::core::ring::token::{Epoch, Segment};
-use crate::replica::{Refusal, Replica, SnapshotPage};
-use crate::store::Store;
-use crate::store::commit::committer::AnyEngine;
+use crate::replica::SnapshotPage;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use crate::wire::convert::{self, id_bytes};
@@ -41,26 +40,10 @@ const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The most nodes that are served at the same time. Each may hold a few pages. The others get an error, and ask another
 /// owner meanwhile.
-pub(in crate::store) const MAX_PULLERS: usize = 64;
+pub(super) const MAX_PULLERS: usize = 64;
 
 /// The memory for one segment in an answer with digests, including the encoded copy.
 const LISTED_DIGEST_BYTES: usize = size_of::<SegmentDigest>() + 64;
-
-impl Store {
-    /// The error for a refusal. If the engine has failed, the node stops.
-    pub(in crate::store) fn refused(&self, refusal: &Refusal) -> StoreError {
-        match refusal {
-            Refusal::Stale(_) | Refusal::Behind(_) | Refusal::NotHeld(_) | Refusal::NotCollecting(_) => {
-                StoreError::Impossible(refusal.to_string())
-            }
-            Refusal::Storage(error) => self.storage_error(error),
-            Refusal::Full => {
-                let folder = self.0.space.folder().map(|folder| format!(": {}", folder.display()));
-                StoreError::exhausted(format!("{refusal}{}", folder.unwrap_or_default()))
-            }
-        }
-    }
-}
 
 /// Checks a list of segments in a request: at most `most`, and none twice.
 fn listed(numbers: impl ExactSizeIterator<Item = u32>, most: usize) -> Result<Vec<Segment>, StoreError> {
@@ -79,23 +62,23 @@ fn listed(numbers: impl ExactSizeIterator<Item = u32>, most: usize) -> Result<Ve
 }
 
 /// The digests of these segments, or of all that this node holds if the list is empty. May block.
-pub(in crate::store) fn tell_digests(
-    store: &Store,
+pub(crate) fn tell_digests(
+    owner: &Owner,
     asked: Vec<u32>,
     held: Option<&Held>,
 ) -> Result<DigestsResponse, StoreError> {
-    let layout = store.layout()?;
+    let layout = owner.ring.layout()?;
     let segments = match asked.is_empty() {
-        true => layout.slots(store.location().me()).into_iter().map(|slot| slot.segment).collect(),
+        true => layout.slots(owner.ring.me).into_iter().map(|slot| slot.segment).collect(),
         false => listed(asked.into_iter(), layout.segments.get())?,
     };
     held.map_or(Ok(()), |held| held.grow(segments.len() * LISTED_DIGEST_BYTES))?;
-    Ok(DigestsResponse { epoch: layout.epoch, segments: digests(store, layout.epoch, &segments)? })
+    Ok(DigestsResponse { epoch: layout.epoch, segments: digests(owner, layout.epoch, &segments)? })
 }
 
 /// Says which of these segments differ from this node's. May block.
 pub(in crate::store) fn compare(
-    store: &Store,
+    owner: &Owner,
     request: CompareDigestsRequest,
     held: Option<&Held>,
 ) -> Result<CompareDigestsResponse, StoreError> {
@@ -103,8 +86,8 @@ pub(in crate::store) fn compare(
     let mut response = CompareDigestsResponse::default();
     for (segment, asked) in segments.into_iter().zip(&request.segments) {
         let theirs = convert::digest(&asked.digest)?;
-        let differs = store.replica()?.differs(request.epoch, segment, theirs);
-        if let Some(own) = differs.map_err(|refusal| store.refused(&refusal))? {
+        let differs = owner.replica()?.differs(request.epoch, segment, theirs);
+        if let Some(own) = differs.map_err(|refusal| owner.refused(&refusal))? {
             response.differing.push(asked.segment);
             if request.in_parts {
                 let parts = convert::parts_to(&own);
@@ -118,18 +101,18 @@ pub(in crate::store) fn compare(
 
 /// The digests of this node's segments, as they are sent.
 pub(in crate::store) async fn own_digests(
-    store: &Store,
+    owner: &Arc<Owner>,
     epoch: Epoch,
     segments: Vec<Segment>,
 ) -> Result<Vec<SegmentDigest>, StoreError> {
-    store.blocking(move |store| digests(store, epoch, &segments)).await
+    owner.blocking(move |owner| digests(owner, epoch, &segments)).await
 }
 
 /// The same on this thread, which may have to wait for the disk.
-fn digests(store: &Store, epoch: Epoch, segments: &[Segment]) -> Result<Vec<SegmentDigest>, StoreError> {
-    let replica = store.replica()?;
+fn digests(owner: &Owner, epoch: Epoch, segments: &[Segment]) -> Result<Vec<SegmentDigest>, StoreError> {
+    let replica = owner.replica()?;
     let digest = |segment: &Segment| {
-        let digest = replica.digest(epoch, *segment).map_err(|refusal| store.refused(&refusal))?;
+        let digest = replica.digest(epoch, *segment).map_err(|refusal| owner.refused(&refusal))?;
         Ok(SegmentDigest {
             segment: segment.0.into(),
             digest: id_bytes(digest.0),
@@ -142,12 +125,12 @@ fn digests(store: &Store, epoch: Epoch, segments: &[Segment]) -> Result<Vec<Segm
 /// Sends segments to a puller, page by page, as fast as it takes them. No thread waits for a slow puller. Fails if
 /// [`MAX_PULLERS`] are being served.
 pub(in crate::store) fn serve(
-    store: Store,
+    owner: Arc<Owner>,
     request: PullSegmentRequest,
 ) -> Result<ReceiverStream<Result<PullSegmentResponse, StoreError>>, StoreError> {
-    listed(request.segments.iter().map(|asked| asked.segment), store.layout()?.segments.get())?;
+    listed(request.segments.iter().map(|asked| asked.segment), owner.ring.layout()?.segments.get())?;
     let wanted = request.segments.into_iter().map(wanted).collect::<Result<Vec<_>, convert::Malformed>>()?;
-    let served = store.0.pullers.clone().try_acquire_owned();
+    let served = owner.pullers.clone().try_acquire_owned();
     let served = served.map_err(|_none_left| {
         StoreError::exhausted(
             "this node is already sending segments to as many nodes as it can; nothing was done",
@@ -157,7 +140,7 @@ pub(in crate::store) fn serve(
     let epoch = request.epoch;
     tokio::spawn(async move {
         for wanted in wanted {
-            match serve_segment(&store, epoch, wanted, &sender).await {
+            match serve_segment(&owner, epoch, wanted, &sender).await {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => {
@@ -180,7 +163,7 @@ type Pages = mpsc::Sender<Result<PullSegmentResponse, StoreError>>;
 
 /// Sends one segment. Returns `false` if the puller is gone or takes too long.
 async fn serve_segment(
-    store: &Store,
+    owner: &Arc<Owner>,
     epoch: Epoch,
     wanted: Wanted,
     pages: &Pages,
@@ -189,11 +172,9 @@ async fn serve_segment(
     let (mut after, mut sent) = (None::<Bytes>, Instant::now());
     loop {
         let asked = wanted.clone();
-        let read = move |store: &Store| {
-            let page = store.replica()?.page_for(epoch, &asked, after.as_deref(), READ_PAGE_BYTES);
-            page.map_err(|refusal| store.refused(&refusal))
-        };
-        let page = store.blocking(read).await?;
+        let page = owner
+            .with_replica(move |replica| replica.page_for(epoch, &asked, after.as_deref(), READ_PAGE_BYTES))
+            .await?;
         after = page.next;
         let keyed = |(key, record)| KeyedRecord { key, record: Some(convert::record_to(record)) };
         let mut records = page.records.into_iter().map(keyed).peekable();
@@ -230,29 +211,26 @@ fn size(record: &KeyedRecord) -> usize {
 
 /// Reads the page of a segment that follows a key.
 pub(in crate::store) async fn snapshot(
-    store: &Store,
+    owner: &Arc<Owner>,
     epoch: Epoch,
     segment: Segment,
     after: Option<Bytes>,
 ) -> Result<SnapshotPage, StoreError> {
-    read(store, move |replica| replica.snapshot(epoch, segment, after.as_deref(), READ_PAGE_BYTES)).await
+    owner
+        .with_replica(move |replica| replica.snapshot(epoch, segment, after.as_deref(), READ_PAGE_BYTES))
+        .await
 }
 
 /// The same with empty values.
 pub(in crate::store) async fn outline(
-    store: &Store,
+    owner: &Arc<Owner>,
     epoch: Epoch,
     segment: Segment,
     after: Option<Bytes>,
 ) -> Result<SnapshotPage, StoreError> {
-    read(store, move |replica| replica.outline(epoch, segment, after.as_deref(), READ_PAGE_BYTES)).await
-}
-
-async fn read(
-    store: &Store,
-    page: impl FnOnce(&Replica<AnyEngine>) -> Result<SnapshotPage, Refusal> + Send + 'static,
-) -> Result<SnapshotPage, StoreError> {
-    store.blocking(move |store| page(store.replica()?).map_err(|refusal| store.refused(&refusal))).await
+    owner
+        .with_replica(move |replica| replica.outline(epoch, segment, after.as_deref(), READ_PAGE_BYTES))
+        .await
 }
 
 #[cfg(test)]
@@ -330,10 +308,10 @@ mod tests {
     #[tokio::test]
     async fn an_unreadable_record_found_by_a_scan_stops_the_node() {
         let store = member_with(ring_of(1, 3, 4), Arc::new(Unreadable), None).await;
-        let epoch = store.layout().unwrap().epoch;
-        let error = snapshot(&store, epoch, Segment(0), None).await.unwrap_err();
+        let epoch = store.ring.layout().unwrap().epoch;
+        let error = snapshot(&store.owner, epoch, Segment(0), None).await.unwrap_err();
         assert_eq!(error.code(), Code::Aborted, "{error}");
-        let why = tokio::time::timeout(Duration::from_secs(20), store.failed()).await;
+        let why = tokio::time::timeout(Duration::from_secs(20), store.owner.failed()).await;
         assert!(why.expect("the failure is reported at once").contains("a block"));
     }
 
@@ -342,18 +320,18 @@ mod tests {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().max_blocking_threads(1).build().unwrap().block_on(async {
             let store = member_of(ring_of(1, 3, 4)).await;
-            let (segment, layout) = (Segment(0), store.layout().unwrap());
+            let (segment, layout) = (Segment(0), store.ring.layout().unwrap());
             let slot = layout.slot(NodeId(1), segment).unwrap();
             let record = Record::value(Version { hlc: 1, node: 1 }, vec![0; SENT_PAGE_BYTES]);
             // More than are read ahead.
             let keys = 0..2 * PAGES_AHEAD as u8;
             let records = keys.map(|key| (Bytes::from(vec![key]), record.clone())).collect();
             let page = SnapshotPage { records, next: None, clock: 1 };
-            store.replica().unwrap().absorb(layout.epoch, slot, page).unwrap();
+            store.owner.replica().unwrap().absorb(layout.epoch, slot, page).unwrap();
             let digest = SegmentDigest { digest: vec![0; 16].into(), ..SegmentDigest::default() };
             let request =
                 PullSegmentRequest { epoch: layout.epoch, segments: vec![digest], ..Default::default() };
-            let pull = || serve(store.clone(), request.clone());
+            let pull = || serve(store.owner.clone(), request.clone());
             let mut served: Vec<_> = (0..MAX_PULLERS).map(|_| pull().unwrap()).collect();
             for pages in &mut served {
                 pages.next().await.unwrap().unwrap();
@@ -371,11 +349,13 @@ mod tests {
     #[tokio::test]
     async fn a_list_of_segments_names_each_once_and_its_answer_is_counted() {
         let store = member_of(ring_of(3, 3, 4)).await;
-        let epoch = store.layout().unwrap().epoch;
+        let epoch = store.ring.layout().unwrap().epoch;
         let code = |error: StoreError| error.code();
         let told = |asked: &[u32], budget| {
             let held = Budget::new(budget).hold(0).unwrap();
-            tell_digests(&store, asked.to_vec(), Some(&held)).map(|told| told.segments.len()).map_err(code)
+            tell_digests(&store.owner, asked.to_vec(), Some(&held))
+                .map(|told| told.segments.len())
+                .map_err(code)
         };
         assert_eq!([told(&[], 4096), told(&[3, 1], 4096)], [Ok(4), Ok(2)]);
         assert_eq!(told(&[1, 3, 1], 4096), Err(Code::InvalidArgument));
@@ -395,7 +375,7 @@ mod tests {
                 in_parts: true,
                 ..Default::default()
             };
-            compare(&store, request, Some(&held)).map(|answer| answer.parts.len()).map_err(code)
+            compare(&store.owner, request, Some(&held)).map(|answer| answer.parts.len()).map_err(code)
         };
         assert_eq!(compared(&mut (0..4), 4 << 10), Ok(4));
         assert_eq!(compared(&mut (0..4), 4 << 9), Err(Code::ResourceExhausted));
@@ -405,7 +385,8 @@ mod tests {
 
         for wrong in [vec![2, 2], vec![0, 1, 2, 3, 4]] {
             let segments = list(&mut wrong.into_iter());
-            let pulled = serve(store.clone(), PullSegmentRequest { epoch, segments, ..Default::default() });
+            let pulled =
+                serve(store.owner.clone(), PullSegmentRequest { epoch, segments, ..Default::default() });
             assert_eq!(pulled.map(|_| ()).map_err(code), Err(Code::InvalidArgument));
         }
     }
@@ -413,7 +394,7 @@ mod tests {
     #[tokio::test]
     async fn any_page_fits_a_message() {
         let store = member_of(ring_of(1, 3, 4)).await;
-        let layout = store.layout().unwrap();
+        let layout = store.ring.layout().unwrap();
         let slot = layout.slot(NodeId(1), Segment(0)).unwrap();
         let record = |value: usize| Record {
             content_type: "t".repeat(MAX_CONTENT_TYPE_BYTES),
@@ -425,11 +406,11 @@ mod tests {
         let records: Vec<_> = large.chain(small).collect();
         let all = records.len();
         let page = SnapshotPage { records, next: None, clock: 1 };
-        store.replica().unwrap().absorb(layout.epoch, slot, page).unwrap();
+        store.owner.replica().unwrap().absorb(layout.epoch, slot, page).unwrap();
         let digest = SegmentDigest { digest: vec![0; 16].into(), ..SegmentDigest::default() };
         let request =
             PullSegmentRequest { epoch: layout.epoch, segments: vec![digest], ..Default::default() };
-        let (mut pages, mut sent) = (serve(store, request).unwrap(), 0);
+        let (mut pages, mut sent) = (serve(store.owner, request).unwrap(), 0);
         while let Some(page) = pages.next().await.transpose().unwrap() {
             let bytes = page.encoded_len();
             assert!(bytes <= MAX_MESSAGE_BYTES, "{bytes} bytes in {} records", page.records.len());

@@ -4,6 +4,8 @@
 //! The core's [`Collector`] decides what to ask and what to remove. This module starts one regularly, and sends its
 //! questions.
 
+use super::Upkeep;
+use super::handoff::{Client, Clients};
 use crate::core::record::Record;
 use crate::core::replica::collection::{
     CollectionResult, CollectionTask, Collector, DeadKeys, Found, unless_written,
@@ -12,10 +14,9 @@ use crate::core::ring::layout::{Layout, Phase};
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::{Epoch, Segment};
 use crate::core::ring::transition::{COLLECTIONS, FIRST_COLLECTION};
-use crate::location::SegmentHost;
-use crate::store::Store;
+use crate::replica::Replica;
 use crate::store::error::StoreError;
-use crate::store::sync::handoff::{self, Client, Clients};
+use crate::store::owner::segments;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::store::{ConfirmGarbageRequest, ForgetGarbageRequest, Garbage};
 use bytes::Bytes;
@@ -44,33 +45,33 @@ const COMPARE: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Collects garbage regularly, for as long as the node runs.
-pub(in crate::store) async fn run(store: Store) {
+pub(super) async fn run(upkeep: &Upkeep) {
     let mut tick = tokio::time::interval(LOOK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let every = store.location().collect_every();
+    let every = upkeep.ring.location().collect_every();
     let mut collector: Option<Collector> = None;
     let (mut earliest, mut next) = (Instant::now(), Instant::now() + every / FIRST_COLLECTION);
     let (mut held_before, mut grown, mut compares) = (None, false, Instant::now());
     loop {
         tick.tick().await;
-        let Some(layout) = store.location().layout() else { continue };
+        let Some(layout) = upkeep.ring.location().layout() else { continue };
         // A restarted node has its data from the beginning.
-        let before = *held_before.get_or_insert_with(|| held(&store));
+        let before = *held_before.get_or_insert_with(|| held(upkeep));
         if Instant::now() >= compares {
-            (grown, compares) = (has_grown(&store, before), Instant::now() + COMPARE);
+            (grown, compares) = (has_grown(upkeep, before), Instant::now() + COMPARE);
         }
         // Garbage should be removed soon then.
-        let urgent = grown || SegmentHost::is_full(&store);
+        let urgent = grown || upkeep.owner.is_full();
         if let Some(waiting) = &mut collector {
-            carry_on(&store, waiting).await;
+            carry_on(upkeep, waiting).await;
         } else {
-            let up = |id| store.location().liveness(id) == Liveness::Up;
+            let up = |id| upkeep.ring.location().liveness(id) == Liveness::Up;
             let due = if urgent { earliest } else { next };
             if Instant::now() < due || layout.phase != Phase::Stable || !layout.ids().all(up) {
                 continue;
             }
-            let look = Collector::look(store.location().me(), layout, LIST_BYTES);
-            carry_on(&store, collector.insert(look)).await;
+            let look = Collector::look(upkeep.ring.me, layout, LIST_BYTES);
+            carry_on(upkeep, collector.insert(look)).await;
             (earliest, next) = (Instant::now() + every / COLLECTIONS, Instant::now() + every);
         }
         if let Some(waiting) = &collector {
@@ -78,12 +79,12 @@ pub(in crate::store) async fn run(store: Store) {
                 Found::All if urgent => Found::Full,
                 found => found,
             };
-            store.0.found.send_replace((waiting.layout().epoch, found));
+            upkeep.found.send_replace((waiting.layout().epoch, found));
         }
         let Some(keys) = collector.take_if(|c| c.forgotten().is_some()).and_then(|c| c.forgotten()) else {
             continue;
         };
-        held_before = Some(held(&store));
+        held_before = Some(held(upkeep));
         if keys > 0 {
             let s = if keys == 1 { "" } else { "s" };
             news!("forgot {keys} deleted or expired key{s}");
@@ -92,21 +93,21 @@ pub(in crate::store) async fn run(store: Store) {
 }
 
 /// The size of all keys and values of this node, with those that have expired.
-fn held(store: &Store) -> u64 {
-    store.replica().map_or(0, |replica| replica.totals().bytes)
+fn held(upkeep: &Upkeep) -> u64 {
+    upkeep.owner.replica().map_or(0, |replica| replica.totals().bytes)
 }
 
 /// Whether the node has much more data than after the last search.
-fn has_grown(store: &Store, held_before: u64) -> bool {
-    held(store) > held_before + (held_before / 2).max(LEAST_GROWTH)
+fn has_grown(upkeep: &Upkeep, held_before: u64) -> bool {
+    held(upkeep) > held_before + (held_before / 2).max(LEAST_GROWTH)
 }
 
 /// Sends the collector's questions and gives it the answers, until it has no more questions for now. It learns of new
 /// layouts in between.
-async fn carry_on(store: &Store, collector: &mut Collector) {
+async fn carry_on(upkeep: &Upkeep, collector: &mut Collector) {
     let mut clients = Clients::default();
     loop {
-        if let Some(layout) = store.location().layout() {
+        if let Some(layout) = upkeep.ring.location().layout() {
             collector.installed(layout);
         }
         let layout = collector.layout();
@@ -114,12 +115,12 @@ async fn carry_on(store: &Store, collector: &mut Collector) {
             let client = match &task {
                 CollectionTask::Confirm(node, ..)
                 | CollectionTask::Installed(node)
-                | CollectionTask::Forget(node, ..) => clients.of(store, *node),
+                | CollectionTask::Forget(node, ..) => clients.of(&upkeep.ring, *node),
                 CollectionTask::Page(..) | CollectionTask::Unlock(_) => {
                     Err(StoreError::Internal("this question is for this node itself".into()))
                 }
             };
-            answer(store, layout, client, task)
+            answer(upkeep, layout, client, task)
         });
         let asked: Vec<_> = asked.collect();
         if asked.is_empty() {
@@ -136,23 +137,23 @@ async fn carry_on(store: &Store, collector: &mut Collector) {
 
 /// Sends one question, and returns its answer.
 async fn answer(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Layout,
     client: Result<Client, StoreError>,
     task: CollectionTask,
 ) -> CollectionResult {
     let answer = match task {
-        CollectionTask::Page(segment, after) => page(store, layout, segment, after).await,
+        CollectionTask::Page(segment, after) => page(upkeep, layout, segment, after).await,
         CollectionTask::Unlock(key) => {
-            store.unlock(key).await;
+            upkeep.requests.unlock(key).await;
             Ok(CollectionResult::Done)
         }
         CollectionTask::Confirm(owner, segment, dead) => {
-            confirm(store, layout, client, owner, segment, dead).await
+            confirm(upkeep, layout, client, owner, segment, dead).await
         }
-        CollectionTask::Installed(member) => forget(store, layout, client, member, None).await,
+        CollectionTask::Installed(member) => forget(upkeep, layout, client, member, None).await,
         CollectionTask::Forget(owner, segment, dead) => {
-            forget(store, layout, client, owner, Some(convert::garbage_to(segment, &dead))).await
+            forget(upkeep, layout, client, owner, Some(convert::garbage_to(segment, &dead))).await
         }
     };
     answer.unwrap_or_else(|error| {
@@ -163,31 +164,31 @@ async fn answer(
 
 /// Reads a page of this node's records, at the speed that [`BYTES_PER_SECOND`] allows.
 async fn page(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Layout,
     segment: Segment,
     after: Option<Bytes>,
 ) -> Result<CollectionResult, StoreError> {
     let began = Instant::now();
-    let page = handoff::outline(store, layout.epoch, segment, after).await?;
+    let page = segments::outline(&upkeep.owner, layout.epoch, segment, after).await?;
     // The records of a page are read from the tree, together with their small values.
     let read: usize = page.records.iter().map(|(key, _)| key.len() + size_of::<Record>()).sum();
     tokio::time::sleep_until(began + Duration::from_secs_f64(read as f64 / BYTES_PER_SECOND)).await;
-    Ok(CollectionResult::Page(page.records, store.location().ring_time().now_ms))
+    Ok(CollectionResult::Page(page.records, upkeep.ring.location().ring_time().now_ms))
 }
 
 /// Asks an owner, which may be this node, which of these records it holds.
 async fn confirm(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Layout,
     client: Result<Client, StoreError>,
     owner: NodeId,
     segment: Segment,
     dead: DeadKeys,
 ) -> Result<CollectionResult, StoreError> {
-    let me = store.location().me();
+    let me = upkeep.ring.me;
     if owner == me {
-        return store.confirm_garbage(layout.epoch, segment, dead).await.map(CollectionResult::Held);
+        return upkeep.confirm_garbage(layout.epoch, segment, dead).await.map(CollectionResult::Held);
     }
     let request = ConfirmGarbageRequest {
         epoch: layout.epoch,
@@ -201,15 +202,15 @@ async fn confirm(
 
 /// Makes a node, which may be this one, remove records.
 async fn forget(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Layout,
     client: Result<Client, StoreError>,
     node: NodeId,
     garbage: Option<Garbage>,
 ) -> Result<CollectionResult, StoreError> {
-    let me = store.location().me();
+    let me = upkeep.ring.me;
     if node == me {
-        store.forget_garbage(layout.epoch, garbage).await?;
+        upkeep.forget_garbage(layout.epoch, garbage).await?;
         return Ok(CollectionResult::Done);
     }
     let request = ForgetGarbageRequest {
@@ -229,7 +230,7 @@ fn in_time<T>(message: T) -> Request<T> {
     request
 }
 
-impl Store {
+impl Upkeep {
     /// Says for each of these records whether this node holds that version durably, and would remove it.
     pub(in crate::store) async fn confirm_garbage(
         &self,
@@ -237,13 +238,11 @@ impl Store {
         segment: Segment,
         dead: DeadKeys,
     ) -> Result<Vec<bool>, StoreError> {
-        let now = self.saved_time().await?;
+        let now = self.owner.saved_time().await?;
         let asked = dead.clone();
-        let confirm = move |store: &Store| {
-            store.replica()?.confirm(epoch, segment, &asked, now).map_err(|refusal| store.refused(&refusal))
-        };
-        let held = self.blocking(confirm).await?;
-        let written = self.0.coordinator.written(dead.iter().map(|(key, _)| key.clone()).collect()).await;
+        let held =
+            self.owner.with_replica(move |replica| replica.confirm(epoch, segment, &asked, now)).await?;
+        let written = self.requests.written(dead.iter().map(|(key, _)| key.clone()).collect()).await;
         let written = written.ok_or_else(|| StoreError::unavailable("this node has stopped"))?;
         Ok(unless_written(&dead, held, |key| written.contains(key)))
     }
@@ -258,15 +257,12 @@ impl Store {
         let garbage = garbage.map(convert::garbage).transpose()?;
         // After a restart, the node sets its clock by the records it finds. The mark has to replace those that are
         // removed.
-        self.cover_clock().await?;
-        self.blocking(move |store| {
-            let forgotten = match garbage {
-                Some((segment, dead)) => store.replica()?.forget(epoch, segment, &dead),
-                None => store.replica()?.collects_at(epoch),
-            };
-            forgotten.map_err(|refusal| store.refused(&refusal))
-        })
-        .await
+        self.owner.cover_clock().await?;
+        let forget = move |replica: &Replica<_>| match garbage {
+            Some((segment, dead)) => replica.forget(epoch, segment, &dead),
+            None => replica.collects_at(epoch),
+        };
+        self.owner.with_replica(forget).await
     }
 }
 
@@ -294,10 +290,11 @@ mod tests {
         let tombstone = Record::tombstone(Version { hlc: at_ms(1), node: 1 });
         let page = SnapshotPage { records: vec![(key, tombstone)], next: None, clock: 0 };
         let slot = ring.slot(NodeId(1), segment).unwrap();
-        store.replica().unwrap().absorb(ring.epoch, slot, page).unwrap();
-        let mut found = store.0.found.subscribe();
-        let (began, every) = (Instant::now(), store.location().collect_every());
-        tokio::spawn(run(store.clone()));
+        store.owner.replica().unwrap().absorb(ring.epoch, slot, page).unwrap();
+        let mut found = store.upkeep.found.subscribe();
+        let (began, every) = (Instant::now(), store.ring.location().collect_every());
+        let upkeep = store.upkeep.clone();
+        tokio::spawn(async move { run(&upkeep).await });
         let what = found.wait_for(|(_, found)| *found != Found::Nothing).await.unwrap().1;
         assert_eq!(what, Found::All);
         assert!((every / 10..every / 5).contains(&began.elapsed()), "after {:?}", began.elapsed());
@@ -312,19 +309,24 @@ mod tests {
         let version = Version { hlc: at_ms(1), node: 2 };
         let page =
             SnapshotPage { records: vec![(key.clone(), Record::tombstone(version))], next: None, clock: 0 };
-        store.replica().unwrap().absorb(ring.epoch, ring.slot(NodeId(1), segment).unwrap(), page).unwrap();
-        let confirm = || store.confirm_garbage(ring.epoch, segment, vec![(key.clone(), version)]);
+        store
+            .owner
+            .replica()
+            .unwrap()
+            .absorb(ring.epoch, ring.slot(NodeId(1), segment).unwrap(), page)
+            .unwrap();
+        let confirm = || store.upkeep.confirm_garbage(ring.epoch, segment, vec![(key.clone(), version)]);
         assert_eq!(confirm().await.unwrap(), [true]);
         // This node's own copy stays as it is, because its disk is full.
-        store.replica().unwrap().set_exhausted(true);
+        store.owner.replica().unwrap().set_exhausted(true);
         let delete = Operation::Change(Change { condition: None, edit: Edit::Delete });
         let delete = Request::new(key.clone(), delete, Consistency::Quorum);
         let delete = Request { coordinate_here: true, ..delete };
-        let mut writing = Box::pin(store.carry_out(delete, Duration::from_secs(60), &Access::FULL));
+        let mut writing = Box::pin(store.requests.carry_out(delete, Duration::from_secs(60), &Access::FULL));
         assert!(futures_util::poll!(&mut writing).is_pending());
         assert_eq!(confirm().await.unwrap(), [false]);
         assert_eq!(
-            store.0.engine.head(ring.slot(NodeId(1), segment).unwrap(), &key).unwrap().unwrap().version,
+            store.owner.engine.head(ring.slot(NodeId(1), segment).unwrap(), &key).unwrap().unwrap().version,
             version
         );
     }
@@ -336,18 +338,18 @@ mod tests {
         let (key, segment) = (Bytes::from("k"), ring.segment(b"k"));
         let slot = ring.slot(NodeId(1), segment).unwrap();
         // The version is from a coordinator whose clock is an hour ahead.
-        let version = Version { hlc: at_ms(store.location().clocks().now_ms() + 3_600_000), node: 2 };
+        let version = Version { hlc: at_ms(store.ring.location().clocks().now_ms() + 3_600_000), node: 2 };
         let page =
             SnapshotPage { records: vec![(key.clone(), Record::tombstone(version))], next: None, clock: 0 };
-        store.replica().unwrap().absorb(ring.epoch, slot, page).unwrap();
-        store.replica().unwrap().install(Arc::new(ring.collecting()));
+        store.owner.replica().unwrap().absorb(ring.epoch, slot, page).unwrap();
+        store.owner.replica().unwrap().install(Arc::new(ring.collecting()));
         let garbage = convert::garbage_to(segment, &[(key, version)]);
-        let early = store.forget_garbage(ring.epoch, Some(garbage.clone())).await.unwrap_err();
+        let early = store.upkeep.forget_garbage(ring.epoch, Some(garbage.clone())).await.unwrap_err();
         assert!(matches!(early, StoreError::Impossible(_)), "{early}");
-        assert_eq!(store.0.engine.stats(slot).records, 1);
-        store.forget_garbage(ring.epoch + 1, Some(garbage)).await.unwrap();
-        assert_eq!(store.0.engine.stats(slot).records, 0);
-        let mark = NodeState::open(store.0.vault.clone()).unwrap().clock_mark;
+        assert_eq!(store.owner.engine.stats(slot).records, 1);
+        store.upkeep.forget_garbage(ring.epoch + 1, Some(garbage)).await.unwrap();
+        assert_eq!(store.owner.engine.stats(slot).records, 0);
+        let mark = NodeState::open(store.owner.vault.clone()).unwrap().clock_mark;
         assert!(Clock::resume(mark).tick(0) > Some(version.hlc), "a write after a restart would be older");
     }
 }

@@ -7,9 +7,9 @@ use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
 use crate::core::request::change::{Change, Edit};
 use crate::location::access::Access;
 use crate::store::Store;
+use crate::store::calls::{DEFAULT_TIMEOUT, Recipient, Stage, deadline_of};
 use crate::store::error::StoreError;
 use crate::store::requests::batch::MAX_ITEMS;
-use crate::store::requests::{DEFAULT_TIMEOUT, Recipient, deadline_of};
 use crate::wire::answers::{Answering, Answers, Frame};
 use crate::wire::budget::Held;
 use crate::wire::pipe::NO_MORE;
@@ -40,18 +40,6 @@ impl Frame for PipelineResponse {
     fn of(responses: Vec<PipelinedResponse>, age_us: u64) -> Self {
         PipelineResponse { responses, age_us }
     }
-}
-
-/// How a node serves streams of requests. Clients keep them open until they hear that the node stops.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) enum Stage {
-    /// The node accepts requests.
-    #[default]
-    Open,
-    /// The node stops. It takes no new requests, so that clients send them to another node.
-    Stopping,
-    /// The streams end.
-    Ended,
 }
 
 /// Takes the results of a pipeline.
@@ -103,7 +91,7 @@ impl Recipient for Serving {
 }
 
 /// The response stream of a pipeline. The transport drops it when the client is gone. That cancels all requests.
-pub struct Responses {
+pub(crate) struct Responses {
     answers: Answers<PipelineResponse>,
     reading: AbortHandle,
 }
@@ -127,85 +115,83 @@ fn size(request: &PipelinedRequest) -> usize {
     (REQUEST_BYTES + request.encoded_len()).max(PIPELINED_BYTES)
 }
 
-impl Store {
-    /// Serves a pipeline. `held` is its share of the node's memory budget, if the server counts it.
-    pub(in crate::store) fn pipeline(
-        &self,
-        frames: Streaming<PipelineRequest>,
-        held: Option<Arc<Held>>,
-        access: Access,
-    ) -> Responses {
-        let (answering, answers) = Answers::channel();
-        let (store, serving) = (self.clone(), Arc::new(Serving { answering, running: Mutex::default() }));
-        let reading = tokio::spawn(async move {
-            // The node waits until this is dropped.
-            let (mut stage, answering) = (store.stage(), &serving.answering);
-            let stopped = async {
-                drop(stage.wait_for(|stage| *stage != Stage::Open).await);
-                answering.send(refusal(NO_MORE));
-                drop(stage.wait_for(|stage| *stage == Stage::Ended).await);
-            };
-            let ended = tokio::select! {
-                ended = store.start_all(frames, held.as_deref(), &access, &serving) => {
-                    ended.map_err(Status::from)
-                }
-                () = stopped => {
-                    serving.running.lock().clear();
-                    // Some of the requests may have been carried out.
-                    Err(Status::unavailable("this node has stopped"))
-                }
-            };
-            if let Err(status) = ended {
-                answering.fail(status);
+/// Serves a pipeline. `held` is its share of the node's memory budget, if the server counts it.
+pub(super) fn serve(
+    store: Store,
+    frames: Streaming<PipelineRequest>,
+    held: Option<Arc<Held>>,
+    access: Access,
+) -> Responses {
+    let (answering, answers) = Answers::channel();
+    let serving = Arc::new(Serving { answering, running: Mutex::default() });
+    let reading = tokio::spawn(async move {
+        // The node waits until this is dropped.
+        let (mut stage, answering) = (store.stage.subscribe(), &serving.answering);
+        let stopped = async {
+            drop(stage.wait_for(|stage| *stage != Stage::Open).await);
+            answering.send(refusal(NO_MORE));
+            drop(stage.wait_for(|stage| *stage == Stage::Ended).await);
+        };
+        let ended = tokio::select! {
+            ended = start_all(&store, frames, held.as_deref(), &access, &serving) => {
+                ended.map_err(Status::from)
             }
-        });
-        Responses { answers, reading: reading.abort_handle() }
-    }
-
-    /// Starts the requests of a pipeline, until there are no more.
-    async fn start_all(
-        &self,
-        mut frames: Streaming<PipelineRequest>,
-        held: Option<&Held>,
-        access: &Access,
-        serving: &Arc<Serving>,
-    ) -> Result<(), StoreError> {
-        let (answering, recipient) = (&serving.answering, serving.clone() as Arc<dyn Recipient>);
-        while answering.wait_for_capacity().await
-            && let Some(frame) = frames.message().await?
-        {
-            if frame.requests.len().max(frame.cancelled.len()) > MAX_ITEMS {
-                let why = format!("a message may have at most {MAX_ITEMS} requests, and cancel as many");
-                return Err(StoreError::Invalid(why));
+            () = stopped => {
+                serving.running.lock().clear();
+                // Some of the requests may have been carried out.
+                Err(Status::unavailable("this node has stopped"))
             }
-            frame.cancelled.into_iter().for_each(|number| serving.cancel(number));
-            let (arrived, mut calls) = (Instant::now(), Vec::with_capacity(frame.requests.len()));
-            for request in frame.requests {
-                // A client that always has more requests must not keep this thread from others.
-                tokio::task::coop::consume_budget().await;
-                let number = request.number;
-                let held = match *self.0.streams.borrow() {
-                    Stage::Open => held.map(|held| held.another(size(&request))).transpose(),
-                    _ => {
-                        answering.send(refusal(number));
-                        continue;
-                    }
-                };
-                let held = held.map_err(StoreError::from);
-                match held.and_then(|held| Ok((held, timed(request, answering, arrived)?))) {
-                    Ok((held, (request, deadline))) => {
-                        serving.add(number, held)?;
-                        calls.push(self.call(number, request, deadline));
-                    }
-                    Err(error) => {
-                        answering.send(PipelinedResponse { number, response: Some(answer(Err(error))) });
-                    }
-                }
-            }
-            self.submit(calls, access, &recipient);
+        };
+        if let Err(status) = ended {
+            answering.fail(status);
         }
-        Ok(())
+    });
+    Responses { answers, reading: reading.abort_handle() }
+}
+
+/// Starts the requests of a pipeline, until there are no more.
+async fn start_all(
+    store: &Store,
+    mut frames: Streaming<PipelineRequest>,
+    held: Option<&Held>,
+    access: &Access,
+    serving: &Arc<Serving>,
+) -> Result<(), StoreError> {
+    let (answering, recipient) = (&serving.answering, serving.clone() as Arc<dyn Recipient>);
+    while answering.wait_for_capacity().await
+        && let Some(frame) = frames.message().await?
+    {
+        if frame.requests.len().max(frame.cancelled.len()) > MAX_ITEMS {
+            let why = format!("a message may have at most {MAX_ITEMS} requests, and cancel as many");
+            return Err(StoreError::Invalid(why));
+        }
+        frame.cancelled.into_iter().for_each(|number| serving.cancel(number));
+        let (arrived, mut calls) = (Instant::now(), Vec::with_capacity(frame.requests.len()));
+        for request in frame.requests {
+            // A client that always has more requests must not keep this thread from others.
+            tokio::task::coop::consume_budget().await;
+            let number = request.number;
+            let held = match *store.stage.borrow() {
+                Stage::Open => held.map(|held| held.another(size(&request))).transpose(),
+                _ => {
+                    answering.send(refusal(number));
+                    continue;
+                }
+            };
+            let held = held.map_err(StoreError::from);
+            match held.and_then(|held| Ok((held, timed(request, answering, arrived)?))) {
+                Ok((held, (request, deadline))) => {
+                    serving.add(number, held)?;
+                    calls.push(store.requests.call(number, request, deadline));
+                }
+                Err(error) => {
+                    answering.send(PipelinedResponse { number, response: Some(answer(Err(error))) });
+                }
+            }
+        }
+        store.requests.submit(calls, access, &recipient);
     }
+    Ok(())
 }
 
 /// Checks a request, and gives it its deadline.

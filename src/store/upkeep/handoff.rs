@@ -5,20 +5,19 @@
 //! done. When another layout is installed, the task that runs `gather` is dropped, and the replica refuses pages of the
 //! older epoch.
 
-mod pages;
-
-pub(in crate::store) use pages::{MAX_PULLERS, compare, outline, own_digests, serve, snapshot, tell_digests};
-
+use super::Upkeep;
 use crate::core::replica::handoff::{Leaver, Offer, PullTask, Puller};
-use crate::core::request::question::Answer;
+use crate::core::request::question::{Answer, Question};
 use crate::core::ring::layout::{Layout, Standing};
 use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::token::{Segment, Slot};
 use crate::location::Progress;
-use crate::replica::{Replica, SnapshotPage};
-use crate::store::Store;
+use crate::replica::SnapshotPage;
 use crate::store::error::StoreError;
-use crate::wire::MAX_MESSAGE_BYTES;
+use crate::store::links::client;
+use crate::store::owner::Owner;
+use crate::store::owner::segments::{own_digests, snapshot};
+use crate::store::ring::Ring;
 use crate::wire::channel::Channel;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
@@ -56,10 +55,10 @@ pub(in crate::store) const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Gathers the segments that this node gains in the Dual `layout`, or offers them if it leaves. Returns `false` if it
 /// can't.
-pub(in crate::store) async fn gather(store: &Store, layout: &Arc<Layout>, progress: &Progress) -> bool {
-    let me = store.location().me();
+pub(in crate::store) async fn gather(upkeep: &Upkeep, layout: &Arc<Layout>, progress: &Progress) -> bool {
+    let me = upkeep.ring.me;
     if layout.member(me).is_some_and(|m| m.standing == Standing::Leaving) {
-        return offer_all(store, layout, progress).await;
+        return offer_all(upkeep, layout, progress).await;
     }
     let mut puller = Puller::new(layout.pulls(me), RETRY_AFTER);
     progress.total.store(puller.total() as u64, Ordering::Relaxed);
@@ -68,16 +67,18 @@ pub(in crate::store) async fn gather(store: &Store, layout: &Arc<Layout>, progre
     let (mut last_error, mut idle_rounds) = (None, 0);
     while !puller.is_complete() {
         // The proposer then completes the change without giving this node more segments.
-        if store.replica().is_ok_and(Replica::is_full) {
+        if upkeep.owner.is_full() {
             return false;
         }
-        for PullTask { source, segments } in puller.tasks(store.now(), |id| store.location().liveness(id)) {
-            let client = clients.of(store, source);
+        for PullTask { source, segments } in
+            puller.tasks(upkeep.ring.now(), |id| upkeep.ring.location().liveness(id))
+        {
+            let client = clients.of(&upkeep.ring, source);
             running.push(async move {
                 let mut received = BTreeSet::new();
                 let pulled = async {
-                    let wanted = own_digests(store, layout.epoch, segments).await?;
-                    pull(store, layout, (source, client?), wanted, progress, &mut received).await
+                    let wanted = own_digests(&upkeep.owner, layout.epoch, segments).await?;
+                    pull(upkeep, layout, (source, client?), wanted, progress, &mut received).await
                 };
                 let result = pulled.await;
                 (source, received, result)
@@ -98,7 +99,7 @@ pub(in crate::store) async fn gather(store: &Store, layout: &Arc<Layout>, progre
             sources.insert(source);
         }
         received.into_iter().for_each(|segment| puller.received(source, segment));
-        puller.ended(source, store.now());
+        puller.ended(source, upkeep.ring.now());
         progress.done.store(puller.complete() as u64, Ordering::Relaxed);
         match result {
             Ok(pulled) => keys += pulled.keys,
@@ -108,7 +109,7 @@ pub(in crate::store) async fn gather(store: &Store, layout: &Arc<Layout>, progre
             }
         }
     }
-    let kept = store.keep_pulled().await.is_ok();
+    let kept = upkeep.owner.keep_pulled().await.is_ok();
     if kept && !sources.is_empty() {
         let nodes = if sources.len() == 1 { "node" } else { "nodes" };
         let s = if keys == 1 { "" } else { "s" };
@@ -129,15 +130,10 @@ impl Clients {
         self.0.retain(|id, _| wanted(*id));
     }
 
-    pub(in crate::store) fn of(&mut self, store: &Store, node: NodeId) -> Result<Client, StoreError> {
+    pub(in crate::store) fn of(&mut self, ring: &Ring, node: NodeId) -> Result<Client, StoreError> {
         let address =
-            store.location().address_of(node).ok_or_else(|| StoreError::unavailable("no address"))?;
-        let connect = |address: Address| {
-            let client = StorePeerServiceClient::new(store.location().connect(&address))
-                .max_decoding_message_size(MAX_MESSAGE_BYTES)
-                .max_encoding_message_size(MAX_MESSAGE_BYTES);
-            (address, client)
-        };
+            ring.location().address_of(node).ok_or_else(|| StoreError::unavailable("no address"))?;
+        let connect = |address: Address| (address.clone(), client(ring.location().connect(&address)));
         let known = self.0.entry(node).or_insert_with(|| connect(address.clone()));
         if known.0 != address {
             *known = connect(address);
@@ -158,7 +154,7 @@ pub(in crate::store) struct Pulled {
 /// Reads segments from one of their owners and merges them. Adds each segment that has arrived completely to
 /// `received`.
 pub(in crate::store) async fn pull(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Arc<Layout>,
     (source, mut client): (NodeId, Client),
     segments: Vec<SegmentDigest>,
@@ -168,7 +164,7 @@ pub(in crate::store) async fn pull(
     let request = PullSegmentRequest {
         epoch: layout.epoch,
         ring_id: id_bytes(layout.ring.0),
-        from: id_bytes(store.location().me().0),
+        from: id_bytes(upkeep.ring.me.0),
         segments,
         to: id_bytes(source.0),
     };
@@ -178,7 +174,7 @@ pub(in crate::store) async fn pull(
     let mut pages = pages.ready_chunks(PAGES_AT_ONCE);
     let (mut pulled, mut full, mut synced) = (Pulled::default(), None, 0);
     while let Some(some) = tokio::time::timeout(PAGE_TIMEOUT, pages.next()).await.map_err(late)? {
-        for merged in merge(store, layout, some).await? {
+        for merged in merge(upkeep, layout, some).await? {
             match merged {
                 Ok(Merged { segment, is_last, keys, bytes }) => {
                     // Refused pages don't count as progress.
@@ -196,7 +192,7 @@ pub(in crate::store) async fn pull(
         }
         if pulled.bytes >= synced + SYNCED_BYTES {
             synced = pulled.bytes;
-            store.sync_pulled().await?;
+            upkeep.owner.sync_pulled().await?;
         }
     }
     full.map_or(Ok(pulled), Err)
@@ -211,8 +207,8 @@ struct Arrived {
 }
 
 impl Arrived {
-    fn new(store: &Store, layout: &Layout, response: PullSegmentResponse) -> Result<Self, StoreError> {
-        let latest = store.location().clocks().latest_accepted();
+    fn new(ring: &Ring, layout: &Layout, response: PullSegmentResponse) -> Result<Self, StoreError> {
+        let latest = ring.location().clocks().latest_accepted();
         let (segment, bytes) = (convert::segment(response.segment)?, response.encoded_len() as u64);
         let record = |keyed: KeyedRecord| {
             convert::key(&keyed.key)?;
@@ -222,7 +218,7 @@ impl Arrived {
         let records = response.records.into_iter().map(record);
         let records = records.collect::<Result<Vec<_>, convert::Malformed>>()?;
         let page = SnapshotPage { records, next: None, clock: convert::stamp(response.clock, latest)? };
-        let slot = layout.slot(store.location().me(), segment);
+        let slot = layout.slot(ring.me, segment);
         let slot = slot.ok_or_else(|| StoreError::Internal("a segment that wasn't asked for".into()))?;
         Ok(Arrived { slot, page, is_last: response.done, bytes })
     }
@@ -238,20 +234,21 @@ struct Merged {
 
 /// Merges pages into the replica. Each succeeds or fails by itself.
 async fn merge(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Arc<Layout>,
     pages: Vec<Result<PullSegmentResponse, StoreError>>,
 ) -> Result<Vec<Result<Merged, StoreError>>, StoreError> {
-    let layout = layout.clone();
+    let (ring, layout) = (upkeep.ring.clone(), layout.clone());
     // The records move this node's clock. Its mark is saved before the clock gives a stamp above it.
-    store
-        .blocking(move |store| {
-            let replica = store.replica()?;
+    upkeep
+        .owner
+        .blocking(move |owner: &Owner| {
+            let replica = owner.replica()?;
             let merge = |page: Result<PullSegmentResponse, StoreError>| {
-                let Arrived { slot, page, is_last, bytes } = Arrived::new(store, &layout, page?)?;
-                store.0.space.look(replica);
+                let Arrived { slot, page, is_last, bytes } = Arrived::new(&ring, &layout, page?)?;
+                owner.space.look(replica);
                 let keys =
-                    replica.absorb(layout.epoch, slot, page).map_err(|refusal| store.refused(&refusal))?;
+                    replica.absorb(layout.epoch, slot, page).map_err(|refusal| owner.refused(&refusal))?;
                 Ok(Merged { segment: slot.segment, is_last, keys, bytes })
             };
             Ok(pages.into_iter().map(merge).collect())
@@ -260,12 +257,11 @@ async fn merge(
 }
 
 /// Offers the records that this leaving node holds to the owners that stay and lack them.
-async fn offer_all(store: &Store, layout: &Layout, progress: &Progress) -> bool {
-    let liveness = |id| store.location().liveness(id);
-    let (mut leaver, mut clients) =
-        (Leaver::new(layout, store.location().me(), liveness), Clients::default());
+async fn offer_all(upkeep: &Upkeep, layout: &Layout, progress: &Progress) -> bool {
+    let liveness = |id| upkeep.ring.location().liveness(id);
+    let (mut leaver, mut clients) = (Leaver::new(layout, upkeep.ring.me, liveness), Clients::default());
     while let Some(offer) = leaver.next_offer(liveness) {
-        match carry_out(store, layout, &mut leaver, &mut clients, offer).await {
+        match carry_out(upkeep, layout, &mut leaver, &mut clients, offer).await {
             Ok(()) => progress.step(),
             Err(error) => {
                 tracing::debug!(%error, "could not offer records to an owner that stays");
@@ -277,7 +273,7 @@ async fn offer_all(store: &Store, layout: &Layout, progress: &Progress) -> bool 
 }
 
 async fn carry_out(
-    store: &Store,
+    upkeep: &Upkeep,
     layout: &Layout,
     leaver: &mut Leaver,
     clients: &mut Clients,
@@ -288,24 +284,24 @@ async fn carry_out(
             let mut request = tonic::Request::new(CompareDigestsRequest {
                 epoch: layout.epoch,
                 ring_id: id_bytes(layout.ring.0),
-                from: id_bytes(store.location().me().0),
-                segments: own_digests(store, layout.epoch, segments).await?,
+                from: id_bytes(upkeep.ring.me.0),
+                segments: own_digests(&upkeep.owner, layout.epoch, segments).await?,
                 to: id_bytes(heir.0),
                 in_parts: false,
             });
             request.set_timeout(COMPARE_TIMEOUT);
-            let response = clients.of(store, heir)?.compare_digests(request).await?.into_inner();
+            let response = clients.of(&upkeep.ring, heir)?.compare_digests(request).await?.into_inner();
             let differing = response.differing.into_iter().map(convert::segment);
             leaver.compared(differing.collect::<Result<_, _>>()?);
         }
         Offer::Read(segment, after) => {
-            let page = snapshot(store, layout.epoch, segment, after).await?;
+            let page = snapshot(&upkeep.owner, layout.epoch, segment, after).await?;
             leaver.read(page.records, page.next);
         }
         Offer::Ask(heir, asks) => {
             let asks = asks.into_iter().map(|(key, ask)| async move {
-                let answer = store.ask_replica(heir, layout.epoch, key.clone(), ask, PAGE_TIMEOUT).await;
-                (key, answer)
+                let question = Question { epoch: layout.epoch, key: key.clone(), ask };
+                (key, upkeep.links.ask_replica(heir, question, PAGE_TIMEOUT).await)
             });
             let answers = futures_util::future::join_all(asks).await;
             answers.iter().for_each(|(key, answer)| leaver.answered(key, answer));
@@ -314,7 +310,7 @@ async fn carry_out(
             }
         }
         Offer::Unlock(keys) => {
-            futures_util::future::join_all(keys.into_iter().map(|key| store.unlock(key))).await;
+            futures_util::future::join_all(keys.into_iter().map(|key| upkeep.requests.unlock(key))).await;
         }
     }
     Ok(())

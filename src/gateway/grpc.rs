@@ -2,29 +2,30 @@
 
 mod pipeline;
 
-use super::error::StoreError;
-use super::requests::time_limit;
-use super::sync::{handoff, repair};
-use super::{Store, messages};
 use crate::core::coordinator::{Reply, Request as StoreRequest, RequestKind};
+use crate::core::record::Record;
 use crate::location::access::Access;
+use crate::store::Store;
+use crate::store::calls::time_limit;
+use crate::store::error::StoreError;
+use crate::store::messages::{Streamed, held, streamed};
+use crate::store::owner::{Owner, segments};
+use crate::store::requests::scan::{ScanPart, ScanRequest};
+use crate::store::upkeep::repair;
 use crate::wire::MAX_MESSAGE_BYTES;
-use crate::wire::budget::Held;
+use crate::wire::convert;
 use crate::wire::store as pb;
 use crate::wire::store::batch_item::Item;
 use crate::wire::store::batch_result::Result as BatchAnswer;
 use crate::wire::store::store_service_server::{StoreService, StoreServiceServer};
-use std::pin::Pin;
-use std::sync::Arc;
+use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::Instant;
-use tokio_stream::{Stream, StreamExt};
+use tokio_stream::StreamExt;
 use tonic::{Request, Response, Status, Streaming};
 
-pub(crate) use pipeline::Stage;
-
 /// The service for clients.
-pub fn store_service(store: Store) -> StoreServiceServer<Service> {
+pub(crate) fn service(store: Store) -> StoreServiceServer<Service> {
     StoreServiceServer::new(Service { store })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
@@ -32,7 +33,7 @@ pub fn store_service(store: Store) -> StoreServiceServer<Service> {
 
 /// See the module's documentation.
 #[derive(Debug, Clone)]
-pub struct Service {
+pub(crate) struct Service {
     store: Store,
 }
 
@@ -45,11 +46,6 @@ fn timeout<T>(request: &Request<T>) -> Duration {
 fn asked_timeout<T>(request: &Request<T>) -> Option<Duration> {
     let header = request.metadata().get("grpc-timeout").and_then(|value| value.to_str().ok());
     header.and_then(parse_timeout)
-}
-
-/// The memory that was reserved for a request when it arrived, if the server counts it.
-pub(super) fn held<T>(request: &Request<T>) -> Option<Arc<Held>> {
-    request.extensions().get::<Arc<Held>>().cloned()
 }
 
 /// Parses a `grpc-timeout` header: at most eight digits and a unit, as the gRPC protocol defines it.
@@ -70,14 +66,36 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     }
 }
 
-/// A stream of responses.
-pub(super) type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+/// Checks the options of a scan. The scan itself checks its prefix and token.
+fn scan_request(scan: pb::ScanRequest) -> Result<ScanRequest, StoreError> {
+    let options = scan.options.unwrap_or_default();
+    Ok(ScanRequest {
+        prefix: scan.prefix,
+        page_token: scan.page_token,
+        limit: scan.limit,
+        keys_only: scan.keys_only,
+        local: scan.local,
+        consistency: convert::consistency(options.consistency)?,
+        fallback_to_one: options.fallback_to_one,
+    })
+}
 
-/// Responds with a stream.
-pub(super) fn streamed<T>(
-    stream: impl Stream<Item = Result<T, StoreError>> + Send + 'static,
-) -> Response<Streamed<T>> {
-    Response::new(Box::pin(stream.map(|part| part.map_err(Status::from))))
+impl From<ScanPart> for pb::ScanResponse {
+    fn from(part: ScanPart) -> Self {
+        let item = |(key, record): (Bytes, Record)| pb::ScanItem {
+            key,
+            version: Some(convert::version_to(record.shown_version())),
+            value: record.value.unwrap_or_default(),
+            content_type: record.content_type,
+            expires_at_ms: record.expires_at_ms,
+        };
+        pb::ScanResponse {
+            items: part.items.into_iter().map(item).collect(),
+            page_token: part.next,
+            consistency: convert::consistency_to(part.consistency),
+            epoch: part.epoch,
+        }
+    }
 }
 
 /// The answer to one item of a batch.
@@ -101,7 +119,7 @@ impl Service {
         R: From<Reply>,
     {
         let (timeout, access) = (timeout(&request), Access::of(request.extensions())?);
-        let reply = self.store.carry_out(request.into_inner().try_into()?, timeout, &access).await?;
+        let reply = self.store.requests.carry_out(request.into_inner().try_into()?, timeout, &access).await?;
         Ok(Response::new(reply.into()))
     }
 }
@@ -148,7 +166,7 @@ impl StoreService for Service {
             None => Err(StoreError::Invalid(format!("item {at} of the batch is empty; nothing was done"))),
         });
         let items = items.collect::<Result<Vec<_>, _>>()?;
-        let results = self.store.batch(items, timeout, held.as_deref(), &access).await?;
+        let results = self.store.requests.batch(items, timeout, held.as_deref(), &access).await?;
         let results = results.into_iter().map(|result| pb::BatchResult { result: Some(batched(result)) });
         Ok(Response::new(pb::BatchResponse { results: results.collect() }))
     }
@@ -160,7 +178,7 @@ impl StoreService for Service {
         request: Request<Streaming<pb::PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let (held, access) = (held(&request), Access::of(request.extensions())?);
-        Ok(Response::new(self.store.pipeline(request.into_inner(), held, access)))
+        Ok(Response::new(pipeline::serve(self.store.clone(), request.into_inner(), held, access)))
     }
 
     type ScanStream = Streamed<pb::ScanResponse>;
@@ -168,8 +186,8 @@ impl StoreService for Service {
     async fn scan(&self, request: Request<pb::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let deadline = asked_timeout(&request).and_then(|timeout| Instant::now().checked_add(timeout));
         let (held, access) = (held(&request), Access::of(request.extensions())?);
-        let scan = messages::scan_request(request.into_inner())?;
-        let parts = self.store.scan(scan, deadline, held, &access)?;
+        let scan = scan_request(request.into_inner())?;
+        let parts = self.store.requests.scan(scan, deadline, held, &access)?;
         Ok(streamed(parts.map(|part| part.map(pb::ScanResponse::from))))
     }
 
@@ -177,7 +195,7 @@ impl StoreService for Service {
 
     async fn watch(&self, request: Request<pb::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (held, access) = (held(&request), Access::of(request.extensions())?);
-        let messages = self.store.watch(request.into_inner().try_into()?, held.as_deref(), access)?;
+        let messages = self.store.watches.start(request.into_inner().try_into()?, held.as_deref(), access)?;
         Ok(streamed(messages.map(|message| message.map(pb::WatchResponse::from))))
     }
 
@@ -186,14 +204,14 @@ impl StoreService for Service {
         request: Request<pb::DigestsRequest>,
     ) -> Result<Response<pb::DigestsResponse>, Status> {
         let (held, asked) = (held(&request), request.into_inner().segments);
-        let told = move |store: &Store| handoff::tell_digests(store, asked, held.as_deref());
-        Ok(Response::new(self.store.blocking(told).await?))
+        let told = move |owner: &Owner| segments::tell_digests(owner, asked, held.as_deref());
+        Ok(Response::new(self.store.owner.blocking(told).await?))
     }
 
     type RepairStream = Streamed<pb::RepairResponse>;
 
     async fn repair(&self, _: Request<pb::RepairRequest>) -> Result<Response<Self::RepairStream>, Status> {
-        Ok(streamed(repair::on_demand(self.store.clone())))
+        Ok(streamed(repair::on_demand(self.store.upkeep.clone())))
     }
 }
 

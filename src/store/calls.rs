@@ -1,0 +1,137 @@
+//! What front ends and the other parts give to the node's coordinator, and how they get its results.
+
+use super::error::StoreError;
+use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Waiter};
+use crate::core::request::change::{Change, Edit};
+use crate::core::request::judge::{Judged, Judging};
+use crate::core::request::quorum::Consistency;
+use crate::wire::answers::{Answering, Frame};
+use crate::wire::convert;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+/// The timeout of a request that sets none.
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The longest timeout. Longer ones are cut to it.
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How a node serves streams of requests. Clients keep them open until they hear that the node stops.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) enum Stage {
+    /// The node accepts requests.
+    #[default]
+    Open,
+    /// The node stops. It takes no new requests, so that clients send them to another node.
+    Stopping,
+    /// The streams end.
+    Ended,
+}
+
+/// A request as a front end submits it.
+#[derive(Clone)]
+pub(crate) struct Call {
+    /// The number under which its [`Recipient`] gets the result.
+    pub(crate) number: u64,
+    pub(crate) request: Request,
+    /// See [`Submitted::sequence`](crate::core::coordinator::Submitted::sequence).
+    pub(crate) sequence: Option<u64>,
+    pub(crate) limit: Limit,
+}
+
+/// Takes the results of calls. Its methods run on the coordinator's task, so they must not take long.
+pub(crate) trait Recipient: Send + Sync {
+    fn receive(&self, number: u64, result: Result<Reply, StoreError>);
+
+    /// Whether the client no longer waits for this result.
+    fn is_gone(&self, number: u64) -> bool;
+}
+
+impl Recipient for mpsc::UnboundedSender<(u64, Result<Reply, StoreError>)> {
+    fn receive(&self, number: u64, result: Result<Reply, StoreError>) {
+        let _client_is_gone = self.send((number, result));
+    }
+
+    fn is_gone(&self, _: u64) -> bool {
+        self.is_closed()
+    }
+}
+
+/// The client or node that waits for a request.
+pub(super) struct Caller {
+    pub(super) to: Arc<dyn Recipient>,
+    pub(super) number: u64,
+    /// Whether it is another node, and not a client.
+    pub(super) is_routed: bool,
+}
+
+impl Waiter for Caller {
+    fn is_gone(&self) -> bool {
+        self.to.is_gone(self.number)
+    }
+}
+
+/// What the coordinator's task receives.
+pub(super) enum Event {
+    Input(Input<Caller>),
+    /// Asks which of these keys are being written.
+    Written(Vec<Bytes>, oneshot::Sender<Vec<Bytes>>),
+}
+
+/// Takes inputs for the coordinator. The memory budgets of requests limit what waits here. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Inbox(pub(super) mpsc::UnboundedSender<Event>);
+
+impl Inbox {
+    pub(super) fn send(&self, input: Input<Caller>) {
+        let _node_has_stopped = self.0.send(Event::Input(input));
+    }
+}
+
+/// Runs the [programs](crate::core::request::judge::Mutation::Program) of requests.
+pub(crate) trait Interpreter: Send + Sync {
+    /// Judges the mutations of a key. The first poll runs on the coordinator's task, so it must not take long.
+    fn judge(&self, judging: Judging) -> BoxFuture<'static, Judged>;
+}
+
+/// Checks a request where it reaches this node, from a client or from another node.
+pub(crate) fn checked(
+    key: Bytes,
+    operation: Operation,
+    consistency: Consistency,
+) -> Result<Request, StoreError> {
+    convert::key(&key)?;
+    if let Operation::Change(Change { edit: Edit::Put { value, content_type, .. }, .. }) = &operation {
+        convert::value(value, content_type)?;
+    }
+    let request = Request::new(key, operation, consistency);
+    if request.is_conditional() && consistency != Consistency::Quorum {
+        return Err(StoreError::Invalid(format!(
+            "conditional writes, increments and touches need consistency QUORUM, not {}; nothing was done",
+            consistency.name().to_uppercase()
+        )));
+    }
+    Ok(request)
+}
+
+/// The deadline of a request that has arrived on a pipe; `None` for a write that is too late to begin. A late read does
+/// no harm.
+pub(crate) fn deadline_of<F: Frame>(
+    request: &Request,
+    pipe: &Answering<F>,
+    (timeout, deadline_us): (Duration, u64),
+    arrived: Instant,
+) -> Option<Instant> {
+    let left = if request.reads() { timeout } else { pipe.time_left(timeout, deadline_us, arrived)? };
+    Some(arrived + time_limit(Some(left)))
+}
+
+/// The time that a request may take. It is 95% of the client's timeout, so that the answer arrives before the client
+/// gives up.
+pub(crate) fn time_limit(timeout: Option<Duration>) -> Duration {
+    timeout.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT) / 20 * 19
+}

@@ -1,0 +1,357 @@
+//! Links: how nodes send questions to each other.
+//!
+//! A question asks another node to read or write a record on its replica, to read a page of a scan, or to coordinate a
+//! client's request. Each node keeps a [pair of pipes](PipePair) to every other node that it asks. The asking node
+//! can't know how large an answer will be; [`crate::wire::answers`] handles that.
+//!
+//! [`messages`] has the conversions from and to protobuf. [`older`] translates for nodes of earlier versions, and
+//! `programs` runs the programs that their coordinator can't.
+
+pub(crate) mod messages;
+pub(crate) mod older;
+mod programs;
+
+use super::calls::{Inbox, Interpreter};
+use super::error::StoreError;
+use super::ring::Ring;
+use crate::core::coordinator::{
+    Failure, Frame, Input, Operation, Reply, Request, RequestId, RequestKind, Ticket, TraceId,
+};
+use crate::core::replica::batch::Batch;
+use crate::core::request::judge::MOST_SENT;
+use crate::core::request::question::{Answer, Question, ScanPage, Stretch};
+use crate::core::ring::node::{Address, Liveness, NodeId, RingId};
+use crate::core::ring::token::{Epoch, Segment};
+use crate::wire::MAX_MESSAGE_BYTES;
+use crate::wire::channel::Channel;
+use crate::wire::convert::{self, Malformed, id_bytes};
+use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, Unanswered};
+use crate::wire::store::question::Ask;
+use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
+use crate::wire::store::{self as pb, LinkHello, LinkRequest, LinkResponse, answer, forwarded_request};
+use crate::wire::trace::Trace;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::metadata::MetadataMap;
+
+/// A node sends this header when it accepts a link.
+pub(super) const TAKES_BATCHES: &str = "thrifty-batches";
+
+// A frame that is nearly full still takes the largest program, or its output.
+const _: () = assert!(2 * FRAME_BYTES + MOST_SENT <= MAX_MESSAGE_BYTES);
+
+/// How often the links to former members are closed.
+const CLOSE_EVERY: Duration = Duration::from_secs(1);
+
+/// What the coordinator has sent on a link.
+enum Sent {
+    /// A question to a replica.
+    Question(Ticket),
+    /// A forwarded request.
+    Request(RequestId, RequestKind),
+    /// A forwarded program, and its deadline. This node may have to [run it](programs) after all.
+    Program(RequestId, Box<(Request, Instant)>),
+}
+
+/// What waits on a link until it is sent.
+#[allow(clippy::large_enum_variant, reason = "a box would cost each forwarded request an allocation")]
+enum Asking {
+    Batch(Batch),
+    Other(Ask, Option<TraceId>),
+}
+
+/// The messages of a link.
+struct Link;
+
+impl Protocol for Link {
+    type Ask = Asking;
+    type Answer = answer::Answer;
+    type Questions = LinkRequest;
+    type Answers = LinkResponse;
+    type Tag = Sent;
+
+    // A coordinator often has a quorum before the last owner answers. Telling that owner would only cost time.
+    const CANCELS: bool = false;
+
+    fn size(asking: &Asking) -> usize {
+        match asking {
+            Asking::Batch(batch) => batch.bytes(),
+            Asking::Other(Ask::Forward(forward), _) => match &forward.request {
+                Some(forwarded_request::Request::Put(put)) => put.value.len(),
+                _ => forward.program.as_ref().map_or(0, Bytes::len),
+            },
+            Asking::Other(..) => 0,
+        }
+    }
+
+    fn times(asking: &mut Asking) -> Option<(&mut u32, &mut u64)> {
+        let Asking::Other(Ask::Forward(forward), _) = asking else { return None };
+        Some((&mut forward.timeout_ms, &mut forward.deadline_us))
+    }
+
+    fn age_us(frame: &LinkResponse) -> u64 {
+        frame.age_us
+    }
+
+    fn frame(asked: Vec<(u64, Asking)>, _: Vec<u64>, headers: &MetadataMap) -> LinkRequest {
+        let (mut questions, takes_batches) =
+            (Vec::with_capacity(asked.len()), headers.contains_key(TAKES_BATCHES));
+        for (number, asking) in asked {
+            match asking {
+                Asking::Batch(batch) if takes_batches => {
+                    let (epoch, items, large_value) = batch.into_parts();
+                    questions.push(numbered(
+                        number,
+                        Ask::Batch(pb::BatchQuestion { epoch, items, large_value }),
+                        None,
+                    ));
+                }
+                Asking::Batch(batch) => questions.extend(older::questions_to(&batch, number)),
+                Asking::Other(ask, trace) => questions.push(numbered(number, ask, trace)),
+            }
+        }
+        LinkRequest { hello: None, questions }
+    }
+
+    fn answers(frame: LinkResponse) -> impl Iterator<Item = (u64, Option<answer::Answer>)> {
+        frame.answers.into_iter().map(|answer| (answer.number, answer.answer))
+    }
+}
+
+fn numbered(number: u64, ask: Ask, trace: Option<TraceId>) -> pb::Question {
+    let (trace_high, trace_low) = Trace::halves(trace.map(Trace::from));
+    pb::Question { number, ask: Some(ask), trace_high, trace_low }
+}
+
+/// The links of one node to all others.
+pub(super) struct Links {
+    ring: Arc<Ring>,
+    /// Gets what came of the coordinator's frames.
+    inbox: Inbox,
+    interpreter: Arc<dyn Interpreter>,
+    peers: Mutex<HashMap<NodeId, Peer>>,
+    /// The turns of the [programs] that run here, by the last byte of the key's token.
+    turns: [tokio::sync::Mutex<()>; 256],
+}
+
+/// The links to one node.
+struct Peer {
+    address: Address,
+    ring: RingId,
+    pipes: PipePair<Link>,
+    /// For the polls of watches. A node of version 0.1.0 closes the link on which it gets one.
+    polls: PipePair<Link>,
+    /// A connection of its own, so that large pages delay neither small questions nor the ring's votes and gossip.
+    pages: Option<Channel>,
+}
+
+impl Links {
+    pub(super) fn new(ring: Arc<Ring>, inbox: Inbox, interpreter: Arc<dyn Interpreter>) -> Self {
+        let turns = std::array::from_fn(|_| tokio::sync::Mutex::default());
+        Links { ring, inbox, interpreter, peers: Mutex::default(), turns }
+    }
+
+    /// Closes the links to former members, for as long as the node runs.
+    pub(super) async fn run(&self) {
+        loop {
+            tokio::time::sleep(CLOSE_EVERY).await;
+            if let Ok(layout) = self.ring.layout() {
+                self.peers.lock().retain(|id, _| layout.is_member(*id));
+            }
+        }
+    }
+
+    /// Sends a frame of the coordinator. That gets an answer for each question, and a result for each request.
+    pub(super) fn send(self: &Arc<Self>, Frame { to, questions, forwards }: Frame) {
+        let (mut batches, mut unsent) = (questions.into_batches(), Vec::new());
+        if self.is_down(to) {
+            // Writes to a dead node would only pile up in the queue. It catches up by repair when it is back.
+            for (batch, tickets) in std::mem::take(&mut batches) {
+                for (writes, batch, tickets) in batch.split(tickets, |item| item.kind.writes()) {
+                    match writes {
+                        true => unsent.extend(tickets.into_iter().map(Sent::Question)),
+                        false => batches.push((batch, tickets)),
+                    }
+                }
+            }
+        }
+        let mut batches = batches
+            .into_iter()
+            .map(|(batch, tickets)| (tickets.into_iter().map(Sent::Question), Asking::Batch(batch)));
+        let mut forwards = forwards.into_iter().filter_map(|(id, request, left)| {
+            let asking = Asking::Other(messages::forward_to(&request, left), request.trace);
+            let Operation::Run(program) = &request.operation else {
+                return Some(([Sent::Request(id, request.kind())], asking));
+            };
+            let (fits, program) = (program.len() <= MOST_SENT, Box::new((request, Instant::now() + left)));
+            if !fits {
+                self.start_program(to, id, program);
+                return None;
+            }
+            Some(([Sent::Program(id, program)], asking))
+        });
+        self.with(to, |peer, open| {
+            unsent.append(&mut peer.pipes.ask_all(&mut batches, open));
+            unsent.append(&mut peer.pipes.ask_all(&mut forwards, open));
+        });
+        unsent.extend(batches.flat_map(|(sent, _)| sent).chain(forwards.flat_map(|(sent, _)| sent)));
+        if !unsent.is_empty() {
+            self.report(to, unsent.into_iter().map(|sent| (sent, Err(Unanswered::NeverSent))).collect());
+        }
+    }
+
+    /// Gives the coordinator what came of the things that it has sent to a node.
+    fn report(self: &Arc<Self>, from: NodeId, outcomes: Outcomes<Link>) {
+        let latest = self.ring.location().clocks().latest_accepted();
+        let questions = outcomes.iter().filter(|(sent, _)| matches!(sent, Sent::Question(_))).count();
+        let (mut answers, mut results) =
+            (Vec::with_capacity(questions), Vec::with_capacity(outcomes.len() - questions));
+        for (sent, outcome) in outcomes {
+            match sent {
+                Sent::Question(ticket) => answers.push((ticket, messages::answer_or_none(outcome, latest))),
+                Sent::Request(id, kind) => results.push((id, messages::result(outcome, from, kind))),
+                Sent::Program(id, program) if messages::was_not_run(&outcome) => {
+                    self.start_program(from, id, program)
+                }
+                Sent::Program(id, _) => results.push((id, messages::result(outcome, from, RequestKind::Put))),
+            }
+        }
+        if !answers.is_empty() {
+            self.inbox.send(Input::Answers(from, answers));
+        }
+        if !results.is_empty() {
+            self.inbox.send(Input::Results(from, results));
+        }
+    }
+
+    fn start_program(self: &Arc<Self>, node: NodeId, id: RequestId, program: Box<(Request, Instant)>) {
+        let links = self.clone();
+        tokio::spawn(async move {
+            let result = links.run_here(node, &program.0, program.1).await;
+            links.inbox.send(Input::Results(node, vec![(id, result)]));
+        });
+    }
+
+    /// Asks the replica of another node a single question.
+    pub(super) async fn ask_replica(
+        self: &Arc<Self>,
+        to: NodeId,
+        question: Question,
+        timeout: Duration,
+    ) -> Answer {
+        if question.ask.writes() && self.is_down(to) {
+            return Answer::Unsent;
+        }
+        let outcome = self.ask(to, Asking::Batch(Batch::from(&question)), timeout).await;
+        messages::answer_or_none(outcome, self.ring.location().clocks().latest_accepted())
+    }
+
+    /// Asks another node to coordinate a single request.
+    async fn forward(
+        self: &Arc<Self>,
+        to: NodeId,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Reply, Failure> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(Failure::Unsent);
+        }
+        let asking = Asking::Other(messages::forward_to(request, left), request.trace);
+        messages::result(self.ask(to, asking, left).await, to, request.kind())
+    }
+
+    async fn ask(
+        self: &Arc<Self>,
+        to: NodeId,
+        asking: Asking,
+        timeout: Duration,
+    ) -> Result<answer::Answer, Unanswered> {
+        let answer = self.with(to, |peer, open| peer.pipes.ask(asking, open)).ok_or(Unanswered::NeverSent)?;
+        tokio::time::timeout(timeout, answer).await.unwrap_or(Err(Unanswered::Lost))
+    }
+
+    /// Asks another node for the hints of a watch; `None` if it gives none.
+    pub(super) async fn poll(self: &Arc<Self>, to: NodeId, poll: pb::Poll) -> Option<pb::Hints> {
+        let ask = || self.with(to, |peer, open| peer.polls.ask(Asking::Other(Ask::Poll(poll), None), open));
+        let answer = (!self.is_down(to)).then(ask)??;
+        if let Ok(answer::Answer::Hints(hints)) = answer.await { Some(hints) } else { None }
+    }
+
+    /// Reads the first pages of several segments from another node.
+    pub(super) async fn pages(
+        self: &Arc<Self>,
+        to: NodeId,
+        epoch: Epoch,
+        stretches: Vec<Stretch>,
+    ) -> Result<Vec<(Segment, ScanPage)>, StoreError> {
+        let location = self.ring.location();
+        let connect = |Peer { pages, address, ring, .. }: &mut Peer| {
+            (pages.get_or_insert_with(|| location.connect(address)).clone(), id_bytes(ring.0))
+        };
+        let (channel, ring_id) =
+            self.with(to, |peer, _| connect(peer)).ok_or_else(|| StoreError::unavailable("no address"))?;
+        let questions = stretches.into_iter().map(|stretch| convert::stretch_to(epoch, stretch)).collect();
+        let request =
+            pb::ReadPagesRequest { ring_id, from: id_bytes(self.ring.me.0), to: id_bytes(to.0), questions };
+        let answer = client(channel).read_pages(request).await?.into_inner();
+        let latest = location.clocks().latest_accepted();
+        let page = |page: pb::SegmentPage| -> Result<_, Malformed> {
+            let segment = convert::segment(page.segment)?;
+            Ok((segment, convert::page(page.page.ok_or(Malformed::Missing("a page"))?, latest)?))
+        };
+        Ok(answer.pages.into_iter().map(page).collect::<Result<_, _>>()?)
+    }
+
+    fn is_down(&self, node: NodeId) -> bool {
+        self.ring.location().liveness(node) == Liveness::Down
+    }
+
+    /// Uses the links to a node, unless it has no address. `use_peer` also gets a way to open a pipe.
+    fn with<T>(
+        self: &Arc<Self>,
+        to: NodeId,
+        use_peer: impl FnOnce(&mut Peer, &dyn Fn() -> Pipe<Link>) -> T,
+    ) -> Option<T> {
+        let location = self.ring.location();
+        let (address, ring) = (location.address_of(to)?, location.layout()?.ring);
+        let new = || {
+            let (pipes, polls) = Default::default();
+            Peer { address: address.clone(), ring, pipes, polls, pages: None }
+        };
+        let open = || {
+            // The pipes belong to the links, so they must not keep these alive.
+            let links = Arc::downgrade(self);
+            let report = move |outcomes| _ = links.upgrade().map(|links| links.report(to, outcomes));
+            let hello =
+                LinkHello { from: id_bytes(self.ring.me.0), to: id_bytes(to.0), ring_id: id_bytes(ring.0) };
+            let (hello, channel) =
+                (LinkRequest { hello: Some(hello), questions: Vec::new() }, location.connect(&address));
+            Pipe::reporting_to(report, hello, |frames| call(channel, frames))
+        };
+        let mut peers = self.peers.lock();
+        let peer = peers.entry(to).or_insert_with(new);
+        if peer.address != address || peer.ring != ring {
+            *peer = new();
+        }
+        Some(use_peer(peer, &open))
+    }
+}
+
+/// The client for the calls of one node to another.
+pub(super) fn client(channel: Channel) -> StorePeerServiceClient<Channel> {
+    StorePeerServiceClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+async fn call(
+    channel: Channel,
+    frames: Frames<Link>,
+) -> Result<tonic::Response<tonic::Streaming<LinkResponse>>, tonic::Status> {
+    StorePeerServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).link(frames).await
+}

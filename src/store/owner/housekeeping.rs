@@ -1,0 +1,116 @@
+//! The owner's work in the background: it watches the disk and the clock, and frees space while it is full.
+
+use super::Owner;
+use crate::core::ring::node::NodeId;
+use crate::store::commit::disk_watchdog;
+use crate::store::error::StoreError;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How often the node saves the clock's mark if needed, and checks the disk and its free space.
+const CHECK: Duration = Duration::from_secs(1);
+
+/// How often the engine deletes files that it no longer needs, while values are refused. This is often, because each
+/// compaction leaves some files, and deletes are refused too if they fill the disk.
+const DELETE_FILES: Duration = Duration::from_secs(1);
+
+/// The pause between two searches for expired values.
+const SEARCH: Duration = Duration::from_secs(1);
+
+/// The pause is also at least so many times as long as the last search, which reads all keys.
+const SEARCH_SHARE: u32 = 10;
+
+/// In one of this many rounds, the engine frees the space of deleted keys instead. This is seldom, because it rewrites
+/// all data that is left.
+const RECLAIM_EVERY: u32 = 10;
+
+impl Owner {
+    /// Does all this for as long as the node runs.
+    pub(in crate::store) async fn run(self: &Arc<Self>) {
+        let watch_engine = async { self.storage_error(&disk_watchdog::death(&self.engine).await) };
+        tokio::join!(watch_engine, self.watch_disk(), self.maintain(), self.reclaim(), self.expire());
+    }
+
+    /// Logs when the disk hangs. Separate from [`Owner::maintain`], which may itself wait for the disk.
+    async fn watch_disk(&self) {
+        let mut every = tokio::time::interval(CHECK);
+        loop {
+            every.tick().await;
+            if let Ok(committer) = self.committer() {
+                committer.watchdog().look(&self.space);
+            }
+        }
+    }
+
+    /// Checks the wall clock, saves the clock's mark early, and checks the free space.
+    async fn maintain(self: &Arc<Self>) {
+        let mut every = tokio::time::interval(CHECK);
+        loop {
+            every.tick().await;
+            let Ok(committer) = self.committer() else { continue };
+            let (clocks, layout) = (self.ring.location().clocks(), self.ring.location().layout());
+            let others: Vec<NodeId> =
+                layout.iter().flat_map(|it| it.ids()).filter(|id| *id != self.ring.me).collect();
+            clocks.review(committer.replica().clock().last(), &others);
+            if let Err(error) = committer.cover_clock_ahead(clocks.now_ms()).await {
+                committer.fail(&error);
+            }
+            let _reported = self.save_expired_soon().await;
+            let (space, replica) = (self.space.clone(), committer.replica().clone());
+            // On a network disk, even reading the free space may take long.
+            if let Err(panic) = tokio::task::spawn_blocking(move || space.look(&replica)).await {
+                std::panic::resume_unwind(panic.into_panic());
+            }
+        }
+    }
+
+    /// While values are refused, makes the engine free the space of unneeded files and deleted keys.
+    async fn reclaim(self: &Arc<Self>) {
+        for round in (1..=RECLAIM_EVERY).cycle() {
+            tokio::time::sleep(DELETE_FILES).await;
+            let Some(free) = self.is_full().then(|| self.space.free_bytes()).flatten() else { continue };
+            // Leaves a quarter of the free space for writes that come meanwhile.
+            let free = free / 4 * 3;
+            let given_back = self.blocking(move |owner| {
+                Ok(match round {
+                    RECLAIM_EVERY => owner.engine.reclaim(free),
+                    _ => owner.engine.delete_unneeded_files(free),
+                })
+            });
+            if let Ok(Err(error)) = given_back.await {
+                tracing::warn!(%error, "could not free disk space that the engine doesn't need");
+            }
+        }
+    }
+
+    /// While values are refused, frees the space of expired ones.
+    async fn expire(self: &Arc<Self>) {
+        let mut searched_for = Duration::ZERO;
+        loop {
+            tokio::time::sleep(SEARCH.max(searched_for * SEARCH_SHARE)).await;
+            if !self.is_full() {
+                continue;
+            }
+            let began = Instant::now();
+            if let Err(error) = self.free_expired().await {
+                tracing::debug!(%error, "could not free the space of expired values");
+            }
+            searched_for = began.elapsed();
+        }
+    }
+
+    /// Frees the space of all expired values on this node.
+    pub(in crate::store) async fn free_expired(self: &Arc<Self>) -> Result<(), StoreError> {
+        let now_ms = self.saved_time().await?;
+        for slot in self.ring.layout()?.slots(self.ring.me) {
+            let space = self.space.clone();
+            self.with_replica(move |replica| {
+                space.look(replica);
+                replica.free_expired(slot, now_ms)
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,201 @@
+//! This node as an owner of keys: all that reads or writes its own replica.
+//!
+//! `questions` answers coordinators, and `pages` reads parts of segments for their scans. [`segments`] serves handoff
+//! and repair. `expiry` has the time by which values have expired, and `housekeeping` watches the disk and frees space.
+
+mod expiry;
+mod housekeeping;
+mod pages;
+mod questions;
+pub(crate) mod segments;
+
+pub(super) use questions::paired;
+
+use super::commit::committer::{AnyEngine, Committer};
+use super::commit::free_space::{FreeSpace, SpaceGuard};
+use super::error::StoreError;
+use super::ring::{Ring, no_member};
+use crate::core::record::clock::Clock;
+use crate::core::ring::layout::Layout;
+use crate::location::state::NodeState;
+use crate::replica::{Refusal, Replica};
+use crate::storage::StorageError;
+use crate::storage::vault::Vault;
+use std::sync::{Arc, OnceLock};
+use tokio::sync::{Semaphore, watch};
+
+/// See the module's documentation.
+pub(crate) struct Owner {
+    ring: Arc<Ring>,
+    pub(super) engine: AnyEngine,
+    pub(super) vault: Arc<dyn Vault>,
+    /// The stamp above which the clock starts; see [`Clock::resume`].
+    clock_mark: u64,
+    /// Whether the node has no layout yet. The engine may then still hold records from a ring that the node has left.
+    fresh: bool,
+    /// It starts with the first layout.
+    committer: OnceLock<Committer>,
+    pub(super) space: Arc<SpaceGuard>,
+    /// Limits the questions that wait until this node has installed a newer layout.
+    ahead: Arc<Semaphore>,
+    /// Limits the nodes that read segments from this one at the same time.
+    pullers: Arc<Semaphore>,
+    /// Limits the pages of scans that are read at the same time.
+    pages: Semaphore,
+    /// Why the storage failed, once it has.
+    failed: watch::Sender<Option<String>>,
+}
+
+impl Owner {
+    pub(super) fn new(
+        ring: Arc<Ring>,
+        state: &NodeState,
+        engine: AnyEngine,
+        free_space: Option<FreeSpace>,
+    ) -> Self {
+        Owner {
+            ring,
+            engine,
+            vault: state.vault(),
+            clock_mark: state.clock_mark,
+            fresh: state.layout.is_none(),
+            committer: OnceLock::new(),
+            space: Arc::new(SpaceGuard::new(free_space)),
+            ahead: Arc::new(Semaphore::new(questions::MAX_AHEAD)),
+            pullers: Arc::new(Semaphore::new(segments::MAX_PULLERS)),
+            pages: Semaphore::new(pages::MAX_PAGES),
+            failed: watch::Sender::default(),
+        }
+    }
+
+    /// Deletes all records if the node is not a member of a ring. They are from a ring that the node has left.
+    ///
+    /// Otherwise they could come back to life in the next ring. Its epochs start again from the beginning, so a segment
+    /// there could get the slot of an old one. Blocks; call it before the node joins a ring.
+    pub(crate) fn forget_former_life(&self) -> Result<(), StorageError> {
+        if self.fresh {
+            for (slot, _) in self.engine.slots() {
+                self.engine.drop_slot(slot)?;
+            }
+            self.engine.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Switches to a layout. The segments that belong to other nodes since then are deleted later, once a majority of
+    /// the members reports it.
+    pub(super) fn install(&self, layout: Arc<Layout>) -> Result<(), StorageError> {
+        let committer = match self.committer.get() {
+            Some(committer) => committer,
+            None => {
+                let clock = Clock::resume(self.clock_mark);
+                let replica =
+                    Arc::new(Replica::new(self.ring.me, self.engine.clone(), layout.clone(), clock)?);
+                self.space.look(&replica);
+                let first =
+                    Committer::start(replica, self.vault.clone(), self.space.clone(), self.failed.clone())?;
+                self.committer.get_or_init(|| first)
+            }
+        };
+        committer.replica().install(layout.clone());
+        if !committer.replica().unneeded(&layout).is_empty() {
+            let (ring, committer) = (self.ring.clone(), committer.clone());
+            tokio::spawn(async move {
+                if ring.location().is_agreed(&layout).await {
+                    // This may take long, and no request has to wait for it.
+                    let tidy =
+                        move || committer.replica().tidy(&layout).map_err(|error| committer.fail(&error));
+                    tokio::task::spawn_blocking(tidy);
+                }
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn committer(&self) -> Result<&Committer, StoreError> {
+        self.committer.get().ok_or_else(no_member)
+    }
+
+    pub(super) fn replica(&self) -> Result<&Replica<AnyEngine>, StoreError> {
+        self.committer().map(|committer| &**committer.replica())
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.replica().is_ok_and(Replica::is_full)
+    }
+
+    /// Saves the clock's mark if it is due: see [`Committer::cover_clock`].
+    pub(super) async fn cover_clock(&self) -> Result<(), StoreError> {
+        let covered = self.committer()?.cover_clock().await;
+        covered.map_err(|error| self.storage_error(&error))
+    }
+
+    /// Makes records from other nodes durable.
+    pub(super) async fn sync_pulled(self: &Arc<Self>) -> Result<(), StoreError> {
+        self.with_replica(|replica| Ok(replica.sync()?)).await
+    }
+
+    /// The same, and saves the clock's mark, because those records may have raised the clock.
+    pub(super) async fn keep_pulled(self: &Arc<Self>) -> Result<(), StoreError> {
+        self.sync_pulled().await?;
+        self.cover_clock().await
+    }
+
+    /// Makes all writes durable. Blocks.
+    pub(crate) fn flush(&self) -> Result<(), StorageError> {
+        self.engine.sync()
+    }
+
+    /// Runs blocking work outside of the async runtime. If the work panics, only this call fails.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Owner) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let owner = self.clone();
+        let done = tokio::task::spawn_blocking(move || work(&owner)).await;
+        done.map_err(|error| StoreError::Internal(format!("an internal error on this node: {error}")))?
+    }
+
+    /// The same for work that needs only the replica.
+    pub(super) async fn with_replica<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Replica<AnyEngine>) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        self.blocking(|owner| work(owner.replica()?).map_err(|refusal| owner.refused(&refusal))).await
+    }
+
+    /// The error for a refusal. If the engine has failed, the node stops.
+    pub(super) fn refused(&self, refusal: &Refusal) -> StoreError {
+        match refusal {
+            Refusal::Stale(_) | Refusal::Behind(_) | Refusal::NotHeld(_) | Refusal::NotCollecting(_) => {
+                StoreError::Impossible(refusal.to_string())
+            }
+            Refusal::Storage(error) => self.storage_error(error),
+            Refusal::Full => {
+                let folder = self.space.folder().map(|folder| format!(": {}", folder.display()));
+                StoreError::exhausted(format!("{refusal}{}", folder.unwrap_or_default()))
+            }
+        }
+    }
+
+    /// Turns an error of the storage into one of the store. A fatal error stops the node: see [`Owner::failed`]. The
+    /// others only refuse one request, for example because a value is too large.
+    fn storage_error(&self, error: &StorageError) -> StoreError {
+        if matches!(error, StorageError::DamagedValue { .. }) {
+            return StoreError::unavailable(error.to_string());
+        }
+        if !error.is_fatal() {
+            return StoreError::Invalid(error.to_string());
+        }
+        self.failed.send_replace(Some(error.to_string()));
+        StoreError::Aborted("this node's storage failed and it is stopping".into())
+    }
+
+    /// Waits until the storage fails, and returns the reason. The process must then exit, because none of its answers
+    /// can be relied on.
+    pub(crate) async fn failed(&self) -> String {
+        let mut failed = self.failed.subscribe();
+        // This can't fail, because the sender is still there.
+        failed.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
+    }
+}

@@ -1,0 +1,64 @@
+//! Reads pages of scans from this node's replica, for itself and for others.
+
+use super::Owner;
+use crate::core::replica::batch::Batch;
+use crate::core::request::question::{Answer, Ask, Question, ScanPage, Stretch};
+use crate::core::ring::node::NodeId;
+use crate::core::ring::token::{Epoch, Segment};
+use crate::store::error::StoreError;
+use bytes::Bytes;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// The most pages that are read at the same time. Each needs one of the runtime's blocking threads.
+pub(super) const MAX_PAGES: usize = 64;
+
+/// An owner answers a question for the pages of many segments when it has read this many bytes, and leaves out the
+/// other segments.
+const GROUP_BYTES: usize = 128 << 10;
+
+impl Owner {
+    /// Answers a question for a page, perhaps from disk. Returns nothing if too many pages are being read: the asking
+    /// node retries.
+    pub(super) async fn page(self: &Arc<Self>, question: Batch) -> Vec<Answer> {
+        let Ok(_being_read) = self.pages.try_acquire() else { return Vec::new() };
+        let (done, later) = oneshot::channel();
+        let ask =
+            |owner: &Owner| Ok(owner.committer()?.ask_here(question, || Box::new(|it| _ = done.send(it))));
+        match self.blocking(ask).await {
+            Ok(Some(answers)) => answers,
+            _ => later.await.unwrap_or_default(),
+        }
+    }
+
+    /// Reads the first pages of several segments for the node `from`, until they have [`GROUP_BYTES`].
+    pub(in crate::store) async fn pages(
+        self: &Arc<Self>,
+        from: NodeId,
+        epoch: Epoch,
+        stretches: Vec<Stretch>,
+    ) -> Result<Vec<(Segment, ScanPage)>, StoreError> {
+        let busy = |_none_left| StoreError::unavailable("this node is reading as many pages as it can");
+        let _being_read = self.pages.try_acquire().map_err(busy)?;
+        self.ring.reach(from, epoch).await?;
+        self.blocking(move |owner| {
+            let (committer, mut pages, mut bytes) = (owner.committer()?, Vec::new(), 0);
+            for stretch in stretches {
+                let segment = stretch.segment;
+                let question = Batch::from(&Question { epoch, key: Bytes::new(), ask: Ask::Page(stretch) });
+                // A page with data that is not durable yet is left out, since its answer would come later.
+                if let Some(mut answers) = committer.ask_here(question, || Box::new(drop))
+                    && let Some(Answer::Page(page)) = answers.pop()
+                {
+                    bytes += page.bytes();
+                    pages.push((segment, page));
+                }
+                if bytes >= GROUP_BYTES {
+                    break;
+                }
+            }
+            Ok(pages)
+        })
+        .await
+    }
+}

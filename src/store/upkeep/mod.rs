@@ -1,0 +1,55 @@
+//! What keeps the owners of a segment in sync, in the background.
+//!
+//! [`handoff`] copies segments to their new owners. [`repair`] lets the owners of a segment copy from each other what
+//! they lack. `garbage` removes tombstones and expired records that are no longer needed. `mend` replaces values that
+//! were damaged on the disk.
+
+mod garbage;
+pub(super) mod handoff;
+mod mend;
+pub(crate) mod repair;
+
+use super::links::Links;
+use super::owner::Owner;
+use super::requests::Requests;
+use super::ring::Ring;
+use crate::core::replica::collection::Found;
+use crate::core::replica::repair::RepairProgress;
+use crate::core::ring::token::Epoch;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use tokio::sync::watch;
+
+/// See the module's documentation.
+pub(crate) struct Upkeep {
+    ring: Arc<Ring>,
+    owner: Arc<Owner>,
+    links: Arc<Links>,
+    requests: Arc<Requests>,
+    /// Which garbage this node has found, and the epoch at which it waits to collect it.
+    pub(super) found: watch::Sender<(Epoch, Found)>,
+    /// The connections that repair uses. One repair round runs at a time, and holds this lock.
+    repairing: tokio::sync::Mutex<handoff::Clients>,
+    /// The progress of the running round of repair, or of the last one.
+    pub(super) repaired: Mutex<RepairProgress>,
+    /// The keys that repair has copied since the start.
+    pub(super) keys_repaired: AtomicU64,
+}
+
+impl Upkeep {
+    pub(super) fn new(
+        ring: Arc<Ring>,
+        owner: Arc<Owner>,
+        links: Arc<Links>,
+        requests: Arc<Requests>,
+    ) -> Self {
+        let (found, repairing, repaired, keys_repaired) = Default::default();
+        Upkeep { ring, owner, links, requests, found, repairing, repaired, keys_repaired }
+    }
+
+    /// Repairs, collects and mends, for as long as the node runs.
+    pub(super) async fn run(&self) {
+        tokio::join!(repair::run(self), garbage::run(self), mend::run(self));
+    }
+}
