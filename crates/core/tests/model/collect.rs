@@ -7,9 +7,9 @@
 use crate::parts::{Found, Node, Reply, SEGMENT, Stimulus};
 use crate::rank::{DELETE, Rank, node_id, node_of};
 use crate::ring::Parts;
-use crate::scenario::{Request, Scenario};
+use crate::scenario::Scenario;
 use crate::steps::Step;
-use crate::world::{At, Op, World};
+use crate::world::{At, World};
 use std::collections::BTreeSet;
 use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::replica::collection::unless_written;
@@ -101,10 +101,7 @@ impl World {
     }
 
     fn would_confirm(&self, parts: &mut Parts, node: Node) -> bool {
-        let writes = |(op, request): (&Op, &Request)| {
-            matches!(op, Op::Running { .. }) && request.at == node && request.writes.is_some()
-        };
-        let is_written = self.ops.iter().zip(&parts.scenario.requests).any(writes);
+        let is_written = parts.coordinators.of(self.node(node).coordinator).is_written;
         let held = self.confirm(parts, node).1 != Reply::Nothing;
         unless_written(&vec![Default::default()], vec![held], |_| is_written)[0]
     }

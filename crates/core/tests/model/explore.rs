@@ -63,9 +63,10 @@ impl Hasher for Print {
     }
 }
 
-fn print(world: &World) -> u128 {
+/// A hash that stands for a state.
+pub(crate) fn print(state: &impl Hash) -> u128 {
     let mut print = Print(1, 2);
-    world.hash(&mut print);
+    state.hash(&mut print);
     u128::from(print.0) << 64 | u128::from(print.1)
 }
 

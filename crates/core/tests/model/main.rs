@@ -1,10 +1,10 @@
-//! An exhaustive check of changes of the ring: one segment, one key, and two or three requests at the same time.
+//! An exhaustive check of changes of the ring: one segment, one key, and a few requests at the same time.
 //!
 //! The simulator samples long schedules in which everything happens at once. This explorer goes through *all* schedules
-//! of a small scenario. It drives the real layouts, claimant, replicas, and machines of reads, writes and conditional
-//! writes, breadth first, through every order of requests, replies, installs, snapshots and pages. Versions are
-//! arbitrary: the lower one may be written first or last. In some scenarios a tombstone is collected. There, each
-//! version is above what its coordinator's clock has seen.
+//! of a small scenario. It drives the real layouts, claimant, coordinators and replicas, breadth first, through every
+//! order of requests, replies, installs, snapshots and pages. Versions are arbitrary: of two nodes, the one with the
+//! lower version may write first or last. In some scenarios a tombstone is collected. There, each version is above what
+//! its coordinator's clock has seen.
 //!
 //! Checked in every state:
 //!
@@ -12,6 +12,7 @@
 //!   the newest layout, and even if all nodes lose their unsynced writes.
 //! - A read returns a version at least as new as any that was known when it began. An acknowledged write has a newer
 //!   one. As versions are totally ordered, this is linearizability.
+//! - Each write is acknowledged with a version of its own, also if it has shared a round.
 //! - A read at `ONE` finds what all owners held before the ring began to change.
 //! - No other write takes effect between a conditional write and the record that it replaces.
 //! - A deleted key whose tombstone was collected reads as absent, and no owner keeps anything older.
@@ -33,7 +34,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `scenario`, `scenarios` | what is explored, and how far |
-//! | `parts`, `rank` | the real code as automata whose states can be compared |
+//! | `parts`, `coordinators`, `rank` | the real code as automata whose states can be compared |
 //! | `ring`, `world`, `nodes`, `steps` | the ring, what can happen in it, what must hold |
 //! | `collect` | the collection of a tombstone |
 //! | `order` | which write a conditional write must follow |
@@ -41,11 +42,12 @@
 //! | `clocks` | a model of its own, of members' clocks and the expiry of values |
 //! | `explore` | the search, and the schedule of a failure |
 //!
-//! Votes, writes at `ONE`, requests at `ALL`, timeouts after which a read asks again, second attempts of conditional
-//! writes, expiring records and several keys are left out on purpose.
+//! Votes, writes at `ONE`, requests at `ALL`, timeouts, broken links, sequences, second attempts of conditional writes,
+//! expiring records and writes of several keys are left out on purpose.
 
 mod clocks;
 mod collect;
+mod coordinators;
 mod explore;
 mod nodes;
 mod order;
@@ -166,5 +168,6 @@ mutants! {
     lock_of_one: finds LockOfOne in "{A,B,C}, a write and a conditional one",
     judged_by_first_grant: finds JudgedByFirstGrant in "{A,B,C}, a write and a conditional delete",
     locked_collected: finds LockedCollected in "{A,B,C}, a delete, collected, a conditional write",
+    stamp_shared: finds StampShared in "{A,B,C}, a write and a shared round",
     senders_clock_ignored: finds SendersClockIgnored in "{A,B,C} to {A,C,D}, a delete, collected, D writes",
 }

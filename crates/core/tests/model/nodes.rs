@@ -1,6 +1,7 @@
 //! The steps of a single node: it installs a layout, gathers segments, syncs and crashes.
 
-use crate::parts::{Event, Node, SEGMENT, Stimulus};
+use crate::coordinators::Event;
+use crate::parts::{Node, SEGMENT, Stimulus};
 use crate::rank::{node_id, node_of};
 use crate::ring::Parts;
 use crate::world::{At, Mail, Op, PageState, World};
@@ -20,12 +21,7 @@ impl World {
         let pages = pages.map(|source| (node_of(*source), PageState::Awaited)).collect();
         let state = &mut self.nodes[usize::from(node)];
         (state.replica, state.at, state.pages) = (replica, at, pages);
-        for op in 0..self.ops.len() as u8 {
-            if self.request(parts, op).at == node {
-                self.feed(parts, op, Event::Installed(id))?;
-            }
-        }
-        Ok(())
+        self.feed(parts, node, Event::Installed(id))
     }
 
     pub(crate) fn absorb(&mut self, parts: &mut Parts, node: Node, source: Node) -> Result<(), String> {
@@ -54,17 +50,17 @@ impl World {
     pub(crate) fn sync(&mut self, parts: &mut Parts, node: Node) -> Result<(), String> {
         let state = &mut self.nodes[usize::from(node)];
         (state.replica, _) = parts.replicas.give(state.replica, Stimulus::Sync, &parts.layouts);
-        for (op, at, put, said) in std::mem::take(&mut state.held) {
+        for (asker, at, put, said) in std::mem::take(&mut state.held) {
             if self.answers_at_once(parts) {
-                self.answer(parts, op, node, at, put, said)?;
+                self.answer(parts, asker, node, at, put, said)?;
             } else {
-                self.mail.push(Mail::Answer { op, from: node, at, put, said });
+                self.mail.push(Mail::Answer { asker, from: node, at, put, said });
             }
         }
         Ok(())
     }
 
-    /// Crashes a node and restarts it at once. The requests that it coordinated end with unknown outcomes.
+    /// Crashes a node and restarts it at once. The requests that it accepted end with unknown outcomes.
     pub(crate) fn crash(&mut self, parts: &mut Parts, node: Node) {
         self.crashes -= 1;
         let id = self.layout_at(self.node(node).at);
@@ -72,6 +68,7 @@ impl World {
         let pages = pages.map(|source| (node_of(*source), PageState::Awaited)).collect();
         let state = &mut self.nodes[usize::from(node)];
         (state.replica, _) = parts.replicas.give(state.replica, Stimulus::Crash, &parts.layouts);
+        (state.coordinator, _) = parts.coordinators.give(state.coordinator, Event::Crashed, &parts.layouts);
         state.held.clear();
         state.pages = if state.synced == state.at { Vec::new() } else { pages };
         for op in 0..self.ops.len() {

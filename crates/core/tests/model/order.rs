@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Order {
     /// The versions that were acknowledged or returned.
     effective: BTreeSet<Rank>,
-    /// The version of each conditional write, and that of the record that it replaces.
-    replaces: BTreeMap<Rank, Rank>,
+    /// For the version of each conditional write: that of the record that it replaces, and its first stamp.
+    replaces: BTreeMap<Rank, (Rank, Rank)>,
 }
 
 impl Order {
-    /// A conditional write sends its record, which replaces the one of version `base`.
-    pub(crate) fn replaces(&mut self, rank: Rank, base: Rank) -> Result<(), String> {
-        self.replaces.insert(rank, base);
+    /// A round with the stamps from `first` to `last` sends its record, which replaces the one of version `base`.
+    pub(crate) fn replaces(&mut self, base: Rank, first: Rank, last: Rank) -> Result<(), String> {
+        self.replaces.insert(last, (base, first));
         self.check()
     }
 
@@ -28,7 +28,9 @@ impl Order {
     /// Checks that no write took effect between a conditional write and the record that it replaced.
     fn check(&self) -> Result<(), String> {
         let mut between = self.replaces.iter().filter(|(rank, _)| self.effective.contains(rank)).flat_map(
-            |(rank, base)| self.effective.range(base + 1..*rank).map(move |other| (rank, base, other)),
+            |(rank, (base, first))| {
+                self.effective.range(base + 1..*first).map(move |other| (rank, base, other))
+            },
         );
         match between.next() {
             Some((rank, base, other)) => {

@@ -5,8 +5,11 @@ use thrifty_core::replica::digest;
 use thrifty_core::request::question::{Answer, Ask};
 use thrifty_core::ring::node::NodeId;
 
-/// The only key.
+/// The key that is written.
 pub(crate) const KEY: &[u8] = b"k";
+
+/// A key that is only read, so it never has a record.
+pub(crate) const OTHER_KEY: &[u8] = b"o";
 
 /// A version by its position among all; 0 means that there is no record.
 pub(crate) type Rank = u8;
@@ -15,7 +18,7 @@ pub(crate) type Rank = u8;
 pub(crate) const DELETE: Rank = 3;
 
 pub(crate) fn version(rank: Rank) -> Version {
-    Version { hlc: rank.into(), node: rank.into() }
+    Version { hlc: rank.into(), node: 0 }
 }
 
 pub(crate) fn rank(version: Version) -> Rank {
@@ -69,7 +72,8 @@ impl Held {
 }
 
 /// A node's id. The first digits differ between nodes, because only they are printed, and the printed state of a
-/// request is what distinguishes it from others.
+/// coordinator is what distinguishes it from others. The low half, which versions contain, is 0 for all. So a
+/// conditional write takes every lock for one of its own node, and doesn't wait for it. No time passes here.
 pub(crate) fn node_id(node: u8) -> NodeId {
     NodeId((u128::from(node) + 1) << 120)
 }
@@ -85,11 +89,17 @@ pub(crate) enum Put {
     Prepare(Rank),
     Read,
     Version,
+    ReadOther,
+    VersionOfOther,
 }
 
 impl Put {
-    pub(crate) fn of(ask: &Ask) -> Self {
+    pub(crate) fn of(key: &[u8], ask: &Ask) -> Self {
+        assert!(ask.record().is_none_or(|sent| *sent == record(rank(sent.version))), "as the scenario says");
         match ask {
+            Ask::Read if key == OTHER_KEY => Put::ReadOther,
+            Ask::Version if key == OTHER_KEY => Put::VersionOfOther,
+            _ if key != KEY => unreachable!("the other key is only read"),
             // They differ only for a full replica, and here none is full.
             Ask::Write(record) | Ask::WriteBack(record) => Put::Write(rank(record.version)),
             Ask::Prepare(version) => Put::Prepare(rank(*version)),
@@ -103,9 +113,13 @@ impl Put {
         match self {
             Put::Write(rank) => Ask::Write(record(rank)),
             Put::Prepare(rank) => Ask::Prepare(version(rank)),
-            Put::Read => Ask::Read,
-            Put::Version => Ask::Version,
+            Put::Read | Put::ReadOther => Ask::Read,
+            Put::Version | Put::VersionOfOther => Ask::Version,
         }
+    }
+
+    pub(crate) fn key(self) -> &'static [u8] {
+        if matches!(self, Put::ReadOther | Put::VersionOfOther) { OTHER_KEY } else { KEY }
     }
 
     pub(crate) fn writes(self) -> bool {

@@ -1,8 +1,10 @@
 //! What all states share: the scenario, the automata, and cached facts about layouts.
 
-use crate::parts::{LayoutId, Layouts, Machines, Node, Replicas, SEGMENT};
+use crate::coordinators::Coordinators;
+use crate::parts::{LayoutId, Layouts, Node, Replicas, SEGMENT};
 use crate::rank::{node_id, node_of};
 use crate::scenario::{Bounds, Scenario};
+use foldhash::fast::FixedState;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 use thrifty_core::ring::layout::{Layout, Phase, Pull};
@@ -19,6 +21,7 @@ pub(crate) struct Facts {
     pub(crate) phase: Phase,
     /// According to the phase, whichever bug is planted.
     pub(crate) read_owners: Vec<Node>,
+    pub(crate) coordinators: Vec<Node>,
     pub(crate) members: Vec<Node>,
     pub(crate) owns: Vec<bool>,
     pub(crate) pulls: Vec<Option<Pull>>,
@@ -30,19 +33,19 @@ pub(crate) struct Parts {
     pub(crate) bounds: Bounds,
     pub(crate) layouts: Layouts,
     pub(crate) replicas: Replicas,
-    pub(crate) machines: Machines,
-    pub(crate) facts: HashMap<LayoutId, Facts>,
-    changes: HashMap<(LayoutId, Reports), Option<LayoutId>>,
+    pub(crate) coordinators: Coordinators,
+    pub(crate) facts: HashMap<LayoutId, Facts, FixedState>,
+    changes: HashMap<(LayoutId, Reports), Option<LayoutId>, FixedState>,
 }
 
 impl Parts {
     pub(crate) fn new(scenario: Scenario, bounds: Bounds) -> Self {
         Parts {
             replicas: Replicas::new(scenario.disks, scenario.collects > 0),
-            machines: Machines::default(),
+            coordinators: Coordinators::new(scenario.clone()),
             layouts: Layouts::default(),
-            facts: HashMap::new(),
-            changes: HashMap::new(),
+            facts: HashMap::default(),
+            changes: HashMap::default(),
             scenario,
             bounds,
         }
@@ -59,6 +62,7 @@ impl Parts {
                 Phase::Stable | Phase::Dual => layout.current_owners(SEGMENT).map(node_of).collect(),
                 Phase::ReadNew => layout.next_owners(SEGMENT).map(node_of).collect(),
             },
+            coordinators: layout.coordinators(SEGMENT).into_iter().map(node_of).collect(),
             members: layout.ids().map(node_of).collect(),
             owns: (0..nodes).map(|node| layout.slot(node_id(node), SEGMENT).is_some()).collect(),
             pulls: (0..nodes).map(|node| layout.pulls(node_id(node)).pop()).collect(),

@@ -1,8 +1,10 @@
 //! What is explored: a ring, its changes, and the requests during them.
 
+use crate::coordinators::OpId;
 use crate::parts::Node;
 use crate::rank::{Rank, node_id};
 use std::collections::BTreeSet;
+use std::ops::Range;
 use thrifty_core::request::quorum::{Consistency, majority};
 use thrifty_core::ring::layout::{Kind, Layout, Member, Replicas, Standing};
 use thrifty_core::ring::node::RingId;
@@ -34,15 +36,21 @@ pub(crate) const fn remove(node: Node) -> Turn {
     Turn { join: None, leave: None, remove: Some(node) }
 }
 
-/// A request, with the node that coordinates it.
+/// A request, with the node that accepts it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Request {
     pub(crate) at: Node,
-    /// The version that it writes; `None` for a read.
+    /// The version that it writes; `None` for a read. The writes of one node have consecutive versions.
     pub(crate) writes: Option<Rank>,
     /// Whether it is a conditional write: no other write may come between it and the record that it replaces.
     pub(crate) follows: bool,
     pub(crate) consistency: Consistency,
+    /// Whether its node chooses the coordinator. Otherwise it begins only while the node itself may coordinate.
+    pub(crate) is_routed: bool,
+    /// Whether it is in one batch with the request before it.
+    pub(crate) is_batched: bool,
+    /// Whether it reads the key that nobody writes.
+    pub(crate) is_for_other_key: bool,
 }
 
 /// The limits of the exploration.
@@ -101,6 +109,16 @@ fn member(node: Node, weight: u32) -> Member {
 impl Scenario {
     fn member(&self, node: Node) -> Member {
         member(node, if self.heavy == Some(node) { 1000 } else { 1 })
+    }
+
+    pub(crate) fn request(&self, op: OpId) -> Request {
+        self.requests[usize::from(op)]
+    }
+
+    /// The requests of the batch that begins with this one.
+    pub(crate) fn batch(&self, op: OpId) -> Range<OpId> {
+        let more = self.requests[usize::from(op) + 1..].iter().take_while(|request| request.is_batched);
+        op..op + 1 + more.count() as OpId
     }
 
     /// The version that counts as acknowledged at the beginning.

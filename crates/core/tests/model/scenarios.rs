@@ -11,7 +11,15 @@ const D: u8 = 3;
 
 /// A write with the lower version.
 const fn low(at: u8) -> Request {
-    Request { at, writes: Some(1), follows: false, consistency: Consistency::Quorum }
+    Request {
+        at,
+        writes: Some(1),
+        follows: false,
+        consistency: Consistency::Quorum,
+        is_routed: false,
+        is_batched: false,
+        is_for_other_key: false,
+    }
 }
 
 /// A write with the higher version.
@@ -35,6 +43,16 @@ const fn read(at: u8) -> Request {
 
 const fn read_one(at: u8) -> Request {
     Request { consistency: Consistency::One, ..read(at) }
+}
+
+/// The same request, for which its node chooses the coordinator.
+const fn routed(request: Request) -> Request {
+    Request { is_routed: true, ..request }
+}
+
+/// The same request, in one batch with the one before it.
+const fn batched(request: Request) -> Request {
+    Request { is_batched: true, ..request }
 }
 
 impl Scenario {
@@ -125,6 +143,7 @@ fn transitions() -> Vec<Scenario> {
     let twice = Scenario { members: 1, changes: vec![join(B), join(C)], ..grow_two() };
     vec![
         grow_one(),
+        grow_one().with("{A} to {A,B}, aborted once, the newcomer reads", &[low(A), high(A), read(B)]),
         grow_two().again("{A,B} to {A,B,C}, aborted once"),
         grow_two().with("{A,B} to {A,B,C}, the newcomer reads", &[low(A), high(B), read(C)]),
         shrink(),
@@ -176,6 +195,22 @@ fn conditional_writes() -> Vec<Scenario> {
     ]
 }
 
+/// Turns, shared rounds, routing and batches.
+fn coordination() -> Vec<Scenario> {
+    // The first request of a batch takes the turn, and these two wait for it.
+    let [second, third] = [5, 6].map(|rank| batched(Request { writes: Some(rank), ..low(A) }));
+    let first = Request { writes: Some(4), ..low(A) };
+    let other_key = batched(Request { is_for_other_key: true, ..read(A) });
+    let first_leaves = Scenario { changes: vec![leave(A)], ..plain() };
+    vec![
+        plain().with("{A,B,C}, a write and a shared round", &[read(A), second, third, low(B)]),
+        grow_two().with("{A,B} to {A,B,C}, a shared round and a read", &[first, second, third, read(B)]),
+        first_leaves.with("{A,B,C} to {B,C}, a forwarded write", &[routed(low(C)), read(B)]),
+        first_leaves.with("{A,B,C} to {B,C}, a forwarded read", &[high(B), routed(read(C))]),
+        grow_two().with("{A,B} to {A,B,C}, a batch of two keys", &[high(B), read(A), other_key]),
+    ]
+}
+
 /// Scenarios that take minutes.
 fn long() -> Vec<Scenario> {
     let own_late = Scenario { own_late: true, ..grow_one() };
@@ -199,7 +234,7 @@ fn long() -> Vec<Scenario> {
 }
 
 pub(crate) fn scenarios(depth: usize) -> Vec<Scenario> {
-    let mut all = [transitions(), collections(), conditional_writes()].concat();
+    let mut all = [transitions(), collections(), conditional_writes(), coordination()].concat();
     if depth > 1 {
         all.extend(long());
     }

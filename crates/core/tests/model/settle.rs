@@ -1,14 +1,23 @@
 //! Merges states whose differences can never matter. Each rule gives the reason why it loses no schedule.
 
+use crate::coordinators::{AskerId, OpId};
 use crate::parts::{Node, Reply, SEGMENT};
 use crate::rank::{Put, Rank, node_id};
 use crate::ring::Parts;
+use crate::scenario::Request;
 use crate::world::{At, Mail, NOBODY, NodeState, Op, PageState, World};
 use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::ring::layout::{Phase, Pull};
 
 /// The highest version that is written.
 const HIGHEST: Rank = 2;
+
+/// No check depends on when the write of the highest version begins, unless other requests would wait for it.
+fn begins_at_once(parts: &Parts, op: OpId) -> bool {
+    let request = parts.scenario.request(op);
+    let may_meet = |other: &&Request| other.at == request.at || other.is_routed;
+    request.writes == Some(HIGHEST) && parts.scenario.requests.iter().filter(may_meet).count() == 1
+}
 
 impl World {
     /// See the module's documentation.
@@ -21,10 +30,9 @@ impl World {
                 self.done += u8::from(parts.phase(self.newest()) == Phase::ReadNew);
                 self.decided.push(next);
             }
-            // The write of the highest version begins at once. No check depends on when it begins.
-            for op in 0..self.ops.len() as u8 {
-                if self.request(parts, op).writes == Some(HIGHEST) && self.may_begin(parts, op) {
-                    self.begin(parts, op);
+            for op in 0..self.ops.len() as OpId {
+                if self.may_begin(parts, op) && begins_at_once(parts, op) {
+                    self.begin(parts, op)?;
                 }
             }
             self.ask_oneself(parts)?;
@@ -59,8 +67,10 @@ impl World {
     fn ask_oneself(&mut self, parts: &mut Parts) -> Result<(), String> {
         while !parts.bounds.own_late {
             let own = |mail: &Mail| match *mail {
-                Mail::Question { op, to, at, mute: false, .. } => {
-                    self.listens(parts, op, at) && self.request(parts, op).at == to && self.node(to).at == at
+                Mail::Question { asker, to, at, .. } => {
+                    self.listens(parts, asker, at)
+                        && parts.coordinators.asker(asker).node == to
+                        && self.node(to).at == at
                 }
                 _ => false,
             };
@@ -75,8 +85,9 @@ impl World {
         let state = self.node(node);
         let here = state.at;
         let asked = |mail: &Mail| matches!(mail, Mail::Question { to, at, .. } if (*to, *at) == (node, here));
-        let may_ask =
-            |op: usize| self.ops[op] != Op::Over && self.node(parts.scenario.requests[op].at).at <= here;
+        let may_ask = |(op, request): (&Op, &Request)| {
+            *op != Op::Over && (request.is_routed || self.node(request.at).at <= here)
+        };
         let pulls = &parts.facts[&self.layout_at(here)].pulls;
         let may_pull = |(pull, other): (&Option<Pull>, &NodeState)| {
             pull.is_some() && other.at <= here && other.synced != here
@@ -84,41 +95,47 @@ impl World {
         usize::from(here) + 1 < self.decided.len()
             && state.pages.is_empty()
             && !self.mail.iter().any(asked)
-            && !(0..self.ops.len()).any(may_ask)
+            && !self.ops.iter().zip(&parts.scenario.requests).any(may_ask)
             && !planted(Mutant::NewerEpochsServed)
             // A node that stays behind can delay a collection, and may be asked to take part in one.
             && parts.scenario.collects == 0
             && !pulls.iter().zip(&self.nodes).any(may_pull)
     }
 
-    /// Removes messages that can have no more effect, and marks those whose reply will be ignored as mute.
+    /// Removes messages that can have no more effect, and gives questions whose reply will be ignored to `NOBODY`.
     fn throw_away(&mut self, parts: &mut Parts) {
         let mut mail = std::mem::take(&mut self.mail);
         mail.retain_mut(|mail| match mail {
-            Mail::Answer { op, at, .. } => self.listens(parts, *op, *at),
-            Mail::Question { op, to, at, put, mute } => {
-                *mute |= !self.listens(parts, *op, *at)
-                    || (matches!(put, Put::Prepare(_)) && self.has_base(parts, *op));
-                if *mute && !put.writes() {
+            Mail::Answer { asker, at, .. } => self.listens(parts, *asker, *at),
+            Mail::Letter(_) => true,
+            Mail::Question { asker, to, at, put } => {
+                let mute = !self.listens(parts, *asker, *at)
+                    || (matches!(put, Put::Prepare(_)) && self.round(parts, *asker) == Some(true));
+                if mute && !put.writes() {
                     return false;
                 }
-                if *mute {
-                    *op = NOBODY;
+                if mute {
+                    *asker = NOBODY;
                 }
                 // A write that changes nothing now will change nothing later at this epoch. Only a crash or a
                 // collection could change that.
                 let (then, reply) = self.reply(parts, *to, *at, *put);
-                let idle = *mute && then == self.node(*to).replica && reply != Reply::Behind;
+                let idle = mute && then == self.node(*to).replica && reply != Reply::Behind;
                 reply != Reply::Stale && !(idle && self.crashes == 0 && parts.scenario.collects == 0)
             }
         });
         mail.sort_unstable();
-        // A mute request can't do more than an identical one whose reply counts.
+        // Such a question can't do more than an identical one whose reply counts.
         let copies = mail.clone();
         let mut before = None;
         mail.retain(|mail| match *mail {
-            Mail::Question { to, at, put, mute: true, .. } => {
-                let twin = |other: &Mail| matches!(*other, Mail::Question { to: t, at: a, put: p, mute: false, .. } if (t, a, p) == (to, at, put));
+            Mail::Question { asker: NOBODY, to, at, put } => {
+                let twin = |other: &Mail| match *other {
+                    Mail::Question { asker, to: t, at: a, put: p } => {
+                        asker != NOBODY && (t, a, p) == (to, at, put)
+                    }
+                    _ => false,
+                };
                 !copies.iter().any(twin) && before.replace(*mail) != Some(*mail)
             }
             _ => true,
@@ -126,25 +143,23 @@ impl World {
         self.mail = mail;
         for i in 0..self.nodes.len() {
             let mut held = std::mem::take(&mut self.nodes[i].held);
-            held.retain(|(op, at, ..)| self.listens(parts, *op, *at));
+            held.retain(|(asker, at, ..)| self.listens(parts, *asker, *at));
             held.sort_unstable();
             self.nodes[i].held = held;
         }
     }
 
-    /// Whether a conditional write has all the locks that it needs.
-    fn has_base(&self, parts: &Parts, op: u8) -> bool {
-        let running = self.ops.get(usize::from(op));
-        matches!(running, Some(Op::Running { machine, .. }) if parts.machines.base(*machine).is_some())
+    /// Whether a round has all the locks that it needs; `None` if it has ended.
+    fn round(&self, parts: &Parts, asker: AskerId) -> Option<bool> {
+        let asker = parts.coordinators.asker(asker);
+        parts.coordinators.of(self.node(asker.node).coordinator).rounds.get(&asker.op).copied()
     }
 
-    /// Whether a request still accepts replies of this epoch.
-    pub(crate) fn listens(&self, parts: &Parts, op: u8, at: At) -> bool {
-        if op == NOBODY {
-            return false;
-        }
-        let here = self.node(self.request(parts, op).at).at;
-        matches!(self.ops[usize::from(op)], Op::Running { .. })
-            && (at == here || planted(Mutant::AcceptsAddedAcrossEpochs))
+    /// Whether a round still accepts replies of this epoch.
+    pub(crate) fn listens(&self, parts: &Parts, asker: AskerId, at: At) -> bool {
+        asker != NOBODY
+            && self.round(parts, asker).is_some()
+            && (at == self.node(parts.coordinators.asker(asker).node).at
+                || planted(Mutant::AcceptsAddedAcrossEpochs))
     }
 }

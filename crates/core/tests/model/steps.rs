@@ -1,5 +1,6 @@
 //! The steps that can follow a state, and their descriptions.
 
+use crate::coordinators::{AskerId, Letter, OpId};
 use crate::parts::Node;
 use crate::rank::{Held, Put, Said};
 use crate::ring::Parts;
@@ -8,16 +9,16 @@ use crate::world::{At, Mail, NOBODY, World};
 /// A single step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// A request begins.
-    Begin(u8),
+    /// A client submits the batch that begins with this request.
+    Begin(OpId),
     /// A request reaches a replica. `lost`: the reply is lost. `again`: the request will arrive a second time.
     Ask {
         i: u8,
         lost: bool,
         again: bool,
     },
-    /// A reply arrives.
-    Answer(u8),
+    /// A reply, a forwarded request or its result arrives.
+    Deliver(u8),
     /// A node installs a layout.
     Install(Node, At),
     /// A source takes a snapshot for a puller.
@@ -46,15 +47,29 @@ pub(crate) fn name(node: Node) -> String {
     char::from(b'A' + node).to_string()
 }
 
-fn request(world: &World, parts: &Parts, op: u8) -> String {
-    if op == NOBODY {
+fn request(parts: &Parts, op: OpId, node: Node) -> String {
+    let (request, node) = (parts.scenario.request(op), name(node));
+    match request.writes {
+        Some(rank) if request.follows => format!("the conditional write of v{rank} by {node}"),
+        Some(rank) => format!("the write of v{rank} by {node}"),
+        None if request.is_for_other_key => format!("the read of the other key by {node}"),
+        None => format!("the read by {node}"),
+    }
+}
+
+fn round(parts: &Parts, asker: AskerId) -> String {
+    if asker == NOBODY {
         return "a request of before".into();
     }
-    let request = world.request(parts, op);
-    match request.writes {
-        Some(rank) if request.follows => format!("the conditional write of v{rank} by {}", name(request.at)),
-        Some(rank) => format!("the write of v{rank} by {}", name(request.at)),
-        None => format!("the read by {}", name(request.at)),
+    let asker = parts.coordinators.asker(asker);
+    request(parts, asker.op, asker.node)
+}
+
+fn letter(parts: &Parts, Letter { op, from, to, result, .. }: &Letter) -> String {
+    match result {
+        None => format!("{} is forwarded: it reaches {}", request(parts, *op, *from), name(*to)),
+        Some(Ok(_)) => format!("{} hears that {} has done it", request(parts, *op, *to), name(*from)),
+        Some(Err(why)) => format!("{} hears from {}: {why:?}", request(parts, *op, *to), name(*from)),
     }
 }
 
@@ -78,8 +93,8 @@ fn asks(put: Put) -> String {
     match put {
         Put::Write(rank) => format!("sends v{rank}"),
         Put::Prepare(rank) => format!("asks for a lock for v{rank}"),
-        Put::Read => "asks for the record".into(),
-        Put::Version => "asks for the version".into(),
+        Put::Read | Put::ReadOther => "asks for the record".into(),
+        Put::Version | Put::VersionOfOther => "asks for the version".into(),
     }
 }
 
@@ -88,9 +103,13 @@ impl Step {
     pub(crate) fn tell(self, before: &World, parts: &Parts) -> String {
         let epoch = |at: At| parts.epoch(before.layout_at(at));
         match self {
-            Step::Begin(op) => format!("{} begins", request(before, parts, op)),
+            Step::Begin(op) => {
+                let all =
+                    parts.scenario.batch(op).map(|op| request(parts, op, parts.scenario.request(op).at));
+                format!("a client submits {}", all.collect::<Vec<_>>().join(" and "))
+            }
             Step::Ask { i, lost, again } => {
-                let Mail::Question { op, to, at, put, .. } = before.mail[usize::from(i)] else {
+                let Mail::Question { asker, to, at, put } = before.mail[usize::from(i)] else {
                     return "a question".into();
                 };
                 let end = match (lost, again) {
@@ -98,16 +117,17 @@ impl Step {
                     (_, true) => ", and will come again",
                     _ => "",
                 };
-                let (who, to, what) = (request(before, parts, op), name(to), asks(put));
+                let (who, to, what) = (round(parts, asker), name(to), asks(put));
                 format!("{who} {what} at epoch {}: it reaches {to}{end}", epoch(at))
             }
-            Step::Answer(i) => {
-                let Mail::Answer { op, from, at, said: what, .. } = before.mail[usize::from(i)] else {
-                    return "an answer".into();
-                };
-                let who = request(before, parts, op);
-                format!("{who} hears from {} at epoch {}: it {}", name(from), epoch(at), said(what))
-            }
+            Step::Deliver(i) => match before.mail[usize::from(i)] {
+                Mail::Answer { asker, from, at, said: what, .. } => {
+                    let who = round(parts, asker);
+                    format!("{who} hears from {} at epoch {}: it {}", name(from), epoch(at), said(what))
+                }
+                Mail::Letter(id) => letter(parts, parts.coordinators.letter(id)),
+                Mail::Question { .. } => "a question".into(),
+            },
             Step::Install(node, at) => {
                 let phase = parts.phase(before.layout_at(at)).name();
                 format!("{} installs epoch {} ({phase})", name(node), epoch(at))

@@ -1,8 +1,9 @@
 //! A state of the whole ring, the steps that can follow, and what must hold.
 
 use crate::collect::Collecting;
+use crate::coordinators::{AskerId, Effect, Event, LetterId, OpId};
 use crate::order::Order;
-use crate::parts::{Ended, Event, Found, Id, LayoutId, Node, Reply, SEGMENT, Stimulus};
+use crate::parts::{Found, Id, LayoutId, Node, Reply, SEGMENT, Stimulus};
 use crate::rank::{DELETE, Put, Rank, Said, node_id};
 use crate::ring::Parts;
 use crate::scenario::Request;
@@ -16,8 +17,8 @@ use thrifty_core::ring::transition::RingChange;
 /// The index of a layout, in the order of decisions.
 pub(crate) type At = u8;
 
-/// The request number of messages whose reply is ignored.
-pub(crate) const NOBODY: u8 = u8::MAX;
+/// The asker of questions whose reply is ignored.
+pub(crate) const NOBODY: AskerId = AskerId::MAX;
 
 /// A page on its way from a source to a puller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -31,40 +32,30 @@ pub(crate) enum PageState {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct NodeState {
     pub(crate) replica: Id,
+    pub(crate) coordinator: Id,
     pub(crate) at: At,
     /// One for each source, while there are segments to gather.
     pub(crate) pages: Vec<(Node, PageState)>,
     /// The Dual for which it last reported that it has gathered everything.
     pub(crate) synced: At,
     /// Replies that wait for a sync.
-    pub(crate) held: Vec<(u8, At, Put, Said)>,
+    pub(crate) held: Vec<(AskerId, At, Put, Said)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Op {
     Waiting,
-    Running { machine: Id, floor: Rank },
+    /// Has the floor at its beginning.
+    Running(Rank),
     Over,
 }
 
 /// A message in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Mail {
-    /// `mute`: the reply will be ignored.
-    Question {
-        op: u8,
-        to: Node,
-        at: At,
-        put: Put,
-        mute: bool,
-    },
-    Answer {
-        op: u8,
-        from: Node,
-        at: At,
-        put: Put,
-        said: Said,
-    },
+    Question { asker: AskerId, to: Node, at: At, put: Put },
+    Answer { asker: AskerId, from: Node, at: At, put: Put, said: Said },
+    Letter(LetterId),
 }
 
 /// See the module's documentation.
@@ -84,7 +75,7 @@ pub(crate) struct World {
     pub(crate) aborts: u8,
     pub(crate) crashes: u8,
     pub(crate) collecting: Collecting,
-    /// Empty unless there are conditional writes.
+    /// Empty unless there are conditional writes or shared rounds.
     pub(crate) order: Order,
 }
 
@@ -103,6 +94,7 @@ impl World {
         };
         let node = |node| NodeState {
             replica: replica(node),
+            coordinator: parts.coordinators.idle(node, id, &parts.layouts),
             at: 0,
             pages: Vec::new(),
             synced: 0,
@@ -131,10 +123,6 @@ impl World {
         self.decided[self.decided.len() - 1]
     }
 
-    pub(crate) fn request(&self, parts: &Parts, op: u8) -> Request {
-        parts.scenario.requests[usize::from(op)]
-    }
-
     pub(crate) fn layout_at(&self, at: At) -> LayoutId {
         self.decided[usize::from(at)]
     }
@@ -147,40 +135,31 @@ impl World {
         &self.nodes[usize::from(node)]
     }
 
-    pub(crate) fn may_begin(&self, parts: &Parts, op: u8) -> bool {
-        let Request { at, writes, .. } = self.request(parts, op);
+    /// Whether the batch that begins with this request may be submitted.
+    pub(crate) fn may_begin(&self, parts: &Parts, op: OpId) -> bool {
+        let request = parts.scenario.request(op);
+        let Request { at, writes, .. } = request;
+        let is_earlier_write = |(other, state): (&Request, &Op)| {
+            other.at == at && other.writes.is_some() && *state == Op::Waiting
+        };
+        let is_next = || !parts.scenario.requests.iter().zip(&self.ops).take(op.into()).any(is_earlier_write);
         self.fresh
             && self.ops[usize::from(op)] == Op::Waiting
-            && self.may_coordinate(parts, at)
-            // The write's version is above what the coordinator's clock has seen.
-            && writes.is_none_or(|rank| rank > parts.replicas.of(self.node(at).replica).clock)
+            && !request.is_batched
+            && self.accepts(parts, request)
+            // The write's version is above what the coordinator's clock has seen or returned.
+            && writes.is_none_or(|rank| rank > parts.replicas.of(self.node(at).replica).clock && is_next())
     }
 
-    /// Whether a node may coordinate. Owners that serve reads always may. New owners of a Dual may too, unless clocks
-    /// matter: theirs have not seen the others' versions yet.
-    fn may_coordinate(&self, parts: &Parts, node: Node) -> bool {
-        let facts = &parts.facts[&self.layout_at(self.node(node).at)];
-        match parts.scenario.collects {
-            0 => facts.owns[usize::from(node)],
-            _ => facts.read_owners.contains(&node),
-        }
+    /// Whether the node of a request can take it as the scenario wants.
+    fn accepts(&self, parts: &Parts, request: Request) -> bool {
+        let facts = &parts.facts[&self.layout_at(self.node(request.at).at)];
+        (if request.is_routed { &facts.members } else { &facts.coordinators }).contains(&request.at)
     }
 
-    pub(crate) fn begin(&mut self, parts: &mut Parts, op: u8) {
-        let request = self.request(parts, op);
-        let layout = self.layout_at(self.node(request.at).at);
-        let (machine, asked) = parts.machines.begin(request, layout, &parts.layouts);
-        self.ops[usize::from(op)] = Op::Running { machine, floor: self.floor };
-        self.send(parts, op, &asked);
-    }
-
-    fn send(&mut self, parts: &Parts, op: u8, asked: &[(Node, Epoch, Put)]) {
-        let question = |&(to, epoch, put): &(Node, Epoch, Put)| {
-            let at = self.at_of(parts, epoch);
-            Mail::Question { op, to, at, put, mute: false }
-        };
-        let questions: Vec<_> = asked.iter().map(question).collect();
-        self.mail.extend(questions);
+    pub(crate) fn begin(&mut self, parts: &mut Parts, op: OpId) -> Result<(), String> {
+        parts.scenario.batch(op).for_each(|op| self.ops[usize::from(op)] = Op::Running(self.floor));
+        self.feed(parts, parts.scenario.request(op).at, Event::Submitted(op))
     }
 
     /// The reply that a request would get now.
@@ -189,12 +168,11 @@ impl World {
         parts.replicas.give(self.node(to).replica, stimulus, &parts.layouts)
     }
 
-    /// Whether a reply would end the request.
-    fn would_end(&self, parts: &mut Parts, op: u8, from: Node, at: At, said: Said) -> bool {
-        let Op::Running { machine, .. } = self.ops[usize::from(op)] else { return false };
-        let event = Event::Answered(from, parts.epoch(self.layout_at(at)), said);
-        let (next, _) = parts.machines.give(machine, event, &parts.layouts);
-        parts.machines.ended(next).is_some()
+    /// Whether a reply would end its round.
+    fn would_end(&self, parts: &mut Parts, asker: AskerId, from: Node, said: Said) -> bool {
+        let (event, asker) = (Event::Answered(asker, from, said), parts.coordinators.asker(asker));
+        let (next, _) = parts.coordinators.give(self.node(asker.node).coordinator, event, &parts.layouts);
+        !parts.coordinators.of(next).rounds.contains_key(&asker.op)
     }
 
     /// All steps that are possible now.
@@ -208,8 +186,8 @@ impl World {
         for (i, mail) in self.mail.iter().enumerate().filter(|(i, m)| !self.mail[..*i].contains(m)) {
             let i = i as u8;
             match *mail {
-                Mail::Answer { .. } => steps.push(Step::Answer(i)),
-                Mail::Question { op, to, at, put, mute } => {
+                Mail::Answer { .. } | Mail::Letter(_) => steps.push(Step::Deliver(i)),
+                Mail::Question { asker, to, at, put } => {
                     let (_, reply) = self.reply(parts, to, at, put);
                     if reply == Reply::Behind {
                         continue;
@@ -221,11 +199,11 @@ impl World {
                     // For a write, it is enough to lose the reply that would end it. Losing an earlier one only changes
                     // what the last reply has to add.
                     if let Reply::Now(said) = reply
-                        && !mute
+                        && asker != NOBODY
                         && self.answers_at_once(parts)
                         && put.writes()
                         && (matches!(said, Said::Superseded(_) | Said::Granted(..))
-                            || self.would_end(parts, op, to, at, said))
+                            || self.would_end(parts, asker, to, said))
                     {
                         steps.push(Step::Ask { i, lost: true, again: false });
                     }
@@ -281,16 +259,19 @@ impl World {
 
     /// Takes a step. Returns an error if an invariant is violated.
     pub(crate) fn take(&mut self, parts: &mut Parts, step: Step) -> Result<(), String> {
-        let (floor, waiting) = (self.floor, self.can_coordinate(parts));
+        let (floor, waiting) = (self.floor, self.free_to_begin(parts));
         match step {
-            Step::Begin(op) => self.begin(parts, op),
+            Step::Begin(op) => self.begin(parts, op)?,
             Step::Ask { i, lost, again } => self.ask(parts, usize::from(i), lost, again)?,
-            Step::Answer(i) => {
-                let Mail::Answer { op, from, at, put, said } = self.mail.remove(usize::from(i)) else {
-                    unreachable!("a step names an existing message")
-                };
-                self.answer(parts, op, from, at, put, said)?;
-            }
+            Step::Deliver(i) => match self.mail.remove(usize::from(i)) {
+                Mail::Answer { asker, from, at, put, said } => {
+                    self.answer(parts, asker, from, at, put, said)?
+                }
+                Mail::Letter(letter) => {
+                    self.feed(parts, parts.coordinators.letter(letter).to, Event::Received(letter))?;
+                }
+                Mail::Question { .. } => unreachable!("a question has a step of its own"),
+            },
             Step::Install(node, at) => self.install(parts, node, at)?,
             Step::Snapshot(node, source) => {
                 let epoch = parts.epoch(self.layout_at(self.node(node).at));
@@ -320,21 +301,24 @@ impl World {
             }
         }
         // If the floor has not changed, a request that begins later can't do more than one that began at once and whose
-        // messages are late.
+        // messages are late. Unless that one would have had to wait for its turn.
         self.fresh =
-            floor != self.floor || waiting != self.can_coordinate(parts) || matches!(step, Step::Begin(_));
+            floor != self.floor || waiting != self.free_to_begin(parts) || matches!(step, Step::Begin(_));
         // After a collection, the time at which a request begins matters.
         self.fresh |= parts.scenario.collects > 0;
         self.settle(parts)?;
         self.check(parts)
     }
 
-    fn can_coordinate(&self, parts: &Parts) -> Vec<bool> {
-        (0..self.ops.len() as u8).map(|op| self.may_coordinate(parts, self.request(parts, op).at)).collect()
+    /// For each request that has not begun: whether its node would take it, and how many rounds run there.
+    fn free_to_begin(&self, parts: &Parts) -> Vec<(bool, usize)> {
+        let waiting = parts.scenario.requests.iter().zip(&self.ops).filter(|(_, op)| **op == Op::Waiting);
+        let rounds = |node| parts.coordinators.of(self.node(node).coordinator).rounds.len();
+        waiting.map(|(request, _)| (self.accepts(parts, *request), rounds(request.at))).collect()
     }
 
     pub(crate) fn ask(&mut self, parts: &mut Parts, i: usize, lost: bool, again: bool) -> Result<(), String> {
-        let Mail::Question { op, to, at, put, mute } = self.mail[i] else {
+        let Mail::Question { asker, to, at, put } = self.mail[i] else {
             unreachable!("a step names an existing message")
         };
         if again {
@@ -344,15 +328,15 @@ impl World {
         }
         let (replica, reply) = self.reply(parts, to, at, put);
         self.nodes[usize::from(to)].replica = replica;
-        if mute || lost {
+        if asker == NOBODY || lost {
             return Ok(());
         }
         match reply {
             Reply::Now(said) if self.answers_at_once(parts) => {
-                self.answer(parts, op, to, at, put, said)?;
+                self.answer(parts, asker, to, at, put, said)?;
             }
-            Reply::Now(said) => self.mail.push(Mail::Answer { op, from: to, at, put, said }),
-            Reply::Held(said) => self.nodes[usize::from(to)].held.push((op, at, put, said)),
+            Reply::Now(said) => self.mail.push(Mail::Answer { asker, from: to, at, put, said }),
+            Reply::Held(said) => self.nodes[usize::from(to)].held.push((asker, at, put, said)),
             Reply::Nothing | Reply::Behind | Reply::Stale => {}
         }
         Ok(())
@@ -361,7 +345,7 @@ impl World {
     pub(crate) fn answer(
         &mut self,
         parts: &mut Parts,
-        op: u8,
+        asker: AskerId,
         from: Node,
         at: At,
         put: Put,
@@ -369,60 +353,75 @@ impl World {
     ) -> Result<(), String> {
         // Only one reply counts for each request to a replica. Other copies of the request are carried out, but their
         // replies are ignored.
-        for mail in &mut self.mail {
-            if let Mail::Question { op: of, to, at: when, put: what, mute } = mail {
-                *mute |= (*of, *to, *when, *what) == (op, from, at, put);
+        self.mail.retain_mut(|mail| match mail {
+            Mail::Question { asker: of, to, at: when, put: what } => {
+                if (*of, *to, *when, *what) == (asker, from, at, put) {
+                    *of = NOBODY;
+                }
+                true
             }
+            Mail::Answer { asker: a, from: f, at: t, put: p, .. } => {
+                (*a, *f, *t, *p) != (asker, from, at, put)
+            }
+            Mail::Letter(_) => true,
+        });
+        // The round may have ended in this step, and a coordinator that counts as new gives out the same tickets again.
+        if !self.listens(parts, asker, at) {
+            return Ok(());
         }
-        let same = |op: u8, from: Node, at: At, put: Put| {
-            move |mail: &Mail| match *mail {
-                Mail::Answer { op: o, from: f, at: a, put: p, .. } => (o, f, a, p) == (op, from, at, put),
-                Mail::Question { .. } => false,
-            }
-        };
-        let doubled = same(op, from, at, put);
-        self.mail.retain(|mail| !doubled(mail));
-        let event = Event::Answered(from, parts.epoch(self.layout_at(at)), said);
-        self.feed(parts, op, event)
+        self.feed(parts, parts.coordinators.asker(asker).node, Event::Answered(asker, from, said))
     }
 
-    /// Gives an event to a running request.
-    pub(crate) fn feed(&mut self, parts: &mut Parts, op: u8, event: Event) -> Result<(), String> {
-        let Op::Running { machine, floor } = self.ops[usize::from(op)] else { return Ok(()) };
-        let (machine, asked) = parts.machines.give(machine, event, &parts.layouts);
-        self.ops[usize::from(op)] = Op::Running { machine, floor };
-        self.send(parts, op, &asked);
-        let request = self.request(parts, op);
-        if let (Some(rank), Some(base)) = (request.writes, parts.machines.base(machine)) {
-            let base = if self.is_forgotten(base) { DELETE } else { base };
-            self.order.replaces(rank, base)?;
-        }
-        let Some(ended) = parts.machines.ended(machine) else { return Ok(()) };
-        self.ops[usize::from(op)] = Op::Over;
-        match ended {
-            Ended::Failed => {}
-            Ended::Acknowledged => {
-                let rank = request.writes.unwrap_or_default();
-                if rank <= floor {
-                    return Err(format!("v{rank} is acknowledged, though v{floor} was there when it began"));
+    /// Gives an event to the coordinator of a node.
+    pub(crate) fn feed(&mut self, parts: &mut Parts, node: Node, event: Event) -> Result<(), String> {
+        let (next, effects) = parts.coordinators.give(self.node(node).coordinator, event, &parts.layouts);
+        self.nodes[usize::from(node)].coordinator = next;
+        for effect in effects.iter() {
+            match *effect {
+                Effect::Asks(asker, to, epoch, put) => {
+                    self.mail.push(Mail::Question { asker, to, at: self.at_of(parts, epoch), put });
                 }
-                self.floor = self.floor.max(rank);
-                self.took_effect(parts, rank)?;
-            }
-            Ended::Returned(rank) => {
-                if rank < floor && !self.is_forgotten(rank) {
-                    return Err(format!("the read returns v{rank}, though v{floor} was there when it began"));
+                Effect::Sends(letter) => self.mail.push(Mail::Letter(letter)),
+                Effect::Replaces { base, first, last } => {
+                    let base = if self.is_forgotten(base) { DELETE } else { base };
+                    self.order.replaces(base, first, last)?;
                 }
-                self.floor = self.floor.max(rank);
-                self.took_effect(parts, rank)?;
+                Effect::Ends(op, heard) => self.ended(parts, op, heard)?,
             }
         }
         Ok(())
     }
 
+    /// Checks the version that the client of a request hears.
+    fn ended(&mut self, parts: &Parts, op: OpId, heard: Option<Rank>) -> Result<(), String> {
+        let Op::Running(floor) = std::mem::replace(&mut self.ops[usize::from(op)], Op::Over) else {
+            return Err("a request ends twice".into());
+        };
+        let (request, Some(rank)) = (parts.scenario.request(op), heard) else { return Ok(()) };
+        match request.writes {
+            Some(written) if rank != written => {
+                Err(format!("the write of v{written} is acknowledged as v{rank}"))
+            }
+            Some(_) if rank <= floor => {
+                Err(format!("v{rank} is acknowledged, though v{floor} was there when it began"))
+            }
+            None if request.is_for_other_key && rank == 0 => Ok(()),
+            None if request.is_for_other_key => Err(format!("the read of the other key returns v{rank}")),
+            None if rank < floor && !self.is_forgotten(rank) => {
+                Err(format!("the read returns v{rank}, though v{floor} was there when it began"))
+            }
+            _ => {
+                self.floor = self.floor.max(rank);
+                self.took_effect(parts, rank)
+            }
+        }
+    }
+
     /// A write was acknowledged or returned.
     fn took_effect(&mut self, parts: &Parts, rank: Rank) -> Result<(), String> {
-        let conditional = parts.scenario.requests.iter().any(|request| request.follows);
+        let may_lock =
+            |request: &Request| request.follows || (request.is_batched && request.writes.is_some());
+        let conditional = parts.scenario.requests.iter().any(may_lock);
         if conditional { self.order.took_effect(rank) } else { Ok(()) }
     }
 
