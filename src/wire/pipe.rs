@@ -504,7 +504,7 @@ impl<P: Protocol> Drop for PendingAnswer<P> {
         if self.ended {
             return;
         }
-        // A question that is still queued is skipped, because nobody waits for it.
+        // A question that is still queued is skipped, because its caller is gone.
         self.shared.change(|state| {
             if state.waiting.remove(&self.number).is_some() && P::CANCELS && !state.is_queued(self.number) {
                 state.cancelled.push(self.number);

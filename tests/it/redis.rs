@@ -246,7 +246,7 @@ fn endless_scripts_do_not_keep_a_node_from_other_clients() {
     assert!(eval("while true do end").unwrap_err().to_string().contains("takes too long"));
 }
 
-/// Sends a pipeline on each of so many connections, all before the first reply is read. Returns the last replies.
+/// Sends a pipeline on a connection for each client, all before the first reply is read. Returns the last replies.
 fn at_once(
     nodes: &[Node<'_>],
     clients: usize,

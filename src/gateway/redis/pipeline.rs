@@ -40,14 +40,14 @@ const REQUESTS_AT_ONCE: usize = 512;
 /// The most values that are asked for at the same time. Their size is known only after they have arrived.
 const VALUES_AT_ONCE: usize = 128;
 
-/// A pipeline first asks for so many values, which fit into the memory of a connection. They show how large the next
-/// ones are.
+/// The number of values that a pipeline asks for first. They fit into the memory of a connection, and show how large
+/// the next ones are.
 const FIRST_VALUES: usize = 24;
 
 /// Memory is reserved in steps of this size, which is enough for the commands of a usual read.
 const RESERVED_BYTES: usize = 64 << 10;
 
-/// An idle connection keeps space for so many slots.
+/// The capacity for slots that an idle connection keeps.
 const IDLE_SLOTS: usize = 32;
 
 /// One key of a command, or a command without keys.
@@ -71,7 +71,7 @@ struct Slot {
     reserved: usize,
 }
 
-/// What has not begun yet.
+/// A task of the connection that has not begun yet.
 enum Job {
     Request(u64),
     /// It runs alone, so it sees all commands before it and none after it.
@@ -150,7 +150,7 @@ impl Pipeline {
         !self.jobs.is_empty()
     }
 
-    /// Reserves the memory for so many more bytes.
+    /// Reserves memory for `more` bytes.
     pub(super) fn reserve(&self, more: usize) -> Result<(), tonic::Status> {
         match (self.bytes + self.queued_bytes + more).saturating_sub(self.held.bytes()) {
             0 => Ok(()),

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
 
-/// A long program lets other tasks run after so many commands. Each of them may copy a whole value.
+/// The most commands that a program runs before it lets other tasks run. Each of them may copy a whole value.
 const COMMANDS_AT_ONCE: usize = 128;
 
 /// How a program with scripts begins.

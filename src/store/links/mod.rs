@@ -57,7 +57,7 @@ enum Sent {
     Program(RequestId, Box<(Request, Instant)>),
 }
 
-/// What waits on a link until it is sent.
+/// The questions in the queue of a link.
 #[allow(clippy::large_enum_variant, reason = "a box would cost each forwarded request an allocation")]
 enum Asking {
     Batch(Batch),

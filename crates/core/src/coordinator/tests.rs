@@ -181,7 +181,7 @@ impl Rig {
         while self.deliver() {}
     }
 
-    /// Delivers questions until a round that has begun after so many others is about to send its record.
+    /// Delivers questions until more than `before` rounds have begun, and one is about to send its record.
     fn until_judged(&mut self, before: usize) {
         let has_record =
             |batch: &Batch| batch.items().any(|item| matches!(item.kind, Kind::Write | Kind::WriteBack));

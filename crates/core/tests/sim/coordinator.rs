@@ -42,7 +42,7 @@ const LAST_BEATS: u64 = 6;
 /// How a request has ended.
 pub(crate) type Outcome = Result<coordinator::Reply, Failure>;
 
-/// Who waits for a request.
+/// The client or task that waits for a request.
 pub(crate) enum Caller {
     Client(Command),
     /// A node that has forwarded it under this id.
@@ -59,7 +59,7 @@ impl Caller {
 }
 
 impl Waiter for Caller {
-    /// Nobody says that it has given up, so requests begin as late as they can.
+    /// No caller says that it has given up, so requests begin as late as they can.
     fn is_gone(&self) -> bool {
         false
     }
@@ -88,7 +88,7 @@ fn overdue<T>(all: &mut BTreeMap<u64, Awaited<T>>, now: Micros) -> Vec<Awaited<T
     ids.iter().filter_map(|id| all.remove(id)).collect()
 }
 
-/// A node's coordinator, and what is on its way to it.
+/// A node's coordinator, and the inputs that it waits for.
 pub(crate) struct Requests {
     pub(crate) coordinator: Coordinator<Caller>,
     inputs: Vec<Input<Caller>>,
