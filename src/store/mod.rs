@@ -1,8 +1,8 @@
 //! The store: keys and values on the ring. The location service says which nodes own a key; this module reads and
 //! writes it there.
 //!
-//! This is the async layer around the core. The core's `Coordinator` decides what happens to each request, and
-//! [`Replica`] decides what a node accepts. The code here carries their questions and answers over the network, and
+//! This is the async layer around the core. The core's `Coordinator` decides what happens to each request, and its
+//! `Replica` decides what a node accepts. The code here carries their questions and answers over the network, and
 //! holds each answer back until the data it names is durable.
 //!
 //! A *request* comes from a client. A *question* goes from one node to another, or to the node's own replica.
