@@ -384,8 +384,8 @@ impl Process {
             }
         }
         env.reached.insert(self.id, layout.epoch);
-        // If it is thought to be down, the others don't wait for its records.
-        let called_down = old.ids().any(|id| env.gossip.did_call(id, self.id, old.epoch));
+        // If it is thought to be down in the Dual, which it may have missed, the others don't wait for its records.
+        let called_down = layout.ids().any(|id| env.gossip.did_call(id, self.id, layout.epoch - 1));
         if self.leaving && layout.phase == Phase::ReadNew && !called_down {
             self.legacy = self.legacy(env);
         }
