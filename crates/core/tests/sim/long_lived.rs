@@ -39,9 +39,11 @@ pub(crate) fn check_removals(layout: &Layout, env: &mut Env) {
     }
 }
 
-/// Checks the second rule when a change is aborted because `blame` makes no progress.
-pub(crate) fn check_abort(blame: NodeId, env: &mut Env) {
-    if env.plan.theme != Theme::Veterans {
+/// Checks the second rule when a node proposes to abort `dual` because `blame` makes no progress.
+pub(crate) fn check_abort(dual: &Layout, blame: NodeId, env: &mut Env) {
+    // A node that was down may not know yet that the Dual has ended. Its proposal aborts nothing.
+    let ended = env.checker.newest().is_some_and(|newest| newest.epoch > dual.epoch);
+    if env.plan.theme != Theme::Veterans || ended {
         return;
     }
     let timeout = env.plan.patience.pull_timeout.as_micros() as Micros;

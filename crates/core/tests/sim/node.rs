@@ -353,7 +353,7 @@ impl Process {
                 Output::GaveUp(blame, why) => {
                     env.note(|| format!("{} aborts the transition: {} {why}", self.index, index_of(blame)));
                     if why == NO_PROGRESS {
-                        long_lived::check_abort(blame, env);
+                        long_lived::check_abort(self.membership.layout(), blame, env);
                     }
                 }
             }
