@@ -4,7 +4,7 @@
 //! journal, and the record says where.
 //!
 //! A flush adds the records to the tree before it drops their memtable. So readers look at the memtables first, and
-//! then at the tree. Nobody waits for the disk while the memtables are locked.
+//! then at the tree. No thread waits for the disk while it has the memtables locked.
 //!
 //! # Deferred reads
 //!

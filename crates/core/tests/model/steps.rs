@@ -35,7 +35,7 @@ pub(crate) enum Step {
     Confirm(Node),
     /// A collecting layout is decided.
     Collect,
-    /// An owner is told to collect the tombstone.
+    /// An owner gets the request to collect the tombstone.
     Forget(Node),
     /// An owner that repairs itself requests a page from another one.
     Copy(Node, Node),
