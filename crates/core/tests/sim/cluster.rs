@@ -343,8 +343,10 @@ impl Cluster {
                 self.start(index);
             }
             Event::Stop(index) => {
-                self.crash(index);
-                self.restart_later(index, 60 * SECOND);
+                if !self.env.healed {
+                    self.crash(index);
+                    self.restart_later(index, 60 * SECOND);
+                }
             }
             Event::Watcher => self.wake_watcher(),
             Event::PollFailed(owner, ask_id) => self.poll_ended(owner, ask_id, None),
