@@ -75,6 +75,8 @@ impl Requests {
                 match event {
                     Event::Input(input) => task.take(input),
                     Event::Written(mut keys, done) => {
+                        // The answer covers the requests that arrived before the question.
+                        task.work(&mut coordinator);
                         keys.retain(|key| coordinator.is_written(key));
                         let _asker_is_gone = done.send(keys);
                     }
