@@ -302,7 +302,9 @@ impl Engine for DiskEngine {
                 _ if existing.as_ref().is_some_and(|existing| !existing.contains(key)) => {
                     (Before::Read(None), None)
                 }
-                _ if in_tree.is_some_and(|newest| entry.wins_over_all(newest)) => {
+                _ if in_tree
+                    .is_some_and(|newest| entry.wins_over_all(newest) || planted(Mutant::LoserDeferred)) =>
+                {
                     (self.data.records.before_winner(slot, key)?, None)
                 }
                 _ => (Before::Read(self.data.records.known(slot, key)?), None),
@@ -415,11 +417,13 @@ impl Engine for DiskEngine {
 
     fn stats(&self, slot: Slot) -> SlotStats {
         // If a read fails, it stays deferred. The flusher then repeats it, and reports the error.
-        let estimate = |_| self.data.records.counts().stats.get(&slot).cloned().unwrap_or_default();
-        self.data.records.settle(slot).unwrap_or_else(estimate)
+        self.data.records.settle(slot).unwrap_or_else(|_| self.data.records.estimate(slot))
     }
 
     fn digests(&self, slot: Slot) -> Result<Parts, StorageError> {
+        if planted(Mutant::DigestsUnsettled) {
+            return Ok(self.data.records.estimate(slot).parts);
+        }
         Ok(self.data.records.settle(slot)?.parts)
     }
 

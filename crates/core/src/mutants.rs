@@ -171,6 +171,14 @@ pub enum Mutant {
     LostWriteForwardedAgain,
     /// The requests of a sequence don't wait for each other.
     SequenceIgnored,
+    /// Pacing accepts the last request of a sequence first.
+    PacingReorders,
+    /// Pacing gives a sequence only one turn, however many of its requests wait.
+    PacingForgetsSequence,
+    /// A program is put off although its round has run it.
+    PutOffAfterRunning,
+    /// The next request of a sequence begins while the one before it is put off.
+    PutOffLosesItsPlace,
     /// A watch relies on one owner too few, so that a quorum can do without all of them.
     OneFeedTooFew,
     /// The marker of a watch moves past hints that are not done.
@@ -189,6 +197,14 @@ pub enum Mutant {
     SilenceMeansNoData,
     /// A ring that keeps no data takes a node in before that has said whether it keeps any.
     JoinerNotHeard,
+    /// The disk engine defers the read of a record that may be newer than the write.
+    LoserDeferred,
+    /// The disk engine flushes a memtable before its deferred reads are done.
+    FlushedUnsettled,
+    /// Deferred reads don't correct the checkpoints that wait for their flush.
+    CheckpointsUnsettled,
+    /// Digests still cover records whose read is deferred.
+    DigestsUnsettled,
     /// The disk engine reports a sync without doing it.
     EngineSyncSkipped,
     /// The folders that a new disk engine creates are not synced.
@@ -224,7 +240,7 @@ impl Mutant {
     }
 
     /// The bugs that the simulator has to find.
-    pub const SIMULATED: [Mutant; 59] = [
+    pub const SIMULATED: [Mutant; 62] = [
         Mutant::UnfencedWrites,
         Mutant::UnfencedReads,
         Mutant::SnapshotBeforeInstall,
@@ -284,6 +300,9 @@ impl Mutant {
         Mutant::RunningCalledUndone,
         Mutant::LostWriteForwardedAgain,
         Mutant::SequenceIgnored,
+        Mutant::PacingReorders,
+        Mutant::PacingForgetsSequence,
+        Mutant::PutOffAfterRunning,
     ];
 
     /// The bugs that the simulator has to find while a client watches keys.
@@ -309,6 +328,14 @@ impl Mutant {
         Mutant::TtlFromOwnClock,
         Mutant::LateClocksBelieved,
         Mutant::ExpiryNotDurable,
+    ];
+
+    /// The bugs that show when the disk engine is compared with the one in memory.
+    pub const DEFERRED_READS: [Mutant; 4] = [
+        Mutant::LoserDeferred,
+        Mutant::FlushedUnsettled,
+        Mutant::CheckpointsUnsettled,
+        Mutant::DigestsUnsettled,
     ];
 
     /// The bugs that only show on a disk that loses unsynced data.

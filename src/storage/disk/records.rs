@@ -21,6 +21,7 @@ use super::checkpoint::{self, Checkpoint};
 use super::counts::{Counts, Known};
 use super::journal::{Found, Position, ValuePointer};
 use super::memtable::Memtable;
+use crate::core::mutants::{Mutant, planted};
 use crate::core::record::clock::Stamp;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::StorageError;
@@ -249,6 +250,11 @@ impl Records {
         })
     }
 
+    /// The stats of a slot, which still count the records whose reads are deferred.
+    pub(super) fn estimate(&self, slot: Slot) -> SlotStats {
+        self.counts().stats.get(&slot).cloned().unwrap_or_default()
+    }
+
     /// Does the deferred reads of a slot. Returns its exact stats at a moment during the call.
     pub(super) fn settle(&self, slot: Slot) -> Result<SlotStats, StorageError> {
         let stats = |recent: &Recent| recent.counts.stats.get(&slot).cloned().unwrap_or_default();
@@ -274,8 +280,8 @@ impl Records {
         for (Deferred { key, token, batch }, old) in deferred.into_iter().zip(found) {
             let Some(old) = old else { continue };
             exact.remove(token, &key, old.head);
-            let later =
-                recent.sealed.iter_mut().map(|(_, checkpoint)| checkpoint).filter(|it| it.batches >= batch);
+            let sealed = recent.sealed.iter_mut().map(|(_, checkpoint)| checkpoint);
+            let later = sealed.filter(|it| it.batches >= batch && !planted(Mutant::CheckpointsUnsettled));
             for counts in later.map(|checkpoint| &mut checkpoint.counts).chain([&mut recent.counts]) {
                 counts.replace(slot, token, &key, Some(old), None);
             }
@@ -418,7 +424,9 @@ impl Records {
         if self.sealed() == 0 {
             return Ok(None);
         }
-        self.settle_all()?;
+        if !planted(Mutant::FlushedUnsettled) {
+            self.settle_all()?;
+        }
         let (memtable, checkpoint) = self.recent.read().sealed[0].clone();
         let seqno = self.seqno.next();
         let first =

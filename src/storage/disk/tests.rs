@@ -1,11 +1,13 @@
 //! The disk engine against the conformance suite, a restart and damaged folders.
 
+mod format_1;
+mod memtables;
+
 use super::*;
 use crate::core::record::Version;
 use crate::storage::engine::Sender;
 use crate::storage::engine::conformance::{self, all, counted, entry, slot};
 use crate::storage::engine::memory::MemoryEngine;
-use fjall::compaction::Leveled;
 use fjall::{Database, KeyspaceCreateOptions};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
@@ -34,6 +36,10 @@ fn until(what: &str, mut happened: impl FnMut() -> bool) {
         assert!(Instant::now() < end, "not in time: {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
+}
+
+fn seal(engine: &DiskEngine) {
+    engine.data.seal(&mut engine.data.turn().unwrap()).unwrap();
 }
 
 /// Writes everything into tables.
@@ -419,91 +425,6 @@ fn little_garbage_is_collected_only_if_space_is_short() {
     assert_eq!(all(&engine, slot(1), 1 << 20).len(), 40);
 }
 
-/// Writes records with fjall, as data format 1 did.
-fn format_1(folder: &Path, options: KeyspaceCreateOptions, records: &[Entry]) -> (Database, fjall::Keyspace) {
-    let database = Database::builder(folder).open().unwrap();
-    let keyspace = database.keyspace("records", || options).unwrap();
-    for entry in records {
-        let mut encoded = Vec::new();
-        codec::encode(&entry.record, &mut encoded);
-        keyspace.insert(stored_key(entry.slot, &entry.key), encoded).unwrap();
-    }
-    keyspace.insert(checkpoint::KEY, 7_u64.to_be_bytes()).unwrap();
-    (database, keyspace)
-}
-
-#[test]
-fn data_of_format_1_is_taken_over_even_if_that_is_interrupted() {
-    let old = tempfile::tempdir().unwrap();
-    let records = [entry(1, "a", 1, Some("one")), large(2, 5, 50_000), entry(2, "a", 3, None)];
-    drop(format_1(old.path(), KeyspaceCreateOptions::default(), &records));
-    let interrupted: [&dyn Fn(&Path); 4] = [
-        &|_| {},
-        // After the records were written into the tree.
-        &|folder| _ = upgrade::flush(folder).unwrap(),
-        // After the tree has its new name.
-        &|folder| {
-            let tree = upgrade::flush(folder).unwrap();
-            journal::Journal::create(&folder.join(JOURNAL)).unwrap();
-            fs::rename(tree, folder.join(TREE)).unwrap();
-        },
-        // After the old files are gone.
-        &|folder| upgrade::convert(folder).unwrap(),
-    ];
-    for (at, interrupt) in interrupted.into_iter().enumerate() {
-        let folder = tempfile::tempdir().unwrap();
-        copy(old.path(), folder.path());
-        interrupt(folder.path());
-        for batches in 7..10 {
-            let engine = DiskEngine::start(folder.path().to_owned(), true, Some(0)).unwrap();
-            assert_eq!(engine.batches().written, batches, "{at}");
-            for entry in &records {
-                assert_eq!(engine.get(entry.slot, &entry.key).unwrap().as_ref(), Some(&entry.record));
-            }
-            assert_eq!(engine.newest_at_open(), 5);
-            assert_eq!(engine.stats(slot(1)), counted(&engine, slot(1)));
-            engine.merge(&[entry(3, format!("{batches}"), 1, Some("new"))]).unwrap();
-        }
-        let names = folder::names(folder.path()).unwrap();
-        assert!(!names.iter().any(|name| upgrade::is_old(name)), "{names:?}");
-    }
-}
-
-#[test]
-fn an_empty_folder_of_format_1_is_taken_over() {
-    let folder = tempfile::tempdir().unwrap();
-    let database = Database::builder(folder.path()).open().unwrap();
-    let interrupted = tempfile::tempdir().unwrap();
-    copy(folder.path(), interrupted.path());
-    assert_eq!(open(interrupted.path()).unwrap().slots(), []);
-    let nameless = tempfile::tempdir().unwrap();
-    copy(folder.path(), nameless.path());
-    fs::create_dir(nameless.path().join("keyspaces/1")).unwrap();
-    assert!(matches!(open(nameless.path()).err().unwrap(), StorageError::Foreign { .. }));
-    drop((database.keyspace("records", KeyspaceCreateOptions::default).unwrap(), database));
-    for _ in 0..2 {
-        let engine = DiskEngine::start(folder.path().to_owned(), true, Some(0)).unwrap();
-        assert_eq!(engine.slots(), []);
-    }
-}
-
-#[test]
-fn a_folder_where_fjall_blocked_writes_takes_them_again() {
-    let folder = tempfile::tempdir().unwrap();
-    // Fjall's own threads compact only with more runs than those at which it blocks writes.
-    let never = Arc::new(Leveled::default().with_l0_threshold(u8::MAX));
-    let options = KeyspaceCreateOptions::default().compaction_strategy(never);
-    let (database, records) = format_1(folder.path(), options, &[]);
-    while records.tree.l0_run_count() < 30 {
-        // Tables with the same key can't be in one run.
-        records.insert(checkpoint::KEY, 0_u64.to_be_bytes()).unwrap();
-        records.rotate_memtable_and_wait().unwrap();
-    }
-    drop((records, database));
-    let engine = open(folder.path()).unwrap();
-    engine.merge(&[entry(1, "a", 1, Some("v"))]).unwrap();
-}
-
 #[test]
 fn a_large_slot_is_dropped_batch_by_batch() {
     let (engine, _folder) = fresh();
@@ -514,209 +435,6 @@ fn a_large_slot_is_dropped_batch_by_batch() {
     assert_eq!(engine.stats(slot(1)), counted(&engine, slot(1)));
     engine.drop_slot(slot(1)).unwrap();
     assert_eq!(engine.slots(), []);
-}
-
-/// Opens an engine without its threads. So the test decides when a memtable is flushed.
-fn without_threads(folder: &Path) -> DiskEngine {
-    let open::Opened { data, synced, .. } = open::open(folder, false, Some(0)).unwrap();
-    let data = Arc::new(data);
-    let newest_at_open = data.writer.lock().newest;
-    DiskEngine { workers: Workers::none(&data), data, newest_at_open, synced, garbage: AtomicBool::new(true) }
-}
-
-/// A random write or lock. Most have a stamp near `now`, so that some win and some lose.
-fn some_entry(rng: &mut StdRng, now: u64) -> Entry {
-    let hlc = now - rng.random_range(0..6);
-    let mut entry = entry(rng.random_range(0..2), [rng.random_range(0..24_u8)], hlc, None);
-    let lock = Version { hlc: hlc + rng.random_range(0..8), node: 1 };
-    match rng.random_range(0..8) {
-        0 | 1 => {}
-        2 => entry.record = Record::lock(lock),
-        3 => (entry.record, entry.sender) = (entry.record.with_lock(Some(lock)), Sender::Owner),
-        _ => entry.record.value = Some(noise(hlc, [1, 50, 1024][rng.random_range(0..3)])),
-    }
-    entry
-}
-
-#[test]
-fn no_result_depends_on_whether_records_are_active_sealed_or_flushed() {
-    for seed in 0..12 {
-        let (mut rng, folder) = (StdRng::seed_from_u64(seed), tempfile::tempdir().unwrap());
-        let (mut engine, oracle) = (without_threads(folder.path()), MemoryEngine::new());
-        for now in 10..130 {
-            let entries: Vec<_> = (0..rng.random_range(1..6)).map(|_| some_entry(&mut rng, now)).collect();
-            assert_eq!(engine.merge(&entries).unwrap(), oracle.merge(&entries).unwrap(), "{seed} {now}");
-            let Entry { slot, token, key, .. } = some_entry(&mut rng, now);
-            let records = &engine.data.records;
-            match rng.random_range(0..40) {
-                0 => [&engine as &dyn Engine, &oracle].iter().for_each(|it| it.drop_slot(slot).unwrap()),
-                1 => {
-                    drop(engine);
-                    engine = without_threads(folder.path());
-                }
-                2 => assert_eq!(engine.slots(), oracle.slots(), "{seed} {now}"),
-                3 => assert_eq!(engine.digests(slot).unwrap(), oracle.stats(slot).parts, "{seed} {now}"),
-                4..8 if records.sealed() < 2 && records.tree.l0_run_count() < 6 => seal(&engine),
-                4..10 => _ = records.flush().unwrap(),
-                10..20 => {
-                    let version =
-                        oracle.head(slot, &key).unwrap().map_or(Version::ABSENT, |head| head.version);
-                    let dead = [Dead { slot, token, key: key.clone(), version }];
-                    [&engine as &dyn Engine, &oracle].iter().for_each(|it| it.forget(&dead).unwrap());
-                }
-                _ => {}
-            }
-            assert_eq!(engine.get(slot, &key).unwrap(), oracle.get(slot, &key).unwrap(), "{seed} {now}");
-            let page_bytes = rng.random_range(0..2000);
-            assert_eq!(all(&engine, slot, page_bytes), all(&oracle, slot, page_bytes), "{seed} {now}");
-        }
-        assert_eq!(engine.slots(), oracle.slots(), "{seed}");
-    }
-}
-
-fn seal(engine: &DiskEngine) {
-    engine.data.seal(&mut engine.data.turn().unwrap()).unwrap();
-}
-
-/// An engine without threads that has these records in its tree.
-fn flushed(entries: &[Entry]) -> (DiskEngine, TempDir) {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = without_threads(folder.path());
-    engine.merge(entries).unwrap();
-    seal(&engine);
-    engine.data.records.flush().unwrap();
-    (engine, folder)
-}
-
-fn estimated_keys(engine: &DiskEngine) -> u64 {
-    engine.estimates().iter().map(|(_, stats)| stats.keys).sum()
-}
-
-#[test]
-fn a_deferred_read_is_done_before_stats_or_digests_are_shown() {
-    let checks: [fn(&DiskEngine, SlotStats); 3] = [
-        |engine, exact| assert_eq!(engine.digests(slot(1)).unwrap(), exact.parts),
-        |engine, exact| assert_eq!(engine.stats(slot(1)), exact),
-        |engine, exact| assert_eq!(engine.slots(), [(slot(1), exact)]),
-    ];
-    for check in checks {
-        let (engine, _folder) = flushed(&[large(1, 1, 10)]);
-        engine.merge(&[large(1, 2, 20)]).unwrap();
-        engine.merge(&[large(1, 3, 30)]).unwrap();
-        assert_eq!(estimated_keys(&engine), 2);
-        check(&engine, counted(&engine, slot(1)));
-        assert_eq!(estimated_keys(&engine), 1);
-    }
-}
-
-#[test]
-fn a_write_that_may_lose_reads_the_tree_also_after_a_restart() {
-    let lock = Version { hlc: 9, node: 2 };
-    let locks = Entry { record: Record::lock(lock), ..large(1, 1, 1) };
-    let (mut engine, folder) = flushed(&[large(1, 1, 10), locks]);
-    for _life in 0..2 {
-        assert_eq!(engine.merge(&[large(1, 5, 10), large(1, 9, 10)]).unwrap(), [Merged::Promised(lock); 2]);
-        drop(engine);
-        engine = without_threads(folder.path());
-    }
-}
-
-#[test]
-fn each_checkpoint_on_the_disk_is_exact_whenever_its_reads_are_done() {
-    for (settles_early, flushes) in [(false, 1), (false, 2), (true, 1), (true, 2)] {
-        let (engine, folder) = flushed(&[1, 2, 3].map(|key| large(key, 1, 2000)));
-        for key in 1..=3 {
-            engine.merge(&[large(key, 1 + key, 10)]).unwrap();
-            if key < 3 {
-                seal(&engine);
-            }
-        }
-        if settles_early {
-            engine.stats(slot(1));
-        }
-        (0..flushes).for_each(|_| _ = engine.data.records.flush().unwrap());
-        drop(engine);
-        let engine = without_threads(folder.path());
-        assert_eq!(engine.estimates(), [(slot(1), counted(&engine, slot(1)))]);
-        assert!(engine.data.records.counts().files.values().all(|file| file.live == 0));
-    }
-}
-
-#[test]
-fn the_collector_takes_no_replaced_value_for_a_damaged_one() {
-    // The first file is full, and most of it is garbage.
-    let (engine, _folder) = flushed(&[large(1, 1, 900_000), large(2, 1, 2000)]);
-    engine.merge(&[large(1, 2, 900_000)]).unwrap();
-    seal(&engine);
-    engine.data.flushed.store(engine.data.records.flush().unwrap().unwrap().file, Ordering::Release);
-    engine.merge(&[large(2, 3, 10)]).unwrap();
-    assert!(collector::collect(&engine.data).unwrap());
-    assert!(engine.data.writer.lock().damaged.is_empty());
-}
-
-#[test]
-fn a_deferred_read_that_fails_stops_comparisons_and_flushes() {
-    let (engine, _folder) = flushed(&[large(1, 1, 500)]);
-    engine.merge(&[large(1, 2, 10)]).unwrap();
-    let records = &engine.data.records;
-    // A record that can't be parsed.
-    records.tree.insert(stored_key(slot(1), b"1"), "short", 1000);
-    seal(&engine);
-    assert!(engine.digests(slot(1)).is_err());
-    assert!(records.flush().is_err());
-}
-
-#[test]
-fn estimates_become_exact_without_a_flush() {
-    let (engine, _folder) = fresh();
-    engine.merge(&[large(1, 1, 10)]).unwrap();
-    flush(&engine);
-    engine.merge(&[large(1, 2, 10)]).unwrap();
-    until("the key counts once", || estimated_keys(&engine) == 1);
-}
-
-#[test]
-fn stats_are_exact_while_writes_and_flushes_go_on() {
-    let (engine, _folder) = fresh();
-    let write = |hlc: u64| engine.merge(&[large(hlc % 100, hlc, 500)]).unwrap();
-    (1..=100).for_each(|hlc| _ = write(hlc));
-    std::thread::scope(|scope| {
-        let writer = scope.spawn(|| (101..600).for_each(|hlc| _ = write(hlc)));
-        while !writer.is_finished() {
-            assert_eq!(engine.stats(slot(1)).keys, 100);
-            std::thread::yield_now();
-        }
-    });
-    assert_eq!(engine.stats(slot(1)), counted(&engine, slot(1)));
-}
-
-#[test]
-fn stats_wait_for_the_deferred_reads_of_another_thread() {
-    let writes =
-        |hlc| -> Vec<_> { (0..2000).map(|key| entry(1, format!("{key}"), hlc, Some("v"))).collect() };
-    let (engine, _folder) = flushed(&writes(1));
-    // The first batch has sealed a memtable by itself.
-    engine.data.records.flush().unwrap();
-    engine.merge(&writes(2)).unwrap();
-    let start = std::sync::Barrier::new(4);
-    std::thread::scope(|scope| {
-        for _ in 0..4 {
-            scope.spawn(|| {
-                start.wait();
-                assert_eq!(engine.stats(slot(1)).keys, 2000);
-            });
-        }
-    });
-}
-
-#[test]
-fn writes_of_one_key_are_flushed_too_so_that_a_start_repeats_few() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = without_threads(folder.path());
-    for hlc in 1..100 {
-        engine.merge(&[large(1, hlc, 900)]).unwrap();
-    }
-    assert_eq!(engine.data.records.sealed(), 1);
 }
 
 #[test]

@@ -303,6 +303,7 @@ impl<W: Waiter> Coordinator<W> {
         if let (Err(Failure::PutOff), Limit::Patient(timeout)) = (&result, self.requests[id].limit) {
             let pending = &mut self.requests[id];
             (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
+            self.due.extend(pending.next.take_if(|_| planted(Mutant::PutOffLosesItsPlace)).map(Due::Start));
             return self.renew(id, now);
         }
         let Some(mut result) = self.unless_stale(id, result, now) else { return };

@@ -8,6 +8,7 @@
 //! the others, whose requests may hang or be slow for reasons of their own.
 
 use super::{Request, Submitted};
+use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
 use foldhash::fast::FixedState;
 use std::collections::{HashMap, VecDeque};
@@ -94,10 +95,12 @@ impl<W> Pacing<W> {
                 None => return None,
             };
             let Some(queue) = self.queues.get_mut(&sequence) else { continue };
-            let next = queue.waiting.pop_front();
+            let waiting = &mut queue.waiting;
+            let next = if planted(Mutant::PacingReorders) { waiting.pop_back() } else { waiting.pop_front() };
             queue.accepted += usize::from(next.is_some());
             queue.is_listed &= was_idle;
-            if !queue.waiting.is_empty() && !std::mem::replace(&mut queue.is_listed, true) {
+            let has_more = !queue.waiting.is_empty() && !planted(Mutant::PacingForgetsSequence);
+            if has_more && !std::mem::replace(&mut queue.is_listed, true) {
                 self.turns.push_back(sequence);
             }
             if let Some(next) = next {
@@ -115,7 +118,7 @@ impl<W> Pacing<W> {
         queue.accepted -= 1;
         match (queue.accepted, queue.waiting.len()) {
             (0, 0) => _ = self.queues.remove(&sequence),
-            (0, _) => self.idle.push_back(sequence),
+            (0, _) if !planted(Mutant::PacingForgetsSequence) => self.idle.push_back(sequence),
             _ => {}
         }
     }

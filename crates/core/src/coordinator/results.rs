@@ -195,10 +195,10 @@ impl<W: Waiter> Coordinator<W> {
         now: &Now<'_>,
     ) -> bool {
         let pending = &mut self.requests[id];
-        let Some(effect) = updated.effects.get(at) else {
-            let is_late =
-                now.moment.saturating_sub(pending.since) >= pending.deadline.saturating_sub(now.moment);
-            let goes_back = is_late && matches!(pending.request.operation, Operation::Run(_));
+        let is_late = now.moment.saturating_sub(pending.since) >= pending.deadline.saturating_sub(now.moment);
+        let goes_back = is_late && matches!(pending.request.operation, Operation::Run(_));
+        let forgets = goes_back && planted(Mutant::PutOffAfterRunning);
+        let Some(effect) = updated.effects.get(at).filter(|_| !forgets) else {
             if goes_back {
                 self.end(id, Err(Failure::PutOff), now);
             }

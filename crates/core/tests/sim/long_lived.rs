@@ -1,6 +1,6 @@
 //! What users rely on in a ring that lives for long:
 //!
-//! 1. A member is removed only if it was down without a break for `--remove-after`, unless somebody asked for its
+//! 1. A member is removed only if it was down without a break for `--remove-after`, unless an operator asked for its
 //!    removal, or another node joined or left.
 //! 2. A change of the ring that makes progress is not aborted.
 //! 3. When a node has left, the others have all its records that were acknowledged, also those at `ONE`.
@@ -84,7 +84,7 @@ impl Cluster {
             held.is_some_and(|held| held.iter().all(|held| held < version))
         };
         if let Some((key, version)) = records.iter().find(lacks) {
-            self.env.checker.fail(format!("{leaver} left, and nobody else has {version:?} of {key:?}"));
+            self.env.checker.fail(format!("{leaver} left, and no other node has {version:?} of {key:?}"));
         }
     }
 }

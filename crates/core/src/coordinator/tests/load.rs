@@ -1,6 +1,7 @@
 //! A node that has too many requests, or was suspended.
 
 use super::*;
+use crate::mutants::plant;
 
 const TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS);
 
@@ -46,20 +47,54 @@ fn a_sequence_does_not_wait_for_the_slow_requests_of_another() {
     }
 }
 
-#[test]
-fn patient_programs_do_not_run_out_of_time_while_others_for_their_key_succeed() {
-    let mut rig = Rig::at(A);
+/// Submits 100 patient programs for one key. The last one is in the sequence 1.
+fn submit_programs(rig: &mut Rig) {
     let run = Request { operation: Operation::Run(Bytes::new()), ..get("k") };
-    rig.submit_as(vec![run; 100], |it| it.limit = Limit::Patient(TIMEOUT));
+    rig.submit_as(vec![run.clone(); 99], |it| it.limit = Limit::Patient(TIMEOUT));
+    rig.submit_as([run], in_sequence);
+}
+
+fn in_sequence(submitted: &mut Submitted<Client>) {
+    (submitted.limit, submitted.sequence) = (Limit::Patient(TIMEOUT), Some(1));
+}
+
+/// Runs rounds until the request with this number has ended. Each takes 100 ms, and runs one program.
+fn run_programs_until(rig: &mut Rig, number: usize) {
     rig.settle();
-    // Each round takes 100 ms, and runs one of them.
-    while let Some((round, judging)) = rig.judgings.pop() {
+    while rig.results[number].is_none() {
+        let (round, judging) = rig.judgings.pop().unwrap();
         rig.pass(100);
         let mut first = Some(("said".into(), None));
         rig.step(Input::Judged(round, judging.judge(|_, _| first.take())));
         rig.settle();
     }
-    assert!((0..100).all(|number| rig.ok(number).value == "said"));
+}
+
+#[test]
+fn patient_programs_do_not_run_out_of_time_while_others_for_their_key_succeed() {
+    let mut rig = Rig::at(A);
+    submit_programs(&mut rig);
+    for number in 0..100 {
+        run_programs_until(&mut rig, number);
+        assert_eq!(rig.ok(number).value, "said");
+    }
+}
+
+#[test]
+fn a_program_that_is_put_off_keeps_its_place_in_its_sequence() {
+    let is_overtaken = || {
+        let mut rig = Rig::at(A);
+        submit_programs(&mut rig);
+        rig.submit_as([get("k")], in_sequence);
+        run_programs_until(&mut rig, 100);
+        let is_overtaken = rig.results[99].is_none();
+        (0..100).for_each(|number| run_programs_until(&mut rig, number));
+        is_overtaken
+    };
+    assert!(!is_overtaken());
+    plant(Some(Mutant::PutOffLosesItsPlace));
+    assert!(is_overtaken(), "this test would not notice the mistake");
+    plant(None);
 }
 
 #[test]
