@@ -40,6 +40,7 @@ use crate::core::ring::node::Address;
 use crate::location::service::{location_service, peer_service};
 use crate::location::state::NodeState;
 use crate::location::{Boxed, Departure, Location, LocationConfig, LocationError, agent};
+use crate::storage::open_files;
 use crate::wire::location::location_service_server;
 use crate::wire::{DESCRIPTORS, MAX_STREAMS};
 use access::Gatekeeper;
@@ -162,7 +163,7 @@ async fn serve(
     let mut health = Health::new(reporter, client_services).await;
 
     let budgets = Budgets::new(extension.budget());
-    let most = connection_limits::max_connections();
+    let most = open_files::for_connections();
     let incoming = connection_limits::incoming(
         listener,
         location.tls().cloned(),

@@ -26,9 +26,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
 use tonic::transport::server::Connected;
 
-/// The most connections at a time: far more than a ring and its clients need.
-const MAX_CONNECTIONS: usize = 10_000;
-
 /// How long a new connection may take to send its first bytes.
 const GREETING: Duration = Duration::from_secs(10);
 
@@ -50,17 +47,6 @@ const LOOK_FOR_STALLED: Duration = Duration::from_secs(1);
 
 /// The pause after the system could not accept a connection, for example because the process has too many open files.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-
-/// The most connections for this process. A quarter of the files that it may open are left for its data and for its own
-/// connections to others.
-pub(super) fn max_connections() -> usize {
-    #[cfg(unix)]
-    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    #[cfg(not(unix))]
-    let files = None;
-    let files = files.and_then(|files| usize::try_from(files).ok());
-    files.map_or(MAX_CONNECTIONS, |files| MAX_CONNECTIONS.min(files / 4 * 3))
-}
 
 /// A source of incoming connections.
 pub trait Listener: Send + 'static {
@@ -553,11 +539,5 @@ mod tests {
             drop(gone);
             silent.none().await;
         });
-    }
-
-    #[test]
-    fn some_files_are_left_for_the_node_itself() {
-        let most = max_connections();
-        assert!((1..=MAX_CONNECTIONS).contains(&most), "{most}");
     }
 }

@@ -7,8 +7,9 @@
 //! 3. Answers on HTTP/1 connections say `Connection: close`, so clients send their next request to another gate.
 //! 4. After a short wait it closes the idle connections and completes the requests in progress.
 
-use super::connection_limits::{self, Listener, Silent, max_connections};
+use super::connection_limits::{self, Listener, Silent};
 use super::guard::{Budgets, Limits};
+use crate::storage::open_files;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Version, header};
@@ -37,9 +38,6 @@ const GOODBYE: Duration = Duration::from_secs(1);
 /// The most waiting connections that are accepted when the listener closes. No system has a longer queue.
 const MOST_LAST: usize = 1 << 16;
 
-/// A gate in the process of a node may use this fraction of the connections: an eighth.
-const SHARE_BESIDE_A_NODE: usize = 8;
-
 /// How a gate is served.
 #[derive(Clone, Copy, Debug)]
 pub struct Serving {
@@ -57,7 +55,7 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Error> {
     let Serving { grace, beside_a_node } = serving;
-    let most = if beside_a_node { max_connections() / SHARE_BESIDE_A_NODE } else { max_connections() };
+    let most = if beside_a_node { open_files::for_gate() } else { open_files::for_connections() };
     let (budgets, stop) = (Budgets::new(None), stop.boxed().shared());
     let (silent, all_accepted) = (Silent::default(), Arc::new(Notify::new()));
     let state = Mutex::new(State { open: Some(listener), last: VecDeque::new() });

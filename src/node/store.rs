@@ -53,7 +53,7 @@ impl StoreSettings {
         let reserve = reserve.unwrap_or_else(|| default_reserve(total()));
         engine.keep_free(reserve);
         let (disk, writer) = (directory.clone(), engine.clone());
-        let bytes = Box::new(move || Ok(disk.available_bytes()?.saturating_sub(writer.unflushed_bytes())));
+        let bytes = Box::new(move || Ok(disk.available_bytes()?.saturating_sub(writer.promised_bytes())));
         let free_space = Some(FreeSpace { folder: Some(folder), bytes, reserve });
         Ok(StoreSettings { engine, free_space, cache: CacheConfig::default() })
     }

@@ -26,7 +26,7 @@
 //! - Each memtable is sealed with a checkpoint. So the tables always say from where on the journal is still needed.
 //! - A file of the journal is deleted only if no value in it is needed, and the changes that made it so are durable.
 //!
-//! `sync` uses `fdatasync`, which is enough: the space of a file is reserved and synced before it is used.
+//! `sync` uses `fdatasync`, which is enough: it also syncs the length of a file.
 //!
 //! # Costs
 //!
@@ -60,9 +60,11 @@ mod journal;
 mod memtable;
 mod open;
 mod records;
+mod space;
 mod synced;
 #[cfg(test)]
 mod tests;
+mod tree;
 mod upgrade;
 mod workers;
 
@@ -78,8 +80,7 @@ use bytes::Bytes;
 use counts::Known;
 use data::{Data, KeyChange};
 use journal::ValuePointer;
-use lsm_tree::AbstractTree;
-use records::{Before, Keyed, NEWEST};
+use records::{Before, Keyed};
 pub(crate) use records::{split_stored_key, stored_key};
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet, hash_map};
@@ -152,7 +153,7 @@ impl DiskEngine {
         Ok(DiskEngine { workers, data, newest_at_open, synced, garbage: AtomicBool::new(true) })
     }
 
-    /// Says how much space the node keeps free on the disk. Compactions then fit into it.
+    /// Says how much space the node keeps free on the disk. The engine's own work then fits into it.
     pub fn keep_free(&self, reserve: u64) {
         self.data.reserve.store(reserve, Ordering::Relaxed);
     }
@@ -160,6 +161,12 @@ impl DiskEngine {
     /// The size of all memtables. Flushing them takes about as much disk space.
     pub fn unflushed_bytes(&self) -> u64 {
         self.data.records.unflushed_bytes()
+    }
+
+    /// The space that the engine will need for the writes that it has accepted, as far as the reserve doesn't cover it.
+    pub(crate) fn promised_bytes(&self) -> u64 {
+        let covered = self.data.reserve.load(Ordering::Relaxed) / 2;
+        self.unflushed_bytes() + self.data.compaction_bytes().saturating_sub(covered)
     }
 
     /// Adds the value from the journal to a [decoded](decode) record. `None` if it has moved or was replaced since.
@@ -447,32 +454,21 @@ impl Engine for DiskEngine {
     }
 
     fn delete_unneeded_files(&self, free: u64) -> Result<(), StorageError> {
-        if self.unflushed_bytes() + u64::from(self.data.sizes.journal_file) >= free {
+        if self.unflushed_bytes() + u64::from(self.data.sizes().journal_file) >= free {
             return Ok(());
         }
         self.data.short_of_space.store(true, Ordering::Release);
         // Garbage in the last files can be collected only after a flush. Each one adds a run to level 0 of the tree.
-        if self.data.records.tree.l0_run_count() >= data::FEW_RUNS {
+        if self.data.records.tree.shape().new_runs >= data::FEW_RUNS {
             return Ok(());
         }
-        let mut writer = self.data.turn()?;
-        match writer.sealed == self.data.journal.end() {
-            true => Ok(()),
-            false => self.data.seal(&mut writer),
-        }
+        self.data.seal_with_journal()
     }
 
     fn reclaim(&self, free: u64) -> Result<(), StorageError> {
-        let records = &self.data.records;
-        if records.tree.disk_space() > free || !self.garbage.swap(false, Ordering::AcqRel) {
+        if self.data.records.tree.shape().bytes > free || !self.garbage.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
-        let rewritten = records.tree.major_compact(self.data.sizes.table, NEWEST);
-        match rewritten.map_err(|error| records::failed("rewriting", &self.data.folder, error)) {
-            // The new tables didn't fit, and the old ones are intact.
-            full @ Err(StorageError::NoSpace { .. }) => full,
-            // After another error, the files may name the new tables while the tree still uses the old ones.
-            rewritten => self.data.written(rewritten),
-        }
+        self.data.rewrite()
     }
 }

@@ -28,6 +28,8 @@
 pub mod data_dir;
 #[cfg(feature = "store")]
 pub mod disk;
+#[cfg(feature = "location")]
+pub(crate) mod open_files;
 pub mod vault;
 
 pub use thrifty_core::replica::engine::{self, Batches, StorageError};

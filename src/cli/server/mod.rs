@@ -17,6 +17,7 @@ use crate::location::state::{NodeState, removed_from, save_departure};
 use crate::location::{Departure, LocationConfig};
 use crate::node::{self, Command, Node, Role, StoreSettings};
 use crate::storage::data_dir::DataDir;
+use crate::storage::open_files;
 use crate::storage::vault::{MemoryVault, Vault};
 use anyhow::{Context, bail};
 use futures_util::FutureExt;
@@ -41,6 +42,7 @@ const MOST_THREADS: usize = 8;
 pub fn main(kind: Kind) -> ExitCode {
     let options = Options::read(kind);
     options.logging.start();
+    open_files::raise_limit();
     let threads = options.threads.unwrap_or_else(|| {
         match std::thread::available_parallelism().map_or(1, usize::from) {
             cores if cores <= FEW_CORES => 1,

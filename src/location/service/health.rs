@@ -2,6 +2,7 @@
 
 use crate::core::ring::token::Token;
 use crate::location::{Holdings, Location};
+use crate::storage::open_files;
 use crate::wire::location as pb;
 use std::sync::OnceLock;
 
@@ -15,19 +16,11 @@ fn machine() -> u64 {
     })
 }
 
-/// How many files this process may open; 0 = no limit.
-fn most_files() -> u64 {
-    #[cfg(unix)]
-    return rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(0);
-    #[cfg(not(unix))]
-    0
-}
-
 pub(super) fn health(location: &Location, holdings: &Holdings) -> pb::Health {
     pb::Health {
         version: env!("CARGO_PKG_VERSION").into(),
         machine: machine(),
-        most_files: most_files(),
+        most_files: open_files::limit().unwrap_or(0),
         sync_p99_us: holdings.sync_p99.map(|p99| p99.as_micros() as u64),
         free_bytes: holdings.free_bytes,
         certificate_expires_ms: location.tls().map(|tls| tls.expires_at().as_millis() as u64),

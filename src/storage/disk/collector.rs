@@ -30,7 +30,7 @@ type Found = (Vec<u8>, Record, Position);
 /// Moves the values of one file and deletes it, if that is worth it.
 pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
     delete_unneeded(data)?;
-    let Some(file) = choose(data) else {
+    let Some(file) = choose(data, data.free_bytes()?) else {
         // While the disk is still nearly full, this is set again and again.
         data.short_of_space.store(false, Ordering::Release);
         return Ok(false);
@@ -53,7 +53,7 @@ pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
                 write_again(data, &std::mem::take(&mut batch))?;
                 bytes = 0;
             }
-            if data.stopped.load(Ordering::Acquire) {
+            if data.is_stopped() {
                 return Ok(false);
             }
         }
@@ -102,8 +102,8 @@ fn write_again(data: &Data, batch: &[Found]) -> Result<(), StorageError> {
     data.journaled("syncing the journal in", data.journal.sync())
 }
 
-/// Chooses the file with the most garbage, if there is enough.
-fn choose(data: &Data) -> Option<u32> {
+/// Chooses the file with the most garbage, if there is enough. Its values have to fit into half of the `free` space.
+fn choose(data: &Data, free: u64) -> Option<u32> {
     let flushed = data.flushed.load(Ordering::Acquire);
     let writer = data.writer.lock();
     let counts = data.records.counts();
@@ -111,7 +111,8 @@ fn choose(data: &Data) -> Option<u32> {
     let garbage = |usage: &Usage| usage.bytes.saturating_sub(usage.live);
     let (all, wasted) =
         files.clone().fold((0, 0), |(all, wasted), (_, usage)| (all + usage.bytes, wasted + garbage(usage)));
-    let (file, worst) = files.max_by_key(|(_, usage)| garbage(usage))?;
+    let (file, worst) =
+        files.filter(|(_, usage)| usage.live < free / 2).max_by_key(|(_, usage)| garbage(usage))?;
     let short = data.short_of_space.load(Ordering::Acquire);
     let enough = wasted * GARBAGE > all || (short && garbage(worst) * GARBAGE_IF_SHORT > worst.bytes);
     enough.then_some(*file)

@@ -6,7 +6,6 @@ use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
 use crate::core::ring::token::{Slot, Token};
 use crate::storage::StorageError;
-use lsm_tree::AbstractTree;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -17,18 +16,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::thread::{panicking, sleep};
 use std::time::Duration;
-
-/// The size of a memtable, on the smallest and on a large disk. It is flushed when it is full.
-const MEMTABLE_BYTES: [u64; 2] = [16 << 10, 32 << 20];
-
-/// The size of a table. It is synced as a whole, and other syncs have to wait meanwhile.
-const TABLE_BYTES: [u64; 2] = [64 << 10, 32 << 20];
-
-/// The size of a journal file.
-const JOURNAL_FILE_BYTES: [u64; 2] = [1 << 20, 128 << 20];
-
-/// A disk has space for at least this many of each. So on a small disk, all of them are smaller.
-const ON_DISK: u64 = 256;
 
 /// A memtable is at least this many times as large as the checkpoint that is added to it.
 const CHECKPOINTS_PER_MEMTABLE: u64 = 8;
@@ -48,22 +35,6 @@ const MOST_SEALED: usize = 3;
 /// The delay of a batch of writes for each run above [`FEW_RUNS`]. Writes that wait look again after the same time.
 const DELAY: Duration = Duration::from_millis(2);
 
-/// The sizes that depend on the disk.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Sizes {
-    pub(super) memtable: u64,
-    pub(super) table: u64,
-    pub(super) journal_file: u32,
-}
-
-impl Sizes {
-    pub(super) fn on_disk(disk_bytes: u64) -> Self {
-        let size = |[least, most]: [u64; 2]| (disk_bytes / ON_DISK).clamp(least, most);
-        let journal_file = size(JOURNAL_FILE_BYTES) as u32;
-        Sizes { memtable: size(MEMTABLE_BYTES), table: size(TABLE_BYTES), journal_file }
-    }
-}
-
 /// A change of one key.
 pub(super) struct KeyChange<'a> {
     pub(super) slot: Slot,
@@ -77,7 +48,8 @@ pub(super) struct KeyChange<'a> {
 /// See the module's documentation.
 pub(super) struct Data {
     pub(super) folder: PathBuf,
-    pub(super) sizes: Sizes,
+    /// The size of the disk.
+    pub(super) disk_bytes: u64,
     pub(super) records: Records,
     pub(super) journal: Journal,
     /// Locked while a merge reads, decides and writes, so that no two merges decide on the same state. Reads, syncs and
@@ -91,8 +63,7 @@ pub(super) struct Data {
     /// The number of the file where the journal ended in the last checkpoint that is in a table. The files before it
     /// are only needed for their values.
     pub(super) flushed: AtomicU32,
-    /// The space that the node keeps free. Compactions must fit into half of it, because below that, every write is
-    /// refused.
+    /// The space that the node keeps free.
     pub(super) reserve: AtomicU64,
     /// Whether the disk is nearly full, so that even a little garbage is collected.
     pub(super) short_of_space: AtomicBool,
@@ -140,14 +111,14 @@ impl Drop for Turn<'_> {
 impl Data {
     pub(super) fn new(
         folder: &Path,
-        sizes: Sizes,
+        disk_bytes: u64,
         lock: File,
         (records, writer): (Records, Writer),
         journal: Journal,
     ) -> Self {
         Data {
             folder: folder.to_owned(),
-            sizes,
+            disk_bytes,
             records,
             journal,
             batches: writer.batches.into(),
@@ -171,6 +142,18 @@ impl Data {
         Ok(())
     }
 
+    pub(super) fn is_stopped(&self) -> bool {
+        self.stopped.load(Ordering::Acquire)
+    }
+
+    /// Fails if the thread that flushes may have ended.
+    fn check_flusher(&self) -> Result<(), StorageError> {
+        match self.is_stopped() {
+            true => Err(StorageError::Poisoned { what: self.folder.display().to_string() }),
+            false => self.check_poison(),
+        }
+    }
+
     /// Poisons the engine if a write failed.
     pub(super) fn written<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         result.inspect_err(|_| self.poisoned.store(true, Ordering::Release))
@@ -184,12 +167,8 @@ impl Data {
     /// Waits for flushes and compactions that are late, and for the turn of a write. Fails if the engine is poisoned.
     pub(super) fn turn(&self) -> Result<Turn<'_>, StorageError> {
         loop {
-            self.check_poison()?;
-            if self.stopped.load(Ordering::Acquire) {
-                // The thread that flushes has ended.
-                return Err(StorageError::Poisoned { what: self.folder.display().to_string() });
-            }
-            let runs = self.records.tree.l0_run_count();
+            self.check_flusher()?;
+            let runs = self.records.tree.shape().new_runs;
             if runs < MOST_RUNS && self.records.sealed() < MOST_SEALED {
                 sleep(DELAY * runs.saturating_sub(FEW_RUNS) as u32);
                 break;
@@ -212,15 +191,15 @@ impl Data {
         }
         let written = changes.iter().map(|change| (change.slot, change.key, change.record.as_deref()));
         let frame = Frame::new(writer.batches + 1, written);
-        let end = self.journal.end();
+        let (sizes, end) = (self.sizes(), self.journal.end());
+        if end.at > 0 && end.at.saturating_add(frame.bytes()) > sizes.journal_file {
+            self.begin_journal_file(writer)?;
+        }
         let start = self.journaled("writing to the journal in", self.journal.append(&frame))?;
         writer.batches += 1;
         let mut counts = self.records.counts_mut();
         counts.files.entry(start.file).or_default();
-        if start.file != end.file {
-            counts.files.entry(end.file).or_default().bytes = end.at.into();
-        }
-        let full = self.sizes.memtable.max(CHECKPOINTS_PER_MEMTABLE * counts.checkpoint_bytes());
+        let full = sizes.memtable.max(CHECKPOINTS_PER_MEMTABLE * counts.checkpoint_bytes());
         drop(counts);
         for (found, change) in frame.changes(start).zip(changes) {
             self.written(
@@ -235,6 +214,33 @@ impl Data {
         drop(damaged);
         if self.records.is_full(full) || start.file - writer.sealed.file >= FILES_TO_REPLAY {
             self.seal(writer)?;
+        }
+        Ok(())
+    }
+
+    fn begin_journal_file(&self, _writer: &mut Turn<'_>) -> Result<(), StorageError> {
+        let end = self.journaled("writing to the journal in", self.journal.begin_file())?;
+        self.records.counts_mut().files.entry(end.file).or_default().bytes = end.at.into();
+        // The next file has to be prepared.
+        self.wake();
+        Ok(())
+    }
+
+    /// Seals the active memtable, and begins a new file of the journal. After the flush, the collector can free all
+    /// garbage in the earlier ones.
+    pub(super) fn seal_with_journal(&self) -> Result<(), StorageError> {
+        let mut writer = self.turn()?;
+        if self.journal.end().at > 0 {
+            self.begin_journal_file(&mut writer)?;
+        }
+        if writer.sealed == self.journal.end() { Ok(()) } else { self.seal(&mut writer) }
+    }
+
+    /// Waits until no memtable is sealed.
+    pub(super) fn wait_for_flushes(&self) -> Result<(), StorageError> {
+        while self.records.sealed() > 0 {
+            self.check_flusher()?;
+            self.wait(DELAY);
         }
         Ok(())
     }
@@ -260,7 +266,7 @@ impl Data {
     /// Waits until there may be something to do, but not longer than this.
     pub(super) fn wait(&self, most: Duration) {
         let mut changed = self.changed.0.lock();
-        if !self.stopped.load(Ordering::Acquire) {
+        if !self.is_stopped() {
             self.changed.1.wait_for(&mut changed, most);
         }
     }

@@ -12,7 +12,7 @@
 //!
 //! A change without a record removes the key. All numbers are big-endian.
 //!
-//! Disk space is reserved for a whole file at once, because a sync is faster if the file doesn't grow. So the last
+//! Disk space is reserved in steps ahead of the frames, because a sync is faster if the file doesn't grow. So the last
 //! frame of a file is followed by zeros. The next file is prepared in advance, because creating it may take long.
 //! Before the journal goes on with that file, it syncs the old one. So only the end of the last file with frames can be
 //! missing or incomplete after a crash. The same end may be only in the kernel's cache, see [`Unsynced`].
@@ -22,8 +22,8 @@ use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
 use crate::core::replica::engine::codec::{self, Apart};
 use crate::core::ring::token::Slot;
-use crate::storage::StorageError;
 use crate::storage::vault::sync_folder;
+use crate::storage::{StorageError, open_files};
 use bytes::BufMut;
 use crc32fast::Hasher;
 use fs4::FileExt as _;
@@ -35,8 +35,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The most files that are kept open to read values.
-const OPEN_FILES: usize = 256;
+/// So much space is reserved at a time. Each step costs one slower sync.
+const STEP_BYTES: u32 = 2 << 20;
 
 /// The bytes of a frame before its changes.
 const FRAME_HEADER: usize = 16;
@@ -145,6 +145,10 @@ impl Frame {
         Frame(frame)
     }
 
+    pub(super) fn bytes(&self) -> u32 {
+        self.0.len() as u32
+    }
+
     /// Its changes, if it starts at this position.
     pub(super) fn changes(&self, start: Position) -> Changes<'_> {
         Changes {
@@ -199,8 +203,6 @@ impl Unsynced {
 /// The files of the journal. Frames are appended by one thread at a time; everything else may happen at any time.
 pub(super) struct Journal {
     folder: PathBuf,
-    /// The size of a file.
-    file_bytes: u32,
     end: Mutex<End>,
     next: Mutex<Next>,
     /// Whether a sync has failed. The kernel reports that only once, so all syncs go one after the other.
@@ -212,6 +214,8 @@ pub(super) struct Journal {
 struct End {
     file: Arc<File>,
     position: Position,
+    /// Up to where its space is reserved.
+    reserved: u32,
 }
 
 /// The file after the last one.
@@ -223,14 +227,14 @@ struct Next {
 
 impl Journal {
     /// Opens the journal to continue after its last frames. Makes them durable, and cuts off everything after them.
-    pub(super) fn open(folder: PathBuf, file_bytes: u32, last: &Unsynced) -> io::Result<Self> {
+    pub(super) fn open(folder: PathBuf, last: &Unsynced) -> io::Result<Self> {
         last.write_again(&folder)?;
         let end = last.end();
-        let file = Arc::new(reserve(&folder, file_bytes, end)?);
+        let file = Arc::new(open_at(&folder, end)?);
         let next = Mutex::new(Next { number: end.file + 1, file: None });
-        let end = Mutex::new(End { file, position: end });
-        let (failed, open) = (Mutex::new(false), Cache::new(OPEN_FILES));
-        Ok(Journal { folder, file_bytes, end, next, failed, open })
+        let end = Mutex::new(End { file, position: end, reserved: end.at });
+        let (failed, open) = (Mutex::new(false), Cache::new(open_files::for_journal()));
+        Ok(Journal { folder, end, next, failed, open })
     }
 
     /// Creates the first file, if there is none.
@@ -259,20 +263,29 @@ impl Journal {
     /// Appends a frame. Returns where it starts.
     pub(super) fn append(&self, frame: &Frame) -> io::Result<Position> {
         let mut end = self.end.lock();
-        let bytes = frame.0.len() as u32;
-        if end.position.at > 0 && end.position.at.saturating_add(bytes) > self.file_bytes {
-            self.sync_file(&end.file)?;
-            let mut next = self.next.lock();
-            self.fill(&mut next)?;
-            if let Some(file) = next.file.take() {
-                *end = End { file: Arc::new(file), position: Position { file: next.number, at: 0 } };
-                next.number += 1;
-            }
+        let (start, after) = (end.position, end.position.at + frame.bytes());
+        if after > end.reserved {
+            end.reserved = after.next_multiple_of(STEP_BYTES);
+            // If that is not possible, the file grows with each frame.
+            let _only_slower = end.file.allocate(end.reserved.into());
         }
-        end.file.write_all_at(&frame.0, end.position.at.into())?;
-        let start = end.position;
-        end.position.at += bytes;
+        end.file.write_all_at(&frame.0, start.at.into())?;
+        end.position.at = after;
         Ok(start)
+    }
+
+    /// Goes on with the next file. Returns the end of the former one.
+    pub(super) fn begin_file(&self) -> io::Result<Position> {
+        let mut end = self.end.lock();
+        end.file.set_len(end.position.at.into())?;
+        self.sync_file(&end.file)?;
+        let (mut next, former) = (self.next.lock(), end.position);
+        self.fill(&mut next)?;
+        if let Some(file) = next.file.take() {
+            *end = End { file: Arc::new(file), position: Position { file: next.number, at: 0 }, reserved: 0 };
+            next.number += 1;
+        }
+        Ok(former)
     }
 
     /// Prepares the next file.
@@ -283,7 +296,7 @@ impl Journal {
     fn fill(&self, next: &mut Next) -> io::Result<()> {
         if next.file.is_none() {
             let start = Position { file: next.number, at: 0 };
-            next.file = Some(reserve(&self.folder, self.file_bytes, start)?);
+            next.file = Some(open_at(&self.folder, start)?);
         }
         Ok(())
     }
@@ -363,14 +376,11 @@ pub(super) fn failed(doing: &str, path: &Path, error: io::Error) -> StorageError
     }
 }
 
-/// Opens or creates the file of a position. Cuts off everything after the position, and reserves space for a whole
-/// file.
-fn reserve(folder: &Path, file_bytes: u32, end: Position) -> io::Result<File> {
+/// Opens or creates the file of a position. Cuts off everything after the position.
+fn open_at(folder: &Path, end: Position) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(false).open(path(folder, end.file))?;
     file.set_len(end.at.into())?;
-    // If that is not possible, the file grows later. So an engine opens even on a full disk.
-    let _only_slower = file.allocate(file_bytes.max(end.at).into());
     file.sync_all()?;
     if !planted(Mutant::EngineFoldersNotSynced) {
         sync_folder(folder).map_err(io::Error::other)?;

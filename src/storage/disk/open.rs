@@ -1,9 +1,10 @@
 //! Opens an engine: goes on from the last checkpoint, and reads the journal from there on.
 
-use super::data::{Data, Sizes};
+use super::data::Data;
 use super::journal::{self, Frames, Journal, Position, Unsynced};
 use super::records::{Before, Records, Writer, split_stored_key};
 use super::synced::Synced;
+use super::tree::CURRENT;
 use super::{JOURNAL, TREE, folder, upgrade};
 use crate::core::mutants::{Mutant, planted};
 use crate::core::ring::token::Token;
@@ -29,7 +30,7 @@ pub(super) fn open(path: &Path, existed: bool, disk_bytes: Option<u64>) -> Resul
         StorageError::corrupt(format!("{} {what}, though it held keys", path.display()))
     };
     // Checked first, because a damaged folder must stay as it is.
-    if existed && !tree.join("current").exists() && !upgrade::is_needed(path)? {
+    if existed && !tree.join(CURRENT).exists() && !upgrade::is_needed(path)? {
         return Err(lost());
     }
     folder::prepare(path)?;
@@ -49,15 +50,14 @@ pub(super) fn open(path: &Path, existed: bool, disk_bytes: Option<u64>) -> Resul
     let last = replay(&records, &mut writer, &journal, &files, Synced::read(path)?)?;
     // Fails if synced changes are missing. Only after this, the rest of the journal may be cut off.
     let synced = Synced::open(path, writer.batches)?;
-    let disk_bytes = disk_bytes.or_else(|| fs4::total_space(path).ok());
-    let sizes = Sizes::on_disk(disk_bytes.unwrap_or(u64::MAX));
-    let journal = Journal::open(journal, sizes.journal_file, &last);
+    let disk_bytes = disk_bytes.or_else(|| fs4::total_space(path).ok()).unwrap_or(u64::MAX);
+    let journal = Journal::open(journal, &last);
     let journal = journal.map_err(|error| journal::failed("opening the journal in", path, error))?;
     if !planted(Mutant::EngineFoldersNotSynced) {
         sync_folder(path)?;
         sync_folder(path.parent().unwrap_or(Path::new(".")))?;
     }
-    let data = Data::new(path, sizes, lock, (records, writer), journal);
+    let data = Data::new(path, disk_bytes, lock, (records, writer), journal);
     Ok(Opened { data, synced, converted })
 }
 

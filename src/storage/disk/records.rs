@@ -21,37 +21,24 @@ use super::checkpoint::{self, Checkpoint};
 use super::counts::{Counts, Known};
 use super::journal::{Found, Position, ValuePointer};
 use super::memtable::Memtable;
+use super::tree::Tree;
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::clock::Stamp;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::StorageError;
 use crate::storage::engine::{SlotStats, codec};
 use bytes::Bytes;
-use lsm_tree::config::PartitioningPolicy;
-use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SeqNo, SequenceNumberCounter};
 use lsm_tree::{InternalValue, Slice, ValueType};
 use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, Mutex};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::ErrorKind;
 use std::iter::once;
 use std::ops::Bound;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 /// Values of at least this size stay in the journal. Smaller ones are cheaper to read and to move in the tree.
 const LARGE: usize = 1024;
-
-/// The cache for blocks of table files: data, indexes and filters. It only has to hold what is read most often, because
-/// the kernel's page cache holds more. A machine often runs several nodes.
-const BLOCK_CACHE_BYTES: u64 = 64 << 20;
-
-/// The most open table files. This is half of the default limit of many systems, because sockets need file handles,
-/// too.
-const OPEN_FILES: usize = 512;
-
-/// The engine needs no old versions, so reads and compactions always use the newest.
-pub(super) const NEWEST: SeqNo = SeqNo::MAX;
 
 /// The length of the slot at the start of each stored key.
 pub(super) const SLOT_BYTES: usize = 10;
@@ -160,30 +147,17 @@ impl Recent {
 
 /// See the module's documentation.
 pub(super) struct Records {
-    pub(super) tree: AnyTree,
-    seqno: SequenceNumberCounter,
+    pub(super) tree: Tree,
     recent: RwLock<Recent>,
     /// Locked while a slot is being settled.
     settling: Mutex<()>,
-    folder: PathBuf,
 }
 
 impl Records {
     /// Opens or creates the tree in a folder. Returns it with the state of the last checkpoint.
     pub(super) fn open(folder: &Path) -> Result<(Self, Writer), StorageError> {
-        let seqno = SequenceNumberCounter::default();
-        let tree = Config::new(folder, seqno.clone(), SequenceNumberCounter::default())
-            .use_cache(Arc::new(Cache::with_capacity_bytes(BLOCK_CACHE_BYTES)))
-            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_FILES))))
-            // Otherwise a read of a key that isn't cached brings the whole index and filter of a table into the cache,
-            // which are half a megabyte. The tables of level 0 are few, and theirs stay in memory.
-            .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-            .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-            .open()
-            .map_err(|error| failed("opening", folder, error))?;
-        seqno.fetch_max(tree.get_highest_persisted_seqno().map_or(0, |seqno| seqno + 1));
         let (recent, settling) = Default::default();
-        let records = Records { tree, seqno, recent, settling, folder: folder.to_owned() };
+        let records = Records { tree: Tree::open(folder)?, recent, settling };
         let Checkpoint { batches, end, newest, counts } = records.last_checkpoint()?;
         *records.counts_mut() = counts;
         Ok((
@@ -194,21 +168,17 @@ impl Records {
 
     fn last_checkpoint(&self) -> Result<Checkpoint, StorageError> {
         let mut start = Checkpoint { batches: 0, end: Position::START, newest: 0, counts: Counts::default() };
-        let Some(found) = self.in_tree(&checkpoint::KEY)? else { return Ok(start) };
+        let Some(found) = self.tree.get(&checkpoint::KEY)? else { return Ok(start) };
         let Ok(batches) = <[u8; 8]>::try_from(&*found) else { return Checkpoint::parse(&found) };
         // Data format 1 only has the number of the last batch.
         start.batches = u64::from_be_bytes(batches);
-        for record in self.tree.range([0; SLOT_BYTES].as_slice().., NEWEST, None) {
-            let (stored, record) = record.into_inner().map_err(|error| self.failed(error))?;
+        for record in self.tree.range(vec![0; SLOT_BYTES]..) {
+            let (stored, record) = record?;
             let ((slot, key), known) = (split_stored_key(&stored)?, Known::of(&record)?);
             start.counts.replace(slot, Token::of(key), key, None, Some(known));
             start.newest = start.newest.max(known.head.newest_stamp());
         }
         Ok(start)
-    }
-
-    fn failed(&self, error: lsm_tree::Error) -> StorageError {
-        failed("reading", &self.folder, error)
     }
 
     pub(super) fn counts(&self) -> MappedRwLockReadGuard<'_, Counts> {
@@ -217,10 +187,6 @@ impl Records {
 
     pub(super) fn counts_mut(&self) -> MappedRwLockWriteGuard<'_, Counts> {
         RwLockWriteGuard::map(self.recent.write(), |recent| &mut recent.counts)
-    }
-
-    fn in_tree(&self, stored_key: &[u8]) -> Result<Option<Slice>, StorageError> {
-        self.tree.get(stored_key, NEWEST).map_err(|error| self.failed(error))
     }
 
     /// Finds the encoded record of a key, and gives it to `parse`, which must not block.
@@ -233,7 +199,7 @@ impl Records {
         if let Some(record) = self.recent.read().get(slot, key) {
             return (!record.is_empty()).then(|| parse(record)).transpose();
         }
-        self.in_tree(&stored_key(slot, key))?.map(|record| parse(&record)).transpose()
+        self.tree.get(&stored_key(slot, key))?.map(|record| parse(&record)).transpose()
     }
 
     /// What is known of a record.
@@ -271,7 +237,7 @@ impl Records {
 
         deferred.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         let read = |one: &Deferred| {
-            self.in_tree(&stored_key(slot, &one.key))?.map(|old| Known::of(&old)).transpose()
+            self.tree.get(&stored_key(slot, &one.key))?.map(|old| Known::of(&old)).transpose()
         };
         let found: Result<Vec<Option<Known>>, _> = deferred.iter().map(read).collect();
 
@@ -332,8 +298,8 @@ impl Records {
             Bound::Unbounded => Bound::Included(prefix(slot).to_vec()),
             from => from.map(|key| stored_key(slot, key)),
         };
-        let mut flushed = self.tree.range((start, end_of(slot)), NEWEST, None).map(|found| {
-            let (stored, record) = found.into_inner().map_err(|error| self.failed(error))?;
+        let mut flushed = self.tree.range((start, end_of(slot))).map(|found| {
+            let (stored, record) = found?;
             Ok::<_, StorageError>((Bytes::copy_from_slice(split_stored_key(&stored)?.1), record))
         });
         let (mut copied, mut old) = (copied.into_iter().peekable(), None);
@@ -428,31 +394,13 @@ impl Records {
             self.settle_all()?;
         }
         let (memtable, checkpoint) = self.recent.read().sealed[0].clone();
-        let seqno = self.seqno.next();
-        let first =
-            InternalValue::from_components(checkpoint::KEY, checkpoint.encode(), seqno, ValueType::Value);
-        let failed = |error| failed("flushing", &self.folder, error);
-        let written = self.tree.flush_to_tables(once(first).chain(memtable.sorted(seqno)).map(Ok));
-        if let Some((tables, _)) = written.map_err(failed)? {
-            self.tree.register_tables(&tables, None, None, &[], NEWEST).map_err(failed)?;
-        }
+        self.tree.add(|seqno| {
+            let first =
+                InternalValue::from_components(checkpoint::KEY, checkpoint.encode(), seqno, ValueType::Value);
+            once(first).chain(memtable.sorted(seqno))
+        })?;
         // `memtable` is the last reference, so the records are freed after the lock is released.
         self.recent.write().sealed.pop_front();
         Ok(Some(checkpoint.end))
-    }
-}
-
-/// Converts an error of the tree.
-pub(super) fn failed(doing: &str, folder: &Path, error: lsm_tree::Error) -> StorageError {
-    let what = format!("{doing} the engine in {} failed", folder.display());
-    match error {
-        lsm_tree::Error::Io(source) => match source.kind() {
-            // Files that are missing or end early are damaged data, not a problem with the device.
-            ErrorKind::UnexpectedEof | ErrorKind::InvalidData | ErrorKind::NotFound => {
-                StorageError::corrupt(format!("{what}: {source}"))
-            }
-            _ => StorageError::io(what, source),
-        },
-        error => StorageError::corrupt(format!("{what}: {error}")),
     }
 }

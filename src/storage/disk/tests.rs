@@ -2,6 +2,7 @@
 
 mod format_1;
 mod memtables;
+mod space;
 
 use super::*;
 use crate::core::record::Version;
@@ -384,45 +385,6 @@ fn large_values_survive_flushes_collections_and_restarts() {
     // Up to 60 values of 20 kB are left of some 12 MB.
     flush(&engine);
     until("most files are deleted", || files(&engine).len() < 14);
-}
-
-#[test]
-fn space_of_deleted_values_comes_back() {
-    let (engine, folder) = fresh();
-    let write: Vec<_> = (0..8).map(|key| large(key, 1, 1 << 20)).collect();
-    engine.merge(&write).unwrap();
-    flush(&engine);
-    let size = || {
-        let names = ["tree/tables", "journal"].map(|name| fs::read_dir(folder.path().join(name)).unwrap());
-        let sizes =
-            names.into_iter().flatten().map(|file| file.unwrap().metadata().map_or(0, |file| file.len()));
-        sizes.sum::<u64>()
-    };
-    assert!(size() > 8 << 20);
-    engine.merge(&(0..8).map(|key| entry(1, format!("{key}"), 2, None)).collect::<Vec<_>>()).unwrap();
-    engine.delete_unneeded_files(u64::MAX).unwrap();
-    until("the space is free", || size() < 3 << 20);
-    assert_eq!(engine.stats(slot(1)), counted(&engine, slot(1)));
-    assert_eq!(engine.stats(slot(1)).records, 8);
-}
-
-#[test]
-fn little_garbage_is_collected_only_if_space_is_short() {
-    let (engine, _folder) = fresh();
-    for key in 0..40 {
-        engine.merge(&[large(key, 1, 60_000)]).unwrap();
-    }
-    // One of four values in each file is replaced.
-    for key in (0..40).step_by(4) {
-        engine.merge(&[large(key, 2, 10)]).unwrap();
-    }
-    flush(&engine);
-    let first = |engine: &DiskEngine| files(engine)[0];
-    assert!(!collector::collect(&engine.data).unwrap());
-    assert_eq!(first(&engine), 1);
-    engine.delete_unneeded_files(u64::MAX).unwrap();
-    until("all old files are collected", || first(&engine) > 2);
-    assert_eq!(all(&engine, slot(1), 1 << 20).len(), 40);
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use super::folder::{names, unreadable};
 use super::journal::Journal;
-use super::{JOURNAL, TREE, checkpoint, records, synced};
+use super::{JOURNAL, TREE, checkpoint, synced, tree};
 use crate::storage::StorageError;
 use crate::storage::vault::sync_folder;
 use fjall::{Database, KeyspaceCreateOptions};
@@ -88,14 +88,14 @@ pub(super) fn flush(folder: &Path) -> Result<PathBuf, StorageError> {
     synced::Synced::open(folder, number)?;
     let tree = &records.tree;
     tree.rotate_memtable();
-    tree.flush(&tree.get_flush_lock(), 0).map_err(|error| records::failed("flushing", folder, error))?;
+    tree.flush(&tree.get_flush_lock(), 0).map_err(|error| tree::failed("flushing", folder, error))?;
     Ok(records.path().to_owned())
 }
 
 fn failed(folder: &Path, error: fjall::Error) -> StorageError {
     match error {
-        fjall::Error::Io(source) => records::failed("converting", folder, lsm_tree::Error::Io(source)),
-        fjall::Error::Storage(error) => records::failed("converting", folder, error),
+        fjall::Error::Io(source) => tree::failed("converting", folder, lsm_tree::Error::Io(source)),
+        fjall::Error::Storage(error) => tree::failed("converting", folder, error),
         fjall::Error::Locked => StorageError::InUse { what: folder.display().to_string() },
         error => {
             StorageError::corrupt(format!("converting the engine in {} failed: {error}", folder.display()))

@@ -1,12 +1,9 @@
-//! The engine's own threads: they flush memtables, compact tables, and collect garbage in the journal.
+//! The engine's own threads: they flush memtables, compact tables, and free space.
 
 use super::collector::collect;
 use super::data::Data;
-use super::journal;
-use super::records::{self, NEWEST};
+use super::space::shrink;
 use crate::storage::StorageError;
-use lsm_tree::AbstractTree;
-use lsm_tree::compaction::Leveled;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{JoinHandle, available_parallelism};
@@ -14,10 +11,6 @@ use std::time::Duration;
 
 /// One of this many processors compacts, but at least one thread.
 const CORES_PER_COMPACTOR: usize = 4;
-
-/// A compaction writes up to about this many tables before it deletes the old ones. It merges one table with those of
-/// the next level that have the same keys, and that level is ten times as large.
-const TABLES_PER_COMPACTION: u64 = 13;
 
 /// How often a thread looks for something to do without being woken.
 const LOOK: Duration = Duration::from_millis(100);
@@ -39,7 +32,8 @@ pub(super) struct Workers {
 impl Workers {
     pub(super) fn start(data: &Arc<Data>) -> std::io::Result<Self> {
         let compactors = available_parallelism().map_or(1, |cores| cores.get().div_ceil(CORES_PER_COMPACTOR));
-        let steps = [("flusher", flush as Step), ("collector", collect), ("preparer", prepare)];
+        let steps =
+            [("flusher", flush as Step), ("collector", collect), ("preparer", prepare), ("shrinker", shrink)];
         let steps = steps.into_iter().chain(std::iter::repeat_n(("compactor", compact as Step), compactors));
         let workers = Workers { data: data.clone(), threads: Mutex::default() };
         for (name, step) in steps {
@@ -83,7 +77,7 @@ impl Drop for Workers {
 
 /// Repeats a step until the engine is closed.
 fn work(data: &Data, step: Step) -> Result<(), StorageError> {
-    while !data.stopped.load(Ordering::Acquire) {
+    while !data.is_stopped() {
         if !data.written(step(data))? {
             data.wait(LOOK);
         }
@@ -114,18 +108,10 @@ fn prepare(data: &Data) -> Result<bool, StorageError> {
 
 /// Runs one compaction, if the tree needs one.
 fn compact(data: &Data) -> Result<bool, StorageError> {
-    let tree = &data.records.tree;
-    let table = data.sizes.table.min(data.reserve.load(Ordering::Relaxed) / 2 / TABLES_PER_COMPACTION);
     // A compaction that fills the disk would end the node, and again after each restart.
-    let free = fs4::available_space(&data.folder);
-    let free = free.map_err(|error| journal::failed("reading the free space of", &data.folder, error))?;
-    if free < TABLES_PER_COMPACTION * table {
+    if data.free_bytes()? < data.compaction_bytes() {
         return Ok(false);
     }
-    let version = || tree.current_version().id();
-    let before = version();
-    tree.compact(Arc::new(Leveled::default().with_table_target_size(table)), NEWEST)
-        .map_err(|error| records::failed("compacting", &data.folder, error))?;
-    // If a flush has changed the version meanwhile, there may be more to do, too.
-    Ok(version() != before)
+    // If a flush has changed the tree meanwhile, there may be more to do, too.
+    data.records.tree.compact(data.sizes().table)
 }

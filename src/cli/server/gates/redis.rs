@@ -1,6 +1,7 @@
 //! A port of its own for clients of Redis that can't use the node's port. Their connections are passed on to the node,
 //! and may use all keys, like those of the other gates.
 
+use crate::storage::open_files;
 use crate::wire::tls::Tls;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -11,9 +12,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-/// The most connections. Further ones wait. Each needs three open files, and the node needs most of them.
-const MOST: usize = 1024;
 
 /// How long a client may take to send its first byte.
 const GREETING: Duration = Duration::from_secs(10);
@@ -28,8 +26,10 @@ pub(super) async fn serve(
     tls: Option<Tls>,
     mut stop: oneshot::Receiver<()>,
 ) {
+    // Each connection needs a second one to the node. Further ones wait.
+    let most = open_files::for_gate().div_ceil(2);
     // When the set is dropped, the connections end. The node has ended before.
-    let (mut connections, places) = (JoinSet::new(), Arc::new(Semaphore::new(MOST)));
+    let (mut connections, places) = (JoinSet::new(), Arc::new(Semaphore::new(most)));
     loop {
         let accepted = async {
             let place = places.clone().acquire_owned().await;

@@ -2,6 +2,7 @@
 
 use super::*;
 use fjall::compaction::Leveled;
+use lsm_tree::AbstractTree;
 
 /// Writes records with fjall, as data format 1 did.
 fn format_1(folder: &Path, options: KeyspaceCreateOptions, records: &[Entry]) -> (Database, fjall::Keyspace) {

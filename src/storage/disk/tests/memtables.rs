@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::core::mutants::plant;
+use lsm_tree::{InternalValue, ValueType};
 
 /// Opens an engine without its threads. So the test decides when a memtable is flushed.
 fn without_threads(folder: &Path) -> DiskEngine {
@@ -43,7 +44,7 @@ fn compare_with_memory() {
                 }
                 2 => assert_eq!(engine.slots(), oracle.slots(), "{seed} {now}"),
                 3 => assert_eq!(engine.digests(slot).unwrap(), oracle.stats(slot).parts, "{seed} {now}"),
-                4..8 if records.sealed() < 2 && records.tree.l0_run_count() < 6 => seal(&engine),
+                4..8 if records.sealed() < 2 && records.tree.shape().new_runs < 6 => seal(&engine),
                 4..10 => _ = records.flush().unwrap(),
                 10..20 => {
                     let version =
@@ -158,10 +159,19 @@ fn a_deferred_read_that_fails_stops_comparisons_and_flushes() {
     engine.merge(&[large(1, 2, 10)]).unwrap();
     let records = &engine.data.records;
     // A record that can't be parsed.
-    records.tree.insert(stored_key(slot(1), b"1"), "short", 1000);
+    let short =
+        |seqno| InternalValue::from_components(stored_key(slot(1), b"1"), "short", seqno, ValueType::Value);
+    records.tree.add(|seqno| std::iter::once(short(seqno))).unwrap();
     seal(&engine);
     assert!(engine.digests(slot(1)).is_err());
     assert!(records.flush().is_err());
+}
+
+#[test]
+fn a_read_does_not_wait_while_the_list_of_tables_is_replaced() {
+    let (engine, _folder) = flushed(&[large(1, 1, 10)]);
+    let _as_during_a_sync = engine.data.records.tree.lock_list();
+    assert!(engine.get(slot(1), b"1").unwrap().is_some());
 }
 
 #[test]

@@ -1,0 +1,159 @@
+//! How much of the disk the engine uses.
+//!
+//! The sizes of its files follow the size of the disk and the *reserve*, which the node keeps free. Deletes are accepted
+//! until half of the reserve is used, so flushes, compactions and the collector have to fit into the other half.
+//!
+//! Space that the engine no longer needs comes back as later writes cause flushes and compactions. [`shrink`] does the
+//! same for a node that gets few writes.
+
+use super::data::Data;
+use super::{counts::Counts, journal, tree::Shape};
+use crate::storage::StorageError;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// The size of a memtable, on the smallest and on a large disk. It is flushed when it is full.
+const MEMTABLE_BYTES: [u64; 2] = [16 << 10, 32 << 20];
+
+/// The size of a table. It is synced as a whole, and other syncs have to wait meanwhile.
+const TABLE_BYTES: [u64; 2] = [64 << 10, 32 << 20];
+
+/// The size of a journal file.
+const JOURNAL_FILE_BYTES: [u64; 2] = [1 << 20, 128 << 20];
+
+/// A disk has space for at least this many of each. So on a small disk, all of them are smaller.
+const ON_DISK: u64 = 256;
+
+/// The reserve has space for this many memtables or tables.
+const TABLES_IN_RESERVE: u64 = 32;
+
+/// The same for files of the journal. The collector writes up to one of them again before it deletes it.
+const JOURNAL_FILES_IN_RESERVE: u64 = 8;
+
+/// A compaction below level 0 writes up to about this many tables before it deletes the old ones. It merges one table
+/// with those of the next level that have the same keys, and that level is ten times as large.
+const TABLES_PER_COMPACTION: u64 = 13;
+
+/// How often the engine looks for wasted space.
+const SHRINK_EVERY: Duration = Duration::from_secs(5);
+
+/// Less waste than this in the journal or in the tree is not worth freeing.
+const LITTLE_WASTE: u64 = 4 << 20;
+
+/// About what a record takes in a table, besides its key and its value.
+const RECORD_BYTES: u64 = 40;
+
+/// A larger tree is not rewritten just to shrink it. No other compaction runs meanwhile, so writes would have to wait.
+const MOST_REWRITTEN: u64 = 4 << 30;
+
+/// The sizes that depend on the disk.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sizes {
+    pub(super) memtable: u64,
+    pub(super) table: u64,
+    pub(super) journal_file: u32,
+}
+
+impl Sizes {
+    pub(super) fn new(disk_bytes: u64, reserve: u64) -> Self {
+        let size = |[least, most]: [u64; 2], in_reserve: u64| {
+            (disk_bytes / ON_DISK).min(reserve / in_reserve).clamp(least, most)
+        };
+        Sizes {
+            memtable: size(MEMTABLE_BYTES, TABLES_IN_RESERVE),
+            table: size(TABLE_BYTES, TABLES_IN_RESERVE),
+            journal_file: size(JOURNAL_FILE_BYTES, JOURNAL_FILES_IN_RESERVE) as u32,
+        }
+    }
+}
+
+impl Data {
+    pub(super) fn sizes(&self) -> Sizes {
+        Sizes::new(self.disk_bytes, self.reserve.load(Ordering::Relaxed))
+    }
+
+    /// The free space on the disk.
+    pub(super) fn free_bytes(&self) -> Result<u64, StorageError> {
+        let free = fs4::available_space(&self.folder);
+        free.map_err(|error| journal::failed("reading the free space of", &self.folder, error))
+    }
+
+    /// The most space that the next compaction needs.
+    pub(super) fn compaction_bytes(&self) -> u64 {
+        let shape = self.records.tree.shape();
+        shape.next_merge_bytes.max(TABLES_PER_COMPACTION * self.sizes().table).min(shape.bytes)
+    }
+
+    /// Rewrites the tree. The engine is poisoned if that fails, unless the new tables just didn't fit.
+    pub(super) fn rewrite(&self) -> Result<(), StorageError> {
+        match self.records.tree.rewrite(self.sizes().table) {
+            full @ Err(StorageError::NoSpace { .. }) => full,
+            // After another error, the files may name the new tables while the tree still uses the old ones.
+            rewritten => self.written(rewritten),
+        }
+    }
+}
+
+/// What the live records need.
+#[derive(Clone, Copy, Debug)]
+struct Needed {
+    records: u64,
+    in_tree: u64,
+    in_journal: u64,
+}
+
+impl Needed {
+    fn of(counts: &Counts) -> Self {
+        let (records, bytes) = counts
+            .stats
+            .values()
+            .fold((0, 0), |(records, bytes), it| (records + it.records, bytes + it.bytes));
+        let in_journal = counts.files.values().map(|usage| usage.live).sum();
+        Needed { records, in_tree: (bytes + records * RECORD_BYTES).saturating_sub(in_journal), in_journal }
+    }
+
+    /// Whether a third of a tree is waste. A tree without replaced records is not, whatever its size.
+    fn is_far_below(self, tree: Shape) -> bool {
+        tree.bytes > self.in_tree * 3 / 2 + LITTLE_WASTE && tree.items > self.records * 17 / 16 + 1
+    }
+}
+
+/// Frees wasted space, and then waits until it is time to look again.
+pub(super) fn shrink(data: &Data) -> Result<bool, StorageError> {
+    let again = Instant::now() + SHRINK_EVERY;
+    while Instant::now() < again && !data.is_stopped() {
+        data.wait(again.saturating_duration_since(Instant::now()));
+    }
+    shrink_now(data).map(|()| true)
+}
+
+pub(super) fn shrink_now(data: &Data) -> Result<(), StorageError> {
+    let needed = || Needed::of(&data.records.counts());
+    let is_worth_rewriting = || {
+        let (needed, tree) = (needed(), data.records.tree.shape());
+        needed.is_far_below(tree) && tree.bytes <= MOST_REWRITTEN
+    };
+    let Needed { in_tree, in_journal, .. } = needed();
+    // Each flush also writes a checkpoint, and causes compactions.
+    let little = LITTLE_WASTE.max((in_tree + in_journal) / 4);
+    if !(is_worth_rewriting() || unflushed_waste(data) > little) || data.is_stopped() {
+        return Ok(());
+    }
+    data.seal_with_journal()?;
+    data.wait_for_flushes()?;
+    let has_space = |free| data.records.tree.shape().bytes.min(2 * needed().in_tree) < free / 2;
+    if is_worth_rewriting() && has_space(data.free_bytes()?) {
+        data.rewrite()?;
+    }
+    Ok(())
+}
+
+/// The bytes in the last files of the journal that a flush would turn into garbage.
+fn unflushed_waste(data: &Data) -> u64 {
+    let (end, flushed) = (data.journal.end(), data.flushed.load(Ordering::Acquire));
+    let counts = data.records.counts();
+    let waste = |(file, usage): (&u32, &journal::Usage)| {
+        (if *file == end.file { end.at.into() } else { usage.bytes }).saturating_sub(usage.live)
+    };
+    counts.files.range(flushed..).map(waste).sum()
+}

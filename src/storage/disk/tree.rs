@@ -1,0 +1,299 @@
+//! The tree: sorted files of records, the *tables*, which the crate `lsm-tree` writes and compacts.
+//!
+//! That crate holds one lock while it syncs a new list of tables, and takes the same lock for each read. So reads of a
+//! key use a copy of the list, the [`Tables`], which is replaced after each change.
+//!
+//! The crate checks each block that it reads, but neither its list of tables nor whole files. This module does that.
+//! When a read finds damage, it leaves the file `suspect`. The next start then checks all tables.
+
+use crate::storage::{StorageError, open_files};
+use lsm_tree::checksum::ChecksummedWriter;
+use lsm_tree::compaction::Leveled;
+use lsm_tree::config::{PartitioningPolicy, PinningPolicy};
+use lsm_tree::table::filter::standard_bloom::Builder as Filter;
+use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SequenceNumberCounter};
+use lsm_tree::{InternalValue, SeqNo, Slice, Table};
+use parking_lot::{Mutex, RwLock};
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::ops::RangeBounds;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The cache for blocks of table files: data, indexes and filters. It only has to hold what is read most often, because
+/// the kernel's page cache holds more. A machine often runs several nodes.
+const BLOCK_CACHE_BYTES: u64 = 64 << 20;
+
+/// The engine needs no old versions, so reads and compactions always use the newest.
+const NEWEST: SeqNo = SeqNo::MAX;
+
+/// A file is checked in pieces of this size.
+const CHECKED_BYTES: u64 = 1 << 20;
+
+/// The file that names the list of tables, with its checksum.
+pub(super) const CURRENT: &str = "current";
+
+/// See the module's documentation.
+pub(super) const SUSPECT: &str = "suspect";
+
+/// The tables of a tree at one moment.
+#[derive(Default)]
+struct Tables {
+    /// The newest first. The tables of a run are in key order, and don't overlap.
+    runs: Vec<Vec<Table>>,
+    shape: Shape,
+}
+
+/// How large a tree is.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Shape {
+    /// The size of all tables.
+    pub(super) bytes: u64,
+    /// The records in them, with those that were replaced or removed.
+    pub(super) items: u64,
+    /// The runs in level 0. Each flush adds one.
+    pub(super) new_runs: usize,
+    /// The size of level 0 and of the level into which it is merged. One compaction writes all of that again.
+    pub(super) next_merge_bytes: u64,
+}
+
+/// See the module's documentation.
+pub(super) struct Tree {
+    lsm: AnyTree,
+    seqno: SequenceNumberCounter,
+    tables: RwLock<Arc<Tables>>,
+    /// Keeps an older list from replacing a newer one.
+    publishing: Mutex<()>,
+    folder: PathBuf,
+}
+
+impl Tree {
+    /// Opens or creates the tree in a folder.
+    pub(super) fn open(folder: &Path) -> Result<Self, StorageError> {
+        // The crate deletes all tables that are not in the list.
+        if folder.join(CURRENT).exists() {
+            check_list(folder)?;
+        }
+        let seqno = SequenceNumberCounter::default();
+        let lsm = Config::new(folder, seqno.clone(), SequenceNumberCounter::default())
+            .use_cache(Arc::new(Cache::with_capacity_bytes(BLOCK_CACHE_BYTES)))
+            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(open_files::for_tables()))))
+            // Otherwise a read of a key that isn't cached brings the whole index and filter of a table into the cache,
+            // which are half a megabyte. The tables of level 0 are few, and theirs stay in memory.
+            .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+            .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+            // Also after such a table has moved to another level as it is. This has no effect on the others.
+            .index_block_pinning_policy(PinningPolicy::all(true))
+            .filter_block_pinning_policy(PinningPolicy::all(true))
+            .open()
+            .map_err(|error| failed("opening", folder, error))?;
+        seqno.fetch_max(lsm.get_highest_persisted_seqno().map_or(0, |seqno| seqno + 1));
+        let (tables, publishing) = Default::default();
+        let tree = Tree { lsm, seqno, tables, publishing, folder: folder.to_owned() };
+        tree.publish();
+        if folder.join(SUSPECT).exists() {
+            tree.check_tables(|_| true, &mut |_| true)?;
+            fs::remove_file(folder.join(SUSPECT)).map_err(|error| failed("opening", folder, error.into()))?;
+        }
+        Ok(tree)
+    }
+
+    /// Makes the present tables those that reads use.
+    fn publish(&self) {
+        let _one_at_a_time = self.publishing.lock();
+        let version = self.lsm.current_version();
+        let runs = version.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect();
+        let next_level = version.iter_levels().skip(1).find(|level| !level.is_empty());
+        let shape = Shape {
+            bytes: version.iter_levels().map(|level| level.size()).sum(),
+            items: version.iter_tables().map(|table| table.metadata.item_count).sum(),
+            new_runs: version.l0().run_count(),
+            next_merge_bytes: version.l0().size() + next_level.map_or(0, |level| level.size()),
+        };
+        let mut old = std::mem::replace(&mut *self.tables.write(), Arc::new(Tables { runs, shape }));
+        // The last user of a replaced table deletes its file. That must not be a thread that serves requests.
+        while let Err(in_use) = Arc::try_unwrap(old) {
+            old = in_use;
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    pub(super) fn shape(&self) -> Shape {
+        self.tables.read().shape
+    }
+
+    /// The value of a key. Waits for no flush or compaction.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
+        let (tables, hash) = (self.tables.read().clone(), Filter::get_hash(key));
+        for run in &tables.runs {
+            let table = run.get(run.partition_point(|table| **table.metadata.key_range.max() < *key));
+            let Some(table) = table.filter(|table| table.metadata.key_range.contains_key(key)) else {
+                continue;
+            };
+            if let Some(item) = table.get(key, NEWEST, hash).map_err(|error| self.failed("reading", error))? {
+                return Ok((!item.is_tombstone()).then_some(item.value));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The keys of a range with their values, in order.
+    pub(super) fn range(
+        &self,
+        range: impl RangeBounds<Vec<u8>>,
+    ) -> impl Iterator<Item = Result<(Slice, Slice), StorageError>> {
+        let found = self.lsm.range(range, NEWEST, None);
+        found.map(|found| found.into_inner().map_err(|error| self.failed("reading", error)))
+    }
+
+    /// Adds a run to level 0, durably. `items` gets their sequence number, and returns them in key order.
+    pub(super) fn add<I: Iterator<Item = InternalValue>>(
+        &self,
+        items: impl FnOnce(SeqNo) -> I,
+    ) -> Result<(), StorageError> {
+        self.change("flushing", || match self.lsm.flush_to_tables(items(self.seqno.next()).map(Ok))? {
+            Some((tables, _)) => self.lsm.register_tables(&tables, None, None, &[], NEWEST),
+            None => Ok(()),
+        })
+        .map(drop)
+    }
+
+    /// Runs one compaction, if the tree needs one. Returns whether the tree has changed meanwhile.
+    pub(super) fn compact(&self, table_bytes: u64) -> Result<bool, StorageError> {
+        let strategy = Arc::new(Leveled::default().with_table_target_size(table_bytes));
+        self.change("compacting", || self.lsm.compact(strategy, NEWEST))
+    }
+
+    /// Writes all tables again, without what was replaced or removed. No other compaction runs meanwhile.
+    pub(super) fn rewrite(&self, table_bytes: u64) -> Result<(), StorageError> {
+        self.change("rewriting", || self.lsm.major_compact(table_bytes, NEWEST)).map(drop)
+    }
+
+    fn change(
+        &self,
+        doing: &str,
+        change: impl FnOnce() -> lsm_tree::Result<()>,
+    ) -> Result<bool, StorageError> {
+        let before = self.lsm.current_version().id();
+        change().map_err(|error| self.failed(doing, error))?;
+        let has_changed = self.lsm.current_version().id() != before;
+        if has_changed {
+            self.publish();
+        }
+        Ok(has_changed)
+    }
+
+    /// Keeps the list of tables as it is, until the result is dropped.
+    #[cfg(test)]
+    pub(super) fn lock_list(&self) -> impl Sized {
+        self.lsm.get_version_history_lock()
+    }
+
+    /// Reads the tables for whose first key `is_wanted` holds, and compares their checksums. Reports the bytes to
+    /// `goes_on`, and ends early if that returns `false`.
+    pub(super) fn check_tables(
+        &self,
+        is_wanted: impl Fn(&[u8]) -> bool,
+        goes_on: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<(), StorageError> {
+        let all = self.tables.read().clone();
+        let wanted = all.runs.iter().flatten().filter(|table| is_wanted(table.metadata.key_range.min()));
+        let wanted: Vec<Table> = wanted.cloned().collect();
+        drop(all);
+        for table in wanted {
+            match has_checksum(&table.path, table.checksum().into_u128(), goes_on) {
+                Ok(None) => break,
+                Ok(Some(true)) => {}
+                Ok(Some(false)) => {
+                    self.suspect();
+                    return Err(damaged(&table.path, "its checksum is wrong"));
+                }
+                Err(error) => {
+                    self.suspect();
+                    return Err(unreadable(&table.path, error));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn failed(&self, doing: &str, error: lsm_tree::Error) -> StorageError {
+        let is_bad_sector = matches!(&error, lsm_tree::Error::Io(error) if is_bad_sector(error));
+        let error = failed(doing, &self.folder, error);
+        if is_bad_sector || matches!(error, StorageError::Corrupt { .. }) {
+            self.suspect();
+        }
+        error
+    }
+
+    fn suspect(&self) {
+        let _or_found_again = File::create(self.folder.join(SUSPECT));
+    }
+}
+
+/// Compares the list of tables with its checksum.
+fn check_list(folder: &Path) -> Result<(), StorageError> {
+    let path = folder.join(CURRENT);
+    let current = fs::read(&path).map_err(|error| unreadable(&path, error))?;
+    let fields = current.split_first_chunk().and_then(|(id, rest)| Some((id, rest.first_chunk()?)));
+    let (id, checksum) = fields.ok_or_else(|| damaged(&path, "it is too short"))?;
+    let list = folder.join(format!("v{}", u64::from_le_bytes(*id)));
+    match has_checksum(&list, u128::from_le_bytes(*checksum), &mut |_| true) {
+        Ok(Some(true)) => Ok(()),
+        Ok(_) => Err(damaged(&list, "its checksum is wrong")),
+        Err(error) => Err(unreadable(&list, error)),
+    }
+}
+
+/// Whether a file has this checksum; `None` if `goes_on` has ended the check.
+fn has_checksum(
+    path: &Path,
+    checksum: u128,
+    goes_on: &mut dyn FnMut(u64) -> bool,
+) -> io::Result<Option<bool>> {
+    let (file, mut sum) = (File::open(path)?, ChecksummedWriter::new(io::sink()));
+    loop {
+        match io::copy(&mut (&file).take(CHECKED_BYTES), &mut sum)? {
+            0 => return Ok(Some(sum.checksum().into_u128() == checksum)),
+            bytes if goes_on(bytes) => {}
+            _ => return Ok(None),
+        }
+    }
+}
+
+fn damaged(path: &Path, why: impl std::fmt::Display) -> StorageError {
+    StorageError::corrupt(format!("{} is damaged: {why}", path.display()))
+}
+
+/// Converts the error of a read. A file that is missing or has a bad sector counts as damaged.
+pub(super) fn unreadable(path: &Path, error: io::Error) -> StorageError {
+    match error.kind() {
+        ErrorKind::NotFound => StorageError::corrupt(format!("{} is missing", path.display())),
+        _ if is_bad_sector(&error) => damaged(path, error),
+        _ => StorageError::io(format!("reading {} failed", path.display()), error),
+    }
+}
+
+fn is_bad_sector(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::IO)
+}
+
+/// Converts an error of the crate.
+pub(super) fn failed(doing: &str, folder: &Path, error: lsm_tree::Error) -> StorageError {
+    let why = match error {
+        lsm_tree::Error::Io(source) => match source.kind() {
+            ErrorKind::NotFound => "a file is missing",
+            ErrorKind::UnexpectedEof | ErrorKind::InvalidData | ErrorKind::InvalidInput => {
+                "a file ends too early"
+            }
+            _ => {
+                return StorageError::io(format!("{doing} the engine in {} failed", folder.display()), source);
+            }
+        },
+        lsm_tree::Error::Unrecoverable => "a table is missing or incomplete",
+        _ => "a table has changed since it was written",
+    };
+    damaged(folder, why)
+}
