@@ -197,6 +197,20 @@ pub enum Mutant {
     SilenceMeansNoData,
     /// A ring that keeps no data takes a node in before that has said whether it keeps any.
     JoinerNotHeard,
+    /// A node answers coordinators from a segment that it has lost.
+    LostSegmentCounted,
+    /// A node sends a segment that it has lost to other nodes.
+    LostSegmentSent,
+    /// A restarted node forgets which segments it has lost.
+    LossForgotten,
+    /// A node copies a lost segment from one owner too few.
+    HealedFromTooFew,
+    /// A node copies a lost segment at the epoch at which it lost it.
+    HealedAtSameEpoch,
+    /// A node serves a lost segment again before its copy is durable.
+    HealedUnsynced,
+    /// Tombstones are collected while an owner heals.
+    CollectedWhileHealing,
     /// The disk engine defers the read of a record that may be newer than the write.
     LoserDeferred,
     /// The disk engine flushes a memtable before its deferred reads are done.
@@ -320,6 +334,15 @@ impl Mutant {
         Mutant::OldOwnersAwaited,
         Mutant::SilenceMeansNoData,
         Mutant::JoinerNotHeard,
+    ];
+
+    /// The bugs that the simulator has to find when disks lose their records.
+    pub const ROTTING: [Mutant; 5] = [
+        Mutant::LostSegmentCounted,
+        Mutant::LostSegmentSent,
+        Mutant::LossForgotten,
+        Mutant::HealedFromTooFew,
+        Mutant::HealedUnsynced,
     ];
 
     /// The bugs that show when one clock is wrong.

@@ -21,7 +21,8 @@ use crate::mutants::{Mutant, planted};
 use crate::record::clock::Stamp;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
 use crate::replica::digest::{Held, Parts};
-use crate::ring::token::{Slot, Token};
+use crate::replica::healing::Lost;
+use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -253,6 +254,33 @@ pub trait Engine: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Reads all that is stored for a segment, to find damage. Lists [damaged](Engine::damaged) values, and fails with
+    /// [`StorageError::Corrupt`] if records are lost. Reports the bytes that it reads to `goes_on`, which may block, and
+    /// ends early if that returns `false`.
+    fn scrub(&self, _segment: Segment, _goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Whether it found at its start that values are missing. A [scrub](Engine::scrub) finds out which.
+    fn misses_values(&self) -> bool {
+        false
+    }
+
+    /// The slots that may lack records, because the engine has replaced a damaged one. Never blocks for long.
+    fn lost(&self) -> Lost {
+        Lost::default()
+    }
+
+    /// Removes slots from those that are [lost](Engine::lost), durably. Their records must be durable already.
+    fn healed(&self, _slots: &[Slot]) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Deletes the files of the damaged engine that this one has replaced. Returns whether there were any.
+    fn delete_damaged_files(&self) -> Result<bool, StorageError> {
+        Ok(false)
+    }
+
     /// Frees the space of large values that were replaced or deleted, in the background. Does nothing if that would
     /// take more than `free` bytes temporarily.
     fn delete_unneeded_files(&self, _free: u64) -> Result<(), StorageError> {
@@ -344,6 +372,26 @@ impl Engine for Arc<dyn Engine> {
 
     fn damaged(&self) -> Vec<(Slot, Bytes)> {
         (**self).damaged()
+    }
+
+    fn scrub(&self, segment: Segment, goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
+        (**self).scrub(segment, goes_on)
+    }
+
+    fn misses_values(&self) -> bool {
+        (**self).misses_values()
+    }
+
+    fn lost(&self) -> Lost {
+        (**self).lost()
+    }
+
+    fn healed(&self, slots: &[Slot]) -> Result<(), StorageError> {
+        (**self).healed(slots)
+    }
+
+    fn delete_damaged_files(&self) -> Result<bool, StorageError> {
+        (**self).delete_damaged_files()
     }
 
     fn delete_unneeded_files(&self, free: u64) -> Result<(), StorageError> {

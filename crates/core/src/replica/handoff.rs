@@ -17,7 +17,7 @@ use crate::replica::digest::{Digest, PartSet, fingerprint};
 use crate::request::question::{Answer, Ask};
 use crate::ring::layout::{Layout, Pull};
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::token::{Segment, Token};
+use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -153,6 +153,11 @@ impl Puller {
     /// How many segments have been gathered from enough owners.
     pub fn complete(&self) -> usize {
         self.segments.values().filter(|progress| progress.is_complete()).count()
+    }
+
+    /// The slots of these segments.
+    pub fn completed(&self) -> impl Iterator<Item = Slot> {
+        self.segments.values().filter(|progress| progress.is_complete()).map(|progress| progress.pull.slot)
     }
 
     /// Whether everything has been gathered.

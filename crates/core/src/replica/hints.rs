@@ -1,9 +1,9 @@
 //! How a replica answers the polls of [watches](crate::watch). Hints need not be durable, since no client sees them.
 
-use super::Replica;
 use super::change_log::ChangeLog;
+use super::{Refusal, Replica};
 use crate::record::Version;
-use crate::replica::engine::{Engine, StorageError};
+use crate::replica::engine::Engine;
 use crate::request::question::Stretch;
 use crate::watch::hint::{Extent, Hint, Hints, Listed, Poll, RingKey, Scope};
 use bytes::Bytes;
@@ -27,7 +27,7 @@ impl<E: Engine> Replica<E> {
 
     /// Answers a poll at once, with about `max_bytes` of changes and as many of listed records; `None` without a log.
     /// Blocks only if the poll asks for a listing.
-    pub fn hints(&self, poll: &Poll, max_bytes: usize) -> Result<Option<Hints>, StorageError> {
+    pub fn hints(&self, poll: &Poll, max_bytes: usize) -> Result<Option<Hints>, Refusal> {
         // The position comes before the listing, so that no record is missing from both.
         let Some(from) = poll.from.or_else(|| self.change_log().as_ref().map(ChangeLog::end)) else {
             return Ok(None);
@@ -45,17 +45,12 @@ impl<E: Engine> Replica<E> {
         }))
     }
 
-    fn list(
-        &self,
-        scope: &Scope,
-        (first, after): &RingKey,
-        max_bytes: usize,
-    ) -> Result<Listed, StorageError> {
+    fn list(&self, scope: &Scope, (first, after): &RingKey, max_bytes: usize) -> Result<Listed, Refusal> {
         let (layout, is_key) = (self.layout(), matches!(scope, Scope::Key(_)));
         let segments = scope.segments(&layout).filter(|segment| segment >= first);
         let (mut hints, mut bytes) = (Vec::new(), 0);
         for (count, slot) in segments.filter_map(|segment| layout.slot(self.me, segment)).enumerate() {
-            let segment = slot.segment;
+            let segment = self.check_whole(slot)?.segment;
             if count == SEGMENTS || bytes > max_bytes {
                 return Ok(Listed { hints, next: Some((segment, Bytes::new())) });
             }

@@ -29,7 +29,8 @@
 //!
 //! Questions arrive in a [`batch`]. An [`engine`] stores the records. [`digest`] summarizes them, so that owners can
 //! compare what they hold: in [`repair`] regularly, and in [`handoff`] when a node gets new segments. [`collection`]
-//! decides when deleted keys are forgotten. The [`change_log`] tells watches what was stored.
+//! decides when deleted keys are forgotten. The [`change_log`] tells watches what was stored. [`healing`]
+//! replaces segments that the disk has lost.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
@@ -41,6 +42,7 @@ pub mod digest;
 pub mod engine;
 mod garbage;
 pub mod handoff;
+pub mod healing;
 mod hints;
 mod pages;
 pub mod repair;
@@ -60,6 +62,7 @@ use arc_swap::ArcSwap;
 use batch::Batch;
 use bytes::Bytes;
 use change_log::ChangeLog;
+use healing::Lost;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -105,6 +108,9 @@ pub enum Refusal {
     /// This node does not hold the segment at this epoch. Nothing was done.
     #[error("this node does not hold segment {0}")]
     NotHeld(Segment),
+    /// This node has lost its copy of the segment, and has not [healed](healing) yet. Nothing was done.
+    #[error("this node had damaged data, and is still copying segment {0} from the other owners")]
+    Lost(Segment),
     /// The disk is too full for the values that were pulled. Only tombstones may have been stored. Try again when there
     /// is space.
     #[error("this node's disk is too full for more values")]
@@ -137,6 +143,8 @@ pub struct Replica<E> {
     clock: Mutex<Clock>,
     unsynced: Mutex<Unsynced>,
     change_log: Mutex<Option<ChangeLog>>,
+    /// What the engine has [lost](Engine::lost).
+    lost: ArcSwap<Lost>,
     /// See [`Replica::set_full`].
     full: AtomicBool,
     /// See [`Replica::set_exhausted`].
@@ -176,8 +184,12 @@ impl<E: Engine> Replica<E> {
     pub fn new(me: NodeId, engine: E, layout: Arc<Layout>, mut clock: Clock) -> Result<Self, StorageError> {
         // A record may have become durable just before the mark that covers it.
         clock.observe(engine.newest_at_open());
+        if planted(Mutant::LossForgotten) && engine.newest_at_open() > 0 {
+            engine.healed(&Vec::from_iter(engine.lost().slots))?;
+        }
         Ok(Replica {
             me,
+            lost: ArcSwap::from_pointee(engine.lost()),
             engine,
             installed: ArcSwap::new(layout),
             writing: RwLock::default(),
@@ -315,6 +327,8 @@ impl<E: Engine> Replica<E> {
         let (mut handled, mut entries) = (Vec::with_capacity(count), Vec::new());
         // Where in `handled` the answer for each entry belongs. It is known after the merge.
         let mut writers = Vec::new();
+        let lost = self.lost.load();
+        let is_lost = |slot| lost.slots.contains(&slot) && !planted(Mutant::LostSegmentCounted);
         for item in batches.iter().flat_map(Batch::items) {
             let unfenced =
                 planted(if item.kind.writes() { Mutant::UnfencedWrites } else { Mutant::UnfencedReads });
@@ -337,6 +351,10 @@ impl<E: Engine> Replica<E> {
                 continue;
             };
             let record = match ask {
+                ask if is_lost(slot) && ask.record().is_none() => {
+                    handled.push(Handled::Now(Answer::Silence));
+                    continue;
+                }
                 ask if !self.has_room_for(slot, item.key, &ask) => {
                     handled.push(Handled::Now(Answer::NoSpace));
                     continue;
@@ -362,6 +380,9 @@ impl<E: Engine> Replica<E> {
         }
         let merged = self.merge(&entries)?;
         for ((at, entry), merged) in writers.into_iter().zip(&entries).zip(merged) {
+            if is_lost(entry.slot) {
+                continue;
+            }
             let answer = match (merged, entry.record.promised) {
                 (Merged::Newer | Merged::Equal, Some(version)) => self.granted(entry, version)?,
                 (Merged::Newer | Merged::Equal, None) => Answer::Accepted(entry.record.version),
@@ -454,10 +475,21 @@ impl<E: Engine> Replica<E> {
         Ok(())
     }
 
-    /// The slot of a segment at exactly this epoch.
+    /// The slot of a segment at exactly this epoch, unless it is lost.
     fn slot_at(&self, layout: &Layout, epoch: Epoch, segment: Segment) -> Result<Slot, Refusal> {
+        self.check_whole(self.any_slot_at(layout, epoch, segment)?)
+    }
+
+    fn any_slot_at(&self, layout: &Layout, epoch: Epoch, segment: Segment) -> Result<Slot, Refusal> {
         Self::at_epoch(layout, epoch)?;
         layout.slot(self.me, segment).ok_or(Refusal::NotHeld(segment))
+    }
+
+    /// The [digest](Replica::digest) of what this node has so far of a segment that it copies, even if that is lost.
+    pub fn digest_so_far(&self, epoch: Epoch, segment: Segment) -> Result<Digest, Refusal> {
+        self.read_at_one_layout(|layout| {
+            Ok(self.engine.digests(self.any_slot_at(layout, epoch, segment)?)?.total())
+        })
     }
 
     /// The digest of a segment at this epoch. May wait for the disk.

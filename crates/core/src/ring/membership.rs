@@ -145,6 +145,8 @@ pub struct Membership {
     wanted_seat: Option<Member>,
     /// The users for which an operator asked this node, and when that operator no longer waits.
     users: Option<(Arc<Users>, Moment)>,
+    /// See [`Membership::needs_layout_after`].
+    outdated: Option<Epoch>,
 }
 
 type View<'a> = &'a dyn Fn(NodeId) -> Liveness;
@@ -168,6 +170,7 @@ impl Membership {
             claims: false,
             wanted_seat: None,
             users: None,
+            outdated: None,
         }
     }
 
@@ -235,6 +238,12 @@ impl Membership {
         self.report.full = full;
     }
 
+    /// Sets whether this node needs a layout after some epoch, whatever it changes. Then it proposes one, even if it is
+    /// not the claimant, which may be of an earlier version.
+    pub fn needs_layout_after(&mut self, epoch: Option<Epoch>) {
+        self.outdated = epoch;
+    }
+
     /// An operator asks to remove a member. This node reports the wish until the member is removed or is up again.
     /// `false` if the node already reports [`MAX_REMOVALS`].
     pub fn ask_removal(&mut self, id: NodeId) -> bool {
@@ -292,11 +301,12 @@ impl Membership {
         }
         self.claims = claims;
         self.send_report(now, view, &mut out);
-        if !claims {
+        let renews = self.outdated.is_some_and(|epoch| self.layout.epoch <= epoch) && self.votes();
+        if !claims && !renews {
             self.attempt = None;
             return out;
         }
-        if self.planner.everyone_leaves(&self.layout, now, view) {
+        if claims && self.planner.everyone_leaves(&self.layout, now, view) {
             out.extend(self.others().map(|id| Output::Send(id, Message::AllStop)));
             out.push(Output::AllStop);
             return out;
@@ -311,6 +321,7 @@ impl Membership {
                 }
                 // The wishes may have changed. For example, a member that wanted to leave may have been restarted.
                 let change = match attempt.change.clone() {
+                    _ if renews => Some(RingChange::Renew),
                     RingChange::Dual(_) | RingChange::Users(_) | RingChange::KeepsData(_) => {
                         self.planner.next(&self.layout, now, view)
                     }
@@ -321,6 +332,7 @@ impl Membership {
                     None => self.attempt = None,
                 }
             }
+            None if renews => self.attempt(RingChange::Renew, 0, now, view, &mut out),
             None => {
                 if let Some(change) = self.planner.next(&self.layout, now, view) {
                     if let RingChange::Abort { blame, why } = change {

@@ -248,6 +248,8 @@ pub enum RingChange {
     Settle,
     /// The same table, in a layout at which nodes drop old tombstones.
     Collect,
+    /// Only the next epoch, for a node that [heals](crate::replica::healing). That node proposes it itself.
+    Renew,
     /// Other users. Everything else stays as it is.
     Users(Arc<Users>),
     /// Whether the ring [keeps data](Layout::keeps_data) from now on. Everything else stays as it is.
@@ -268,6 +270,7 @@ impl RingChange {
         match (self, layout.phase) {
             (RingChange::Dual(wishes), Phase::Stable) => wishes.dual(layout, down),
             (RingChange::Users(users), _) => Some(layout.with_users(users)),
+            (RingChange::Renew, _) => Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }),
             (RingChange::KeepsData(keeps), _) => {
                 Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }.keeping_data(*keeps))
             }

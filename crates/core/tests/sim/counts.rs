@@ -49,6 +49,8 @@ kinds! {
     SlowSync = "syncs on a slow disk",
     DiskFailed = "disks failed while in use",
     Wiped = "disks wiped, their nodes back under new ids",
+    Rotted = "disks that lost their records",
+    Healed = "lost segments copied again",
     Join = "joins requested",
     Leave = "leaves requested",
     Removal = "removals requested",
@@ -128,6 +130,9 @@ impl Kind {
     /// The events that need a watch.
     pub(crate) const OF_WATCHES: [Kind; 4] =
         [Kind::WatchedChange, Kind::WatchedExpiry, Kind::WatchReset, Kind::WatchResumed];
+
+    /// The events that need disks that rot.
+    pub(crate) const OF_ROT: [Kind; 2] = [Kind::Rotted, Kind::Healed];
 
     /// The events that need a ring without data.
     pub(crate) const WITHOUT_DATA: [Kind; 3] = [Kind::WithoutOldOwners, Kind::DataAgain, Kind::BeyondRepair];

@@ -3,20 +3,29 @@
 
 use bytes::Bytes;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use thrifty_core::record::Record;
 use thrifty_core::record::clock::Stamp;
 use thrifty_core::replica::engine::StorageError;
 use thrifty_core::replica::engine::codec::Head;
 use thrifty_core::replica::engine::simulated::SimulatedEngine;
 use thrifty_core::replica::engine::{Dead, Engine, Entry, Merged, SlotStats};
+use thrifty_core::replica::healing::Lost;
 use thrifty_core::ring::ballot::Vote;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::token::{Epoch, Slot};
 
 /// The engine of a node. Its processes use it one after the other.
 #[derive(Clone, Default)]
-pub(crate) struct SharedEngine(pub(crate) Arc<SimulatedEngine>);
+pub(crate) struct SharedEngine(pub(crate) Arc<SimulatedEngine>, Arc<Mutex<Lost>>);
+
+impl SharedEngine {
+    /// Replaces the engine with an empty one, as a server does with a damaged one.
+    pub(crate) fn lose(&self, lost: Lost) {
+        self.0.lose_everything();
+        *self.1.lock().expect("one thread uses it") = lost;
+    }
+}
 
 impl Engine for SharedEngine {
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
@@ -61,6 +70,15 @@ impl Engine for SharedEngine {
 
     fn needs_sync(&self) -> bool {
         self.0.needs_sync()
+    }
+
+    fn lost(&self) -> Lost {
+        self.1.lock().expect("one thread uses it").clone()
+    }
+
+    fn healed(&self, slots: &[Slot]) -> Result<(), StorageError> {
+        self.1.lock().expect("one thread uses it").slots.retain(|slot| !slots.contains(slot));
+        Ok(())
     }
 }
 

@@ -253,7 +253,11 @@ pub(crate) struct Env {
 impl Env {
     pub(crate) fn new(schedule: &Schedule, traced: bool) -> Self {
         let mut rng = Rng::new(schedule.seed);
-        let mut plan = if schedule.no_data { Plan::without_data(&mut rng) } else { Plan::random(&mut rng) };
+        let mut plan = match (schedule.no_data, schedule.rotting) {
+            (true, _) => Plan::without_data(&mut rng),
+            (_, true) => Plan::with_rot(&mut rng),
+            _ => Plan::random(&mut rng),
+        };
         let fate = Rng::new(rng.next());
         plan.calm(&schedule.calm);
         plan.duration = schedule.until.unwrap_or(plan.duration);

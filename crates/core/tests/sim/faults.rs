@@ -46,6 +46,8 @@ pub(crate) enum Fault {
     DiskFails,
     /// A node loses its disk, within the same limits as `Kill`, and comes back with a new id.
     Wipe,
+    /// A node loses its records, and keeps its id and its votes.
+    Rot,
     Join,
     Leave,
     LeaveAll,
@@ -121,7 +123,7 @@ impl Fault {
         WEIGHTS
             .iter()
             .map(|(fault, _)| *fault)
-            .chain([Fault::ForcedRemoval, Fault::Users, Fault::Upgrade])
+            .chain([Fault::ForcedRemoval, Fault::Users, Fault::Upgrade, Fault::Rot])
             .find(|fault| format!("{fault:?}") == name)
     }
 }
@@ -224,7 +226,7 @@ pub(crate) struct Plan {
     pub(crate) suspicion: u64,
     /// The longest time that a node takes a live one for dead.
     pub(crate) mistaken: Micros,
-    weights: Vec<(Fault, u64)>,
+    pub(crate) weights: Vec<(Fault, u64)>,
 }
 
 impl Plan {

@@ -19,7 +19,7 @@ use thrifty_core::ring::token::{Epoch, Segment};
 
 /// How long a puller leaves an owner alone after a failure. It is short, because changes of the ring are what this
 /// tests.
-const RETRY_AFTER: Duration = Duration::from_millis(10);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(10);
 
 /// What a node does for the Dual layout of an epoch.
 pub(crate) struct Handoff {
@@ -58,6 +58,9 @@ impl Process {
         }
         if env.plan.host(self.id) != Host::KeepsData {
             return self.membership.pull_ended(layout.epoch, true);
+        }
+        if self.replica.is_healing() {
+            return self.membership.pull_ended(layout.epoch, false);
         }
         let leaves = layout.member(self.id).is_some_and(|member| member.standing == Standing::Leaving);
         let pulls = layout.pulls(self.id);
@@ -112,6 +115,17 @@ impl Process {
             env.count(Kind::NoRoom);
             return Some(false);
         }
+        self.start_transfers(puller, transfers, env);
+        None
+    }
+
+    /// Ends the transfers that are late, and starts those that a puller wants.
+    pub(crate) fn start_transfers(
+        &mut self,
+        puller: &mut Puller,
+        transfers: &mut Vec<Transfer>,
+        env: &mut Env,
+    ) {
         let now = env.now;
         for late in transfers.extract_if(.., |transfer| transfer.is_late(now)) {
             env.count(Kind::PullLate);
@@ -124,7 +138,28 @@ impl Process {
                 None => puller.ended(source, env.moment()),
             }
         }
-        None
+    }
+
+    /// Gives a page to the transfer of a puller that waits for it. Returns whether the page was taken, or `None` if no
+    /// transfer waits for it.
+    pub(crate) fn page_for_puller(
+        &mut self,
+        (puller, transfers): (&mut Puller, &mut Vec<Transfer>),
+        ask_id: u64,
+        page: &Result<SnapshotPage, PageRefused>,
+        env: &mut Env,
+    ) -> Option<bool> {
+        let at = transfers.iter().position(|transfer| transfer.ask_id == ask_id)?;
+        let source = transfers[at].source;
+        let step = self.take_page(&mut transfers[at], page.as_ref().ok().cloned(), env);
+        if let Step::Next(Some(segment)) | Step::Done(segment) = step {
+            puller.received(source, segment);
+        }
+        if let Step::Failed | Step::Done(_) = step {
+            transfers.remove(at);
+            puller.ended(source, env.moment());
+        }
+        Some(!matches!(step, Step::Failed))
     }
 
     /// Handles a page or its refusal. Returns false if no handoff asked for it.
@@ -143,22 +178,13 @@ impl Process {
         let Some(mut handoff) = self.handoff.take() else { return false };
         let mut found = false;
         if let Part::Pull(puller, transfers) = &mut handoff.part
-            && let Some(at) = transfers.iter().position(|transfer| transfer.ask_id == ask_id)
+            && let Some(is_taken) = self.page_for_puller((puller, transfers), ask_id, page, env)
         {
             found = true;
-            let source = transfers[at].source;
-            let step = self.take_page(&mut transfers[at], page.as_ref().ok().cloned(), env);
-            if !matches!(step, Step::Failed) {
+            if is_taken {
                 handoff.progress += 1;
                 env.progress.entry(self.index).or_default().push(env.now);
                 self.membership.pulled(handoff.epoch, handoff.progress);
-            }
-            if let Step::Next(Some(segment)) | Step::Done(segment) = step {
-                puller.received(source, segment);
-            }
-            if let Step::Failed | Step::Done(_) = step {
-                transfers.remove(at);
-                puller.ended(source, env.moment());
             }
         }
         self.handoff = Some(handoff);

@@ -7,6 +7,7 @@
 //! 4. A rolling upgrade copies no keys.
 
 use crate::cluster::Cluster;
+use crate::counts::Kind;
 use crate::env::{Env, Event, HOUR, Index, Micros, SECOND, index_of};
 use crate::faults::{CALMED, Theme};
 use crate::node::Process;
@@ -67,8 +68,9 @@ impl Process {
 impl Cluster {
     /// Checks the third rule for a node that has left, and had these records.
     pub(crate) fn check_legacy(&mut self, leaver: Index, records: &[(Bytes, Version)]) {
-        // A forced removal may lose writes, and leaves two rings. Collected records are gone on purpose.
-        if self.forcing || self.env.plan.collects {
+        // A forced removal may lose writes, and leaves two rings. So may a disk that rots. Collected records are gone on
+        // purpose.
+        if self.forcing || self.env.counts.of(Kind::Rotted) > 0 || self.env.plan.collects {
             return;
         }
         let Some(layout) = self.env.checker.newest().cloned() else { return };

@@ -56,6 +56,7 @@ mod repair;
 mod rest;
 mod results;
 mod rng;
+mod rot;
 mod rounds;
 mod scans;
 mod schedule;
@@ -166,6 +167,11 @@ fn simulate_rings_without_data() {
     check_seeds(Schedule::without_data);
 }
 
+#[test]
+fn simulate_disks_that_rot() {
+    check_seeds(Schedule::rotting);
+}
+
 fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 200));
     let begun = Instant::now();
@@ -177,9 +183,11 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
         eprintln!("seed {seed}: {why}\nnow shrinking it");
         panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
-    let Schedule { watched, no_data, .. } = schedule_of(first);
+    let Schedule { watched, no_data, rotting, .. } = schedule_of(first);
     let fits = |kind: &&Kind| {
-        Kind::OF_WATCHES.contains(kind) == watched && Kind::WITHOUT_DATA.contains(kind) == no_data
+        Kind::OF_ROT.contains(kind) == rotting
+            && (rotting || Kind::OF_WATCHES.contains(kind) == watched)
+            && Kind::WITHOUT_DATA.contains(kind) == no_data
     };
     let expected = Kind::ALL.iter().filter(fits);
     let never = expected.filter(|kind| counts.of(**kind) == 0 && many >= kind.expected_within());
@@ -273,11 +281,13 @@ fn every_mutant_is_caught() {
         .into_iter()
         .chain(Mutant::WATCHES)
         .chain(Mutant::WITHOUT_DATA)
+        .chain(Mutant::ROTTING)
         .filter(|m| only.as_ref().is_none_or(|only| format!("{m:?}") == *only));
     let mutants: Vec<Mutant> = mutants.collect();
     let schedule = |mutant, seed| Schedule {
         watched: Mutant::WATCHES.contains(&mutant),
         no_data: Mutant::WITHOUT_DATA.contains(&mutant),
+        rotting: Mutant::ROTTING.contains(&mutant),
         ..Schedule::of(seed)
     };
     // Panics are caught and reported as failures. Their usual output would drown the table.

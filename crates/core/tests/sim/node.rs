@@ -13,6 +13,7 @@ use crate::handoff::Handoff;
 use crate::long_lived;
 use crate::no_data::{self, Host};
 use crate::repair::Repair;
+use crate::rot::Healing;
 use crate::transfer::Transfer;
 use crate::watches::Waiting;
 use bytes::Bytes;
@@ -69,6 +70,7 @@ pub(crate) struct Process {
     pub(crate) handoff: Option<Handoff>,
     /// Requests for segments that may still get one more page, although a newer layout is installed.
     pub(crate) overtaken: Vec<Transfer>,
+    pub(crate) healing: Option<Healing>,
     pub(crate) repair: Option<Repair>,
     pub(crate) leaving: bool,
     /// If it leaves: what it had when the others took over.
@@ -124,6 +126,7 @@ impl Process {
             disk,
             handoff: None,
             overtaken: Vec::new(),
+            healing: None,
             repair: None,
             leaving: false,
             legacy: Vec::new(),
@@ -188,6 +191,7 @@ impl Process {
         match timer {
             Timer::Tick => {
                 self.tick(env);
+                self.heal(env);
                 self.repair(env);
                 self.collect(env);
                 self.requests.beat(env);
@@ -203,6 +207,7 @@ impl Process {
                 self.deadline_check_due = false;
                 self.requests.tick(env.now);
                 self.continue_handoff(env);
+                self.heal(env);
                 self.fetch_wanted(env);
             }
         }
@@ -211,7 +216,10 @@ impl Process {
 
     /// Schedules the next check of deadlines while anything has one.
     pub(crate) fn schedule_deadline_check(&mut self, env: &mut Env) {
-        let busy = !self.requests.is_idle() || self.handoff.is_some() || self.wanted.is_some();
+        let busy = !self.requests.is_idle()
+            || self.handoff.is_some()
+            || self.healing.is_some()
+            || self.wanted.is_some();
         if busy && !self.deadline_check_due {
             self.deadline_check_due = true;
             self.wake_after(DEADLINE_CHECK, Timer::Deadlines, env);
@@ -228,6 +236,7 @@ impl Process {
         let view = env.gossip.view(self.index, env.now);
         let epoch = self.membership.layout().epoch;
         self.membership.found(self.collecting.found(epoch));
+        self.membership.needs_layout_after(self.replica.needs_layout_after());
         self.membership.full(self.replica.is_full());
         let outputs = self.membership.tick(env.moment(), &|id| view.of(id));
         self.carry_out(outputs, env);
@@ -307,6 +316,8 @@ impl Process {
             Packet::Page { ask_id, page } => {
                 if self.page_for_handoff(from, ask_id, &page, env) {
                     self.continue_handoff(env);
+                } else if self.page_for_healing(ask_id, &page, env) {
+                    self.heal(env);
                 } else {
                     self.page_for_repair(ask_id, page.ok(), env);
                 }
@@ -518,7 +529,7 @@ impl Process {
         let page = match self.replica.page_for(epoch, &wanted, after.as_deref(), env.plan.page_bytes) {
             Ok(page) => Ok(page),
             Err(Refusal::Stale(epoch)) => Err(PageRefused::Stale(epoch)),
-            Err(Refusal::NotHeld(_)) => Err(PageRefused::NotHeld),
+            Err(Refusal::NotHeld(_) | Refusal::Lost(_)) => Err(PageRefused::NotHeld),
             Err(Refusal::Behind(epoch)) => {
                 env.count(Kind::Behind);
                 self.early.push(Early::Page { from, ask_id, epoch, wanted, after });

@@ -145,6 +145,7 @@ impl Cluster {
             && here.iter().all(|seat| {
                 let awake = seat.paused_until <= self.env.now;
                 awake
+                    && !seat.is_healing()
                     && seat.process.as_ref().is_some_and(|process| {
                         process.membership.layout() == layout
                             && process.membership.is_member()

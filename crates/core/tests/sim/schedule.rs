@@ -37,6 +37,8 @@ pub(crate) struct Schedule {
     pub(crate) watched: bool,
     /// Whether the ring only divides work, see [`no_data`](crate::no_data).
     pub(crate) no_data: bool,
+    /// Whether disks [rot](crate::rot).
+    pub(crate) rotting: bool,
     /// When the faults end; `None` to use the seed's time.
     pub(crate) until: Option<Micros>,
     /// The clients that send requests; `None` for all.
@@ -63,6 +65,11 @@ impl Schedule {
         Schedule { no_data: true, ..Schedule::of(seed) }
     }
 
+    /// What a seed generates for a ring whose disks rot. Some of these have a watch.
+    pub(crate) fn rotting(seed: u64) -> Self {
+        Schedule { rotting: true, watched: seed % 4 == 3, ..Schedule::of(seed) }
+    }
+
     /// Parses the output of [`Display`](fmt::Display).
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut schedule = Schedule::default();
@@ -75,6 +82,7 @@ impl Schedule {
                 "salt" => schedule.salt = number(1)?,
                 "watched" => schedule.watched = true,
                 "no-data" => schedule.no_data = true,
+                "rotting" => schedule.rotting = true,
                 "until" => schedule.until = Some(number(1)?),
                 "clients" => {
                     let clients: Result<Vec<_>, _> = (1..words.len()).map(number).collect();
@@ -110,6 +118,9 @@ impl fmt::Display for Schedule {
         if self.no_data {
             writeln!(f, "no-data")?;
         }
+        if self.rotting {
+            writeln!(f, "rotting")?;
+        }
         if let Some(until) = self.until {
             writeln!(f, "until {until}")?;
         }
@@ -139,6 +150,7 @@ fn schedule_survives_formatting_and_parsing() {
         salt: 2,
         watched: true,
         no_data: true,
+        rotting: true,
         until: Some(9),
         clients: Some(vec![0, 3]),
         calm: vec!["late"],

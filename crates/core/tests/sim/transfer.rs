@@ -53,7 +53,7 @@ impl Process {
         let epoch = layout.epoch;
         let missing = missing.map(|(parts, held)| (parts, held.into_iter().collect()));
         let wanted = |segment: &Segment| {
-            let digest = self.replica.digest(epoch, *segment).ok()?;
+            let digest = self.replica.digest_so_far(epoch, *segment).ok()?;
             let wanted = Wanted { segment: *segment, digest, missing: missing.clone() };
             Some((layout.slot(self.id, *segment)?, wanted))
         };

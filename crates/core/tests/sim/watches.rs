@@ -77,7 +77,9 @@ impl Process {
         self.replica.change_log().get_or_insert_with(new);
         // Tiny answers are a fault like others. With one hint in each, a watch can't keep up with the writers.
         let max_bytes = if env.healed { 4096 } else { env.plan.page_bytes };
-        let hints = self.replica.hints(&poll, max_bytes).ok().flatten().expect("it has a log");
+        // A node that heals can't list its keys.
+        let Ok(hints) = self.replica.hints(&poll, max_bytes) else { return };
+        let hints = hints.expect("it has a log");
         if !poll.holds_back(&hints) {
             return env.send(self.index, from, Packet::Hints { ask_id, hints });
         }

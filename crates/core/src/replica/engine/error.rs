@@ -36,6 +36,16 @@ pub enum StorageError {
         what: String,
     },
 
+    /// The engine is damaged, and no other node has a copy of some of its segments. Nothing was changed. The operator
+    /// has to decide whether to go on without the damaged records.
+    #[error(
+        "{what}; no other node has a copy of these keys: to go on with all that can still be read, start with --salvage"
+    )]
+    NoOtherCopy {
+        /// Which file or record, and what is wrong with it.
+        what: String,
+    },
+
     /// The bytes of one value have changed on the disk, or can't be read. All other data can still be used. The value
     /// has to be copied from another node.
     #[error("{what}; it has to be copied from another owner")]

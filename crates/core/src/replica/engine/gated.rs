@@ -8,6 +8,7 @@ use crate::record::clock::Stamp;
 use crate::replica::engine::StorageError;
 use crate::replica::engine::codec::Head;
 use crate::replica::engine::simulated::SimulatedEngine;
+use crate::replica::healing::Lost;
 use crate::ring::token::Slot;
 use bytes::Bytes;
 use std::ops::Bound;
@@ -28,9 +29,14 @@ pub struct Gated {
     pub dead: AtomicBool,
     /// The number of records that scans have returned.
     pub scanned: AtomicUsize,
+    pub lost: Lost,
 }
 
 impl Engine for Gated {
+    fn lost(&self) -> Lost {
+        self.lost.clone()
+    }
+
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
         let during = self.during_read.lock().unwrap().take();
         during.into_iter().for_each(|during| during());

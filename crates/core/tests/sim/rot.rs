@@ -1,0 +1,119 @@
+//! Disks that rot: a node finds at its start that its records are damaged, and [heals](thrifty_core::replica::healing).
+//!
+//! The design promises that while the other owners have their data. So one disk rots at a time, and only while each
+//! segment has another owner and will keep one.
+
+use crate::cluster::{Cluster, Seat};
+use crate::counts::Kind;
+use crate::env::{Env, Index, MS, PageRefused};
+use crate::faults::{Fault, Plan, Theme};
+use crate::handoff::RETRY_AFTER;
+use crate::node::{Ended, Process};
+use crate::rng::Rng;
+use crate::transfer::Transfer;
+use thrifty_core::replica::SnapshotPage;
+use thrifty_core::replica::engine::Engine;
+use thrifty_core::replica::healing::{Healer, Lost};
+use thrifty_core::ring::layout::Replicas;
+
+/// What a node does to heal.
+pub(crate) struct Healing {
+    healer: Healer,
+    transfers: Vec<Transfer>,
+}
+
+impl Plan {
+    /// A ring with the usual faults, whose disks also rot.
+    pub(crate) fn with_rot(rng: &mut Rng) -> Self {
+        let fits = |plan: &Plan| {
+            !matches!(plan.theme, Theme::Survivors | Theme::Veterans | Theme::Rivals)
+                && plan.nodes >= 2
+                && plan.replicas != Replicas::Count(1)
+        };
+        let mut plan =
+            std::iter::repeat_with(|| Plan::random(rng)).find(fits).expect("there is no last plan");
+        plan.weights.retain(|(fault, _)| *fault != Fault::LeaveAll);
+        let others = plan.weights.iter().map(|(_, weight)| weight).sum::<u64>().max(1);
+        plan.weights.extend([(Fault::Rot, 2 * others), (Fault::Crash, others / 2)]);
+        plan.fault_every = plan.fault_every.min(rng.pick(&[150 * MS, 500 * MS]));
+        if rng.chance(500) {
+            // A node rots while others copy from it, and while its writes are on their way to the other owners.
+            (plan.ambush, plan.ambushes, plan.ambush_within) = (700, &[Fault::Rot], 5 * MS);
+            (plan.late, plan.lost_writes) = (300, 400);
+        }
+        plan
+    }
+}
+
+impl Seat {
+    /// Whether its disk has lost segments.
+    pub(crate) fn is_healing(&self) -> bool {
+        let disk = self.process.as_ref().map(|process| &process.disk).or(self.disk.as_ref());
+        !self.gone && disk.is_some_and(|disk| !disk.engine.lost().slots.is_empty())
+    }
+}
+
+impl Cluster {
+    /// Ends a node and takes all its records, unless the ring can't bear that.
+    pub(crate) fn rot(&mut self, index: Index) {
+        let (Some(newest), Some(process)) = (self.env.checker.newest(), &self.seats[index].process) else {
+            return;
+        };
+        let members = || self.seats.iter().filter(|seat| newest.is_member(seat.member.id));
+        let has_others = |segment| newest.owner_sets(segment).iter().all(|set| set.owners().len() >= 2);
+        let bears = members().filter(|seat| !seat.wants_out).count() >= 2
+            && !members().any(|seat| seat.dead || seat.gone)
+            && !self.seats.iter().enumerate().any(|(other, seat)| other != index && seat.is_healing())
+            && newest.segments.all().all(has_others);
+        let lost = process.disk.layout.as_ref().and_then(|layout| Lost::all(layout, process.id));
+        let Some(lost) = lost.filter(|_| bears) else { return };
+        self.env.count(Kind::Rotted);
+        self.env.note(|| format!("{index} loses {lost:?}"));
+        self.crash(index);
+        self.seats[index].disk.as_ref().expect("no process has it").engine.lose(lost);
+        // Messages to its former life may still be on their way.
+        let within = self.env.rng.pick(&[10 * MS, self.env.plan.down]);
+        self.restart_later(index, within);
+    }
+}
+
+impl Process {
+    /// Begins or continues to heal, after time has passed or a page has arrived.
+    pub(crate) fn heal(&mut self, env: &mut Env) {
+        let layout = self.layout();
+        let healing = self.healing.take().filter(|healing| healing.healer.fits(&layout));
+        let begin = || Some(Healing { healer: self.replica.healer(RETRY_AFTER)?, transfers: Vec::new() });
+        let Some(mut healing) = healing.or_else(begin) else { return };
+        let (lost, puller) = (self.replica.lost(), &mut healing.healer.puller);
+        let healed: Vec<_> = puller.completed().filter(|slot| lost.slots.contains(slot)).collect();
+        if !healed.is_empty() {
+            if self.disk_fails() {
+                return;
+            }
+            env.note(|| format!("{} has healed {healed:?}", self.index));
+            env.counts.add(Kind::Healed, healed.len() as u64);
+            self.replica.healed(&healed).expect("no engine fails here");
+            if !env.healed && env.rng.chance(100) {
+                return self.ended = Some(Ended::DiskFailed);
+            }
+        }
+        if !puller.is_complete() {
+            self.start_transfers(puller, &mut healing.transfers, env);
+            self.healing = Some(healing);
+        }
+    }
+
+    /// Handles a page or its refusal. Returns false if this node didn't ask for it to heal.
+    pub(crate) fn page_for_healing(
+        &mut self,
+        ask_id: u64,
+        page: &Result<SnapshotPage, PageRefused>,
+        env: &mut Env,
+    ) -> bool {
+        let Some(mut healing) = self.healing.take() else { return false };
+        let found =
+            self.page_for_puller((&mut healing.healer.puller, &mut healing.transfers), ask_id, page, env);
+        self.healing = Some(healing);
+        found.is_some()
+    }
+}
