@@ -37,6 +37,11 @@ killed rate="2000" seconds="10":
     THRIFTY_KILLED_RATE={{rate}} THRIFTY_KILLED_SECONDS={{seconds}} \
         cargo test --release --test it killed:: -- --nocapture
 
+# Damage a random file of a stopped node again and again, and check that the ring heals each time: `just damage 200 1`.
+damage rounds="200" seed="1":
+    THRIFTY_DAMAGE_ROUNDS={{rounds}} THRIFTY_DAMAGE_SEED={{seed}} \
+        cargo test --release --test it damage::ring_heals -- --nocapture
+
 # Replace the nodes of a ring under load, from each released version or from other commits: `just upgrade HEAD~10`.
 upgrade +commits="987de49 c5df7a2":
     #!/usr/bin/env bash

@@ -52,6 +52,26 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} is slow
           description: One write in a hundred takes more than half a second to become durable.
+      - alert: ThriftyDiskDamaged
+        expr: thrifty_lost_segments > 0 or thrifty_scrub_found_values > 0 or increase(thrifty_mended_values_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The node {{ $labels.instance }} has found damaged data
+          description: It copies that data from other nodes by itself. Replace its disk soon.
+      - alert: ThriftyDamageStays
+        expr: thrifty_damaged_values > 0 or (thrifty_lost_segments > 0 and changes(thrifty_lost_segments[30m]) == 0)
+        for: 30m
+        labels: { severity: critical }
+        annotations:
+          summary: The node {{ $labels.instance }} gets no good copy of its damaged data
+          description: Bring all nodes back. Its log says what else to do.
+      - alert: ThriftyScrubOverdue
+        expr: time() - thrifty_scrub_end_timestamp_seconds > 2 * thrifty_scrub_interval_seconds
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The node {{ $labels.instance }} has not read all its data for a long time
+          description: Damage would stay unnoticed. Run `storectl scrub`.
       - alert: ThriftyOverloaded
         expr: rate(thrifty_requests_rejected_total[5m]) > 1
         for: 5m

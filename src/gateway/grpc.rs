@@ -11,7 +11,7 @@ use crate::store::error::StoreError;
 use crate::store::messages::{Streamed, held, streamed};
 use crate::store::owner::{Owner, segments};
 use crate::store::requests::scan::{ScanPart, ScanRequest};
-use crate::store::upkeep::repair;
+use crate::store::upkeep::{repair, scrub};
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::convert;
 use crate::wire::store as pb;
@@ -212,6 +212,13 @@ impl StoreService for Service {
 
     async fn repair(&self, _: Request<pb::RepairRequest>) -> Result<Response<Self::RepairStream>, Status> {
         Ok(streamed(repair::on_demand(self.store.upkeep.clone())))
+    }
+
+    type ScrubStream = Streamed<pb::ScrubResponse>;
+
+    async fn scrub(&self, _: Request<pb::ScrubRequest>) -> Result<Response<Self::ScrubStream>, Status> {
+        self.store.ring.layout()?;
+        Ok(streamed(scrub::on_demand(&self.store.upkeep)))
     }
 }
 

@@ -16,6 +16,11 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
             "weight": n.weight, "durable": n.durable, "pulled": n.pulled, "to_pull": n.to_pull,
             "skew_ms": n.skew_ms, "clock_ignored": n.clock_ignored, "cache_hits": n.cache_hits,
             "cache_misses": n.cache_misses, "full": n.full, "watches": n.watches,
+            "disk": n.disk().map(|disk| json!({
+                "lost_segments": disk.lost_segments, "damaged_values": disk.damaged_values,
+                "scrubbed_at_ms": disk.scrubbed_at_ms, "scrub_found": disk.scrub_found,
+                "scrubbed_segments": disk.scrubbed_segments,
+            })),
         })
     };
     json!({
@@ -125,11 +130,17 @@ fn replicas(number: u32) -> Value {
     if number == 0 { "all".into() } else { number.into() }
 }
 
+/// Whether a node has lost segments. It then counts as absent for all of its segments, since it doesn't say which.
+pub fn is_healing(node: &NodeStatus) -> bool {
+    node.disk().is_some_and(|disk| disk.lost_segments > 0)
+}
+
 /// The number of segments without a quorum of owners that answer. `may_lose` doesn't tell this: it is 0 in that case,
 /// but also when every segment just has its quorum.
 pub fn without_quorum(status: &StatusResponse, layout: &Layout) -> usize {
     // The status has the clock of every node that has answered. A joining node may not be able to answer yet.
-    let is_silent = |node: &&NodeStatus| node.clock_ms.is_none() && state(node) != "joining";
+    let is_silent =
+        |node: &&NodeStatus| node.clock_ms.is_none() && state(node) != "joining" || is_healing(node);
     let silent: Vec<NodeId> = status.nodes.iter().filter(is_silent).map(id).collect();
     let answers = |id| !silent.contains(&id);
     let meets = |segment| all_meet(&layout.owner_sets(segment), Consistency::Quorum, answers);

@@ -107,6 +107,7 @@ pub fn start(
         asked: Default::default(),
         elects: Default::default(),
         strict: Default::default(),
+        scrub_every: Default::default(),
         progress: Default::default(),
         holdings: HoldingsSource(Arc::downgrade(&host)),
         fetches: Default::default(),
@@ -435,6 +436,7 @@ impl Agent {
         }
         let layout = self.membership.layout().clone();
         self.membership.found(self.host.found(layout.epoch));
+        self.membership.needs_layout_after(self.host.needs_layout_after());
         self.membership.full(self.host.is_full());
         // Gossip forgets removed members only here, not when the layout is installed. So they still receive the layout
         // that removes them.

@@ -255,6 +255,22 @@ pub struct Holdings {
     pub free_bytes: Option<u64>,
 }
 
+/// What a host knows about damage on its disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskState {
+    /// Segments that it has lost, and still has to copy from other owners.
+    pub lost_segments: u64,
+    /// Values that are known to be damaged now.
+    pub damaged_values: u64,
+    /// When its last scrub ended, in milliseconds since 1970.
+    pub scrubbed_at_ms: Option<u64>,
+    /// The damaged values that this scrub found.
+    pub scrub_found: u64,
+    /// The segments that a scrub in progress has read.
+    pub scrubbed_segments: Option<u64>,
+}
+
 /// Keeps the data of this node's segments, and moves it when segments change owner.
 pub trait SegmentHost: Send + Sync + 'static {
     /// Switches to a layout, which is already durable. After this returns, the host must not serve anything at an
@@ -283,6 +299,16 @@ pub trait SegmentHost: Send + Sync + 'static {
     /// If all members say `false`, the ring moves segments even if all their owners are dead.
     fn keeps_data(&self) -> bool {
         true
+    }
+
+    /// The epoch after which it needs a new layout, if it does. The node then proposes one that changes nothing else.
+    fn needs_layout_after(&self) -> Option<Epoch> {
+        None
+    }
+
+    /// The state of its disk, if it has one.
+    fn disk(&self) -> Option<DiskState> {
+        None
     }
 
     /// How many batches it has written, if it keeps any data.
@@ -353,6 +379,8 @@ struct Shared {
     durable: bool,
     /// Whether requests never use fewer owners than they ask for.
     strict: AtomicBool,
+    /// The time between two scrubs, unless it is the default.
+    scrub_every: OnceLock<Duration>,
     clocks: Clocks,
     layout: ArcSwapOption<Layout>,
     layouts: watch::Sender<Option<Arc<Layout>>>,
@@ -489,6 +517,16 @@ impl Location {
     /// The shortest time between two collections of deleted and expired records.
     pub fn collect_every(&self) -> Duration {
         self.shared.config.patience.collect_every
+    }
+
+    /// Sets how often a store reads all its data to find damage. Only the first call counts.
+    pub fn set_scrub_every(&self, every: Duration) {
+        self.shared.scrub_every.get_or_init(|| every);
+    }
+
+    /// How often a store reads all its data to find damage. The default is a week.
+    pub fn scrub_every(&self) -> Duration {
+        self.shared.scrub_every.get().copied().unwrap_or(Duration::from_secs(7 * 86_400))
     }
 
     /// The progress of the handoff to this node, if one is under way.

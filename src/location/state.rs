@@ -3,6 +3,10 @@
 //!
 //! Each item is a small file that is replaced as a whole and is durable when the call returns. A node without a disk
 //! keeps them in memory. It starts with a new id each time, so the promises that it forgot don't bind it.
+//!
+//! A member also keeps a backup of its id and its layout. While that exists, a missing item counts as damage.
+
+pub(crate) mod backup;
 
 use super::LocationError;
 use crate::core::record::clock::Stamp;
@@ -129,8 +133,16 @@ impl NodeState {
     /// Loads the state of the vault's node and raises its generation, which is durable on return. If the vault is
     /// empty, or its node left the ring, this makes a new node with a new id.
     pub fn open(vault: Arc<dyn Vault>) -> Result<Self, LocationError> {
+        let state = NodeState::read(vault)?;
+        state.save_identity()?;
+        Ok(state)
+    }
+
+    /// The same without saving anything.
+    pub(crate) fn read(vault: Arc<dyn Vault>) -> Result<Self, LocationError> {
         let layout = installed(&*vault)?;
         let left = load_layout(&*vault, LEFT)?;
+        backup::check_complete(&*vault, layout.is_some())?;
         let identity = match vault.load(IDENTITY)? {
             Some(bytes) => Some(parse_identity(&bytes).ok_or(Malformed::Range("the node's identity"))?),
             None => None,
@@ -155,15 +167,10 @@ impl NodeState {
             None => Ok(0),
         };
         let (clock_mark, expired_ms) = (time(CLOCK)?, time(EXPIRED)?);
-        let addresses = match vault.load(ADDRESSES)? {
-            Some(bytes) => parse_addresses(&bytes).ok_or(Malformed::Range("the members' addresses"))?,
-            None => BTreeMap::new(),
-        };
-        let mut state =
-            NodeState { vault, id, generation, layout, left, vote, clock_mark, expired_ms, addresses };
-        state.save_identity()?;
-        state.left = state.left.filter(|_| state.layout.is_none());
-        Ok(state)
+        // They are only hints, so a damaged list is left out.
+        let addresses = vault.load(ADDRESSES).ok().flatten().and_then(|bytes| parse_addresses(&bytes));
+        let (addresses, left) = (addresses.unwrap_or_default(), left.filter(|_| layout.is_none()));
+        Ok(NodeState { vault, id, generation, layout, left, vote, clock_mark, expired_ms, addresses })
     }
 
     /// The vault that keeps this state.
@@ -172,7 +179,7 @@ impl NodeState {
     }
 
     fn save_identity(&self) -> Result<(), StorageError> {
-        self.vault.save(IDENTITY, format!("{} {}\n", self.id, self.generation).as_bytes())
+        save_identity(&*self.vault, self.id, self.generation)
     }
 
     /// Raises the generation after the node was wrongly declared down.
@@ -180,6 +187,10 @@ impl NodeState {
         self.generation = self.generation.max(to);
         self.save_identity()
     }
+}
+
+fn save_identity(vault: &dyn Vault, id: NodeId, generation: Generation) -> Result<(), StorageError> {
+    vault.save(IDENTITY, format!("{id} {generation}\n").as_bytes())
 }
 
 fn parse_identity(bytes: &[u8]) -> Option<(NodeId, Generation)> {
@@ -204,7 +215,8 @@ pub fn save_addresses(vault: &dyn Vault, all: &BTreeMap<NodeId, Address>) -> Res
 
 /// Saves the installed layout.
 pub fn save_layout(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageError> {
-    vault.save(LAYOUT, &convert::layout_bytes(layout))
+    vault.save(LAYOUT, &convert::layout_bytes(layout))?;
+    backup::update(vault, layout)
 }
 
 /// Saves the vote about the epoch `target`.
@@ -233,6 +245,7 @@ pub fn save_removal(vault: &dyn Vault, last: &Layout) -> Result<(), StorageError
 }
 
 fn save_end(vault: &dyn Vault, how: &str, last: &Layout) -> Result<(), StorageError> {
+    backup::remove(vault)?;
     vault.save(how, &convert::layout_bytes(last))?;
     vault.remove(VOTE)?;
     vault.remove(LAYOUT)

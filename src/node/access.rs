@@ -37,7 +37,7 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 28] = [
+const CALLS: [(&str, Needs); 29] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),
@@ -66,6 +66,7 @@ const CALLS: [(&str, Needs); 28] = [
     ("thrifty.store.v1.StoreService/Watch", READ),
     ("thrifty.store.v1.StoreService/Digests", ADMIN),
     ("thrifty.store.v1.StoreService/Repair", ADMIN),
+    ("thrifty.store.v1.StoreService/Scrub", ADMIN),
     ("thrifty.store.v1.StoreService/", Needs::Action),
     ("thrifty.store.v1.StorePeerService/", Needs::Node),
 ];

@@ -3,6 +3,7 @@
 use super::NodeError;
 use super::role::Extension;
 use crate::cache::CacheConfig;
+use crate::core::replica::healing::Lost;
 use crate::gateway::{grpc, native, pages::Hosts};
 use crate::location::state::{Memory, NodeState, peek};
 use crate::location::{Boxed, Location, LocationError, SegmentHost};
@@ -43,11 +44,15 @@ impl fmt::Debug for StoreSettings {
 
 impl StoreSettings {
     /// Stores the keys on the disk, in this directory. The node refuses new values while fewer than `reserve` bytes are
-    /// free; the default depends on the size of the disk. Fails if the directory is damaged.
+    /// free; the default depends on the size of the disk. If records are damaged, the node sets them
+    /// aside, and copies its segments from the other owners. Fails if there are none, or if its state is damaged.
     ///
     /// Call this before [`NodeState::open`], which writes to the directory. A damaged directory must stay as it is.
     pub fn on_disk(directory: &Arc<DataDir>, reserve: Option<u64>) -> Result<Self, LocationError> {
-        let engine = Arc::new(open_engine(directory, peek(&directory.vault())?.0)?);
+        let engine = Arc::new(match open_engine(directory, peek(&directory.vault())?.0) {
+            Err(StorageError::Corrupt { what }) => give_up(directory, what)?,
+            engine => engine?,
+        });
         let folder = directory.path().to_owned();
         let total = || fs4::total_space(&folder).unwrap_or(u64::MAX);
         let reserve = reserve.unwrap_or_else(|| default_reserve(total()));
@@ -68,6 +73,18 @@ impl StoreSettings {
     pub(super) fn open(self, state: &NodeState) -> Store {
         Store::new(state, self.engine, self.free_space, self.cache, crate::gateway::redis::interpreter())
     }
+}
+
+/// Replaces the engine of a member, of which `what` is damaged, with one that has lost all its segments.
+fn give_up(directory: &DataDir, what: String) -> Result<DiskEngine, LocationError> {
+    let NodeState { id, layout, .. } = NodeState::read(Arc::new(directory.vault()))?;
+    let Some(layout) = layout else { return Err(StorageError::Corrupt { what }.into()) };
+    let Some(lost) = Lost::all(&layout, id) else { return Err(StorageError::NoOtherCopy { what }.into()) };
+    tracing::error!(
+        target: "thrifty::news",
+        "{what}: this node sets its keys aside, and copies them from the other owners; replace its disk soon"
+    );
+    Ok(DiskEngine::give_up(&directory.engine_path(), &lost)?)
 }
 
 /// Opens the engine of a directory, given what the node's state there says.

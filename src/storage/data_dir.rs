@@ -21,7 +21,7 @@
 //! [renamed](DataDir::set_aside), and the operator decides when to delete it.
 
 use crate::storage::StorageError;
-use crate::storage::vault::{DirVault, sync_folder};
+use crate::storage::vault::{self, DirVault, sync_folder};
 use fs4::{FileExt, TryLockError};
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -115,13 +115,16 @@ impl DataDir {
         let unreadable = |source| DataDirError::Unreadable { path: path.clone(), source };
         fs::create_dir_all(&path).map_err(unreadable)?;
         // Checked before locking, because locking creates a file, which must not happen in a user's own folder.
-        let marked = marker(&path)?.is_some();
-        if !marked && !holds_nothing(&path).map_err(unreadable)? {
+        let marked = || match marker(&path) {
+            Err(DataDirError::Damaged { .. }) if has_vault(&path) => Ok(false),
+            found => found.map(|format| format.is_some()),
+        };
+        if !marked()? && !has_vault(&path) && !holds_nothing(&path).map_err(unreadable)? {
             return Err(DataDirError::Foreign { path });
         }
         let lock = take_lock(&path)?;
         // Checked again under the lock: another process may have marked the folder and ended meanwhile.
-        let vault = if marker(&path)?.is_some() { Ok(()) } else { mark(&path) };
+        let vault = if marked()? { Ok(()) } else { mark(&path) };
         let vault = vault.and_then(|()| sync_names(&path));
         let vault = vault.and_then(|()| DirVault::open(path.join(VAULT)).map_err(cause));
         let vault = vault.map_err(unreadable)?;
@@ -224,6 +227,11 @@ fn marker(path: &Path) -> Result<Option<u32>, DataDirError> {
         Some(found) if found > FORMAT => Err(DataDirError::TooNew { path: path.to_owned(), found }),
         _ => Err(DataDirError::Damaged { path: path.to_owned() }),
     }
+}
+
+/// Whether the folder has a vault with an identity. Then it is ours, even if its marker is lost.
+fn has_vault(path: &Path) -> bool {
+    fs::read(path.join(VAULT).join("identity.blob")).is_ok_and(|file| vault::unwrap(&file).is_ok())
 }
 
 /// Whether the folder may become a data folder. It may have what an interrupted start leaves behind, or what a new file

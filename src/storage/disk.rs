@@ -6,6 +6,8 @@
 //! | `tree/` | the records: a log-structured merge tree of the crate `lsm-tree` |
 //! | `synced` | the number of the last batch that was synced, see `disk/synced.rs` |
 //! | `lock` | locked by the process that uses the folder |
+//! | `lost/`, `damaged/` | only while the node heals: the slots that it lacks, and the old files, see `disk/lost.rs` |
+//! | `salvaged/` | the old files after a salvage, see `disk/salvage.rs` |
 //!
 //! A stored key is the slot's segment (2 bytes) and epoch (8 bytes), big-endian, followed by the record's key. So each
 //! slot is one contiguous range in key order. The stored value is the record in the codec's encoding. A value of a
@@ -57,31 +59,40 @@ mod counts;
 mod data;
 mod folder;
 mod journal;
+mod lost;
 mod memtable;
 mod open;
 mod records;
+#[cfg(feature = "bin")]
+mod salvage;
 mod space;
 mod synced;
 #[cfg(test)]
 mod tests;
 mod tree;
 mod upgrade;
+mod values;
 mod workers;
 
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
 use crate::core::record::clock::Stamp;
 use crate::core::replica::digest::Parts;
-use crate::core::ring::token::{Slot, Token};
+use crate::core::replica::healing::Lost;
+use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::engine::codec;
 use crate::storage::engine::{Dead, Engine, Entry, Merged, SlotStats, check, decide, decide_by_head};
 use crate::storage::{Batches, StorageError};
 use bytes::Bytes;
 use counts::Known;
 use data::{Data, KeyChange};
-use journal::ValuePointer;
+use lost::LostSlots;
+pub(crate) use records::split_stored_key;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use records::stored_key;
 use records::{Before, Keyed};
-pub(crate) use records::{split_stored_key, stored_key};
+#[cfg(feature = "bin")]
+pub(crate) use salvage::Salvaged;
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet, hash_map};
 use std::ops::Bound;
@@ -89,6 +100,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use synced::Synced;
+use values::decode;
 use workers::Workers;
 
 /// The folder of the tree.
@@ -107,16 +119,6 @@ const DROP_BATCH: usize = 1024;
 /// The fewest entries in key order that are taken for a page of a segment.
 const PAGE: usize = 16;
 
-/// The most damaged values that are listed. The others are found later.
-const MOST_DAMAGED: usize = 1000;
-
-/// Decodes a stored record. If its value is in the journal, it reads as empty, and the pointer says where it is.
-fn decode(stored: &[u8]) -> Result<(Record, Option<ValuePointer>), StorageError> {
-    let parts = codec::parse(stored)?;
-    let pointer = parts.apart.map(ValuePointer::parse).transpose()?;
-    Ok((if pointer.is_some() { parts.with_value(&[]) } else { parts }.to_record()?, pointer))
-}
-
 /// An engine that stores its records in a folder.
 pub struct DiskEngine {
     // Dropped first, because the threads still use the data.
@@ -126,6 +128,8 @@ pub struct DiskEngine {
     synced: Synced,
     /// Whether the disk may have records that were replaced or removed.
     garbage: AtomicBool,
+    lost: LostSlots,
+    misses_values: bool,
 }
 
 impl DiskEngine {
@@ -142,15 +146,30 @@ impl DiskEngine {
 
     /// `disk_bytes` is the size of the disk, if the caller knows better.
     fn start(folder: PathBuf, existed: bool, disk_bytes: Option<u64>) -> Result<Self, StorageError> {
-        let open::Opened { data, synced, converted } = open::open(&folder, existed, disk_bytes)?;
-        let newest_at_open = data.writer.lock().newest;
-        let data = Arc::new(data);
-        let workers = Workers::start(&data)
+        let opened = open::open(&folder, existed, disk_bytes)?;
+        let converted = opened.converted;
+        let engine = DiskEngine::new(opened, Workers::start)
             .map_err(|error| StorageError::io("starting the threads of the engine failed", error))?;
         if converted {
-            data.seal(&mut data.turn()?)?;
+            engine.data.seal(&mut engine.data.turn()?)?;
         }
-        Ok(DiskEngine { workers, data, newest_at_open, synced, garbage: AtomicBool::new(true) })
+        Ok(engine)
+    }
+
+    fn new(
+        opened: open::Opened,
+        start: impl FnOnce(&Arc<Data>) -> std::io::Result<Workers>,
+    ) -> std::io::Result<Self> {
+        let open::Opened { data, synced, lost, misses_values, .. } = opened;
+        let (newest_at_open, garbage) = (data.writer.lock().newest, AtomicBool::new(true));
+        let data = Arc::new(data);
+        Ok(DiskEngine { workers: start(&data)?, data, newest_at_open, synced, garbage, lost, misses_values })
+    }
+
+    /// Whether the engine in a folder has found damage that its next start will look into.
+    #[cfg(feature = "bin")]
+    pub(crate) fn is_suspect(folder: &std::path::Path) -> bool {
+        folder.join(TREE).join(tree::SUSPECT).exists()
     }
 
     /// Says how much space the node keeps free on the disk. The engine's own work then fits into it.
@@ -167,50 +186,6 @@ impl DiskEngine {
     pub(crate) fn promised_bytes(&self) -> u64 {
         let covered = self.data.reserve.load(Ordering::Relaxed) / 2;
         self.unflushed_bytes() + self.data.compaction_bytes().saturating_sub(covered)
-    }
-
-    /// Adds the value from the journal to a [decoded](decode) record. `None` if it has moved or was replaced since.
-    fn complete(
-        &self,
-        slot: Slot,
-        key: &[u8],
-        (record, pointer): (Record, Option<ValuePointer>),
-    ) -> Result<Option<Record>, StorageError> {
-        let Some(pointer) = pointer else { return Ok(Some(record)) };
-        let stored_key = stored_key(slot, key);
-        match self.data.journal.read(&stored_key, pointer) {
-            Ok(value) => Ok(value.map(|value| Record { value: Some(value.into()), ..record })),
-            Err(error) => {
-                let mut damaged = self.data.damaged.lock();
-                // It may have been replaced meanwhile.
-                if self.data.records.known(slot, key)?.is_none_or(|known| known.pointer != Some(pointer)) {
-                    return Ok(None);
-                }
-                if damaged.len() < MOST_DAMAGED && damaged.insert(stored_key) {
-                    tracing::error!("the value of the key \"{}\" can't be read: {error}", key.escape_ascii());
-                }
-                Err(error)
-            }
-        }
-    }
-
-    /// Reads a record with its value.
-    fn record(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
-        let mut missed = None;
-        loop {
-            let Some((record, pointer)) = self.data.records.read(slot, key, decode)? else { return Ok(None) };
-            if let Some(record) = self.complete(slot, key, (record, pointer))? {
-                return Ok(Some(record));
-            }
-            // The collector deletes a file after it has moved its values. So the next look finds another pointer.
-            if missed == pointer {
-                let folder = self.data.folder.display();
-                return Err(StorageError::corrupt(format!(
-                    "the journal in {folder} has lost the file of a value"
-                )));
-            }
-            missed = pointer;
-        }
     }
 
     /// The keys that exist already, if these entries are a page of one slot in key order and most of its keys
@@ -355,23 +330,7 @@ impl Engine for DiskEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        let size = |key: &[u8], stored: &[u8]| {
-            let apart = codec::parse(stored).ok().and_then(|parts| parts.apart);
-            codec::paged_len(key, stored) + apart.map_or(0, |apart| apart.bytes)
-        };
-        let page = self.data.records.page(slot, from, max_bytes, size)?;
-        for (_, stored) in &page {
-            Known::of(stored)?.pointer.into_iter().for_each(|pointer| self.data.journal.will_read(pointer));
-        }
-        let mut found = Vec::with_capacity(page.len());
-        for (key, stored) in page {
-            let record = match self.complete(slot, &key, decode(&stored)?)? {
-                Some(record) => Some(record),
-                None => self.record(slot, &key)?,
-            };
-            found.extend(record.map(|record| (key, record)));
-        }
-        Ok(found)
+        self.page(slot, from, max_bytes)
     }
 
     fn outline(
@@ -451,6 +410,26 @@ impl Engine for DiskEngine {
         let damaged = self.data.damaged.lock();
         let keys = damaged.iter().filter_map(|stored_key| split_stored_key(stored_key).ok());
         keys.map(|(slot, key)| (slot, Bytes::copy_from_slice(key))).collect()
+    }
+
+    fn scrub(&self, segment: Segment, goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
+        self.check_segment(segment, goes_on)
+    }
+
+    fn misses_values(&self) -> bool {
+        self.misses_values
+    }
+
+    fn lost(&self) -> Lost {
+        self.lost.get()
+    }
+
+    fn healed(&self, slots: &[Slot]) -> Result<(), StorageError> {
+        self.lost.remove(slots)
+    }
+
+    fn delete_damaged_files(&self) -> Result<bool, StorageError> {
+        lost::delete(&self.data.folder.join(lost::DAMAGED))
     }
 
     fn delete_unneeded_files(&self, free: u64) -> Result<(), StorageError> {

@@ -132,6 +132,7 @@ pub(crate) fn text(location: &Location, store: Option<&Store>) -> Result<String,
         all.of_requests(store);
         all.of_watches(store);
         all.of_disk(store);
+        all.of_damage(store);
     }
     all.of_data(store.and_then(SegmentHost::holdings));
     TextEncoder::new().encode_to_string(&all.0)
@@ -327,9 +328,44 @@ impl Metrics {
         );
     }
 
+    /// Scrubs, and what they find.
+    fn of_damage(&mut self, store: &Store) {
+        let Some(disk) = store.disk() else { return };
+        self.gauge(
+            "lost_segments",
+            "Segments whose records were damaged, and that the node still has to copy from other owners.",
+            disk.lost_segments as f64,
+        );
+        self.gauge("damaged_values", "Values that are known to be damaged now.", disk.damaged_values as f64);
+        self.counter(
+            "mended_values_total",
+            "Damaged values that were copied from other owners.",
+            Some(store.upkeep.values_mended.load(Ordering::Relaxed)),
+        );
+        self.gauge(
+            "scrub_end_timestamp_seconds",
+            "When the node last finished reading all its data.",
+            disk.scrubbed_at_ms.map(|ms| ms as f64 / 1e3),
+        );
+        self.gauge(
+            "scrub_found_values",
+            "Damaged values that the last scrub found.",
+            disk.scrub_found as f64,
+        );
+        self.gauge(
+            "scrub_interval_seconds",
+            "The time from the end of one scrub to the next.",
+            store.ring.location().scrub_every().as_secs_f64(),
+        );
+    }
+
     /// What the node holds, and its cache.
     fn of_data(&mut self, holdings: Option<Holdings>) {
-        self.gauge("keys", "Keys that this node holds.", holdings.map(|held| held.keys as f64));
+        self.gauge(
+            "keys",
+            "Keys that this node holds, with expired ones until they are collected.",
+            holdings.map(|held| held.keys as f64),
+        );
         self.gauge(
             "data_bytes",
             "The size of the keys and values that this node holds.",

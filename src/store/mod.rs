@@ -22,7 +22,7 @@
 //! | `links` | asks other nodes |
 //! | `requests` | runs the coordinator, and so all requests of clients |
 //! | `watches` | sends changes of keys to clients |
-//! | `upkeep` | hands off, repairs and collects garbage, in the background |
+//! | `upkeep` | hands off, repairs, scrubs, heals and collects garbage, in the background |
 //! | `peers` | serves other nodes |
 //! | `metrics` | reports to Prometheus |
 
@@ -45,7 +45,7 @@ use crate::core::replica::collection::Found;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::token::Epoch;
 use crate::location::state::NodeState;
-use crate::location::{Boxed, Holdings, Location, Progress, RequestCounts, SegmentHost};
+use crate::location::{Boxed, DiskState, Holdings, Location, Progress, RequestCounts, SegmentHost};
 use crate::storage::{Batches, StorageError};
 use calls::{Inbox, Interpreter, Stage};
 use commit::committer::AnyEngine;
@@ -178,6 +178,21 @@ impl SegmentHost for Store {
 
     fn is_full(&self) -> bool {
         self.owner.is_full()
+    }
+
+    fn needs_layout_after(&self) -> Option<Epoch> {
+        self.owner.replica().ok()?.needs_layout_after()
+    }
+
+    fn disk(&self) -> Option<DiskState> {
+        let (replica, scrubs) = (self.owner.replica().ok()?, self.upkeep.scrubber.scrubs());
+        self.owner.space.folder().map(|_| DiskState {
+            lost_segments: replica.lost().slots.len() as u64,
+            damaged_values: self.owner.engine.damaged().len() as u64,
+            scrubbed_at_ms: Some(scrubs.ended_ms).filter(|ms| *ms > 0),
+            scrub_found: scrubs.found,
+            scrubbed_segments: scrubs.done,
+        })
     }
 
     fn batches(&self) -> Batches {

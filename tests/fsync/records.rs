@@ -205,16 +205,24 @@ pub(crate) fn early_flush(mount: &Mount, seed: u64) -> Result<Run, Failure> {
     mount.clear();
     let folder = mount.path().join("engine");
     let engine = must("opening", DiskEngine::open(&folder))?;
-    must("writing", engine.merge(&some_entries(&mut rng, &mut 0, true)))?;
-    flush(&engine)?;
+    let mut clock = 0;
+    must("writing", engine.merge(&some_entries(&mut rng, &mut clock, true)))?;
+    flush(&engine, &mut clock)?;
     drop(engine);
     mount.cut(Luck::Prefix, &mut rng);
     must("opening again", DiskEngine::open(&folder).and_then(|engine| everything(&engine)))?;
     Ok(Run::Whole)
 }
 
-fn flush(engine: &DiskEngine) -> Result<(), Failure> {
-    must("sealing", engine.delete_unneeded_files(u64::MAX))?;
+/// Fills the memtable with one batch of small values, and waits until it is flushed.
+fn flush(engine: &DiskEngine, clock: &mut u64) -> Result<(), Failure> {
+    *clock += 1;
+    let filler = |key: u8| {
+        let (key, record) =
+            (Bytes::from(vec![key; 2]), Record::value(Version { hlc: *clock, node: 1 }, NOISE.slice(..900)));
+        Entry { slot: slot(0), token: Token::of(&key), key, record, sender: Sender::Coordinator }
+    };
+    must("filling", engine.merge(&(0..32).map(filler).collect::<Vec<_>>()))?;
     while engine.unflushed_bytes() > 0 {
         must("flushing", engine.check())?;
         std::thread::sleep(Duration::from_millis(1));
@@ -231,7 +239,7 @@ pub(crate) fn unsynced_tables(mount: &Mount, seed: u64) -> Result<Run, Failure> 
     let mut clock = 0;
     for _table in 0..2 {
         must("writing", engine.merge(&some_entries(&mut rng, &mut clock, false)))?;
-        flush(&engine)?;
+        flush(&engine, &mut clock)?;
     }
     mount.stop_after_renames(1);
     if engine.reclaim(u64::MAX).is_ok() {

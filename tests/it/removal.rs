@@ -117,32 +117,19 @@ fn files(folder: PathBuf) -> Vec<PathBuf> {
 }
 
 #[test]
-fn member_with_a_missing_engine_folder_refuses_to_start() {
+fn member_with_a_missing_engine_folder_serves_no_key_as_absent() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(2);
-    let (mut dead, peer) = (nodes.pop().unwrap(), nodes[0].address());
-    let address = dead.address();
-    dead.kill();
-    drop(dead);
-    let engine = rig.data("2").join("engine");
-    fs::rename(&engine, rig.folder().join("lost")).unwrap();
+    rig.wait(rig.client(&addresses(&nodes)).put("a", "apple")).unwrap();
+    let (mut node, engine) = (nodes.pop().unwrap(), rig.data("2").join("engine"));
+    node.kill();
+    fs::remove_dir_all(&engine).unwrap();
     // The folder is empty, as if a disk were not mounted.
     fs::create_dir(&engine).unwrap();
-    let starts_not = |why: &str| {
-        let mut node = rig.node("2", &address, &["--peer", &peer]);
-        node.says(why);
-        node.says("--replace");
-        assert_eq!(node.end(), Some(4));
-    };
-    starts_not("is missing or empty");
-    fs::remove_dir(&engine).unwrap();
-    starts_not("is missing or empty");
-    fs::rename(rig.folder().join("lost"), &engine).unwrap();
-    fs::remove_dir_all(engine.join("journal")).unwrap();
-    starts_not("has lost files");
-    let mut new = rig.node("2", &address, &["--peer", &peer, "--replace"]);
-    new.says("looking for that ring");
-    assert_eq!(kept(&rig), ["2.removed-1"]);
+    let mut node = node.start_again();
+    node.says("is missing or empty");
+    node.says("healed: copied 1 key");
+    assert_eq!(kept(&rig), [""; 0]);
 }
 
 #[test]
@@ -156,7 +143,7 @@ fn node_with_lost_state_refuses_to_start_and_changes_nothing() {
     let layout = rig.data("1").join("vault/layout.blob");
     fs::rename(&layout, rig.folder().join("lost")).unwrap();
     let mut broken = rig.node("1", &address, &["--bootstrap"]);
-    broken.says("has lost its node's state");
+    broken.says("the node's layout");
     assert_eq!(broken.end(), Some(4));
     drop(broken);
     // The failed start has changed nothing.
@@ -174,11 +161,11 @@ fn node_with_lost_state_refuses_to_start_and_changes_nothing() {
     // The node's identity can be lost as well.
     fs::remove_file(rig.data("1").join("vault/identity.blob")).unwrap();
     let mut nobody = rig.node("1", &address, &["--bootstrap"]);
-    nobody.says("--replace");
+    nobody.says("--salvage");
     assert_eq!(nobody.end(), Some(4));
     drop(nobody);
     let mut new = rig.node("1", &address, &["--bootstrap", "--replace"]);
-    new.says("looking for that ring");
+    new.says("started ring");
     let kept = kept(&rig);
     assert!(kept.len() == 2 && kept.contains(&"1.removed-2".to_owned()), "{kept:?}");
 }

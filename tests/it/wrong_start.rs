@@ -148,9 +148,8 @@ fn server_refuses_a_data_directory_with_damaged_state() {
         fails(node, CONFLICT, &["damaged"]);
         fs::write(&file, whole).unwrap();
     };
-    // The other files in that folder hold no state.
-    let blobs = names(&rig.data("1").join("vault")).into_iter().filter(|name| name.ends_with(".blob"));
-    blobs.for_each(|name| damaged(&name));
+    // The node can do without the other files in that folder.
+    ["identity.blob", "layout.blob", "vote.blob", "clock.blob", "expired.blob"].into_iter().for_each(damaged);
     // With its files restored, the node is the same member as before.
     let node = nodes.pop().unwrap().start_again();
     rig.settled(&[node]);

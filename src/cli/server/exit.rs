@@ -32,6 +32,7 @@ fn known(cause: &(dyn std::error::Error + 'static)) -> Option<Exit> {
             PlaceError::OtherKind { .. }
             | PlaceError::OtherRing { .. }
             | PlaceError::NothingToReplace { .. }
+            | PlaceError::Alone { .. }
             | PlaceError::Sound { .. } => Exit::Conflict,
         });
     }
@@ -65,7 +66,9 @@ fn of_location(error: &LocationError) -> Exit {
 
 fn of_storage(error: &StorageError) -> Exit {
     match error {
-        StorageError::Corrupt { .. } | StorageError::Foreign { .. } => Exit::Conflict,
+        StorageError::Corrupt { .. } | StorageError::NoOtherCopy { .. } | StorageError::Foreign { .. } => {
+            Exit::Conflict
+        }
         _ => Exit::Unavailable,
     }
 }

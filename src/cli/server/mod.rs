@@ -2,6 +2,7 @@
 //! on stderr.
 
 mod config;
+mod damage;
 mod exit;
 mod gates;
 mod limits;
@@ -14,11 +15,12 @@ use crate::cli::{notice, runtime};
 use crate::core::ring::layout::Kind;
 use crate::gateway::pages::Hosts;
 use crate::location::state::{NodeState, removed_from, save_departure};
-use crate::location::{Departure, LocationConfig};
-use crate::node::{self, Command, Node, Role, StoreSettings};
+use crate::location::{Departure, LocationConfig, LocationError};
+use crate::node::{self, Command, Node, NodeError, Role, StoreSettings};
 use crate::storage::data_dir::DataDir;
-use crate::storage::open_files;
+use crate::storage::disk::DiskEngine;
 use crate::storage::vault::{MemoryVault, Vault};
+use crate::storage::{StorageError, open_files};
 use anyhow::{Context, bail};
 use futures_util::FutureExt;
 use gates::Gates;
@@ -58,53 +60,69 @@ pub fn main(kind: Kind) -> ExitCode {
     }
 }
 
-/// Runs the node. If it was removed from its ring, runs a new node in its place. Each node has its own runtime, so that
-/// no task of the old one keeps working in the directory of the new one.
+/// Runs the node. If it was removed from its ring, runs a new node in its place. If it has found damaged records, runs it
+/// again, so that it heals. Each run has its own runtime, so that no task of the old one keeps working in the directory.
 fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()> {
     let (commands, mut inbox) = mpsc::channel(4);
     listen_to_signals(commands, options.on_term)?;
     let manager = Manager::of(&options.ring);
     let mut memory = Arc::new(MemoryVault::new());
-    let mut again = None;
+    let (mut again, mut damaged_at) = (None, None::<Instant>);
     loop {
         let runtime = runtime(threads).context("the async runtime could not be started")?;
         let node = run_node(kind, options, &memory, again.as_ref(), &mut inbox, &manager);
         // In a box, because the compiler would otherwise generate the code of a node once for each kind of runtime.
         let ended = runtime.block_on(node.boxed_local());
-        let removed = ended.as_ref().is_ok_and(|run| run.departure == Departure::Removed);
+        let goes_on = ended.as_ref().is_ok_and(|run| matches!(run.end, Ok(Departure::Removed) | Err(_)));
         // Background work, such as a scan for another node's pull, must not delay the exit. But before the directory
         // can be opened again, all of it must have ended.
-        runtime.shutdown_timeout(if removed { CLOSE_TIMEOUT } else { Duration::from_millis(200) });
+        runtime.shutdown_timeout(if goes_on { CLOSE_TIMEOUT } else { Duration::from_millis(200) });
         let run = ended?;
-        match run.departure {
-            Departure::Left => news!("left"),
-            Departure::Stopped => news!("stopped"),
-            Departure::Removed => {
+        match run.end {
+            Ok(Departure::Left) => {
+                news!("left");
+                return Ok(());
+            }
+            Ok(Departure::Stopped) => {
+                news!("stopped");
+                return Ok(());
+            }
+            Ok(Departure::Removed) => {
                 news!("this node was removed from the ring while it was away: starting over as a new one");
-                if !is_closed(&run.directory) {
-                    bail!("the old data is still in use by this process: start it again");
-                }
                 let former = std::mem::replace(&mut memory, Arc::new(MemoryVault::new()));
                 if let Some(last) = removed_from(&*former)? {
                     save_departure(&*memory, &last)?;
                 }
-                again = Some(run.place);
-                continue;
+            }
+            Err(error) => {
+                if damaged_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < DAMAGED_AGAIN) {
+                    return Err(error.into());
+                }
+                news!("a table can't be read: opening the data again, and checking all tables");
             }
         }
-        return Ok(());
+        if !is_closed(&run.directory) {
+            bail!("the old data is still in use by this process: start it again");
+        }
+        again = Some(run.place);
     }
 }
 
+/// A server that finds damaged records twice within this time ends, because its disk doesn't work.
+const DAMAGED_AGAIN: Duration = Duration::from_secs(60);
+
 /// How long background work may take to end after its node has stopped.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often the server looks whether that work has ended.
+const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
 /// Waits until the directory is closed. The threads of the committer and the engine close it when they end, shortly
 /// after the last user of the engine is gone.
 fn is_closed(directory: &Weak<DataDir>) -> bool {
     let end = Instant::now() + CLOSE_TIMEOUT;
     while directory.strong_count() > 0 && Instant::now() < end {
-        std::thread::sleep(Duration::from_millis(5));
+        std::thread::sleep(LOOK_AGAIN);
     }
     directory.strong_count() == 0
 }
@@ -114,7 +132,8 @@ const STOPPING: &str = "stopping, and staying in";
 
 /// How the run of one node ended.
 struct Run {
-    departure: Departure,
+    /// An error means that records may be damaged.
+    end: Result<Departure, NodeError>,
     place: Former,
     directory: Weak<DataDir>,
 }
@@ -135,6 +154,13 @@ async fn run_node(
         Some(directory) => Arc::new(directory.vault()),
         None => memory.clone(),
     };
+    if let Some(directory) =
+        directory.clone().filter(|_| options.salvage && again.is_none() && kind == Kind::Store)
+    {
+        tokio::task::spawn_blocking(move || damage::salvage(&directory))
+            .await
+            .context("the salvage failed")??;
+    }
     // The store opens before the node's state, because opening the state writes to the directory, and a damaged one
     // must stay as it is.
     let role = open_role(kind, directory.as_ref(), options).await?;
@@ -165,6 +191,7 @@ async fn run_node(
     // Each node gets its own channel, since `inbox` has to last for the next node.
     let (commands, own) = mpsc::channel(4);
     let (location, running) = node::start(listener, node, own);
+    location.set_scrub_every(options.scrub_every);
     if options.strict {
         location.always_strict();
     }
@@ -187,20 +214,26 @@ async fn run_node(
     if let Some(gates) = gates {
         gates.close().await;
     }
+    let is_suspect = |directory: &Arc<DataDir>| DiskEngine::is_suspect(&directory.engine_path());
+    let heals = matches!(ended, Err(NodeError::Storage(_)))
+        && !told_to_end
+        && directory.as_ref().is_some_and(is_suspect);
     match ended {
         Ok(Departure::Left) => manager.report_end("left").await,
         Ok(Departure::Stopped) => manager.report_end(STOPPING).await,
         Ok(Departure::Removed) => {}
+        Err(_) if heals => {}
         Err(_) => manager.report_end("failed in").await,
     }
-    let departure = match ended? {
+    let end = match ended {
         // The node learned of its removal while it was ending. No new one starts in its place.
-        Departure::Removed if told_to_end => Departure::Stopped,
-        departure => departure,
+        Ok(Departure::Removed) if told_to_end => Ok(Departure::Stopped),
+        Err(error) if !heals => return Err(error.into()),
+        end => end,
     };
     let path = directory.as_ref().map(|directory| directory.path().to_owned());
     let directory = directory.as_ref().map_or(Weak::new(), Arc::downgrade);
-    Ok(Run { departure, place: Former { bound, path }, directory })
+    Ok(Run { end, place: Former { bound, path }, directory })
 }
 
 /// Opens what the node serves.
@@ -216,7 +249,18 @@ async fn open_role(kind: Kind, directory: Option<&Arc<DataDir>>, options: &Parse
 /// Opens the store in a directory. Logs a line if this takes longer than [`SLOW_OPEN`].
 async fn open_store(directory: &Arc<DataDir>, reserve: Option<u64>) -> anyhow::Result<StoreSettings> {
     let opened = directory.clone();
-    let mut opening = tokio::task::spawn_blocking(move || StoreSettings::on_disk(&opened, reserve));
+    let mut opening = tokio::task::spawn_blocking(move || {
+        let end = Instant::now() + CLOSE_TIMEOUT;
+        loop {
+            match StoreSettings::on_disk(&opened, reserve) {
+                // The directory is locked, so this is the engine of the last run, whose threads are still ending.
+                Err(LocationError::Storage(StorageError::InUse { .. })) if Instant::now() < end => {
+                    std::thread::sleep(LOOK_AGAIN)
+                }
+                opened => return opened,
+            }
+        }
+    });
     let opened = match tokio::time::timeout(SLOW_OPEN, &mut opening).await {
         Ok(opened) => opened,
         Err(_elapsed) => {

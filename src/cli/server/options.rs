@@ -135,6 +135,11 @@ pub(crate) struct Options {
     #[arg(long, value_name = "ID", num_args = 0..=1, require_equals = true, conflicts_with = "memory")]
     pub(crate) replace: Option<Option<NodeId>>,
 
+    /// If the data directory is damaged, go on with all that can still be read, and say what is lost. This is for keys
+    /// that no other node has: a node that has lost writes may serve older values, also of deleted keys
+    #[arg(long, conflicts_with_all = ["memory", "replace"])]
+    pub(crate) salvage: bool,
+
     /// Keep data in memory only. A key is lost when all nodes that hold it have stopped.
     #[arg(long)]
     pub(crate) memory: bool,
@@ -157,6 +162,10 @@ pub(crate) struct Options {
     /// The first collection runs after a tenth of this time.
     #[arg(long, value_name = "TIME", default_value = "1h", env = "THRIFTY_COLLECT_EVERY", value_parser = at_least::<1>)]
     collect_every: Duration,
+
+    /// How often this node reads all its data, to find damage while other nodes still have good copies.
+    #[arg(long, value_name = "TIME", default_value = "7d", env = "THRIFTY_SCRUB_EVERY", value_parser = at_least::<1>)]
+    pub(crate) scrub_every: Duration,
 
     /// How far versions from other nodes may be ahead of this node's clock, in days as in 73000d. If a node with a
     /// wrong clock wrote keys that can't be read any more, restart all nodes with a larger limit, one after the other,
@@ -253,10 +262,12 @@ Exit codes: 0 ok, 2 wrong usage, 3 unavailable (a port or directory in use, a di
 (a directory or a ring of another name, kind or format).";
 
 /// Options that a location node ignores or refuses, because it stores no keys. Its `--help` hides them.
-const OF_THE_STORE: [&str; 8] = [
+const OF_THE_STORE: [&str; 10] = [
     "strict",
     "gate",
     "collect_every",
+    "scrub_every",
+    "salvage",
     "accept_ahead",
     "cache_ttl",
     "cache_size",

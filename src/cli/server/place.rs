@@ -8,6 +8,7 @@
 //! The node of a new directory joins the ring of the other nodes under `./thrifty-data/`, rather than making a second
 //! one.
 
+use super::damage::Damaged;
 use super::options::Parsed;
 use crate::cli::socket;
 use crate::core::ring::layout::{Kind, Layout};
@@ -93,6 +94,16 @@ pub(crate) enum PlaceError {
         path: PathBuf,
     },
 
+    /// The directory is damaged or to be replaced, and its ring has no other member.
+    #[error(
+        "{why}; its node is the only one of its ring, so none can replace it: to go on with all that can still be read, \
+         start with --salvage"
+    )]
+    Alone {
+        /// What is wrong with the directory.
+        why: String,
+    },
+
     /// `--replace` has no id, and the directory is not damaged.
     #[error(
         "{} is not damaged: leave --replace out to continue with its data, or give the data up with --replace={id}",
@@ -159,7 +170,7 @@ pub(crate) fn choose(kind: Kind, options: &Parsed, again: Option<&Former>) -> an
         let mut elsewhere = None;
         for (port, path) in &directories {
             let Some(directory) = unused(path)? else { continue };
-            let (memory, ring) = peek(&directory.vault()).with_context(|| format!("{}", path.display()))?;
+            let (memory, ring) = recall(&directory).with_context(|| format!("{}", path.display()))?;
             if memory != wanted || ring.as_deref() != Some(&options.ring) {
                 continue;
             }
@@ -202,7 +213,7 @@ fn place_in(
     directory: DataDir,
 ) -> anyhow::Result<Place> {
     let told = options.bootstrap || !options.peers.is_empty() || options.replace.is_some();
-    let is_new = !told && peek(&directory.vault())?.0 == Memory::Fresh;
+    let is_new = !told && recall(&directory)?.0 == Memory::Fresh;
     let known = if is_new { ring_under(root, kind, &options.ring)? } else { None };
     Ok(Place { known, ..place(options, listener, Some(directory))? })
 }
@@ -221,13 +232,32 @@ fn ring_under(root: &Path, kind: Kind, name: &str) -> anyhow::Result<Option<Arc<
 
 fn place(options: &Parsed, listener: TcpListener, directory: Option<DataDir>) -> anyhow::Result<Place> {
     let (directory, replaces) = match (directory, options.replace) {
-        (Some(directory), Some(of)) => replaced(directory, of).map(|(new, id)| (Some(new), id))?,
-        (directory, _) => (directory.map(renewed).transpose()?, None),
+        (Some(directory), Some(of)) => {
+            replaced(directory, of, options.bootstrap).map(|(new, id)| (Some(new), id))?
+        }
+        (Some(directory), None) => match Damaged::of(&directory) {
+            Some(damaged) if damaged.can_be_replaced() => {
+                tracing::error!(target: "thrifty::news", "{}: a new node takes this one's place", damaged.why);
+                (Some(start_over(directory, Some(&damaged.last))?), Some(damaged.id))
+            }
+            Some(damaged) if damaged.is_alone() && options.salvage => (Some(directory), None),
+            Some(damaged) if damaged.is_alone() => return Err(PlaceError::Alone { why: damaged.why }.into()),
+            _ => (Some(renewed(directory)?), None),
+        },
+        (None, _) => (None, None),
     };
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let reached = options.host.map_or(bound, |host| SocketAddr::from((host, bound.port())));
     let address = options.advertise.clone().unwrap_or_else(|| reached.into());
     Ok(Place { listener, address, directory: directory.map(Arc::new), replaces, known: None })
+}
+
+/// What a directory belongs to, and the name of its ring, even if it is damaged.
+fn recall(directory: &DataDir) -> Result<(Memory, Option<String>), LocationError> {
+    match Damaged::of(directory) {
+        Some(Damaged { last, .. }) => Ok((Memory::Member(last.kind), Some(last.name.clone()))),
+        None => peek(&directory.vault()),
+    }
 }
 
 /// Returns the directory itself. If its node was removed from its ring, returns a new directory in its place.
@@ -252,24 +282,40 @@ fn start_over(directory: DataDir, last: Option<&Layout>) -> anyhow::Result<DataD
 
 /// Handles `--replace`: returns a directory for a new node, and the member to remove for it. If the server is started
 /// again with the same options, it keeps the new directory.
-fn replaced(directory: DataDir, of: Option<NodeId>) -> anyhow::Result<(DataDir, Option<NodeId>)> {
+fn replaced(
+    directory: DataDir,
+    of: Option<NodeId>,
+    bootstrap: bool,
+) -> anyhow::Result<(DataDir, Option<NodeId>)> {
     let vault = directory.vault();
     let peeked = peek(&vault);
     if let Err(error @ LocationError::OtherVersion(_)) = peeked {
         return Err(error.into());
     }
-    let here = whose(&vault);
+    let state = Damaged::of(&directory);
+    let here = whose(&vault).or(state.as_ref().map(|state| state.id));
     let last = removed_from(&vault).ok().flatten().or_else(|| installed(&vault).ok().flatten());
-    if of.is_some() && here == of {
-        return Ok((start_over(directory, last.as_deref())?, of));
+    let last = last.or(state.as_ref().map(|state| state.last.clone()));
+    let is_named = of.is_some() && here == of;
+    let damaged = is_named
+        || state.is_some()
+        || match peeked {
+            // A member whose id is lost.
+            Ok((Memory::Member(_), _)) if here.is_none() => true,
+            Ok((memory @ (Memory::Member(Kind::Store) | Memory::Fresh), _)) => is_damaged(&directory, memory),
+            Ok(_) => false,
+            Err(_) => true,
+        };
+    // A new node would wait for ever for the ring of which this one was the only member. It can only begin another one.
+    if damaged && last.as_ref().is_some_and(|last| last.ids().eq(here)) {
+        return match bootstrap || !matches!(peeked, Ok((Memory::Member(_), _))) {
+            true => Ok((start_over(directory, None)?, None)),
+            false => {
+                Err(PlaceError::Alone { why: format!("{} is not replaced", directory.path().display()) }
+                    .into())
+            }
+        };
     }
-    let damaged = match peeked {
-        // A member whose id is lost.
-        Ok((Memory::Member(_), _)) if here.is_none() => true,
-        Ok((memory @ (Memory::Member(Kind::Store) | Memory::Fresh), _)) => is_damaged(&directory, memory),
-        Ok(_) => false,
-        Err(_) => true,
-    };
     match (damaged, of) {
         (true, _) => Ok((start_over(directory, last.as_deref())?, of.or(here))),
         (false, Some(_)) => Ok((renewed(directory)?, of)),
@@ -300,7 +346,7 @@ fn unused(path: &Path) -> anyhow::Result<Option<DataDir>> {
 /// Fails if the directory belongs to a node of another kind or ring.
 fn fits(kind: Kind, options: &Parsed, directory: &DataDir) -> anyhow::Result<()> {
     let path = directory.path();
-    let peeked = peek(&directory.vault());
+    let peeked = recall(directory);
     if peeked.is_err() && options.replace.is_some() {
         return Ok(());
     }

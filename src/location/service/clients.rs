@@ -113,6 +113,9 @@ impl LocationService for Service {
                 }
             }
         }
+        // Nor do nodes that heal count in quorums.
+        let healing = nodes.iter().filter(|node| node.disk().is_some_and(|disk| disk.lost_segments > 0));
+        silent.extend(healing.filter_map(|node| convert::node_id(&node.id).ok()));
         let up = |id| self.location.liveness(id) == Liveness::Up && !silent.contains(&id);
         let (moving, moving_least) = moving(&layout);
         Ok(Response::new(pb::StatusResponse {
@@ -265,7 +268,8 @@ impl Service {
         if member.id == shared.me {
             let host = shared.holdings.0.upgrade();
             let holdings = host.as_ref().and_then(|host| host.holdings()).unwrap_or_default();
-            entry.health = Some(health::health(&self.location, &holdings));
+            entry.health =
+                Some(health::health(&self.location, &holdings, host.as_ref().and_then(|host| host.disk())));
             let Holdings { keys, bytes, full, cache_hits, cache_misses, .. } = holdings;
             entry.watches = host.as_ref().map_or(0, |host| host.watches());
             let counts = host.and_then(|host| host.requests());

@@ -1,7 +1,7 @@
 //! What `storectl doctor` wants to know of this node.
 
 use crate::core::ring::token::Token;
-use crate::location::{Holdings, Location};
+use crate::location::{DiskState, Holdings, Location};
 use crate::storage::open_files;
 use crate::wire::location as pb;
 use std::sync::OnceLock;
@@ -16,7 +16,7 @@ fn machine() -> u64 {
     })
 }
 
-pub(super) fn health(location: &Location, holdings: &Holdings) -> pb::Health {
+pub(super) fn health(location: &Location, holdings: &Holdings, disk: Option<DiskState>) -> pb::Health {
     pb::Health {
         version: env!("CARGO_PKG_VERSION").into(),
         machine: machine(),
@@ -24,5 +24,13 @@ pub(super) fn health(location: &Location, holdings: &Holdings) -> pb::Health {
         sync_p99_us: holdings.sync_p99.map(|p99| p99.as_micros() as u64),
         free_bytes: holdings.free_bytes,
         certificate_expires_ms: location.tls().map(|tls| tls.expires_at().as_millis() as u64),
+        disk: disk.map(|disk| pb::Disk {
+            lost_segments: disk.lost_segments,
+            damaged_values: disk.damaged_values,
+            scrubbed_at_ms: disk.scrubbed_at_ms,
+            scrub_found: disk.scrub_found,
+            scrubbed_segments: disk.scrubbed_segments,
+            scrub_every_ms: location.scrub_every().as_millis() as u64,
+        }),
     }
 }

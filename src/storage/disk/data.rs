@@ -233,7 +233,12 @@ impl Data {
         if self.journal.end().at > 0 {
             self.begin_journal_file(&mut writer)?;
         }
-        if writer.sealed == self.journal.end() { Ok(()) } else { self.seal(&mut writer) }
+        self.seal_changes(&mut writer)
+    }
+
+    /// Seals the active memtable, unless the last checkpoint covers the whole journal.
+    pub(super) fn seal_changes(&self, writer: &mut Turn<'_>) -> Result<(), StorageError> {
+        if writer.sealed == self.journal.end() { Ok(()) } else { self.seal(writer) }
     }
 
     /// Waits until no memtable is sealed.

@@ -1,5 +1,6 @@
 //! Checks the engine's folder before it is opened.
 
+use super::lost::{DAMAGED, LOST, SALVAGED};
 use super::{JOURNAL, LOCK, TREE, synced, upgrade};
 use crate::storage::StorageError;
 use std::fs::{self, File, TryLockError};
@@ -9,8 +10,10 @@ use std::path::Path;
 /// Creates the folder if it is missing. Refuses one with other files.
 pub(super) fn prepare(folder: &Path) -> Result<(), StorageError> {
     fs::create_dir_all(folder).map_err(|error| unreadable(folder, error))?;
-    let ours =
-        |name: &String| [LOCK, TREE, JOURNAL, synced::NAME].contains(&&**name) || upgrade::is_old(name);
+    let ours = |name: &String| {
+        [LOCK, TREE, JOURNAL, synced::NAME, LOST, DAMAGED, SALVAGED].contains(&&**name)
+            || upgrade::is_old(name)
+    };
     match names(folder)?.iter().all(ours) {
         true => Ok(()),
         false => Err(StorageError::Foreign { what: folder.display().to_string() }),

@@ -24,7 +24,7 @@ use crate::core::replica::engine::codec::{self, Apart};
 use crate::core::ring::token::Slot;
 use crate::storage::vault::sync_folder;
 use crate::storage::{StorageError, open_files};
-use bytes::BufMut;
+use bytes::{Buf, BufMut};
 use crc32fast::Hasher;
 use fs4::FileExt as _;
 use parking_lot::Mutex;
@@ -82,6 +82,17 @@ impl ValuePointer {
         let position = Position { at: end.at - value.len() as u32, ..end };
         let change_bytes = (CHANGE_HEADER + key.len() + record.len()) as u32;
         ValuePointer { position, bytes: value.len(), change_bytes, check: check(key, value) }
+    }
+
+    /// Reads the value of this key from its file, and checks it.
+    pub(super) fn read(self, file: &File, key: &[u8]) -> io::Result<Vec<u8>> {
+        let mut value = vec![0; self.bytes];
+        file.read_exact_at(&mut value, self.position.at.into())?;
+        if check(key, &value) == self.check {
+            Ok(value)
+        } else {
+            Err(io::Error::other("its checksum is wrong"))
+        }
     }
 
     pub(super) fn to_bytes(self) -> Vec<u8> {
@@ -319,21 +330,17 @@ impl Journal {
         self.open.get_or_insert_with(&number, || File::open(path(&self.folder, number)).map(Arc::new))
     }
 
-    /// Reads a value. `None` if the file was deleted, because the key has another value or pointer by now.
-    pub(super) fn read(&self, key: &[u8], pointer: ValuePointer) -> Result<Option<Vec<u8>>, StorageError> {
-        let number = pointer.position.file;
-        let mut value = vec![0; pointer.bytes];
-        let file = match self.file(number) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            file => file.map_err(|error| failed("opening", &path(&self.folder, number), error))?,
+    /// Reads a value.
+    pub(super) fn read(&self, key: &[u8], pointer: ValuePointer) -> Result<Vec<u8>, StorageError> {
+        let path = || path(&self.folder, pointer.position.file);
+        let why = match self.file(pointer.position.file).map(|file| pointer.read(&file, key)) {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => "the file is too short".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) if error.kind() == ErrorKind::NotFound => "the file is missing".to_owned(),
+            Err(error) => return Err(failed("opening", &path(), error)),
         };
-        let why = match file.read_exact_at(&mut value, pointer.position.at.into()) {
-            Ok(()) if check(key, &value) == pointer.check => return Ok(Some(value)),
-            Ok(()) => "its checksum is wrong".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        let path = path(&self.folder, number);
-        Err(StorageError::DamagedValue { what: format!("a value in {} is damaged: {why}", path.display()) })
+        Err(StorageError::DamagedValue { what: format!("a value in {} is damaged: {why}", path().display()) })
     }
 
     /// Asks the kernel to read a value ahead. Not every system can do that.
@@ -348,12 +355,12 @@ impl Journal {
         let _read_later = pointer;
     }
 
-    /// Deletes a file.
+    /// Deletes a file, unless it is missing.
     pub(super) fn delete(&self, number: u32) -> io::Result<()> {
-        fs::remove_file(path(&self.folder, number))?;
+        let deleted = fs::remove_file(path(&self.folder, number));
         // An open file would keep its space.
         self.open.remove(&number);
-        Ok(())
+        deleted.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
     }
 
     /// Reads the frames of a file.
@@ -362,7 +369,7 @@ impl Journal {
     }
 }
 
-fn path(folder: &Path, number: u32) -> PathBuf {
+pub(super) fn path(folder: &Path, number: u32) -> PathBuf {
     folder.join(format!("{number:08}"))
 }
 
@@ -441,6 +448,35 @@ impl Frames {
         self.position.at += length;
         let changes = Changes { bytes: changes, position: Position { at, ..self.position } };
         Ok(Some((u64::from_be_bytes(*number), changes)))
+    }
+}
+
+/// Bytes that begin like a frame.
+pub(super) struct Candidate<'a> {
+    pub(super) number: u64,
+    pub(super) bytes: &'a [u8],
+}
+
+/// The frame with which these bytes of a damaged file may begin. Its batch has to come soon after `last`, if that is
+/// known, so that few other bytes need a checksum.
+pub(super) fn frame_at(bytes: &[u8], last: Option<u64>) -> Option<Candidate<'_>> {
+    const SOON: u64 = 1 << 32;
+    const LONGEST: usize = 256 << 20;
+    let mut header = bytes.get(..FRAME_HEADER)?;
+    let (length, _check, number) = (header.get_u32() as usize, header.get_u32(), header.get_u64());
+    let follows = last.map_or(number > 0 && number < 1 << 56, |last| number > last && number - last < SOON);
+    let bytes = bytes.get(..length).filter(|_| follows && (FRAME_HEADER..LONGEST).contains(&length))?;
+    Some(Candidate { number, bytes })
+}
+
+impl Candidate<'_> {
+    pub(super) fn is_whole(&self) -> bool {
+        self.bytes[4..8] == crc32fast::hash(&self.bytes[8..]).to_be_bytes()
+    }
+
+    /// Its changes, without their true positions.
+    pub(super) fn changes(&self) -> Changes<'_> {
+        Changes { bytes: &self.bytes[FRAME_HEADER..], position: Position::START }
     }
 }
 

@@ -2,9 +2,10 @@
 
 use super::data::Data;
 use super::journal::{self, Frames, Journal, Position, Unsynced};
+use super::lost::{self, LostSlots};
 use super::records::{Before, Records, Writer, split_stored_key};
 use super::synced::Synced;
-use super::tree::CURRENT;
+use super::tree::{CURRENT, unreadable};
 use super::{JOURNAL, TREE, folder, upgrade};
 use crate::core::mutants::{Mutant, planted};
 use crate::core::ring::token::Token;
@@ -17,6 +18,9 @@ use std::path::Path;
 pub(super) struct Opened {
     pub(super) data: Data,
     pub(super) synced: Synced,
+    pub(super) lost: LostSlots,
+    /// Whether files of the journal are missing or too short, of which only values were needed.
+    pub(super) misses_values: bool,
     /// Whether the data was converted, so that it needs a checkpoint. Otherwise the next start counts all records
     /// again.
     pub(super) converted: bool,
@@ -25,13 +29,14 @@ pub(super) struct Opened {
 /// Opens or creates the engine in a folder. `existed` says that there must be data.
 pub(super) fn open(path: &Path, existed: bool, disk_bytes: Option<u64>) -> Result<Opened, StorageError> {
     let (tree, journal) = (path.join(TREE), path.join(JOURNAL));
-    let lost = || {
+    lost::finish_replacing(path)?;
+    let has_lost_files = || {
         let what = if tree.exists() || journal.exists() { "has lost files" } else { "is missing or empty" };
         StorageError::corrupt(format!("{} {what}, though it held keys", path.display()))
     };
     // Checked first, because a damaged folder must stay as it is.
     if existed && !tree.join(CURRENT).exists() && !upgrade::is_needed(path)? {
-        return Err(lost());
+        return Err(has_lost_files());
     }
     folder::prepare(path)?;
     upgrade::convert(path)?;
@@ -41,13 +46,15 @@ pub(super) fn open(path: &Path, existed: bool, disk_bytes: Option<u64>) -> Resul
     if tree.exists() {
         sync_folder(&tree)?;
     }
+    let lost = LostSlots::open(path)?;
     let (records, mut writer) = Records::open(&tree)?;
     let files = Journal::files(&journal)?;
     if existed && files.is_empty() {
-        return Err(lost());
+        return Err(has_lost_files());
     }
     let converted = writer.batches > 0 && writer.sealed == Position::START;
     let last = replay(&records, &mut writer, &journal, &files, Synced::read(path)?)?;
+    let misses_values = misses_values(&records, &journal, writer.sealed);
     // Fails if synced changes are missing. Only after this, the rest of the journal may be cut off.
     let synced = Synced::open(path, writer.batches)?;
     let disk_bytes = disk_bytes.or_else(|| fs4::total_space(path).ok()).unwrap_or(u64::MAX);
@@ -58,7 +65,7 @@ pub(super) fn open(path: &Path, existed: bool, disk_bytes: Option<u64>) -> Resul
         sync_folder(path.parent().unwrap_or(Path::new(".")))?;
     }
     let data = Data::new(path, disk_bytes, lock, (records, writer), journal);
-    Ok(Opened { data, synced, converted })
+    Ok(Opened { data, synced, lost, misses_values, converted })
 }
 
 /// Repeats the changes after the last checkpoint. Returns the whole frames after the batch `synced`.
@@ -69,7 +76,7 @@ fn replay(
     files: &[u32],
     synced: u64,
 ) -> Result<Unsynced, StorageError> {
-    let failed = |error| journal::failed("reading the journal in", folder, error);
+    let failed = |error| unreadable(folder, error);
     let damaged =
         |what: &str| StorageError::corrupt(format!("the journal in {} is damaged: {what}", folder.display()));
     let start = writer.sealed;
@@ -105,8 +112,13 @@ fn replay(
         counted.entry(*file).or_default();
     }
     counted.retain(|file, usage| usage.live > 0 || files.contains(file));
-    match counted.keys().find(|file| !files.contains(file)) {
-        Some(file) => Err(damaged(&format!("file {file} is missing"))),
-        None => Ok(last),
-    }
+    Ok(last)
+}
+
+/// Whether a file with values that are still needed is shorter than it was at the last checkpoint, which is at `end`.
+fn misses_values(records: &Records, folder: &Path, end: Position) -> bool {
+    records.counts().files.range(..=end.file).any(|(file, usage)| {
+        let expected = if *file == end.file { end.at.into() } else { usage.bytes };
+        usage.live > 0 && fs::metadata(journal::path(folder, *file)).map_or(0, |it| it.len()) < expected
+    })
 }

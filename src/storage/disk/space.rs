@@ -98,8 +98,9 @@ impl Data {
 #[derive(Clone, Copy, Debug)]
 struct Needed {
     records: u64,
+    /// The size of their keys and values.
+    data: u64,
     in_tree: u64,
-    in_journal: u64,
 }
 
 impl Needed {
@@ -108,8 +109,8 @@ impl Needed {
             .stats
             .values()
             .fold((0, 0), |(records, bytes), it| (records + it.records, bytes + it.bytes));
-        let in_journal = counts.files.values().map(|usage| usage.live).sum();
-        Needed { records, in_tree: (bytes + records * RECORD_BYTES).saturating_sub(in_journal), in_journal }
+        let in_journal: u64 = counts.files.values().map(|usage| usage.live).sum();
+        Needed { records, in_tree: (bytes + records * RECORD_BYTES).saturating_sub(in_journal), data: bytes }
     }
 
     /// Whether a third of a tree is waste. A tree without replaced records is not, whatever its size.
@@ -133,10 +134,7 @@ pub(super) fn shrink_now(data: &Data) -> Result<(), StorageError> {
         let (needed, tree) = (needed(), data.records.tree.shape());
         needed.is_far_below(tree) && tree.bytes <= MOST_REWRITTEN
     };
-    let Needed { in_tree, in_journal, .. } = needed();
-    // Each flush also writes a checkpoint, and causes compactions.
-    let little = LITTLE_WASTE.max((in_tree + in_journal) / 4);
-    if !(is_worth_rewriting() || unflushed_waste(data) > little) || data.is_stopped() {
+    if !(is_worth_rewriting() || is_journal_wasteful(data)) || data.is_stopped() {
         return Ok(());
     }
     data.seal_with_journal()?;
@@ -148,12 +146,17 @@ pub(super) fn shrink_now(data: &Data) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// The bytes in the last files of the journal that a flush would turn into garbage.
-fn unflushed_waste(data: &Data) -> u64 {
+/// Whether the engine takes more than twice the size of its data, and much of that is in the last files of the journal.
+/// The collector can free those only after a flush.
+fn is_journal_wasteful(data: &Data) -> bool {
     let (end, flushed) = (data.journal.end(), data.flushed.load(Ordering::Acquire));
+    let (mut all, mut waste) = (data.records.tree.shape().bytes, 0);
     let counts = data.records.counts();
-    let waste = |(file, usage): (&u32, &journal::Usage)| {
-        (if *file == end.file { end.at.into() } else { usage.bytes }).saturating_sub(usage.live)
-    };
-    counts.files.range(flushed..).map(waste).sum()
+    for (file, usage) in &counts.files {
+        let bytes = if *file == end.file { end.at.into() } else { usage.bytes };
+        all += bytes;
+        waste += if *file >= flushed { bytes.saturating_sub(usage.live) } else { 0 };
+    }
+    // Each flush also writes a checkpoint, and causes compactions. So it has to free a good part of all.
+    all > 2 * (Needed::of(&counts).data + LITTLE_WASTE) && waste > LITTLE_WASTE.max(all / 8)
 }

@@ -1,5 +1,6 @@
 //! The disk engine against the conformance suite, a restart and damaged folders.
 
+mod damage;
 mod format_1;
 mod memtables;
 mod space;
@@ -248,68 +249,6 @@ fn an_interrupted_creation_is_finished() {
         fs::remove_dir_all(folder.path()).unwrap();
         fs::create_dir(folder.path()).unwrap();
     }
-}
-
-#[test]
-fn damaged_files_are_reported_as_corrupt() {
-    let (engine, folder) = fresh();
-    let writes: Vec<_> = (0..500).map(|i| entry(1, format!("{i}"), 1, Some("some value"))).collect();
-    engine.merge(&writes).unwrap();
-    engine.merge(&[large(1000, 1, 5000)]).unwrap();
-    engine.sync().unwrap();
-    flush(&engine);
-    drop(engine);
-    let damaged = |damage: &dyn Fn(&Path)| {
-        let copied = tempfile::tempdir().unwrap();
-        copy(folder.path(), copied.path());
-        damage(copied.path());
-        let read = DiskEngine::start(copied.path().to_owned(), true, Some(0))
-            .and_then(|engine| engine.scan(slot(1), Bound::Unbounded, usize::MAX));
-        read.expect_err("the damage was not detected")
-    };
-    let table =
-        |folder: &Path| fs::read_dir(folder.join("tree/tables")).unwrap().next().unwrap().unwrap().path();
-    let flip = |path: &Path, at: usize| {
-        let mut bytes = fs::read(path).unwrap();
-        bytes[at] ^= 1;
-        fs::write(path, bytes).unwrap();
-    };
-    let errors = [
-        damaged(&|folder| flip(&table(folder), 200)),
-        damaged(&|folder| fs::remove_file(table(folder)).unwrap()),
-        damaged(&|folder| fs::remove_dir_all(folder.join("tree")).unwrap()),
-        damaged(&|folder| fs::remove_dir_all(folder.join("journal")).unwrap()),
-        damaged(&|folder| fs::remove_file(folder.join(FIRST)).unwrap()),
-    ];
-    for (at, error) in errors.into_iter().enumerate() {
-        assert!(matches!(error, StorageError::Corrupt { .. }), "{at}: {error}");
-    }
-}
-
-#[test]
-fn a_damaged_value_is_replaced_by_a_copy_of_another_owner() {
-    let (engine, folder) = fresh();
-    let whole = [large(1, 1, 5000), large(2, 1, 5000)];
-    engine.merge(&whole).unwrap();
-    // A byte of the last value.
-    let path = folder.path().join(FIRST);
-    let mut journal = fs::read(&path).unwrap();
-    journal[journal_end(folder.path()) - 1] ^= 1;
-    fs::write(&path, journal).unwrap();
-    let damaged = &whole[1];
-    let read = || engine.get(slot(1), &damaged.key);
-    assert!(matches!(read(), Err(StorageError::DamagedValue { .. })));
-    assert!(engine.scan(slot(1), Bound::Unbounded, usize::MAX).is_err());
-    assert_eq!(engine.damaged(), [(slot(1), damaged.key.clone())]);
-    // Conditional writes wait, and older copies don't help.
-    let lock = Entry { record: Record::lock(Version { hlc: 9, node: 1 }), ..damaged.clone() };
-    assert!(matches!(engine.merge(&[lock]).unwrap()[..], [Merged::Promised(_)]));
-    assert!(matches!(engine.merge(&[large(2, 0, 10)]).unwrap()[..], [Merged::Older(_)]));
-    assert!(read().is_err());
-    let copy = Entry { sender: Sender::Owner, ..damaged.clone() };
-    assert_eq!(engine.merge(&[copy]).unwrap(), [Merged::Newer]);
-    assert_eq!((read().unwrap().as_ref(), engine.damaged()), (Some(&damaged.record), vec![]));
-    assert_eq!(engine.stats(slot(1)), counted(&engine, slot(1)));
 }
 
 #[test]

@@ -186,9 +186,14 @@ impl Tree {
     }
 
     /// Keeps the list of tables as it is, until the result is dropped.
-    #[cfg(test)]
     pub(super) fn lock_list(&self) -> impl Sized {
         self.lsm.get_version_history_lock()
+    }
+
+    /// Checks the list of tables on the disk.
+    pub(super) fn check_list(&self) -> Result<(), StorageError> {
+        let _no_change_meanwhile = self.lock_list();
+        check_list(&self.folder).inspect_err(|_| self.suspect())
     }
 
     /// Reads the tables for whose first key `is_wanted` holds, and compares their checksums. Reports the bytes to
@@ -289,7 +294,10 @@ pub(super) fn failed(doing: &str, folder: &Path, error: lsm_tree::Error) -> Stor
                 "a file ends too early"
             }
             _ => {
-                return StorageError::io(format!("{doing} the engine in {} failed", folder.display()), source);
+                return StorageError::io(
+                    format!("{doing} the engine in {} failed", folder.display()),
+                    source,
+                );
             }
         },
         lsm_tree::Error::Unrecoverable => "a table is missing or incomplete",

@@ -17,6 +17,7 @@ use super::error::StoreError;
 use super::ring::{Ring, no_member};
 use crate::core::record::clock::Clock;
 use crate::core::ring::layout::Layout;
+use crate::core::ring::token::Slot;
 use crate::location::state::NodeState;
 use crate::replica::{Refusal, Replica};
 use crate::storage::StorageError;
@@ -78,6 +79,7 @@ impl Owner {
                 self.engine.drop_slot(slot)?;
             }
             self.engine.sync()?;
+            self.engine.healed(&Vec::from_iter(self.engine.lost().slots))?;
         }
         Ok(())
     }
@@ -141,6 +143,20 @@ impl Owner {
         self.cover_clock().await
     }
 
+    /// Serves those of these slots again that were lost. They have been copied completely.
+    pub(super) async fn healed(
+        self: &Arc<Self>,
+        slots: impl Iterator<Item = Slot>,
+    ) -> Result<(), StoreError> {
+        let lost = self.replica()?.lost();
+        let healed: Vec<Slot> = slots.filter(|slot| lost.slots.contains(slot)).collect();
+        if healed.is_empty() {
+            return Ok(());
+        }
+        self.cover_clock().await?;
+        self.with_replica(move |replica| Ok(replica.healed(&healed)?)).await
+    }
+
     /// Makes all writes durable. Blocks.
     pub(crate) fn flush(&self) -> Result<(), StorageError> {
         self.engine.sync()
@@ -170,6 +186,7 @@ impl Owner {
             Refusal::Stale(_) | Refusal::Behind(_) | Refusal::NotHeld(_) | Refusal::NotCollecting(_) => {
                 StoreError::Impossible(refusal.to_string())
             }
+            Refusal::Lost(_) => StoreError::unavailable(refusal.to_string()),
             Refusal::Storage(error) => self.storage_error(error),
             Refusal::Full => {
                 let folder = self.space.folder().map(|folder| format!(": {}", folder.display()));

@@ -2,7 +2,7 @@
 //! compare them.
 
 use super::Owner;
-use crate::core::replica::digest::PartSet;
+use crate::core::replica::digest::{Digest, PartSet};
 use crate::core::replica::handoff::Wanted;
 use crate::core::replica::repair::MAX_COMPARED;
 use crate::core::ring::token::{Epoch, Segment};
@@ -73,7 +73,8 @@ pub(crate) fn tell_digests(
         false => listed(asked.into_iter(), layout.segments.get())?,
     };
     held.map_or(Ok(()), |held| held.grow(segments.len() * LISTED_DIGEST_BYTES))?;
-    Ok(DigestsResponse { epoch: layout.epoch, segments: digests(owner, layout.epoch, &segments)? })
+    let whole = |segment| owner.replica()?.digest(layout.epoch, segment).map_err(|it| owner.refused(&it));
+    Ok(DigestsResponse { epoch: layout.epoch, segments: digests(segments, whole)? })
 }
 
 /// Says which of these segments differ from this node's. May block.
@@ -99,27 +100,31 @@ pub(in crate::store) fn compare(
     Ok(response)
 }
 
-/// The digests of this node's segments, as they are sent.
+/// The digests of what this node has so far of these segments, for a request of its own.
 pub(in crate::store) async fn own_digests(
     owner: &Arc<Owner>,
     epoch: Epoch,
     segments: Vec<Segment>,
 ) -> Result<Vec<SegmentDigest>, StoreError> {
-    owner.blocking(move |owner| digests(owner, epoch, &segments)).await
+    let so_far = move |owner: &Owner, segment| {
+        owner.replica()?.digest_so_far(epoch, segment).map_err(|refusal| owner.refused(&refusal))
+    };
+    owner.blocking(move |owner| digests(segments, |segment| so_far(owner, segment))).await
 }
 
-/// The same on this thread, which may have to wait for the disk.
-fn digests(owner: &Owner, epoch: Epoch, segments: &[Segment]) -> Result<Vec<SegmentDigest>, StoreError> {
-    let replica = owner.replica()?;
-    let digest = |segment: &Segment| {
-        let digest = replica.digest(epoch, *segment).map_err(|refusal| owner.refused(&refusal))?;
+/// The digests of these segments, as they are sent.
+fn digests(
+    segments: Vec<Segment>,
+    of: impl Fn(Segment) -> Result<Digest, StoreError>,
+) -> Result<Vec<SegmentDigest>, StoreError> {
+    let digest = |segment: Segment| {
         Ok(SegmentDigest {
             segment: segment.0.into(),
-            digest: id_bytes(digest.0),
+            digest: id_bytes(of(segment)?.0),
             ..SegmentDigest::default()
         })
     };
-    segments.iter().map(digest).collect()
+    segments.into_iter().map(digest).collect()
 }
 
 /// Sends segments to a puller, page by page, as fast as it takes them. No thread waits for a slow puller. Fails if

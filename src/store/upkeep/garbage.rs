@@ -15,6 +15,7 @@ use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::{Epoch, Segment};
 use crate::core::ring::transition::{COLLECTIONS, FIRST_COLLECTION};
 use crate::replica::Replica;
+use crate::storage::engine::SlotStats;
 use crate::store::error::StoreError;
 use crate::store::owner::segments;
 use crate::wire::convert::{self, id_bytes};
@@ -38,6 +39,10 @@ const LIST_BYTES: usize = 64 << 20;
 /// So values that expire soon take little more space than the others.
 const LEAST_GROWTH: u64 = 256 << 20;
 
+/// Nor does a node wait that has at least this many new tombstones, if they are a sixteenth of its records. Each scan has
+/// to read them.
+const MANY_TOMBSTONES: u64 = 10_000;
+
 /// How often a node checks how much its data has grown.
 const COMPARE: Duration = Duration::from_secs(10);
 
@@ -56,9 +61,9 @@ pub(super) async fn run(upkeep: &Upkeep) {
         tick.tick().await;
         let Some(layout) = upkeep.ring.location().layout() else { continue };
         // A restarted node has its data from the beginning.
-        let before = *held_before.get_or_insert_with(|| held(upkeep));
+        let before = held_before.get_or_insert_with(|| held(upkeep));
         if Instant::now() >= compares {
-            (grown, compares) = (has_grown(upkeep, before), Instant::now() + COMPARE);
+            (grown, compares) = (has_grown(&held(upkeep), before), Instant::now() + COMPARE);
         }
         // Garbage should be removed soon then.
         let urgent = grown || upkeep.owner.is_full();
@@ -92,14 +97,16 @@ pub(super) async fn run(upkeep: &Upkeep) {
     }
 }
 
-/// The size of all keys and values of this node, with those that have expired.
-fn held(upkeep: &Upkeep) -> u64 {
-    upkeep.owner.replica().map_or(0, |replica| replica.totals().bytes)
+/// The counts of all records of this node, with those that have expired.
+fn held(upkeep: &Upkeep) -> SlotStats {
+    upkeep.owner.replica().map(|replica| replica.totals()).unwrap_or_default()
 }
 
-/// Whether the node has much more data than after the last search.
-fn has_grown(upkeep: &Upkeep, held_before: u64) -> bool {
-    held(upkeep) > held_before + (held_before / 2).max(LEAST_GROWTH)
+/// Whether the node has much more data or many more tombstones than after the last search.
+fn has_grown(now: &SlotStats, before: &SlotStats) -> bool {
+    let tombstones = |held: &SlotStats| held.records - held.keys;
+    now.bytes > before.bytes + (before.bytes / 2).max(LEAST_GROWTH)
+        || tombstones(now) >= tombstones(before) + (now.records / 16).max(MANY_TOMBSTONES)
 }
 
 /// Sends the collector's questions and gives it the answers, until it has no more questions for now. It learns of new
@@ -242,6 +249,8 @@ impl Upkeep {
         let asked = dead.clone();
         let held =
             self.owner.with_replica(move |replica| replica.confirm(epoch, segment, &asked, now)).await?;
+        // If the disk loses these records, the clock must still be above them.
+        self.owner.cover_clock().await?;
         let written = self.requests.written(dead.iter().map(|(key, _)| key.clone()).collect()).await;
         let written = written.ok_or_else(|| StoreError::unavailable("this node has stopped"))?;
         Ok(unless_written(&dead, held, |key| written.contains(key)))
@@ -281,6 +290,18 @@ mod tests {
     use crate::replica::SnapshotPage;
     use crate::store::tests::member_of;
     use std::sync::Arc;
+
+    #[test]
+    fn many_deletes_bring_the_collection_forward() {
+        let held = |keys, tombstones| SlotStats { keys, records: keys + tombstones, ..SlotStats::default() };
+        assert!(has_grown(&held(1, 40_000), &held(40_001, 0)));
+        assert!(!has_grown(&held(1, 9_000), &held(9_001, 0)));
+        assert!(!has_grown(&held(1, 40_000), &held(1, 39_000)), "the last collection has left them");
+        assert!(
+            !has_grown(&held(1 << 30, 40_000), &held(1 << 30, 0)),
+            "a search would cost more than they do"
+        );
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_looks_for_garbage_soon_after_its_start() {

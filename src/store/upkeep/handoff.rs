@@ -33,7 +33,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long an owner that failed to send a segment is left alone.
-const RETRY_AFTER: Duration = Duration::from_millis(200);
+pub(super) const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// The number of rounds without any owner to ask after which the log says why. A few are normal while the owners
 /// install the layout.
@@ -57,22 +57,51 @@ pub(in crate::store) const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// can't.
 pub(in crate::store) async fn gather(upkeep: &Upkeep, layout: &Arc<Layout>, progress: &Progress) -> bool {
     let me = upkeep.ring.me;
+    if upkeep.owner.replica().is_ok_and(|replica| replica.is_healing()) {
+        return false;
+    }
     if layout.member(me).is_some_and(|m| m.standing == Standing::Leaving) {
         return offer_all(upkeep, layout, progress).await;
     }
     let mut puller = Puller::new(layout.pulls(me), RETRY_AFTER);
     progress.total.store(puller.total() as u64, Ordering::Relaxed);
+    let Gathered { sources, keys } = pull_all(upkeep, layout, &mut puller, progress).await;
+    // If this node is full, the proposer completes the change without giving it more segments.
+    let kept = puller.is_complete() && upkeep.owner.keep_pulled().await.is_ok();
+    if kept && !sources.is_empty() {
+        let nodes = if sources.len() == 1 { "node" } else { "nodes" };
+        let s = if keys == 1 { "" } else { "s" };
+        news!("received {keys} key{s} from {} {nodes}", sources.len());
+    }
+    kept
+}
+
+/// What [`pull_all`] has copied, and from whom.
+pub(super) struct Gathered {
+    sources: BTreeSet<NodeId>,
+    pub(super) keys: u64,
+}
+
+/// Carries out the tasks of a puller, until it is complete, this node is full, or another layout is installed. Lost
+/// segments are served again as soon as they are complete.
+pub(super) async fn pull_all(
+    upkeep: &Upkeep,
+    layout: &Arc<Layout>,
+    puller: &mut Puller,
+    progress: &Progress,
+) -> Gathered {
     let (mut clients, mut running) = (Clients::default(), FuturesUnordered::new());
     let (mut sources, mut keys) = (BTreeSet::new(), 0);
     let (mut last_error, mut idle_rounds) = (None, 0);
-    while !puller.is_complete() {
-        // The proposer then completes the change without giving this node more segments.
-        if upkeep.owner.is_full() {
-            return false;
-        }
-        for PullTask { source, segments } in
-            puller.tasks(upkeep.ring.now(), |id| upkeep.ring.location().liveness(id))
-        {
+    let goes_on =
+        || upkeep.owner.replica().is_ok_and(|it| !it.is_full() && it.layout().epoch == layout.epoch);
+    while upkeep.owner.healed(puller.completed()).await.is_ok() && !puller.is_complete() {
+        let tasks = match goes_on() {
+            true => puller.tasks(upkeep.ring.now(), |id| upkeep.ring.location().liveness(id)),
+            false if running.is_empty() => break,
+            false => Vec::new(),
+        };
+        for PullTask { source, segments } in tasks {
             let client = clients.of(&upkeep.ring, source);
             running.push(async move {
                 let mut received = BTreeSet::new();
@@ -109,13 +138,7 @@ pub(in crate::store) async fn gather(upkeep: &Upkeep, layout: &Arc<Layout>, prog
             }
         }
     }
-    let kept = upkeep.owner.keep_pulled().await.is_ok();
-    if kept && !sources.is_empty() {
-        let nodes = if sources.len() == 1 { "node" } else { "nodes" };
-        let s = if keys == 1 { "" } else { "s" };
-        news!("received {keys} key{s} from {} {nodes}", sources.len());
-    }
-    kept
+    Gathered { sources, keys }
 }
 
 pub(in crate::store) type Client = StorePeerServiceClient<Channel>;
@@ -281,18 +304,7 @@ async fn carry_out(
 ) -> Result<(), StoreError> {
     match offer {
         Offer::Compare(heir, segments) => {
-            let mut request = tonic::Request::new(CompareDigestsRequest {
-                epoch: layout.epoch,
-                ring_id: id_bytes(layout.ring.0),
-                from: id_bytes(upkeep.ring.me.0),
-                segments: own_digests(&upkeep.owner, layout.epoch, segments).await?,
-                to: id_bytes(heir.0),
-                in_parts: false,
-            });
-            request.set_timeout(COMPARE_TIMEOUT);
-            let response = clients.of(&upkeep.ring, heir)?.compare_digests(request).await?.into_inner();
-            let differing = response.differing.into_iter().map(convert::segment);
-            leaver.compared(differing.collect::<Result<_, _>>()?);
+            leaver.compared(differing(upkeep, layout, clients, heir, segments).await?)
         }
         Offer::Read(segment, after) => {
             let page = snapshot(&upkeep.owner, layout.epoch, segment, after).await?;
@@ -314,4 +326,25 @@ async fn carry_out(
         }
     }
     Ok(())
+}
+
+/// Asks an owner which of these segments differ from this node's.
+pub(super) async fn differing(
+    upkeep: &Upkeep,
+    layout: &Layout,
+    clients: &mut Clients,
+    owner: NodeId,
+    segments: Vec<Segment>,
+) -> Result<Vec<Segment>, StoreError> {
+    let mut request = tonic::Request::new(CompareDigestsRequest {
+        epoch: layout.epoch,
+        ring_id: id_bytes(layout.ring.0),
+        from: id_bytes(upkeep.ring.me.0),
+        segments: own_digests(&upkeep.owner, layout.epoch, segments).await?,
+        to: id_bytes(owner.0),
+        in_parts: false,
+    });
+    request.set_timeout(COMPARE_TIMEOUT);
+    let response = clients.of(&upkeep.ring, owner)?.compare_digests(request).await?.into_inner();
+    Ok(response.differing.into_iter().map(convert::segment).collect::<Result<_, _>>()?)
 }

@@ -1,58 +1,100 @@
 //! Mends values that were damaged on this node's disk: copies them from other owners.
 //!
-//! The engine checks each value that it reads. Until a damaged one is replaced, this node doesn't answer reads of its
-//! key, and the other owners do.
+//! The engine checks each value that it reads. It still knows the version of a damaged one, so one good copy is enough.
+//! Until then, this node doesn't answer reads of the key, and the other owners do.
 
 use super::Upkeep;
 use super::handoff::PAGE_TIMEOUT;
 use crate::core::request::question::{Answer, Ask, Question};
 use crate::core::ring::layout::Layout;
+use crate::core::ring::node::Liveness;
 use crate::core::ring::token::Slot;
 use crate::replica::SnapshotPage;
 use bytes::Bytes;
-use std::sync::Arc;
+use futures_util::future::join_all;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often this node looks for damaged values.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Mends damaged values, for as long as the node runs.
+/// The pause is also at least so many times as long as the last attempt. Values without a good copy are tried forever.
+const PAUSE_SHARE: u32 = 10;
+
+/// So many values are asked for at once. That is up to as many megabytes.
+const AT_ONCE: usize = 32;
+
+/// The most keys in the line about values that can't be mended.
+const MOST_NAMED: usize = 10;
+
+/// Mends the values that reads have found damaged, for as long as the node runs.
 pub(super) async fn run(upkeep: &Upkeep) {
+    let (mut took, mut unmended) = (Duration::ZERO, 0);
     loop {
-        tokio::time::sleep(LOOK).await;
-        let damaged = upkeep.owner.engine.damaged();
-        let Some(layout) = upkeep.ring.location().layout().filter(|_| !damaged.is_empty()) else { continue };
-        let mut mended = 0;
-        for (slot, key) in damaged {
-            mended += u32::from(mend(upkeep, &layout, slot, key).await);
-        }
+        tokio::time::sleep(LOOK.max(took * PAUSE_SHARE)).await;
+        let began = Instant::now();
+        let (mended, left) = mend(upkeep, upkeep.owner.engine.damaged()).await;
+        took = began.elapsed();
         if mended > 0 {
             let s = if mended == 1 { "" } else { "s" };
             news!("copied {mended} damaged value{s} from other owners");
+            // Damage seldom comes alone.
+            upkeep.scrubber.begin_soon();
+        }
+        if left.len() > std::mem::replace(&mut unmended, left.len()) {
+            let named = left.iter().take(MOST_NAMED).map(|(_, key)| format!("\"{}\"", key.escape_ascii()));
+            tracing::error!(
+                target: "thrifty::news",
+                "no other owner has sent a good copy of {} damaged values, such as those of {}: if all owners are up, \
+                 put these keys again, or delete them with `storectl del`",
+                left.len(),
+                named.collect::<Vec<_>>().join(", ")
+            );
         }
     }
 }
 
-/// Copies a value from the first owner that has it.
-async fn mend(upkeep: &Upkeep, layout: &Arc<Layout>, slot: Slot, key: Bytes) -> bool {
-    let me = upkeep.ring.me;
-    if layout.slot(me, slot.segment) != Some(slot) {
-        return false;
-    }
-    for owner in layout.current_owners(slot.segment).filter(|owner| *owner != me) {
-        let question = Question { epoch: layout.epoch, key: key.clone(), ask: Ask::Read };
-        let answer = upkeep.links.ask_replica(owner, question, PAGE_TIMEOUT).await;
-        let Answer::Record(Some(record)) = answer else { continue };
-        let page = SnapshotPage { records: vec![(key.clone(), record)], next: None, clock: 0 };
-        let epoch = layout.epoch;
-        if upkeep
-            .owner
-            .with_replica(move |replica| replica.absorb(epoch, slot, page))
-            .await
-            .is_ok_and(|values| values > 0)
-        {
-            return true;
+/// Copies these values from the first owners that have them. Returns how many it has mended, and the others.
+pub(super) async fn mend(upkeep: &Upkeep, damaged: Vec<(Slot, Bytes)>) -> (u64, Vec<(Slot, Bytes)>) {
+    let (mut mended, mut left) = (0, Vec::new());
+    for some in damaged.chunks(AT_ONCE) {
+        let Some(layout) = upkeep.ring.location().layout() else { break };
+        let copied = join_all(some.iter().map(|(slot, key)| copy(upkeep, &layout, *slot, key))).await;
+        mended += copied.iter().filter(|copied| **copied == Some(true)).count() as u64;
+        left.extend(
+            some.iter().zip(&copied).filter(|(_, copied)| copied.is_none()).map(|(it, _)| it.clone()),
+        );
+        if copied.contains(&Some(true)) && upkeep.owner.keep_pulled().await.is_err() {
+            break;
         }
     }
-    false
+    upkeep.values_mended.fetch_add(mended, Ordering::Relaxed);
+    (mended, left)
+}
+
+/// Copies one value. Returns whether that has mended it, or `None` if it is still damaged.
+async fn copy(upkeep: &Upkeep, layout: &Layout, slot: Slot, key: &Bytes) -> Option<bool> {
+    let (me, epoch) = (upkeep.ring.me, layout.epoch);
+    if layout.slot(me, slot.segment) != Some(slot) {
+        return Some(false);
+    }
+    let is_up = |owner: &_| *owner != me && upkeep.ring.location().liveness(*owner) != Liveness::Down;
+    for owner in layout.current_owners(slot.segment).filter(is_up) {
+        let question = Question { epoch, key: key.clone(), ask: Ask::Read };
+        let Answer::Record(Some(record)) = upkeep.links.ask_replica(owner, question, PAGE_TIMEOUT).await
+        else {
+            continue;
+        };
+        let (page, key) =
+            (SnapshotPage { records: vec![(key.clone(), record)], next: None, clock: 0 }, key.clone());
+        let merged = upkeep.owner.with_replica(move |replica| {
+            let is_new = replica.absorb(epoch, slot, page)? > 0;
+            Ok(replica.engine().get(slot, &key).is_ok().then_some(is_new))
+        });
+        if let Ok(Some(is_new)) = merged.await {
+            return Some(is_new);
+        }
+    }
+    None
 }

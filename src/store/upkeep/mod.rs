@@ -1,13 +1,15 @@
 //! What keeps the owners of a segment in sync, in the background.
 //!
 //! [`handoff`] copies segments to their new owners. [`repair`] lets the owners of a segment copy from each other what
-//! they lack. `garbage` removes tombstones and expired records that are no longer needed. `mend` replaces values that
-//! were damaged on the disk.
+//! they lack. `garbage` removes tombstones and expired records that are no longer needed. [`scrub`] looks for damage on
+//! the disk. `mend` replaces damaged values, and `heal` whole segments.
 
 mod garbage;
 pub(super) mod handoff;
+mod heal;
 mod mend;
 pub(crate) mod repair;
+pub(crate) mod scrub;
 
 use super::links::Links;
 use super::owner::Owner;
@@ -35,6 +37,9 @@ pub(crate) struct Upkeep {
     pub(super) repaired: Mutex<RepairProgress>,
     /// The keys that repair has copied since the start.
     pub(super) keys_repaired: AtomicU64,
+    /// The damaged values that were replaced since the start.
+    pub(super) values_mended: AtomicU64,
+    pub(super) scrubber: scrub::Scrubber,
 }
 
 impl Upkeep {
@@ -44,12 +49,30 @@ impl Upkeep {
         links: Arc<Links>,
         requests: Arc<Requests>,
     ) -> Self {
-        let (found, repairing, repaired, keys_repaired) = Default::default();
-        Upkeep { ring, owner, links, requests, found, repairing, repaired, keys_repaired }
+        let (found, repairing, repaired, keys_repaired, values_mended) = Default::default();
+        let scrubber = scrub::Scrubber::new(&*owner.vault);
+        Upkeep {
+            ring,
+            owner,
+            links,
+            requests,
+            found,
+            repairing,
+            repaired,
+            keys_repaired,
+            values_mended,
+            scrubber,
+        }
     }
 
-    /// Repairs, collects and mends, for as long as the node runs.
+    /// Does all this for as long as the node runs.
     pub(super) async fn run(&self) {
-        tokio::join!(repair::run(self), garbage::run(self), mend::run(self));
+        tokio::join!(
+            repair::run(self),
+            garbage::run(self),
+            mend::run(self),
+            heal::run(self),
+            scrub::run(self)
+        );
     }
 }

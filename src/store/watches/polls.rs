@@ -55,11 +55,7 @@ impl Watches {
         if poll.list_after.is_some()
             && let Ok(_turn) = timeout(LISTING_WAIT, self.listings.acquire()).await
         {
-            return self
-                .owner
-                .with_replica(move |replica| Ok(replica.hints(&poll, HINTS_BYTES)?))
-                .await
-                .ok()?;
+            return self.owner.with_replica(move |replica| replica.hints(&poll, HINTS_BYTES)).await.ok()?;
         }
         poll.list_after = None;
         let hints = replica.hints(&poll, HINTS_BYTES).ok()??;

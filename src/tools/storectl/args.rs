@@ -14,6 +14,7 @@ use super::ring::demo::Demo;
 use super::ring::doctor::Doctor;
 use super::ring::layout::{Locate, Ring};
 use super::ring::remove::Remove;
+use super::ring::scrub::Scrub;
 use super::ring::status::Status;
 use super::ring::stop::{Leave, Shutdown};
 use super::ring::top::Top;
@@ -109,6 +110,8 @@ Examples:
     Verify(Verify),
     /// Make all nodes compare their data with each other now, and copy what they lack
     Repair(Repair),
+    /// Make all nodes read their disks now, and mend what is damaged
+    Scrub(Scrub),
     /// Make a node hand its keys over, leave the ring and exit
     Leave(Leave),
     /// Remove a node that is down and won't come back

@@ -49,6 +49,7 @@ async fn control(Cli { target, command }: Cli) -> Result<(), Failure> {
         Command::Prime(prime) => prime.run(&target).boxed_local().await,
         Command::Verify(verify) => verify.run(&target).boxed_local().await,
         Command::Repair(repair) => repair.run(&target).boxed_local().await,
+        Command::Scrub(scrub) => scrub.run(&target).boxed_local().await,
         Command::Leave(leave) => leave.run(&target).boxed_local().await,
         Command::Shutdown(shutdown) => shutdown.run(&target).boxed_local().await,
         Command::Remove(remove) => remove.run(&target).boxed_local().await,

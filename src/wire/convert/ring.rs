@@ -302,6 +302,13 @@ pub fn vote_from_bytes(mut bytes: &[u8]) -> Result<(u64, Vote<Arc<Layout>>), Mal
     Ok((prepare.target, vote))
 }
 
+impl pb::NodeStatus {
+    /// The state of the node's disk, if it has answered and has one.
+    pub fn disk(&self) -> Option<&pb::Disk> {
+        self.health.as_ref()?.disk.as_ref()
+    }
+}
+
 /// A report to the claimant.
 pub fn report(report: pb::Report) -> Result<Report, Malformed> {
     let pb::Report { installed, synced, failed, progress, leaving, removals, found, full, keeps_no_data } =

@@ -352,6 +352,31 @@ pub struct Health {
     /// When its certificate expires, in milliseconds since 1970; absent without TLS.
     #[prost(uint64, optional, tag = "6")]
     pub certificate_expires_ms: ::core::option::Option<u64>,
+    /// Damage on its disk; absent if it keeps no keys on a disk.
+    #[prost(message, optional, tag = "7")]
+    pub disk: ::core::option::Option<Disk>,
+}
+/// What a node knows about damage on its disk.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Disk {
+    /// The segments that it has lost, and still has to copy from other owners. It counts in none of their quorums.
+    #[prost(uint64, tag = "1")]
+    pub lost_segments: u64,
+    /// The values that are known to be damaged, and are not mended yet.
+    #[prost(uint64, tag = "2")]
+    pub damaged_values: u64,
+    /// When its last scrub ended, in milliseconds since 1970; absent if none has.
+    #[prost(uint64, optional, tag = "3")]
+    pub scrubbed_at_ms: ::core::option::Option<u64>,
+    /// The damaged values that this scrub found, mended or not.
+    #[prost(uint64, tag = "4")]
+    pub scrub_found: u64,
+    /// The segments that the scrub in progress has read; absent if there is none.
+    #[prost(uint64, optional, tag = "5")]
+    pub scrubbed_segments: ::core::option::Option<u64>,
+    /// The time from the end of one scrub to the next, in milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub scrub_every_ms: u64,
 }
 /// Counts of the puts, gets and deletes that a node has completed as their coordinator since it started. For the
 /// requests of an interval, subtract two answers. Scans are not counted.

@@ -553,6 +553,35 @@ pub struct RepairResponse {
     #[prost(bool, tag = "7")]
     pub done: bool,
 }
+/// See StoreService.Scrub.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScrubRequest {}
+/// See StoreService.Scrub.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScrubResponse {
+    /// The segments that were read so far.
+    #[prost(uint64, tag = "1")]
+    pub scrubbed: u64,
+    /// The segments of the ring.
+    #[prost(uint64, tag = "2")]
+    pub segments: u64,
+    /// The bytes that were read so far.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// Damaged values that were copied from other owners.
+    #[prost(uint64, tag = "4")]
+    pub mended: u64,
+    /// Damaged values of which no other owner has sent a good copy.
+    #[prost(uint64, tag = "5")]
+    pub damaged: u64,
+    /// Whether the scrub has ended early, because records can't be read. The node starts again, and copies its segments
+    /// from the other owners. If there are none, it stops.
+    #[prost(bool, tag = "6")]
+    pub records_lost: bool,
+    /// Whether this is the last message.
+    #[prost(bool, tag = "7")]
+    pub done: bool,
+}
 /// A version of a key: a value, or a tombstone that marks the key as deleted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Record {
@@ -1592,6 +1621,32 @@ pub mod store_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Repair"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Makes the called node read all its data now, and mend what is damaged. It sends its progress; the last message has
+        /// `done` set. The scrub goes on if the call is cancelled.
+        pub async fn scrub(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ScrubRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ScrubResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/Scrub",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Scrub"));
+            self.inner.server_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1706,6 +1761,18 @@ pub mod store_service_server {
             &self,
             request: tonic::Request<super::RepairRequest>,
         ) -> std::result::Result<tonic::Response<Self::RepairStream>, tonic::Status>;
+        /// Server streaming response type for the Scrub method.
+        type ScrubStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ScrubResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Makes the called node read all its data now, and mend what is damaged. It sends its progress; the last message has
+        /// `done` set. The scrub goes on if the call is cancelled.
+        async fn scrub(
+            &self,
+            request: tonic::Request<super::ScrubRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ScrubStream>, tonic::Status>;
     }
     /// For clients in any language.
     #[derive(Debug)]
@@ -2264,6 +2331,52 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RepairSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/Scrub" => {
+                    #[allow(non_camel_case_types)]
+                    struct ScrubSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::ServerStreamingService<super::ScrubRequest>
+                    for ScrubSvc<T> {
+                        type Response = super::ScrubResponse;
+                        type ResponseStream = T::ScrubStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ScrubRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::scrub(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ScrubSvc(inner);
                         let codec = crate::wire::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

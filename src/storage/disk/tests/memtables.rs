@@ -6,10 +6,7 @@ use lsm_tree::{InternalValue, ValueType};
 
 /// Opens an engine without its threads. So the test decides when a memtable is flushed.
 fn without_threads(folder: &Path) -> DiskEngine {
-    let open::Opened { data, synced, .. } = open::open(folder, false, Some(0)).unwrap();
-    let data = Arc::new(data);
-    let newest_at_open = data.writer.lock().newest;
-    DiskEngine { workers: Workers::none(&data), data, newest_at_open, synced, garbage: AtomicBool::new(true) }
+    DiskEngine::new(open::open(folder, false, Some(0)).unwrap(), |data| Ok(Workers::none(data))).unwrap()
 }
 
 /// A random write or lock. Most have a stamp near `now`, so that some win and some lose.

@@ -17,8 +17,8 @@ use crate::wire::store::{
     BatchRequest, BatchResponse, Consistency, DeleteRequest, DeleteResponse, DigestsRequest, DigestsResponse,
     GetRequest, GetResponse, IncrementRequest, IncrementResponse, PipelineRequest, PipelineResponse,
     PipelinedRequest, PipelinedResponse, PutRequest, PutResponse, RepairRequest, RepairResponse, ScanRequest,
-    ScanResponse, TouchRequest, TouchResponse, Version, WatchRequest, WatchResponse, pipelined_request,
-    pipelined_response,
+    ScanResponse, ScrubRequest, ScrubResponse, TouchRequest, TouchResponse, Version, WatchRequest,
+    WatchResponse, pipelined_request, pipelined_response,
 };
 use bytes::Bytes;
 use clap::Args;
@@ -171,6 +171,12 @@ impl StoreService for NullStore {
     type RepairStream = tokio_stream::Empty<Result<RepairResponse, Status>>;
 
     async fn repair(&self, _: Request<RepairRequest>) -> Result<Response<Self::RepairStream>, Status> {
+        location::nothing()
+    }
+
+    type ScrubStream = tokio_stream::Empty<Result<ScrubResponse, Status>>;
+
+    async fn scrub(&self, _: Request<ScrubRequest>) -> Result<Response<Self::ScrubStream>, Status> {
         location::nothing()
     }
 }

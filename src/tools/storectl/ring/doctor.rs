@@ -1,12 +1,12 @@
 //! `storectl doctor`: looks for what will cause trouble later.
 
-use crate::cli::text::{counted, now_ms};
+use crate::cli::text::{counted, now_ms, utc};
 use crate::cli::{self, Exit, Failure};
 use crate::core::ring::layout::{Kind, Layout};
 use crate::core::ring::node::NodeId;
 use crate::gateway::json::{from_median, id, state, without_quorum};
 use crate::tools::storectl::shared::target::Target;
-use crate::wire::location::{Health, NodeStatus, StatusResponse};
+use crate::wire::location::{Disk, Health, NodeStatus, StatusResponse};
 use clap::Args;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,9 @@ const FEWEST_FILES: u64 = 4096;
 
 /// Less free space than this is soon used up.
 const LITTLE_SPACE: u64 = 2 << 30;
+
+/// A scrub is overdue after twice its interval, but not before this.
+const LATE_SCRUB_MS: u64 = 3_600_000;
 
 /// A certificate that expires earlier should be renewed now.
 const RENEW: Duration = Duration::from_secs(30 * 86_400);
@@ -183,6 +186,9 @@ fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Finding
                 false => (node.durable && free < LITTLE_SPACE).then_some(only),
             })
         });
+        all.each("no disk is known to be damaged, and no scrub is overdue", |node, health| {
+            Ok(health.disk.as_ref().and_then(|disk| damage(disk, node.clock_ms?)))
+        });
         let gone = nodes.iter().filter(|node| !node.durable);
         let gone = gone.map(|node| format!("{} keeps its keys in memory only", name(node)));
         all.one(gone.collect(), "all nodes keep their keys on disk");
@@ -194,6 +200,23 @@ fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Finding
         Ok(expires.and_then(|expires| expires_soon(expires, now_ms)))
     });
     all.found
+}
+
+/// What is wrong with a disk, at this time of its node.
+fn damage(disk: &Disk, now_ms: u64) -> Option<String> {
+    let (ended_ms, values) = (disk.scrubbed_at_ms.unwrap_or(now_ms), |count| counted(count, "damaged value"));
+    Some(if disk.lost_segments > 0 {
+        let left = counted(disk.lost_segments, "segment");
+        format!("its data was damaged, and it still has to copy {left}: stop no other node until then")
+    } else if disk.damaged_values > 0 {
+        format!("it has {} without a good copy so far: its log names the keys", values(disk.damaged_values))
+    } else if disk.scrub_found > 0 {
+        format!("its scrub of {} found {}: replace the disk soon", utc(ended_ms), values(disk.scrub_found))
+    } else if now_ms.saturating_sub(ended_ms) > disk.scrub_every_ms.saturating_mul(2).max(LATE_SCRUB_MS) {
+        format!("its last scrub ended at {}: run `storectl scrub`", utc(ended_ms))
+    } else {
+        return None;
+    })
 }
 
 fn expires_soon(expires: Duration, now_ms: u64) -> Option<String> {
@@ -284,6 +307,7 @@ mod tests {
                 sync_p99_us: Some(900),
                 free_bytes: Some(1 << 40),
                 certificate_expires_ms: Some(NOW_MS + 90 * 86_400_000),
+                disk: None,
             }),
             ..NodeStatus::default()
         };
@@ -311,6 +335,15 @@ mod tests {
         check("only 1024 files", &health(|health| health.most_files = 1024));
         check("disk is slow", &health(|health| health.sync_p99_us = Some(90_000)));
         check("free space", &health(|health| health.free_bytes = Some(1 << 20)));
+        let disk = |disk: Disk| {
+            move |status: &mut StatusResponse| status.nodes[1].health.as_mut().unwrap().disk = Some(disk)
+        };
+        check("copy 3 segments", &disk(Disk { lost_segments: 3, ..Disk::default() }));
+        check("2 damaged values without", &disk(Disk { damaged_values: 2, ..Disk::default() }));
+        check(
+            "run `storectl scrub`",
+            &disk(Disk { scrubbed_at_ms: Some(NOW_MS - 2 * LATE_SCRUB_MS), ..Disk::default() }),
+        );
         check("different versions", &health(|health| health.version = "2".into()));
         check("one machine: if it fails, 8 of 8", &health(|health| health.machine = 1));
         check(
@@ -325,7 +358,7 @@ mod tests {
         let found = examine(&status, &layout, NOW_MS);
         let without =
             found.iter().filter(|finding| finding.text.ends_with("except for 1 node that did not answer"));
-        assert_eq!(without.count(), 6, "{found:?}");
+        assert_eq!(without.count(), 7, "{found:?}");
         check("memory only", &|status| status.nodes[0].durable = false);
     }
 }

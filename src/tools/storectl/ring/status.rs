@@ -21,6 +21,9 @@ Examples:
   storectl status --json | jq .may_lose
   storectl status --keys | less             also each key with the time of its last write, in UTC
 
+A node's keys include those that have expired, and its bytes also the names of deleted keys, until the next
+collection. `storectl ls | wc -l` counts exactly.
+
 With --keys --json, the first line is the status. One line follows for each key, with key (key_base64 if
 it is not UTF-8), version, written_at and expires_at_ms.
 
@@ -114,6 +117,13 @@ pub(crate) fn headline(status: &StatusResponse, stuck: usize, short: usize) -> S
             if full == 1 { "1 node has".into() } else { format!("{full} nodes have") }
         );
     }
+    let healing = status.nodes.iter().filter(|node| told::is_healing(node)).count();
+    if healing > 0 {
+        line += &format!(
+            "; {} healing",
+            if healing == 1 { "1 node is".into() } else { format!("{healing} nodes are") }
+        );
+    }
     if phase(status) != Phase::Stable {
         let (phase, epoch, moving, least) =
             (phase(status).name(), status.epoch, status.moving, status.moving_least);
@@ -134,6 +144,8 @@ fn table(status: &StatusResponse) -> Table {
     header.extend(cached.then_some("cache"));
     let watched = status.nodes.iter().any(|node| node.watches > 0);
     header.extend(watched.then_some("watches"));
+    let scrubs = status.nodes.iter().any(|node| disk(node, status.segments).is_some());
+    header.extend(scrubs.then_some("disk"));
     let mut table = fresh_table(&header);
     for node in &status.nodes {
         let mut row = vec![
@@ -149,6 +161,7 @@ fn table(status: &StatusResponse) -> Table {
         row.extend(off.then(|| right(clock(node))));
         row.extend(cached.then(|| right(cache(node).unwrap_or("-".into()))));
         row.extend(watched.then(|| right(node.watches.to_string())));
+        row.extend(scrubs.then(|| Cell::new(disk(node, status.segments).unwrap_or("-".into()))));
         table.add_row(row);
     }
     table
@@ -157,7 +170,7 @@ fn table(status: &StatusResponse) -> Table {
 /// The state of a node, as a table cell.
 pub(crate) fn colored_state(node: &NodeStatus) -> Cell {
     let color = match state(node) {
-        "up" if !node.full => Color::Green,
+        "up" if !node.full && !told::is_healing(node) => Color::Green,
         "down" => Color::Red,
         _ => Color::Yellow,
     };
@@ -179,6 +192,23 @@ fn cache(node: &NodeStatus) -> Option<String> {
     let (hits, misses) = (node.cache_hits?, node.cache_misses?);
     let all = hits.saturating_add(misses);
     (all > 0).then(|| format!("{}%", u128::from(hits) * 100 / u128::from(all)))
+}
+
+/// What a node knows about its disk; `None` if nothing yet.
+fn disk(node: &NodeStatus, segments: u32) -> Option<String> {
+    let disk = node.disk()?;
+    if disk.lost_segments > 0 {
+        return Some(format!("healing, {} left", counted(disk.lost_segments, "segment")));
+    }
+    if disk.damaged_values > 0 {
+        return Some(counted(disk.damaged_values, "damaged value"));
+    }
+    if let Some(done) = disk.scrubbed_segments {
+        return Some(format!("scrubbing, {done}/{segments}"));
+    }
+    let found =
+        if disk.scrub_found > 0 { format!(", found {} damaged", disk.scrub_found) } else { String::new() };
+    Some(format!("scrubbed {}{found}", ago(node.clock_ms?.saturating_sub(disk.scrubbed_at_ms?))))
 }
 
 /// What [`clock`] says of a clock that is right.

@@ -1,0 +1,169 @@
+//! Replaces a damaged engine with a new one, and keeps the list of the slots that this has [`Lost`].
+//!
+//! The new engine is made beside the damaged one. Then the damaged folder moves into it, and it takes that folder's
+//! name. So a crash leaves one of the two, and never an empty engine without its list.
+//!
+//! The damaged files stay until all slots have healed, because they may have the last copy of some records. Earlier
+//! versions of thrifty don't know the list, and refuse the folder until then.
+
+use super::DiskEngine;
+use super::folder::unreadable;
+use super::synced::Synced;
+use crate::core::replica::healing::Lost;
+use crate::core::ring::token::{Segment, Slot};
+use crate::storage::StorageError;
+use crate::storage::vault::{DirVault, Vault, sync_folder};
+use bytes::{Buf, BufMut};
+use parking_lot::Mutex;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// The folder of the list.
+pub(super) const LOST: &str = "lost";
+
+/// The name of the list in it.
+const SLOTS: &str = "slots";
+
+/// The folder of the damaged engine, while this one heals.
+pub(super) const DAMAGED: &str = "damaged";
+
+/// The folder of a damaged engine that was [salvaged](super::salvage). Only an operator deletes it.
+pub(super) const SALVAGED: &str = "salvaged";
+
+/// The list of an engine.
+pub(super) struct LostSlots {
+    folder: PathBuf,
+    lost: Mutex<Lost>,
+}
+
+impl LostSlots {
+    pub(super) fn open(folder: &Path) -> Result<Self, StorageError> {
+        let (lost, folder) = (read(folder)?, folder.to_owned());
+        if lost.slots.is_empty() {
+            forget(&folder)?;
+        }
+        Ok(LostSlots { folder, lost: Mutex::new(lost) })
+    }
+
+    pub(super) fn get(&self) -> Lost {
+        self.lost.lock().clone()
+    }
+
+    /// Removes slots from the list. Only one thread may call this.
+    pub(super) fn remove(&self, slots: &[Slot]) -> Result<(), StorageError> {
+        let mut lost = self.get();
+        if slots.iter().filter(|slot| lost.slots.remove(slot)).count() == 0 {
+            return Ok(());
+        }
+        save(&self.folder, &lost)?;
+        if lost.slots.is_empty() {
+            forget(&self.folder)?;
+        }
+        *self.lost.lock() = lost;
+        Ok(())
+    }
+}
+
+/// The list in the folder of an engine; empty if it has none.
+pub(super) fn read(folder: &Path) -> Result<Lost, StorageError> {
+    let damaged = || StorageError::corrupt(format!("{} is damaged", folder.join(LOST).display()));
+    if !folder.join(LOST).exists() {
+        return if folder.join(DAMAGED).exists() { Err(damaged()) } else { Ok(Lost::default()) };
+    }
+    let bytes = DirVault::open(folder.join(LOST))?.load(SLOTS)?.ok_or_else(damaged)?;
+    let parse = |mut bytes: &[u8]| {
+        let mut lost = Lost { epoch: bytes.try_get_u64()?, ..Lost::default() };
+        while bytes.has_remaining() {
+            lost.slots
+                .insert(Slot { segment: Segment(bytes.try_get_u16()?), acquired: bytes.try_get_u64()? });
+        }
+        Ok::<_, bytes::TryGetError>(lost)
+    };
+    parse(&bytes).map_err(|_ends_early| damaged())
+}
+
+fn save(folder: &Path, lost: &Lost) -> Result<(), StorageError> {
+    let mut bytes = lost.epoch.to_be_bytes().to_vec();
+    for slot in &lost.slots {
+        bytes.put_u16(slot.segment.0);
+        bytes.put_u64(slot.acquired);
+    }
+    DirVault::open(folder.join(LOST))?.save(SLOTS, &bytes)
+}
+
+/// Deletes the damaged engine, and then the list.
+fn forget(folder: &Path) -> Result<(), StorageError> {
+    if delete(&folder.join(DAMAGED))? {
+        sync_folder(folder)?;
+    }
+    if delete(&folder.join(LOST))? {
+        sync_folder(folder)?;
+    }
+    Ok(())
+}
+
+/// Deletes a folder. Returns whether it was there.
+pub(super) fn delete(folder: &Path) -> Result<bool, StorageError> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        deleted => deleted.map(|()| true).map_err(|error| unreadable(folder, error)),
+    }
+}
+
+fn beside(folder: &Path) -> PathBuf {
+    folder.with_extension("new")
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
+    fs::rename(from, to)
+        .map_err(|error| StorageError::io(format!("moving {} failed", from.display()), error))?;
+    [to, from].into_iter().try_for_each(|path| sync_folder(path.parent().unwrap_or(Path::new("."))))
+}
+
+/// Gives the new engine its place, if the damaged one has moved into it.
+pub(super) fn finish_replacing(folder: &Path) -> Result<(), StorageError> {
+    let new = beside(folder);
+    match [DAMAGED, SALVAGED].iter().any(|name| new.join(name).exists()) {
+        true => rename(&new, folder),
+        false => Ok(()),
+    }
+}
+
+/// Replaces the engine in `folder` with a new one, into which `fill` writes. The old one moves to the name `aside`.
+pub(super) fn replace<T>(
+    folder: &Path,
+    aside: &str,
+    fill: impl FnOnce(&DiskEngine) -> Result<T, StorageError>,
+) -> Result<T, StorageError> {
+    let new = beside(folder);
+    delete(&new)?;
+    let make = || {
+        let engine = DiskEngine::open(&new)?;
+        let data = &engine.data;
+        let mut writer = data.turn()?;
+        // With a lower number, the other nodes would take this for an old copy. No engine writes a batch each µs.
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
+        writer.batches = now.max(Synced::read(folder).unwrap_or(0) + 1);
+        data.batches.store(writer.batches, Ordering::Release);
+        data.seal(&mut writer)?;
+        drop(writer);
+        let filled = fill(&engine)?;
+        data.seal_with_journal()?;
+        data.wait_for_flushes().map(|()| filled)
+    };
+    let filled = make().inspect_err(|_| _ = delete(&new))?;
+    fs::create_dir_all(folder).map_err(|error| unreadable(folder, error))?;
+    rename(folder, &new.join(aside))?;
+    finish_replacing(folder).map(|()| filled)
+}
+
+impl DiskEngine {
+    /// Sets the damaged engine in `folder` aside, and opens an empty one that has `lost` these slots.
+    pub(crate) fn give_up(folder: &Path, lost: &Lost) -> Result<Self, StorageError> {
+        replace(folder, DAMAGED, |new| save(&new.data.folder, lost))?;
+        DiskEngine::reopen(folder)
+    }
+}

@@ -1,0 +1,142 @@
+//! Reads the values that are in the journal, and finds those that are damaged.
+
+use super::journal::ValuePointer;
+use super::records::{split_stored_key, stored_key};
+use super::{DiskEngine, Known};
+use crate::core::record::Record;
+use crate::core::ring::token::{Segment, Slot};
+use crate::storage::StorageError;
+use crate::storage::engine::codec;
+use bytes::Bytes;
+use std::ops::Bound;
+
+/// The most damaged values that are listed. The others are found again later.
+const MOST_DAMAGED: usize = 100_000;
+
+/// The most of them that are in the log.
+const MOST_LOGGED: usize = 10;
+
+/// A scrub reads the records of a slot in pages of about this size, with their values.
+const SCRUBBED_BYTES: usize = 1 << 20;
+
+/// Decodes a stored record. If its value is in the journal, it reads as empty, and the pointer says where it is.
+pub(super) fn decode(stored: &[u8]) -> Result<(Record, Option<ValuePointer>), StorageError> {
+    let parts = codec::parse(stored)?;
+    let pointer = parts.apart.map(ValuePointer::parse).transpose()?;
+    Ok((if pointer.is_some() { parts.with_value(&[]) } else { parts }.to_record()?, pointer))
+}
+
+/// The size of a stored record in a message, with its value.
+fn size(key: &[u8], stored: &[u8]) -> usize {
+    let apart = codec::parse(stored).ok().and_then(|parts| parts.apart);
+    codec::paged_len(key, stored) + apart.map_or(0, |apart| apart.bytes)
+}
+
+impl DiskEngine {
+    /// Reads a value. `None` if it has moved or was replaced since its pointer was read.
+    fn value(&self, slot: Slot, key: &[u8], pointer: ValuePointer) -> Result<Option<Vec<u8>>, StorageError> {
+        let stored_key = stored_key(slot, key);
+        let error = match self.data.journal.read(&stored_key, pointer) {
+            Err(error @ StorageError::DamagedValue { .. }) => error,
+            read => return read.map(Some),
+        };
+        // Locked first, because a write that replaces the value removes it from the list afterwards.
+        let mut damaged = self.data.damaged.lock();
+        // The collector deletes a file after it has moved its values.
+        if self.data.records.known(slot, key)?.is_none_or(|known| known.pointer != Some(pointer)) {
+            return Ok(None);
+        }
+        if damaged.len() < MOST_DAMAGED && damaged.insert(stored_key) && damaged.len() <= MOST_LOGGED {
+            tracing::error!("the value of the key \"{}\" can't be read: {error}", key.escape_ascii());
+        }
+        Err(error)
+    }
+
+    /// Adds the value from the journal to a [decoded](decode) record. `None` if the record has to be read again.
+    fn complete(
+        &self,
+        slot: Slot,
+        key: &[u8],
+        (record, pointer): (Record, Option<ValuePointer>),
+    ) -> Result<Option<Record>, StorageError> {
+        let Some(pointer) = pointer else { return Ok(Some(record)) };
+        Ok(self.value(slot, key, pointer)?.map(|value| Record { value: Some(value.into()), ..record }))
+    }
+
+    /// Reads a record with its value.
+    pub(super) fn record(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
+        loop {
+            let Some(decoded) = self.data.records.read(slot, key, decode)? else { return Ok(None) };
+            if let Some(record) = self.complete(slot, key, decoded)? {
+                return Ok(Some(record));
+            }
+        }
+    }
+
+    /// The first stored records of a slot, whose values the kernel then reads ahead.
+    fn read_ahead(
+        &self,
+        slot: Slot,
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<Vec<super::Keyed>, StorageError> {
+        let page = self.data.records.page(slot, from, max_bytes, size)?;
+        for (_, stored) in &page {
+            Known::of(stored)?.pointer.into_iter().for_each(|pointer| self.data.journal.will_read(pointer));
+        }
+        Ok(page)
+    }
+
+    /// The first records of a slot with their values.
+    pub(super) fn page(
+        &self,
+        slot: Slot,
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
+        let page = self.read_ahead(slot, from, max_bytes)?;
+        let mut found = Vec::with_capacity(page.len());
+        for (key, stored) in page {
+            let record = match self.complete(slot, &key, decode(&stored)?)? {
+                Some(record) => Some(record),
+                None => self.record(slot, &key)?,
+            };
+            found.extend(record.map(|record| (key, record)));
+        }
+        Ok(found)
+    }
+
+    /// Checks the tables that begin in a segment, and the values of its slots.
+    pub(super) fn check_segment(
+        &self,
+        segment: Segment,
+        goes_on: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<(), StorageError> {
+        let records = &self.data.records;
+        if segment == Segment(0) {
+            // Instead of checking the recent frames of the journal, this makes them unnecessary.
+            self.data.seal_changes(&mut self.data.turn()?)?;
+            records.tree.check_list()?;
+        }
+        let segment_of = |key: &[u8]| split_stored_key(key).map_or(Segment(0), |(slot, _)| slot.segment);
+        records.tree.check_tables(|first| segment_of(first) == segment, goes_on)?;
+        let slots: Vec<Slot> =
+            records.counts().stats.keys().copied().filter(|it| it.segment == segment).collect();
+        for slot in slots {
+            let mut from = Bound::Unbounded;
+            loop {
+                let page = self.read_ahead(slot, from.as_ref().map(|key: &Bytes| &**key), SCRUBBED_BYTES)?;
+                for (key, stored) in &page {
+                    match Known::of(stored)?.pointer.map(|pointer| self.value(slot, key, pointer)) {
+                        None | Some(Ok(_) | Err(StorageError::DamagedValue { .. })) => {}
+                        Some(Err(error)) => return Err(error),
+                    }
+                }
+                let bytes = page.iter().map(|(key, stored)| size(key, stored) as u64).sum();
+                let Some((last, _)) = page.last().filter(|_| goes_on(bytes)) else { break };
+                from = Bound::Excluded(last.clone());
+            }
+        }
+        Ok(())
+    }
+}

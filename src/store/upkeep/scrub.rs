@@ -1,0 +1,247 @@
+//! Scrubs: reads all of this node's data now and then, so that damage is found while the other owners have good copies.
+//!
+//! A scrub goes through the segments in order. After each one, it [mends](super::mend) the values that were damaged. If
+//! records are lost, the engine fails, and the node [heals](super::heal) after its next start. How far the scrub has
+//! come is saved, so it goes on after a restart.
+
+use super::{Upkeep, mend};
+use crate::core::ring::token::Segment;
+use crate::storage::StorageError;
+use crate::storage::vault::Vault;
+use crate::store::error::StoreError;
+use crate::wire::store::ScrubResponse;
+use futures_util::{Stream, StreamExt};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::Instant;
+use tokio_stream::wrappers::WatchStream;
+
+/// The bytes a second that a scrub reads by itself, unless it needs more to end within half of its interval.
+const SLOW: u64 = 32 << 20;
+
+/// The same if an operator waits for it, or while it finds damage.
+const FAST: u64 = 256 << 20;
+
+/// A node begins no scrub by itself for this long after its start. It looks as often whether one is due.
+const LOOK: Duration = Duration::from_secs(60);
+
+/// How often a scrub saves how far it has come.
+const SAVE_EVERY: Duration = Duration::from_secs(10);
+
+/// A scrub that is ahead of its rate by less than this doesn't sleep yet.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
+
+/// The name of the [`Scrubs`] in the vault.
+const SAVED: &str = "scrubs";
+
+/// The last scrub, and the one in progress.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(crate) struct Scrubs {
+    /// When the last one ended, in milliseconds since 1970; 0 = never.
+    pub(crate) ended_ms: u64,
+    /// The damaged values that it found, mended or not.
+    pub(crate) found: u64,
+    /// The segments that the present one has read, if one is in progress.
+    pub(crate) done: Option<u64>,
+    found_so_far: u64,
+}
+
+impl Scrubs {
+    /// A scrub that seems to have ended in the future had a wrong clock, and doesn't count.
+    fn is_due(&self, every: Duration, now_ms: u64) -> bool {
+        self.done.is_some() || Duration::from_millis(now_ms.abs_diff(self.ended_ms)) >= every
+    }
+
+    fn load(vault: &dyn Vault) -> Option<Self> {
+        let bytes = vault.load(SAVED).ok()??;
+        let (&[a, b, c, d], []) = bytes.as_chunks::<8>() else { return None };
+        let [ended_ms, found, done, found_so_far] = [a, b, c, d].map(u64::from_be_bytes);
+        Some(Scrubs { ended_ms, found, done: done.checked_sub(1), found_so_far })
+    }
+
+    fn save(&self, vault: &dyn Vault) -> Result<(), StorageError> {
+        let numbers = [self.ended_ms, self.found, self.done.map_or(0, |done| done + 1), self.found_so_far];
+        vault.save(SAVED, numbers.map(u64::to_be_bytes).as_flattened())
+    }
+}
+
+/// The state of a node's scrubs.
+pub(crate) struct Scrubber {
+    scrubs: watch::Sender<Scrubs>,
+    /// How often operators have asked for one.
+    asked: watch::Sender<u64>,
+    /// What the operators see, with the number of the last request that it covers.
+    shown: watch::Sender<(u64, ScrubResponse)>,
+    suspects: Notify,
+}
+
+impl Scrubber {
+    pub(super) fn new(vault: &dyn Vault) -> Self {
+        let (asked, shown, suspects) = Default::default();
+        Scrubber {
+            scrubs: watch::Sender::new(Scrubs::load(vault).unwrap_or_default()),
+            asked,
+            shown,
+            suspects,
+        }
+    }
+
+    pub(crate) fn scrubs(&self) -> Scrubs {
+        *self.scrubs.borrow()
+    }
+
+    /// Begins a scrub, unless one is in progress.
+    pub(super) fn begin_soon(&self) {
+        self.suspects.notify_waiters();
+    }
+}
+
+/// Scrubs whenever that is due or asked for, for as long as the node runs.
+pub(super) async fn run(upkeep: &Upkeep) {
+    let (scrubber, location) = (&upkeep.scrubber, upkeep.ring.location());
+    let mut asked = scrubber.asked.subscribe();
+    let (mut served, mut from_start) = (0, upkeep.owner.engine.misses_values());
+    if upkeep.owner.space.folder().is_none() || location.watch().wait_for(Option::is_some).await.is_err() {
+        return;
+    }
+    loop {
+        let request = *asked.borrow_and_update();
+        let is_asked = request > served;
+        if !(is_asked || from_start) {
+            let every = location.scrub_every();
+            tokio::select! {
+                _ = asked.changed() => continue,
+                () = scrubber.suspects.notified() => {}
+                () = tokio::time::sleep(LOOK.min(every)) => {
+                    if !scrubber.scrubs().is_due(every, location.clocks().now_ms()) {
+                        continue;
+                    }
+                }
+            }
+        }
+        if is_asked || std::mem::take(&mut from_start) {
+            scrubber.scrubs.send_modify(|scrubs| scrubs.done = None);
+        }
+        tokio::select! {
+            // It begins again, so that it reads everything after the request.
+            _ = asked.changed() => {}
+            ended = scrub(upkeep, is_asked.then_some(request)) => if ended.is_ok() {
+                served = request;
+            } else {
+                // The engine has failed, so the node stops.
+                let failed = ScrubResponse { records_lost: true, done: true, ..ScrubResponse::default() };
+                scrubber.shown.send_replace((u64::MAX, failed));
+                return;
+            }
+        }
+    }
+}
+
+/// Carries out the rest of the scrub in progress, or a new one. `request` is the number of the operator's request.
+async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> {
+    let (scrubber, location) = (&upkeep.scrubber, upkeep.ring.location());
+    let (segments, mut scrubs) = (upkeep.ring.layout()?.segments.get() as u64, scrubber.scrubs());
+    if scrubs.done.is_none() {
+        scrubs.found_so_far = 0;
+    }
+    let in_time = upkeep.owner.replica()?.totals().bytes / (location.scrub_every().as_secs() / 2).max(1);
+    let (mut shown, mut saved) = (ScrubResponse { segments, ..ScrubResponse::default() }, Instant::now());
+    let (mut finds, mended_before) = (false, upkeep.values_mended.load(Ordering::Relaxed));
+    for number in scrubs.done.unwrap_or(0)..segments {
+        let rate = if request.is_some() || finds { FAST } else { in_time.clamp(SLOW, FAST) };
+        let before = upkeep.values_mended.load(Ordering::Relaxed);
+        let (bytes, left) = scrub_segment(upkeep, Segment(number as u16), rate).await?;
+        let mended = upkeep.values_mended.load(Ordering::Relaxed);
+        finds = mended > before;
+        (scrubs.done, scrubs.found_so_far) = (Some(number + 1), scrubs.found_so_far + mended - before + left);
+        (shown.scrubbed, shown.bytes) = (number + 1, shown.bytes + bytes);
+        (shown.mended, shown.damaged) = (mended - mended_before, shown.damaged + left);
+        shown.done = number + 1 == segments;
+        if shown.done {
+            scrubs = Scrubs {
+                ended_ms: location.clocks().now_ms(),
+                found: scrubs.found_so_far,
+                ..Scrubs::default()
+            };
+        }
+        if shown.done || saved.elapsed() >= SAVE_EVERY {
+            saved = Instant::now();
+            let _or_repeated_after_a_restart =
+                upkeep.owner.blocking(move |owner| Ok(scrubs.save(&*owner.vault))).await;
+        }
+        scrubber.scrubs.send_replace(scrubs);
+        request.into_iter().for_each(|request| _ = scrubber.shown.send_replace((request, shown)));
+    }
+    if scrubs.found > 0 {
+        let (found, left) = (scrubs.found, shown.damaged);
+        news!("a scrub has found {found} damaged values, and mended all but {left}: the disk may be failing");
+    }
+    Ok(())
+}
+
+/// Reads a segment and mends it. Returns the bytes that it has read, and how many values are still damaged.
+async fn scrub_segment(upkeep: &Upkeep, segment: Segment, rate: u64) -> Result<(u64, u64), StoreError> {
+    let (_ends_the_read_when_dropped, mut is_dropped) = oneshot::channel::<()>();
+    let read = upkeep.owner.with_replica(move |replica| {
+        let (began, mut all) = (std::time::Instant::now(), 0);
+        let mut goes_on = |bytes| {
+            all += bytes;
+            let ahead = Duration::from_secs_f64(all as f64 / rate as f64).saturating_sub(began.elapsed());
+            if ahead >= SHORTEST_PAUSE {
+                std::thread::sleep(ahead);
+            }
+            is_dropped.try_recv() == Err(oneshot::error::TryRecvError::Empty)
+        };
+        replica.engine().scrub(segment, &mut goes_on)?;
+        let mut damaged = replica.engine().damaged();
+        damaged.retain(|(slot, _)| slot.segment == segment);
+        Ok((all, damaged))
+    });
+    let (bytes, damaged) = read.await?;
+    Ok((bytes, mend::mend(upkeep, damaged).await.1.len() as u64))
+}
+
+/// Begins a scrub now, and returns its progress. It goes on if the client stops reading that.
+pub(crate) fn on_demand(
+    upkeep: &Arc<Upkeep>,
+) -> impl Stream<Item = Result<ScrubResponse, StoreError>> + Send + use<> {
+    let (scrubber, mut request) = (&upkeep.scrubber, 0);
+    scrubber.asked.send_modify(|asked| (*asked, request) = (*asked + 1, *asked + 1));
+    let shown = match upkeep.owner.space.folder() {
+        Some(_) => scrubber.shown.subscribe(),
+        // Memory needs no scrub.
+        None => watch::channel((request, ScrubResponse { done: true, ..ScrubResponse::default() })).1,
+    };
+    let shown = WatchStream::new(shown)
+        .filter_map(move |(covers, shown)| async move { (covers >= request).then_some(shown) });
+    futures_util::stream::unfold((Box::pin(shown), false), |(mut shown, is_done)| async move {
+        let next: ScrubResponse = if is_done { None } else { shown.next().await }?;
+        Some((Ok(next), (shown, next.done)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::vault::MemoryVault;
+
+    #[test]
+    fn a_scrub_is_due_after_its_interval_and_after_a_wrong_clock() {
+        let (scrubs, every) = (Scrubs { ended_ms: 10_000, ..Scrubs::default() }, Duration::from_secs(5));
+        assert_eq!(
+            [14_999, 15_000, 9_000, 1_000].map(|now| scrubs.is_due(every, now)),
+            [false, true, false, true]
+        );
+    }
+
+    #[test]
+    fn a_scrub_goes_on_after_a_restart() {
+        let vault = MemoryVault::new();
+        let scrubs = Scrubs { ended_ms: 10_000, found: 1, done: Some(17), found_so_far: 2 };
+        scrubs.save(&vault).unwrap();
+        let loaded = Scrubber::new(&vault).scrubs();
+        assert_eq!((loaded, loaded.is_due(Duration::MAX, 10_000)), (scrubs, true));
+    }
+}

@@ -1,0 +1,95 @@
+//! `storectl scrub`: makes the nodes read all their data now, and mend what is damaged.
+
+use super::compare::members;
+use super::status::bytes;
+use crate::cli::options::must_store;
+use crate::cli::text::counted;
+use crate::cli::{self, Exit, Failure};
+use crate::client::Client;
+use crate::core::ring::node::Address;
+use crate::tools::storectl::shared::target::Target;
+use crate::wire::store::{ScrubRequest, ScrubResponse};
+use clap::Args;
+use futures_util::StreamExt;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::json;
+use tonic::{Code, Status};
+
+#[derive(Args)]
+#[command(after_help = "\
+Examples:
+  storectl scrub
+
+The nodes take turns. Each also does this by itself, once a week (`storeserver --scrub-every`).
+
+Exit codes: 0 all data is whole now, 2 wrong usage, 3 a node could not be scrubbed, 4 some damage is left.")]
+pub(crate) struct Scrub {
+    /// Print JSON: one line for each node
+    #[arg(long)]
+    json: bool,
+}
+
+impl Scrub {
+    pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
+        let client = must_store(target.client().await?)?;
+        let members = members(&client).await?;
+        let (mut failure, mut is_damaged) = (None, false);
+        for (at, (id, address)) in members.iter().enumerate() {
+            let style =
+                ProgressStyle::with_template("{prefix} {bar:30} {pos}/{len} segments, {msg} ({eta} left)");
+            let bar = ProgressBar::new(1).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+            bar.set_prefix(format!("node {} of {}", at + 1, members.len()));
+            let scrubbed = scrub_node(&client, address, &bar).await;
+            bar.finish_and_clear();
+            let Ok(said) = scrubbed.map_err(|status| failure = Some(not_scrubbed(address, &status))) else {
+                continue;
+            };
+            let ScrubResponse { bytes, mended, damaged, records_lost, .. } = said;
+            is_damaged |= damaged > 0 || records_lost;
+            match self.json {
+                true => cli::print(json!({
+                    "id": id.to_string(), "address": address.as_str(), "bytes": bytes, "mended": mended,
+                    "damaged": damaged, "records_lost": records_lost,
+                }))?,
+                false => cli::print(format!("node {id:.8} at {address}: {}", describe(&said)))?,
+            }
+        }
+        let left = "some damage is left: see `storectl doctor`, and the log of that node";
+        failure.or(is_damaged.then(|| Failure::new(Exit::Conflict, left))).map_or(Ok(()), Err)
+    }
+}
+
+fn describe(said: &ScrubResponse) -> String {
+    let (read, mended) = (bytes(said.bytes), counted(said.mended, "damaged value"));
+    match said {
+        ScrubResponse { records_lost: true, .. } => {
+            "its files are damaged or can't be read; if other nodes have its keys, it copies them now".into()
+        }
+        ScrubResponse { mended: 0, damaged: 0, .. } => format!("read {read}, no damage"),
+        ScrubResponse { damaged: 0, .. } => format!("read {read}, mended {mended}"),
+        ScrubResponse { damaged, .. } => {
+            format!("read {read}, mended {mended}, found no good copy of {damaged} more")
+        }
+    }
+}
+
+fn not_scrubbed(address: &Address, status: &Status) -> Failure {
+    let why = match status.code() {
+        Code::Unimplemented => "its version of thrifty can't do that: upgrade it".into(),
+        _ => format!("{}; see `storectl status`", status.message()),
+    };
+    Failure::new(Exit::Unavailable, format!("{address} could not be scrubbed: {why}"))
+}
+
+async fn scrub_node(client: &Client, address: &Address, bar: &ProgressBar) -> Result<ScrubResponse, Status> {
+    let mut progress = client.store_at(address).scrub(ScrubRequest {}).await?.into_inner();
+    while let Some(said) = progress.next().await.transpose()? {
+        bar.set_length(said.segments.max(1));
+        bar.set_position(said.scrubbed);
+        bar.set_message(bytes(said.bytes));
+        if said.done {
+            return Ok(said);
+        }
+    }
+    Err(Status::unavailable("the node stopped half-way"))
+}

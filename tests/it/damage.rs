@@ -1,0 +1,262 @@
+//! Files of a node are damaged. In a ring it heals by itself, and alone it gives back what it still has.
+
+use crate::rig::{Node, Rig, addresses, setting, until};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use thrifty::client::Client;
+
+/// The number of keys. Every third has a value that stays in the journal.
+const KEYS: usize = 150;
+
+/// What each key should have.
+#[derive(Default)]
+struct Expected(BTreeMap<String, Option<String>>);
+
+impl Expected {
+    /// Puts or deletes a third of the keys, or all the first time.
+    fn write(&mut self, rig: &Rig, client: &Client, rng: &mut StdRng) {
+        let is_first = self.0.is_empty();
+        for number in 0..KEYS {
+            if is_first || rng.random_ratio(1, 3) {
+                let text =
+                    format!("{:016x}", rng.random::<u64>()).repeat(if number % 3 == 0 { 200 } else { 4 });
+                let (key, value) =
+                    (format!("k{number}"), (is_first || rng.random_ratio(4, 5)).then_some(text));
+                // A node that restarts ends the requests that it has. Repeating a plain write is right then.
+                until("the write succeeds", || match &value {
+                    Some(value) => rig.wait(client.put(key.clone(), value.clone())).map(drop),
+                    None => rig.wait(client.delete(key.clone())).map(drop),
+                });
+                self.0.insert(key, value);
+            }
+        }
+    }
+
+    fn check(&self, rig: &Rig, client: &Client) {
+        for (key, value) in &self.0 {
+            let found = until("the read succeeds", || rig.wait(client.get(key.clone())));
+            assert_eq!(found.as_ref().map(|it| &*it.value), value.as_ref().map(String::as_bytes), "{key}");
+        }
+    }
+}
+
+/// The files below a folder, by the folder that they are in. The tree's own are two kinds, the vault's one each.
+fn kinds(folder: &Path, all: &mut BTreeMap<PathBuf, Vec<PathBuf>>) {
+    for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            kinds(&path, all);
+        } else if fs::metadata(&path).unwrap().len() > 0 {
+            let is_one_of_many = folder.ends_with("tables") || folder.ends_with("journal");
+            all.entry(if is_one_of_many { folder.to_owned() } else { path.clone() }).or_default().push(path);
+        }
+    }
+}
+
+/// Changes a bit, zeroes a megabyte, shortens the file or deletes it. Returns what it has done.
+fn damage(path: &Path, rng: &mut StdRng) -> String {
+    let mut bytes = fs::read(path).unwrap();
+    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1);
+    let at = rng.random_range(0..used);
+    let how = ["a bit", "zeros", "the end", "everything"].choose(rng).unwrap();
+    match *how {
+        // Another digit in the marker would be another data format, which the node has to refuse.
+        "a bit" if path.ends_with("THRIFTY") => bytes[at] ^= 0x80,
+        "a bit" => bytes[at] ^= 1 << rng.random_range(0..8),
+        "zeros" => bytes[at..used.min(at + (1 << 20))].fill(0),
+        "the end" => bytes.truncate(at),
+        _ => return fs::remove_file(path).map(|()| format!("{} is deleted", path.display())).unwrap(),
+    }
+    fs::write(path, bytes).unwrap();
+    format!("{} loses {how} at {at}", path.display())
+}
+
+fn flip(path: &Path, at: usize) {
+    let mut bytes = fs::read(path).unwrap();
+    bytes[at] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+/// Changes the first byte of this text in the journal of a node.
+fn flip_text(rig: &Rig, node: &str, text: &str) {
+    let files = fs::read_dir(rig.data(node).join("engine/journal")).unwrap().map(|file| file.unwrap().path());
+    let find = |path: PathBuf| {
+        let at = fs::read(&path).ok()?.windows(text.len()).position(|bytes| bytes == text.as_bytes())?;
+        Some((path, at))
+    };
+    let (path, at) = files.into_iter().find_map(find).unwrap();
+    flip(&path, at);
+}
+
+/// Makes each node write its records into a table, and returns one of the node of this name.
+fn table(rig: &Rig, peer: &str, node: &str) -> PathBuf {
+    rig.tool("storectl", &["--peer", peer, "scrub"]).ok();
+    let tables = rig.data(node).join("engine/tree/tables");
+    let is_listed = || fs::read(tables.with_file_name("current")).unwrap()[..8] != [0; 8];
+    until("the flush", || is_listed().then(|| fs::read_dir(&tables).unwrap().next().unwrap().unwrap().path()))
+}
+
+/// Waits until a scrub finds no damage that is left, and all owners have the same records.
+fn whole(rig: &Rig, nodes: &[Node<'_>]) {
+    let peer = nodes[0].address();
+    until("a scrub leaves no damage", || {
+        rig.settled(nodes);
+        let ran = rig.tool("storectl", &["--peer", &peer, "scrub"]);
+        if ran.code == Some(0) { Ok(()) } else { Err(ran) }
+    });
+    rig.identical(&peer);
+}
+
+/// `just damage` runs many rounds.
+#[test]
+fn ring_heals_whichever_file_of_a_stopped_node_is_damaged() {
+    let (rounds, seed) = (setting("THRIFTY_DAMAGE_ROUNDS"), setting("THRIFTY_DAMAGE_SEED").unwrap_or(1));
+    let (rig, mut rng, mut expected) = (Rig::new(), StdRng::seed_from_u64(seed), Expected::default());
+    let mut nodes = rig.ring_of(3);
+    let client = rig.client(&addresses(&nodes));
+    expected.write(&rig, &client, &mut rng);
+    whole(&rig, &nodes);
+    for round in 1..=rounds.unwrap_or(3) {
+        expected.write(&rig, &client, &mut rng);
+        let mut node = nodes.remove(rng.random_range(0..3));
+        if rng.random() {
+            node.kill()
+        } else {
+            node.stop()
+        }
+        let mut all = BTreeMap::new();
+        kinds(&rig.data(node.name()), &mut all);
+        // The engine has fewer kinds than the vault, but nearly all the bytes.
+        let weight = |(kind, _): &(&PathBuf, &Vec<PathBuf>)| if kind.is_dir() { 6 } else { 1 };
+        let (_, files) = *Vec::from_iter(&all).choose_weighted(&mut rng, weight).unwrap();
+        println!("round {round}: {}", damage(files.choose(&mut rng).unwrap(), &mut rng));
+        nodes.push(node.start_again());
+        expected.check(&rig, &client);
+        expected.write(&rig, &client, &mut rng);
+        whole(&rig, &nodes);
+        expected.check(&rig, &client);
+    }
+}
+
+#[test]
+fn node_with_a_damaged_table_keeps_running_and_heals() {
+    let (rig, mut rng, mut expected) = (Rig::new(), StdRng::seed_from_u64(1), Expected::default());
+    let mut nodes = rig.ring_of(3);
+    let (peer, id) = (nodes[0].address(), nodes[2].id());
+    expected.write(&rig, &rig.client(&addresses(&nodes)), &mut rng);
+    rig.identical(&peer);
+    flip(&table(&rig, &peer, "3"), 100);
+    let scrubbed = rig.tool("storectl", &["--peer", &peer, "scrub"]);
+    assert_ne!(scrubbed.code, Some(0), "{scrubbed:?}");
+    nodes[2].says("healed: copied");
+    whole(&rig, &nodes);
+    assert_eq!(nodes[2].stderr().matches(&format!("node {id} listens")).count(), 2);
+    assert!(!rig.data("3").join("engine/damaged").exists());
+    nodes[0].kill();
+    expected.check(&rig, &rig.client(&[nodes[2].address()]));
+}
+
+#[test]
+fn node_that_heals_counts_in_no_quorum_also_after_a_restart() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let peer = nodes[1].address();
+    // Only the first and the third node have the value.
+    nodes[1].kill();
+    until("the put succeeds", || rig.wait(rig.client(&[nodes[0].address()]).put("a", "apple")));
+    nodes[0].kill();
+    nodes[2].kill();
+    fs::remove_dir_all(rig.data("3").join("engine")).unwrap();
+    let [first, second, third] = <[_; 3]>::try_from(nodes).ok().unwrap();
+    let (second, mut third) = (second.start_again(), third.start_again());
+    third.says("copies them from the other owners");
+    let mut third = third.start_again();
+    until("the status shows it", || {
+        let status = rig.tool("storectl", &["--peer", &peer, "status"]);
+        let is_shown = String::from_utf8_lossy(&status.stdout).contains("healing, 64 segments left");
+        if is_shown && status.code == Some(3) { Ok(()) } else { Err(status) }
+    });
+    let read = rig.tool("storeget", &["--peer", &peer, "--strict", "--timeout", "1", "a"]);
+    assert_eq!(read.code, Some(3), "{read:?}");
+    let first = first.start_again();
+    third.says("healed: copied 1 key");
+    rig.settled(&[first, second, third]);
+}
+
+#[test]
+fn node_without_its_vote_joins_as_a_new_one() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    rig.wait(rig.client(&addresses(&nodes)).put("a", "apple")).unwrap();
+    let mut node = nodes.remove(0);
+    let id = node.id();
+    node.kill();
+    fs::remove_file(rig.data("1").join("vault/vote.blob")).unwrap();
+    let mut node = node.start_again();
+    node.says("received 1 key");
+    assert_ne!(node.id(), id);
+    nodes.push(node);
+    whole(&rig, &nodes);
+}
+
+#[test]
+fn scrub_mends_a_value_that_no_client_reads_and_doctor_says_so() {
+    let rig = Rig::new();
+    let nodes = [rig.first()];
+    let peer = nodes[0].address();
+    let mut other = rig.node("2", &rig.any_port(), &["--peer", &peer, "--scrub-every", "1s"]);
+    other.says("joined ring");
+    let value = "it changes on the disk ".repeat(100);
+    rig.wait(rig.client(&addresses(&nodes)).put("k", value.clone())).unwrap();
+    flip_text(&rig, "2", &value);
+    other.says("damaged value");
+    flip_text(&rig, "1", &value);
+    let scrubbed = rig.tool("storectl", &["--peer", &peer, "scrub"]).ok();
+    assert!(scrubbed.contains("mended 1 damaged value"), "{scrubbed}");
+    let examined = rig.tool("storectl", &["--peer", &peer, "doctor"]);
+    assert!(String::from_utf8_lossy(&examined.stdout).contains("found 1 damaged value"), "{examined:?}");
+    assert_eq!(rig.tool("storeget", &["--peer", &peer, "k"]).ok().trim_end(), value.trim_end());
+}
+
+#[test]
+fn single_node_is_salvaged_only_if_asked_and_says_what_is_lost() {
+    let rig = Rig::new();
+    let mut node = rig.first();
+    node.says("started ring");
+    let address = node.address();
+    for (key, value) in [("a", "apple"), ("b", "banana"), ("c", "cherry")] {
+        rig.tool("storeput", &["--peer", &address, key, value]).ok();
+    }
+    node.stop();
+    flip_text(&rig, "1", "banana");
+    fs::remove_file(rig.data("1").join("vault/layout.blob")).unwrap();
+    let mut node = node.start_again();
+    node.says("start with --salvage");
+    assert_eq!(node.end(), Some(4));
+    let mut node = rig.node("1", &address, &["--salvage"]);
+    node.says("salvaged 2 keys; lost: the last write of 1 key (b;");
+    rig.settled(std::slice::from_ref(&node));
+    assert_eq!(rig.tool("storeget", &["--peer", &address, "c"]).ok().trim_end(), "cherry");
+    assert_eq!(fs::read_to_string(rig.data("1").join("engine/salvaged/lost-keys.txt")).unwrap(), "b\n");
+    node.start_again().says("needs no salvage");
+}
+
+#[test]
+fn single_node_with_a_damaged_table_stops_and_its_advice_works() {
+    let (rig, mut rng) = (Rig::new(), StdRng::seed_from_u64(1));
+    let mut nodes = rig.ring_of(1);
+    let address = nodes[0].address();
+    Expected::default().write(&rig, &rig.client(&addresses(&nodes)), &mut rng);
+    let table = table(&rig, &address, "1");
+    flip(&table, fs::metadata(&table).unwrap().len() as usize - 1);
+    rig.tool("storectl", &["--peer", &address, "scrub"]);
+    nodes[0].says("start with --salvage");
+    assert_eq!(nodes[0].end(), Some(4));
+    let mut replaced = rig.node("1", &address, &["--replace"]);
+    replaced.says("start with --salvage");
+    assert_eq!(replaced.end(), Some(4));
+    rig.node("1", &address, &["--salvage"]).says("salvaged 150 keys");
+}
