@@ -37,14 +37,14 @@
 //!   memtable. A write that is newer than all in the tree defers the read, see `disk/records.rs`.
 //! - Deleting is a write, too. The collector frees the space of large values. That of small ones is free when a
 //!   compaction merges the tombstone with the old record, which may be some levels below. So when space is short,
-//!   `reclaim` rewrites the whole tree, if it fits into the free space.
+//!   `reclaim` rewrites the whole tree, if it fits into the free space. `disk/space.rs` does so if much of it is waste.
 //! - Dropping a slot writes a tombstone for each record, in batches.
 //!
 //! # Failures
 //!
 //! After a failed write or sync the engine is poisoned: each later `merge`, `sync` and `drop_slot` fails at once. The
 //! engine's own threads can fail as well, mostly because the disk is full. That poisons it, too. Reads still work,
-//! since they only show what was merged. The process is about to end anyway.
+//! since they only show what was merged. The node is about to stop anyway.
 //!
 //! A start trusts nothing that the last process may have left unsynced. It writes the frames after the last synced
 //! batch again, and syncs the folders before it deletes anything.

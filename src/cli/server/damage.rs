@@ -57,7 +57,7 @@ impl Damaged {
     }
 }
 
-/// Makes a damaged directory usable with what is left of it, and logs what is lost. Blocks.
+/// Makes a damaged directory usable with the data that can be read, and logs the losses. Blocks.
 pub(super) fn salvage(directory: &DataDir) -> anyhow::Result<()> {
     let path = directory.path().display();
     let restores = Damaged::of(directory).is_some() && backup::restore_alone(&directory.vault())?;

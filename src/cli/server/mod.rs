@@ -60,8 +60,9 @@ pub fn main(kind: Kind) -> ExitCode {
     }
 }
 
-/// Runs the node. If it was removed from its ring, runs a new node in its place. If it has found damaged records, runs it
-/// again, so that it heals. Each run has its own runtime, so that no task of the old one keeps working in the directory.
+/// Runs the node. If it was removed from its ring, runs a new node in its place. If it has found damaged records, runs
+/// it again, so that it heals. Each run has its own runtime, so that no task of the old one keeps working in the
+/// directory.
 fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()> {
     let (commands, mut inbox) = mpsc::channel(4);
     listen_to_signals(commands, options.on_term)?;

@@ -96,11 +96,11 @@ pub(crate) enum PlaceError {
 
     /// The directory is damaged or to be replaced, and its ring has no other member.
     #[error(
-        "{why}; its node is the only one of its ring, so none can replace it: to go on with all that can still be read, \
-         start with --salvage"
+        "{why}; its node is the only one of its ring, so none can replace it: to go on with all that can still be \
+         read, start with --salvage"
     )]
     Alone {
-        /// What is wrong with the directory.
+        /// The damage that was found.
         why: String,
     },
 

@@ -1,8 +1,8 @@
 //! Copies all that can be read of a damaged engine into a new one.
 //!
-//! It trusts no index and no list of files. It searches the tables for blocks with a right checksum, and the journal for
-//! such frames. If the newest record of a key is lost, an older one may take its place, even if the key was deleted. So
-//! this happens only if an operator asks for it.
+//! It trusts no index and no list of files. It searches the tables for blocks with a right checksum, and the journal
+//! for such frames. If the newest record of a key is lost, an older one may take its place, even if the key was
+//! deleted. So this happens only if an operator asks for it.
 
 mod blocks;
 

@@ -1,7 +1,8 @@
 //! How much of the disk the engine uses.
 //!
-//! The sizes of its files follow the size of the disk and the *reserve*, which the node keeps free. Deletes are accepted
-//! until half of the reserve is used, so flushes, compactions and the collector have to fit into the other half.
+//! The sizes of its files follow the size of the disk and the *reserve*, which the node keeps free. Deletes are
+//! accepted until half of the reserve is used, so flushes, compactions and the collector have to fit into the other
+//! half.
 //!
 //! Space that the engine no longer needs comes back as later writes cause flushes and compactions. [`shrink`] does the
 //! same for a node that gets few writes.

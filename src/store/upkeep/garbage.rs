@@ -39,8 +39,8 @@ const LIST_BYTES: usize = 64 << 20;
 /// So values that expire soon take little more space than the others.
 const LEAST_GROWTH: u64 = 256 << 20;
 
-/// Nor does a node wait that has at least this many new tombstones, if they are a sixteenth of its records. Each scan has
-/// to read them.
+/// Nor does a node wait that has at least this many new tombstones, if they are a sixteenth of its records. Each scan
+/// has to read them.
 const MANY_TOMBSTONES: u64 = 10_000;
 
 /// How often a node checks how much its data has grown.

@@ -27,13 +27,12 @@ pub(super) async fn run(upkeep: &Upkeep) {
         return;
     }
     let began = Instant::now();
-    tokio::select! {
-           keys = heal(upkeep) => {
-               let s = if keys == 1 { "" } else { "s" };
+    let keys = tokio::select! {
+        keys = heal(upkeep) => keys,
+        () = explain_waiting(upkeep) => return,
+    };
+    let s = if keys == 1 { "" } else { "s" };
     news!("healed: copied {keys} key{s} from the other owners in {:.1?}", began.elapsed());
-           }
-           () = explain_waiting(upkeep) => {}
-       }
 }
 
 /// Returns how many keys it has copied.
@@ -79,7 +78,7 @@ async fn make_space(upkeep: &Upkeep, layout: &Layout) {
     if lacking.values().all(|need| *need == 0) {
         let deleted = upkeep.owner.with_replica(|replica| Ok(replica.engine().delete_damaged_files()?)).await;
         if let Ok(true) = deleted {
-            news!("deleted the damaged files to make room: the other owners have all their keys");
+            news!("deleted the damaged files to free space: the other owners have all their keys");
         }
     }
 }
@@ -91,8 +90,8 @@ async fn explain_waiting(upkeep: &Upkeep) {
         sleep(pause).await;
         if left() == before {
             news!(
-                "healing has {before} segments left, and needs their other owners: see `storectl status`. If those have \
-                 lost their data too, start with --salvage to go on with what can be read here"
+                "healing has {before} segments left, and needs their other owners: see `storectl status`. If those \
+                 have lost their data too, start with --salvage to go on with what can be read here"
             );
             pause *= 2;
         }

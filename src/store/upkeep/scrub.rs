@@ -18,11 +18,12 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
 
-/// The bytes a second that a scrub reads by itself, unless it needs more to end within half of its interval.
-const SLOW: u64 = 32 << 20;
+/// The bytes a second that a scrub reads by itself, unless it needs more to end within half of its interval. There is
+/// no such limit if an operator waits for it, or while it finds damage.
+const RATE: u64 = 32 << 20;
 
-/// The same if an operator waits for it, or while it finds damage.
-const FAST: u64 = 256 << 20;
+/// A scrub pauses at least this many times as long as it has read. So it gives way on a disk that is slow or busy.
+const PAUSE_PER_READ: u32 = 4;
 
 /// A node begins no scrub by itself for this long after its start. It looks as often whether one is due.
 const LOOK: Duration = Duration::from_secs(60);
@@ -30,8 +31,11 @@ const LOOK: Duration = Duration::from_secs(60);
 /// How often a scrub saves how far it has come.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 
-/// A scrub that is ahead of its rate by less than this doesn't sleep yet.
+/// Shorter pauses are added up.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
+
+/// A node that stops waits for the end of a pause.
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// The name of the [`Scrubs`] in the vault.
 const SAVED: &str = "scrubs";
@@ -150,7 +154,7 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
     let (mut shown, mut saved) = (ScrubResponse { segments, ..ScrubResponse::default() }, Instant::now());
     let (mut finds, mended_before) = (false, upkeep.values_mended.load(Ordering::Relaxed));
     for number in scrubs.done.unwrap_or(0)..segments {
-        let rate = if request.is_some() || finds { FAST } else { in_time.clamp(SLOW, FAST) };
+        let rate = if request.is_some() || finds { u64::MAX } else { in_time.max(RATE) };
         let before = upkeep.values_mended.load(Ordering::Relaxed);
         let (bytes, left) = scrub_segment(upkeep, Segment(number as u16), rate).await?;
         let mended = upkeep.values_mended.load(Ordering::Relaxed);
@@ -181,17 +185,24 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
     Ok(())
 }
 
+/// How long a scrub pauses after a read.
+fn pause_after(bytes: u64, took: Duration, rate: u64) -> Duration {
+    let for_rate = Duration::from_secs_f64(bytes as f64 / rate as f64).saturating_sub(took);
+    for_rate.max(took * PAUSE_PER_READ).min(LONGEST_PAUSE)
+}
+
 /// Reads a segment and mends it. Returns the bytes that it has read, and how many values are still damaged.
 async fn scrub_segment(upkeep: &Upkeep, segment: Segment, rate: u64) -> Result<(u64, u64), StoreError> {
     let (_ends_the_read_when_dropped, mut is_dropped) = oneshot::channel::<()>();
     let read = upkeep.owner.with_replica(move |replica| {
-        let (began, mut all) = (std::time::Instant::now(), 0);
+        let (mut since, mut pause, mut all) = (std::time::Instant::now(), Duration::ZERO, 0);
         let mut goes_on = |bytes| {
             all += bytes;
-            let ahead = Duration::from_secs_f64(all as f64 / rate as f64).saturating_sub(began.elapsed());
-            if ahead >= SHORTEST_PAUSE {
-                std::thread::sleep(ahead);
+            pause += pause_after(bytes, since.elapsed(), rate);
+            if pause >= SHORTEST_PAUSE {
+                std::thread::sleep(std::mem::take(&mut pause));
             }
+            since = std::time::Instant::now();
             is_dropped.try_recv() == Err(oneshot::error::TryRecvError::Empty)
         };
         replica.engine().scrub(segment, &mut goes_on)?;
@@ -233,6 +244,15 @@ mod tests {
         assert_eq!(
             [14_999, 15_000, 9_000, 1_000].map(|now| scrubs.is_due(every, now)),
             [false, true, false, true]
+        );
+    }
+
+    #[test]
+    fn a_scrub_keeps_to_its_rate_and_gives_way_on_a_slow_disk() {
+        let pause = |ms, rate| pause_after(1_000, Duration::from_millis(ms), rate).as_millis();
+        assert_eq!(
+            [pause(10, 4_000), pause(100, 4_000), pause(10, u64::MAX), pause(900, 4_000)],
+            [240, 400, 40, 1_000]
         );
     }
 

@@ -255,8 +255,8 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// Reads all that is stored for a segment, to find damage. Lists [damaged](Engine::damaged) values, and fails with
-    /// [`StorageError::Corrupt`] if records are lost. Reports the bytes that it reads to `goes_on`, which may block, and
-    /// ends early if that returns `false`.
+    /// [`StorageError::Corrupt`] if records are lost. Reports the bytes that it reads to `goes_on`, which may block,
+    /// and ends early if that returns `false`.
     fn scrub(&self, _segment: Segment, _goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
         Ok(())
     }

@@ -45,8 +45,8 @@ impl<E: Engine> Replica<E> {
         Ok(held)
     }
 
-    /// Succeeds if this node has installed the layout of this epoch, and it is a collecting one. It fails while the node
-    /// [heals](super::healing).
+    /// Succeeds if this node has installed the layout of this epoch, and it is a collecting one. It fails while the
+    /// node [heals](super::healing).
     pub fn collects_at(&self, epoch: Epoch) -> Result<(), Refusal> {
         match self.lost().slots.first().filter(|_| !planted(Mutant::CollectedWhileHealing)) {
             Some(slot) => Err(Refusal::Lost(slot.segment)),

@@ -68,8 +68,8 @@ impl Process {
 impl Cluster {
     /// Checks the third rule for a node that has left, and had these records.
     pub(crate) fn check_legacy(&mut self, leaver: Index, records: &[(Bytes, Version)]) {
-        // A forced removal may lose writes, and leaves two rings. So may a disk that rots. Collected records are gone on
-        // purpose.
+        // A forced removal may lose writes, and leaves two rings. So may a disk that rots. Collected records are gone
+        // on purpose.
         if self.forcing || self.env.counts.of(Kind::Rotted) > 0 || self.env.plan.collects {
             return;
         }

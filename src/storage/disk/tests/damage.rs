@@ -1,4 +1,4 @@
-//! Files that are damaged: how that is found, and what is left.
+//! Files that are damaged: how the engine finds the damage, and which records it keeps.
 
 use super::*;
 

@@ -202,7 +202,7 @@ fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Finding
     all.found
 }
 
-/// What is wrong with a disk, at this time of its node.
+/// The findings about a disk, at this time of its node.
 fn damage(disk: &Disk, now_ms: u64) -> Option<String> {
     let (ended_ms, values) = (disk.scrubbed_at_ms.unwrap_or(now_ms), |count| counted(count, "damaged value"));
     Some(if disk.lost_segments > 0 {
