@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `THRIFTY` | marks the folder as ours and names its format: `thrifty data 2` |
 //! | `lock` | locked by the node's process, with its process id for messages |
-//! | `vault/` | the node's identity and state, see [`vault`](super::vault) |
+//! | `vault/` | the node's identity and state, see [`vault`] |
 //! | `engine/` | its records, if it keeps them on disk |
 //!
 //! Two mistakes must never happen:

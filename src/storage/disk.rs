@@ -100,7 +100,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use synced::Synced;
-use values::decode;
 use workers::Workers;
 
 /// The folder of the tree.

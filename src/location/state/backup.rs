@@ -83,7 +83,7 @@ pub(super) fn check_complete(vault: &dyn Vault, has_layout: bool) -> Result<(), 
 
 /// Replaces the damaged items of the only member of a ring. No other node relies on its votes. Returns whether the
 /// node is one.
-#[cfg(feature = "store")]
+#[cfg(feature = "bin")]
 pub(crate) fn restore_alone(vault: &dyn Vault) -> Result<bool, StorageError> {
     let is_lost = |name: &str| Ok(!matches!(vault.load(name), Ok(Some(_))));
     let Some((id, layout)) = load(vault).filter(|(id, layout)| layout.ids().eq([*id])) else {

@@ -17,6 +17,9 @@
 //! Before the journal goes on with that file, it syncs the old one. So only the end of the last file with frames can be
 //! missing or incomplete after a crash. The same end may be only in the kernel's cache, see [`Unsynced`].
 
+#[cfg(feature = "bin")]
+pub(super) mod search;
+
 use super::records::{SLOT_BYTES, prefix};
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
@@ -24,7 +27,7 @@ use crate::core::replica::engine::codec::{self, Apart};
 use crate::core::ring::token::Slot;
 use crate::storage::vault::sync_folder;
 use crate::storage::{StorageError, open_files};
-use bytes::{Buf, BufMut};
+use bytes::BufMut;
 use crc32fast::Hasher;
 use fs4::FileExt as _;
 use parking_lot::Mutex;
@@ -448,35 +451,6 @@ impl Frames {
         self.position.at += length;
         let changes = Changes { bytes: changes, position: Position { at, ..self.position } };
         Ok(Some((u64::from_be_bytes(*number), changes)))
-    }
-}
-
-/// Bytes that begin like a frame.
-pub(super) struct Candidate<'a> {
-    pub(super) number: u64,
-    pub(super) bytes: &'a [u8],
-}
-
-/// The frame with which these bytes of a damaged file may begin. Its batch has to come soon after `last`, if that is
-/// known, so that few other bytes need a checksum.
-pub(super) fn frame_at(bytes: &[u8], last: Option<u64>) -> Option<Candidate<'_>> {
-    const SOON: u64 = 1 << 32;
-    const LONGEST: usize = 256 << 20;
-    let mut header = bytes.get(..FRAME_HEADER)?;
-    let (length, _check, number) = (header.get_u32() as usize, header.get_u32(), header.get_u64());
-    let follows = last.map_or(number > 0 && number < 1 << 56, |last| number > last && number - last < SOON);
-    let bytes = bytes.get(..length).filter(|_| follows && (FRAME_HEADER..LONGEST).contains(&length))?;
-    Some(Candidate { number, bytes })
-}
-
-impl Candidate<'_> {
-    pub(super) fn is_whole(&self) -> bool {
-        self.bytes[4..8] == crc32fast::hash(&self.bytes[8..]).to_be_bytes()
-    }
-
-    /// Its changes, without their true positions.
-    pub(super) fn changes(&self) -> Changes<'_> {
-        Changes { bytes: &self.bytes[FRAME_HEADER..], position: Position::START }
     }
 }
 

@@ -12,7 +12,8 @@ use super::journal::{self, Journal, Position};
 use super::lost::{self, DAMAGED, LOST, SALVAGED};
 use super::records::split_stored_key;
 use super::synced::Synced;
-use super::{DiskEngine, JOURNAL, TREE, decode, upgrade};
+use super::values::decode;
+use super::{DiskEngine, JOURNAL, TREE, upgrade};
 use crate::core::record::Record;
 use crate::core::ring::token::{Slot, Token};
 use crate::storage::StorageError;
@@ -135,7 +136,7 @@ impl Copying<'_> {
             let bytes = fs::read(journal::path(&journal, file)).unwrap_or_default();
             let mut at = if file == start.file { start.at as usize } else { 0 };
             while at < bytes.len() {
-                match journal::frame_at(&bytes[at..], last) {
+                match journal::search::frame_at(&bytes[at..], last) {
                     Some(frame) if frame.is_whole() => {
                         self.said.lost_batches += last.map_or(0, |last| frame.number - last - 1);
                         (last, at) = (Some(frame.number), at + frame.bytes.len());

@@ -11,7 +11,7 @@ fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     fs::write(path, bytes).unwrap();
 }
 
-const FLIP: Damage = |path| change(path, |bytes| *bytes.iter_mut().nth(200).unwrap() ^= 1);
+const FLIP: Damage = |path| change(path, |bytes| bytes[200] ^= 1);
 const SHORTEN: Damage = |path| change(path, |bytes| bytes.truncate(bytes.len() / 2));
 const DELETE: Damage = |path| fs::remove_file(path).unwrap();
 

@@ -1,0 +1,33 @@
+//! Finds frames in a damaged file of the journal, for a salvage.
+
+use super::{Changes, FRAME_HEADER, Position};
+use bytes::Buf;
+
+/// Bytes that begin like a frame.
+pub(in crate::storage::disk) struct Candidate<'a> {
+    pub(in crate::storage::disk) number: u64,
+    pub(in crate::storage::disk) bytes: &'a [u8],
+}
+
+/// The frame with which these bytes of a damaged file may begin. Its batch has to come soon after `last`, if that is
+/// known, so that few other bytes need a checksum.
+pub(in crate::storage::disk) fn frame_at(bytes: &[u8], last: Option<u64>) -> Option<Candidate<'_>> {
+    const SOON: u64 = 1 << 32;
+    const LONGEST: usize = 256 << 20;
+    let mut header = bytes.get(..FRAME_HEADER)?;
+    let (length, _check, number) = (header.get_u32() as usize, header.get_u32(), header.get_u64());
+    let follows = last.map_or(number > 0 && number < 1 << 56, |last| number > last && number - last < SOON);
+    let bytes = bytes.get(..length).filter(|_| follows && (FRAME_HEADER..LONGEST).contains(&length))?;
+    Some(Candidate { number, bytes })
+}
+
+impl Candidate<'_> {
+    pub(in crate::storage::disk) fn is_whole(&self) -> bool {
+        self.bytes[4..8] == crc32fast::hash(&self.bytes[8..]).to_be_bytes()
+    }
+
+    /// Its changes, without their true positions.
+    pub(in crate::storage::disk) fn changes(&self) -> Changes<'_> {
+        Changes { bytes: &self.bytes[FRAME_HEADER..], position: Position::START }
+    }
+}
