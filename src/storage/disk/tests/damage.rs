@@ -19,11 +19,12 @@ fn table(folder: &Path) -> PathBuf {
     fs::read_dir(folder.join("tree/tables")).unwrap().next().unwrap().unwrap().path()
 }
 
-/// A folder with 2,000 small values in its table, and 20 large ones in the first file of its journal.
+/// A folder with 2,000 small values in its table, and 20 large ones in the first file of its journal. They are
+/// most of that file, so the collector leaves them there.
 fn stored() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::start(folder.path().to_owned(), false, Some(1 << 40)).unwrap();
-    engine.merge(&(0..20).map(|key| large(key, 1 + key, 5000)).collect::<Vec<_>>()).unwrap();
+    engine.merge(&(0..20).map(|key| large(key, 1 + key, 50_000)).collect::<Vec<_>>()).unwrap();
     engine.merge(&(20..2020).map(|key| large(key, 1 + key, 50)).collect::<Vec<_>>()).unwrap();
     engine.data.seal_with_journal().unwrap();
     engine.data.wait_for_flushes().unwrap();
@@ -75,7 +76,7 @@ fn lost_folders_are_noticed() {
 
 #[test]
 fn an_old_file_of_the_journal_costs_only_its_values() {
-    let cut: Damage = |path| change(path, |bytes| bytes.truncate(52_000));
+    let cut: Damage = |path| change(path, |bytes| bytes.truncate(520_000));
     for (damage, is_noticed, damaged) in [(FLIP, false, 1), (cut, true, 10), (DELETE, true, 20)] {
         let folder = stored();
         damage(&folder.path().join(FIRST));
