@@ -35,6 +35,11 @@ pub trait Vault: Send + Sync + 'static {
 
     /// Removes a blob, durably. It need not exist.
     fn remove(&self, name: &str) -> Result<(), StorageError>;
+
+    /// Writes the blobs again that were damaged or lost since this process read or saved them. Returns how many.
+    fn mend(&self) -> Result<u64, StorageError> {
+        Ok(0)
+    }
 }
 
 const MAGIC: &[u8; 8] = b"THRIFTYB";
@@ -60,6 +65,8 @@ pub struct DirVault {
     /// Allows one save at a time, from clones too, because two saves of the same name would use the same temporary
     /// file.
     saving: Arc<Mutex<()>>,
+    /// The last content of each blob, for [`Vault::mend`]; `None` if it was removed.
+    copies: Arc<Mutex<BTreeMap<String, Option<Vec<u8>>>>>,
 }
 
 impl DirVault {
@@ -73,7 +80,7 @@ impl DirVault {
         }
         // Also done for an existing folder: the process that created it may have been killed before this.
         sync_folder(folder.parent().unwrap_or(Path::new(".")))?;
-        let vault = DirVault { folder, saving: Arc::default() };
+        let vault = DirVault { folder, saving: Arc::default(), copies: Arc::default() };
         // The same for the last rename. A blob that was loaded must not be gone after a power cut.
         vault.sync()?;
         Ok(vault)
@@ -106,10 +113,12 @@ impl DirVault {
     fn sync(&self) -> Result<(), StorageError> {
         if planted(Mutant::VaultFolderNotSynced) { Ok(()) } else { sync_folder(&self.folder) }
     }
-}
 
-impl Vault for DirVault {
-    fn load(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
+    fn copies(&self) -> MutexGuard<'_, BTreeMap<String, Option<Vec<u8>>>> {
+        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn read(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
         let file = self.file(name);
         match fs::read(&file) {
             Ok(bytes) => match unwrap(&bytes) {
@@ -121,11 +130,11 @@ impl Vault for DirVault {
         }
     }
 
-    fn save(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
+    /// Replaces the file of a blob. The caller holds `saving`.
+    fn write(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
         let header = header(bytes)?;
         let file = self.file(name);
         let unfinished = self.folder.join(format!("{name}{UNFINISHED}"));
-        let _one_by_one = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
         let write = || {
             let mut out = File::create(&unfinished)?;
             out.write_all(&header)?;
@@ -147,10 +156,39 @@ impl Vault for DirVault {
         self.refill_spare();
         Ok(())
     }
+}
+
+impl Vault for DirVault {
+    fn load(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
+        let blob = self.read(name)?;
+        // The copy of a save that has run meanwhile is newer.
+        self.copies().entry(name.to_owned()).or_insert_with(|| blob.clone());
+        Ok(blob)
+    }
+
+    fn save(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
+        let _one_by_one = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        self.write(name, bytes)?;
+        self.copies().insert(name.to_owned(), Some(bytes.to_vec()));
+        Ok(())
+    }
+
+    fn mend(&self) -> Result<u64, StorageError> {
+        let _one_by_one = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let (copies, mut mended) = (self.copies().clone(), 0);
+        for (name, copy) in copies {
+            if let (Some(copy), Ok(None) | Err(StorageError::Corrupt { .. })) = (copy, self.read(&name)) {
+                self.write(&name, &copy)?;
+                mended += 1;
+            }
+        }
+        Ok(mended)
+    }
 
     fn remove(&self, name: &str) -> Result<(), StorageError> {
         let file = self.file(name);
         let _one_by_one = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        self.copies().insert(name.to_owned(), None);
         match fs::remove_file(&file) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("removing", &file, error)),
             // If the file is missing, an earlier call may have failed at this sync.
@@ -296,6 +334,23 @@ mod tests {
             assert!(matches!(error, StorageError::Corrupt { .. }), "{error}");
             assert!(error.to_string().contains("id.blob"), "{error}");
         }
+    }
+
+    #[test]
+    fn damaged_and_lost_blobs_are_mended_and_removed_ones_stay_away() {
+        let folder = tempfile::tempdir().unwrap();
+        DirVault::open(folder.path()).unwrap().save("read", b"1").unwrap();
+        let vault = DirVault::open(folder.path()).unwrap();
+        vault.load("read").unwrap();
+        for (name, bytes) in [("saved", b"2"), ("saved", b"3"), ("whole", b"4"), ("removed", b"5")] {
+            vault.save(name, bytes).unwrap();
+        }
+        vault.remove("removed").unwrap();
+        fs::write(folder.path().join("read.blob"), b"rot").unwrap();
+        fs::remove_file(folder.path().join("saved.blob")).unwrap();
+        assert_eq!(vault.clone().mend().unwrap(), 2);
+        let blobs = ["read", "saved", "removed"].map(|name| vault.load(name).unwrap());
+        assert_eq!(blobs, [Some(b"1".to_vec()), Some(b"3".to_vec()), None]);
     }
 
     #[test]

@@ -222,6 +222,16 @@ fn scrub_mends_a_value_that_no_client_reads_and_doctor_says_so() {
 }
 
 #[test]
+fn scrub_mends_the_state_of_a_node_that_runs() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(1);
+    flip(&rig.data("1").join("vault/identity.blob"), 30);
+    let scrubbed = rig.tool("storectl", &["--peer", &nodes[0].address(), "scrub"]).ok();
+    assert!(scrubbed.contains("mended 1 damaged value"), "{scrubbed}");
+    nodes.remove(0).start_again().says("resuming as a member");
+}
+
+#[test]
 fn single_node_is_salvaged_only_if_asked_and_says_what_is_lost() {
     let rig = Rig::new();
     let mut node = rig.first();

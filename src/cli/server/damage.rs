@@ -96,11 +96,13 @@ fn losses(Salvaged { lost_keys, lost_batches, gaps, lost_records, .. }: &Salvage
     if *lost_batches > 0 {
         lost.push(format!("{lost_batches} of the recent batches of writes"));
     }
-    if *gaps > 0 || *lost_records > 0 {
+    if *lost_records > 0 {
         lost.push(format!(
-            "parts of tables, with at least {} whose keys are unknown",
+            "parts of tables, with at least {} of unknown keys",
             counted(*lost_records, "record")
         ));
+    } else if *gaps > 0 {
+        lost.push("parts of tables, whose keys are unknown".into());
     }
     match lost.is_empty() {
         true => "no loss was found, but that of a whole table may not show".into(),

@@ -33,6 +33,7 @@ fn known(cause: &(dyn std::error::Error + 'static)) -> Option<Exit> {
             | PlaceError::OtherRing { .. }
             | PlaceError::NothingToReplace { .. }
             | PlaceError::Alone { .. }
+            | PlaceError::Needed { .. }
             | PlaceError::Sound { .. } => Exit::Conflict,
         });
     }

@@ -104,6 +104,18 @@ pub(crate) enum PlaceError {
         why: String,
     },
 
+    /// The node's state is damaged, and the other members lack a majority or some keys without it.
+    #[error(
+        "{why}, and the other members are too few to replace this node by themselves: start with --replace, and \
+         then run `storectl remove {id} --force`, which says what may be lost"
+    )]
+    Needed {
+        /// The damage that was found.
+        why: String,
+        /// The id of the node.
+        id: NodeId,
+    },
+
     /// `--replace` has no id, and the directory is not damaged.
     #[error(
         "{} is not damaged: leave --replace out to continue with its data, or give the data up with --replace={id}",
@@ -242,7 +254,8 @@ fn place(options: &Parsed, listener: TcpListener, directory: Option<DataDir>) ->
             }
             Some(damaged) if damaged.is_alone() && options.salvage => (Some(directory), None),
             Some(damaged) if damaged.is_alone() => return Err(PlaceError::Alone { why: damaged.why }.into()),
-            _ => (Some(renewed(directory)?), None),
+            Some(Damaged { why, id, .. }) => return Err(PlaceError::Needed { why, id }.into()),
+            None => (Some(renewed(directory)?), None),
         },
         (None, _) => (None, None),
     };

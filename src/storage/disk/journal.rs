@@ -17,7 +17,6 @@
 //! Before the journal goes on with that file, it syncs the old one. So only the end of the last file with frames can be
 //! missing or incomplete after a crash. The same end may be only in the kernel's cache, see [`Unsynced`].
 
-#[cfg(feature = "bin")]
 pub(super) mod search;
 
 use super::records::{SLOT_BYTES, prefix};

@@ -146,7 +146,7 @@ pub(super) fn replace<T>(
         let mut writer = data.turn()?;
         // With a lower number, the other nodes would take this for an old copy. No engine writes a batch each µs.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
-        writer.batches = now.max(Synced::read(folder).unwrap_or(0) + 1);
+        writer.batches = now.max(Synced::read(folder).ok().flatten().unwrap_or(0) + 1);
         data.batches.store(writer.batches, Ordering::Release);
         data.seal(&mut writer)?;
         drop(writer);

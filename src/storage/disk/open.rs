@@ -1,6 +1,7 @@
 //! Opens an engine: goes on from the last checkpoint, and reads the journal from there on.
 
 use super::data::Data;
+use super::journal::search::has_frame_after;
 use super::journal::{self, Frames, Journal, Position, Unsynced};
 use super::lost::{self, LostSlots};
 use super::records::{Before, Records, Writer, split_stored_key};
@@ -74,7 +75,7 @@ fn replay(
     writer: &mut Writer,
     folder: &Path,
     files: &[u32],
-    synced: u64,
+    synced: Option<u64>,
 ) -> Result<Unsynced, StorageError> {
     let failed = |error| unreadable(folder, error);
     let damaged =
@@ -98,11 +99,15 @@ fn replay(
                 records.apply(writer, change, Token::of(key), Before::Read(records.known(slot, key)?))?;
             }
             // Only a frame moves the end, because the last file may have been prepared and not used yet.
-            if number > synced {
+            if number > synced.unwrap_or(0) {
                 last.push(&frames);
             } else {
                 last = Unsynced::at(frames.position());
             }
+        }
+        // Without the file `synced`, only a later frame tells damage from an incomplete last write.
+        if synced.is_none() && has_frame_after(folder, frames.position(), writer.batches).map_err(failed)? {
+            return Err(damaged(&format!("batch {} can't be read, but a later one can", writer.batches + 1)));
         }
         records.counts_mut().files.entry(*file).or_default().bytes = frames.position().at.into();
     }

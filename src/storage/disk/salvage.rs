@@ -138,12 +138,12 @@ impl Copying<'_> {
             while at < bytes.len() {
                 match journal::search::frame_at(&bytes[at..], last) {
                     Some(frame) if frame.is_whole() => {
-                        self.said.lost_batches += last.map_or(0, |last| frame.number - last - 1);
-                        (last, at) = (Some(frame.number), at + frame.bytes.len());
+                        self.said.lost_batches += last.map_or(0, |last| frame.number() - last - 1);
+                        (last, at) = (Some(frame.number()), at + frame.bytes.len());
                         frame.changes().flatten().try_for_each(|it| self.change(it.key, it.record))?;
                         continue;
                     }
-                    Some(frame) if last == Some(frame.number - 1) => {
+                    Some(frame) if last == Some(frame.number() - 1) => {
                         frame.changes().flatten().for_each(|change| self.lose(change.key));
                     }
                     _ => {}
@@ -151,7 +151,8 @@ impl Copying<'_> {
                 at += 1;
             }
         }
-        self.said.lost_batches += Synced::read(folder).unwrap_or(0).saturating_sub(last.unwrap_or(0));
+        self.said.lost_batches +=
+            Synced::read(folder).ok().flatten().unwrap_or(0).saturating_sub(last.unwrap_or(0));
         Ok(())
     }
 

@@ -4,8 +4,9 @@
 //! not for a damaged bit. So after each sync, the number of the last durable batch is saved in a file beside the
 //! journal. If the journal ends with a lower number, acknowledged writes are missing.
 //!
-//! The file itself is never synced. If the process is killed, the operating system still writes the file. After a power
-//! cut the file may be old or missing. So its number may be too low, but is never too high.
+//! The file is synced only when it is made. If the process is killed, the operating system still writes it. After a
+//! power cut it may be old. So its number may be too low, but is never too high. Earlier versions never synced it, so a
+//! missing file is no proof of damage.
 
 use crate::storage::StorageError;
 use std::fs::{self, File, OpenOptions};
@@ -31,7 +32,7 @@ impl Synced {
         let path = folder.join(NAME);
         let io = |error| StorageError::io(format!("opening {} failed", path.display()), error);
         let noted = Synced::read(folder)?;
-        if noted > in_tree {
+        if let Some(noted) = noted.filter(|noted| *noted > in_tree) {
             return Err(StorageError::corrupt(format!(
                 "the journal in {} is damaged: the last {} batches of writes that were synced are missing",
                 folder.display(),
@@ -39,15 +40,18 @@ impl Synced {
             )));
         }
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(io)?;
+        if noted.is_none() {
+            let _or_at_the_next_start = begin(&file);
+        }
         Ok(Synced { last: Mutex::new((in_tree, file)), noted: AtomicU64::new(0) })
     }
 
-    /// The number in the file; 0 if the file is missing or damaged.
-    pub(super) fn read(folder: &Path) -> Result<u64, StorageError> {
+    /// The number in the file; `None` if the file is missing or damaged.
+    pub(super) fn read(folder: &Path) -> Result<Option<u64>, StorageError> {
         let path = folder.join(NAME);
         match fs::read(&path) {
-            Ok(bytes) => Ok(parse(&bytes).unwrap_or(0)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+            Ok(bytes) => Ok(parse(&bytes)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(StorageError::io(format!("reading {} failed", path.display()), error)),
         }
     }
@@ -69,6 +73,13 @@ impl Synced {
         }
         Ok(())
     }
+}
+
+/// Makes a file durable that says that no batch is known to be synced.
+fn begin(mut file: &File) -> std::io::Result<()> {
+    file.set_len(0)?;
+    file.write_all(&bytes(0))?;
+    file.sync_data()
 }
 
 /// The number and its complement, so that a damaged file is recognized and ignored.

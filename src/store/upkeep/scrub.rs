@@ -156,6 +156,9 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
     for number in scrubs.done.unwrap_or(0)..segments {
         let rate = if request.is_some() || finds { u64::MAX } else { in_time.max(RATE) };
         let before = upkeep.values_mended.load(Ordering::Relaxed);
+        if number == 0 {
+            mend_state(upkeep).await;
+        }
         let (bytes, left) = scrub_segment(upkeep, Segment(number as u16), rate).await?;
         let mended = upkeep.values_mended.load(Ordering::Relaxed);
         finds = mended > before;
@@ -180,9 +183,23 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
     }
     if scrubs.found > 0 {
         let (found, left) = (scrubs.found, shown.damaged);
-        news!("a scrub has found {found} damaged values, and mended all but {left}: the disk may be failing");
+        let s = if found == 1 { "" } else { "s" };
+        news!(
+            "a scrub has found {found} damaged value{s}, {left} without a good copy: the disk may be failing"
+        );
     }
     Ok(())
+}
+
+/// Writes the damaged files of the node's own state again. Each counts as a mended value.
+async fn mend_state(upkeep: &Upkeep) {
+    match upkeep.owner.blocking(|owner| Ok(owner.vault.mend())).await {
+        Ok(Ok(mended)) => _ = upkeep.values_mended.fetch_add(mended, Ordering::Relaxed),
+        Ok(Err(error)) => {
+            tracing::error!("this node's state is damaged, and can't be written again: {error}")
+        }
+        Err(_node_stops) => {}
+    }
 }
 
 /// How long a scrub pauses after a read.

@@ -75,6 +75,21 @@ fn lost_folders_are_noticed() {
 }
 
 #[test]
+fn a_damaged_frame_is_noticed_without_the_number_of_the_last_synced_batch() {
+    for damage in [SHORTEN, DELETE] {
+        let (engine, folder) = fresh();
+        (1..4).for_each(|key| _ = engine.merge(&[large(key, key, 500)]).unwrap());
+        engine.sync().unwrap();
+        drop(engine);
+        damage(&folder.path().join("synced"));
+        assert_eq!(all(&DiskEngine::reopen(folder.path()).unwrap(), slot(1), 1 << 20).len(), 3);
+        damage(&folder.path().join("synced"));
+        FLIP(&folder.path().join(FIRST));
+        assert!(is_corrupt(DiskEngine::reopen(folder.path())));
+    }
+}
+
+#[test]
 fn an_old_file_of_the_journal_costs_only_its_values() {
     let cut: Damage = |path| change(path, |bytes| bytes.truncate(520_000));
     for (damage, is_noticed, damaged) in [(FLIP, false, 1), (cut, true, 10), (DELETE, true, 20)] {

@@ -113,7 +113,7 @@ impl Examined<'_> {
             0 => self.one(problems, well),
             _ => self.one(
                 problems,
-                &format!("{well}, except for {} that did not answer", counted(unknown as u64, "node")),
+                &format!("{well}, except for {} that did not say", counted(unknown as u64, "node")),
             ),
         }
     }
@@ -141,7 +141,14 @@ fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Finding
     all.one(away.collect(), &format!("all nodes answer: {}", nodes.len()));
     let mut weak = Vec::new();
     let stuck = without_quorum(status, layout);
-    if stuck > 0 {
+    let heals = |node: &NodeStatus| node.health.iter().flat_map(|it| &it.disk).any(|it| it.lost_segments > 0);
+    if stuck > 0 && nodes.iter().all(|node| node.clock_ms.is_some()) && nodes.iter().any(heals) {
+        weak.push(format!(
+            "{stuck} of {} segments have no quorum, because several owners have lost their data: start one of the \
+             nodes that heal with --salvage",
+            status.segments
+        ));
+    } else if stuck > 0 {
         weak.push(format!(
             "{stuck} of {} segments have no quorum: bring their nodes back, or, if their data is \
              lost, run `storectl remove ID --force`",
@@ -357,7 +364,7 @@ mod tests {
         unknown(&mut status);
         let found = examine(&status, &layout, NOW_MS);
         let without =
-            found.iter().filter(|finding| finding.text.ends_with("except for 1 node that did not answer"));
+            found.iter().filter(|finding| finding.text.ends_with("except for 1 node that did not say"));
         assert_eq!(without.count(), 7, "{found:?}");
         check("memory only", &|status| status.nodes[0].durable = false);
     }

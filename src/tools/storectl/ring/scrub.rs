@@ -83,7 +83,7 @@ fn not_scrubbed(address: &Address, status: &Status) -> Failure {
 
 async fn scrub_node(client: &Client, address: &Address, bar: &ProgressBar) -> Result<ScrubResponse, Status> {
     let mut progress = client.store_at(address).scrub(ScrubRequest {}).await?.into_inner();
-    while let Some(said) = progress.next().await.transpose()? {
+    while let Some(Ok(said)) = progress.next().await {
         bar.set_length(said.segments.max(1));
         bar.set_position(said.scrubbed);
         bar.set_message(bytes(said.bytes));
@@ -91,5 +91,5 @@ async fn scrub_node(client: &Client, address: &Address, bar: &ProgressBar) -> Re
             return Ok(said);
         }
     }
-    Err(Status::unavailable("the node stopped half-way"))
+    Err(Status::unavailable("the node stopped half-way, as it also does to heal if a table is damaged"))
 }
