@@ -94,9 +94,10 @@ grep -q resuming "$run/stderr" || fail "the node did not resume"
 stop
 
 step "--replace sets its directory aside"
-configure "--replace=$id"
+# The node is the only one of its ring, so its successor has to make a new one.
+configure "--replace=$id --bootstrap"
 start
-until_true notified '^STATUS=looking for'
+until_true notified '^READY=1$'
 [ -d /var/lib/thrifty/node.removed-1 ] || fail "the former data was not kept"
 stop
 
