@@ -113,7 +113,7 @@ fn whole(rig: &Rig, nodes: &[Node<'_>]) {
 /// `just damage` runs many rounds.
 #[test]
 fn ring_heals_whichever_file_of_a_stopped_node_is_damaged() {
-    let (rounds, seed) = (setting("THRIFTY_DAMAGE_ROUNDS"), setting("THRIFTY_DAMAGE_SEED").unwrap_or(1));
+    let (rounds, seed) = (setting("DAMAGE_ROUNDS"), setting("DAMAGE_SEED").unwrap_or(1));
     let (rig, mut rng, mut expected) = (Rig::new(), StdRng::seed_from_u64(seed), Expected::default());
     let mut nodes = rig.ring_of(3);
     let client = rig.client(&addresses(&nodes));
