@@ -141,8 +141,12 @@ fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Finding
     all.one(away.collect(), &format!("all nodes answer: {}", nodes.len()));
     let mut weak = Vec::new();
     let stuck = without_quorum(status, layout);
-    let heals = |node: &NodeStatus| node.health.iter().flat_map(|it| &it.disk).any(|it| it.lost_segments > 0);
-    if stuck > 0 && nodes.iter().all(|node| node.clock_ms.is_some()) && nodes.iter().any(heals) {
+    let healing = nodes.iter().filter_map(NodeStatus::disk).filter(|disk| disk.lost_segments > 0).count();
+    let all_answer = nodes.iter().all(|node| node.clock_ms.is_some());
+    // In a ring of two, one node that heals takes the quorum, too. But that ends by itself.
+    if stuck > 0 && healing == 1 && all_answer {
+        weak.push(format!("{stuck} of {} segments have no quorum until a node has healed", status.segments));
+    } else if stuck > 0 && healing > 1 && all_answer {
         weak.push(format!(
             "{stuck} of {} segments have no quorum, because several owners have lost their data: start one of the \
              nodes that heal with --salvage",
