@@ -142,6 +142,12 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Whether the request was [refused](ClientError::Refused) because the key's value is lost: it was damaged on a
+    /// disk, and no owner that is up has a good copy. A put or a delete of the key works.
+    pub fn is_value_lost(&self) -> bool {
+        matches!(self, ClientError::Refused(message) if message.starts_with(status::LOST_VALUE))
+    }
+
     /// The error of a read. A read changes nothing, so its outcome is never unknown.
     fn of_read(status: Status) -> Self {
         match status.into() {
@@ -165,9 +171,11 @@ impl From<Status> for ClientError {
                 ClientError::Unavailable(message)
             }
             Code::PermissionDenied | Code::Unauthenticated => ClientError::Denied(message),
-            Code::FailedPrecondition | Code::AlreadyExists | Code::NotFound | Code::Unimplemented => {
-                ClientError::Refused(message)
-            }
+            Code::FailedPrecondition
+            | Code::AlreadyExists
+            | Code::NotFound
+            | Code::Unimplemented
+            | Code::DataLoss => ClientError::Refused(message),
             _ => ClientError::OutcomeUnknown(message),
         }
     }

@@ -3,7 +3,7 @@
 use super::calls::{explained, unsent};
 use super::routes::Node;
 use super::{Client, ClientError, achieved, store};
-use crate::core::record::Version;
+use crate::core::record::{LOST_CONTENT_TYPE, Version};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::Address;
 use crate::wire::channel::{self, within};
@@ -54,6 +54,13 @@ pub struct Scanned {
     pub expires_at_ms: Option<u64>,
 }
 
+impl Scanned {
+    /// Whether the value is lost, and therefore empty. Only a scan that [includes](Scan::include_lost) such keys has any.
+    pub fn is_lost(&self) -> bool {
+        self.content_type == LOST_CONTENT_TYPE
+    }
+}
+
 /// A scan in progress. Dropping it ends the scan.
 pub struct Scan<'a> {
     client: &'a Client,
@@ -68,6 +75,7 @@ pub struct Scan<'a> {
     /// The number of keys that were received.
     received: u64,
     ended: bool,
+    include_lost: bool,
 }
 
 impl std::fmt::Debug for Scan<'_> {
@@ -82,11 +90,18 @@ impl Client {
     pub fn scan(&self, options: ScanOptions) -> Scan<'_> {
         let after_items = options.page_token.clone();
         let (stream, items, last, achieved, ended) = (None, VecDeque::new(), None, None, false);
-        Scan { client: self, options, stream, items, after_items, last, achieved, received: 0, ended }
+        let (client, received, include_lost) = (self, 0, false);
+        Scan { client, options, stream, items, after_items, last, achieved, received, ended, include_lost }
     }
 }
 
 impl Scan<'_> {
+    /// Also returns the keys whose values are [lost](Scanned::is_lost). Otherwise the scan fails at the first of them.
+    #[must_use]
+    pub fn include_lost(self) -> Self {
+        Scan { include_lost: true, ..self }
+    }
+
     /// The next key; `None` at the end. After a failure the scan retries with other nodes. It returns an error if
     /// nothing has arrived for [`ClientConfig::timeout`](super::ClientConfig::timeout). After an error, the next call
     /// continues the scan.
@@ -203,6 +218,7 @@ impl Scan<'_> {
             // After a broken stream, only the rest is wanted.
             limit: self.options.limit.saturating_sub(self.received),
             keys_only: self.options.keys_only,
+            include_lost: self.include_lost,
             local: self.options.local.is_some(),
             options: self.client.options(),
         };
@@ -229,7 +245,7 @@ fn scanned(item: ScanItem) -> Scanned {
         key: item.key,
         value: item.value,
         version: convert::version(item.version),
-        content_type: item.content_type,
+        content_type: if item.lost { LOST_CONTENT_TYPE.into() } else { item.content_type },
         expires_at_ms: item.expires_at_ms,
     }
 }

@@ -309,6 +309,7 @@ fn store_seeds() -> Vec<Seed> {
     let cursor = convert::Cursor { segment: segments.segment(Token::of(b"a")), after: key() };
     let page_token = convert::page_token_to(&cursor);
     let scan = sp::ScanRequest {
+        include_lost: false,
         prefix: key(),
         page_token: page_token.clone(),
         limit: 7,

@@ -58,7 +58,7 @@ impl From<StoreError> for Failed {
             StoreError::Denied(_) => StatusCode::FORBIDDEN,
             StoreError::NotFound => StatusCode::NOT_FOUND,
             StoreError::ConditionNotMet(_) => StatusCode::PRECONDITION_FAILED,
-            StoreError::Impossible(_) => StatusCode::CONFLICT,
+            StoreError::Impossible(_) | StoreError::ValueLost(_) => StatusCode::CONFLICT,
             StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => {
                 StatusCode::SERVICE_UNAVAILABLE
             }

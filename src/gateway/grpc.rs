@@ -74,6 +74,7 @@ fn scan_request(scan: pb::ScanRequest) -> Result<ScanRequest, StoreError> {
         page_token: scan.page_token,
         limit: scan.limit,
         keys_only: scan.keys_only,
+        include_lost: scan.include_lost,
         local: scan.local,
         consistency: convert::consistency(options.consistency)?,
         fallback_to_one: options.fallback_to_one,
@@ -85,8 +86,9 @@ impl From<ScanPart> for pb::ScanResponse {
         let item = |(key, record): (Bytes, Record)| pb::ScanItem {
             key,
             version: Some(convert::version_to(record.shown_version())),
+            lost: record.is_lost(),
+            content_type: if record.is_lost() { String::new() } else { record.content_type },
             value: record.value.unwrap_or_default(),
-            content_type: record.content_type,
             expires_at_ms: record.expires_at_ms,
         };
         pb::ScanResponse {

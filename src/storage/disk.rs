@@ -207,27 +207,9 @@ impl DiskEngine {
         entry: &'a Entry,
     ) -> Result<(Merged, Option<Cow<'a, Record>>), StorageError> {
         let stored = changed.map_or_else(|| self.record(entry.slot, &entry.key), |it| Ok(Some(it.clone())));
+        let Some(stored) = stored? else { return decide(None, entry) };
         let mut whole = Vec::new();
-        match (stored, entry.prepares()) {
-            (Ok(None), _) => return decide(None, entry),
-            (Ok(Some(record)), _) => codec::encode(&record, &mut whole),
-            // Until the value is mended, it looks as if another conditional write had locked the key.
-            (Err(StorageError::DamagedValue { .. }), Some(version)) => {
-                return Ok((Merged::Promised(version), None));
-            }
-            (Err(StorageError::DamagedValue { .. }), None) => {
-                let head = self.head(entry.slot, &entry.key)?;
-                return Ok(match head {
-                    Some(head) if head.version > entry.record.version => (Merged::Older(head.version), None),
-                    head => {
-                        let promised = entry.record.promised.max(head.and_then(|head| head.promised));
-                        let mended = entry.record.clone().with_lock(promised);
-                        (Merged::Newer, Some(Cow::Owned(mended)))
-                    }
-                });
-            }
-            (Err(error), _) => return Err(error),
-        }
+        codec::encode(&stored, &mut whole);
         decide(Some(&codec::parse(&whole)?), entry)
     }
 

@@ -24,6 +24,9 @@ pub enum StoreError {
     /// There is no such key.
     #[error("no such key")]
     NotFound,
+    /// The key's value was damaged on a disk, and there is no good copy. Nothing was done.
+    #[error("{0}")]
+    ValueLost(String),
     /// The condition of a write does not hold. Nothing was done. Has the version of the current value, if there is one.
     #[error("{}", status::current_value(.0.as_ref()))]
     ConditionNotMet(Option<Version>),

@@ -16,7 +16,9 @@ pub use users::{users, users_to};
 use super::store as sp;
 use crate::core::record::clock::{Stamp, wall_ms};
 use crate::core::record::ttl::Ttl;
-use crate::core::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
+use crate::core::record::{
+    MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, RESERVED_CONTENT_TYPE, Record, Version,
+};
 use crate::core::replica::collection::MAX_LISTED;
 use crate::core::replica::digest::{Digest, PARTS, Parts};
 use crate::core::request::change::Condition;
@@ -48,6 +50,9 @@ pub enum Malformed {
     /// A content type that is too long.
     #[error("a content type has at most {MAX_CONTENT_TYPE_BYTES} bytes, this one has {0}")]
     ContentType(usize),
+    /// A content type that only nodes may write.
+    #[error("content types that begin with {RESERVED_CONTENT_TYPE} are reserved: choose another one")]
+    ReservedContentType,
     /// A time to live of zero, or of more than a hundred years.
     #[error("ttl_ms must be from 1 to {}, which is a hundred years", Ttl::MOST.as_millis())]
     Ttl,
@@ -113,8 +118,15 @@ pub fn key(key: &Bytes) -> Result<(), Malformed> {
     if (1..=MAX_KEY_BYTES).contains(&key.len()) { Ok(()) } else { Err(Malformed::Key(key.len())) }
 }
 
-/// Checks the length of a value and its content type.
+/// Checks the value and the content type that a client wants to store.
 pub fn value(value: &Bytes, content_type: &str) -> Result<(), Malformed> {
+    if content_type.starts_with(RESERVED_CONTENT_TYPE) {
+        return Err(Malformed::ReservedContentType);
+    }
+    lengths(value, content_type)
+}
+
+fn lengths(value: &Bytes, content_type: &str) -> Result<(), Malformed> {
     if value.len() > MAX_VALUE_BYTES {
         return Err(Malformed::Value(value.len()));
     }
@@ -188,31 +200,34 @@ pub fn stamp(stamp: Stamp, latest: Stamp) -> Result<Stamp, Malformed> {
 /// A record, with its lengths and its stamp checked.
 pub fn record(record: sp::Record, latest: Stamp) -> Result<Record, Malformed> {
     // A tombstone needs no content type, but its sender may have set one.
-    value(record.value.as_ref().unwrap_or(&Bytes::new()), &record.content_type)?;
+    lengths(record.value.as_ref().unwrap_or(&Bytes::new()), &record.content_type)?;
     let only_locked = record.value.is_none() && record.promised.is_some();
-    if record.version.is_none_or(|v| v.hlc == 0 && !only_locked) {
+    let (is_lost, written) = (record.lost.is_some(), record.lost.or(record.version));
+    if written.is_none_or(|v| v.hlc == 0 && !only_locked) {
         return Err(Malformed::Missing("a record's version"));
     }
-    for version in [record.version, record.renews, record.promised].into_iter().flatten() {
+    for version in [written, record.renews, record.promised].into_iter().flatten() {
         stamp(version.hlc, latest)?;
     }
     let some = |it: Option<sp::Version>| it.map(|it| version(Some(it)));
     let (renews, promised) = (some(record.renews), some(record.promised));
     let record = Record {
-        version: version(record.version),
+        version: version(written),
         renews,
         expires_at_ms: record.expires_at_ms,
         value: record.value,
         content_type: record.content_type,
         promised: None,
     };
-    Ok(record.with_lock(promised))
+    Ok(if is_lost { record.lost() } else { record }.with_lock(promised))
 }
 
 /// The protobuf form.
 pub fn record_to(record: Record) -> sp::Record {
+    let lost = record.is_lost().then(|| version_to(record.version));
     sp::Record {
-        version: Some(version_to(record.version)),
+        version: Some(version_to(if lost.is_some() { Version::ABSENT } else { record.version })),
+        lost,
         expires_at_ms: record.expires_at_ms,
         value: record.value,
         content_type: record.content_type,
@@ -271,6 +286,17 @@ pub fn garbage_to(segment: Segment, dead: &[(Bytes, Version)]) -> sp::Garbage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_nodes_that_know_lost_values_accept_them() {
+        let at = |hlc| Version { hlc, node: 1 };
+        let lost = Record::value(at(1), "x").lost().with_lock(Some(at(2)));
+        assert_eq!(value(&Bytes::new(), &lost.content_type), Err(Malformed::ReservedContentType));
+        let sent = record_to(lost.clone());
+        assert_eq!(record(sent.clone(), Stamp::MAX), Ok(lost));
+        let as_older_nodes_read_it = sp::Record { lost: None, ..sent };
+        assert_eq!(record(as_older_nodes_read_it, Stamp::MAX), Err(Malformed::Missing("a record's version")));
+    }
 
     #[test]
     fn lengths_are_checked() {

@@ -7,6 +7,7 @@
 //! - `FAILED_PRECONDITION` with `ErrorInfo` and the reason `CONDITION_NOT_MET`: the condition of a write did not hold.
 //! - `ABORTED` or `DEADLINE_EXCEEDED` with `ErrorInfo` and the reason `OUTCOME_UNKNOWN`: the request may have been
 //!   done.
+//! - `DATA_LOSS`: nothing was done, because the key's value is lost.
 //!
 //! The details are in the standard trailer `grpc-status-details-bin`, as a `google.rpc.Status`.
 
@@ -82,6 +83,21 @@ pub fn condition_not_met(current: Option<Version>) -> Status {
         metadata.into_iter().collect::<HashMap<_, _>>(),
     );
     Status::with_error_details(Code::FailedPrecondition, message, details)
+}
+
+/// How the text for a lost value begins.
+pub const LOST_VALUE: &str = "lost the value of";
+
+/// The text for a key whose value is lost. `is_local` if only one node was asked for it.
+pub fn lost_value(key: &[u8], is_local: bool) -> String {
+    let why = match is_local {
+        true => "it was damaged on this node's disk; read it from the ring instead",
+        false => {
+            "it was damaged on a disk, and no owner that is up has a good copy; start all owners, or put the key \
+                  again, or delete it"
+        }
+    };
+    format!("{LOST_VALUE} \"{:.200}\": {why}", key.escape_ascii().to_string())
 }
 
 /// The text for a condition that did not hold.

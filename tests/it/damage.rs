@@ -1,6 +1,6 @@
 //! Files of a node are damaged. In a ring it heals by itself, and alone it gives back what it still has.
 
-use crate::rig::{Node, Rig, addresses, setting, until};
+use crate::rig::{Node, Ran, Rig, addresses, setting, until};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -219,6 +219,70 @@ fn scrub_mends_a_value_that_no_client_reads_and_doctor_says_so() {
     let examined = rig.tool("storectl", &["--peer", &peer, "doctor"]);
     assert!(String::from_utf8_lossy(&examined.stdout).contains("found 1 damaged value"), "{examined:?}");
     assert_eq!(rig.tool("storeget", &["--peer", &peer, "k"]).ok().trim_end(), value.trim_end());
+}
+
+#[test]
+fn value_without_a_good_copy_is_named_handed_on_and_restored() {
+    let rig = Rig::new();
+    let mut first = rig.first();
+    first.says("started ring");
+    let (peer, value) = (first.address(), "it changes on the disk ".repeat(100));
+    let (folder, file) = (rig.data("backup"), rig.data("export"));
+    let storectl = |peer: &str, words: &[&str]| rig.tool("storectl", &[&["--peer", peer], words].concat());
+    let backup = ["backup", folder.to_str().unwrap()];
+    rig.tool("storeput", &["--peer", &peer, "cold", &value]).ok();
+    storectl(&peer, &backup).ok();
+    rig.tool("storeput", &["--peer", &peer, "a", "apple"]).ok();
+    flip_text(&rig, "1", &value);
+    // The part of the lost value has to be read again.
+    let client = rig.client(std::slice::from_ref(&peer));
+    let mut neighbours = (0..).map(|number| format!("k{number}"));
+    let neighbour =
+        neighbours.find(|key| client.layout().segment(key.as_bytes()) == client.layout().segment(b"cold"));
+    rig.wait(client.put(neighbour.unwrap(), "x")).unwrap();
+    drop(client);
+
+    let mut second = rig.node("2", &rig.any_port(), &["--peer", &peer]);
+    second.says("received 3 keys");
+    storectl(&peer, &["leave", &peer]).ok();
+    first.end();
+    let peer = second.address();
+    let names_it = |ran: &Ran| ran.code == Some(4) && ran.stderr.contains("the value of \"cold\"");
+    let read = rig.tool("storeget", &["--peer", &peer, "cold"]);
+    assert!(names_it(&read), "{read:?}");
+    assert!(rig.wait(rig.client(std::slice::from_ref(&peer)).get("cold")).unwrap_err().is_value_lost());
+    assert_eq!(storectl(&peer, &["ls"]).ok().lines().count(), 3);
+    for words in [&["export"][..], &["export", "--output", file.to_str().unwrap()], &backup] {
+        let ran = storectl(&peer, words);
+        assert!(names_it(&ran) && ran.stderr.contains("all keys but 1 lost value"), "{ran:?}");
+    }
+    assert_eq!(fs::read_to_string(file).unwrap().lines().count(), 2);
+    assert!(storectl(&peer, &["restore", backup[1]]).ok().contains("stored 1 key"));
+    assert_eq!(rig.tool("storeget", &["--peer", &peer, "cold"]).ok().trim_end(), value.trim_end());
+    storectl(&peer, &["scrub"]).ok();
+}
+
+#[test]
+fn new_owner_gets_the_good_copy_of_a_value_that_its_first_source_has_lost() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(2);
+    let client = rig.client(&addresses(&nodes));
+    let values = ["lost on the first node ", "lost on the second node "].map(|text| text.repeat(100));
+    // Both keys are in one segment, so they come from the same source.
+    let keys = (0..).map(|number| format!("k{number}"));
+    let keys: Vec<_> = keys.filter(|key| client.layout().segment(key.as_bytes()).0 == 0).take(2).collect();
+    for (key, value) in keys.iter().zip(&values) {
+        rig.wait(client.put(key.clone(), value.clone())).unwrap();
+    }
+    flip_text(&rig, "1", &values[0]);
+    flip_text(&rig, "2", &values[1]);
+    // A node in memory mends nothing later.
+    let mut third = rig.node("3", &rig.any_port(), &["--peer", &nodes[0].address(), "--memory"]);
+    third.says("received");
+    for (key, value) in keys.iter().zip(&values) {
+        let read = rig.tool("storeget", &["--peer", &third.address(), "--local", key]);
+        assert_eq!(read.ok().trim_end(), value.trim_end());
+    }
 }
 
 #[test]

@@ -49,3 +49,8 @@ export class DeniedError extends ThriftyError {
 export class RefusedError extends ThriftyError {
   override readonly name = "RefusedError";
 }
+
+/** The value was damaged on a disk, and no owner that is up has a good copy. A put or a delete of the key works. */
+export class ValueLostError extends ThriftyError {
+  override readonly name = "ValueLostError";
+}

@@ -211,6 +211,12 @@ pub enum Mutant {
     HealedUnsynced,
     /// Tombstones are collected while an owner heals.
     CollectedWhileHealing,
+    /// A lost value replaces a good copy of the same version.
+    LostValueWins,
+    /// A conditional write stores a lost value under a new version, which replaces the good copies of other owners.
+    LostValueRenewed,
+    /// A lost value counts as an empty one.
+    LostValueShown,
     /// The disk engine defers the read of a record that may be newer than the write.
     LoserDeferred,
     /// The disk engine flushes a memtable before its deferred reads are done.
@@ -337,12 +343,14 @@ impl Mutant {
     ];
 
     /// The bugs that the simulator has to find when disks lose their records.
-    pub const ROTTING: [Mutant; 5] = [
+    pub const ROTTING: [Mutant; 7] = [
         Mutant::LostSegmentCounted,
         Mutant::LostSegmentSent,
         Mutant::LossForgotten,
         Mutant::HealedFromTooFew,
         Mutant::HealedUnsynced,
+        Mutant::LostValueRenewed,
+        Mutant::LostValueShown,
     ];
 
     /// The bugs that show when one clock is wrong.

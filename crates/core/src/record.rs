@@ -3,11 +3,15 @@
 //! A conditional write first asks owners to *lock* the key for its version, see [`update`](crate::request::update).
 //! Each owner keeps the newest lock in the key's record, until a record of that version or a newer one arrives. If
 //! there is no record yet, the owner keeps a tombstone of version [`Version::ABSENT`] with the lock.
+//!
+//! A value that was damaged on a disk is [*lost*](Record::lost) on that owner. Its record keeps the version, so it still
+//! hides older values, and a good copy of the same version replaces it.
 
 pub mod clock;
 pub mod ttl;
 pub mod wall;
 
+use crate::mutants::{Mutant, planted};
 use crate::record::clock::{Stamp, wall_ms};
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -22,6 +26,13 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The longest content type, in bytes.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
+
+/// Content types that begin with this are thrifty's own, and clients can't write them. It is random, so that no value of
+/// an earlier version has it.
+pub const RESERVED_CONTENT_TYPE: &str = "x-thrifty-e6015909b65650bfe1dc58a7/";
+
+/// The content type of a [lost](Record::lost) value.
+pub const LOST_CONTENT_TYPE: &str = "x-thrifty-e6015909b65650bfe1dc58a7/lost";
 
 /// When and by which node a record was written. Versions are totally ordered. The default is [`Version::ABSENT`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -124,6 +135,21 @@ impl Record {
         Record { promised: Some(version), ..Record::tombstone(Version::ABSENT) }
     }
 
+    /// What remains of this record if its value is damaged. The value is empty, and no client may get it.
+    pub fn lost(self) -> Self {
+        Record { value: Some(Bytes::new()), content_type: LOST_CONTENT_TYPE.into(), ..self }
+    }
+
+    /// Whether its value is [lost](Record::lost).
+    pub fn is_lost(&self) -> bool {
+        self.content_type == LOST_CONTENT_TYPE && self.value.is_some()
+    }
+
+    /// Whether its value is lost, and has not expired at the time `now_ms`.
+    pub fn is_lost_at(&self, now_ms: u64) -> bool {
+        self.is_lost() && self.visible(now_ms).is_some()
+    }
+
     /// The version to show to clients.
     pub fn shown_version(&self) -> Version {
         self.renews.unwrap_or(self.version)
@@ -170,10 +196,10 @@ impl Record {
     }
 
     /// The order that decides which record wins: the one with the newer version. Two records with the same version
-    /// should be equal. If they are not, all nodes must still agree, so a tombstone wins, then the greater value,
-    /// expiry, content type and renewed version. Locks don't count.
+    /// should be equal. If they are not, all nodes must still agree, so a tombstone wins and a lost value loses. Then
+    /// the greater value, expiry, content type and renewed version win. Locks don't count.
     pub fn precedence(&self, other: &Record) -> Ordering {
-        let rank = |r: &Record| r.value.is_none();
+        let rank = |r: &Record| (r.value.is_none(), r.is_lost() == planted(Mutant::LostValueWins));
         self.version
             .cmp(&other.version)
             .then_with(|| rank(self).cmp(&rank(other)))
@@ -236,6 +262,16 @@ mod tests {
         assert_eq!(gone.clone().merge(b.clone()), gone);
         let newer = Record::value(Version { hlc: 8, node: 0 }, "");
         assert_eq!(newer.clone().merge(gone), newer);
+    }
+
+    #[test]
+    fn a_lost_value_hides_older_ones_and_loses_to_a_good_copy() {
+        let value = |hlc| Record::value(Version { hlc, node: 1 }, "");
+        let winners = || [6, 7].map(|hlc| value(7).lost().merge(value(hlc)));
+        assert_eq!(winners(), [value(7).lost(), value(7)]);
+        assert!(LOST_CONTENT_TYPE.starts_with(RESERVED_CONTENT_TYPE));
+        crate::mutants::plant(Some(Mutant::LostValueWins));
+        assert!(winners()[1].is_lost(), "this test would not notice the mistake");
     }
 
     #[test]

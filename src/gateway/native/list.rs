@@ -144,6 +144,7 @@ fn asked(query: &Query) -> Result<ScanRequest, Failed> {
         page_token: token.into(),
         limit: query.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT),
         keys_only: !query.flag("values")?,
+        include_lost: false,
         local: query.flag("local")?,
         consistency,
         fallback_to_one,

@@ -129,6 +129,7 @@ pub(super) fn error(error: &StoreError, reads: bool) -> Reply {
         StoreError::Denied(_) => "NOPERM",
         StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => "TRYAGAIN",
         StoreError::Exhausted(_) => "OOM",
+        StoreError::ValueLost(_) => "LOST",
         StoreError::Aborted(_) | StoreError::TimedOut(_) if reads => "TRYAGAIN",
         // No client repeats a command by itself after this.
         StoreError::Aborted(_) | StoreError::TimedOut(_) => "UNKNOWN",

@@ -159,6 +159,7 @@ fn keys_from(
         page_token: if is_start { Bytes::new() } else { convert::page_token_to(from) },
         limit,
         keys_only: true,
+        include_lost: false,
         local: false,
         consistency: Consistency::Quorum,
         fallback_to_one: false,

@@ -2,6 +2,7 @@
 
 use super::journal::{self, Frame, Journal};
 use super::records::{Before, Records, Writer};
+use super::values::MOST_DAMAGED;
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
 use crate::core::ring::token::{Slot, Token};
@@ -208,8 +209,14 @@ impl Data {
         }
         self.batches.store(writer.batches, Ordering::Release);
         let mut damaged = self.damaged.lock();
-        if !damaged.is_empty() {
-            frame.changes(start).flatten().for_each(|found| _ = damaged.remove(found.key));
+        let is_lost = |change: &KeyChange<'_>| change.record.as_ref().is_some_and(|record| record.is_lost());
+        if !damaged.is_empty() || changes.iter().any(is_lost) {
+            for (found, change) in frame.changes(start).flatten().zip(changes) {
+                match is_lost(change) && damaged.len() < MOST_DAMAGED {
+                    true => damaged.insert(found.key.to_vec()),
+                    false => damaged.remove(found.key),
+                };
+            }
         }
         drop(damaged);
         if self.records.is_full(full) || start.file - writer.sealed.file >= FILES_TO_REPLAY {

@@ -1,4 +1,4 @@
-//! Reads the values that are in the journal, and finds those that are damaged.
+//! Reads the values that are in the journal, and finds those that are damaged. These read as [lost](Record::lost).
 
 use super::journal::ValuePointer;
 use super::records::{split_stored_key, stored_key};
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use std::ops::Bound;
 
 /// The most damaged values that are listed. The others are found again later.
-const MOST_DAMAGED: usize = 100_000;
+pub(super) const MOST_DAMAGED: usize = 100_000;
 
 /// The most of them that are in the log.
 const MOST_LOGGED: usize = 10;
@@ -33,34 +33,34 @@ fn size(key: &[u8], stored: &[u8]) -> usize {
 }
 
 impl DiskEngine {
-    /// Reads a value. `None` if it has moved or was replaced since its pointer was read.
-    fn value(&self, slot: Slot, key: &[u8], pointer: ValuePointer) -> Result<Option<Vec<u8>>, StorageError> {
-        let stored_key = stored_key(slot, key);
-        let error = match self.data.journal.read(&stored_key, pointer) {
-            Err(error @ StorageError::DamagedValue { .. }) => error,
-            read => return read.map(Some),
-        };
-        // Locked first, because a write that replaces the value removes it from the list afterwards.
-        let mut damaged = self.data.damaged.lock();
-        // The collector deletes a file after it has moved its values.
-        if self.data.records.known(slot, key)?.is_none_or(|known| known.pointer != Some(pointer)) {
-            return Ok(None);
-        }
-        if damaged.len() < MOST_DAMAGED && damaged.insert(stored_key) && damaged.len() <= MOST_LOGGED {
-            tracing::error!("the value of the key \"{}\" can't be read: {error}", key.escape_ascii());
-        }
-        Err(error)
-    }
-
-    /// Adds the value from the journal to a [decoded](decode) record. `None` if the record has to be read again.
+    /// Adds the value from the journal to a [decoded](decode) record. `None` if the record has to be read again, because
+    /// it has moved or was replaced.
     fn complete(
         &self,
         slot: Slot,
         key: &[u8],
-        (record, pointer): (Record, Option<ValuePointer>),
+        decoded: (Record, Option<ValuePointer>),
     ) -> Result<Option<Record>, StorageError> {
-        let Some(pointer) = pointer else { return Ok(Some(record)) };
-        Ok(self.value(slot, key, pointer)?.map(|value| Record { value: Some(value.into()), ..record }))
+        let why = match decoded.1.map(|pointer| self.data.journal.read(&stored_key(slot, key), pointer)) {
+            None if decoded.0.is_lost() => "it was damaged earlier, here or on another node".to_owned(),
+            None => return Ok(Some(decoded.0)),
+            Some(Ok(value)) => return Ok(Some(Record { value: Some(value.into()), ..decoded.0 })),
+            Some(Err(StorageError::DamagedValue { what })) => what,
+            Some(Err(error)) => return Err(error),
+        };
+        // Locked first, because a write that replaces the value removes it from the list afterwards.
+        let mut damaged = self.data.damaged.lock();
+        // The collector deletes a file after it has moved its values.
+        if self.data.records.read(slot, key, decode)?.as_ref() != Some(&decoded) {
+            return Ok(None);
+        }
+        if damaged.len() < MOST_DAMAGED
+            && damaged.insert(stored_key(slot, key))
+            && damaged.len() <= MOST_LOGGED
+        {
+            tracing::error!("the value of the key \"{}\" can't be read: {why}", key.escape_ascii());
+        }
+        Ok(Some(decoded.0.lost()))
     }
 
     /// Reads a record with its value.
@@ -127,9 +127,9 @@ impl DiskEngine {
             loop {
                 let page = self.read_ahead(slot, from.as_ref().map(|key: &Bytes| &**key), SCRUBBED_BYTES)?;
                 for (key, stored) in &page {
-                    match Known::of(stored)?.pointer.map(|pointer| self.value(slot, key, pointer)) {
-                        None | Some(Ok(_) | Err(StorageError::DamagedValue { .. })) => {}
-                        Some(Err(error)) => return Err(error),
+                    let parts = codec::parse(stored)?;
+                    if parts.apart.is_some() || parts.is_lost() {
+                        self.complete(slot, key, decode(stored)?)?;
                     }
                 }
                 let bytes = page.iter().map(|(key, stored)| size(key, stored) as u64).sum();

@@ -24,6 +24,9 @@ impl Requests {
         };
         match failure {
             Failure::NotFound => StoreError::NotFound,
+            Failure::ValueLost => {
+                StoreError::ValueLost(status::lost_value(&request.key, request.operation == Operation::GetLocal))
+            }
             Failure::PerhapsNotFound => StoreError::unavailable(
                 "too few owners are up: the one that answered has no value, and the others may have one",
             ),
@@ -93,8 +96,8 @@ impl Requests {
                 "some owners' {full}, and too few others answered in time ({whom})"
             )),
             Outcome::TimedOut => StoreError::TimedOut(format!("too few owners answered in time ({whom})")),
-            Outcome::Done(..) => {
-                StoreError::Internal(format!("a request that was done counts as failed ({whom})"))
+            Outcome::Done(..) | Outcome::ValueLost => {
+                StoreError::Internal(format!("the owners have answered, but count as failed ({whom})"))
             }
         }
     }

@@ -19,6 +19,7 @@ use crate::location::access::Access;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use crate::wire::convert::{self, Cursor};
+use crate::wire::status;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::Either;
@@ -81,6 +82,8 @@ pub(crate) struct ScanRequest {
     pub(crate) limit: u64,
     /// Whether to leave out the values.
     pub(crate) keys_only: bool,
+    /// Whether to return [lost](Record::lost) values, too. Otherwise the scan fails at the first one.
+    pub(crate) include_lost: bool,
     /// Only the records of this node.
     pub(crate) local: bool,
     /// How many owners must answer.
@@ -110,6 +113,7 @@ pub(crate) type Scanning = ReceiverStream<Result<ScanPart, StoreError>>;
 struct Wanted {
     prefix: Bytes,
     keys_only: bool,
+    include_lost: bool,
     local: bool,
     consistency: Consistency,
     fallback_to_one: bool,
@@ -219,6 +223,7 @@ impl Requests {
         let wanted = Wanted {
             prefix: convert::prefix(request.prefix)?,
             keys_only: request.keys_only,
+            include_lost: request.include_lost,
             local: request.local,
             consistency: request.consistency,
             fallback_to_one: request.fallback_to_one,
@@ -305,6 +310,9 @@ impl Requests {
                 for (key, record) in page.records {
                     if record.visible(now_ms).is_none() {
                         continue;
+                    }
+                    if record.is_lost() && !wanted.include_lost {
+                        return Err(Some(StoreError::ValueLost(status::lost_value(&key, wanted.local))));
                     }
                     let after = key.clone();
                     if !message.add(key, record) {

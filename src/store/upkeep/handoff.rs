@@ -5,7 +5,7 @@
 //! done. When another layout is installed, the task that runs `gather` is dropped, and the replica refuses pages of the
 //! older epoch.
 
-use super::Upkeep;
+use super::{Upkeep, mend};
 use crate::core::replica::handoff::{Leaver, Offer, PullTask, Puller};
 use crate::core::request::question::{Answer, Question};
 use crate::core::ring::layout::{Layout, Standing};
@@ -261,20 +261,27 @@ async fn merge(
     layout: &Arc<Layout>,
     pages: Vec<Result<PullSegmentResponse, StoreError>>,
 ) -> Result<Vec<Result<Merged, StoreError>>, StoreError> {
-    let (ring, layout) = (upkeep.ring.clone(), layout.clone());
+    let mut arrived = Vec::with_capacity(pages.len());
+    for page in pages {
+        let page = page.and_then(|page| Arrived::new(&upkeep.ring, layout, page));
+        if let Ok(Arrived { slot, page, .. }) = &page {
+            mend::copy_lost(upkeep, layout, *slot, page).await?;
+        }
+        arrived.push(page);
+    }
+    let epoch = layout.epoch;
     // The records move this node's clock. Its mark is saved before the clock gives a stamp above it.
     upkeep
         .owner
         .blocking(move |owner: &Owner| {
             let replica = owner.replica()?;
-            let merge = |page: Result<PullSegmentResponse, StoreError>| {
-                let Arrived { slot, page, is_last, bytes } = Arrived::new(&ring, &layout, page?)?;
+            let merge = |page: Result<Arrived, StoreError>| {
+                let Arrived { slot, page, is_last, bytes } = page?;
                 owner.space.look(replica);
-                let keys =
-                    replica.absorb(layout.epoch, slot, page).map_err(|refusal| owner.refused(&refusal))?;
+                let keys = replica.absorb(epoch, slot, page).map_err(|refusal| owner.refused(&refusal))?;
                 Ok(Merged { segment: slot.segment, is_last, keys, bytes })
             };
-            Ok(pages.into_iter().map(merge).collect())
+            Ok(arrived.into_iter().map(merge).collect())
         })
         .await
 }

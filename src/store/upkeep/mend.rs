@@ -1,15 +1,17 @@
 //! Mends values that were damaged on this node's disk: copies them from other owners.
 //!
 //! The engine checks each value that it reads. It still knows the version of a damaged one, so one good copy is enough.
-//! Until then, this node doesn't answer reads of the key, and the other owners do.
+//! Until then, the value is [lost](crate::core::record::Record::lost) here, and reads get it from the other owners.
 
 use super::Upkeep;
 use super::handoff::PAGE_TIMEOUT;
+use crate::core::record::Version;
 use crate::core::request::question::{Answer, Ask, Question};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::Liveness;
 use crate::core::ring::token::Slot;
 use crate::replica::SnapshotPage;
+use crate::store::error::StoreError;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::sync::atomic::Ordering;
@@ -60,12 +62,12 @@ pub(super) async fn mend(upkeep: &Upkeep, damaged: Vec<(Slot, Bytes)>) -> (u64, 
     let (mut mended, mut left) = (0, Vec::new());
     for some in damaged.chunks(AT_ONCE) {
         let Some(layout) = upkeep.ring.location().layout() else { break };
-        let copied = join_all(some.iter().map(|(slot, key)| copy(upkeep, &layout, *slot, key))).await;
-        mended += copied.iter().filter(|copied| **copied == Some(true)).count() as u64;
-        left.extend(
-            some.iter().zip(&copied).filter(|(_, copied)| copied.is_none()).map(|(it, _)| it.clone()),
-        );
-        if copied.contains(&Some(true)) && upkeep.owner.keep_pulled().await.is_err() {
+        let copied =
+            join_all(some.iter().map(|(slot, key)| copy(upkeep, &layout, *slot, key, Version::ABSENT))).await;
+        mended += copied.iter().filter(|copied| **copied == Copied::Mended).count() as u64;
+        let is_left = |(_, copied): &(_, &Copied)| matches!(copied, Copied::NoGoodCopy | Copied::Unanswered);
+        left.extend(some.iter().zip(&copied).filter(is_left).map(|(it, _)| it.clone()));
+        if copied.contains(&Copied::Mended) && upkeep.owner.keep_pulled().await.is_err() {
             break;
         }
     }
@@ -73,28 +75,65 @@ pub(super) async fn mend(upkeep: &Upkeep, damaged: Vec<(Slot, Bytes)>) -> (u64, 
     (mended, left)
 }
 
-/// Copies one value. Returns whether that has mended it, or `None` if it is still damaged.
-async fn copy(upkeep: &Upkeep, layout: &Layout, slot: Slot, key: &Bytes) -> Option<bool> {
-    let (me, epoch) = (upkeep.ring.me, layout.epoch);
+/// Copies good values for the lost ones in a page of another node, before that page is merged. Otherwise a handoff could
+/// end before they are mended, and the owner with the last good copy would delete it.
+pub(super) async fn copy_lost(
+    upkeep: &Upkeep,
+    layout: &Layout,
+    slot: Slot,
+    page: &SnapshotPage,
+) -> Result<(), StoreError> {
+    let lost: Vec<_> = page.records.iter().filter(|(_, record)| record.is_lost()).collect();
+    for some in lost.chunks(AT_ONCE) {
+        let copies = some.iter().map(|(key, record)| copy(upkeep, layout, slot, key, record.version));
+        if join_all(copies).await.contains(&Copied::Unanswered) {
+            return Err(StoreError::unavailable(
+                "an owner that may have a good copy of a lost value did not answer",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// What came of the search for a good copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Copied {
+    Mended,
+    /// The value was replaced meanwhile, or belongs to other nodes.
+    Unneeded,
+    /// No owner that is up has one.
+    NoGoodCopy,
+    Unanswered,
+}
+
+/// Asks one owner after the other for a key, until this node has a good value of at least this version.
+async fn copy(upkeep: &Upkeep, layout: &Layout, slot: Slot, key: &Bytes, version: Version) -> Copied {
+    let (me, epoch, mut result) = (upkeep.ring.me, layout.epoch, Copied::NoGoodCopy);
     if layout.slot(me, slot.segment) != Some(slot) {
-        return Some(false);
+        return Copied::Unneeded;
     }
     let is_up = |owner: &_| *owner != me && upkeep.ring.location().liveness(*owner) != Liveness::Down;
     for owner in layout.current_owners(slot.segment).filter(is_up) {
         let question = Question { epoch, key: key.clone(), ask: Ask::Read };
-        let Answer::Record(Some(record)) = upkeep.links.ask_replica(owner, question, PAGE_TIMEOUT).await
-        else {
+        let Answer::Record(record) = upkeep.links.ask_replica(owner, question, PAGE_TIMEOUT).await else {
+            result = Copied::Unanswered;
+            continue;
+        };
+        let Some(record) = record.filter(|record| !record.is_lost() && record.version >= version) else {
             continue;
         };
         let (page, key) =
             (SnapshotPage { records: vec![(key.clone(), record)], next: None, clock: 0 }, key.clone());
         let merged = upkeep.owner.with_replica(move |replica| {
             let is_new = replica.absorb(epoch, slot, page)? > 0;
-            Ok(replica.engine().get(slot, &key).is_ok().then_some(is_new))
+            let is_lost = replica.engine().get(slot, &key)?.is_some_and(|record| record.is_lost());
+            Ok((!is_lost).then_some(if is_new { Copied::Mended } else { Copied::Unneeded }))
         });
-        if let Ok(Some(is_new)) = merged.await {
-            return Some(is_new);
+        match merged.await {
+            Ok(Some(copied)) => return copied,
+            Ok(None) => {}
+            Err(_full_or_newer_layout) => result = Copied::Unanswered,
         }
     }
-    None
+    result
 }

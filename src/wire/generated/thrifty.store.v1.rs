@@ -404,6 +404,9 @@ pub struct ScanRequest {
     /// it may take as long as it makes progress.
     #[prost(message, optional, tag = "6")]
     pub options: ::core::option::Option<Options>,
+    /// Returns keys whose values are lost, too, with `lost` set. Otherwise the scan ends with DATA_LOSS at such a key.
+    #[prost(bool, tag = "7")]
+    pub include_lost: bool,
 }
 /// A part of the result of a scan.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -439,6 +442,9 @@ pub struct ScanItem {
     /// When the value expires, in milliseconds since 1970; absent = never.
     #[prost(uint64, optional, tag = "5")]
     pub expires_at_ms: ::core::option::Option<u64>,
+    /// The value is lost, so `value` is empty. Only with `include_lost`.
+    #[prost(bool, tag = "6")]
+    pub lost: bool,
 }
 /// See StoreService.Watch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -604,6 +610,10 @@ pub struct Record {
     /// lock, the record is a tombstone whose version is all 0.
     #[prost(message, optional, tag = "6")]
     pub promised: ::core::option::Option<Version>,
+    /// Set if the value was damaged on a disk: the record's version. `version` is then all 0 and `value` is empty, which
+    /// nodes of version 0.2.0 and before refuse as invalid.
+    #[prost(message, optional, tag = "7")]
+    pub lost: ::core::option::Option<Version>,
 }
 /// Questions of one node to another. Each message carries all that had queued up.
 #[derive(Clone, PartialEq, ::prost::Message)]

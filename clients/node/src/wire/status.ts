@@ -39,6 +39,8 @@ export function refusal(code: status, message: string): errors.ThriftyError | un
       return new errors.DeniedError(message);
     case status.FAILED_PRECONDITION:
       return new errors.RefusedError(message);
+    case status.DATA_LOSS:
+      return new errors.ValueLostError(message);
     default:
       return undefined;
   }

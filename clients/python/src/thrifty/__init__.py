@@ -17,6 +17,7 @@ from ._errors import (
     RefusedError,
     ThriftyError,
     UnavailableError,
+    ValueLostError,
 )
 from ._requests import Consistency, Delete, Get, Put
 from ._results import DeleteEvent, Event, Found, InterruptedEvent, PutEvent, ResetEvent, SyncedEvent, Version, Written
@@ -50,6 +51,7 @@ __all__ = [
     "SyncedEvent",
     "ThriftyError",
     "UnavailableError",
+    "ValueLostError",
     "Version",
     "Written",
     "__version__",

@@ -45,3 +45,7 @@ class DeniedError(ThriftyError):
 
 class RefusedError(ThriftyError):
     """The ring refused the request for another reason, which the message gives. Nothing was done."""
+
+
+class ValueLostError(RefusedError):
+    """The value was damaged on a disk, and no owner that is up has a good copy. A put or a delete of the key works."""

@@ -220,6 +220,8 @@ pub enum Failure {
     NotFound,
     /// Fewer owners answered than the client asked for, and they have no value. The others may have one.
     PerhapsNotFound,
+    /// The key's value is [lost](Record::lost) on all owners that answered.
+    ValueLost,
     /// The change can't be made. Has the version of the value, if the key has one.
     Unmet(Unmet, Option<Version>),
     /// The node has too many requests.

@@ -30,6 +30,7 @@ fn ended<T>(outcome: Option<&Outcome<T>>) -> &Outcome<T> {
 fn done<'a, T>(outcome: &'a Outcome<T>, full: &[NodeId]) -> Result<(&'a T, Consistency), Failure> {
     match outcome {
         Outcome::Done(value, achieved) => Ok((value, *achieved)),
+        Outcome::ValueLost => Err(Failure::ValueLost),
         failed => Err(Failure::Owners(failed.as_ref().map(drop), full.to_vec())),
     }
 }
@@ -41,6 +42,9 @@ fn expired(record: Option<&Record>, now_ms: u64) -> Option<u64> {
 
 /// The reply to a read that has found this record.
 fn found(request: &Request, record: Option<&Record>, reply: Reply, now_ms: u64) -> Result<Reply, Failure> {
+    if record.is_some_and(|record| record.is_lost_at(now_ms)) && !planted(Mutant::LostValueShown) {
+        return Err(Failure::ValueLost);
+    }
     if request.operation == Operation::GetRecord && record.is_some() {
         return Ok(Reply::of_record(Record::as_read(record.cloned(), now_ms)));
     }
@@ -65,6 +69,7 @@ fn changed(kind: RequestKind, effect: &Effect, epoch: Epoch) -> Result<Reply, Fa
         Effect::Changed(version, output) => (*version, output),
         Effect::Unchanged(output) => (Version::ABSENT, output),
         Effect::Unmet(why, current) => return Err(Failure::Unmet(*why, *current)),
+        Effect::ValueLost => return Err(Failure::ValueLost),
     };
     let reply = Reply::new(kind, version, Consistency::Quorum, epoch);
     let sum = || str::from_utf8(output).ok()?.parse().ok();
@@ -239,7 +244,7 @@ impl<W: Waiter> Coordinator<W> {
         };
         if !waits {
             let failure = match (update.is_judging(), round.lacks_stamps) {
-                (true, _) => Failure::SlowProgram,
+                (true, _) if *failure != Failure::ValueLost => Failure::SlowProgram,
                 (_, true) => Failure::SlowDisk,
                 _ => failure.clone(),
             };

@@ -291,5 +291,6 @@ fn found(at: Version) -> Result<Reply, Failure> {
 
 mod keys;
 mod load;
+mod lost;
 mod routing;
 mod time;

@@ -167,7 +167,8 @@ fn size(key: &[u8], record: codec::Head) -> u64 {
 
 /// A store of records.
 pub trait Engine: Send + Sync + 'static {
-    /// The record of a key, even if it is a tombstone or has expired.
+    /// The record of a key, even if it is a tombstone or has expired. A damaged value reads as [lost](Record::lost),
+    /// also in a [`scan`](Engine::scan).
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError>;
 
     /// The versions of a key's record, which are cheaper to read.
@@ -248,8 +249,8 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The keys whose values are damaged, as far as reads have found out. Reading them fails with
-    /// [`StorageError::DamagedValue`]. A copy from another owner replaces them.
+    /// The keys whose values are [lost](Record::lost), as far as reads have found out. A copy from another owner
+    /// replaces them.
     fn damaged(&self) -> Vec<(Slot, Bytes)> {
         Vec::new()
     }

@@ -407,16 +407,14 @@ impl<E: Engine> Replica<E> {
                 return Ok(Answer::Version(head.map_or(Version::ABSENT, |head| head.version)));
             }
         }
-        match self.engine.get(slot, key) {
-            Err(StorageError::DamagedValue { .. }) => Ok(Answer::Silence),
-            record => record.map(Answer::Record),
-        }
+        self.engine.get(slot, key).map(Answer::Record)
     }
 
     /// The answer to a request for whose version the key is locked.
     fn granted(&self, entry: &Entry, version: Version) -> Result<Answer, StorageError> {
         let record = match self.engine.get(entry.slot, &entry.key) {
-            Err(StorageError::DamagedValue { .. }) => return Ok(Answer::Silence),
+            // This must not fail the writes of the batch.
+            Err(error) if !error.is_fatal() => return Ok(Answer::Silence),
             record => record?.and_then(Record::unlocked),
         };
         Ok(match record {

@@ -48,7 +48,13 @@ impl<E: Engine> Replica<E> {
             None => Vec::new(),
         };
         let last = more.first().is_none_or(|(key, _)| !key.starts_with(&stretch.prefix));
-        records.iter_mut().for_each(|(_, record)| record.promised = None);
+        for (_, record) in &mut records {
+            record.promised = None;
+            // A listing needs no value, so it misses none.
+            if stretch.keys_only && record.is_lost() {
+                record.content_type.clear();
+            }
+        }
         Ok(ScanPage { records, last })
     }
 
@@ -113,12 +119,7 @@ impl<E: Engine> Replica<E> {
                 continue;
             }
             let read = |layout: &Layout| {
-                let slot = self.slot_at(layout, epoch, wanted.segment)?;
-                match self.engine.get(slot, &key) {
-                    // The next comparison tries it again.
-                    Err(StorageError::DamagedValue { .. }) => Ok(None),
-                    record => Ok::<_, Refusal>(record?),
-                }
+                Ok::<_, Refusal>(self.engine.get(self.slot_at(layout, epoch, wanted.segment)?, &key)?)
             };
             let Some(record) = self.read_at_one_layout(read)? else { continue };
             let size = key.len() + record.value.as_ref().map_or(0, Bytes::len);

@@ -119,6 +119,11 @@ impl<T> OwnerAnswers<T> {
         self.owners.iter().any(|(_, state)| matches!(state, OwnerState::Asked))
     }
 
+    /// Whether every owner has answered.
+    pub(crate) fn has_all(&self) -> bool {
+        self.all().count() == self.owners.len()
+    }
+
     /// Sends an owner a question.
     pub(crate) fn ask(&mut self, id: NodeId, ask: Ask, out: &mut Vec<Action>) {
         self.change(id, OwnerState::Asked);
@@ -144,6 +149,11 @@ impl<T> OwnerAnswers<T> {
     /// An owner did not answer. If it has answered before, that is forgotten.
     pub(crate) fn no_answer(&mut self, id: NodeId, now: Moment) {
         self.change(id, OwnerState::Silent(now + RETRY));
+        self.widen(now);
+    }
+
+    /// Makes the owners [due](OwnerAnswers::due) that were not asked at first.
+    pub(crate) fn widen(&mut self, now: Moment) {
         self.others_at = self.others_at.min(now);
     }
 

@@ -38,6 +38,8 @@ pub enum Effect {
     Unchanged(Bytes),
     /// The change can't be made. Has the version of the value, if the key has one.
     Unmet(Unmet, Option<Version>),
+    /// It needs the key's value, which is [lost](Record::lost).
+    ValueLost,
 }
 
 /// The mutations of a locked key, with all that they are judged by.
@@ -69,8 +71,21 @@ pub struct Judged {
 impl Mutation {
     /// What comes of it, if it certainly can't be made to this record.
     pub(crate) fn unmet(&self, record: Option<&Record>, now_ms: u64) -> Option<Effect> {
+        if self.lacks_value(record, now_ms) {
+            return Some(Effect::ValueLost);
+        }
         let Mutation::Change(change) = self else { return None };
         change.unmet(record, now_ms).map(|why| Effect::unmet(why, record, now_ms))
+    }
+
+    /// Whether it needs a value that is lost. Conditions need only the version.
+    fn lacks_value(&self, record: Option<&Record>, now_ms: u64) -> bool {
+        let needs_value = matches!(
+            self,
+            Mutation::Program(..)
+                | Mutation::Change(Change { edit: Edit::Increment { .. } | Edit::Touch(_), .. })
+        );
+        needs_value && record.is_some_and(|record| record.is_lost_at(now_ms))
     }
 }
 
@@ -113,6 +128,7 @@ impl Judging {
             let version =
                 if planted(Mutant::StampShared) { self.version } else { Version { hlc, ..self.version } };
             effects.push(match mutation {
+                _ if mutation.lacks_value(record.as_ref(), now_ms) => Effect::ValueLost,
                 Mutation::Change(change) => self.apply(change, version, &mut record, None),
                 Mutation::Program(program, most_bytes) => {
                     let there = record.as_ref().filter(|record| record.visible(now_ms).is_some());
@@ -228,6 +244,16 @@ mod tests {
             [Effect::Changed(at(17), "1".into()), Effect::Changed(at(20), "1".into())]
         );
         assert_eq!(judged.record, Record::value(at(20), "7"));
+    }
+
+    #[test]
+    fn a_lost_value_can_only_be_replaced() {
+        let (program, touch) = (Mutation::Program("7".into(), usize::MAX), change(None, Edit::Touch(None)));
+        let delete = change(Some(Condition::Version(at(5))), Edit::Delete);
+        let judged =
+            judge(Some(Record::value(at(5), "1").lost()), vec![add(1), program, touch, delete, add(1)]);
+        assert_eq!(judged.effects[..3], [Effect::ValueLost, Effect::ValueLost, Effect::ValueLost]);
+        assert_eq!(judged.record, Record::value(at(20), "1"));
     }
 
     #[test]

@@ -98,7 +98,7 @@ pub struct Terms {
     /// several requests: then it is the earliest of theirs.
     pub judge_by: Moment,
     /// From this moment on one owner is enough, if `fallback_to_one`. A conditional write no longer waits for the locks
-    /// of others.
+    /// of others, and no request waits for silent owners that may have a good copy of a lost value.
     pub patience: Moment,
 }
 
@@ -128,6 +128,8 @@ pub enum Outcome<T> {
     TimedOut,
     /// Conditional writes got in the way: too many owners have locked the key for a newer version. Nothing was written.
     Locked,
+    /// The key's value is [lost](crate::record::Record::lost), and no change replaces it. Nothing was written.
+    ValueLost,
 }
 
 impl<T> Outcome<T> {
@@ -141,6 +143,7 @@ impl<T> Outcome<T> {
             Outcome::Collected => Outcome::Collected,
             Outcome::TimedOut => Outcome::TimedOut,
             Outcome::Locked => Outcome::Locked,
+            Outcome::ValueLost => Outcome::ValueLost,
         }
     }
 
@@ -154,6 +157,7 @@ impl<T> Outcome<T> {
             Outcome::Collected => Outcome::Collected,
             Outcome::TimedOut => Outcome::TimedOut,
             Outcome::Locked => Outcome::Locked,
+            Outcome::ValueLost => Outcome::ValueLost,
         }
     }
 }

@@ -16,6 +16,9 @@
 //! A [locked](Record::is_locked) copy does not count as holding the target, because a conditional write may be about to
 //! replace it. Its version is looked at all the same. Usually that write ends soon, so the read asks again. If the key
 //! stays locked, the read ends as [`Outcome::Locked`].
+//!
+//! If the target's value is [lost](Record::lost), the read asks all owners for a good copy. Without one, it goes on with
+//! the lost value as with any other.
 
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
@@ -72,6 +75,8 @@ pub struct Read {
     record: Option<Record>,
     /// The owner from which the target's record is being fetched.
     fetching: Option<NodeId>,
+    /// The owners that have sent a lost value, with its version.
+    lost: Vec<(NodeId, Version)>,
     rounds: u32,
     target: Option<Version>,
     locks: Option<Locks>,
@@ -129,6 +134,7 @@ impl Read {
             read_set: OwnerSet::new(Owners::new()),
             record: None,
             fetching: None,
+            lost: Vec::new(),
             rounds: 0,
             target: None,
             locks: None,
@@ -157,6 +163,7 @@ impl Read {
         });
         self.record = None;
         self.fetching = None;
+        self.lost.clear();
         self.target = None;
     }
 
@@ -194,8 +201,12 @@ impl Read {
         if self.outcome.is_some() {
             return;
         }
+        let seeks_value = self.seeks_value(now);
+        if seeks_value {
+            self.answers.widen(now);
+        }
         for id in self.due(now) {
-            if self.consistency != Consistency::One || self.read_set.owners().contains(&id) {
+            if self.may_ask(id) {
                 // If the target is known and still lacks a quorum, `write_back` sends the record as well.
                 self.answers.ask(id, Ask::Version, out);
             }
@@ -204,7 +215,9 @@ impl Read {
             self.fetch_record(out);
         } else if self.settle_target() {
             self.fetch_record(out);
-            self.write_back(out);
+            if !seeks_value {
+                self.write_back(out);
+            }
             self.conclude(now);
         }
         if self.outcome.is_none() && self.is_kept_out(now) {
@@ -213,6 +226,22 @@ impl Read {
         if self.outcome.is_none() && self.rounds > MAX_ROUNDS {
             self.outcome = Some(Outcome::Aborted);
         }
+    }
+
+    fn may_ask(&self, id: NodeId) -> bool {
+        self.consistency != Consistency::One || self.read_set.owners().contains(&id)
+    }
+
+    /// Whether an owner holds this version, and has not said that it has lost the value.
+    fn may_send(&self, id: NodeId, version: Version) -> bool {
+        self.version_at(id) == Some(version) && !self.lost.contains(&(id, version))
+    }
+
+    /// Whether the value that was found is lost, and an owner may still send a good copy.
+    fn seeks_value(&self, now: Moment) -> bool {
+        let Some(lost) = self.record.as_ref().filter(|record| record.is_lost()) else { return false };
+        let is_awaited = |id| self.may_ask(id) && self.answers.of(id).is_none() && now < self.terms.patience;
+        self.answers.ids().into_iter().any(|id| self.may_send(id, lost.version) || is_awaited(id))
     }
 
     /// The owners to ask for their versions now, also those that were locked a while ago.
@@ -261,11 +290,11 @@ impl Read {
     /// Fetches the record of the newest version, unless it is here or on its way.
     fn fetch_record(&mut self, out: &mut Vec<Action>) {
         let Some(greatest) = self.greatest().filter(|v| *v != Version::ABSENT) else { return };
-        let here = self.record.as_ref().is_some_and(|r| r.version >= greatest);
+        let here = self.record.as_ref().is_some_and(|r| r.version >= greatest && !r.is_lost());
         if here || self.fetching.is_some() {
             return;
         }
-        if let Some(id) = self.answers.ids().into_iter().find(|id| self.version_at(*id) == Some(greatest)) {
+        if let Some(id) = self.answers.ids().into_iter().find(|id| self.may_send(*id, greatest)) {
             self.fetching = Some(id);
             out.push(Action::Ask(id, self.epoch(), Ask::Read));
         }
@@ -317,13 +346,16 @@ impl Read {
 
     fn conclude(&mut self, now: Moment) {
         let fallback = self.terms.fallback_to_one && now >= self.terms.patience;
+        let has_value = !self.seeks_value(now);
         if (self.consistency == Consistency::One || fallback)
+            && has_value
             && let Some(record) = self.best_of_one()
         {
             self.outcome = Some(Outcome::Done(record, Consistency::One));
             return;
         }
         if self.consistency != Consistency::One
+            && has_value
             && self.read_set.meets(self.consistency, |id| self.version_at(id).is_some())
             && let Some(greatest) = self.greatest()
             && self.quorum_holds(greatest)
@@ -376,6 +408,7 @@ impl Machine for Read {
                 }
                 self.fetching = self.fetching.filter(|id| *id != from);
                 if let Some(record) = record.and_then(Record::unlocked) {
+                    self.lost.extend(record.is_lost().then_some((from, record.version)));
                     self.merge(record);
                 }
             }

@@ -5,7 +5,8 @@
 //! enough, because new owners may still be empty.) It merges the pages and keeps the newest record of each key.
 //!
 //! Pages may end at different keys. Only the range that all of them cover is returned, and the next stretch starts
-//! after it. So a scan returns each key once, and misses none that a quorum holds.
+//! after it. So a scan returns each key once, and misses none that a quorum holds. If a value is
+//! [lost](Record::lost), the coordinator also asks the other owners, which may have a good copy.
 //!
 //! Unlike a read, a scan writes nothing back. So while a write is in progress, one scan may show its value and a later
 //! scan may not. Writes that were acknowledged before the scan are always included.
@@ -141,7 +142,12 @@ impl Scan {
         let one = || all_meet(&self.sets_at(Consistency::One), Consistency::One, gave);
         let fallback = self.terms.fallback_to_one && now >= self.terms.patience && one();
         if all_meet(self.pages.sets(), need, gave) {
-            self.outcome = Some(Outcome::Done(self.merged(), self.consistency));
+            let page = self.merged();
+            let may_get_more = !self.pages.has_all() && now < self.terms.patience;
+            if may_get_more && page.records.iter().any(|(_, record)| record.is_lost()) {
+                return self.pages.widen(now);
+            }
+            self.outcome = Some(Outcome::Done(page, self.consistency));
         } else if fallback {
             self.outcome = Some(Outcome::Done(self.merged(), Consistency::One));
         } else if now >= self.terms.deadline {

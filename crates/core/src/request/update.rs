@@ -22,6 +22,10 @@
 //! quorum if the change can't be made to that. If another coordinator has just locked the copy, it waits a little. Its
 //! own newer version would make that write fail.
 //!
+//! If the value of the base is [lost](Record::lost), the coordinator waits for the other owners, which may have a good
+//! copy. It never writes a lost value under a new version, because that would replace the good copy of an owner that is
+//! down. The key then stays locked until a later write.
+//!
 //! A collecting layout separates old requests from new ones, see [`collection`](crate::replica::collection). The first
 //! two steps then begin again.
 
@@ -258,6 +262,10 @@ impl Update {
             self.outcome = Some(self.nothing_done());
             return;
         }
+        if judged.record.is_lost_at(judged.now_ms) && !planted(Mutant::LostValueRenewed) {
+            self.outcome = Some(Outcome::ValueLost);
+            return;
+        }
         let (layout, record) = (self.layout.clone(), judged.record.clone());
         let write =
             Write::under_lock(self.me, layout, self.segment, record, judged.renews(), self.terms, out);
@@ -358,6 +366,7 @@ impl Update {
                 Verdict::Pending => {}
                 // The owners have checked only the last stamp. The first one is a lock's token, too.
                 Verdict::Met if !prepare.is_above_base(&self.mutations) => self.stamp(out),
+                Verdict::Met if prepare.seeks_value() && now < self.terms.patience => {}
                 Verdict::Met => out.push(Action::Judge),
                 Verdict::Lost if !prepare.no_space.is_empty() => {
                     self.no_space.clone_from(&prepare.no_space);
@@ -380,7 +389,9 @@ impl Update {
                     Outcome::NoSpace => Some(Outcome::NoSpace),
                     Outcome::TimedOut => Some(Outcome::TimedOut),
                     Outcome::Collected => Some(Outcome::Collected),
-                    Outcome::Aborted | Outcome::Unavailable | Outcome::Locked => Some(Outcome::Aborted),
+                    Outcome::Aborted | Outcome::Unavailable | Outcome::Locked | Outcome::ValueLost => {
+                        Some(Outcome::Aborted)
+                    }
                 };
             }
             Step::Look(_) | Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}
@@ -541,6 +552,11 @@ impl Prepare {
     fn is_above_base(&self, mutations: &[Mutation]) -> bool {
         self.base.as_ref().is_none_or(|base| base.version.hlc < first_stamp(self.version, mutations))
             || planted(Mutant::FirstStampUnchecked)
+    }
+
+    /// Whether the value of the base is lost, and an owner may still send a good copy.
+    fn seeks_value(&self) -> bool {
+        self.base.as_ref().is_some_and(Record::is_lost) && !self.answers.has_all()
     }
 
     fn verdict(&self) -> Verdict {

@@ -22,6 +22,8 @@
 //! 10. *What has expired stays expired*, also after a restart. No conditional write renews a value that a read found
 //!     expired, unless its coordinator's time was behind that of the read. `locks` checks that nothing expires early.
 //! 11. *A conditional write is not judged after its deadline.*
+//! 12. *A lost value stays what it is*: no client gets it, and it is not written under another version. A read that
+//!     finds it counts as a read of the value that was lost.
 //!
 //! The second rule is checked twice: by versions during the run, and by values alone at its end, see [`linear`].
 //! [`rest`](crate::rest) checks that all owners of a segment hold the same records in the end, tombstones included.
@@ -146,6 +148,8 @@ pub(crate) struct Checker {
     shown: BTreeMap<Index, u64>,
     /// The latest of these times that there ever was.
     pub(crate) latest_shown_ms: u64,
+    /// The versions whose values were damaged on a node.
+    pub(crate) damaged: BTreeSet<Version>,
     /// The first violation.
     pub(crate) failure: Option<String>,
 }
@@ -164,6 +168,7 @@ impl Checker {
             lasting,
             shown,
             latest_shown_ms: 0,
+            damaged: BTreeSet::new(),
             failure: None,
         }
     }
@@ -376,6 +381,10 @@ impl Checker {
     /// ahead of the right one.
     pub(crate) fn updates(&mut self, key: usize, begun: u64, writing: Writing<'_>, ahead_ms: i64) {
         let Writing { record, mut base, renews, now_ms } = writing;
+        if record.is_lost_at(now_ms) {
+            self.fail(format!("key {key}: the lost value of {base:?} is written as {:?}", record.version));
+        }
+        let record = &self.whole(key, base, record);
         let (version, state) = (record.version, &mut self.keys[key]);
         let is_there = state.written.get(&base).is_some_and(|base| base.visible(now_ms).is_some());
         if is_there && !renews && !state.freed.contains(&base) {
@@ -590,6 +599,14 @@ impl Checker {
     /// The record that was written under this version.
     pub(crate) fn written(&self, key: usize, version: Version) -> Option<&Record> {
         self.keys[key].written.get(&version)
+    }
+
+    /// A record with the value of this version, if it has lost that.
+    pub(crate) fn whole(&self, key: usize, version: Version, record: &Record) -> Record {
+        match self.written(key, version).filter(|_| record.is_lost()).cloned() {
+            Some(Record { value, content_type, .. }) => Record { value, content_type, ..record.clone() },
+            None => record.clone(),
+        }
     }
 
     /// Whether an owner has freed the space of this value.

@@ -50,6 +50,7 @@ kinds! {
     DiskFailed = "disks failed while in use",
     Wiped = "disks wiped, their nodes back under new ids",
     Rotted = "disks that lost their records",
+    ValueLost = "requests that found no good copy of a value",
     Healed = "lost segments copied again",
     Join = "joins requested",
     Leave = "leaves requested",
@@ -132,7 +133,7 @@ impl Kind {
         [Kind::WatchedChange, Kind::WatchedExpiry, Kind::WatchReset, Kind::WatchResumed];
 
     /// The events that need disks that rot.
-    pub(crate) const OF_ROT: [Kind; 2] = [Kind::Rotted, Kind::Healed];
+    pub(crate) const OF_ROT: [Kind; 3] = [Kind::Rotted, Kind::ValueLost, Kind::Healed];
 
     /// The events that need a ring without data.
     pub(crate) const WITHOUT_DATA: [Kind; 3] = [Kind::WithoutOldOwners, Kind::DataAgain, Kind::BeyondRepair];

@@ -48,6 +48,8 @@ pub(crate) enum Fault {
     Wipe,
     /// A node loses its records, and keeps its id and its votes.
     Rot,
+    /// Values are damaged on some nodes, or on all.
+    RotValues,
     Join,
     Leave,
     LeaveAll,
@@ -123,7 +125,7 @@ impl Fault {
         WEIGHTS
             .iter()
             .map(|(fault, _)| *fault)
-            .chain([Fault::ForcedRemoval, Fault::Users, Fault::Upgrade, Fault::Rot])
+            .chain([Fault::ForcedRemoval, Fault::Users, Fault::Upgrade, Fault::Rot, Fault::RotValues])
             .find(|fault| format!("{fault:?}") == name)
     }
 }

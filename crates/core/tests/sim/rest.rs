@@ -42,6 +42,7 @@ impl Cluster {
         if !self.is_at_rest() {
             return Err(format!("the ring does not settle:\n{}", self.describe()));
         }
+        self.restore_values();
         (0..self.env.plan.keys.len()).try_for_each(|key| self.read_at_last(key))?;
         let latest = self.env.now + CATCH_UP_WITHIN;
         self.run_until(|cluster| cluster.env.now >= latest || cluster.difference().is_none())?;

@@ -42,7 +42,7 @@ struct Fate {
     follows: Option<u64>,
     /// That of its last round, unless that was refused with the promise that nothing was done.
     verdict: Option<Verdict>,
-    /// Whether it was judged by a value that some owner had freed. The round may have found the value, or not.
+    /// Whether it was judged by a value that some owner had freed or lost. The round may have found the value, or not.
     is_unclear: bool,
     has_ended: bool,
     /// Whether its client has heard that nothing was done.
@@ -122,7 +122,7 @@ impl Results {
         }
     }
 
-    /// A round has judged these requests by a value that some owner had freed.
+    /// A round has judged these requests by a value that some owner had freed or lost.
     pub(crate) fn judged_unclearly(&mut self, commands: &[Command]) {
         self.each(commands, |fate| fate.is_unclear = true);
     }

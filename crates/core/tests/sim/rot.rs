@@ -2,19 +2,25 @@
 //!
 //! The design promises that while the other owners have their data. So one disk rots at a time, and only while each
 //! segment has another owner and will keep one.
+//!
+//! Single values rot, too, on any number of nodes. They stay [lost](Record::lost) until the faults end.
 
 use crate::cluster::{Cluster, Seat};
 use crate::counts::Kind;
+use crate::disk::{Disk, SharedEngine};
 use crate::env::{Env, Index, MS, PageRefused};
 use crate::faults::{Fault, Plan, Theme};
 use crate::handoff::RETRY_AFTER;
 use crate::node::{Ended, Process};
 use crate::rng::Rng;
 use crate::transfer::Transfer;
+use bytes::Bytes;
+use thrifty_core::record::Record;
 use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::replica::healing::{Healer, Lost};
 use thrifty_core::ring::layout::Replicas;
+use thrifty_core::ring::token::Slot;
 
 /// What a node does to heal.
 pub(crate) struct Healing {
@@ -35,6 +41,7 @@ impl Plan {
         plan.weights.retain(|(fault, _)| *fault != Fault::LeaveAll);
         let others = plan.weights.iter().map(|(_, weight)| weight).sum::<u64>().max(1);
         plan.weights.extend([(Fault::Rot, 2 * others), (Fault::Crash, others / 2)]);
+        plan.weights.extend(rng.chance(300).then_some((Fault::RotValues, 2 * others)));
         plan.fault_every = plan.fault_every.min(rng.pick(&[150 * MS, 500 * MS]));
         if rng.chance(500) {
             // A node rots while others copy from it, and while its writes are on their way to the other owners.
@@ -48,12 +55,51 @@ impl Plan {
 impl Seat {
     /// Whether its disk has lost segments.
     pub(crate) fn is_healing(&self) -> bool {
-        let disk = self.process.as_ref().map(|process| &process.disk).or(self.disk.as_ref());
-        !self.gone && disk.is_some_and(|disk| !disk.engine.lost().slots.is_empty())
+        !self.gone && self.any_disk().is_some_and(|disk| !disk.engine.lost().slots.is_empty())
+    }
+
+    /// Its disk, whether it runs or not.
+    fn any_disk(&self) -> Option<&Disk> {
+        self.process.as_ref().map(|process| &process.disk).or(self.disk.as_ref())
     }
 }
 
 impl Cluster {
+    /// Damages the value of one key on some of the nodes that have it.
+    pub(crate) fn rot_values(&mut self) {
+        let number = self.env.rng.below(self.env.plan.keys.len() as u64) as usize;
+        let (key, share) = (self.env.plan.keys[number].clone(), self.env.rng.pick(&[500, 1000]));
+        for (engine, slot, record) in self.copies_of(&key) {
+            if record.value.is_some() && self.env.rng.chance(share) {
+                self.env.checker.damaged.insert(record.version);
+                engine.0.replace(slot, &key, &record.lost()).expect("no engine fails here");
+            }
+        }
+    }
+
+    /// Gives all lost values back, as an operator with a backup would.
+    pub(crate) fn restore_values(&mut self) {
+        for (number, key) in self.env.plan.keys.iter().enumerate() {
+            for (engine, slot, lost) in
+                self.copies_of(key).into_iter().filter(|(.., record)| record.is_lost())
+            {
+                let good = self.env.checker.written(number, lost.version).expect("only those rot").clone();
+                engine.0.replace(slot, key, &good.with_lock(lost.promised)).expect("no engine fails here");
+            }
+        }
+    }
+
+    fn copies_of(&self, key: &Bytes) -> Vec<(SharedEngine, Slot, Record)> {
+        let mut copies = Vec::new();
+        for Disk { engine, .. } in self.seats.iter().filter_map(Seat::any_disk) {
+            for (slot, _) in engine.slots() {
+                let record = engine.get(slot, key).expect("no engine fails here");
+                copies.extend(record.map(|record| (engine.clone(), slot, record)));
+            }
+        }
+        copies
+    }
+
     /// Ends a node and takes all its records, unless the ring can't bear that.
     pub(crate) fn rot(&mut self, index: Index) {
         let (Some(newest), Some(process)) = (self.env.checker.newest(), &self.seats[index].process) else {

@@ -9,7 +9,7 @@ use crate::env::{Env, Index};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use thrifty_core::coordinator::{Failure, Limit, Note, TraceId};
-use thrifty_core::record::{Record, Version};
+use thrifty_core::record::{LOST_CONTENT_TYPE, Record, Version};
 use thrifty_core::request::machine::Outcome;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::request::update::Writing;
@@ -159,6 +159,10 @@ impl Rounds {
         env.note(|| format!("{node} ends {}: {result:?}", command.number));
         env.counts.add(Kind::Ran, (command.wish == Wish::Run && result.is_ok()).into());
         env.counts.add(Kind::Unmet, matches!(result, Err(Failure::Unmet(..))).into());
+        env.counts.add(Kind::ValueLost, matches!(result, Err(Failure::ValueLost)).into());
+        if result.as_ref().is_ok_and(|reply| reply.content_type == LOST_CONTENT_TYPE) {
+            env.checker.fail(format!("request {} gets a lost value", command.number));
+        }
         if let (Some(at_ms), Err(Failure::NotFound | Failure::Unmet(..))) = (expired_at_ms, result) {
             env.checker.shows(node, at_ms);
         }
@@ -183,7 +187,7 @@ impl Round {
             self.readings.iter().rfind(|it| it.now_ms == writing.now_ms).expect("the time of a step");
         env.checker.updates(self.account, self.begun, writing, reading.ahead_ms);
         let Writing { record, base, renews, now_ms } = writing;
-        if env.checker.was_freed(self.account, base) {
+        if env.checker.was_freed(self.account, base) || env.checker.damaged.contains(&base) {
             env.results.judged_unclearly(&self.commands);
         } else {
             let before = env.checker.written(self.account, base).cloned();
@@ -223,7 +227,7 @@ impl Round {
                 }
             }
             (Outcome::Locked, _) if reads => env.count(Kind::Unlocked),
-            (Outcome::Unavailable | Outcome::NoSpace | Outcome::Locked, sent) => {
+            (Outcome::Unavailable | Outcome::NoSpace | Outcome::Locked | Outcome::ValueLost, sent) => {
                 env.count(Kind::NothingDone);
                 if let Some(version) = sent {
                     env.checker.refused(account, version);
@@ -240,7 +244,12 @@ impl Round {
 
     /// Ends a round that has changed nothing.
     fn found(&self, record: Option<&Record>, consistency: Consistency, now_ms: u64, env: &mut Env) {
-        self.judged(record, record.and_then(|record| record.visible(now_ms)), now_ms, env);
+        let whole = record.map(|record| env.checker.whole(self.account, record.version, record));
+        match record.is_some_and(Record::is_lost) {
+            true => env.results.judged_unclearly(&self.commands),
+            false => self.judged(record, record.and_then(|record| record.visible(now_ms)), now_ms, env),
+        }
+        let record = whole.as_ref();
         let linear = consistency != Consistency::One;
         env.count(if linear { Kind::Read } else { Kind::ReadOne });
         match record.filter(|record| record.visible(now_ms).is_none()) {

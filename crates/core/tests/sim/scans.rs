@@ -75,6 +75,7 @@ impl Process {
             // What the key held in the old ring when the scan began says nothing about a new ring.
             let floor = (scan.least > Consistency::One && account == *began_in).then_some(*floor);
             let found = scan.met.get(&env.plan.keys[*key]).cloned().and_then(Record::unlocked);
+            let found = found.map(|found| env.checker.whole(account, found.version, &found));
             env.checker.scanned(account, found.as_ref(), floor);
         }
         env.count(Kind::Scanned);

@@ -55,6 +55,7 @@ impl Cluster {
             Fault::Kill => _ = self.kill(victim),
             Fault::Wipe => self.wipe(victim),
             Fault::Rot => self.rot(victim),
+            Fault::RotValues => self.rot_values(),
             Fault::Cut => {
                 let side = match self.env.rng.below(3) {
                     0 => 1 << victim,

@@ -111,20 +111,30 @@ fn a_damaged_value_is_replaced_by_a_copy_of_another_owner() {
     let path = folder.path().join(FIRST);
     let mut journal = fs::read(&path).unwrap();
     journal[journal_end(folder.path()) - 1] ^= 1;
+    engine.data.seal_with_journal().unwrap();
+    engine.data.wait_for_flushes().unwrap();
     fs::write(&path, journal).unwrap();
     let damaged = &whole[1];
-    let read = || engine.get(slot(1), &damaged.key);
-    assert!(matches!(read(), Err(StorageError::DamagedValue { .. })));
-    assert!(engine.scan(slot(1), Bound::Unbounded, usize::MAX).is_err());
+    let (read, lost) = (|| engine.get(slot(1), &damaged.key).unwrap(), damaged.record.clone().lost());
+    assert_eq!(read().as_ref(), Some(&lost));
+    assert_eq!(engine.scan(slot(1), Bound::Unbounded, usize::MAX).unwrap()[1].1, lost);
+    // A lock and an older copy don't mend it.
+    let locked_for = Version { hlc: 9, node: 1 };
+    let lock = Entry { record: Record::lock(locked_for), ..damaged.clone() };
+    let older = Entry { sender: Sender::Owner, ..large(2, 0, 10) };
+    assert!(matches!(engine.merge(&[lock, older]).unwrap()[..], [Merged::Newer, Merged::Older(_)]));
     assert_eq!(engine.damaged(), [(slot(1), damaged.key.clone())]);
-    // Conditional writes wait, and older copies don't help.
-    let lock = Entry { record: Record::lock(Version { hlc: 9, node: 1 }), ..damaged.clone() };
-    assert!(matches!(engine.merge(&[lock]).unwrap()[..], [Merged::Promised(_)]));
-    assert!(matches!(engine.merge(&[large(2, 0, 10)]).unwrap()[..], [Merged::Older(_)]));
-    assert!(read().is_err());
+    drop(engine);
+    let engine = DiskEngine::reopen(folder.path()).unwrap();
+    scrub(&engine).unwrap();
+    assert_eq!(engine.damaged(), [(slot(1), damaged.key.clone())]);
     let copy = Entry { sender: Sender::Owner, ..damaged.clone() };
     assert_eq!(engine.merge(&[copy]).unwrap(), [Merged::Newer]);
-    assert_eq!((read().unwrap().as_ref(), engine.damaged()), (Some(&damaged.record), vec![]));
+    assert_eq!(engine.damaged(), []);
+    assert_eq!(
+        engine.get(slot(1), &damaged.key).unwrap(),
+        Some(damaged.record.clone().with_lock(Some(locked_for)))
+    );
     assert_eq!(engine.stats(slot(1)), counted(&engine, slot(1)));
 }
 

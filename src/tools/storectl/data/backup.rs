@@ -9,8 +9,8 @@
 
 use super::export::{next, unwritable};
 use super::import::Import;
-use super::line;
-use super::note;
+use super::line::Line;
+use super::{line, lost, note};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::text::{self, counted};
@@ -31,9 +31,9 @@ use clap::Args;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::fs::{self, File, TryLockError};
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tonic::Request;
@@ -64,7 +64,8 @@ interrupted, run it again: it continues. To find out what has changed, it needs 
 Without them, it reads everything.
 
 Exit codes: 0 complete, 2 wrong usage, 3 unavailable or the disk is full, 4 the folder has the backup of another
-ring.")]
+ring; or the backup is complete but for values that were lost on a damaged disk. These are named on stderr, and keep
+what the last backup had.")]
 pub(crate) struct Backup {
     /// The folder for the backup
     #[arg(value_name = "DIR", value_parser = path())]
@@ -140,6 +141,22 @@ impl Part {
             Ok(_) => None,
         }
     }
+
+    /// Calls `each` with every line, and with its place in the file.
+    fn read(&self, folder: &Path, mut each: impl FnMut(u64, Line)) -> Result<(), Failure> {
+        if self.keys == 0 {
+            return Ok(());
+        }
+        let failed = |why: String| Failure::new(Exit::Conflict, format!("{}: {why}", self.file));
+        let (file, mut at) =
+            (File::open(folder.join(&self.file)).map_err(|error| failed(error.to_string()))?, 0);
+        for text in BufReader::new(file).split(b'\n') {
+            let text = text.map_err(|error| failed(error.to_string()))?;
+            each(at, line::read(&text).map_err(failed)?);
+            at += text.len() as u64 + 1;
+        }
+        Ok(())
+    }
 }
 
 /// A part that is being written.
@@ -148,6 +165,8 @@ struct Writing {
     file: Option<BufWriter<File>>,
     crc32: crc32fast::Hasher,
     part: Part,
+    /// Where each key is in the file that this one replaces. It is read at the first lost value.
+    earlier: Option<HashMap<Bytes, u64>>,
 }
 
 impl Writing {
@@ -156,7 +175,7 @@ impl Writing {
         let file = format!("{number:03}.{:016x}{SUFFIX}", rand::random::<u64>());
         let digests_base64 = digests.map(text::base64).unwrap_or_default();
         let (path, part) = (folder.join(&file), Part { file, digests_base64, ..Part::default() });
-        Writing { path, file: None, crc32: crc32fast::Hasher::new(), part }
+        Writing { path, file: None, crc32: crc32fast::Hasher::new(), part, earlier: None }
     }
 
     fn add(&mut self, line: &str) -> io::Result<()> {
@@ -171,6 +190,33 @@ impl Writing {
         }
         self.part.keys += 1;
         Ok(())
+    }
+
+    /// Keeps the line that the `earlier` part has for a key whose value is lost. It may be the last copy.
+    fn keep(&mut self, key: &Bytes, earlier: Option<&Part>, folder: &Path) -> Result<(), Failure> {
+        // The next backup has to read this part again.
+        self.part.digests_base64.clear();
+        let places = match &mut self.earlier {
+            Some(places) => places,
+            none => {
+                let whole = earlier.filter(|part| part.damage(folder).is_none());
+                let mut places = HashMap::new();
+                whole.map_or(Ok(()), |part| part.read(folder, |at, line| _ = places.insert(line.key, at)))?;
+                none.insert(places)
+            }
+        };
+        let Some((part, at)) = earlier.zip(places.get(key).copied()) else {
+            lost::report(key, "the backup doesn't have it");
+            return Ok(());
+        };
+        lost::report(key, "the backup keeps the value that it had");
+        let mut copy = || {
+            let (mut file, mut line) = (BufReader::new(File::open(folder.join(&part.file))?), String::new());
+            file.seek(SeekFrom::Start(at))?;
+            file.read_line(&mut line)?;
+            self.add(line.trim_end())
+        };
+        copy().map_err(|error| unwritable(folder, &error))
     }
 
     /// Makes the file durable.
@@ -301,7 +347,7 @@ impl Backup {
         index.save(folder)?;
         // What an interrupted backup has left there.
         index.tidy(folder).map_err(unwritable)?;
-        let read = self.update(&client, &mut index).await?;
+        let (read, lost) = self.update(&client, &mut index).await?;
         index.users_base64 = match user::read(&client).await {
             Ok(users) => Some(text::base64(&prost::Message::encode_to_vec(&convert::users_to(&users)))),
             Err(why) if why.exit == Exit::Conflict => {
@@ -314,11 +360,12 @@ impl Backup {
         index.save(folder)?;
         index.tidy(folder).map_err(unwritable)?;
         let (keys, parts) = (counted(index.keys(), "key"), index.parts.len());
-        cli::print(format!("{} has {keys}; {read} of {parts} parts had changed", folder.display()))
+        cli::print(format!("{} has {keys}; {read} of {parts} parts had changed", folder.display()))?;
+        lost::check(lost, "backed up")
     }
 
-    /// Reads all parts that have changed. Returns their number.
-    async fn update(&self, client: &Client, index: &mut Index) -> Result<usize, Failure> {
+    /// Reads all parts that have changed. Returns their number, and that of the lost values in them.
+    async fn update(&self, client: &Client, index: &mut Index) -> Result<(usize, u64), Failure> {
         let (folder, layout) = (&self.folder, client.layout());
         let agreed = agreed_digests(client, &layout).await;
         let digests: Vec<_> = (0..index.parts.len()).map(|number| index.digests(number, &agreed)).collect();
@@ -330,13 +377,13 @@ impl Backup {
             |(part, digests): (&Option<Part>, _)| part.as_ref().is_none_or(|part| !as_before(part, digests));
         let changed: Vec<bool> = index.parts.iter().zip(&digests).map(changed).collect();
         let (mut progress, mut keys, mut noted) = (Progress::new("backup", true), 0, Some(Instant::now()));
-        let mut number = 0;
+        let (mut number, mut lost) = (0, 0);
         while let Some(first) = (number..changed.len()).find(|number| changed[*number]) {
             // Neighbours that have changed, too, share one scan.
             let end = (first..changed.len()).find(|number| !changed[*number]).unwrap_or(changed.len());
             let segment = Segment((first * index.segments / index.parts.len()) as u16);
             let page_token = convert::page_token_to(&Cursor { segment, after: Bytes::new() });
-            let mut scan = client.scan(ScanOptions { page_token, ..ScanOptions::default() });
+            let mut scan = client.scan(ScanOptions { page_token, ..ScanOptions::default() }).include_lost();
             let begin = |number: usize| {
                 Writing::begin(folder, number, digests.get(number).and_then(Option::as_deref))
             };
@@ -356,7 +403,11 @@ impl Backup {
                     index.parts[number] = Some(done.end().map_err(|error| unwritable(folder, &error))?);
                     number += 1;
                 }
-                if let Some(found) = found.filter(|_| number < end) {
+                let found = found.filter(|_| number < end);
+                if let Some(found) = found.as_ref().filter(|found| found.is_lost()) {
+                    writing.keep(&found.key, index.parts[number].as_ref(), folder)?;
+                    lost += 1;
+                } else if let Some(found) = found {
                     let line = line::write(&found, true);
                     let line = line.map_err(|error| Failure::new(Exit::Conflict, error.to_string()))?;
                     writing.add(&line).map_err(|error| unwritable(folder, &error))?;
@@ -369,7 +420,7 @@ impl Backup {
                 }
             }
         }
-        Ok(changed.iter().filter(|changed| **changed).count())
+        Ok((changed.iter().filter(|changed| **changed).count(), lost))
     }
 }
 
@@ -525,18 +576,11 @@ impl Restore {
 
     /// The keys of a part.
     fn keys_of(&self, part: Option<&Part>) -> Result<HashSet<Bytes>, Failure> {
-        let Some(part) = part.filter(|part| part.keys > 0) else { return Ok(HashSet::new()) };
-        let failed = |why: String| Failure::new(Exit::Conflict, format!("{}: {why}", part.file));
-        let file = File::open(self.folder.join(&part.file)).map_err(|error| failed(error.to_string()))?;
-        let lines = BufReader::new(file).split(b'\n');
         // Values that have expired since are not restored, so newer ones under their keys don't stay either.
         let (now_ms, mut keys) = (text::now_ms(), HashSet::new());
-        for text in lines {
-            let line = line::read(&text.map_err(|error| failed(error.to_string()))?).map_err(failed)?;
-            if line.expires_at_ms.is_none_or(|at| at > now_ms) {
-                keys.insert(line.key);
-            }
-        }
+        let add =
+            |_, line: Line| keys.extend(line.expires_at_ms.is_none_or(|at| at > now_ms).then_some(line.key));
+        part.map_or(Ok(()), |part| part.read(&self.folder, add))?;
         Ok(keys)
     }
 

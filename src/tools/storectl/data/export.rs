@@ -4,8 +4,8 @@
 //! `FILE.resume`. `--resume` cuts off the lines after that record and continues there. At the end `FILE.part` is
 //! renamed to `FILE`, so that `FILE` is always complete.
 
-use super::line;
 use super::note::{self, START_AGAIN};
+use super::{line, lost};
 use crate::cli::key::typed;
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
@@ -29,6 +29,8 @@ const RETRY_FOR: Duration = Duration::from_secs(30);
 /// The pause before a retry.
 const PAUSE: Duration = Duration::from_millis(500);
 
+const LEFT_OUT: &str = "it is left out";
+
 const NOTES: &str = r#"Examples:
   storectl export > all.jsonl
   storectl export user/ --output users.jsonl
@@ -45,7 +47,8 @@ fails. It always works as with --strict, because an export must not lack keys. W
 needs only one owner of each key.
 
 Exit codes: 0 all exported, 2 wrong usage, 3 unavailable or the disk is full (continue with --resume),
-4 FILE.part belongs to another export, or was read at a lower consistency than --strict allows."#;
+4 FILE.part belongs to another export, or was read at a lower consistency than --strict allows; or all keys
+are exported but those whose values were lost on a damaged disk, which are named on stderr."#;
 
 /// The options of `storectl export`.
 #[derive(Args, Clone, Debug)]
@@ -86,6 +89,9 @@ struct Note {
     /// The length of the durable, complete lines in `FILE.part`.
     bytes: u64,
     keys: u64,
+    /// The keys that were left out because their values are lost. Earlier versions refuse a record that has this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lost: Option<u64>,
     /// The least consistency at which any of them was read.
     consistency: Level,
 }
@@ -107,20 +113,27 @@ impl Export {
         let page_token = text::from_base64(&part.note.page_token_base64);
         let page_token = page_token.map_err(|error| Failure::new(Exit::Conflict, error))?;
         let earlier = part.keys;
-        let mut scan = client.scan(ScanOptions { prefix, page_token, ..ScanOptions::default() });
+        let mut scan =
+            client.scan(ScanOptions { prefix, page_token, ..ScanOptions::default() }).include_lost();
         self.to_file(&client, &mut scan, &mut part, retry_for).await?;
-        let keys = text::counted(part.keys, "key");
+        let (keys, lost) = (text::counted(part.keys, "key"), part.note.lost.unwrap_or(0));
         part.finish(path).map_err(|error| unwritable(path, &error))?;
         let earlier = if earlier > 0 { format!(" ({earlier} of them earlier)") } else { String::new() };
-        cli::print(format!("exported {keys} to {}{earlier}", path.display()))
+        cli::print(format!("exported {keys} to {}{earlier}", path.display()))?;
+        lost::check(lost, "exported")
     }
 
     async fn to_stdout(&self, client: &Client, prefix: Bytes, retry_for: Duration) -> Result<(), Failure> {
-        let mut scan = client.scan(ScanOptions { prefix, ..ScanOptions::default() });
-        let (mut lines, mut keys) = (Lines::default(), 0);
+        let mut scan = client.scan(ScanOptions { prefix, ..ScanOptions::default() }).include_lost();
+        let (mut lines, mut keys, mut lost) = (Lines::default(), 0, 0);
         let mut progress = Progress::new("export", !io::stdout().is_terminal());
         while let Some(found) = next(&mut scan, retry_for, |why| progress.at(keys, None, Some(why))).await {
             let found = found?;
+            if found.is_lost() {
+                lost::report(&found.key, LEFT_OUT);
+                lost += 1;
+                continue;
+            }
             if !lines.line(self.line(&found)?)? {
                 return Ok(());
             }
@@ -128,7 +141,7 @@ impl Export {
             progress.at(keys, Some(part_of(client, &found.key)), None);
         }
         lines.flush()?;
-        Ok(())
+        lost::check(lost, "exported")
     }
 
     async fn to_file(
@@ -143,6 +156,11 @@ impl Export {
             next(scan, retry_for, |why| progress.at(part.keys - before, None, Some(why))).await
         {
             let found = found.map_err(|error| part.stopped(scan, error.into()))?;
+            if found.is_lost() {
+                lost::report(&found.key, LEFT_OUT);
+                *part.note.lost.get_or_insert(0) += 1;
+                continue;
+            }
             // The scan is past this key already. So after a failed write the progress must not be recorded again.
             part.add(&self.line(&found)?, scan).map_err(|error| {
                 let Failure { exit, message } = unwritable(&part.path, &error);
@@ -166,6 +184,7 @@ impl Export {
             page_token_base64: String::new(),
             bytes: 0,
             keys: 0,
+            lost: None,
             consistency: Level::All,
         }
     }

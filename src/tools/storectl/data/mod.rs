@@ -4,4 +4,5 @@ pub(crate) mod backup;
 pub(crate) mod export;
 pub(crate) mod import;
 mod line;
+mod lost;
 mod note;

@@ -13,6 +13,7 @@ from .._errors import (
     RefusedError,
     ThriftyError,
     UnavailableError,
+    ValueLostError,
 )
 from .._settings import read_tls
 from ..location.v1 import location_pb2 as pb
@@ -40,6 +41,7 @@ REFUSALS: dict[StatusCode, type[ThriftyError]] = {
     StatusCode.UNAUTHENTICATED: DeniedError,
     StatusCode.FAILED_PRECONDITION: RefusedError,
     StatusCode.UNIMPLEMENTED: RefusedError,
+    StatusCode.DATA_LOSS: ValueLostError,
 }
 
 

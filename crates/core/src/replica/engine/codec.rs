@@ -23,7 +23,7 @@
 //! Left out on purpose: compression. The disk engine compresses whole blocks, which works better than single records.
 
 use crate::record::clock::Stamp;
-use crate::record::{Record, Version};
+use crate::record::{LOST_CONTENT_TYPE, Record, Version};
 use crate::replica::engine::StorageError;
 use bytes::Bytes;
 
@@ -164,6 +164,11 @@ impl<'a> Parts<'a> {
         let Parts { version, promised, value, apart, .. } = *self;
         let value_bytes = value.map(<[u8]>::len).or(apart.map(|apart| apart.bytes));
         Head { version, promised, value_bytes }
+    }
+
+    /// Whether its value is [lost](Record::lost).
+    pub fn is_lost(&self) -> bool {
+        self.content_type == LOST_CONTENT_TYPE.as_bytes()
     }
 
     /// Adds the value that was kept apart.

@@ -112,6 +112,13 @@ impl SimulatedEngine {
         *self.state() = State::default();
     }
 
+    /// Replaces a record as it is, for a value that rots.
+    pub fn replace(&self, slot: Slot, key: &[u8], record: &Record) -> Result<(), StorageError> {
+        let mut encoded = Vec::new();
+        codec::encode(record, &mut encoded);
+        self.state().slots.entry(slot).or_default().put(Token::of(key), key, Some(&encoded))
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         // Code under this lock can't panic in the middle of a change.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)

@@ -114,6 +114,8 @@ enum Ended {
     Done(Done),
     /// Another client has changed the key since this program read it.
     Overtaken,
+    /// The key's value is lost.
+    Lost,
 }
 
 async fn store(
@@ -127,6 +129,7 @@ async fn store(
     if replaces != Replaces::All {
         let gets = lines.iter().map(|(number, line)| (*number, Item::Get(line.key.clone()))).collect();
         for ((number, line), found) in lines.iter().zip(carried_out(client, gets, trouble).await?) {
+            let is_lost = matches!(found, Ended::Lost);
             let found = match found {
                 Ended::Done(Done::Got(found)) => found,
                 _ => None,
@@ -144,6 +147,8 @@ async fn store(
                     continue;
                 }
                 Some(found) => Condition::Version(found.version),
+                // The line may have the very value that was lost.
+                None if is_lost => Condition::Version(line.version.unwrap_or_default()),
                 None => Condition::Absent,
             };
             puts.push((*number, put(line, Some(condition))));
@@ -161,7 +166,7 @@ async fn store(
                 tally.stored += 1;
                 achieved = Some(achieved.map_or(written.consistency, |least| written.consistency.min(least)));
             }
-            Ended::Done(Done::Got(_)) => {}
+            Ended::Done(Done::Got(_)) | Ended::Lost => {}
             Ended::Overtaken => tally.newer += 1,
         }
     }
@@ -206,6 +211,9 @@ async fn carried_out(
             match result {
                 Ok(done) => ended[at] = Some(Ended::Done(done)),
                 Err(ClientError::ConditionNotMet(_)) => ended[at] = Some(Ended::Overtaken),
+                Err(error) if error.is_value_lost() && matches!(items[at].1, Item::Get(_)) => {
+                    ended[at] = Some(Ended::Lost);
+                }
                 Err(error) if tries == TRIES || is_final(&error) => {
                     let message = format!("line {}: {error}", items[at].0);
                     return Err(Failure::new(Failure::from(error).exit, message));
