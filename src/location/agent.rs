@@ -436,7 +436,7 @@ impl Agent {
         }
         let layout = self.membership.layout().clone();
         self.membership.found(self.host.found(layout.epoch));
-        self.membership.needs_layout_after(self.host.needs_layout_after());
+        self.membership.needs_layout(self.host.needs_layout());
         self.membership.full(self.host.is_full());
         // Gossip forgets removed members only here, not when the layout is installed. So they still receive the layout
         // that removes them.

@@ -46,7 +46,7 @@ use crate::core::replica::collection::Found;
 use crate::core::ring::layout::{Kind, Layout, Replicas};
 use crate::core::ring::node::{Address, Liveness, NodeId};
 use crate::core::ring::token::{Epoch, SegmentCount};
-use crate::core::ring::transition::Patience;
+use crate::core::ring::transition::{Patience, RingChange};
 use crate::storage::{Batches, StorageError};
 use crate::wire::convert::Malformed;
 use crate::wire::tls::Tls;
@@ -301,8 +301,8 @@ pub trait SegmentHost: Send + Sync + 'static {
         true
     }
 
-    /// The epoch after which it needs a new layout, if it does. The node then proposes one that changes nothing else.
-    fn needs_layout_after(&self) -> Option<Epoch> {
+    /// A change that the node has to propose itself, until it has a layout after this epoch.
+    fn needs_layout(&self) -> Option<(Epoch, RingChange)> {
         None
     }
 

@@ -44,6 +44,7 @@ use crate::cache::{Cache, CacheConfig};
 use crate::core::replica::collection::Found;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::token::Epoch;
+use crate::core::ring::transition::RingChange;
 use crate::location::state::NodeState;
 use crate::location::{Boxed, DiskState, Holdings, Location, Progress, RequestCounts, SegmentHost};
 use crate::storage::{Batches, StorageError};
@@ -180,8 +181,8 @@ impl SegmentHost for Store {
         self.owner.is_full()
     }
 
-    fn needs_layout_after(&self) -> Option<Epoch> {
-        self.owner.replica().ok()?.needs_layout_after()
+    fn needs_layout(&self) -> Option<(Epoch, RingChange)> {
+        self.owner.replica().ok()?.needs_layout()
     }
 
     fn disk(&self) -> Option<DiskState> {

@@ -155,6 +155,40 @@ fn reads_succeed_when_full_owners_lack_a_newer_value() {
 }
 
 #[test]
+fn node_whose_join_was_aborted_keeps_what_it_has_but_no_deleted_key() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let first = rig.node("1", &rig.any_port(), &["--bootstrap", "--collect-every", "1s"]);
+    let peer = first.address();
+    rig.settled(std::slice::from_ref(&first));
+    let client = rig.client(std::slice::from_ref(&peer));
+    (0..200).for_each(|key| _ = rig.wait(client.put(key.to_string(), vec![b'v'; 200_000])).unwrap());
+    // That is room for about half of them.
+    disk.fill_up_to(505);
+    let mut joiner = rig.node("disk/2", &rig.any_port(), &[&["--peer", &peer], &RESERVE[..]].concat());
+    joiner.says("is nearly full");
+    joiner.kill();
+    until("the join is aborted", || rig.layout(&peer).filter(|layout| layout.members.len() == 1));
+    // The first segments have arrived for certain. Every second key is deleted.
+    (0..200).step_by(2).for_each(|key| _ = rig.wait(client.delete(key.to_string())).unwrap());
+    let deleted = rig.layout(&peer).unwrap().epoch;
+    until("two collections have begun since", || {
+        rig.wait(client.delete("another")).unwrap();
+        rig.layout(&peer).filter(|layout| layout.collected > deleted + 1)
+    });
+
+    disk.make_room();
+    let mut joiner = joiner.start_again();
+    joiner.says("joined ring");
+    let log = joiner.stderr();
+    let received: u32 = log.rsplit("received ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
+    assert!(received < 90, "{log}");
+    let own = rig.tool("storectl", &["--peer", &joiner.address(), "ls", "--local"]).ok();
+    assert_eq!(own.lines().count(), 100);
+    rig.identical(&peer);
+}
+
+#[test]
 fn node_reports_a_full_disk_when_it_cannot_create_its_directory() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };

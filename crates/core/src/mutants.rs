@@ -217,6 +217,12 @@ pub enum Mutant {
     LostValueRenewed,
     /// A lost value counts as an empty one.
     LostValueShown,
+    /// A joining node keeps what it has copied in an earlier attempt, without comparing it.
+    LeftoversTrusted,
+    /// It keeps a locked record that no owner has.
+    LockedLeftoverKept,
+    /// It uses its old slots before it is durable what it has dropped from them.
+    LeftoversUnsynced,
     /// The disk engine defers the read of a record that may be newer than the write.
     LoserDeferred,
     /// The disk engine flushes a memtable before its deferred reads are done.
@@ -260,7 +266,7 @@ impl Mutant {
     }
 
     /// The bugs that the simulator has to find.
-    pub const SIMULATED: [Mutant; 62] = [
+    pub const SIMULATED: [Mutant; 63] = [
         Mutant::UnfencedWrites,
         Mutant::UnfencedReads,
         Mutant::SnapshotBeforeInstall,
@@ -295,6 +301,7 @@ impl Mutant {
         Mutant::FreedBeforeExpiry,
         Mutant::ExpiryDropped,
         Mutant::LeftoversMerged,
+        Mutant::LeftoversTrusted,
         Mutant::LatePagesMerged,
         Mutant::SendersClockIgnored,
         Mutant::MajorityGivesWay,

@@ -27,7 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 const SENT_PAGE_BYTES: usize = 32 << 10;
 
 /// The size of a page that this node reads for itself, to compare its records or to offer them.
-const READ_PAGE_BYTES: usize = 256 << 10;
+pub(in crate::store) const READ_PAGE_BYTES: usize = 256 << 10;
 
 /// The most pages that wait to be sent while the next ones are read.
 const PAGES_AHEAD: usize = READ_PAGE_BYTES / SENT_PAGE_BYTES;

@@ -5,18 +5,19 @@
 //! done. When another layout is installed, the task that runs `gather` is dropped, and the replica refuses pages of the
 //! older epoch.
 
-use super::{Upkeep, mend};
+use super::{Upkeep, leftovers, mend};
+use crate::core::replica::digest::{Fingerprints, MAX_FINGERPRINTS, PartSet};
 use crate::core::replica::handoff::{Leaver, Offer, PullTask, Puller};
 use crate::core::request::question::{Answer, Question};
 use crate::core::ring::layout::{Layout, Standing};
 use crate::core::ring::node::{Address, NodeId};
-use crate::core::ring::token::{Segment, Slot};
+use crate::core::ring::token::{Epoch, Segment, Slot};
 use crate::location::Progress;
 use crate::replica::SnapshotPage;
 use crate::store::error::StoreError;
 use crate::store::links::client;
 use crate::store::owner::Owner;
-use crate::store::owner::segments::{own_digests, snapshot};
+use crate::store::owner::segments::{READ_PAGE_BYTES, own_digests, snapshot};
 use crate::store::ring::Ring;
 use crate::wire::channel::Channel;
 use crate::wire::convert::{self, id_bytes};
@@ -28,6 +29,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -65,6 +67,9 @@ pub(in crate::store) async fn gather(upkeep: &Upkeep, layout: &Arc<Layout>, prog
     }
     let mut puller = Puller::new(layout.pulls(me), RETRY_AFTER);
     progress.total.store(puller.total() as u64, Ordering::Relaxed);
+    if leftovers::resume(upkeep, progress).await.is_err() {
+        return false;
+    }
     let Gathered { sources, keys } = pull_all(upkeep, layout, &mut puller, progress).await;
     // If this node is full, the proposer completes the change without giving it more segments.
     let kept = puller.is_complete() && upkeep.owner.keep_pulled().await.is_ok();
@@ -106,8 +111,7 @@ pub(super) async fn pull_all(
             running.push(async move {
                 let mut received = BTreeSet::new();
                 let pulled = async {
-                    let wanted = own_digests(&upkeep.owner, layout.epoch, segments).await?;
-                    pull(upkeep, layout, (source, client?), wanted, progress, &mut received).await
+                    pull_rest(upkeep, layout, (source, client?), segments, progress, &mut received).await
                 };
                 let result = pulled.await;
                 (source, received, result)
@@ -123,7 +127,7 @@ pub(super) async fn pull_all(
         }
         // A request that takes long must not keep others from being started.
         let Ok(Some(ended)) = tokio::time::timeout(RETRY_AFTER, running.next()).await else { continue };
-        let (source, received, result): (NodeId, BTreeSet<Segment>, Result<Pulled, StoreError>) = ended;
+        let (source, received, result): (NodeId, BTreeSet<Segment>, Result<u64, StoreError>) = ended;
         if !received.is_empty() {
             sources.insert(source);
         }
@@ -131,7 +135,7 @@ pub(super) async fn pull_all(
         puller.ended(source, upkeep.ring.now());
         progress.done.store(puller.complete() as u64, Ordering::Relaxed);
         match result {
-            Ok(pulled) => keys += pulled.keys,
+            Ok(pulled) => keys += pulled,
             Err(error) => {
                 tracing::debug!(%source, %error, "could not read segments from their previous owner");
                 last_error = Some((source, error.to_string()));
@@ -139,6 +143,61 @@ pub(super) async fn pull_all(
         }
     }
     Gathered { sources, keys }
+}
+
+/// Reads what this node lacks of some segments from one owner, in as few requests as the fingerprints fit in. Returns the
+/// number of values that were new.
+async fn pull_rest(
+    upkeep: &Upkeep,
+    layout: &Arc<Layout>,
+    from: (NodeId, Client),
+    segments: Vec<Segment>,
+    progress: &Progress,
+    received: &mut BTreeSet<Segment>,
+) -> Result<u64, StoreError> {
+    let (mut request, mut listed, mut keys) = (Vec::new(), 0, 0);
+    let digests = own_digests(&upkeep.owner, layout.epoch, segments.clone()).await?;
+    for (segment, digest) in segments.into_iter().zip(digests) {
+        let mut batches = fingerprints(&upkeep.owner, layout.epoch, segment, progress).await?.into_batches();
+        let wanted = |(parts, has): (PartSet, Vec<u64>)| {
+            // Earlier versions send a whole segment faster if it is asked for without parts.
+            let parts = if parts == PartSet::ALL && has.is_empty() { 0 } else { parts.0 };
+            SegmentDigest { parts, has, ..digest.clone() }
+        };
+        // A segment is complete only with its last parts.
+        let last = batches.pop().map(wanted).unwrap_or_default();
+        for earlier in batches.into_iter().map(wanted) {
+            keys +=
+                pull(upkeep, layout, from.clone(), vec![earlier], progress, &mut BTreeSet::new()).await?.keys;
+        }
+        if listed + last.has.len() > MAX_FINGERPRINTS && !request.is_empty() {
+            keys += pull(upkeep, layout, from.clone(), take(&mut request), progress, received).await?.keys;
+            listed = 0;
+        }
+        listed += last.has.len();
+        request.push(last);
+    }
+    Ok(keys + pull(upkeep, layout, from, request, progress, received).await?.keys)
+}
+
+/// Lists what this node has of a segment.
+async fn fingerprints(
+    owner: &Arc<Owner>,
+    epoch: Epoch,
+    segment: Segment,
+    progress: &Progress,
+) -> Result<Fingerprints, StoreError> {
+    let mut held = Fingerprints::of(PartSet::ALL);
+    loop {
+        let list = owner.with_replica(move |replica| {
+            replica.list_so_far(epoch, segment, &mut held, READ_PAGE_BYTES).map(|more| (held, more))
+        });
+        held = match list.await? {
+            (held, true) => held,
+            (all, false) => return Ok(all),
+        };
+        progress.step();
+    }
 }
 
 pub(in crate::store) type Client = StorePeerServiceClient<Channel>;

@@ -7,6 +7,7 @@
 mod garbage;
 pub(super) mod handoff;
 mod heal;
+mod leftovers;
 mod mend;
 pub(crate) mod repair;
 pub(crate) mod scrub;

@@ -71,6 +71,16 @@ impl ChangeLog {
         }
     }
 
+    /// Makes a gap, so that all watches list the records again.
+    pub(super) fn skip(&mut self) {
+        for subscription in self.subscriptions.values_mut() {
+            subscription.first.get_or_insert(self.end);
+            subscription.waker.take().into_iter().for_each(Waker::wake);
+        }
+        self.hints.clear();
+        (self.bytes, self.end.changes) = (0, self.end.changes + 1);
+    }
+
     /// The changes in a scope from a position on, until they have `max_bytes`, and the position after them. Of the
     /// records of one key, only the newest is left. So a watch that is far behind a busy key catches up at once.
     pub(super) fn read(

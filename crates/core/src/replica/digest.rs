@@ -10,6 +10,8 @@
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
 use crate::ring::token::Token;
+use bytes::Bytes;
+use std::collections::BTreeMap;
 
 /// What a digest covers of a record: its version, and the version for which it is locked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,6 +98,9 @@ impl Parts {
 pub struct PartSet(pub u64);
 
 impl PartSet {
+    /// A whole segment.
+    pub const ALL: PartSet = PartSet(u64::MAX);
+
     /// The numbers of the parts, in order.
     pub fn iter(self) -> impl Iterator<Item = usize> {
         (0..PARTS).filter(move |part| self.0 >> part & 1 == 1)
@@ -114,6 +119,54 @@ pub fn fingerprint(key: Token, held: impl Into<Held>) -> u64 {
     // Only the high word depends on the version's node, and two nodes may write with the same stamp. So both words
     // count.
     (hash >> 64) as u64 ^ hash as u64
+}
+
+/// The most fingerprints in one request, 8 bytes each.
+pub const MAX_FINGERPRINTS: usize = 256 << 10;
+
+/// The fingerprints of a node's records in some parts of a segment. With them, another owner sends only the rest.
+#[derive(Debug, Default)]
+pub struct Fingerprints {
+    by_part: BTreeMap<usize, Vec<u64>>,
+    after: Option<Bytes>,
+}
+
+impl Fingerprints {
+    /// An empty list for these parts.
+    pub fn of(parts: PartSet) -> Self {
+        Fingerprints { by_part: parts.iter().map(|part| (part, Vec::new())).collect(), after: None }
+    }
+
+    /// The last key so far.
+    pub fn after(&self) -> Option<Bytes> {
+        self.after.clone()
+    }
+
+    /// Adds the next records of the segment.
+    pub fn add(&mut self, records: &[(Bytes, Record)]) {
+        for (key, record) in records {
+            let token = Token::of(key);
+            if let Some(list) = self.by_part.get_mut(&part_of(token)) {
+                list.push(fingerprint(token, record));
+            }
+        }
+        self.after = records.last().map(|(key, _)| key.clone()).or(self.after.take());
+    }
+
+    /// Puts the parts into as few requests as they fit in.
+    pub fn into_batches(self) -> Vec<(PartSet, Vec<u64>)> {
+        let mut batches: Vec<(PartSet, Vec<u64>)> = Vec::new();
+        for (part, mut list) in self.by_part {
+            match batches.last_mut() {
+                Some((parts, last)) if last.len() + list.len() <= MAX_FINGERPRINTS => {
+                    parts.0 |= 1 << part;
+                    last.append(&mut list);
+                }
+                _ => batches.push((PartSet(1 << part), list)),
+            }
+        }
+        batches
+    }
 }
 
 /// A lock counts like a version of its own. Its bits are inverted, so that it differs from a record of that version.
@@ -185,6 +238,14 @@ mod tests {
         let prints = [one, Version { node: 10, ..one }, at(2)].map(|version| fingerprint(key, version));
         assert!(prints[0] != prints[1] && prints[0] != prints[2] && prints[1] != prints[2], "{prints:?}");
         assert_ne!(fingerprint(Token::of(b"b"), one), prints[0]);
+    }
+
+    #[test]
+    fn many_fingerprints_are_sent_in_several_requests() {
+        let by_part = BTreeMap::from([(0, vec![1; 1000]), (3, vec![2; MAX_FINGERPRINTS]), (5, vec![3])]);
+        let batches = Fingerprints { by_part, after: None }.into_batches();
+        let sizes: Vec<_> = batches.iter().map(|(parts, list)| (parts.0, list.len())).collect();
+        assert_eq!(sizes, [(1, 1000), (1 << 3, MAX_FINGERPRINTS), (1 << 5, 1)]);
     }
 
     #[test]

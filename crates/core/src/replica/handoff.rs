@@ -5,8 +5,8 @@
 //! decides which owner is asked for which segments, and what happens when one fails. Its caller sends the requests and
 //! merges the records that come back.
 //!
-//! A segment is read from one owner after another, never from two at once. The first owner sends all of it. The
-//! others send it only if its digest still differs from what the puller holds by then, which is rare.
+//! A segment is read from one owner after another, never from two at once. The puller tells each owner
+//! [what it has](super::digest::Fingerprints) by then, and gets the rest. So usually the first one sends nearly all.
 //!
 //! A node that leaves may be the only one that holds a record, from a write at `ONE`. [`Leaver`] offers such records to
 //! the owners that stay.

@@ -92,19 +92,15 @@ impl<E: Engine> Replica<E> {
         self.lost().slots.iter().any(|slot| layout.slot(self.me, slot.segment) == Some(*slot))
     }
 
-    fn waits_at(&self, layout: &Layout) -> bool {
+    /// Whether it needs a newer layout before it can heal.
+    pub(super) fn waits_to_heal(&self, layout: &Layout) -> bool {
         layout.epoch <= self.lost().epoch && self.heals_at(layout) && !planted(Mutant::HealedAtSameEpoch)
-    }
-
-    /// The epoch after which this node needs a new layout before it can heal, if it does.
-    pub fn needs_layout_after(&self) -> Option<Epoch> {
-        self.waits_at(&self.layout()).then(|| self.lost().epoch)
     }
 
     /// Begins to heal at the installed layout. `None` if nothing is lost, or if it is too early.
     pub fn healer(&self, retry_after: Duration) -> Option<Healer> {
         let (lost, layout) = (self.lost(), self.layout());
-        if lost.slots.is_empty() || self.waits_at(&layout) {
+        if lost.slots.is_empty() || self.waits_to_heal(&layout) {
             return None;
         }
         let pull = |slot: &Slot| match layout.slot(self.me, slot.segment) == Some(*slot) {
@@ -139,6 +135,7 @@ mod tests {
     use crate::record::clock::Clock;
     use crate::replica::change_log::ChangeLog;
     use crate::replica::engine::gated::Gated;
+    use crate::ring::transition::RingChange;
     use crate::testing::ring_of;
     use crate::watch::hint::{Poll, RING_START, Scope};
 
@@ -163,12 +160,12 @@ mod tests {
         let engine = Gated { lost: Lost::all(&layout, ME).unwrap(), ..Gated::default() };
         let replica = Replica::new(ME, engine, layout.clone(), Clock::resume(0)).unwrap();
         let heals = || replica.healer(Duration::ZERO).is_some();
-        assert_eq!((heals(), replica.needs_layout_after()), (false, Some(layout.epoch)));
+        assert_eq!((heals(), replica.needs_layout()), (false, Some((layout.epoch, RingChange::Renew))));
         plant(Some(Mutant::HealedAtSameEpoch));
         assert!(heals(), "this test would not notice the mistake");
         plant(None);
         replica.install(Arc::new(layout.collecting()));
-        assert_eq!((heals(), replica.needs_layout_after()), (true, None));
+        assert_eq!((heals(), replica.needs_layout()), (true, None));
     }
 
     #[test]

@@ -30,7 +30,7 @@
 //! Questions arrive in a [`batch`]. An [`engine`] stores the records. [`digest`] summarizes them, so that owners can
 //! compare what they hold: in [`repair`] regularly, and in [`handoff`] when a node gets new segments. [`collection`]
 //! decides when deleted keys are forgotten. The [`change_log`] tells watches what was stored. [`healing`]
-//! replaces segments that the disk has lost.
+//! replaces segments that the disk has lost. [`leftovers`] saves what a node has copied before its join was aborted.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
@@ -44,6 +44,7 @@ mod garbage;
 pub mod handoff;
 pub mod healing;
 mod hints;
+pub mod leftovers;
 mod pages;
 pub mod repair;
 
@@ -57,6 +58,7 @@ use crate::request::question::{Answer, Ask, Question};
 use crate::ring::layout::{Layout, Phase};
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Segment, Slot, Token};
+use crate::ring::transition::RingChange;
 use crate::watch::hint::Hint;
 use arc_swap::ArcSwap;
 use batch::Batch;
@@ -145,6 +147,8 @@ pub struct Replica<E> {
     change_log: Mutex<Option<ChangeLog>>,
     /// What the engine has [lost](Engine::lost).
     lost: ArcSwap<Lost>,
+    /// The epoch at which the [leftovers] were compared, and that of their slots.
+    kept: Mutex<Option<(Epoch, Epoch)>>,
     /// See [`Replica::set_full`].
     full: AtomicBool,
     /// See [`Replica::set_exhausted`].
@@ -196,6 +200,7 @@ impl<E: Engine> Replica<E> {
             clock: Mutex::new(clock),
             unsynced: Mutex::default(),
             change_log: Mutex::default(),
+            kept: Mutex::default(),
             full: AtomicBool::new(false),
             exhausted: AtomicBool::new(false),
         })
@@ -283,7 +288,23 @@ impl<E: Engine> Replica<E> {
         let _no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
         let installed = self.layout();
         if layout.ring != installed.ring || layout.epoch > installed.epoch {
-            self.installed.store(layout);
+            self.installed.store(layout.clone());
+            // Watches notice by themselves if an owner gets new slots, but not if it gets old ones.
+            let is_old = |slot: &Slot| {
+                slot.acquired <= installed.epoch && installed.slot(self.me, slot.segment) != Some(*slot)
+            };
+            if layout.slots(self.me).iter().any(is_old) {
+                self.change_log().iter_mut().for_each(ChangeLog::skip);
+            }
+        }
+    }
+
+    /// The change that this node has to propose itself, and the last epoch at which that helps.
+    pub fn needs_layout(&self) -> Option<(Epoch, RingChange)> {
+        let (layout, kept) = (self.layout(), *self.kept.lock().unwrap_or_else(PoisonError::into_inner));
+        match kept.filter(|(epoch, _)| *epoch == layout.epoch) {
+            Some((epoch, acquired)) => Some((epoch, RingChange::Resume(self.me, acquired))),
+            None => self.waits_to_heal(&layout).then(|| (self.lost().epoch, RingChange::Renew)),
         }
     }
 
@@ -298,6 +319,8 @@ impl<E: Engine> Replica<E> {
     pub fn unneeded(&self, layout: &Layout) -> Vec<Slot> {
         let early = planted(Mutant::DroppedBeforeStable) && layout.phase == Phase::Dual;
         let keeps: BTreeSet<Slot> = match layout.phase {
+            // Its join was aborted, and it will compare its leftovers in the next attempt.
+            _ if !layout.is_member(self.me) => return Vec::new(),
             Phase::Stable => layout.slots(self.me).into_iter().collect(),
             _ if early => layout.settled().slots(self.me).into_iter().collect(),
             _ => return Vec::new(),

@@ -3,6 +3,7 @@
 use super::{Handled, Refusal, Replica, SnapshotPage};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
+use crate::replica::digest::Fingerprints;
 use crate::replica::engine::{Engine, StorageError};
 use crate::replica::handoff::Wanted;
 use crate::request::question::{Answer, ScanPage, Stretch};
@@ -10,6 +11,9 @@ use crate::ring::layout::Layout;
 use crate::ring::token::{Epoch, Segment, Slot, Token};
 use bytes::Bytes;
 use std::ops::Bound;
+
+/// This part of a page shows whether another node lacks most of the next records.
+const SAMPLE: usize = 128;
 
 impl<E: Engine> Replica<E> {
     /// Reads a page of a part of a segment.
@@ -81,6 +85,28 @@ impl<E: Engine> Replica<E> {
         self.read_page(epoch, segment, after, |slot, from| self.engine.outline(slot, from, max_bytes))
     }
 
+    /// Adds the next page of what this node has so far of a segment that it copies, even if that is lost. Returns
+    /// whether there was one.
+    pub fn list_so_far(
+        &self,
+        epoch: Epoch,
+        segment: Segment,
+        held: &mut Fingerprints,
+        max_bytes: usize,
+    ) -> Result<bool, Refusal> {
+        let after = held.after();
+        let records = self.read_at_one_layout(|layout| {
+            let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            Ok::<_, Refusal>(self.engine.outline(
+                self.any_slot_at(layout, epoch, segment)?,
+                from,
+                max_bytes,
+            )?)
+        })?;
+        held.add(&records);
+        Ok(!records.is_empty())
+    }
+
     fn read_page(
         &self,
         epoch: Epoch,
@@ -108,8 +134,13 @@ impl<E: Engine> Replica<E> {
         if after.is_none() && self.digest(epoch, wanted.segment)? == wanted.digest {
             return Ok(SnapshotPage { records: Vec::new(), next: None, clock: self.clock().last() });
         }
-        if wanted.missing.is_none() {
-            return self.snapshot(epoch, wanted.segment, after, max_bytes);
+        let is_wanted = |(key, record): &(Bytes, Record)| wanted.includes(key, record);
+        let are_most = |next: &[_]| 2 * next.iter().filter(|it| is_wanted(it)).count() > next.len();
+        let sample = || self.outline(epoch, wanted.segment, after, max_bytes / SAMPLE);
+        if wanted.missing.is_none() || are_most(&sample()?.records) {
+            let mut page = self.snapshot(epoch, wanted.segment, after, max_bytes)?;
+            page.records.retain(is_wanted);
+            return Ok(page);
         }
         // Most records are there already, so only the values of the others are read.
         let mut page = self.outline(epoch, wanted.segment, after, max_bytes)?;

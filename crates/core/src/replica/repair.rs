@@ -10,10 +10,10 @@
 //! [`Schedule`] says when a round is due. [`Round`] is one round: requests go out, answers come in.
 
 use crate::record::Record;
-use crate::replica::digest::{PartSet, fingerprint, part_of};
+use crate::replica::digest::{Fingerprints, PartSet};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId};
-use crate::ring::token::{Epoch, Segment, Token};
+use crate::ring::token::{Epoch, Segment};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,9 +23,6 @@ const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The most segments that are compared in one request: the answer takes a kilobyte for each that differs.
 pub const MAX_COMPARED: usize = 1024;
-
-/// The most fingerprints in one request, 8 bytes each.
-const MAX_FINGERPRINTS: usize = 256 << 10;
 
 /// Decides when a node compares its segments.
 #[derive(Debug, Default)]
@@ -129,8 +126,8 @@ pub struct Round {
 #[derive(Debug)]
 enum RoundState {
     Compare,
-    /// Lists the fingerprints of this node's records in each part that differs. The key is the last one listed so far.
-    List(BTreeMap<usize, Vec<u64>>, Option<Bytes>),
+    /// Lists this node's records in each part that differs.
+    List(Fingerprints),
     /// Copies what is missing. Each entry is one request: some parts, and the fingerprints that this node holds there.
     Pull(Vec<(PartSet, Vec<u64>)>),
 }
@@ -169,7 +166,7 @@ impl Round {
     pub fn next_task(&mut self) -> Option<RepairTask> {
         let (owner, segments) = self.left.last()?;
         let task = match (&mut self.step, self.differing.last()) {
-            (RoundState::List(_, after), Some((segment, _))) => RepairTask::Read(*segment, after.clone()),
+            (RoundState::List(held), Some((segment, _))) => RepairTask::Read(*segment, held.after()),
             (RoundState::Pull(lists), Some((segment, _))) => {
                 let (parts, held) = lists.pop()?;
                 RepairTask::Pull(*owner, *segment, parts, held)
@@ -188,18 +185,10 @@ impl Round {
                 self.differing = differing;
                 self.compare_on();
             }
-            (RepairResult::Records(records), RoundState::List(lists, after)) => match records.last() {
-                Some((key, _)) => {
-                    *after = Some(key.clone());
-                    for (key, record) in &records {
-                        let token = Token::of(key);
-                        if let Some(list) = lists.get_mut(&part_of(token)) {
-                            list.push(fingerprint(token, record));
-                        }
-                    }
-                }
-                None => self.step = RoundState::Pull(batches(std::mem::take(lists))),
-            },
+            (RepairResult::Records(records), RoundState::List(held)) if records.is_empty() => {
+                self.step = RoundState::Pull(std::mem::take(held).into_batches());
+            }
+            (RepairResult::Records(records), RoundState::List(held)) => held.add(&records),
             (RepairResult::Pulled { keys, bytes }, RoundState::Pull(lists)) => {
                 self.progress.keys += keys;
                 self.progress.bytes += bytes;
@@ -216,7 +205,7 @@ impl Round {
     /// Turns to the next segment that differs, or to the next comparison.
     fn compare_on(&mut self) {
         self.step = match self.differing.last() {
-            Some((_, parts)) => RoundState::List(parts.iter().map(|part| (part, Vec::new())).collect(), None),
+            Some((_, parts)) => RoundState::List(Fingerprints::of(*parts)),
             None => {
                 self.progress.compared += self.left.pop().map_or(0, |(_, segments)| segments.len() as u64);
                 RoundState::Compare
@@ -235,25 +224,12 @@ impl Round {
     }
 }
 
-/// Puts the fingerprints of several parts into as few requests as they fit in.
-fn batches(lists: BTreeMap<usize, Vec<u64>>) -> Vec<(PartSet, Vec<u64>)> {
-    let mut batches: Vec<(PartSet, Vec<u64>)> = Vec::new();
-    for (part, mut list) in lists {
-        match batches.last_mut() {
-            Some((parts, last)) if last.len() + list.len() <= MAX_FINGERPRINTS => {
-                parts.0 |= 1 << part;
-                last.append(&mut list);
-            }
-            _ => batches.push((PartSet(1 << part), list)),
-        }
-    }
-    batches
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::record::Version;
+    use crate::replica::digest::{fingerprint, part_of};
+    use crate::ring::token::Token;
     use crate::testing::ring_of;
 
     const ME: NodeId = NodeId(1);
@@ -332,12 +308,5 @@ mod tests {
         round.answered(RepairResult::Differing(Vec::new()));
         assert_eq!(round.next_task(), None);
         assert_eq!((round.progress().unreachable, round.progress().compared), (1, 4));
-    }
-
-    #[test]
-    fn many_fingerprints_are_sent_in_several_requests() {
-        let lists = BTreeMap::from([(0, vec![1; 1000]), (3, vec![2; MAX_FINGERPRINTS]), (5, vec![3])]);
-        let sizes: Vec<_> = batches(lists).iter().map(|(parts, list)| (parts.0, list.len())).collect();
-        assert_eq!(sizes, [(1, 1000), (1 << 3, MAX_FINGERPRINTS), (1 << 5, 1)]);
     }
 }

@@ -145,8 +145,8 @@ pub struct Membership {
     wanted_seat: Option<Member>,
     /// The users for which an operator asked this node, and when that operator no longer waits.
     users: Option<(Arc<Users>, Moment)>,
-    /// See [`Membership::needs_layout_after`].
-    outdated: Option<Epoch>,
+    /// See [`Membership::needs_layout`].
+    needed: Option<(Epoch, RingChange)>,
 }
 
 type View<'a> = &'a dyn Fn(NodeId) -> Liveness;
@@ -170,7 +170,7 @@ impl Membership {
             claims: false,
             wanted_seat: None,
             users: None,
-            outdated: None,
+            needed: None,
         }
     }
 
@@ -238,10 +238,10 @@ impl Membership {
         self.report.full = full;
     }
 
-    /// Sets whether this node needs a layout after some epoch, whatever it changes. Then it proposes one, even if it is
+    /// Sets the change that this node needs until it has a layout after some epoch. It proposes that change even if it is
     /// not the claimant, which may be of an earlier version.
-    pub fn needs_layout_after(&mut self, epoch: Option<Epoch>) {
-        self.outdated = epoch;
+    pub fn needs_layout(&mut self, needed: Option<(Epoch, RingChange)>) {
+        self.needed = needed;
     }
 
     /// An operator asks to remove a member. This node reports the wish until the member is removed or is up again.
@@ -301,8 +301,9 @@ impl Membership {
         }
         self.claims = claims;
         self.send_report(now, view, &mut out);
-        let renews = self.outdated.is_some_and(|epoch| self.layout.epoch <= epoch) && self.votes();
-        if !claims && !renews {
+        let needed = self.needed.clone().filter(|(epoch, _)| self.layout.epoch <= *epoch && self.is_member());
+        let needed = needed.map(|(_, change)| change);
+        if !claims && needed.is_none() {
             self.attempt = None;
             return out;
         }
@@ -321,7 +322,7 @@ impl Membership {
                 }
                 // The wishes may have changed. For example, a member that wanted to leave may have been restarted.
                 let change = match attempt.change.clone() {
-                    _ if renews => Some(RingChange::Renew),
+                    _ if needed.is_some() => needed,
                     RingChange::Dual(_) | RingChange::Users(_) | RingChange::KeepsData(_) => {
                         self.planner.next(&self.layout, now, view)
                     }
@@ -332,9 +333,8 @@ impl Membership {
                     None => self.attempt = None,
                 }
             }
-            None if renews => self.attempt(RingChange::Renew, 0, now, view, &mut out),
             None => {
-                if let Some(change) = self.planner.next(&self.layout, now, view) {
+                if let Some(change) = needed.or_else(|| self.planner.next(&self.layout, now, view)) {
                     if let RingChange::Abort { blame, why } = change {
                         out.push(Output::GaveUp(blame, why));
                     }
@@ -400,6 +400,10 @@ impl Membership {
         let ballot = Ballot::new(self.highest_round, self.me);
         if std::mem::take(&mut self.late_answer) {
             self.doublings = (self.doublings + 1).min(MOST_DOUBLINGS);
+        }
+        // A voter's own promise keeps it from using a ballot again after a restart.
+        if !self.votes() && self.vote.prepare(ballot).is_ok() {
+            out.push(Output::Persist);
         }
         let proposal = Proposal::new(ballot, self.layout.voters());
         self.attempt = Some(Attempt { proposal, change, since: now, timed_out });

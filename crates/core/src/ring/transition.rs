@@ -250,6 +250,9 @@ pub enum RingChange {
     Collect,
     /// Only the next epoch, for a node that [heals](crate::replica::healing). That node proposes it itself.
     Renew,
+    /// This joining node gets the slots of this epoch, which have its [leftovers](crate::replica::leftovers). That node
+    /// proposes it itself.
+    Resume(NodeId, Epoch),
     /// Other users. Everything else stays as it is.
     Users(Arc<Users>),
     /// Whether the ring [keeps data](Layout::keeps_data) from now on. Everything else stays as it is.
@@ -273,6 +276,9 @@ impl RingChange {
             (RingChange::Renew, _) => Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }),
             (RingChange::KeepsData(keeps), _) => {
                 Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }.keeping_data(*keeps))
+            }
+            (RingChange::Resume(joiner, acquired), Phase::Dual) => {
+                Some(layout.with_slots(*joiner, *acquired))
             }
             (RingChange::ReadNew, Phase::Dual) => Some(layout.read_new()),
             (RingChange::Collect, Phase::Stable) => down.is_empty().then(|| layout.collecting()),

@@ -73,6 +73,7 @@ kinds! {
     Aborted = "transitions aborted",
     PullBegun = "handoffs begun",
     PullDone = "handoffs done",
+    Resumed = "joins that kept what an earlier attempt had copied",
     PullAgain = "handoffs begun again after a crash",
     PullLate = "pages too late for a puller",
     Offered = "records offered by a leaving node",

@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::handoff::{Leaver, Offer, PullTask, Puller};
-use thrifty_core::request::question::Answer;
+use thrifty_core::replica::leftovers::{Leftovers, NextStep};
+use thrifty_core::request::question::{Answer, Question};
 use thrifty_core::ring::layout::{Phase, Standing};
 use thrifty_core::ring::node::NodeId;
 use thrifty_core::ring::token::{Epoch, Segment};
@@ -29,6 +30,8 @@ pub(crate) struct Handoff {
 }
 
 enum Part {
+    /// It compares its leftovers, and waits for the answer of this number until then.
+    Compare(Leftovers, u64, Micros),
     /// It gains segments.
     Pull(Puller, Vec<Transfer>),
     /// It leaves.
@@ -74,6 +77,8 @@ impl Process {
             })
         } else if pulls.is_empty() {
             return;
+        } else if let Some(leftovers) = self.replica.leftovers(env.plan.page_bytes) {
+            Part::Compare(leftovers, 0, 0)
         } else {
             let again = self.disk.gathered_at.replace(layout.epoch) == Some(layout.epoch);
             env.count(if again { Kind::PullAgain } else { Kind::PullBegun });
@@ -87,6 +92,8 @@ impl Process {
     pub(crate) fn continue_handoff(&mut self, env: &mut Env) {
         let Some(mut handoff) = self.handoff.take() else { return };
         let ended = match &mut handoff.part {
+            Part::Compare(_, _, until) if env.now < *until => None,
+            Part::Compare(..) => return self.compare_leftovers(handoff, Answer::Silence, env),
             Part::Pull(puller, transfers) => self.continue_pull(puller, transfers, env),
             Part::Offer(offering) => self.continue_offer(offering, env),
         };
@@ -97,6 +104,28 @@ impl Process {
                 self.membership.pull_ended(handoff.epoch, complete);
             }
         }
+    }
+
+    /// Takes steps until an owner has to answer, or the comparison has ended.
+    fn compare_leftovers(&mut self, mut handoff: Handoff, answer: Answer, env: &mut Env) {
+        let Part::Compare(leftovers, ask_id, until) = &mut handoff.part else { return };
+        if matches!(answer, Answer::Page(_)) {
+            handoff.progress += 1;
+            env.progress.entry(self.index).or_default().push(env.now);
+            self.membership.pulled(handoff.epoch, handoff.progress);
+        }
+        let (view, mut answer) = (env.gossip.view(self.index, env.now), Some(answer));
+        let mut step = || self.replica.compare_leftovers(leftovers, answer.take(), &|id| view.of(id));
+        let next = std::iter::repeat_with(&mut step).find(|next| !matches!(next, Ok(NextStep::Again)));
+        match next.expect("there is no last step").expect("the layout is that of the handoff") {
+            NextStep::Ask(owner, Question { epoch, key, ask }) => {
+                (*ask_id, *until) = (env.fresh(), env.now + env.plan.ask_timeout);
+                env.send(self.index, index_of(owner), Packet::Ask { ask_id: *ask_id, epoch, key, ask });
+            }
+            NextStep::Resume => return env.count(Kind::Resumed),
+            NextStep::Again | NextStep::Gather => return self.begin_handoff(env),
+        }
+        self.handoff = Some(handoff);
     }
 
     /// Returns `None` while the pull runs, then whether it is complete.
@@ -248,8 +277,14 @@ impl Process {
         found
     }
 
-    /// Handles the reply of an owner that stays about a key. Returns false if no handoff asked for it.
-    pub(crate) fn answer_for_handoff(&mut self, ask_id: u64, answer: &Answer) -> bool {
+    /// Handles the reply of an owner about a key or a page of keys. Returns false if no handoff asked for it.
+    pub(crate) fn answer_for_handoff(&mut self, ask_id: u64, answer: &Answer, env: &mut Env) -> bool {
+        let is_awaited =
+            |it: &mut Handoff| matches!(it.part, Part::Compare(_, awaited, _) if awaited == ask_id);
+        if let Some(handoff) = self.handoff.take_if(is_awaited) {
+            self.compare_leftovers(handoff, answer.clone(), env);
+            return true;
+        }
         let Some(Handoff { part: Part::Offer(offering), .. }) = &mut self.handoff else { return false };
         let Some(Some(key)) = offering.awaited.remove(&ask_id) else { return false };
         offering.leaver.answered(&key, answer);

@@ -261,6 +261,7 @@ fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
             Some(Theme::Rivals)
         }
         Mutant::LeftoversMerged
+        | Mutant::LeftoversTrusted
         | Mutant::LateAfterCollection
         | Mutant::LatePagesMerged
         | Mutant::LockedCollected => Some(Theme::Collectors),

@@ -236,7 +236,7 @@ impl Process {
         let view = env.gossip.view(self.index, env.now);
         let epoch = self.membership.layout().epoch;
         self.membership.found(self.collecting.found(epoch));
-        self.membership.needs_layout_after(self.replica.needs_layout_after());
+        self.membership.needs_layout(self.replica.needs_layout());
         self.membership.full(self.replica.is_full());
         let outputs = self.membership.tick(env.moment(), &|id| view.of(id));
         self.carry_out(outputs, env);
@@ -304,7 +304,7 @@ impl Process {
                 self.serve(from, ask_id, Question { epoch, key, ask }, env)
             }
             Packet::Answer { ask_id, answer } => {
-                if self.answer_for_handoff(ask_id, &answer) {
+                if self.answer_for_handoff(ask_id, &answer, env) {
                     self.continue_handoff(env);
                 } else {
                     self.requests.answered(ask_id, answer);

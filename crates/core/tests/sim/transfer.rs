@@ -4,7 +4,7 @@ use crate::env::{Env, Micros, Packet, index_of};
 use crate::node::Process;
 use bytes::Bytes;
 use std::collections::VecDeque;
-use thrifty_core::replica::digest::PartSet;
+use thrifty_core::replica::digest::{Fingerprints, PartSet};
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::replica::{Refusal, SnapshotPage};
 use thrifty_core::ring::node::NodeId;
@@ -51,16 +51,24 @@ impl Process {
     ) -> Option<Transfer> {
         let layout = self.layout();
         let epoch = layout.epoch;
-        let missing = missing.map(|(parts, held)| (parts, held.into_iter().collect()));
         let wanted = |segment: &Segment| {
             let digest = self.replica.digest_so_far(epoch, *segment).ok()?;
-            let wanted = Wanted { segment: *segment, digest, missing: missing.clone() };
+            let (parts, held) = missing.clone().or_else(|| self.fingerprints(epoch, *segment))?;
+            let wanted =
+                Wanted { segment: *segment, digest, missing: Some((parts, held.into_iter().collect())) };
             Some((layout.slot(self.id, *segment)?, wanted))
         };
         let left = segments.iter().map(wanted).collect::<Option<VecDeque<_>>>()?;
         let mut transfer = Transfer { source, epoch, left, after: None, page_timeout, ask_id: 0, until: 0 };
         self.ask_page(&mut transfer, env);
         Some(transfer)
+    }
+
+    /// What this node has of a segment.
+    fn fingerprints(&self, epoch: Epoch, segment: Segment) -> Option<(PartSet, Vec<u64>)> {
+        let mut held = Fingerprints::of(PartSet::ALL);
+        self.replica.list_so_far(epoch, segment, &mut held, usize::MAX).ok()?;
+        held.into_batches().pop()
     }
 
     fn ask_page(&self, transfer: &mut Transfer, env: &mut Env) {
