@@ -75,16 +75,16 @@ impl StoreSettings {
     }
 }
 
-/// Replaces the engine of a member, of which `what` is damaged, with one that has lost all its segments.
+/// Replaces the engine of a member, of which `what` is damaged, with one that has lost the segments concerned.
 fn give_up(directory: &DataDir, what: String) -> Result<DiskEngine, LocationError> {
     let NodeState { id, layout, .. } = NodeState::read(Arc::new(directory.vault()))?;
     let Some(layout) = layout else { return Err(StorageError::Corrupt { what }.into()) };
     let Some(lost) = Lost::all(&layout, id) else { return Err(StorageError::NoOtherCopy { what }.into()) };
-    tracing::error!(
-        target: "thrifty::news",
-        "{what}: this node sets its keys aside, and copies them from the other owners; replace its disk soon"
-    );
-    Ok(DiskEngine::give_up(&directory.engine_path(), &lost)?)
+    tracing::error!(target: "thrifty::news", "{what}: replace this node's disk soon");
+    let engine = DiskEngine::give_up(&directory.engine_path(), &lost)?;
+    let (some, all) = (engine.lost().slots.len(), lost.slots.len());
+    news!("this node sets {some} of its {all} segments aside, and copies them from the other owners");
+    Ok(engine)
 }
 
 /// Opens the engine of a directory, given what the node's state there says.

@@ -57,6 +57,7 @@ mod checkpoint;
 mod collector;
 mod counts;
 mod data;
+mod excise;
 mod folder;
 mod journal;
 mod lost;

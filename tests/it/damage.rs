@@ -4,6 +4,7 @@ use crate::rig::{Node, Ran, Rig, addresses, setting, until};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use redis::Commands;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -260,6 +261,19 @@ fn value_without_a_good_copy_is_named_handed_on_and_restored() {
     assert!(storectl(&peer, &["restore", backup[1]]).ok().contains("stored 1 key"));
     assert_eq!(rig.tool("storeget", &["--peer", &peer, "cold"]).ok().trim_end(), value.trim_end());
     storectl(&peer, &["scrub"]).ok();
+}
+
+#[test]
+fn client_of_redis_can_delete_a_lost_value() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (mut redis, value) = (crate::redis::connect(&nodes[0]), "it changes on the disk ".repeat(100));
+    redis.set::<_, _, ()>("cold", &value).unwrap();
+    flip_text(&rig, "1", &value);
+    assert_eq!(redis.get::<_, String>("cold").unwrap_err().code(), Some("LOST"));
+    assert_eq!(redis.append::<_, _, u64>("cold", "x").unwrap_err().code(), Some("LOST"));
+    assert_eq!(redis.del("cold"), Ok(1));
+    rig.tool("storectl", &["--peer", &nodes[0].address(), "scrub"]).ok();
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use thrifty::ClientError;
+use thrifty::client::Item;
 use thrifty::wire::channel;
 use thrifty::wire::store::PutRequest;
 use thrifty::wire::store::store_service_client::StoreServiceClient;
@@ -32,6 +33,24 @@ impl SmallDisk {
         }
         not_tested("a full disk, because mounting is not allowed here (it needs root)");
         None
+    }
+
+    /// Mounts a large ext4, of which this many MiB are free. Its image is a sparse file.
+    fn ext4(at: &Path, free: u64) -> Option<Self> {
+        let image = at.with_extension("image");
+        fs::create_dir(at).unwrap();
+        File::create(&image).unwrap().set_len(8 << 30).unwrap();
+        let succeeds = |command: &mut Command| command.status().is_ok_and(|status| status.success());
+        if !succeeds(Command::new("mkfs.ext4").args(["-q", "-m0", "-Tlargefile", "-Jsize=16"]).arg(&image))
+            || !succeeds(Command::new("mount").arg("-oloop").arg(&image).arg(at))
+        {
+            not_tested("a full ext4, because it can't be made or mounted here (it needs root)");
+            return None;
+        }
+        let disk = SmallDisk(at.to_owned());
+        let others = format!("{}M", disk.free_mebibytes() - free);
+        assert!(succeeds(Command::new("fallocate").args(["-l", &others]).arg(disk.filler())));
+        Some(disk)
     }
 
     /// Fills the disk until this many MiB are free.
@@ -122,6 +141,28 @@ fn node_on_a_full_disk_refuses_values_and_accepts_deletes() {
     disk.make_room();
     until("values are accepted again", || (put("a", "almond").code == Some(0)).then_some(()));
     drop(node);
+}
+
+#[test]
+fn smallest_reserve_is_enough_on_a_large_ext4() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::ext4(&rig.data("disk"), 130) else { return };
+    let node = rig.node("disk/1", &rig.any_port(), &["--bootstrap", "--disk-reserve", "64MiB"]);
+    rig.settled(std::slice::from_ref(&node));
+    let client = rig.client(&[node.address()]);
+    // These values go into the tables, and can't be compressed.
+    let put = |key: u32| {
+        Item::Put(key.to_string().into(), rand::random::<[u8; 900]>().to_vec().into(), Default::default())
+    };
+    let batches =
+        (0..).map(|batch| rig.wait(client.batch((0..500).map(|key| put(500 * batch + key)).collect())));
+    let refused = batches.flatten().find_map(Result::err).unwrap();
+    assert!(matches!(refused, ClientError::Exhausted(_)), "{refused}");
+    drop(client);
+    let node = node.start_again();
+    rig.settled(std::slice::from_ref(&node));
+    rig.tool("storectl", &["--peer", &node.address(), "del", "1"]).ok();
+    assert!(disk.free_mebibytes() >= 32);
 }
 
 #[test]

@@ -6,9 +6,10 @@
 //! The damaged files stay until all slots have healed, because they may have the last copy of some records. Earlier
 //! versions of thrifty don't know the list, and refuse the folder until then.
 
-use super::DiskEngine;
+use super::excise::excise;
 use super::folder::unreadable;
 use super::synced::Synced;
+use super::{DiskEngine, open};
 use crate::core::replica::healing::Lost;
 use crate::core::ring::token::{Segment, Slot};
 use crate::storage::StorageError;
@@ -155,15 +156,40 @@ pub(super) fn replace<T>(
         data.wait_for_flushes().map(|()| filled)
     };
     let filled = make().inspect_err(|_| _ = delete(&new))?;
+    swap(folder, aside).map(|()| filled)
+}
+
+/// Gives the new engine the place of the one in `folder`, which moves to the name `aside` in it.
+fn swap(folder: &Path, aside: &str) -> Result<(), StorageError> {
     fs::create_dir_all(folder).map_err(|error| unreadable(folder, error))?;
-    rename(folder, &new.join(aside))?;
-    finish_replacing(folder).map(|()| filled)
+    rename(folder, &beside(folder).join(aside))?;
+    finish_replacing(folder)
+}
+
+/// Makes a new engine that lacks only the segments of a damaged table, which are some of `all`.
+fn keep_the_rest(folder: &Path, all: &Lost) -> Result<(), StorageError> {
+    let (new, mut lost) = (beside(folder), all.clone());
+    delete(&new)?;
+    let segments = excise(folder, &new)?;
+    // The journal may be damaged as well.
+    drop(open::open(&new, true, None)?);
+    lost.slots.retain(|slot| segments.contains(&slot.segment));
+    lost.slots.extend(read(folder)?.slots);
+    save(&new, &lost)?;
+    sync_folder(&new)
 }
 
 impl DiskEngine {
-    /// Sets the damaged engine in `folder` aside, and opens an empty one that has `lost` these slots.
-    pub(crate) fn give_up(folder: &Path, lost: &Lost) -> Result<Self, StorageError> {
-        replace(folder, DAMAGED, |new| save(&new.data.folder, lost))?;
+    /// Sets the damaged engine in `folder` aside, and opens one that has lost the slots concerned. Unless the damage is in
+    /// one table, these are `all` slots of the node.
+    pub(crate) fn give_up(folder: &Path, all: &Lost) -> Result<Self, StorageError> {
+        match keep_the_rest(folder, all) {
+            Ok(()) => swap(folder, DAMAGED)?,
+            Err(why) => {
+                tracing::debug!(%why, "no part of the damaged engine is kept");
+                replace(folder, DAMAGED, |new| save(&new.data.folder, all))?;
+            }
+        }
         DiskEngine::reopen(folder)
     }
 }

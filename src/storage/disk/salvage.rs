@@ -12,6 +12,7 @@ use super::journal::{self, Journal, Position};
 use super::lost::{self, DAMAGED, LOST, SALVAGED};
 use super::records::split_stored_key;
 use super::synced::Synced;
+use super::tree::TABLES;
 use super::values::decode;
 use super::{DiskEngine, JOURNAL, TREE, upgrade};
 use crate::core::record::Record;
@@ -96,7 +97,7 @@ impl Copying<'_> {
 
     /// Copies the newest record of each key in the tables. Returns their newest checkpoint.
     fn tables(&mut self, folder: &Path) -> Result<Option<Checkpoint>, StorageError> {
-        let (tables, gaps) = (folder.join(TREE).join("tables"), Cell::new(0));
+        let (tables, gaps) = (folder.join(TREE).join(TABLES), Cell::new(0));
         let all = names(&tables)?.into_iter().map(|name| Blocks::new(tables.join(name), &gaps).map(Ok));
         let (mut checkpoint, mut last_key, mut records) = (None, None, 0);
         // The newest item of a key comes first.

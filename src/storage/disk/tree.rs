@@ -4,20 +4,23 @@
 //! key use a copy of the list, the [`Tables`], which is replaced after each change.
 //!
 //! The crate checks each block that it reads, but neither its list of tables nor whole files. This module does that.
-//! When a read finds damage, it leaves the file `suspect`. The next start then checks all tables.
+//! When a read finds damage, it leaves the file `suspect`, with the number of the table if that is known. The next start
+//! then checks that table, or all of them.
 
+use super::records::split_stored_key;
+use crate::core::ring::token::Segment;
 use crate::storage::{StorageError, open_files};
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::config::{PartitioningPolicy, PinningPolicy};
 use lsm_tree::table::filter::standard_bloom::Builder as Filter;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SequenceNumberCounter};
-use lsm_tree::{InternalValue, SeqNo, Slice, Table};
+use lsm_tree::{InternalValue, SeqNo, Slice, Table, TableId};
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
-use std::ops::RangeBounds;
+use std::ops::{RangeBounds, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +40,9 @@ pub(super) const CURRENT: &str = "current";
 
 /// See the module's documentation.
 pub(super) const SUSPECT: &str = "suspect";
+
+/// The folder of the tables.
+pub(super) const TABLES: &str = "tables";
 
 /// The tables of a tree at one moment.
 #[derive(Default)]
@@ -94,7 +100,8 @@ impl Tree {
         let tree = Tree { lsm, seqno, tables, publishing, folder: folder.to_owned() };
         tree.publish();
         if folder.join(SUSPECT).exists() {
-            tree.check_tables(|_| true, &mut |_| true)?;
+            let known = suspected(folder);
+            tree.check(|table| known.is_none_or(|id| id == table.id()), &mut |_| true)?;
             fs::remove_file(folder.join(SUSPECT)).map_err(|error| failed("opening", folder, error.into()))?;
         }
         Ok(tree)
@@ -132,7 +139,8 @@ impl Tree {
             let Some(table) = table.filter(|table| table.metadata.key_range.contains_key(key)) else {
                 continue;
             };
-            if let Some(item) = table.get(key, NEWEST, hash).map_err(|error| self.failed("reading", error))? {
+            let found = table.get(key, NEWEST, hash);
+            if let Some(item) = found.map_err(|error| self.failed("reading", Some(table), error))? {
                 return Ok((!item.is_tombstone()).then_some(item.value));
             }
         }
@@ -145,7 +153,7 @@ impl Tree {
         range: impl RangeBounds<Vec<u8>>,
     ) -> impl Iterator<Item = Result<(Slice, Slice), StorageError>> {
         let found = self.lsm.range(range, NEWEST, None);
-        found.map(|found| found.into_inner().map_err(|error| self.failed("reading", error)))
+        found.map(|found| found.into_inner().map_err(|error| self.failed("reading", None, error)))
     }
 
     /// Adds a run to level 0, durably. `items` gets their sequence number, and returns them in key order.
@@ -171,13 +179,25 @@ impl Tree {
         self.change("rewriting", || self.lsm.major_compact(table_bytes, NEWEST)).map(drop)
     }
 
+    /// Deletes the tables whose keys are all in this range, without reading them.
+    pub(super) fn drop_tables(&self, range: impl RangeBounds<Vec<u8>>) -> Result<(), StorageError> {
+        self.change("dropping tables of", || self.lsm.drop_range(range)).map(drop)
+    }
+
+    /// The segments of which a table may have records.
+    pub(super) fn segments_of(&self, id: TableId) -> Option<RangeInclusive<Segment>> {
+        let tables = self.tables.read().clone();
+        let keys = &tables.runs.iter().flatten().find(|table| table.id() == id)?.metadata.key_range;
+        Some(segment_of(keys.min())..=segment_of(keys.max()))
+    }
+
     fn change(
         &self,
         doing: &str,
         change: impl FnOnce() -> lsm_tree::Result<()>,
     ) -> Result<bool, StorageError> {
         let before = self.lsm.current_version().id();
-        change().map_err(|error| self.failed(doing, error))?;
+        change().map_err(|error| self.failed(doing, None, error))?;
         let has_changed = self.lsm.current_version().id() != before;
         if has_changed {
             self.publish();
@@ -193,30 +213,38 @@ impl Tree {
     /// Checks the list of tables on the disk.
     pub(super) fn check_list(&self) -> Result<(), StorageError> {
         let _no_change_meanwhile = self.lock_list();
-        check_list(&self.folder).inspect_err(|_| self.suspect())
+        check_list(&self.folder).inspect_err(|_| self.suspect(None))
     }
 
-    /// Reads the tables for whose first key `is_wanted` holds, and compares their checksums. Reports the bytes to
-    /// `goes_on`, and ends early if that returns `false`.
+    /// Reads the tables that begin in a segment, and compares their checksums. Reports the bytes to `goes_on`, and ends
+    /// early if that returns `false`.
     pub(super) fn check_tables(
         &self,
-        is_wanted: impl Fn(&[u8]) -> bool,
+        segment: Segment,
+        goes_on: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<(), StorageError> {
+        self.check(|table| segment_of(table.metadata.key_range.min()) == segment, goes_on)
+    }
+
+    fn check(
+        &self,
+        is_wanted: impl Fn(&Table) -> bool,
         goes_on: &mut dyn FnMut(u64) -> bool,
     ) -> Result<(), StorageError> {
         let all = self.tables.read().clone();
-        let wanted = all.runs.iter().flatten().filter(|table| is_wanted(table.metadata.key_range.min()));
-        let wanted: Vec<Table> = wanted.cloned().collect();
+        let wanted: Vec<Table> =
+            all.runs.iter().flatten().filter(|table| is_wanted(table)).cloned().collect();
         drop(all);
         for table in wanted {
             match has_checksum(&table.path, table.checksum().into_u128(), goes_on) {
                 Ok(None) => break,
                 Ok(Some(true)) => {}
                 Ok(Some(false)) => {
-                    self.suspect();
+                    self.suspect(Some(&table));
                     return Err(damaged(&table.path, "its checksum is wrong"));
                 }
                 Err(error) => {
-                    self.suspect();
+                    self.suspect(Some(&table));
                     return Err(unreadable(&table.path, error));
                 }
             }
@@ -224,18 +252,32 @@ impl Tree {
         Ok(())
     }
 
-    fn failed(&self, doing: &str, error: lsm_tree::Error) -> StorageError {
+    fn failed(&self, doing: &str, table: Option<&Table>, error: lsm_tree::Error) -> StorageError {
         let is_bad_sector = matches!(&error, lsm_tree::Error::Io(error) if is_bad_sector(error));
         let error = failed(doing, &self.folder, error);
         if is_bad_sector || matches!(error, StorageError::Corrupt { .. }) {
-            self.suspect();
+            self.suspect(table);
         }
         error
     }
 
-    fn suspect(&self) {
-        let _or_found_again = File::create(self.folder.join(SUSPECT));
+    fn suspect(&self, table: Option<&Table>) {
+        let path = self.folder.join(SUSPECT);
+        let _or_found_again = match table {
+            Some(table) => fs::write(path, table.id().to_string()),
+            None => File::create_new(path).map(drop),
+        };
     }
+}
+
+/// The table in which a read has found damage, if that is known.
+pub(super) fn suspected(folder: &Path) -> Option<TableId> {
+    fs::read_to_string(folder.join(SUSPECT)).ok()?.parse().ok()
+}
+
+/// The segment of a key in the tree. The checkpoint belongs to the first one.
+fn segment_of(key: &[u8]) -> Segment {
+    split_stored_key(key).map_or(Segment(0), |(slot, _)| slot.segment)
 }
 
 /// Compares the list of tables with its checksum.

@@ -1,7 +1,7 @@
 //! Reads the values that are in the journal, and finds those that are damaged. These read as [lost](Record::lost).
 
 use super::journal::ValuePointer;
-use super::records::{split_stored_key, stored_key};
+use super::records::stored_key;
 use super::{DiskEngine, Known};
 use crate::core::record::Record;
 use crate::core::ring::token::{Segment, Slot};
@@ -118,8 +118,7 @@ impl DiskEngine {
             self.data.seal_changes(&mut self.data.turn()?)?;
             records.tree.check_list()?;
         }
-        let segment_of = |key: &[u8]| split_stored_key(key).map_or(Segment(0), |(slot, _)| slot.segment);
-        records.tree.check_tables(|first| segment_of(first) == segment, goes_on)?;
+        records.tree.check_tables(segment, goes_on)?;
         let slots: Vec<Slot> =
             records.counts().stats.keys().copied().filter(|it| it.segment == segment).collect();
         for slot in slots {

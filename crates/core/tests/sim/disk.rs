@@ -2,7 +2,7 @@
 //! durable before messages depend on it.
 
 use bytes::Bytes;
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Mutex};
 use thrifty_core::record::Record;
 use thrifty_core::record::clock::Stamp;
@@ -13,16 +13,18 @@ use thrifty_core::replica::engine::{Dead, Engine, Entry, Merged, SlotStats};
 use thrifty_core::replica::healing::Lost;
 use thrifty_core::ring::ballot::Vote;
 use thrifty_core::ring::layout::Layout;
-use thrifty_core::ring::token::{Epoch, Slot};
+use thrifty_core::ring::token::{Epoch, Segment, Slot};
 
 /// The engine of a node. Its processes use it one after the other.
 #[derive(Clone, Default)]
 pub(crate) struct SharedEngine(pub(crate) Arc<SimulatedEngine>, Arc<Mutex<Lost>>);
 
 impl SharedEngine {
-    /// Replaces the engine with an empty one, as a server does with a damaged one.
-    pub(crate) fn lose(&self, lost: Lost) {
-        self.0.lose_everything();
+    /// Removes all records of these segments, as a server does with damaged ones.
+    pub(crate) fn lose(&self, mut lost: Lost, segments: RangeInclusive<Segment>) {
+        self.0.lose(|slot| segments.contains(&slot.segment));
+        lost.slots.retain(|slot| segments.contains(&slot.segment));
+        lost.slots.extend(self.lost().slots);
         *self.1.lock().expect("one thread uses it") = lost;
     }
 }

@@ -20,7 +20,7 @@ use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::replica::healing::{Healer, Lost};
 use thrifty_core::ring::layout::Replicas;
-use thrifty_core::ring::token::Slot;
+use thrifty_core::ring::token::{Segment, Slot};
 
 /// What a node does to heal.
 pub(crate) struct Healing {
@@ -100,7 +100,7 @@ impl Cluster {
         copies
     }
 
-    /// Ends a node and takes all its records, unless the ring can't bear that.
+    /// Ends a node and takes some or all of its segments, unless the ring can't bear that.
     pub(crate) fn rot(&mut self, index: Index) {
         let (Some(newest), Some(process)) = (self.env.checker.newest(), &self.seats[index].process) else {
             return;
@@ -113,10 +113,17 @@ impl Cluster {
             && newest.segments.all().all(has_others);
         let lost = process.disk.layout.as_ref().and_then(|layout| Lost::all(layout, process.id));
         let Some(lost) = lost.filter(|_| bears) else { return };
+        let count = newest.segments.get() as u64;
         self.env.count(Kind::Rotted);
-        self.env.note(|| format!("{index} loses {lost:?}"));
+        let [one, other] = [(); 2].map(|()| Segment(self.env.rng.below(count) as u16));
+        let segments = if self.env.rng.chance(250) {
+            one.min(other)..=one.max(other)
+        } else {
+            Segment(0)..=Segment(u16::MAX)
+        };
+        self.env.note(|| format!("{index} loses {segments:?} of {lost:?}"));
         self.crash(index);
-        self.seats[index].disk.as_ref().expect("no process has it").engine.lose(lost);
+        self.seats[index].disk.as_ref().expect("no process has it").engine.lose(lost, segments);
         // Messages to its former life may still be on their way.
         let within = self.env.rng.pick(&[10 * MS, self.env.plan.down]);
         self.restart_later(index, within);

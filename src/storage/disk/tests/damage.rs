@@ -139,6 +139,54 @@ fn a_damaged_value_is_replaced_by_a_copy_of_another_owner() {
 }
 
 #[test]
+fn a_damaged_table_costs_only_its_segments_but_these_wholly() {
+    let slots: Vec<Slot> = (0..8).map(|segment| Slot { segment: Segment(segment), acquired: 1 }).collect();
+    let everywhere =
+        |key, hlc, bytes| Vec::from_iter(slots.iter().map(|&slot| Entry { slot, ..large(key, hlc, bytes) }));
+    for damaged in [0, 3, 7] {
+        let (engine, folder) = fresh();
+        let store = |entries: Vec<Entry>| {
+            engine.merge(&entries).unwrap();
+            engine.data.seal_with_journal().unwrap();
+            engine.data.wait_for_flushes().unwrap();
+        };
+        store((0..800).flat_map(|key| everywhere(key, 1, if key < 4 { 5000 } else { 100 })).collect());
+        // Each table gets a few blocks, and a newer one has a record of each segment.
+        engine.data.records.tree.rewrite(1).unwrap();
+        store(everywhere(0, 2, 5000));
+        engine.merge(&everywhere(1, 3, 5000)).unwrap();
+        engine.sync().unwrap();
+        let mut tables = folder::names(&folder.path().join("tree/tables")).unwrap();
+        tables.sort_by_key(|name| name.parse::<u64>().unwrap());
+        let segments = |name: &&String| engine.data.records.tree.segments_of(name.parse().unwrap());
+        let table =
+            tables.iter().find(|name| segments(name) == Some(Segment(damaged)..=Segment(damaged))).unwrap();
+        let before: Vec<_> = slots.iter().map(|slot| all(&engine, *slot, 1 << 20)).collect();
+        FLIP(&folder.path().join("tree/tables").join(table));
+        assert!(is_corrupt(engine.data.records.tree.check_tables(Segment(damaged), &mut |_| true)));
+        drop(engine);
+        assert!(is_corrupt(DiskEngine::reopen(folder.path())));
+
+        let of_the_node = Lost { epoch: 7, slots: slots.iter().copied().collect() };
+        let engine = DiskEngine::give_up(folder.path(), &of_the_node).unwrap();
+        let lost = slots[usize::from(damaged)];
+        assert_eq!(engine.lost(), Lost { epoch: 7, slots: [lost].into() });
+        for (slot, mut records) in slots.iter().zip(before) {
+            // The lost slot keeps only the write that is still in the journal.
+            records.retain(|(_, record)| *slot != lost || record.version.hlc == 3);
+            assert_eq!(all(&engine, *slot, 1 << 20), records);
+            assert_eq!(engine.stats(*slot), counted(&engine, *slot));
+            engine.scrub(slot.segment, &mut |_| true).unwrap();
+            engine.drop_slot(*slot).unwrap();
+        }
+        assert!(engine.data.records.counts().files.values().all(|usage| usage.live == 0));
+        drop(engine);
+        // All other records of that segment are still in the damaged files.
+        assert!(DiskEngine::salvage(folder.path()).unwrap().keys > 700);
+    }
+}
+
+#[test]
 fn an_engine_that_was_given_up_is_empty_and_remembers_what_it_has_lost() {
     let folder = stored();
     let written = DiskEngine::reopen(folder.path()).unwrap().batches().written;

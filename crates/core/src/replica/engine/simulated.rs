@@ -107,9 +107,11 @@ impl SimulatedEngine {
         Ok(())
     }
 
-    /// Simulates the loss of the disk: all records are lost, even durable ones.
-    pub fn lose_everything(&self) {
-        *self.state() = State::default();
+    /// Simulates damage to the disk: all records of these slots are lost, even durable ones. The others are durable then.
+    pub fn lose(&self, is_lost: impl Fn(Slot) -> bool) {
+        let mut state = self.state();
+        state.slots.retain(|slot, _| !is_lost(*slot));
+        state.unsynced.clear();
     }
 
     /// Replaces a record as it is, for a value that rots.
@@ -244,7 +246,7 @@ mod tests {
         assert_eq!((engine.unsynced(), engine.stats(slot(1)).records), (0, 2));
         engine.crash(0).unwrap();
         assert_eq!(engine.stats(slot(1)).records, 2);
-        engine.lose_everything();
+        engine.lose(|_| true);
         assert_eq!(engine.slots(), []);
     }
 
