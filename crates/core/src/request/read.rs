@@ -219,6 +219,8 @@ impl Read {
                 self.write_back(out);
             }
             self.conclude(now);
+        } else if self.falls_back(now) {
+            self.fetch_record(out);
         }
         if self.outcome.is_none() && self.is_kept_out(now) {
             self.outcome = Some(Outcome::Locked);
@@ -344,10 +346,13 @@ impl Read {
         all_meet(self.answers.sets(), self.consistency, |id| self.holds(id, target))
     }
 
+    fn falls_back(&self, now: Moment) -> bool {
+        self.terms.fallback_to_one && now >= self.terms.patience
+    }
+
     fn conclude(&mut self, now: Moment) {
-        let fallback = self.terms.fallback_to_one && now >= self.terms.patience;
         let has_value = !self.seeks_value(now);
-        if (self.consistency == Consistency::One || fallback)
+        if (self.consistency == Consistency::One || self.falls_back(now))
             && has_value
             && let Some(record) = self.best_of_one()
         {

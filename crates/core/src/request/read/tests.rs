@@ -49,6 +49,19 @@ fn a_key_that_all_owners_agree_on_needs_one_round() {
 }
 
 #[test]
+fn a_fallback_fetches_the_record_if_the_coordinators_own_copy_is_silent() {
+    let (mut read, asked) = start(&ring_of(3, 3, 4), Consistency::Quorum, true);
+    let [Action::Ask(me, ..), Action::Ask(other, epoch, _)] = asked[..] else { panic!() };
+    answer(&mut read, me, Answer::Silence);
+    answer(&mut read, other, Answer::Version(version(5)));
+    let (late, mut out) = (Duration::from_secs(1), Vec::new());
+    read.tick(late, &mut out);
+    assert!(out.contains(&Action::Ask(other, epoch, Ask::Read)), "{out:?}");
+    read.answered(other, epoch, Answer::Record(Some(record(5))), late, &mut out);
+    assert_eq!(done(&read), Some(Some(5)));
+}
+
+#[test]
 fn a_locked_copy_does_not_count() {
     let found = || {
         let ring = ring_of(3, 3, 4);
