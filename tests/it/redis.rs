@@ -57,6 +57,25 @@ fn keys_are_the_same_through_all_protocols() {
 }
 
 #[test]
+fn dbsize_is_exact_while_one_owner_is_behind_and_another_hangs() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let mut redis = connect(&nodes[0]);
+    let size = |redis: &mut Connection| redis::cmd("DBSIZE").query::<u64>(redis).unwrap();
+    (0..100).for_each(|key| redis.set::<_, _, ()>(key, "v").unwrap());
+    assert_eq!(size(&mut redis), 100);
+    let mut behind = nodes.remove(2);
+    behind.stop();
+    (0..30).for_each(|key| redis.del::<_, ()>(key).unwrap());
+    redis.pexpire::<_, ()>(99, 1).unwrap();
+    until("the value has expired", || (redis.exists(99) == Ok(false)).then_some(()));
+    nodes[1].signal(Signal::STOP);
+    let mut behind = behind.start_again();
+    behind.says("resuming as a member");
+    assert_eq!(until("a quorum answers", || redis::cmd("DBSIZE").query::<u64>(&mut redis)), 69);
+}
+
+#[test]
 fn pipelined_commands_keep_their_order_for_each_key() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);

@@ -226,11 +226,7 @@ async fn any(store: &Store, access: &Access) -> Result<Reply, StoreError> {
 }
 
 async fn count(store: &Store, access: &Access) -> Result<Reply, StoreError> {
-    let (mut parts, mut keys) = (keys_from(store, access, &START, Bytes::new(), 0)?, 0);
-    while let Some(part) = parts.next().await {
-        keys += part?.items.len();
-    }
-    Ok(Reply::Integer(keys as i64))
+    Ok(Reply::Integer(store.requests.count(Instant::now() + TIMEOUT, access).await? as i64))
 }
 
 /// Deletes the keys that are there.

@@ -18,6 +18,7 @@ use crate::core::coordinator::{
     Failure, Frame, Input, Operation, Reply, Request, RequestId, RequestKind, Ticket, TraceId,
 };
 use crate::core::replica::batch::Batch;
+use crate::core::replica::count::Count;
 use crate::core::request::judge::MOST_SENT;
 use crate::core::request::question::{Answer, Question, ScanPage, Stretch};
 use crate::core::ring::node::{Address, Liveness, NodeId, RingId};
@@ -289,22 +290,44 @@ impl Links {
         epoch: Epoch,
         stretches: Vec<Stretch>,
     ) -> Result<Vec<(Segment, ScanPage)>, StoreError> {
-        let location = self.ring.location();
-        let connect = |Peer { pages, address, ring, .. }: &mut Peer| {
-            (pages.get_or_insert_with(|| location.connect(address)).clone(), id_bytes(ring.0))
-        };
-        let (channel, ring_id) =
-            self.with(to, |peer, _| connect(peer)).ok_or_else(|| StoreError::unavailable("no address"))?;
+        let (channel, ring_id) = self.for_pages(to)?;
         let questions = stretches.into_iter().map(|stretch| convert::stretch_to(epoch, stretch)).collect();
         let request =
             pb::ReadPagesRequest { ring_id, from: id_bytes(self.ring.me.0), to: id_bytes(to.0), questions };
         let answer = client(channel).read_pages(request).await?.into_inner();
-        let latest = location.clocks().latest_accepted();
+        let latest = self.ring.location().clocks().latest_accepted();
         let page = |page: pb::SegmentPage| -> Result<_, Malformed> {
             let segment = convert::segment(page.segment)?;
             Ok((segment, convert::page(page.page.ok_or(Malformed::Missing("a page"))?, latest)?))
         };
         Ok(answer.pages.into_iter().map(page).collect::<Result<_, _>>()?)
+    }
+
+    /// Asks another node how many keys these segments have.
+    pub(super) async fn count(
+        self: &Arc<Self>,
+        to: NodeId,
+        epoch: Epoch,
+        segments: Vec<Segment>,
+        now_ms: u64,
+    ) -> Result<Vec<(Segment, Count)>, StoreError> {
+        let (channel, ring_id) = self.for_pages(to)?;
+        let (from, to) = (id_bytes(self.ring.me.0), id_bytes(to.0));
+        let segments = segments.into_iter().map(|segment| segment.0.into()).collect();
+        let request = pb::CountKeysRequest { ring_id, from, to, epoch, segments, now_ms };
+        let count = |pb::SegmentCount { segment, digest, keys }| -> Result<_, Malformed> {
+            Ok((convert::segment(segment)?, Count { digest: convert::digest(&digest)?, keys }))
+        };
+        let answer = client(channel).count_keys(request).await?.into_inner();
+        Ok(answer.counts.into_iter().map(count).collect::<Result<_, _>>()?)
+    }
+
+    /// The connection to a node for scans, and the id of its ring.
+    fn for_pages(self: &Arc<Self>, to: NodeId) -> Result<(Channel, Bytes), StoreError> {
+        let connect = |Peer { pages, address, ring, .. }: &mut Peer| {
+            (pages.get_or_insert_with(|| self.ring.location().connect(address)).clone(), id_bytes(ring.0))
+        };
+        self.with(to, |peer, _| connect(peer)).ok_or_else(|| StoreError::unavailable("no address"))
     }
 
     fn is_down(&self, node: NodeId) -> bool {

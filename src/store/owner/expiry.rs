@@ -43,6 +43,14 @@ impl Owner {
         Ok(now_ms)
     }
 
+    /// The same for records that this node doesn't see. It learns the ring's time first, if it has to.
+    pub(in crate::store) async fn time_for_all(self: &Arc<Self>) -> Result<u64, StoreError> {
+        if !self.ring.location().knows_time() {
+            self.ring.location().learn_time().await;
+        }
+        self.saved_time().await
+    }
+
     /// The time by which values have expired. It is durable.
     pub(in crate::store) async fn saved_time(self: &Arc<Self>) -> Result<u64, StoreError> {
         let now_ms = self.ring.location().ring_time().now_ms;

@@ -2,13 +2,14 @@
 
 use super::Owner;
 use crate::core::replica::batch::Batch;
+use crate::core::replica::count::Count;
 use crate::core::request::question::{Answer, Ask, Question, ScanPage, Stretch};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::store::error::StoreError;
 use bytes::Bytes;
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use tokio::sync::{TryAcquireError, oneshot};
 
 /// The most pages that are read at the same time. Each needs one of the runtime's blocking threads.
 pub(super) const MAX_PAGES: usize = 64;
@@ -16,6 +17,10 @@ pub(super) const MAX_PAGES: usize = 64;
 /// An owner answers a question for the pages of many segments when it has read this many bytes, and leaves out the
 /// other segments.
 const GROUP_BYTES: usize = 128 << 10;
+
+fn busy(_none_left: TryAcquireError) -> StoreError {
+    StoreError::unavailable("this node is reading as many pages as it can")
+}
 
 impl Owner {
     /// Answers a question for a page, perhaps from disk. Returns nothing if too many pages are being read: the asking
@@ -31,6 +36,20 @@ impl Owner {
         }
     }
 
+    /// Counts the keys of segments. That may read all of them, so it counts as a page.
+    pub(in crate::store) async fn count(
+        self: &Arc<Self>,
+        epoch: Epoch,
+        segments: Vec<Segment>,
+        now_ms: u64,
+    ) -> Result<Vec<(Segment, Count)>, StoreError> {
+        self.blocking(move |owner| {
+            let _being_read = owner.pages.try_acquire().map_err(busy)?;
+            owner.replica()?.count(epoch, &segments, now_ms).map_err(|refusal| owner.refused(&refusal))
+        })
+        .await
+    }
+
     /// Reads the first pages of several segments for the node `from`, until they have [`GROUP_BYTES`].
     pub(in crate::store) async fn pages(
         self: &Arc<Self>,
@@ -38,7 +57,6 @@ impl Owner {
         epoch: Epoch,
         stretches: Vec<Stretch>,
     ) -> Result<Vec<(Segment, ScanPage)>, StoreError> {
-        let busy = |_none_left| StoreError::unavailable("this node is reading as many pages as it can");
         let _being_read = self.pages.try_acquire().map_err(busy)?;
         self.ring.reach(from, epoch).await?;
         self.blocking(move |owner| {

@@ -46,7 +46,10 @@ pub(super) const MAX_PULLERS: usize = 64;
 const LISTED_DIGEST_BYTES: usize = size_of::<SegmentDigest>() + 64;
 
 /// Checks a list of segments in a request: at most `most`, and none twice.
-fn listed(numbers: impl ExactSizeIterator<Item = u32>, most: usize) -> Result<Vec<Segment>, StoreError> {
+pub(in crate::store) fn listed(
+    numbers: impl ExactSizeIterator<Item = u32>,
+    most: usize,
+) -> Result<Vec<Segment>, StoreError> {
     if numbers.len() > most {
         return Err(StoreError::Invalid(format!("a request can name at most {most} segments")));
     }

@@ -1,6 +1,7 @@
 //! The gRPC service `StorePeerService`, for the ring's own nodes.
 
 use super::Peers;
+use crate::core::replica::count::Count;
 use crate::core::request::question::ScanPage;
 use crate::core::ring::token::Segment;
 use crate::store::error::StoreError;
@@ -101,6 +102,23 @@ impl StorePeerService for Peers {
             page: Some(convert::page_to(page)),
         };
         Ok(Response::new(pb::ReadPagesResponse { pages: pages.into_iter().map(page).collect() }))
+    }
+
+    async fn count_keys(
+        &self,
+        request: Request<pb::CountKeysRequest>,
+    ) -> Result<Response<pb::CountKeysResponse>, Status> {
+        let request = request.into_inner();
+        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
+        self.ring.reach(from, request.epoch).await?;
+        let asked = segments::listed(request.segments.into_iter(), self.ring.layout()?.segments.get())?;
+        let count = |(segment, Count { digest, keys }): (Segment, Count)| pb::SegmentCount {
+            segment: segment.0.into(),
+            digest: convert::id_bytes(digest.0),
+            keys,
+        };
+        let counts = self.owner.count(request.epoch, asked, request.now_ms).await?;
+        Ok(Response::new(pb::CountKeysResponse { counts: counts.into_iter().map(count).collect() }))
     }
 
     async fn compare_digests(

@@ -3,10 +3,11 @@
 //! Every front end submits its requests here, in batches. The core's [`Coordinator`](crate::core::coordinator) decides
 //! all that happens to them, and `task` carries out what it says. `failures` puts its failures into words.
 //!
-//! `batch` and `scan` feed it the parts of larger calls. `cached` serves reads at ONE from the node's cache.
+//! `batch`, `scan` and `count` feed it the parts of larger calls. `cached` serves reads at ONE from the node's cache.
 
 pub(crate) mod batch;
 mod cached;
+mod count;
 mod failures;
 pub(crate) mod scan;
 mod task;

@@ -26,7 +26,7 @@ use futures_util::future::Either;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -236,10 +236,7 @@ impl Requests {
         };
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
         let (requests, access) = (self.clone(), access.clone());
-        let scans = self.scans.clone().try_acquire_owned();
-        let permit = scans.map_err(|_none_left| {
-            StoreError::Exhausted(format!("this node is already running {MAX_SCANS} scans; nothing was done"))
-        })?;
+        let permit = self.scan_permit()?;
         held.as_ref().map_or(Ok(()), |held| held.grow(HELD_BYTES))?;
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -251,6 +248,37 @@ impl Requests {
             drop((held, permit));
         });
         Ok(ReceiverStream::new(receiver))
+    }
+
+    pub(super) fn scan_permit(&self) -> Result<OwnedSemaphorePermit, StoreError> {
+        self.scans.clone().try_acquire_owned().map_err(|_none_left| {
+            StoreError::Exhausted(format!("this node is already running {MAX_SCANS} scans; nothing was done"))
+        })
+    }
+
+    /// The number of keys in a segment that have a value at this time.
+    pub(super) async fn count_by_scan(
+        &self,
+        segment: Segment,
+        now_ms: u64,
+        deadline: Instant,
+    ) -> Result<u64, StoreError> {
+        let wanted = Wanted {
+            prefix: Bytes::new(),
+            keys_only: true,
+            include_lost: false,
+            local: false,
+            consistency: Consistency::Quorum,
+            fallback_to_one: false,
+            deadline: Some(deadline),
+        };
+        let (mut keys, mut after) = (0, Bytes::new());
+        loop {
+            let page = self.stretch(&wanted, segment, after, Vec::new(), None, &BTreeSet::new()).await?.page;
+            keys += page.records.iter().filter(|(_, record)| record.visible(now_ms).is_some()).count() as u64;
+            let Some((last, _)) = page.records.last().filter(|_| !page.last) else { return Ok(keys) };
+            after = last.clone();
+        }
     }
 
     async fn scan_from(
@@ -396,7 +424,7 @@ impl Requests {
         read: Vec<Given>,
         now_ms: Option<u64>,
         silent: &BTreeSet<NodeId>,
-    ) -> Result<Scanned, Stopped> {
+    ) -> Result<Scanned, StoreError> {
         let left = wanted.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = left.unwrap_or(STRETCH_TIMEOUT).min(STRETCH_TIMEOUT);
         let operation = Operation::Scan(Box::new(wanted.step(segment, after, read, silent)));

@@ -1126,6 +1126,48 @@ pub struct KeyedRecord {
     #[prost(message, optional, tag = "2")]
     pub record: ::core::option::Option<Record>,
 }
+/// See StorePeerService.CountKeys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountKeysRequest {
+    /// The id of the ring: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub ring_id: ::prost::bytes::Bytes,
+    /// The id of the node that asks: 16 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub from: ::prost::bytes::Bytes,
+    /// The id of the node that is meant to answer: 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub to: ::prost::bytes::Bytes,
+    /// The caller's epoch.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+    /// The numbers of the segments.
+    #[prost(uint32, repeated, tag = "5")]
+    pub segments: ::prost::alloc::vec::Vec<u32>,
+    /// Values that have expired by this time don't count, in milliseconds since 1970.
+    #[prost(uint64, tag = "6")]
+    pub now_ms: u64,
+}
+/// See StorePeerService.CountKeys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CountKeysResponse {
+    /// One for each segment, unless the node is still healing it.
+    #[prost(message, repeated, tag = "1")]
+    pub counts: ::prost::alloc::vec::Vec<SegmentCount>,
+}
+/// The keys of a segment on one owner.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SegmentCount {
+    /// The number of the segment.
+    #[prost(uint32, tag = "1")]
+    pub segment: u32,
+    /// Its digest: 16 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub digest: ::prost::bytes::Bytes,
+    /// The keys that have a value.
+    #[prost(uint64, tag = "3")]
+    pub keys: u64,
+}
 /// See StorePeerService.CompareDigests.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CompareDigestsRequest {
@@ -2613,6 +2655,33 @@ pub mod store_peer_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Counts the keys of some segments.
+        pub async fn count_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CountKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CountKeysResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StorePeerService/CountKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("thrifty.store.v1.StorePeerService", "CountKeys"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Compares the caller's digests with those of the called node.
         pub async fn compare_digests(
             &mut self,
@@ -2748,6 +2817,14 @@ pub mod store_peer_service_server {
             request: tonic::Request<super::ReadPagesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReadPagesResponse>,
+            tonic::Status,
+        >;
+        /// Counts the keys of some segments.
+        async fn count_keys(
+            &self,
+            request: tonic::Request<super::CountKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CountKeysResponse>,
             tonic::Status,
         >;
         /// Compares the caller's digests with those of the called node.
@@ -2975,6 +3052,51 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadPagesSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StorePeerService/CountKeys" => {
+                    #[allow(non_camel_case_types)]
+                    struct CountKeysSvc<T: StorePeerService>(pub Arc<T>);
+                    impl<
+                        T: StorePeerService,
+                    > tonic::server::UnaryService<super::CountKeysRequest>
+                    for CountKeysSvc<T> {
+                        type Response = super::CountKeysResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CountKeysRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StorePeerService>::count_keys(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CountKeysSvc(inner);
                         let codec = crate::wire::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

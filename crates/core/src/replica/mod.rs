@@ -38,6 +38,7 @@
 pub mod batch;
 pub mod change_log;
 pub mod collection;
+pub mod count;
 pub mod digest;
 pub mod engine;
 mod garbage;
@@ -145,6 +146,7 @@ pub struct Replica<E> {
     clock: Mutex<Clock>,
     unsynced: Mutex<Unsynced>,
     change_log: Mutex<Option<ChangeLog>>,
+    expiries: count::Expiries,
     /// What the engine has [lost](Engine::lost).
     lost: ArcSwap<Lost>,
     /// The epoch at which the [leftovers] were compared, and that of their slots.
@@ -200,6 +202,7 @@ impl<E: Engine> Replica<E> {
             clock: Mutex::new(clock),
             unsynced: Mutex::default(),
             change_log: Mutex::default(),
+            expiries: count::Expiries::default(),
             kept: Mutex::default(),
             full: AtomicBool::new(false),
             exhausted: AtomicBool::new(false),
@@ -459,6 +462,7 @@ impl<E: Engine> Replica<E> {
         if let Some(number) = number {
             self.unsynced().merging.remove(&number);
         }
+        self.expiries.note(entries);
         let stored =
             entries.iter().zip(merged.iter().flatten()).filter(|(_, merged)| **merged == Merged::Newer);
         self.log(stored.map(|(entry, _)| Hint::of(entry.key.clone(), &entry.record)));

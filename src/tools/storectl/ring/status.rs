@@ -12,6 +12,7 @@ use crate::tools::storectl::shared::target::Target;
 use crate::wire::location::{NodeStatus, StatusResponse};
 use clap::Args;
 use comfy_table::{Cell, CellAlignment, Color, Table, presets};
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 
 #[derive(Args)]
@@ -63,6 +64,12 @@ impl Status {
         match self.json {
             true => cli::print(told::status(&status, &layout))?,
             false => cli::print(format!("{}\n{}", headline(&status, stuck, short), table(&status)))?,
+        }
+        if !self.json
+            && std::io::stdout().is_terminal()
+            && status.nodes.iter().any(|node| node.keys > Some(0))
+        {
+            cli::print("Until the next collection, keys include expired ones, and bytes also deleted ones.")?;
         }
         if self.keys {
             let line = |key: &Scanned| match self.json {

@@ -1,0 +1,159 @@
+//! Counts the keys of a ring without listing them.
+//!
+//! Each owner tells the digest of a segment, and how many of its keys have a value. If a quorum tells the same digest,
+//! each of these owners has every acknowledged write. Otherwise the segment has to be scanned.
+//!
+//! An engine counts its values as it stores them, but it doesn't know the time. So the replica remembers when the first
+//! value of each slot expires, and reads the slot only after that.
+
+use super::digest::Digest;
+use super::engine::{Engine, Entry};
+use super::{Refusal, Replica};
+use crate::request::quorum::{Consistency, all_meet};
+use crate::ring::layout::Layout;
+use crate::ring::node::NodeId;
+use crate::ring::token::{Epoch, Segment, Slot};
+use bytes::Bytes;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The size of the pages in which a slot is read.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// What an owner tells of a segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Count {
+    /// Its digest.
+    pub digest: Digest,
+    /// Its keys that have a value, a moment later.
+    pub keys: u64,
+}
+
+/// The number of keys in a segment, if enough of these owners agree.
+pub fn agreed(layout: &Layout, segment: Segment, told: &BTreeMap<NodeId, Count>) -> Option<u64> {
+    let (sets, readers) = (layout.owner_sets(segment), layout.read_owners(segment));
+    let has_quorum = |count: &&Count| {
+        all_meet(&sets, Consistency::Quorum, |id| told.get(&id).is_some_and(|it| it.digest == count.digest))
+    };
+    readers.iter().filter_map(|id| told.get(id)).find(has_quorum).map(|count| count.keys)
+}
+
+/// When the first values of a replica expire.
+#[derive(Debug, Default)]
+pub(super) struct Expiries {
+    /// For each slot that was counted, a time in milliseconds before which no value expires.
+    first_ms: Mutex<HashMap<Slot, u64>>,
+    /// Locked while a slot is counted, because its time is too late meanwhile.
+    counting: Mutex<()>,
+}
+
+impl Expiries {
+    fn first_ms(&self) -> MutexGuard<'_, HashMap<Slot, u64>> {
+        self.first_ms.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes entries that were merged already.
+    pub(super) fn note(&self, entries: &[Entry]) {
+        let mut first_ms = None;
+        for (slot, at_ms) in
+            entries.iter().filter_map(|entry| Some((entry.slot, entry.record.expires_at_ms?)))
+        {
+            first_ms
+                .get_or_insert_with(|| self.first_ms())
+                .entry(slot)
+                .and_modify(|first| *first = at_ms.min(*first));
+        }
+    }
+}
+
+impl<E: Engine> Replica<E> {
+    /// Counts the keys of these segments that have a value at the time `now_ms`. Leaves out those that it has lost.
+    pub fn count(
+        &self,
+        epoch: Epoch,
+        segments: &[Segment],
+        now_ms: u64,
+    ) -> Result<Vec<(Segment, Count)>, Refusal> {
+        // All owners take their digests at about the same moment, so that few writes come between.
+        let mut digests = Vec::with_capacity(segments.len());
+        for &segment in segments {
+            match self.digest(epoch, segment) {
+                Err(Refusal::Lost(_)) => {}
+                digest => digests.push((segment, digest?)),
+            }
+        }
+        let count = |(segment, digest)| {
+            let keys =
+                self.read_at_one_layout(|layout| self.keys(self.slot_at(layout, epoch, segment)?, now_ms))?;
+            Ok((segment, Count { digest, keys }))
+        };
+        digests.into_iter().map(count).collect()
+    }
+
+    fn keys(&self, slot: Slot, now_ms: u64) -> Result<u64, Refusal> {
+        let _one_at_a_time = self.expiries.counting.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.expiries.first_ms().get(&slot).is_some_and(|first_ms| now_ms < *first_ms) {
+            return Ok(self.engine.stats(slot).keys);
+        }
+        // Writes from now on lower it.
+        self.expiries.first_ms().insert(slot, u64::MAX);
+        let read = self.read_keys(slot, now_ms);
+        let found_ms = read.as_ref().map_or(0, |(_, first_ms)| *first_ms);
+        self.expiries.first_ms().entry(slot).and_modify(|first_ms| *first_ms = found_ms.min(*first_ms));
+        Ok(read?.0)
+    }
+
+    /// Reads a slot. Returns how many keys have a value, and the first expiry of all values.
+    fn read_keys(&self, slot: Slot, now_ms: u64) -> Result<(u64, u64), Refusal> {
+        let (mut keys, mut first_ms, mut after) = (0, u64::MAX, Bytes::new());
+        loop {
+            let page = self.engine.outline(slot, Bound::Excluded(&after), PAGE_BYTES)?;
+            let Some((last, _)) = page.last() else { return Ok((keys, first_ms)) };
+            after = last.clone();
+            keys += page.iter().filter(|(_, record)| record.visible(now_ms).is_some()).count() as u64;
+            first_ms = page.iter().filter_map(|(_, record)| record.expires_at_ms).fold(first_ms, u64::min);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::clock::Clock;
+    use crate::record::{Record, Version};
+    use crate::replica::SnapshotPage;
+    use crate::replica::engine::memory::MemoryEngine;
+    use crate::testing::ring_of;
+    use std::sync::Arc;
+
+    #[test]
+    fn deleted_and_expired_keys_do_not_count() {
+        let (me, layout) = (NodeId(1), Arc::new(ring_of(1, 1, 1)));
+        let replica = Replica::new(me, MemoryEngine::new(), layout.clone(), Clock::resume(0)).unwrap();
+        let store = |key: &'static str, record| {
+            let page = SnapshotPage { records: vec![(key.into(), record)], next: None, clock: 0 };
+            replica.absorb(layout.epoch, layout.slots(me)[0], page).unwrap();
+        };
+        let at = Version { hlc: 1, node: 1 };
+        let until = |at_ms| Record { expires_at_ms: Some(at_ms), ..Record::value(at, "v") };
+        let keys = |now_ms| replica.count(layout.epoch, &[Segment(0)], now_ms).unwrap()[0].1.keys;
+        store("stays", Record::value(at, "v"));
+        store("deleted", Record::tombstone(at));
+        store("late", until(30));
+        assert_eq!([0, 10].map(keys), [2, 2]);
+        store("early", until(20));
+        assert_eq!([19, 20, 29, 30, 40].map(keys), [3, 2, 2, 1, 1]);
+    }
+
+    #[test]
+    fn a_count_needs_a_quorum_with_the_same_digest() {
+        let check = |told: &[(u128, u128, u64)], expected| {
+            let count = |&(id, digest, keys)| (NodeId(id), Count { digest: Digest(digest), keys });
+            assert_eq!(agreed(&ring_of(3, 3, 1), Segment(0), &told.iter().map(count).collect()), expected);
+        };
+        check(&[(1, 7, 5)], None);
+        check(&[(1, 7, 5), (2, 8, 5)], None);
+        check(&[(1, 7, 4), (2, 8, 5), (3, 8, 5)], Some(5));
+    }
+}
