@@ -130,7 +130,7 @@ fn replicas(number: u32) -> Value {
     if number == 0 { "all".into() } else { number.into() }
 }
 
-/// Whether a node has lost segments. It then counts as absent for all of its segments, since it doesn't say which.
+/// Whether a node has lost segments. It says how many, but not which, so counts of segments assume the worst.
 pub fn is_healing(node: &NodeStatus) -> bool {
     node.disk().is_some_and(|disk| disk.lost_segments > 0)
 }
@@ -139,12 +139,16 @@ pub fn is_healing(node: &NodeStatus) -> bool {
 /// but also when every segment just has its quorum.
 pub fn without_quorum(status: &StatusResponse, layout: &Layout) -> usize {
     // The status has the clock of every node that has answered. A joining node may not be able to answer yet.
-    let is_silent =
-        |node: &&NodeStatus| node.clock_ms.is_none() && state(node) != "joining" || is_healing(node);
-    let silent: Vec<NodeId> = status.nodes.iter().filter(is_silent).map(id).collect();
-    let answers = |id| !silent.contains(&id);
-    let meets = |segment| all_meet(&layout.owner_sets(segment), Consistency::Quorum, answers);
-    if silent.is_empty() { 0 } else { layout.segments.all().filter(|segment| !meets(*segment)).count() }
+    let is_silent = |node: &NodeStatus| node.clock_ms.is_none() && state(node) != "joining";
+    let without = |is_absent: &dyn Fn(&NodeStatus) -> bool| {
+        let absent: Vec<NodeId> = status.nodes.iter().filter(|node| is_absent(node)).map(id).collect();
+        let meets =
+            |segment| all_meet(&layout.owner_sets(segment), Consistency::Quorum, |id| !absent.contains(&id));
+        if absent.is_empty() { 0 } else { layout.segments.all().filter(|segment| !meets(*segment)).count() }
+    };
+    let lost = status.nodes.iter().filter_map(NodeStatus::disk).map(|disk| disk.lost_segments as usize);
+    let at_most = lost.fold(without(&is_silent), usize::saturating_add);
+    without(&|node| is_silent(node) || is_healing(node)).min(at_most)
 }
 
 /// Makes clock differences relative to the median of all known clocks. So the result doesn't depend on which node

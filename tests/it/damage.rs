@@ -258,7 +258,14 @@ fn value_without_a_good_copy_is_named_handed_on_and_restored() {
         assert!(names_it(&ran) && ran.stderr.contains("all keys but 1 lost value"), "{ran:?}");
     }
     assert_eq!(fs::read_to_string(file).unwrap().lines().count(), 2);
+    let other = rig.data("other");
+    assert!(names_it(&storectl(&peer, &["backup", other.to_str().unwrap()])));
+    assert!(names_it(&storectl(&peer, &["restore", "--check", other.to_str().unwrap()])));
     assert!(storectl(&peer, &["restore", backup[1]]).ok().contains("stored 1 key"));
+    // The value has a newer version now than in the backup.
+    flip_text(&rig, "2", &value);
+    assert!(storectl(&peer, &["restore", backup[1]]).ok().contains("stored 1 key"));
+    storectl(&peer, &["restore", "--exactly", other.to_str().unwrap()]).ok();
     assert_eq!(rig.tool("storeget", &["--peer", &peer, "cold"]).ok().trim_end(), value.trim_end());
     storectl(&peer, &["scrub"]).ok();
 }
@@ -273,6 +280,11 @@ fn client_of_redis_can_delete_a_lost_value() {
     assert_eq!(redis.get::<_, String>("cold").unwrap_err().code(), Some("LOST"));
     assert_eq!(redis.append::<_, _, u64>("cold", "x").unwrap_err().code(), Some("LOST"));
     assert_eq!(redis.del("cold"), Ok(1));
+    let value = value.to_uppercase();
+    redis.set::<_, _, ()>("cold", &value).unwrap();
+    flip_text(&rig, "1", &value);
+    let replaced = redis::pipe().atomic().set("cold", "new").ignore().get("cold").query(&mut redis);
+    assert_eq!(replaced, Ok(("new".to_owned(),)));
     rig.tool("storectl", &["--peer", &nodes[0].address(), "scrub"]).ok();
 }
 
@@ -297,6 +309,24 @@ fn new_owner_gets_the_good_copy_of_a_value_that_its_first_source_has_lost() {
         let read = rig.tool("storeget", &["--peer", &third.address(), "--local", key]);
         assert_eq!(read.ok().trim_end(), value.trim_end());
     }
+}
+
+#[test]
+fn join_waits_for_a_member_that_is_down_and_has_the_last_good_copies() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let (peer, client) = (nodes[0].address(), rig.client(&addresses(&nodes)));
+    let value = |key: u32| format!("value of {key} ").repeat(100);
+    (0..60).for_each(|key| _ = rig.wait(client.put(key.to_string(), value(key))).unwrap());
+    rig.identical(&peer);
+    let mut third = nodes.remove(2);
+    third.stop();
+    rig.sees_down(&peer, &third.address());
+    (0..60).for_each(|key| ["1", "2"].iter().for_each(|node| flip_text(&rig, node, &value(key))));
+    let mut fourth = rig.node("4", &rig.any_port(), &["--peer", &peer]);
+    fourth.says("an owner that may have a good copy is down");
+    nodes.extend([fourth, third.start_again()]);
+    whole(&rig, &nodes);
 }
 
 #[test]

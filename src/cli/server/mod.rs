@@ -99,7 +99,7 @@ fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()>
                 if damaged_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < DAMAGED_AGAIN) {
                     return Err(error.into());
                 }
-                news!("a table can't be read: opening the data again, and checking all tables");
+                news!("a table can't be read: opening the data again, to check it");
             }
         }
         if !is_closed(&run.directory) {

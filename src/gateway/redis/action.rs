@@ -15,6 +15,8 @@ pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 
 const OVERFLOW: &str = "ERR increment or decrement would overflow";
 
+const LOST: &str = "LOST the key's value was damaged on a disk, and no owner that is up has a good copy";
+
 /// When a value expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Expiry {
@@ -192,8 +194,20 @@ impl Action {
         )
     }
 
+    fn needs_value(&self) -> bool {
+        match self {
+            Action::Set { only, says, .. } => matches!(only, Some(If::Value(_))) || *says == Says::OldValue,
+            Action::Delete { only, says } => only.is_some() || *says == Says::OldValue,
+            Action::Exists | Action::Type | Action::TimeLeft(_) | Action::ExpiresAt(_) => false,
+            _ => true,
+        }
+    }
+
     /// The reply for a key with this record, which has not expired, and the change to make, if any.
     pub(super) fn judge(&self, there: Option<&Record>, time: Time) -> Result<(Reply, Option<Edit>), String> {
+        if there.is_some_and(Record::is_lost) && self.needs_value() {
+            return Err(LOST.into());
+        }
         let now_ms = time.now_ms;
         let bytes = || there.and_then(|record| record.value.clone()).unwrap_or_default();
         let only_reply = |reply| Ok((reply, None));

@@ -29,6 +29,7 @@ type Found = (Vec<u8>, Record, Position);
 
 /// Moves the values of one file and deletes it, if that is worth it.
 pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
+    data.seal_after_damage()?;
     delete_unneeded(data)?;
     let Some(file) = choose(data, data.free_bytes()?) else {
         // While the disk is still nearly full, this is set again and again.

@@ -1,5 +1,6 @@
 //! The data of a running engine, which its threads share.
 
+use super::journal::Position;
 use super::journal::{self, Frame, Journal};
 use super::records::{Before, Records, Writer};
 use super::values::MOST_DAMAGED;
@@ -70,6 +71,8 @@ pub(super) struct Data {
     pub(super) short_of_space: AtomicBool,
     /// The stored keys whose values can't be read.
     pub(super) damaged: Mutex<BTreeSet<Vec<u8>>>,
+    /// The last place in the journal at which a read has found damage, until a checkpoint follows it.
+    pub(super) damaged_at: Mutex<Option<Position>>,
     pub(super) poisoned: AtomicBool,
     pub(super) stopped: AtomicBool,
     /// Mutants are planted per thread, so the thread that opens the engine reads this one for the collector.
@@ -128,6 +131,7 @@ impl Data {
             reserve: AtomicU64::new(u64::MAX),
             short_of_space: AtomicBool::new(false),
             damaged: Mutex::default(),
+            damaged_at: Mutex::default(),
             poisoned: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             deletes_unsynced: planted(Mutant::EngineDeletedUnsynced),
@@ -246,6 +250,14 @@ impl Data {
     /// Seals the active memtable, unless the last checkpoint covers the whole journal.
     pub(super) fn seal_changes(&self, writer: &mut Turn<'_>) -> Result<(), StorageError> {
         if writer.sealed == self.journal.end() { Ok(()) } else { self.seal(writer) }
+    }
+
+    /// Seals the active memtable if the journal is damaged after the last checkpoint. The next start would otherwise lose
+    /// all changes from there on.
+    pub(super) fn seal_after_damage(&self) -> Result<(), StorageError> {
+        let Some(at) = self.damaged_at.lock().take() else { return Ok(()) };
+        let mut writer = self.turn()?;
+        if at < writer.sealed { Ok(()) } else { self.seal(&mut writer) }
     }
 
     /// Waits until no memtable is sealed.

@@ -54,6 +54,8 @@ impl DiskEngine {
         if self.data.records.read(slot, key, decode)?.as_ref() != Some(&decoded) {
             return Ok(None);
         }
+        let mut damaged_at = self.data.damaged_at.lock();
+        *damaged_at = damaged_at.max(decoded.1.map(|pointer| pointer.position));
         if damaged.len() < MOST_DAMAGED
             && damaged.insert(stored_key(slot, key))
             && damaged.len() <= MOST_LOGGED

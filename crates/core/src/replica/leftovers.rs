@@ -137,7 +137,8 @@ impl<E: Engine> Replica<E> {
             at.is_ok_and(|at| theirs.records[at].1.version == record.version)
                 || planted(Mutant::LeftoversTrusted)
         };
-        own.retain(|(key, record)| *key <= leftovers.after && !is_held(key, record));
+        // An owner may have a good copy of a lost value by now.
+        own.retain(|(key, record)| *key <= leftovers.after && (record.is_lost() || !is_held(key, record)));
         // An engine removes no locked record by itself.
         if own.iter().any(|(_, record)| record.is_locked()) && !planted(Mutant::LockedLeftoverKept) {
             leftovers.useless.extend(leftovers.left.pop());
@@ -233,6 +234,7 @@ mod tests {
         for page_bytes in [0, 120, 1000] {
             assert_eq!(kept(&copied, &owned, page_bytes), ["c", "e"], "{page_bytes}");
         }
+        assert!(kept(&[("b", value(1).lost())], &owned, 0).is_empty());
         plant(Some(Mutant::LeftoversUnsynced));
         assert_eq!(kept(&copied, &owned, 0).len(), 5, "this test would not notice the mistake");
     }

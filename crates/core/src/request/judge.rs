@@ -78,13 +78,10 @@ impl Mutation {
         change.unmet(record, now_ms).map(|why| Effect::unmet(why, record, now_ms))
     }
 
-    /// Whether it needs a value that is lost. Conditions need only the version.
+    /// Whether it needs a value that is lost. Conditions need only the version, and a program decides itself.
     fn lacks_value(&self, record: Option<&Record>, now_ms: u64) -> bool {
-        let needs_value = matches!(
-            self,
-            Mutation::Program(..)
-                | Mutation::Change(Change { edit: Edit::Increment { .. } | Edit::Touch(_), .. })
-        );
+        let needs_value =
+            matches!(self, Mutation::Change(Change { edit: Edit::Increment { .. } | Edit::Touch(_), .. }));
         needs_value && record.is_some_and(|record| record.is_lost_at(now_ms))
     }
 }
@@ -119,7 +116,7 @@ impl Judging {
         })
     }
 
-    /// Applies the mutations. `run` gets each program, and the record if the key has a value. If it returns `None`,
+    /// Applies the mutations. `run` gets each program, and the record if the key has a value, which may be lost. If it returns `None`,
     /// judging ends before that program, and the mutations from there on wait for the next round.
     pub fn judge(&self, mut run: impl FnMut(&Bytes, Option<&Record>) -> Option<Ran>) -> Judged {
         let (mut record, now_ms) = (self.base.clone(), self.time.now_ms);
@@ -248,11 +245,10 @@ mod tests {
 
     #[test]
     fn a_lost_value_can_only_be_replaced() {
-        let (program, touch) = (Mutation::Program("7".into(), usize::MAX), change(None, Edit::Touch(None)));
+        let touch = change(None, Edit::Touch(None));
         let delete = change(Some(Condition::Version(at(5))), Edit::Delete);
-        let judged =
-            judge(Some(Record::value(at(5), "1").lost()), vec![add(1), program, touch, delete, add(1)]);
-        assert_eq!(judged.effects[..3], [Effect::ValueLost, Effect::ValueLost, Effect::ValueLost]);
+        let judged = judge(Some(Record::value(at(5), "1").lost()), vec![add(1), touch, delete, add(1)]);
+        assert_eq!(judged.effects[..2], [Effect::ValueLost, Effect::ValueLost]);
         assert_eq!(judged.record, Record::value(at(20), "1"));
     }
 

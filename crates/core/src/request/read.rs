@@ -169,6 +169,7 @@ impl Read {
 
     /// Asks just enough owners of each set. At ONE, only the read set counts, because new owners may still be empty.
     fn ask_enough(&mut self, liveness: &dyn Fn(NodeId) -> Liveness, out: &mut Vec<Action>) {
+        self.answers.note(liveness);
         let only_read_set = std::slice::from_ref(&self.read_set);
         let sets = if self.consistency == Consistency::One { only_read_set } else { self.answers.sets() };
         let mut asked = enough(sets, self.consistency, self.me, liveness);
@@ -242,8 +243,8 @@ impl Read {
     /// Whether the value that was found is lost, and an owner may still send a good copy.
     fn seeks_value(&self, now: Moment) -> bool {
         let Some(lost) = self.record.as_ref().filter(|record| record.is_lost()) else { return false };
-        let is_awaited = |id| self.may_ask(id) && self.answers.of(id).is_none() && now < self.terms.patience;
-        self.answers.ids().into_iter().any(|id| self.may_send(id, lost.version) || is_awaited(id))
+        let awaits_any = now < self.terms.patience && self.answers.missing().any(|id| self.may_ask(id));
+        awaits_any || self.answers.ids().into_iter().any(|id| self.may_send(id, lost.version))
     }
 
     /// The owners to ask for their versions now, also those that were locked a while ago.

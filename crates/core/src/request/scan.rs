@@ -106,6 +106,7 @@ impl Scan {
     ) {
         let sets = self.sets_of(&layout, self.consistency);
         self.pages.begin(layout, sets, now + HEDGE, |_| planted(Mutant::PagesOfTwoEpochs));
+        self.pages.note(liveness);
         for id in enough(self.pages.sets(), self.consistency, self.me, liveness) {
             if self.pages.of(id).is_none() {
                 self.ask(id, out);
@@ -143,7 +144,7 @@ impl Scan {
         let fallback = self.terms.fallback_to_one && now >= self.terms.patience && one();
         if all_meet(self.pages.sets(), need, gave) {
             let page = self.merged();
-            let may_get_more = !self.pages.has_all() && now < self.terms.patience;
+            let may_get_more = self.pages.missing().next().is_some() && now < self.terms.patience;
             if may_get_more && page.records.iter().any(|(_, record)| record.is_lost()) {
                 return self.pages.widen(now);
             }

@@ -366,7 +366,7 @@ impl Update {
                 Verdict::Pending => {}
                 // The owners have checked only the last stamp. The first one is a lock's token, too.
                 Verdict::Met if !prepare.is_above_base(&self.mutations) => self.stamp(out),
-                Verdict::Met if prepare.seeks_value() && now < self.terms.patience => {}
+                Verdict::Met if self.seeks_value(prepare) && now < self.terms.patience => {}
                 Verdict::Met => out.push(Action::Judge),
                 Verdict::Lost if !prepare.no_space.is_empty() => {
                     self.no_space.clone_from(&prepare.no_space);
@@ -396,6 +396,12 @@ impl Update {
             }
             Step::Look(_) | Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}
         }
+    }
+
+    /// Whether the value of the base is lost, and an owner may still send a good copy.
+    fn seeks_value(&self, prepare: &Prepare) -> bool {
+        prepare.base.as_ref().is_some_and(Record::is_lost)
+            && prepare.answers.missing().any(|id| !self.unresponsive.contains(&(id, Liveness::Down)))
     }
 
     /// Whether an owner has refused this step, and the others had enough time to answer.
@@ -552,11 +558,6 @@ impl Prepare {
     fn is_above_base(&self, mutations: &[Mutation]) -> bool {
         self.base.as_ref().is_none_or(|base| base.version.hlc < first_stamp(self.version, mutations))
             || planted(Mutant::FirstStampUnchecked)
-    }
-
-    /// Whether the value of the base is lost, and an owner may still send a good copy.
-    fn seeks_value(&self) -> bool {
-        self.base.as_ref().is_some_and(Record::is_lost) && !self.answers.has_all()
     }
 
     fn verdict(&self) -> Verdict {

@@ -111,8 +111,6 @@ fn a_damaged_value_is_replaced_by_a_copy_of_another_owner() {
     let path = folder.path().join(FIRST);
     let mut journal = fs::read(&path).unwrap();
     journal[journal_end(folder.path()) - 1] ^= 1;
-    engine.data.seal_with_journal().unwrap();
-    engine.data.wait_for_flushes().unwrap();
     fs::write(&path, journal).unwrap();
     let damaged = &whole[1];
     let (read, lost) = (|| engine.get(slot(1), &damaged.key).unwrap(), damaged.record.clone().lost());
@@ -124,6 +122,10 @@ fn a_damaged_value_is_replaced_by_a_copy_of_another_owner() {
     let older = Entry { sender: Sender::Owner, ..large(2, 0, 10) };
     assert!(matches!(engine.merge(&[lock, older]).unwrap()[..], [Merged::Newer, Merged::Older(_)]));
     assert_eq!(engine.damaged(), [(slot(1), damaged.key.clone())]);
+    // The damaged frame was the last one, so a start needs a checkpoint after it.
+    while engine.data.records.tree.shape().items == 0 {
+        std::thread::yield_now();
+    }
     drop(engine);
     let engine = DiskEngine::reopen(folder.path()).unwrap();
     scrub(&engine).unwrap();

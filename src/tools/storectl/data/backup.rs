@@ -50,6 +50,8 @@ const SUFFIX: &str = ".jsonl";
 /// How long a backup waits for the next keys while too few of their owners are up.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 
+const NOT_SAVED: &str = "the backup doesn't have it";
+
 const CARE: Care = Care { consistency: Level::Quorum, strict: true };
 
 #[derive(Args)]
@@ -124,6 +126,9 @@ struct Part {
     keys: u64,
     /// The digests of its segments before they were read; empty if the owners did not agree.
     digests_base64: String,
+    /// The keys that it lacks, because their values were lost.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    lost_base64: Vec<String>,
 }
 
 impl Part {
@@ -140,6 +145,10 @@ impl Part {
             }
             Ok(_) => None,
         }
+    }
+
+    fn lost(&self) -> impl Iterator<Item = Bytes> {
+        self.lost_base64.iter().filter_map(|key| text::from_base64(key).ok())
     }
 
     /// Calls `each` with every line, and with its place in the file.
@@ -206,7 +215,8 @@ impl Writing {
             }
         };
         let Some((part, at)) = earlier.zip(places.get(key).copied()) else {
-            lost::report(key, "the backup doesn't have it");
+            lost::report(key, NOT_SAVED);
+            self.part.lost_base64.push(text::base64(key));
             return Ok(());
         };
         lost::report(key, "the backup keeps the value that it had");
@@ -498,7 +508,10 @@ impl Restore {
         let keys = counted(index.keys(), "key");
         let as_of = index.as_of_ms.map_or("an interrupted backup".into(), text::utc);
         let what = format!("{} has {keys} of ring {}, as of {as_of}", folder.display(), index.ring);
+        let lost = index.parts.iter().flatten().flat_map(Part::lost);
+        let lost = lost.inspect(|key| lost::report(key, NOT_SAVED)).count() as u64;
         if self.check {
+            lost::check(lost, "the files are undamaged, and have")?;
             return cli::print(format!("{what}; all of it is complete and undamaged"));
         }
         let client = target.store(&CARE).await?;
@@ -581,6 +594,8 @@ impl Restore {
         let add =
             |_, line: Line| keys.extend(line.expires_at_ms.is_none_or(|at| at > now_ms).then_some(line.key));
         part.map_or(Ok(()), |part| part.read(&self.folder, add))?;
+        // These were there at the time of the backup, and may have been mended since.
+        keys.extend(part.into_iter().flat_map(Part::lost));
         Ok(keys)
     }
 

@@ -220,7 +220,10 @@ fn damage(disk: &Disk, now_ms: u64) -> Option<String> {
         let left = counted(disk.lost_segments, "segment");
         format!("its data was damaged, and it still has to copy {left}: stop no other node until then")
     } else if disk.damaged_values > 0 {
-        format!("it has {} without a good copy so far: its log names the keys", values(disk.damaged_values))
+        format!(
+            "it has {} without a good copy so far: `storectl export >/dev/null` names the lost ones",
+            values(disk.damaged_values)
+        )
     } else if disk.scrub_found > 0 {
         format!("its scrub of {} found {}: replace the disk soon", utc(ended_ms), values(disk.scrub_found))
     } else if now_ms.saturating_sub(ended_ms) > disk.scrub_every_ms.saturating_mul(2).max(LATE_SCRUB_MS) {
@@ -350,6 +353,11 @@ mod tests {
             move |status: &mut StatusResponse| status.nodes[1].health.as_mut().unwrap().disk = Some(disk)
         };
         check("copy 3 segments", &disk(Disk { lost_segments: 3, ..Disk::default() }));
+        check("--salvage", &|status| {
+            for node in &mut status.nodes[1..] {
+                node.health.as_mut().unwrap().disk = Some(Disk { lost_segments: 3, ..Disk::default() });
+            }
+        });
         check("2 damaged values without", &disk(Disk { damaged_values: 2, ..Disk::default() }));
         check(
             "run `storectl scrub`",

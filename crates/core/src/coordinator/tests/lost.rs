@@ -59,6 +59,15 @@ fn a_value_without_a_good_copy_fails_at_once_and_can_be_deleted() {
 }
 
 #[test]
+fn no_request_waits_for_an_owner_that_is_down() {
+    let mut rig = Rig::having_lost(&[A, B], None);
+    (rig.down, rig.slow) = (vec![C], vec![C]);
+    assert_eq!(rig.run(get("k")), Err(Failure::ValueLost));
+    assert!(rig.scanned(false).is_lost());
+    rig.run(change(Some(Condition::Present), Edit::Delete)).unwrap();
+}
+
+#[test]
 fn a_lost_value_expires() {
     assert_eq!(Rig::having_lost(&[A, B, C], Some(START_MS)).run(get("k")), Err(Failure::NotFound));
 }

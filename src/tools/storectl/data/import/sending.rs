@@ -3,11 +3,13 @@
 use super::lines::{Chunk, LinePosition};
 use crate::cli::Failure;
 use crate::cli::text::{counted, now_ms};
-use crate::client::{Client, ClientError, Done, Item, PutOptions};
+use crate::client::{Client, ClientError, Done, Item, PutOptions, ScanOptions};
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
 use crate::core::request::quorum::Consistency;
 use crate::tools::storectl::data::line::Line;
+use crate::tools::storectl::data::lost;
+use crate::wire::convert::{self, Cursor};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
@@ -129,8 +131,13 @@ async fn store(
     if replaces != Replaces::All {
         let gets = lines.iter().map(|(number, line)| (*number, Item::Get(line.key.clone()))).collect();
         for ((number, line), found) in lines.iter().zip(carried_out(client, gets, trouble).await?) {
-            let is_lost = matches!(found, Ended::Lost);
             let found = match found {
+                Ended::Lost if replaces == Replaces::Older => {
+                    let condition =
+                        lost_version(client, line).await.map_err(|error| on_line(*number, error))?;
+                    puts.push((*number, put(line, Some(condition))));
+                    continue;
+                }
                 Ended::Done(Done::Got(found)) => found,
                 _ => None,
             };
@@ -147,8 +154,6 @@ async fn store(
                     continue;
                 }
                 Some(found) => Condition::Version(found.version),
-                // The line may have the very value that was lost.
-                None if is_lost => Condition::Version(line.version.unwrap_or_default()),
                 None => Condition::Absent,
             };
             puts.push((*number, put(line, Some(condition))));
@@ -171,6 +176,36 @@ async fn store(
         }
     }
     Ok(achieved)
+}
+
+/// The condition under which a line replaces a value that is lost. Fails if that could be newer, and a member that is
+/// down may have a good copy.
+async fn lost_version(client: &Client, line: &Line) -> Result<Condition, ClientError> {
+    // A listing has the version. A key is the first one with itself as prefix, after the start of its segment.
+    let page_token =
+        convert::page_token_to(&Cursor { segment: client.layout().segment(&line.key), after: Bytes::new() });
+    let options =
+        ScanOptions { prefix: line.key.clone(), keys_only: true, limit: 1, page_token, local: None };
+    let listed = client.scan(options).next().await.transpose()?.filter(|listed| listed.key == line.key);
+    let Some(version) = listed.map(|listed| listed.version) else { return Ok(Condition::Absent) };
+    match client.get(line.key.clone()).await {
+        Err(lost) if lost.is_value_lost() && Some(version) > line.version => {
+            if client.status().await?.nodes.iter().any(|node| node.clock_ms.is_none()) {
+                return Err(lost);
+            }
+            lost::report(&line.key, "it gets the value that was saved, which may be older");
+        }
+        Err(error) if !error.is_value_lost() => return Err(error),
+        Err(_) => {}
+        // It was mended or replaced meanwhile.
+        Ok(_) => return Ok(Condition::Absent),
+    }
+    Ok(Condition::Version(version))
+}
+
+fn on_line(number: u64, error: ClientError) -> Failure {
+    let message = format!("line {number}: {error}");
+    Failure::new(Failure::from(error).exit, message)
 }
 
 /// The request that stores a line if this condition holds; `None` if its value has expired.
@@ -214,10 +249,7 @@ async fn carried_out(
                 Err(error) if error.is_value_lost() && matches!(items[at].1, Item::Get(_)) => {
                     ended[at] = Some(Ended::Lost);
                 }
-                Err(error) if tries == TRIES || is_final(&error) => {
-                    let message = format!("line {}: {error}", items[at].0);
-                    return Err(Failure::new(Failure::from(error).exit, message));
-                }
+                Err(error) if tries == TRIES || is_final(&error) => return Err(on_line(items[at].0, error)),
                 Err(passes) => drop(trouble.replace(Some(passes.to_string()))),
             }
         }
