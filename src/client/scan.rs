@@ -55,7 +55,8 @@ pub struct Scanned {
 }
 
 impl Scanned {
-    /// Whether the value is lost, and therefore empty. Only a scan that [includes](Scan::include_lost) such keys has any.
+    /// Whether the value is lost, and therefore empty. Only a scan that [includes](Scan::include_lost) such keys has
+    /// any.
     pub fn is_lost(&self) -> bool {
         self.content_type == LOST_CONTENT_TYPE
     }

@@ -4,8 +4,8 @@
 //! Each owner keeps the newest lock in the key's record, until a record of that version or a newer one arrives. If
 //! there is no record yet, the owner keeps a tombstone of version [`Version::ABSENT`] with the lock.
 //!
-//! A value that was damaged on a disk is [*lost*](Record::lost) on that owner. Its record keeps the version, so it still
-//! hides older values, and a good copy of the same version replaces it.
+//! A value that was damaged on a disk is [*lost*](Record::lost) on that owner. Its record keeps the version, so it
+//! still hides older values, and a good copy of the same version replaces it.
 
 pub mod clock;
 pub mod ttl;
@@ -27,8 +27,8 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 /// The longest content type, in bytes.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
 
-/// Content types that begin with this are thrifty's own, and clients can't write them. It is random, so that no value of
-/// an earlier version has it.
+/// Content types that begin with this are thrifty's own, and clients can't write them. It is random, so that no value
+/// of an earlier version has it.
 pub const RESERVED_CONTENT_TYPE: &str = "x-thrifty-e6015909b65650bfe1dc58a7/";
 
 /// The content type of a [lost](Record::lost) value.

@@ -252,8 +252,8 @@ impl Data {
         if writer.sealed == self.journal.end() { Ok(()) } else { self.seal(writer) }
     }
 
-    /// Seals the active memtable if the journal is damaged after the last checkpoint. The next start would otherwise lose
-    /// all changes from there on.
+    /// Seals the active memtable if the journal is damaged after the last checkpoint. The next start would otherwise
+    /// lose all changes from there on.
     pub(super) fn seal_after_damage(&self) -> Result<(), StorageError> {
         let Some(at) = self.damaged_at.lock().take() else { return Ok(()) };
         let mut writer = self.turn()?;

@@ -1,7 +1,7 @@
 //! Removes the segments of one damaged table from an engine, so that the node has to copy only these again.
 //!
-//! It works on a second folder, whose tables and old journal files are hard links. So the damaged engine stays as it is,
-//! and this takes little space.
+//! It works on a second folder, whose tables and old journal files are hard links. So the damaged engine stays as it
+//! is, and this takes little space.
 
 use super::checkpoint::{self, Checkpoint};
 use super::counts::Known;

@@ -180,8 +180,8 @@ fn keep_the_rest(folder: &Path, all: &Lost) -> Result<(), StorageError> {
 }
 
 impl DiskEngine {
-    /// Sets the damaged engine in `folder` aside, and opens one that has lost the slots concerned. Unless the damage is in
-    /// one table, these are `all` slots of the node.
+    /// Sets the damaged engine in `folder` aside, and opens one that has lost the slots concerned. Unless the damage is
+    /// in one table, these are `all` slots of the node.
     pub(crate) fn give_up(folder: &Path, all: &Lost) -> Result<Self, StorageError> {
         match keep_the_rest(folder, all) {
             Ok(()) => swap(folder, DAMAGED)?,

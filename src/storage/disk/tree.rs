@@ -4,8 +4,8 @@
 //! key use a copy of the list, the [`Tables`], which is replaced after each change.
 //!
 //! The crate checks each block that it reads, but neither its list of tables nor whole files. This module does that.
-//! When a read finds damage, it leaves the file `suspect`, with the number of the table if that is known. The next start
-//! then checks that table, or all of them.
+//! When a read finds damage, it leaves the file `suspect`, with the number of the table if that is known. The next
+//! start then checks that table, or all of them.
 
 use super::records::split_stored_key;
 use crate::core::ring::token::Segment;

@@ -33,8 +33,8 @@ fn size(key: &[u8], stored: &[u8]) -> usize {
 }
 
 impl DiskEngine {
-    /// Adds the value from the journal to a [decoded](decode) record. `None` if the record has to be read again, because
-    /// it has moved or was replaced.
+    /// Adds the value from the journal to a [decoded](decode) record. `None` if the record has to be read again,
+    /// because it has moved or was replaced.
     fn complete(
         &self,
         slot: Slot,

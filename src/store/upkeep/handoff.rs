@@ -145,8 +145,8 @@ pub(super) async fn pull_all(
     Gathered { sources, keys }
 }
 
-/// Reads what this node lacks of some segments from one owner, in as few requests as the fingerprints fit in. Returns the
-/// number of values that were new.
+/// Reads what this node lacks of some segments from one owner, in as few requests as the fingerprints fit in. Returns
+/// the number of values that were new.
 async fn pull_rest(
     upkeep: &Upkeep,
     layout: &Arc<Layout>,

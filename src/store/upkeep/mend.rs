@@ -75,8 +75,8 @@ pub(super) async fn mend(upkeep: &Upkeep, damaged: Vec<(Slot, Bytes)>) -> (u64, 
     (mended, left)
 }
 
-/// Copies good values for the lost ones in a page of another node, before that page is merged. Otherwise a handoff could
-/// end before they are mended, and the owner with the last good copy would delete it.
+/// Copies good values for the lost ones in a page of another node, before that page is merged. Otherwise a handoff
+/// could end before they are mended, and the owner with the last good copy would delete it.
 pub(super) async fn copy_lost(
     upkeep: &Upkeep,
     layout: &Layout,

@@ -1,8 +1,9 @@
 //! Leftovers: what a joining node has copied in an earlier attempt, which the ring has aborted.
 //!
-//! The next Dual layout gives the node new slots, because it can't trust the old ones. Keys may have been deleted since,
-//! and their tombstones collected. So the node first compares the keys and versions in the old slots with those of an
-//! owner, and drops each record that this owner doesn't have. No collection can follow while the ring is in the Dual.
+//! The next Dual layout gives the node new slots, because it can't trust the old ones. Keys may have been deleted
+//! since, and their tombstones collected. So the node first compares the keys and versions in the old slots with those
+//! of an owner, and drops each record that this owner doesn't have. No collection can follow while the ring is in the
+//! Dual.
 //!
 //! Then the node proposes the same Dual [with its old slots](Layout::with_slots). That is like an abort and another
 //! attempt: it gathers all segments again, but the owners send only the records that it lacks.

@@ -116,8 +116,8 @@ impl Judging {
         })
     }
 
-    /// Applies the mutations. `run` gets each program, and the record if the key has a value, which may be lost. If it returns `None`,
-    /// judging ends before that program, and the mutations from there on wait for the next round.
+    /// Applies the mutations. `run` gets each program, and the record if the key has a value, which may be lost. If it
+    /// returns `None`, judging ends before that program, and the mutations from there on wait for the next round.
     pub fn judge(&self, mut run: impl FnMut(&Bytes, Option<&Record>) -> Option<Ran>) -> Judged {
         let (mut record, now_ms) = (self.base.clone(), self.time.now_ms);
         let mut effects = Vec::with_capacity(self.mutations.len());

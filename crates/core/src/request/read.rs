@@ -17,8 +17,8 @@
 //! replace it. Its version is looked at all the same. Usually that write ends soon, so the read asks again. If the key
 //! stays locked, the read ends as [`Outcome::Locked`].
 //!
-//! If the target's value is [lost](Record::lost), the read asks all owners for a good copy. Without one, it goes on with
-//! the lost value as with any other.
+//! If the target's value is [lost](Record::lost), the read asks all owners for a good copy. Without one, it goes on
+//! with the lost value as with any other.
 
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};

@@ -238,8 +238,8 @@ impl Membership {
         self.report.full = full;
     }
 
-    /// Sets the change that this node needs until it has a layout after some epoch. It proposes that change even if it is
-    /// not the claimant, which may be of an earlier version.
+    /// Sets the change that this node needs until it has a layout after some epoch. It proposes that change even if it
+    /// is not the claimant, which may be of an earlier version.
     pub fn needs_layout(&mut self, needed: Option<(Epoch, RingChange)>) {
         self.needed = needed;
     }

@@ -107,7 +107,8 @@ impl SimulatedEngine {
         Ok(())
     }
 
-    /// Simulates damage to the disk: all records of these slots are lost, even durable ones. The others are durable then.
+    /// Simulates damage to the disk: all records of these slots are lost, even durable ones. The others are durable
+    /// then.
     pub fn lose(&self, is_lost: impl Fn(Slot) -> bool) {
         let mut state = self.state();
         state.slots.retain(|slot, _| !is_lost(*slot));
