@@ -38,7 +38,6 @@ pub(crate) struct OwnerAnswers<T> {
     owners: SmallVec<[(NodeId, OwnerState<T>); 4]>,
     /// When the owners that were not asked at first are asked, too.
     others_at: Moment,
-    down: Owners,
 }
 
 impl<T> OwnerAnswers<T> {
@@ -46,7 +45,7 @@ impl<T> OwnerAnswers<T> {
     /// first asks the others at the moment `others_at`, or once one is silent.
     pub(crate) fn new(layout: Arc<Layout>, sets: OwnerSets, others_at: Moment) -> Self {
         let owners = everyone(&sets).into_iter().map(|id| (id, OwnerState::Unasked)).collect();
-        OwnerAnswers { layout, sets, owners, others_at, down: Owners::new() }
+        OwnerAnswers { layout, sets, owners, others_at }
     }
 
     /// Begins with the owners of this layout. The answers that `keeps` chooses count at the new epoch, too; only
@@ -120,15 +119,14 @@ impl<T> OwnerAnswers<T> {
         self.owners.iter().any(|(_, state)| matches!(state, OwnerState::Asked))
     }
 
-    /// Notes which owners are down.
-    pub(crate) fn note(&mut self, liveness: &dyn Fn(NodeId) -> Liveness) {
-        self.down =
-            self.owners.iter().map(|(id, _)| *id).filter(|id| liveness(*id) == Liveness::Down).collect();
+    /// The owners that are down.
+    pub(crate) fn down(&self, liveness: &dyn Fn(NodeId) -> Liveness) -> Vec<NodeId> {
+        self.owners.iter().map(|(id, _)| *id).filter(|id| liveness(*id) == Liveness::Down).collect()
     }
 
-    /// The owners that have not answered, and are not [noted](OwnerAnswers::note) as down.
+    /// The owners that have not answered.
     pub(crate) fn missing(&self) -> impl Iterator<Item = NodeId> {
-        self.owners.iter().map(|(id, _)| *id).filter(|id| self.of(*id).is_none() && !self.down.contains(id))
+        self.owners.iter().map(|(id, _)| *id).filter(|id| self.of(*id).is_none())
     }
 
     /// Sends an owner a question.

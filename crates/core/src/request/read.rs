@@ -75,6 +75,8 @@ pub struct Read {
     record: Option<Record>,
     /// The owner from which the target's record is being fetched.
     fetching: Option<NodeId>,
+    /// The owners that were down when it asked.
+    down: Vec<NodeId>,
     /// The owners that have sent a lost value, with its version.
     lost: Vec<(NodeId, Version)>,
     rounds: u32,
@@ -134,6 +136,7 @@ impl Read {
             read_set: OwnerSet::new(Owners::new()),
             record: None,
             fetching: None,
+            down: Vec::new(),
             lost: Vec::new(),
             rounds: 0,
             target: None,
@@ -169,7 +172,7 @@ impl Read {
 
     /// Asks just enough owners of each set. At ONE, only the read set counts, because new owners may still be empty.
     fn ask_enough(&mut self, liveness: &dyn Fn(NodeId) -> Liveness, out: &mut Vec<Action>) {
-        self.answers.note(liveness);
+        self.down = self.answers.down(liveness);
         let only_read_set = std::slice::from_ref(&self.read_set);
         let sets = if self.consistency == Consistency::One { only_read_set } else { self.answers.sets() };
         let mut asked = enough(sets, self.consistency, self.me, liveness);
@@ -243,7 +246,8 @@ impl Read {
     /// Whether the value that was found is lost, and an owner may still send a good copy.
     fn seeks_value(&self, now: Moment) -> bool {
         let Some(lost) = self.record.as_ref().filter(|record| record.is_lost()) else { return false };
-        let awaits_any = now < self.terms.patience && self.answers.missing().any(|id| self.may_ask(id));
+        let awaits_any = now < self.terms.patience
+            && self.answers.missing().any(|id| self.may_ask(id) && !self.down.contains(&id));
         awaits_any || self.answers.ids().into_iter().any(|id| self.may_send(id, lost.version))
     }
 

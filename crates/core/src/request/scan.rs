@@ -39,6 +39,8 @@ pub struct Scan {
     terms: Terms,
     consistency: Consistency,
     pages: OwnerAnswers<ScanPage>,
+    /// The owners that were down when it asked.
+    down: Vec<NodeId>,
     outcome: Option<Outcome<ScanPage>>,
 }
 
@@ -87,7 +89,7 @@ impl Scan {
     fn new(me: NodeId, layout: Arc<Layout>, stretch: Stretch, terms: Terms) -> Self {
         let pages = OwnerAnswers::new(layout, OwnerSets::new(), Moment::ZERO);
         let (local, consistency, outcome) = (false, terms.consistency, None);
-        Scan { me, stretch, local, terms, consistency, pages, outcome }
+        Scan { me, stretch, local, terms, consistency, pages, down: Vec::new(), outcome }
     }
 
     /// The outcome; `None` while the scan is in progress. The page includes deleted and expired records, so that the
@@ -106,7 +108,7 @@ impl Scan {
     ) {
         let sets = self.sets_of(&layout, self.consistency);
         self.pages.begin(layout, sets, now + HEDGE, |_| planted(Mutant::PagesOfTwoEpochs));
-        self.pages.note(liveness);
+        self.down = self.pages.down(liveness);
         for id in enough(self.pages.sets(), self.consistency, self.me, liveness) {
             if self.pages.of(id).is_none() {
                 self.ask(id, out);
@@ -144,7 +146,8 @@ impl Scan {
         let fallback = self.terms.fallback_to_one && now >= self.terms.patience && one();
         if all_meet(self.pages.sets(), need, gave) {
             let page = self.merged();
-            let may_get_more = self.pages.missing().next().is_some() && now < self.terms.patience;
+            let may_get_more =
+                self.pages.missing().any(|id| !self.down.contains(&id)) && now < self.terms.patience;
             if may_get_more && page.records.iter().any(|(_, record)| record.is_lost()) {
                 return self.pages.widen(now);
             }
