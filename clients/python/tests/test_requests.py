@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -23,6 +24,7 @@ from thrifty import (
     InvalidError,
     Put,
     RefusedError,
+    ValueLostError,
     Written,
 )
 from thrifty.store.v1 import store_pb2, store_pb2_grpc
@@ -77,6 +79,19 @@ def test_increment_of_text_is_refused(client: Client, key: str) -> None:
     client.put(key, "apple")
     with pytest.raises(RefusedError):
         client.increment(key)
+
+
+def test_lost_value_has_its_own_error(ring: Ring, tmp_path: Path) -> None:
+    ring.start(data=tmp_path / "data")
+    client = ring.client()
+    client.put("cold", b"precious" * 256)
+    with (tmp_path / "data/engine/journal/00000001").open("r+b") as journal:
+        journal.seek(journal.read().index(b"precious"))
+        journal.write(b"x")
+    with pytest.raises(ValueLostError, match="cold"):
+        client.get("cold")
+    with pytest.raises(ValueLostError, match="cold"):
+        client.increment("cold")
 
 
 def test_batch_keeps_the_order_of_a_key(client: Client, key: str) -> None:

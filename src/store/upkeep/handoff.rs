@@ -158,7 +158,7 @@ async fn pull_rest(
     let (mut request, mut listed, mut keys) = (Vec::new(), 0, 0);
     let digests = own_digests(&upkeep.owner, layout.epoch, segments.clone()).await?;
     for (segment, digest) in segments.into_iter().zip(digests) {
-        let mut batches = fingerprints(&upkeep.owner, layout.epoch, segment, progress).await?.into_batches();
+        let mut batches = fingerprints(&upkeep.owner, layout.epoch, segment).await?.into_batches();
         let wanted = |(parts, has): (PartSet, Vec<u64>)| {
             // Earlier versions send a whole segment faster if it is asked for without parts.
             let parts = if parts == PartSet::ALL && has.is_empty() { 0 } else { parts.0 };
@@ -180,12 +180,11 @@ async fn pull_rest(
     Ok(keys + pull(upkeep, layout, from, request, progress, received).await?.keys)
 }
 
-/// Lists what this node has of a segment.
+/// Lists what this node has of a segment. That is no progress, because each retry does it again.
 async fn fingerprints(
     owner: &Arc<Owner>,
     epoch: Epoch,
     segment: Segment,
-    progress: &Progress,
 ) -> Result<Fingerprints, StoreError> {
     let mut held = Fingerprints::of(PartSet::ALL);
     loop {
@@ -196,7 +195,6 @@ async fn fingerprints(
             (held, true) => held,
             (all, false) => return Ok(all),
         };
-        progress.step();
     }
 }
 

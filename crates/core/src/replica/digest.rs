@@ -157,6 +157,8 @@ impl Fingerprints {
     pub fn into_batches(self) -> Vec<(PartSet, Vec<u64>)> {
         let mut batches: Vec<(PartSet, Vec<u64>)> = Vec::new();
         for (part, mut list) in self.by_part {
+            // The other records are only sent for nothing.
+            list.truncate(MAX_FINGERPRINTS);
             match batches.last_mut() {
                 Some((parts, last)) if last.len() + list.len() <= MAX_FINGERPRINTS => {
                     parts.0 |= 1 << part;
@@ -242,7 +244,7 @@ mod tests {
 
     #[test]
     fn many_fingerprints_are_sent_in_several_requests() {
-        let by_part = BTreeMap::from([(0, vec![1; 1000]), (3, vec![2; MAX_FINGERPRINTS]), (5, vec![3])]);
+        let by_part = BTreeMap::from([(0, vec![1; 1000]), (3, vec![2; MAX_FINGERPRINTS + 1]), (5, vec![3])]);
         let batches = Fingerprints { by_part, after: None }.into_batches();
         let sizes: Vec<_> = batches.iter().map(|(parts, list)| (parts.0, list.len())).collect();
         assert_eq!(sizes, [(1, 1000), (1 << 3, MAX_FINGERPRINTS), (1 << 5, 1)]);
