@@ -44,6 +44,10 @@ fn everything(engine: &DiskEngine) -> Result<Records, StorageError> {
     let mut all = Records::new();
     for (slot, stats) in engine.slots() {
         let found = engine.scan(slot, Bound::Unbounded, usize::MAX)?;
+        // A value reads as lost if the disk fails. Callers accept an error only after the power is cut.
+        if let Some((key, _)) = found.iter().find(|(_, record)| record.is_lost()) {
+            return Err(StorageError::DamagedValue { what: format!("the value of {key:?} is lost") });
+        }
         let mut counted = SlotStats::default();
         found.iter().for_each(|(key, record)| counted.add(Token::of(key), key, record.into()));
         assert_eq!(stats, counted, "the stats of {slot:?} are not those of its records");
