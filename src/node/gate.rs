@@ -138,6 +138,8 @@ impl Listener for Closing {
 /// Closes a listener, and returns the connections that were waiting in the system's queue. They have to be accepted
 /// before the listener closes, because closing resets them.
 fn close(listener: std::net::TcpListener) -> VecDeque<std::net::TcpStream> {
+    #[cfg(target_os = "linux")]
+    let _or_a_connection_may_be_reset = ignore_new_connections(&listener);
     let mut last = VecDeque::new();
     while last.len() < MOST_LAST {
         match listener.accept() {
@@ -147,4 +149,42 @@ fn close(listener: std::net::TcpListener) -> VecDeque<std::net::TcpStream> {
         }
     }
     last
+}
+
+/// Makes the kernel drop requests to connect. Otherwise a connection could arrive between the last `accept` and the
+/// close. Its client repeats the request after a second, and is refused then.
+#[cfg(target_os = "linux")]
+fn ignore_new_connections(listener: &std::net::TcpListener) -> io::Result<()> {
+    use socket2::{SockFilter, SockRef};
+    // Instructions of classic BPF. The filter sees a packet from its TCP header on, and returns how much of it to keep.
+    const LOAD_BYTE: u16 = 0x30;
+    const JUMP_IF_SET: u16 = 0x45;
+    const RETURN: u16 = 0x06;
+    const FLAGS_AT: u32 = 13;
+    const SYN: u32 = 2;
+    SockRef::from(listener).attach_filter(&[
+        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_AT),
+        SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
+        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+    ])
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    #[test]
+    fn a_listener_that_is_about_to_close_keeps_its_connections_and_gets_no_more() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut early = TcpStream::connect(address).unwrap();
+        ignore_new_connections(&listener).unwrap();
+        let late = TcpStream::connect_timeout(&address, Duration::from_millis(50));
+        assert_eq!(late.unwrap_err().kind(), ErrorKind::TimedOut);
+        early.write_all(b"x").unwrap();
+        listener.accept().unwrap().0.read_exact(&mut [0]).unwrap();
+    }
 }
