@@ -5,6 +5,9 @@ import { InvalidError } from "./errors";
 import type { Deleted, Found, Written } from "./types";
 import * as pb from "./wire/protocol";
 
+/** What gets, scans and watches say of a key. */
+type Item = Omit<pb.ScanItem, "lost">;
+
 export function written(response: pb.Response): Written {
   const { version } = (response.put ?? response.delete ?? response.touch)!;
   return { version: pb.formatVersion(version!) };
@@ -14,11 +17,11 @@ export function got(key: Buffer, response: pb.Response): Found | undefined {
   return response.get ? found({ key, ...response.get }) : undefined;
 }
 
-export function found(item: pb.ScanItem): Found {
+export function found(item: Item): Found {
   return new Entry(item);
 }
 
-export function deleted({ key, version, expiresAtMs }: pb.ScanItem): Deleted {
+export function deleted({ key, version, expiresAtMs }: Item): Deleted {
   return {
     key: key.toString(),
     keyBytes: Buffer.from(key),
@@ -35,7 +38,7 @@ class Entry implements Found {
   readonly contentType;
   readonly expiresAtMs;
 
-  constructor({ key, value, version, contentType, expiresAtMs }: pb.ScanItem) {
+  constructor({ key, value, version, contentType, expiresAtMs }: Item) {
     this.key = key.toString();
     // Callers keep these for long, and the originals would keep their whole message in memory.
     this.keyBytes = Buffer.from(key);
