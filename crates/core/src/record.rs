@@ -199,7 +199,8 @@ impl Record {
     /// should be equal. If they are not, all nodes must still agree, so a tombstone wins and a lost value loses. Then
     /// the greater value, expiry, content type and renewed version win. Locks don't count.
     pub fn precedence(&self, other: &Record) -> Ordering {
-        let rank = |r: &Record| (r.value.is_none(), r.is_lost() == planted(Mutant::LostValueWins));
+        let is_good = |r: &Record| if planted(Mutant::LostValueWins) { r.is_lost() } else { !r.is_lost() };
+        let rank = |r: &Record| (r.value.is_none(), is_good(r));
         self.version
             .cmp(&other.version)
             .then_with(|| rank(self).cmp(&rank(other)))

@@ -1,7 +1,6 @@
 //! The data of a running engine, which its threads share.
 
-use super::journal::Position;
-use super::journal::{self, Frame, Journal};
+use super::journal::{self, Frame, Journal, Position};
 use super::records::{Before, Records, Writer};
 use super::values::MOST_DAMAGED;
 use crate::core::mutants::{Mutant, planted};

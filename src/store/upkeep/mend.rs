@@ -7,8 +7,8 @@ use super::Upkeep;
 use super::handoff::PAGE_TIMEOUT;
 use crate::core::record::Version;
 use crate::core::request::question::{Answer, Ask, Question};
-use crate::core::ring::layout::{Layout, Phase, Standing};
-use crate::core::ring::node::{Liveness, NodeId};
+use crate::core::ring::layout::Layout;
+use crate::core::ring::node::Liveness;
 use crate::core::ring::token::Slot;
 use crate::replica::SnapshotPage;
 use crate::store::error::StoreError;
@@ -84,18 +84,11 @@ pub(super) async fn copy_lost(
     page: &SnapshotPage,
 ) -> Result<(), StoreError> {
     let lost: Vec<_> = page.records.iter().filter(|(_, record)| record.is_lost()).collect();
-    // It would delete its copy when it is back.
-    let is_away = |owner: NodeId| {
-        upkeep.ring.location().liveness(owner) == Liveness::Down
-            && layout.member(owner).is_some_and(|member| member.standing == Standing::Staying)
-            && layout.phase == Phase::Dual
-            && !layout.next_owners(slot.segment).any(|next| next == owner)
-    };
+    let is_down = |owner| upkeep.ring.location().liveness(owner) == Liveness::Down;
     for some in lost.chunks(AT_ONCE) {
         let copies = some.iter().map(|(key, record)| copy(upkeep, layout, slot, key, record.version));
         let copied = join_all(copies).await;
-        let awaits_one =
-            copied.contains(&Copied::NoGoodCopy) && layout.current_owners(slot.segment).any(is_away);
+        let awaits_one = copied.contains(&Copied::NoGoodCopy) && layout.givers(slot.segment).any(is_down);
         if awaits_one || copied.contains(&Copied::Unanswered) {
             return Err(StoreError::unavailable(
                 "a value is lost, and an owner that may have a good copy is down or silent: start it, or remove it",

@@ -157,7 +157,7 @@ impl Fingerprints {
     pub fn into_batches(self) -> Vec<(PartSet, Vec<u64>)> {
         let mut batches: Vec<(PartSet, Vec<u64>)> = Vec::new();
         for (part, mut list) in self.by_part {
-            // The other records are only sent for nothing.
+            // The owner then also sends the records that are left out, which does no harm.
             list.truncate(MAX_FINGERPRINTS);
             match batches.last_mut() {
                 Some((parts, last)) if last.len() + list.len() <= MAX_FINGERPRINTS => {

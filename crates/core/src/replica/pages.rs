@@ -12,7 +12,7 @@ use crate::ring::token::{Epoch, Segment, Slot, Token};
 use bytes::Bytes;
 use std::ops::Bound;
 
-/// This part of a page shows whether another node lacks most of the next records.
+/// A sample has the size of a page divided by this. It shows whether another node lacks most of the next records.
 const SAMPLE: usize = 128;
 
 impl<E: Engine> Replica<E> {
@@ -54,7 +54,7 @@ impl<E: Engine> Replica<E> {
         let last = more.first().is_none_or(|(key, _)| !key.starts_with(&stretch.prefix));
         for (_, record) in &mut records {
             record.promised = None;
-            // A listing needs no value, so it misses none.
+            // A listing of keys needs no values, so it shows a lost one like any other.
             if stretch.keys_only && record.is_lost() {
                 record.content_type.clear();
             }

@@ -442,6 +442,14 @@ impl Layout {
         if enough || !self.keeps_data() { newcomers } else { new }
     }
 
+    /// The owners that will delete their copy of a segment after this Dual, although they stay members.
+    pub fn givers(&self, segment: Segment) -> impl Iterator<Item = NodeId> {
+        let stays = |id: &NodeId| self.member(*id).is_some_and(|member| member.standing == Standing::Staying);
+        let gives =
+            move |id: &NodeId| self.phase == Phase::Dual && self.next_owners(segment).all(|next| next != *id);
+        self.current_owners(segment).filter(stays).filter(gives)
+    }
+
     /// The members that must have gathered their segments before the next table's owners may answer reads.
     pub fn all_pullers(&self) -> BTreeSet<NodeId> {
         if self.phase != Phase::Dual {
