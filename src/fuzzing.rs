@@ -253,7 +253,7 @@ pub fn store_messages(bytes: &[u8]) {
         }),
         13 => decoded(bytes, |pipeline: sp::PipelineRequest| {
             let requests = pipeline.requests.into_iter().filter_map(|pipelined| pipelined.request);
-            requests.map(pipelined).try_for_each(request)
+            requests.filter_map(pipelined).try_for_each(request)
         }),
         _ => decoded(bytes, |got: sp::GetResponse| {
             let answer = native::found(got.into());
@@ -286,14 +286,15 @@ fn single(item: batch_item::Item) -> forwarded_request::Request {
     }
 }
 
-fn pipelined(request: pipelined_request::Request) -> forwarded_request::Request {
-    match request {
+fn pipelined(request: pipelined_request::Request) -> Option<forwarded_request::Request> {
+    Some(match request {
         pipelined_request::Request::Put(put) => forwarded_request::Request::Put(put),
         pipelined_request::Request::Get(get) => forwarded_request::Request::Get(get),
         pipelined_request::Request::Delete(delete) => forwarded_request::Request::Delete(delete),
         pipelined_request::Request::Increment(by) => forwarded_request::Request::Increment(by),
         pipelined_request::Request::Touch(touch) => forwarded_request::Request::Touch(touch),
-    }
+        pipelined_request::Request::Transact(_) => return None,
+    })
 }
 
 /// A valid request is the same after it was forwarded. Local reads never are.

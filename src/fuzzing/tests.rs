@@ -220,6 +220,8 @@ fn store_seeds() -> Vec<Seed> {
     let forwarded = |request| {
         question::Ask::Forward(sp::ForwardedRequest {
             program: None,
+            step: None,
+            unlock: false,
             deadline_us: 0,
             timeout_ms: 900,
             request: Some(request),

@@ -159,6 +159,13 @@ impl StoreService for Service {
         self.carry_out(request).await
     }
 
+    async fn transact(
+        &self,
+        _: Request<pb::TransactRequest>,
+    ) -> Result<Response<pb::TransactResponse>, Status> {
+        Err(Status::unimplemented("this version of thrifty has no transactions"))
+    }
+
     async fn batch(&self, request: Request<pb::BatchRequest>) -> Result<Response<pb::BatchResponse>, Status> {
         let (timeout, held, access) = (timeout(&request), held(&request), Access::of(request.extensions())?);
         let items = request.into_inner().items.into_iter().enumerate().map(|(at, item)| match item.item {

@@ -37,7 +37,7 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 29] = [
+const CALLS: [(&str, Needs); 30] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),
@@ -59,7 +59,8 @@ const CALLS: [(&str, Needs); 29] = [
     ("thrifty.store.v1.StoreService/Delete", WRITE),
     ("thrifty.store.v1.StoreService/Increment", WRITE),
     ("thrifty.store.v1.StoreService/Touch", WRITE),
-    // The store checks each request in these two.
+    // The store checks each request in these three.
+    ("thrifty.store.v1.StoreService/Transact", READ),
     ("thrifty.store.v1.StoreService/Batch", READ),
     ("thrifty.store.v1.StoreService/Pipeline", READ),
     ("thrifty.store.v1.StoreService/Scan", READ),

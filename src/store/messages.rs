@@ -257,6 +257,7 @@ impl From<StoreError> for Failure {
             condition_not_met,
             current,
             node_stops: false,
+            position: None,
         }
     }
 }
@@ -299,6 +300,7 @@ impl From<Status> for StoreError {
             condition_not_met: not_met.is_some(),
             current: not_met.flatten().map(convert::version_to),
             node_stops: false,
+            position: None,
         }
         .into()
     }

@@ -215,7 +215,9 @@ fn checked(request: Option<Pipelined>) -> Result<Request, StoreError> {
         Some(Pipelined::Delete(delete)) => delete.try_into(),
         Some(Pipelined::Increment(increment)) => increment.try_into(),
         Some(Pipelined::Touch(touch)) => touch.try_into(),
-        None => Err(StoreError::Invalid("the request is empty; nothing was done".into())),
+        Some(Pipelined::Transact(_)) | None => {
+            Err(StoreError::Invalid("the request is empty; nothing was done".into()))
+        }
     }?;
     // The key and the value are parts of the buffer in which a whole message arrived. Without a copy, a small request
     // that waits would keep up to 4 MiB in memory.

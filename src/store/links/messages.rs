@@ -50,6 +50,8 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
         | Wire::Hints(_)
         | Wire::Ran(_)
         | Wire::PutOff(_)
+        | Wire::Stepped(_)
+        | Wire::NotHeld(_)
         | Wire::Failure(_)
         | Wire::NotOwnerEpoch(_) => Answer::Silence,
     }
@@ -88,6 +90,8 @@ pub(super) fn forward_to(request: &Request, timeout: Duration) -> question::Ask 
     question::Ask::Forward(pb::ForwardedRequest {
         timeout_ms: timeout.as_millis() as u32,
         deadline_us: 0,
+        step: None,
+        unlock: false,
         request: Some(request_to(request)),
         whole_record: request.operation == Operation::GetRecord,
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },

@@ -282,6 +282,116 @@ pub mod batch_result {
         Failure(super::Failure),
     }
 }
+/// See StoreService.Transact. It has at most 4 MiB, and so have the values that it returns.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TransactRequest {
+    /// All of these must hold before the first operation. Otherwise nothing is done.
+    #[prost(message, repeated, tag = "1")]
+    pub conditions: ::prost::alloc::vec::Vec<KeyCondition>,
+    /// The operations, in order. Each sees what those before it have done. If one of them fails, nothing is done.
+    #[prost(message, repeated, tag = "2")]
+    pub operations: ::prost::alloc::vec::Vec<TransactOperation>,
+    /// Other options. The consistency is always QUORUM.
+    #[prost(message, optional, tag = "3")]
+    pub options: ::core::option::Option<Options>,
+}
+/// What a key must be like for a transaction to be carried out.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyCondition {
+    /// The key: 1 to 4096 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The condition.
+    #[prost(oneof = "key_condition::Condition", tags = "2, 3, 4")]
+    pub condition: ::core::option::Option<key_condition::Condition>,
+}
+/// Nested message and enum types in `KeyCondition`.
+pub mod key_condition {
+    /// The condition.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Condition {
+        /// Whether the key has a value.
+        #[prost(bool, tag = "2")]
+        Exists(bool),
+        /// The version of the key's value.
+        #[prost(message, tag = "3")]
+        Version(super::Version),
+        /// The key's value.
+        #[prost(bytes, tag = "4")]
+        Value(::prost::bytes::Bytes),
+    }
+}
+/// One operation of a transaction.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactOperation {
+    /// The request, without options. Its own condition is checked when it is its turn.
+    #[prost(oneof = "transact_operation::Operation", tags = "1, 2, 3, 4, 5")]
+    pub operation: ::core::option::Option<transact_operation::Operation>,
+}
+/// Nested message and enum types in `TransactOperation`.
+pub mod transact_operation {
+    /// The request, without options. Its own condition is checked when it is its turn.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Operation {
+        /// A put.
+        #[prost(message, tag = "1")]
+        Put(super::PutRequest),
+        /// A get.
+        #[prost(message, tag = "2")]
+        Get(super::GetRequest),
+        /// A delete.
+        #[prost(message, tag = "3")]
+        Delete(super::DeleteRequest),
+        /// An increment.
+        #[prost(message, tag = "4")]
+        Increment(super::IncrementRequest),
+        /// A touch.
+        #[prost(message, tag = "5")]
+        Touch(super::TouchRequest),
+    }
+}
+/// See StoreService.Transact.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TransactResponse {
+    /// The results, in the order of the operations. All writes of one key have the same version.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<TransactResult>,
+    /// The epoch of the node's layout.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+}
+/// The result of one operation of a transaction.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactResult {
+    /// The result.
+    #[prost(oneof = "transact_result::Result", tags = "1, 2, 3, 4, 5, 6")]
+    pub result: ::core::option::Option<transact_result::Result>,
+}
+/// Nested message and enum types in `TransactResult`.
+pub mod transact_result {
+    /// The result.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Result {
+        /// That of a put.
+        #[prost(message, tag = "1")]
+        Put(super::PutResponse),
+        /// That of a get.
+        #[prost(message, tag = "2")]
+        Get(super::GetResponse),
+        /// That of a delete.
+        #[prost(message, tag = "3")]
+        Delete(super::DeleteResponse),
+        /// That of an increment.
+        #[prost(message, tag = "4")]
+        Increment(super::IncrementResponse),
+        /// That of a touch.
+        #[prost(message, tag = "5")]
+        Touch(super::TouchResponse),
+        /// The key of a get has no value.
+        #[prost(message, tag = "6")]
+        NotFound(super::Nothing),
+    }
+}
 /// See StoreService.Pipeline.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelineRequest {
@@ -294,7 +404,7 @@ pub struct PipelineRequest {
     pub cancelled: ::prost::alloc::vec::Vec<u64>,
 }
 /// One request of a pipeline.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelinedRequest {
     /// A number that no earlier request on this stream has. The answer has the same number.
     #[prost(uint64, tag = "1")]
@@ -310,13 +420,13 @@ pub struct PipelinedRequest {
     #[prost(uint64, tag = "8")]
     pub deadline_us: u64,
     /// The request, with its own options.
-    #[prost(oneof = "pipelined_request::Request", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "pipelined_request::Request", tags = "3, 4, 5, 6, 7, 9")]
     pub request: ::core::option::Option<pipelined_request::Request>,
 }
 /// Nested message and enum types in `PipelinedRequest`.
 pub mod pipelined_request {
     /// The request, with its own options.
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Request {
         /// A put.
         #[prost(message, tag = "3")]
@@ -333,6 +443,9 @@ pub mod pipelined_request {
         /// A touch.
         #[prost(message, tag = "7")]
         Touch(super::TouchRequest),
+        /// A transaction. Nodes up to version 0.2.0 refuse it as an empty request.
+        #[prost(message, tag = "9")]
+        Transact(super::TransactRequest),
     }
 }
 /// See StoreService.Pipeline.
@@ -346,20 +459,20 @@ pub struct PipelineResponse {
     pub age_us: u64,
 }
 /// The answer to one request of a pipeline.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelinedResponse {
     /// The number of the request. 2^64 - 1 is for no request: with `Failure.node_stops`, it asks the client to end the
     /// stream of requests.
     #[prost(uint64, tag = "1")]
     pub number: u64,
     /// The same answer that a call of its own would have got.
-    #[prost(oneof = "pipelined_response::Response", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "pipelined_response::Response", tags = "2, 3, 4, 5, 6, 7, 8")]
     pub response: ::core::option::Option<pipelined_response::Response>,
 }
 /// Nested message and enum types in `PipelinedResponse`.
 pub mod pipelined_response {
     /// The same answer that a call of its own would have got.
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Response {
         /// A put succeeded.
         #[prost(message, tag = "2")]
@@ -379,6 +492,9 @@ pub mod pipelined_response {
         /// The request failed. NOT_FOUND: a get of a key that doesn't exist.
         #[prost(message, tag = "7")]
         Failure(super::Failure),
+        /// A transaction succeeded.
+        #[prost(message, tag = "8")]
+        Transact(super::TransactResponse),
     }
 }
 /// See StoreService.Scan.
@@ -811,6 +927,12 @@ pub struct ForwardedRequest {
     /// don't fit into a message, nothing is changed, and the answer is `put`.
     #[prost(bytes = "bytes", optional, tag = "9")]
     pub program: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Carry out this step of a transaction on the key of `get`.
+    #[prost(message, optional, tag = "10")]
+    pub step: ::core::option::Option<Step>,
+    /// Unlock the key of `get`, and replace its intent if it has one.
+    #[prost(bool, tag = "11")]
+    pub unlock: bool,
     /// The request.
     #[prost(oneof = "forwarded_request::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<forwarded_request::Request>,
@@ -837,6 +959,79 @@ pub mod forwarded_request {
         Touch(super::TouchRequest),
     }
 }
+/// What the leader of a transaction asks of the coordinator of a key. See crates/core/src/transaction/step.rs.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Step {
+    /// The id of the attempt: 16 bytes. Empty for `read`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub attempt: ::prost::bytes::Bytes,
+    /// The step.
+    #[prost(oneof = "step::Step", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    pub step: ::core::option::Option<step::Step>,
+}
+/// Nested message and enum types in `Step`.
+pub mod step {
+    /// The step.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        /// Return the record. Whether its value is needed.
+        #[prost(bool, tag = "2")]
+        Read(bool),
+        /// Lock the key, and hold it for the attempt.
+        #[prost(message, tag = "3")]
+        Lock(super::LockStep),
+        /// Write the key's content again under the lock of this version.
+        #[prost(message, tag = "4")]
+        Release(super::Version),
+        /// Write an intent for this record.
+        #[prost(message, tag = "5")]
+        Propose(super::Record),
+        /// Write this record.
+        #[prost(message, tag = "6")]
+        Commit(super::Record),
+        /// Replace the intent by its new content.
+        #[prost(message, tag = "7")]
+        Finish(super::Nothing),
+        /// The attempt goes on. Whether it gives up keys for which older transactions wait.
+        #[prost(bool, tag = "8")]
+        Keep(bool),
+        /// The attempt will never commit.
+        #[prost(message, tag = "9")]
+        Abort(super::Nothing),
+    }
+}
+/// See Step.lock.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockStep {
+    /// When the transaction began.
+    #[prost(message, optional, tag = "1")]
+    pub age: ::core::option::Option<Version>,
+    /// The number of the key in the transaction.
+    #[prost(uint32, tag = "2")]
+    pub position: u32,
+    /// Whether to return the value.
+    #[prost(bool, tag = "3")]
+    pub needs_value: bool,
+    /// If this doesn't hold, the step may fail without a lock.
+    #[prost(message, optional, tag = "4")]
+    pub condition: ::core::option::Option<Condition>,
+}
+/// The result of a step.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Stepped {
+    /// The version for which the key is locked.
+    #[prost(message, optional, tag = "1")]
+    pub version: ::core::option::Option<Version>,
+    /// The record of the key; absent if it has none.
+    #[prost(message, optional, tag = "2")]
+    pub record: ::core::option::Option<Record>,
+    /// The epoch at which it was read.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// The numbers of the keys that were given up, 4 bytes each.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub yielded: ::prost::bytes::Bytes,
+}
 /// Answers to questions of a LinkRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LinkResponse {
@@ -859,7 +1054,7 @@ pub struct Answer {
     /// The answer.
     #[prost(
         oneof = "answer::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23"
     )]
     pub answer: ::core::option::Option<answer::Answer>,
 }
@@ -930,6 +1125,12 @@ pub mod answer {
         /// A forwarded program has not run, because others for its key came first. It may be sent again.
         #[prost(message, tag = "21")]
         PutOff(super::Nothing),
+        /// A step of a transaction succeeded.
+        #[prost(message, tag = "22")]
+        Stepped(super::Stepped),
+        /// Nothing was done, because the attempt of a step doesn't hold the key any more.
+        #[prost(message, tag = "23")]
+        NotHeld(super::Nothing),
     }
 }
 /// Asks an owner which records it has stored, for a watch.
@@ -1063,6 +1264,9 @@ pub struct Failure {
     /// In a pipeline: the node stops, and accepts no more requests. Send them to another node.
     #[prost(bool, tag = "6")]
     pub node_stops: bool,
+    /// With `condition_not_met`, for a transaction: what has failed. Its conditions count from 0, and then its operations.
+    #[prost(uint32, optional, tag = "7")]
+    pub position: ::core::option::Option<u32>,
 }
 /// See StorePeerService.PullSegment.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1533,6 +1737,32 @@ pub mod store_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Batch"));
             self.inner.unary(req, path, codec).await
         }
+        /// Checks conditions, and then reads and writes any keys. All of it takes effect at one moment, or nothing does. With
+        /// only gets, it reads several keys as of one moment. UNIMPLEMENTED in a ring whose upgrade is not finished.
+        pub async fn transact(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TransactRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransactResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/Transact",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Transact"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Carries many requests and their answers on one stream. That takes much less processor time than a call for each.
         /// Requests run in parallel, even for the same key, and are answered in any order. So if the order of two writes
         /// matters, wait for the first answer before you send the second request.
@@ -1749,6 +1979,15 @@ pub mod store_service_server {
             &self,
             request: tonic::Request<super::BatchRequest>,
         ) -> std::result::Result<tonic::Response<super::BatchResponse>, tonic::Status>;
+        /// Checks conditions, and then reads and writes any keys. All of it takes effect at one moment, or nothing does. With
+        /// only gets, it reads several keys as of one moment. UNIMPLEMENTED in a ring whose upgrade is not finished.
+        async fn transact(
+            &self,
+            request: tonic::Request<super::TransactRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransactResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Pipeline method.
         type PipelineStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::PipelineResponse, tonic::Status>,
@@ -2152,6 +2391,51 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BatchSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/Transact" => {
+                    #[allow(non_camel_case_types)]
+                    struct TransactSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::UnaryService<super::TransactRequest>
+                    for TransactSvc<T> {
+                        type Response = super::TransactResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TransactRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::transact(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TransactSvc(inner);
                         let codec = crate::wire::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

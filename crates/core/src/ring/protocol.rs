@@ -28,6 +28,9 @@ pub const CONDITIONAL_WRITES: u32 = 1;
 /// user, because older programs can't take part any more from then on.
 pub const USERS: u32 = 2;
 
+/// From this version on, keys may have intents of transactions.
+pub const TRANSACTIONS: u32 = 3;
+
 impl Layout {
     /// Whether all members speak this version.
     pub fn speaks(&self, version: u32) -> bool {

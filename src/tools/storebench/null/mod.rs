@@ -17,8 +17,8 @@ use crate::wire::store::{
     BatchRequest, BatchResponse, Consistency, DeleteRequest, DeleteResponse, DigestsRequest, DigestsResponse,
     GetRequest, GetResponse, IncrementRequest, IncrementResponse, PipelineRequest, PipelineResponse,
     PipelinedRequest, PipelinedResponse, PutRequest, PutResponse, RepairRequest, RepairResponse, ScanRequest,
-    ScanResponse, ScrubRequest, ScrubResponse, TouchRequest, TouchResponse, Version, WatchRequest,
-    WatchResponse, pipelined_request, pipelined_response,
+    ScanResponse, ScrubRequest, ScrubResponse, TouchRequest, TouchResponse, TransactRequest,
+    TransactResponse, Version, WatchRequest, WatchResponse, pipelined_request, pipelined_response,
 };
 use bytes::Bytes;
 use clap::Args;
@@ -125,6 +125,10 @@ impl StoreService for NullStore {
     }
 
     async fn touch(&self, _: Request<TouchRequest>) -> Result<Response<TouchResponse>, Status> {
+        location::nothing()
+    }
+
+    async fn transact(&self, _: Request<TransactRequest>) -> Result<Response<TransactResponse>, Status> {
         location::nothing()
     }
 
