@@ -13,6 +13,7 @@
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
+//! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
 //! | [`coordinator`] | where and when a client's request runs, and what the client is told |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //!
@@ -28,6 +29,7 @@ pub mod request;
 pub mod ring;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod transaction;
 pub mod watch;
 
 // The paths of version 0.1.0, for programs that were written for it. Types with a new name have their old one, too.

@@ -245,6 +245,36 @@ pub enum Mutant {
     VaultFolderNotSynced,
     /// The committer sends answers without a sync.
     AnsweredUnsynced,
+    /// A transaction writes its decision without a lock, so a read of the decision doesn't abort it.
+    DecisionUnlocked,
+    /// A key that a transaction only reads is released before its other keys are locked.
+    ReleasedBeforeAllLocks,
+    /// A transaction commits although it has lost the lock of a key that it only reads.
+    ReadKeysUnchecked,
+    /// A read at QUORUM takes an intent for its old content.
+    IntentReadAsOld,
+    /// A scan at QUORUM takes an intent for its old content.
+    IntentScannedAsOld,
+    /// A leader aborts after a commit whose outcome is unknown.
+    UnknownCommitTakenAsAbort,
+    /// A leader says that nothing was done because it finds no decision, which a sweep may have deleted.
+    MissingDecisionTakenAsAbort,
+    /// A coordinator restores the old content of an intent because the leader is silent.
+    SilenceTakenAsAbort,
+    /// A leader deletes its decision before the intents are replaced.
+    DecisionDeletedEarly,
+    /// A leader deletes its decision although it has failed to replace an intent.
+    RefusedIntentLeftAlone,
+    /// A sweep deletes a decision because a scan shows no intent.
+    SweptByScanAlone,
+    /// A transaction that only reads trusts its first pass.
+    SnapshotReadsOnce,
+    /// Two reads that find no record count as equal, although the ring has collected in between.
+    SnapshotIgnoresCollection,
+    /// A former owner writes under a lock from before a collection.
+    HeldPastCollection,
+    /// A transaction keeps a key for which an older one waits.
+    YoungerKeepsKeys,
 }
 
 impl Mutant {
@@ -258,6 +288,7 @@ impl Mutant {
             Mutant::DualReadsNextOwnersAndAbsentByReadSet => {
                 &[Mutant::DualReadsNextOwners, Mutant::AbsentByReadSet]
             }
+            Mutant::ReleasedBeforeAllLocks => &[Mutant::ReadKeysUnchecked],
             Mutant::CollectedBeforeAllInstalled => {
                 &[Mutant::ForgottenUnawaited, Mutant::ForgottenAtAnyLayout]
             }

@@ -8,6 +8,7 @@
 //! still hides older values, and a good copy of the same version replaces it.
 
 pub mod clock;
+pub mod intent;
 pub mod ttl;
 pub mod wall;
 
@@ -23,6 +24,18 @@ pub const MAX_KEY_BYTES: usize = 4096;
 
 /// The longest value, in bytes.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
+
+/// The longest value that a replica stores, in bytes. An [intent] has two values.
+pub const MAX_STORED_BYTES: usize = 2 * MAX_VALUE_BYTES + 1024;
+
+/// Keys that begin with this are thrifty's own, and clients can't read, write or list them. It is random, so that no
+/// key of an earlier version has it.
+pub const RESERVED_KEY: &str = "~thrifty-6f99afde733d20c3ac091cb9/";
+
+/// Whether a key begins with [`RESERVED_KEY`].
+pub fn is_reserved(key: &[u8]) -> bool {
+    key.starts_with(RESERVED_KEY.as_bytes())
+}
 
 /// The longest content type, in bytes.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
@@ -57,6 +70,14 @@ impl Version {
         match self.node.checked_sub(1) {
             Some(node) => Version { node, ..self },
             None => Version { hlc: self.hlc.saturating_sub(1), node: u64::MAX },
+        }
+    }
+
+    /// The lowest version that is higher than this one.
+    pub fn just_after(self) -> Version {
+        match self.node.checked_add(1) {
+            Some(node) => Version { node, ..self },
+            None => Version { hlc: self.hlc.saturating_add(1), node: 0 },
         }
     }
 }

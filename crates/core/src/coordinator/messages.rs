@@ -11,6 +11,7 @@ use crate::request::question::{Answer, TraceId};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
+use crate::transaction::{Program, Ran};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
@@ -20,6 +21,9 @@ slotmap::new_key_type! {
 
     /// A round in progress: one read, write or scan of the owners.
     pub struct RoundId;
+
+    /// Work on several keys that this node leads.
+    pub struct LeadId;
 }
 
 /// The client or node that waits for the result of a request.
@@ -61,6 +65,8 @@ pub enum Input<W> {
     Results(NodeId, Vec<(RequestId, Result<Reply, Failure>)>),
     /// What [`Outputs::judgings`] asked for.
     Judged(RoundId, Judged),
+    /// What [`Outputs::programs`] asked for.
+    Ran(LeadId, Ran),
     /// The node has tried to get what [`Outputs::needs`] asked for.
     Provided(Need),
     /// Time has passed, see [`Coordinator::tick_every`](super::Coordinator::tick_every).
@@ -118,6 +124,8 @@ pub struct Outputs<W> {
     pub ended: Vec<Ended<W>>,
     /// Mutations with programs to run. The result is [`Input::Judged`].
     pub judgings: Vec<(RoundId, Judging)>,
+    /// Programs of transactions to run. The result is [`Input::Ran`].
+    pub programs: Vec<(LeadId, Program)>,
     /// What requests wait for. Each is followed by [`Input::Provided`].
     pub needs: Vec<Need>,
     /// A node from which to fetch a layout of at least this epoch.
@@ -179,8 +187,8 @@ pub enum Note {
 
 impl<W> Default for Outputs<W> {
     fn default() -> Self {
-        let (frames, ended, judgings) = (Vec::new(), Vec::new(), Vec::new());
-        Outputs { frames, ended, judgings, needs: Vec::new(), fetch: None, notes: Vec::new() }
+        let (frames, ended, judgings, programs) = Default::default();
+        Outputs { frames, ended, judgings, programs, needs: Vec::new(), fetch: None, notes: Vec::new() }
     }
 }
 

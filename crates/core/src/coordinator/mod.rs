@@ -12,6 +12,9 @@
 //! | `rounds` | which questions the owners get. All writes that have waited for a key share one round |
 //! | `results` | what the outcome of a round means for each of its requests |
 //!
+//! A [transaction](crate::transaction) is not routed. In `leading`, the node that has accepted it makes requests of its
+//! own for the single keys. These pass the same stages, and `holds` keeps a key's turn from one of them to the next.
+//!
 //! `suspension` keeps writes from beginning late after the process was suspended. `own_writes` lets reads at ONE see
 //! what was written through this node.
 //!
@@ -25,6 +28,8 @@
 //! A new kind of request is an [`Operation`]. If it asks the owners in a new way, it also gets a kind of round.
 
 mod admission;
+mod holds;
+mod leading;
 mod messages;
 mod own_writes;
 mod pacing;
@@ -37,11 +42,14 @@ mod turns;
 
 pub use crate::request::question::TraceId;
 pub use messages::{
-    Ended, Frame, Input, Limit, Need, Note, Now, Outputs, RequestId, RoundId, Submitted, Ticket, Waiter,
+    Ended, Frame, Input, LeadId, Limit, Need, Note, Now, Outputs, RequestId, RoundId, Submitted, Ticket,
+    Waiter,
 };
-pub use request::{Failure, Operation, Reply, Request, RequestKind, Scanning};
+pub use request::{Excess, Failure, Operation, Reply, Request, RequestKind, Scanning};
 
 use crate::mutants::{Mutant, planted};
+use crate::record::Version;
+use crate::record::intent::is_decision;
 use crate::request::machine::{Action, Outcome};
 use crate::request::question::Answer;
 use crate::ring::layout::Layout;
@@ -49,11 +57,15 @@ use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::{Epoch, Token};
 use admission::Admission;
 use foldhash::fast::FixedState;
+use holds::Holds;
+use leading::{Leads, Tries};
 use own_writes::{OwnWrites, Reread};
 use pacing::Pacing;
 use rounds::Round;
 use routing::Route;
 use slotmap::SlotMap;
+use smallvec::SmallVec;
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +91,8 @@ pub struct Coordinator<W> {
     /// The last request of each sequence for each key.
     last_in_sequence: HashMap<(u64, Token), RequestId, FixedState>,
     turns: Turns,
+    holds: Holds,
+    leads: Leads,
     /// When each node has last answered.
     heard: BTreeMap<NodeId, Moment>,
     pauses: Pauses,
@@ -94,12 +108,14 @@ pub struct Coordinator<W> {
 #[derive(Debug)]
 struct Pending<W> {
     request: Request,
-    waiter: W,
+    asker: Asker<W>,
     /// See [`Submitted::is_routed`].
     is_routed: bool,
     sequence: Option<u64>,
-    /// The next request of its sequence for its key.
-    next: Option<RequestId>,
+    /// The next request of its sequence for each of its keys.
+    next: SmallVec<[RequestId; 1]>,
+    /// For how many of its keys an earlier request of its sequence has not ended.
+    earlier: u32,
     limit: Limit,
     /// When it could begin.
     since: Moment,
@@ -115,12 +131,25 @@ struct Pending<W> {
     /// Its result, while it waits at [`Place::SavedTime`].
     held: Option<Box<Result<Reply, Failure>>>,
     reread: Option<Box<Reread>>,
+    tries: Option<Box<Tries>>,
+}
+
+/// Who gets the result of a request.
+#[derive(Debug)]
+enum Asker<W> {
+    /// A client, or another node.
+    Waiter(W),
+    /// A lead of this node, under this number.
+    Lead(LeadId, usize),
+    /// A round that has locked its key for this version, and has found an intent. The request reads the decision.
+    Round(RoundId, Version),
+    Nobody,
 }
 
 /// What a request waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Place {
-    /// For the end of the request before it in its sequence.
+    /// For the end of the requests before it in its sequence.
     Follows,
     /// For this moment, to be routed.
     Paused(Moment),
@@ -136,20 +165,29 @@ enum Place {
     Turn,
     /// For the end of its round.
     Round,
+    /// For other transactions to end, because the node leads too many.
+    Unled,
+    /// For the reply of its lead, which watches the deadline.
+    Led,
     /// For the node to save the time at which its value has expired.
     SavedTime(u64),
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 enum Due {
-    /// The request before this one has ended.
+    /// No earlier request keeps this one from beginning.
     Start(RequestId),
     /// Requests that wait for this key may be able to begin.
     Key(Token),
+    /// This lead has got results.
+    Lead(LeadId),
+    /// The request of an [`Asker::Round`] has ended.
+    Decided(RoundId, Version, Box<(Request, Result<Reply, Failure>)>),
 }
 
 impl<W: Waiter> Coordinator<W> {
-    /// The coordinator of the node `me`. Clients must not know `secret`, or they could choose keys with equal hashes.
+    /// The coordinator of the node `me`. `secret` is a new random number. Clients must not know it, or they could
+    /// choose keys with equal hashes.
     pub fn new(me: NodeId, layout: Arc<Layout>, secret: u64) -> Self {
         let hasher = FixedState::with_seed(secret);
         Coordinator {
@@ -161,6 +199,8 @@ impl<W: Waiter> Coordinator<W> {
             pacing: Pacing::new(hasher),
             last_in_sequence: HashMap::with_hasher(hasher),
             turns: Turns::new(hasher),
+            holds: Holds::new(hasher),
+            leads: Leads::new(me, secret),
             heard: BTreeMap::new(),
             pauses: Pauses::default(),
             own_writes: OwnWrites::new(hasher),
@@ -193,6 +233,7 @@ impl<W: Waiter> Coordinator<W> {
                     results.into_iter().for_each(|(id, result)| self.forward_ended(id, from, result, now));
                 }
                 Input::Judged(round, judged) => self.judged(round, judged, now),
+                Input::Ran(lead, ran) => self.ran(lead, ran),
                 Input::Provided(need) => self.provided(need, now),
                 Input::Tick => self.tick(now),
             }
@@ -203,7 +244,12 @@ impl<W: Waiter> Coordinator<W> {
 
     /// The longest time until the next [`Input::Tick`]. A much longer time without a step counts as a suspension.
     pub fn tick_every(&self) -> Duration {
-        if self.requests.is_empty() && self.rounds.is_empty() { suspension::BEAT } else { TICK }
+        if self.is_idle() { suspension::BEAT } else { TICK }
+    }
+
+    /// Whether it has nothing to do, not even for requests that have ended.
+    pub fn is_idle(&self) -> bool {
+        self.requests.is_empty() && self.rounds.is_empty() && self.holds.is_empty() && self.leads.is_empty()
     }
 
     /// How many requests have been submitted and have not ended.
@@ -222,6 +268,9 @@ impl<W: Waiter> Coordinator<W> {
         match self.due.pop_front() {
             Some(Due::Start(id)) => self.start(id, now),
             Some(Due::Key(token)) => self.next_turn(token, now),
+            Some(Due::Lead(id)) => self.advance_lead(id, now),
+            Some(Due::Decided(round, version, ended)) => self.decided(round, version, *ended, now),
+            None if self.lead_next(now) => {}
             None => match self.admission.next_permitted(self.rounds.len()) {
                 Some(id) => self.permitted(id, now),
                 None if self.requests.len() >= admission::MOST => return false,
@@ -236,10 +285,11 @@ impl<W: Waiter> Coordinator<W> {
 
     fn submit(&mut self, submitted: Submitted<W>, now: &Now<'_>) {
         // Scans have a limit of their own.
-        let is_scan = matches!(submitted.request.operation, Operation::Scan(_));
+        let request = &submitted.request;
+        let is_exempt = || matches!(request.operation, Operation::Scan(_)) || request.continues();
         if matches!(submitted.limit, Limit::Patient(_)) {
             self.pacing.wait(submitted);
-        } else if self.requests.len() < admission::MOST || is_scan {
+        } else if self.requests.len() < admission::MOST || is_exempt() {
             self.accept(submitted, now);
         } else {
             let Submitted { request, waiter, .. } = submitted;
@@ -249,33 +299,52 @@ impl<W: Waiter> Coordinator<W> {
 
     fn accept(&mut self, submitted: Submitted<W>, now: &Now<'_>) {
         let Submitted { request, waiter, is_routed, sequence, limit } = submitted;
-        let (token, ordered) = (request.token, sequence.filter(|_| !planted(Mutant::SequenceIgnored)));
-        let id = self.requests.insert(Pending {
-            request,
-            waiter,
-            is_routed,
-            sequence,
-            next: None,
-            limit,
-            since: now.moment,
-            deadline: Moment::MAX,
-            place: Place::Follows,
-            route: Route::default(),
-            has_asked_time: false,
-            unlocks: false,
-            is_alone: false,
-            held: None,
-            reread: None,
-        });
-        match ordered.and_then(|sequence| self.last_in_sequence.insert((sequence, token), id)) {
-            Some(before) => self.requests[before].next = Some(id),
-            None => self.start(id, now),
+        let ordered = sequence.filter(|_| !planted(Mutant::SequenceIgnored));
+        let places: SmallVec<[_; 1]> = ordered
+            .iter()
+            .flat_map(|sequence| request.keys().map(|(_, token, _)| (*sequence, token)))
+            .collect();
+        let pending = Pending::new(request, Asker::Waiter(waiter), limit, now.moment);
+        let id = self.requests.insert(Pending { is_routed, sequence, ..pending });
+        for place in places {
+            if let Some(before) = self.last_in_sequence.insert(place, id).filter(|before| *before != id) {
+                self.requests[before].next.push(id);
+                self.requests[id].earlier += 1;
+            }
+        }
+        if self.requests[id].earlier == 0 {
+            self.start(id, now);
+        }
+    }
+
+    /// Makes a request of this node itself, which begins later in this step. With `to`, no other node may get it.
+    fn ask(&mut self, request: Request, asker: Asker<W>, to: Option<NodeId>, deadline: Moment) {
+        let pending = Pending::new(request, asker, Limit::Deadline(deadline), Moment::ZERO);
+        let id = self.requests.insert(Pending { route: Route::pinned_to(to), ..pending });
+        self.due.push_back(Due::Start(id));
+    }
+
+    /// Whether nobody waits for the result of a request any more.
+    fn is_given_up(&self, id: RequestId) -> bool {
+        match &self.requests[id].asker {
+            Asker::Waiter(waiter) => waiter.is_gone(),
+            Asker::Lead(lead, _) => !self.leads.is_running(*lead),
+            Asker::Round(round, _) => !self.rounds.contains_key(*round),
+            Asker::Nobody => false,
+        }
+    }
+
+    /// The request before these in their sequence has ended.
+    fn make_way_for(&mut self, next: SmallVec<[RequestId; 1]>) {
+        for id in next {
+            self.requests[id].earlier -= 1;
+            self.due.extend((self.requests[id].earlier == 0).then_some(Due::Start(id)));
         }
     }
 
     /// No earlier request keeps this one from beginning.
     fn start(&mut self, id: RequestId, now: &Now<'_>) {
-        let pending = &mut self.requests[id];
+        let Some(pending) = self.requests.get_mut(id) else { return };
         pending.since = now.moment;
         pending.deadline = match pending.limit {
             Limit::Deadline(deadline) => deadline,
@@ -290,7 +359,8 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Ends a request with a result that this node has decided.
     fn end(&mut self, id: RequestId, result: Result<Reply, Failure>, now: &Now<'_>) {
-        let is_decided = !matches!(result, Err(Failure::PassedBack(_) | Failure::PutOff));
+        let is_decided = !matches!(result, Err(Failure::PassedBack(_) | Failure::PutOff))
+            && !matches!(self.requests[id].request.operation, Operation::Scan(_));
         self.end_as(id, result, is_decided, now);
     }
 
@@ -303,35 +373,56 @@ impl<W: Waiter> Coordinator<W> {
         if let (Err(Failure::PutOff), Limit::Patient(timeout)) = (&result, self.requests[id].limit) {
             let pending = &mut self.requests[id];
             (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
-            self.due.extend(pending.next.take_if(|_| planted(Mutant::PutOffLosesItsPlace)).map(Due::Start));
+            if planted(Mutant::PutOffLosesItsPlace) {
+                let next = std::mem::take(&mut pending.next);
+                self.make_way_for(next);
+            }
             return self.renew(id, now);
         }
         let Some(mut result) = self.unless_stale(id, result, now) else { return };
-        let Some(Pending { request, waiter, sequence, next, limit, since, .. }) = self.requests.remove(id)
+        let Some(Pending { request, asker, sequence, next, limit, since, place, .. }) =
+            self.requests.remove(id)
         else {
             return;
         };
         if matches!(limit, Limit::Patient(_)) {
             self.pacing.end(sequence, &request);
         }
-        match (next, sequence) {
-            (Some(next), _) => self.due.push_back(Due::Start(next)),
-            (None, Some(sequence)) => _ = self.last_in_sequence.remove(&(sequence, request.token)),
-            (None, None) => {}
+        for place in
+            sequence.iter().flat_map(|sequence| request.keys().map(|(_, token, _)| (*sequence, token)))
+        {
+            if let Entry::Occupied(last) = self.last_in_sequence.entry(place)
+                && *last.get() == id
+            {
+                last.remove();
+            }
         }
+        self.make_way_for(next);
         if let Ok(reply) = &mut result {
             // The coordinator has found that the value has not expired, and that counts.
             reply.now_ms =
                 now.time.now_ms.min(reply.expires_at_ms.map_or(u64::MAX, |at| at.saturating_sub(1)));
         }
-        let took = is_decided.then(|| now.moment.saturating_sub(since));
-        self.out.ended.push(Ended { request, waiter, result, took });
+        match asker {
+            Asker::Waiter(waiter) => {
+                let took = is_decided.then(|| now.moment.saturating_sub(since));
+                self.out.ended.push(Ended { request, waiter, result, took });
+            }
+            Asker::Lead(lead, number) => {
+                let from = if let Place::Away(node) = place { node } else { self.me };
+                self.part_ended(lead, (number, from), request, result, now);
+            }
+            Asker::Round(round, version) => {
+                self.due.push_back(Due::Decided(round, version, Box::new((request, result))));
+            }
+            Asker::Nobody => {}
+        }
     }
 
     /// Routes a request again under a new id, so that no result of its earlier attempts counts.
     fn renew(&mut self, id: RequestId, now: &Now<'_>) {
         let Some(pending) = self.requests.remove(id) else { return };
-        let last = pending.sequence.filter(|_| pending.next.is_none()).map(|it| (it, pending.request.token));
+        let last = pending.sequence.filter(|_| pending.next.is_empty()).map(|it| (it, pending.request.token));
         let id = self.requests.insert(Pending { place: Place::Behind, route: Route::default(), ..pending });
         self.last_in_sequence.extend(last.map(|last| (last, id)));
         self.route(id, now);
@@ -358,7 +449,10 @@ impl<W: Waiter> Coordinator<W> {
             match (need, pending.place) {
                 (Need::Time, Place::Time) => {
                     pending.has_asked_time = true;
-                    self.coordinate(id, now);
+                    match pending.request.operation {
+                        Operation::Transact(_) => self.lead(id, now),
+                        _ => self.coordinate(id, now),
+                    }
                 }
                 (Need::SavedTime, Place::SavedTime(at_ms)) => {
                     let result = pending.held.take().map_or(Err(Failure::SlowDisk), |held| *held);
@@ -374,12 +468,13 @@ impl<W: Waiter> Coordinator<W> {
         self.tick_rounds(now);
         let is_due = |pending: &Pending<W>| match pending.place {
             Place::Paused(until) | Place::Permit(until) => now.moment >= until.min(pending.deadline),
+            Place::Led => false,
             _ => now.moment >= pending.deadline || self.should_hedge(pending, now),
         };
         for id in self.waiting(is_due) {
             let pending = &self.requests[id];
             let failure = match pending.place {
-                Place::Permit(_) => Failure::Overloaded,
+                Place::Permit(_) | Place::Unled | Place::Led => Failure::Overloaded,
                 // The other node forwards it again if its client still waits.
                 Place::Paused(_) if pending.is_routed => Failure::PassedBack(self.layout.epoch),
                 Place::Paused(_) | Place::Behind => {
@@ -399,10 +494,39 @@ impl<W: Waiter> Coordinator<W> {
             };
             self.end(id, Err(failure), now);
         }
+        self.tick_leads();
+        // The leads of this node renew their leases first.
+        while self.continues(now) {}
+        self.tick_holds(now);
     }
 
     fn epoch(&self) -> Epoch {
         self.layout.epoch
+    }
+}
+
+impl<W> Pending<W> {
+    fn new(request: Request, asker: Asker<W>, limit: Limit, since: Moment) -> Self {
+        Pending {
+            // A decision is read when its leader seems to be dead. Waiting for its lock would only block other keys.
+            unlocks: request.operation == Operation::Get && is_decision(&request.key),
+            request,
+            asker,
+            is_routed: false,
+            sequence: None,
+            next: SmallVec::new(),
+            earlier: 0,
+            limit,
+            since,
+            deadline: Moment::MAX,
+            place: Place::Follows,
+            route: Route::default(),
+            has_asked_time: false,
+            is_alone: false,
+            held: None,
+            reread: None,
+            tries: None,
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! yet. So each node remembers the versions that were lately written through it. If a read at ONE returns an older
 //! version, the node reads from a quorum instead. If that fails, the client gets what the first read has found.
 
-use super::{Coordinator, Failure, Now, Operation, Reply, RequestId, RequestKind, Waiter};
+use super::{Asker, Coordinator, Failure, Now, Operation, Reply, RequestId, RequestKind, Waiter};
 use crate::record::Version;
 use crate::request::quorum::Consistency;
 use crate::ring::token::Token;
@@ -44,7 +44,7 @@ impl OwnWrites {
     }
 
     /// Records a write that was acknowledged through this node, or that a quorum found the key absent.
-    fn remember(&mut self, token: Token, version: Version, may_be_absent: bool) {
+    pub(super) fn remember(&mut self, token: Token, version: Version, may_be_absent: bool) {
         let written = Written { token, version, may_be_absent };
         let known = self.0.entry(slot(token)).or_insert(written);
         if known.token != token || known.version <= version {
@@ -84,7 +84,7 @@ impl<W: Waiter> Coordinator<W> {
         }
         let reads_at_one = request.consistency == Consistency::One && request.operation == Operation::Get;
         let missed = match &result {
-            _ if pending.is_routed => None,
+            _ if pending.is_routed || !matches!(pending.asker, Asker::Waiter(_)) => None,
             Ok(reply) if !request.reads() && reply.version != Version::ABSENT => {
                 self.own_writes.remember(token, reply.version, reply.kind == RequestKind::Delete);
                 None

@@ -2,6 +2,7 @@
 //!
 //! A request has this form from the moment at which a node has checked it, whatever protocol brought it.
 
+use crate::record::intent::AttemptId;
 use crate::record::{Record, Version};
 use crate::request::change::{Change, Edit, Unmet};
 use crate::request::judge::{MOST_SENT, Mutation};
@@ -11,7 +12,9 @@ use crate::request::quorum::Consistency;
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Token};
 use crate::ring::users::Level;
+use crate::transaction::{Lock, Step, Transaction};
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// What a client wants to do with a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,8 +29,16 @@ pub enum Operation {
     Change(Change),
     /// Run a [program](Mutation::Program) on it.
     Run(Bytes),
-    /// Remove the locks that a conditional write has left.
+    /// Remove the locks that a conditional write has left, and the intent that a transaction has left.
     Unlock,
+    /// Carry out a transaction. The request has no key.
+    Transact(Arc<Transaction>),
+    /// Read its record for a transaction or a scan, with the epoch. Says whether the value is needed.
+    Look(bool),
+    /// Carry out a step of a transaction.
+    Step(AttemptId, Box<Step>),
+    /// Finish the transaction of which it is the decision.
+    Sweep,
     /// Read a part of a segment. The request has no key.
     Scan(Box<Scanning>),
 }
@@ -58,9 +69,23 @@ pub enum RequestKind {
     Increment,
     /// Changes when a value expires.
     Touch,
+    /// Reads or writes several keys.
+    Transaction,
+    /// Is a part of a transaction. No client sends it.
+    Step,
 }
 
 impl RequestKind {
+    pub(super) fn of(edit: &Edit) -> Self {
+        match edit {
+            Edit::Put { .. } => RequestKind::Put,
+            Edit::Delete => RequestKind::Delete,
+            Edit::Increment { .. } => RequestKind::Increment,
+            Edit::Touch(_) => RequestKind::Touch,
+            Edit::Nothing => RequestKind::Get,
+        }
+    }
+
     /// The name to print.
     pub fn name(self) -> &'static str {
         match self {
@@ -69,11 +94,13 @@ impl RequestKind {
             RequestKind::Delete => "delete",
             RequestKind::Increment => "increment",
             RequestKind::Touch => "touch",
+            RequestKind::Transaction => "transaction",
+            RequestKind::Step => "step of a transaction",
         }
     }
 }
 
-/// A valid request for one key.
+/// A valid request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
     /// The key.
@@ -102,22 +129,42 @@ impl Request {
     /// Its kind. A program counts as a put.
     pub fn kind(&self) -> RequestKind {
         match &self.operation {
-            Operation::Change(Change { edit: Edit::Put { .. }, .. }) | Operation::Run(_) => RequestKind::Put,
-            Operation::Change(Change { edit: Edit::Delete, .. }) => RequestKind::Delete,
-            Operation::Change(Change { edit: Edit::Increment { .. }, .. }) => RequestKind::Increment,
-            Operation::Change(Change { edit: Edit::Touch(_), .. }) => RequestKind::Touch,
+            Operation::Change(change) => RequestKind::of(&change.edit),
+            Operation::Run(_) => RequestKind::Put,
+            Operation::Transact(_) => RequestKind::Transaction,
+            Operation::Look(_) | Operation::Step(..) => RequestKind::Step,
             _ => RequestKind::Get,
         }
     }
 
     /// Whether it changes no value.
     pub fn reads(&self) -> bool {
-        self.kind() == RequestKind::Get
+        match &self.operation {
+            Operation::Transact(transaction) => transaction.written().next().is_none(),
+            Operation::Look(_) => true,
+            _ => self.kind() == RequestKind::Get,
+        }
     }
 
-    /// The right that it needs for its key.
-    pub fn level(&self) -> Level {
-        if self.reads() { Level::Read } else { Level::Write }
+    /// Its keys, each with its token and the right that it needs.
+    pub fn keys(&self) -> impl Iterator<Item = (&Bytes, Token, Level)> {
+        let level = |writes| if writes { Level::Write } else { Level::Read };
+        let (one, several) = match &self.operation {
+            Operation::Transact(transaction) => (None, transaction.keys()),
+            _ => (Some((&self.key, self.token, level(!self.reads()))), &[][..]),
+        };
+        one.into_iter().chain(several.iter().map(move |it| (&it.key, it.token, level(it.usage.writes))))
+    }
+
+    /// The attempt for which it locks and holds its key, if it is such a step.
+    pub(super) fn lock(&self) -> Option<(AttemptId, &Lock)> {
+        let Operation::Step(attempt, step) = &self.operation else { return None };
+        if let Step::Lock(lock) = &**step { Some((*attempt, lock)) } else { None }
+    }
+
+    /// Whether it is a step for keys that this node holds already. Such a step is never refused for load.
+    pub(super) fn continues(&self) -> bool {
+        matches!(self.operation, Operation::Step(..)) && self.lock().is_none()
     }
 
     /// Whether it needs the lock of its key. A plain write replaces any record.
@@ -125,7 +172,9 @@ impl Request {
         match &self.operation {
             Operation::Change(Change { condition: None, edit: Edit::Put { .. } | Edit::Delete }) => false,
             Operation::Change(_) | Operation::Run(_) | Operation::Unlock => true,
-            Operation::Get | Operation::GetLocal | Operation::GetRecord | Operation::Scan(_) => false,
+            Operation::Transact(_) | Operation::Step(..) | Operation::Sweep => true,
+            Operation::Get | Operation::GetLocal | Operation::GetRecord => false,
+            Operation::Look(_) | Operation::Scan(_) => false,
         }
     }
 
@@ -135,6 +184,8 @@ impl Request {
             Operation::Change(Change { edit: Edit::Put { value, .. }, .. }) | Operation::Run(value) => {
                 self.key.len() + value.len()
             }
+            Operation::Transact(transaction) => transaction.bytes(),
+            Operation::Step(_, step) => self.key.len() + step.bytes(),
             _ => self.key.len(),
         }
     }
@@ -147,7 +198,10 @@ impl Request {
             Operation::Run(program) => {
                 Mutation::Program(program.clone(), if is_routed { MOST_SENT } else { usize::MAX })
             }
-            _ => Mutation::Change(Change { condition: None, edit: Edit::Nothing }),
+            _ => {
+                let condition = self.lock().and_then(|(_, lock)| lock.condition);
+                Mutation::Change(Change { condition, edit: Edit::Nothing })
+            }
         }
     }
 }
@@ -177,6 +231,8 @@ pub struct Reply {
     pub record: Option<Box<Record>>,
     /// What [`Operation::Scan`] has found, with deleted and expired records.
     pub page: Option<Box<ScanPage>>,
+    /// The replies to the gets and changes of a transaction, in order. A get that finds no value has none.
+    pub replies: Vec<Option<Reply>>,
 }
 
 impl Reply {
@@ -194,6 +250,17 @@ impl Reply {
             sum: 0,
             record: None,
             page: None,
+            replies: Vec::new(),
+        }
+    }
+
+    /// The reply to a get at QUORUM that has found the value of this record.
+    pub(super) fn of_value(record: &Record, epoch: Epoch) -> Self {
+        Reply {
+            value: record.value.clone().unwrap_or_default(),
+            content_type: record.content_type.clone(),
+            expires_at_ms: record.expires_at_ms,
+            ..Reply::new(RequestKind::Get, record.shown_version(), Consistency::Quorum, epoch)
         }
     }
 
@@ -224,6 +291,18 @@ pub enum Failure {
     ValueLost,
     /// The change can't be made. Has the version of the value, if the key has one.
     Unmet(Unmet, Option<Version>),
+    /// The same for the item at this position of a transaction.
+    UnmetAt(usize, Unmet, Option<Version>),
+    /// A transaction has failed for this reason, which is about this key. Nothing was done, whatever the reason says.
+    Undone(Bytes, Box<Failure>),
+    /// The commit of a transaction, a write of this key, has failed for this reason. It may have been done.
+    Undecided(Bytes, Box<Failure>),
+    /// The attempt of a step doesn't hold the key any more.
+    NotHeld,
+    /// A transaction exceeds this limit.
+    TooLarge(Excess),
+    /// Some members are too old for transactions, or the upgrade of the ring is not finished.
+    NoTransactions,
     /// The node has too many requests.
     Overloaded,
     /// Too many requests wait for the key.
@@ -267,12 +346,26 @@ pub enum Failure {
     },
 }
 
+/// A limit of [transactions](crate::transaction).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Excess {
+    /// [`MAX_KEYS`](crate::transaction::MAX_KEYS).
+    Keys,
+    /// [`MAX_READ_BYTES`](crate::transaction::MAX_READ_BYTES).
+    Read,
+    /// [`MAX_RETURNED_BYTES`](crate::transaction::MAX_RETURNED_BYTES).
+    Returned,
+    /// [`MAX_HELD_BYTES`](crate::transaction::MAX_HELD_BYTES).
+    Held,
+}
+
 impl Failure {
     /// Whether a write may have been done.
     pub fn is_unknown(&self) -> bool {
         matches!(
             self,
             Failure::Owners(Outcome::Aborted | Outcome::Collected | Outcome::TimedOut, _)
+                | Failure::Undecided(..)
                 | Failure::CoordinatorLost(_)
                 | Failure::CoordinatorSilent(_)
                 | Failure::Reported { is_unknown: true, .. }

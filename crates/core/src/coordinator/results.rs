@@ -22,12 +22,12 @@ use crate::ring::token::Epoch;
 use std::collections::VecDeque;
 
 /// The outcome of a machine that has ended.
-fn ended<T>(outcome: Option<&Outcome<T>>) -> &Outcome<T> {
+pub(super) fn ended<T>(outcome: Option<&Outcome<T>>) -> &Outcome<T> {
     outcome.unwrap_or(&Outcome::TimedOut)
 }
 
 /// The value and the consistency of an outcome, or why there are none.
-fn done<'a, T>(outcome: &'a Outcome<T>, full: &[NodeId]) -> Result<(&'a T, Consistency), Failure> {
+pub(super) fn done<'a, T>(outcome: &'a Outcome<T>, full: &[NodeId]) -> Result<(&'a T, Consistency), Failure> {
     match outcome {
         Outcome::Done(value, achieved) => Ok((value, *achieved)),
         Outcome::ValueLost => Err(Failure::ValueLost),
@@ -35,8 +35,15 @@ fn done<'a, T>(outcome: &'a Outcome<T>, full: &[NodeId]) -> Result<(&'a T, Consi
     }
 }
 
+/// The reply to a request of a lead that has found this record at the time `now_ms`.
+pub(super) fn looked(record: Option<&Record>, needs_value: bool, reply: Reply, now_ms: u64) -> Reply {
+    let record = record.map(|record| Record::as_read(Some(record.clone()), now_ms));
+    let record = record.map(|record| if needs_value { record } else { record.without_value() });
+    Reply { kind: RequestKind::Step, record: record.map(Box::new), ..reply }
+}
+
 /// When a record has expired, if it has.
-fn expired(record: Option<&Record>, now_ms: u64) -> Option<u64> {
+pub(super) fn expired(record: Option<&Record>, now_ms: u64) -> Option<u64> {
     record?.expires_at_ms.filter(|at_ms| *at_ms <= now_ms)
 }
 
@@ -45,17 +52,14 @@ fn found(request: &Request, record: Option<&Record>, reply: Reply, now_ms: u64) 
     if record.is_some_and(|record| record.is_lost_at(now_ms)) && !planted(Mutant::LostValueShown) {
         return Err(Failure::ValueLost);
     }
+    if let Operation::Look(needs_value) = request.operation {
+        return Ok(looked(record, needs_value, reply, now_ms));
+    }
     if request.operation == Operation::GetRecord && record.is_some() {
         return Ok(Reply::of_record(Record::as_read(record.cloned(), now_ms)));
     }
-    match record.and_then(|record| Some((record, record.visible(now_ms)?))) {
-        Some((record, value)) => Ok(Reply {
-            version: record.shown_version(),
-            value: value.clone(),
-            content_type: record.content_type.clone(),
-            expires_at_ms: record.expires_at_ms,
-            ..reply
-        }),
+    match record.filter(|record| record.visible(now_ms).is_some()) {
+        Some(record) => Ok(Reply { consistency: reply.consistency, ..Reply::of_value(record, reply.epoch) }),
         None if reply.consistency < request.consistency && request.operation != Operation::GetLocal => {
             Err(Failure::PerhapsNotFound)
         }
@@ -83,7 +87,7 @@ impl<W: Waiter> Coordinator<W> {
     /// Ends a round whose machine has an outcome.
     pub(super) fn conclude(&mut self, id: RoundId, now: &Now<'_>) {
         let Some(round) = self.remove_round(id, now) else { return };
-        let first = round.requests[0];
+        let first = round.requests.first().copied().unwrap_or_default();
         let kind = self.requests.get(first).map(|pending| pending.request.kind());
         match &round.task {
             Task::Read(read, now_ms) => {
@@ -110,8 +114,13 @@ impl<W: Waiter> Coordinator<W> {
                     page: Some(Box::new(page.clone())),
                     ..Reply::new(RequestKind::Get, Version::ABSENT, achieved, scan.epoch())
                 });
-                self.end_as(first, result, false, now);
+                match result {
+                    Ok(reply) => self.show_page(first, reply, now),
+                    Err(failure) => self.end(first, Err(failure), now),
+                }
             }
+            Task::Locked(judging) => self.hold(first, judging, now),
+            Task::Held(write) => self.has_written_held(round.token, kind.and(Some(first)), write, now),
             Task::Update(update) => self.has_updated(&round, update, now),
             Task::Scan(_) | Task::Unstamped => {}
         }
@@ -131,7 +140,9 @@ impl<W: Waiter> Coordinator<W> {
     fn remove_round(&mut self, id: RoundId, now: &Now<'_>) -> Option<Round> {
         let round = self.rounds.remove(id)?;
         if let Some(turn) = round.turn {
-            self.end_turn(round.token, turn);
+            if !matches!(round.task, Task::Locked(_)) {
+                self.end_turn(round.token, turn);
+            }
             self.admission.round_ended(now.moment.saturating_sub(round.since), now.moment);
         }
         Some(round)
@@ -155,6 +166,13 @@ impl<W: Waiter> Coordinator<W> {
             Ok((record, achieved)) => (record.as_ref(), achieved),
             Err(failure) => return self.end(id, Err(failure), now),
         };
+        let old = record.and_then(Record::intent).map(|intent| intent.old);
+        // At ONE, the old content is as good as any other that is stale.
+        if old.is_some() && achieved != Consistency::One && !planted(Mutant::IntentReadAsOld) {
+            pending.unlocks = true;
+            return self.coordinate(id, now);
+        }
+        let record = old.as_ref().or(record);
         if now_ms.is_none() && record.is_some_and(|record| record.expires_at_ms.is_some()) {
             // This read needs the time after all, and must have it before it asks.
             pending.place = Place::Time;

@@ -7,12 +7,12 @@
 
 use super::turns::Turn;
 use super::{
-    Coordinator, Due, Failure, Need, Note, Now, Operation, Pending, Place, RequestId, RoundId, Scanning,
-    Ticket, TraceId, Waiter,
+    Asker, Coordinator, Due, Failure, Need, Note, Now, Operation, Pending, Place, Reply, Request, RequestId,
+    RoundId, Scanning, Ticket, TraceId, Waiter,
 };
-use crate::record::Version;
+use crate::record::{Version, is_reserved};
 use crate::request::change::Edit;
-use crate::request::judge::Judged;
+use crate::request::judge::{Judged, Judging};
 use crate::request::machine::{Action, Machine, Terms};
 use crate::request::question::Answer;
 use crate::request::quorum::Consistency;
@@ -46,7 +46,7 @@ pub(super) struct Round {
     pub(super) requests: SmallVec<[RequestId; 1]>,
     pub(super) traces: Vec<TraceId>,
     pub(super) task: Task,
-    /// `None` if it reads only this node's own copy, or scans.
+    /// `None` if it reads only this node's own copy, scans, or writes a key that is held.
     pub(super) turn: Option<Turn>,
     pub(super) terms: Terms,
     pub(super) since: Moment,
@@ -67,14 +67,18 @@ pub(super) enum Task {
     Write(Box<Write>, Version),
     Update(Box<Update>),
     Scan(Box<Scan>),
+    /// It has locked its key for a transaction, and ends. The turn goes on as a [hold](super::holds).
+    Locked(Box<Judging>),
+    /// A write of a key that is held.
+    Held(Box<Write>),
 }
 
 impl Task {
     fn machine(&mut self) -> Option<&mut dyn Machine> {
         match self {
             Task::Read(read, _) => Some(&mut **read),
-            Task::Unstamped => None,
-            Task::Write(write, _) => Some(&mut **write),
+            Task::Unstamped | Task::Locked(_) => None,
+            Task::Write(write, _) | Task::Held(write) => Some(&mut **write),
             Task::Update(update) => Some(&mut **update),
             Task::Scan(scan) => Some(&mut **scan),
         }
@@ -126,7 +130,7 @@ impl<W> Pending<W> {
 
     fn may_share_a_round(&self) -> bool {
         let is_at_quorum = self.request.consistency == Consistency::Quorum && !self.request.fallback_to_one;
-        !self.is_alone && (is_at_quorum || self.needs_lock())
+        !self.is_alone && self.request.lock().is_none() && (is_at_quorum || self.needs_lock())
     }
 
     /// Whether it is a write whose result depends on the ring's time.
@@ -147,6 +151,9 @@ impl<W: Waiter> Coordinator<W> {
         if matches!(self.requests[id].request.operation, Operation::GetLocal) {
             return self.begin_local(id, now);
         }
+        if self.requests[id].request.continues() {
+            return self.continue_hold(id, now);
+        }
         if !self.keeps(id, now) {
             return;
         }
@@ -157,7 +164,8 @@ impl<W: Waiter> Coordinator<W> {
         }
         // A request that waits for its key takes no permit, so it doesn't hold up those for other keys.
         let is_free = self.turns.is_free_for(pending.request.token, pending.turn());
-        if is_free && !self.admission.permits(id, self.rounds.len()) {
+        // Rounds that have permits may wait for a decision.
+        if is_free && !is_reserved(&pending.request.key) && !self.admission.permits(id, self.rounds.len()) {
             pending.place = Place::Permit(now.moment + pending.deadline.saturating_sub(now.moment) / 2);
             return;
         }
@@ -185,6 +193,7 @@ impl<W: Waiter> Coordinator<W> {
             }
         } else if self.turns.wait(token, turn, id) {
             pending.place = Place::Turn;
+            self.waits_for_hold(id);
         } else {
             self.end(id, Err(Failure::Crowded), now);
         }
@@ -192,11 +201,11 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Whether a request that has waited should still begin here. If not, it ends or goes elsewhere.
     fn may_begin(&mut self, id: RequestId, now: &Now<'_>) -> bool {
-        let pending = &mut self.requests[id];
-        pending.place = Place::Round;
-        let failure = match pending.waiter.is_gone() {
+        self.requests[id].place = Place::Round;
+        let failure = match self.is_given_up(id) {
             true => Failure::Late,
-            false if now.moment >= pending.deadline => Failure::KeyBusy,
+            false if now.moment >= self.requests[id].deadline => Failure::KeyBusy,
+            false if self.is_lease_over(id, now) => Failure::NotHeld,
             false => return self.keeps(id, now),
         };
         self.end(id, Err(failure), now);
@@ -294,6 +303,8 @@ impl<W: Waiter> Coordinator<W> {
         let (judge_by, deadline) = all()
             .fold((Moment::MAX, Moment::ZERO), |(min, max), it| (min.min(it.deadline), max.max(it.deadline)));
         let terms = Terms { judge_by, ..Terms::new(Consistency::Quorum, false, now.moment, deadline) };
+        let terms =
+            if is_reserved(&first.request.key) { Terms { patience: now.moment, ..terms } } else { terms };
         let mutations = all().map(|pending| pending.request.mutation(pending.is_routed)).collect();
         let (layout, segment) = (self.layout.clone(), self.layout.segments.segment(first.request.token));
         let update =
@@ -309,16 +320,29 @@ impl<W: Waiter> Coordinator<W> {
         terms: Terms,
         now: &Now<'_>,
     ) {
+        let first = &self.requests[requests[0]].request;
+        self.begin_for((first.key.clone(), first.token), requests, task, turn, terms, now);
+    }
+
+    /// Begins a round for a key. Only a write of a key that is held may have no request.
+    pub(super) fn begin_for(
+        &mut self,
+        (key, token): (Bytes, Token),
+        requests: SmallVec<[RequestId; 1]>,
+        task: Task,
+        turn: Option<Turn>,
+        terms: Terms,
+        now: &Now<'_>,
+    ) {
         let mut traces = Vec::new();
         for id in &requests {
             self.requests[*id].place = Place::Round;
             traces.extend(self.requests[*id].request.trace);
         }
         self.out.note(&traces, || Note::Began);
-        let first = &self.requests[requests[0]].request;
         let id = self.rounds.insert(Round {
-            key: first.key.clone(),
-            token: first.token,
+            key,
+            token,
             requests,
             traces,
             task,
@@ -358,11 +382,15 @@ impl<W: Waiter> Coordinator<W> {
                         );
                     }
                     Action::Fetch(from, epoch) => self.out.fetch(from, epoch),
-                    Action::Stamp | Action::Judge => follows = Some(action),
+                    Action::Stamp | Action::Judge | Action::Decide(..) => follows = Some(action),
                 }
             }
             match follows {
                 Some(Action::Judge) => self.judge(id, now),
+                Some(Action::Decide(version, attempt)) => {
+                    let request = Request::new(attempt.decision(), Operation::Get, Consistency::Quorum);
+                    self.ask(request, Asker::Round(id, version), None, self.rounds[id].terms.judge_by);
+                }
                 Some(_) => {
                     if let Err(failure) = self.stamp(id, now) {
                         return self.abandon(id, &failure, now);
@@ -371,9 +399,32 @@ impl<W: Waiter> Coordinator<W> {
                 None => {}
             }
         }
-        if self.rounds[id].task.machine().is_some_and(|machine| machine.has_ended()) {
+        let task = &mut self.rounds[id].task;
+        if matches!(task, Task::Locked(_)) || task.machine().is_some_and(|machine| machine.has_ended()) {
             self.conclude(id, now);
         }
+    }
+
+    /// The decision was read for the intent that a round has found under the lock of this version.
+    pub(super) fn decided(
+        &mut self,
+        id: RoundId,
+        version: Version,
+        (read, result): (Request, Result<Reply, Failure>),
+        now: &Now<'_>,
+    ) {
+        let Some(Round { task: Task::Update(update), .. }) = self.rounds.get_mut(id) else { return };
+        if !update.awaits_decision(version) {
+            return;
+        }
+        let has_committed = match result {
+            // Only a commit gives a decision a value, so it needn't be readable.
+            Ok(_) | Err(Failure::ValueLost) => true,
+            Err(Failure::NotFound) => false,
+            Err(failure) => return self.abandon(id, &Failure::Undone(read.key, Box::new(failure)), now),
+        };
+        update.decided(has_committed, now.moment, &mut self.actions);
+        self.perform(id, now);
     }
 
     /// Gives a round its stamps. They are above all that this node has seen, and none is repeated after a restart.
@@ -425,9 +476,11 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Judges the mutations of a round whose key is locked. The node runs their programs.
     fn judge(&mut self, id: RoundId, now: &Now<'_>) {
-        let Round { key, task: Task::Update(update), .. } = &mut self.rounds[id] else { return };
+        let Round { key, task: Task::Update(update), requests, .. } = &mut self.rounds[id] else { return };
         let Some(judging) = update.judging(key.clone(), now.time, now.moment) else { return };
-        if judging.programs().next().is_some() {
+        if self.requests.get(requests[0]).is_some_and(|pending| pending.request.lock().is_some()) {
+            self.rounds[id].task = Task::Locked(Box::new(judging));
+        } else if judging.programs().next().is_some() {
             self.out.judgings.push((id, judging));
         } else {
             self.write_judged(id, judging.judge(|_, _| None), now);

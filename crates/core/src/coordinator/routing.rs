@@ -7,13 +7,13 @@
 //! A node that hangs is found to be down only after a second or more. So if a read gets no result soon, and that node
 //! answers nothing else either, the next owner gets the read as well. The first result counts.
 
-use super::{Coordinator, Failure, Note, Now, Operation, Pending, Place, Reply, RequestId, Waiter};
+use super::{Asker, Coordinator, Failure, Note, Now, Operation, Pending, Place, Reply, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::request::quorum::Owners;
 use crate::request::read::HEDGE;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::protocol::CONDITIONAL_WRITES;
+use crate::ring::protocol::{CONDITIONAL_WRITES, TRANSACTIONS};
 use crate::ring::token::{Epoch, Segment};
 use std::time::Duration;
 
@@ -36,6 +36,14 @@ pub(super) struct Route {
     sent_at: Moment,
     /// Whether the last one has it for the second time.
     is_repeated: bool,
+    /// The only node that may get it, because it holds the key.
+    pinned: Option<NodeId>,
+}
+
+impl Route {
+    pub(super) fn pinned_to(pinned: Option<NodeId>) -> Self {
+        Route { pinned, ..Route::default() }
+    }
 }
 
 impl Layout {
@@ -58,10 +66,21 @@ impl Layout {
 impl<W: Waiter> Coordinator<W> {
     /// Gives a request to the first of its candidates.
     pub(super) fn route(&mut self, id: RequestId, now: &Now<'_>) {
-        let Pending { request, waiter, is_routed, route, .. } = &mut self.requests[id];
-        route.epoch = self.layout.epoch;
-        if waiter.is_gone() {
+        if self.is_given_up(id) {
             return self.end(id, Err(Failure::Late), now);
+        }
+        let Pending { request, is_routed, route, .. } = &mut self.requests[id];
+        route.epoch = self.layout.epoch;
+        match request.operation {
+            Operation::Transact(_) if !self.layout.speaks(TRANSACTIONS) => {
+                return self.end(id, Err(Failure::NoTransactions), now);
+            }
+            Operation::Transact(_) => return self.lead(id, now),
+            Operation::Sweep => return self.sweep(id),
+            _ => {}
+        }
+        if let Some(node) = route.pinned {
+            return self.send(id, node, now);
         }
         if request.is_conditional() && !self.layout.speaks(CONDITIONAL_WRITES) {
             return self.end(id, Err(Failure::TooOld), now);
@@ -94,10 +113,13 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     fn send(&mut self, id: RequestId, to: NodeId, now: &Now<'_>) {
-        let Pending { request, deadline, place, route, .. } = &mut self.requests[id];
+        let Pending { request, asker, deadline, place, route, .. } = &mut self.requests[id];
         let left = deadline.saturating_sub(now.moment);
         if left < LEAST_TIME {
             return self.end(id, Err(Failure::NoOwnerReached), now);
+        }
+        if let Asker::Lead(lead, _) = asker {
+            self.leads.sent(*lead, to);
         }
         if to == self.me {
             return self.coordinate(id, now);
@@ -130,7 +152,7 @@ impl<W: Waiter> Coordinator<W> {
             Ok(_) | Err(Failure::NotFound) => self.end_as(id, result, false, now),
             // Another coordinator of this read may have a better result.
             Err(_) if !is_last => {}
-            Err(Failure::Unsent) => self.try_next(id, now),
+            Err(Failure::Unsent) if route.pinned.is_none() => self.try_next(id, now),
             Err(Failure::CoordinatorLost(_)) if request.reads() => self.try_next(id, now),
             Err(Failure::CoordinatorLost(_)) if planted(Mutant::LostWriteForwardedAgain) => {
                 self.try_next(id, now)

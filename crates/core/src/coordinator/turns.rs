@@ -11,6 +11,8 @@
 //! When a round of writes ends, all reads that wait run next, and then the next round of writes. So a read waits for
 //! one of these at most, and for the reads before that, however many writes wait.
 //!
+//! A transaction [holds](super::holds) the turn from its lock to its last write. It waits before younger transactions.
+//!
 //! A key is known by its token. So two keys with the same MD5 wait for each other.
 
 use super::RequestId;
@@ -91,6 +93,21 @@ impl Turns {
             Turn::Write => return false,
         }
         true
+    }
+
+    /// Moves the last write that waits for a key before the first one that it may overtake.
+    pub(super) fn overtake(&mut self, token: Token, may_overtake: impl Fn(RequestId) -> bool) {
+        let Some(Key { writes, .. }) = self.0.get_mut(&token) else { return };
+        if let Some(at) = writes.iter().position(|id| may_overtake(*id))
+            && let Some(last) = writes.pop_back()
+        {
+            writes.insert(at, last);
+        }
+    }
+
+    /// The requests that wait for a key: the writes in their order, and then the reads.
+    pub(super) fn waiting(&self, token: Token) -> impl Iterator<Item = RequestId> {
+        self.0.get(&token).into_iter().flat_map(|key| key.writes.iter().chain(&key.reads)).copied()
     }
 
     /// Puts writes before all others that wait.

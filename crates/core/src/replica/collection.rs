@@ -24,10 +24,12 @@
 //! Expired records are collected in the same way, once they have expired according to all owners.
 //!
 //! A [locked](Record::is_locked) record is not collected, because its lock must not be lost. The search unlocks it.
+//! It also settles the [intents](crate::record::intent) and sweeps the decisions that dead nodes have left.
 //!
 //! [`Collector`] is the state machine of one node for this: requests go out, answers come in.
 
 use crate::mutants::{Mutant, planted};
+use crate::record::intent::is_decision;
 use crate::record::{Record, Version};
 use crate::ring::layout::{Cell, Layout, Phase};
 use crate::ring::node::NodeId;
@@ -69,6 +71,12 @@ impl Layout {
         self.phase == Phase::Stable && self.collected == self.epoch
     }
 
+    /// Whether a node has owned a segment without a break, from this epoch on. No tombstone was then collected without
+    /// its confirmation.
+    pub(crate) fn has_owned(&self, node: NodeId, segment: Segment, since: Epoch) -> bool {
+        self.slot(node, segment).is_some_and(|slot| slot.acquired <= since)
+    }
+
     /// Whether tombstones that all owners of a segment held at the layout `found` may be dropped at this one, once all
     /// members have installed it.
     pub fn may_drop(&self, found: &Layout, segment: Segment) -> bool {
@@ -91,9 +99,11 @@ impl Layout {
 pub enum CollectionTask {
     /// Read the next records that this node holds of a segment, after a key.
     Page(Segment, Option<Bytes>),
-    /// Unlock this key, which a conditional write has left locked, by one that changes nothing. If that fails, the next
-    /// collection tries again.
+    /// Unlock this key, which has a lock or an intent, by a conditional write that changes nothing. If that fails, the
+    /// next collection tries again.
     Unlock(Bytes),
+    /// [Sweep](crate::coordinator::Operation::Sweep) this decision. If that fails, the next collection tries again.
+    Sweep(Bytes),
     /// Ask an owner which of these records it holds durably, and also considers deleted or expired.
     Confirm(NodeId, Segment, DeadKeys),
     /// Ask a member whether it has installed the collecting layout.
@@ -162,8 +172,8 @@ pub struct Collector {
 #[derive(Debug)]
 enum CollectorState {
     Look,
-    /// Unlocks these keys, and then asks the owners about the lists.
-    Unlock(Vec<Bytes>, Vec<DeadKeys>),
+    /// Unlocks and sweeps keys, and then asks the owners about the lists.
+    Unlock(Vec<CollectionTask>, Vec<DeadKeys>),
     /// Asks the owners about these lists.
     Confirm(Vec<DeadKeys>),
     /// Waits for a collecting layout.
@@ -221,7 +231,7 @@ impl Collector {
             CollectorState::Look => {
                 self.left.last().map(|at| CollectionTask::Page(*at, self.after.clone())).into_iter().collect()
             }
-            CollectorState::Unlock(keys, _) => keys.iter().cloned().map(CollectionTask::Unlock).collect(),
+            CollectorState::Unlock(tasks, _) => tasks.clone(),
             CollectorState::Confirm(lists) => {
                 let (Some(at), Some(dead)) = (self.left.last(), lists.last()) else { return Vec::new() };
                 self.layout
@@ -273,8 +283,11 @@ impl Collector {
         if self.after.is_none() {
             self.left.pop();
         }
-        let locked = records.iter().filter(|(_, record)| record.is_locked());
-        let locked: Vec<Bytes> = locked.map(|(key, _)| key.clone()).collect();
+        let task = |(key, record): &(Bytes, Record)| match is_decision(key) && record.value.is_some() {
+            true => Some(CollectionTask::Sweep(key.clone())),
+            false => (record.is_locked() || record.is_intent()).then(|| CollectionTask::Unlock(key.clone())),
+        };
+        let locked: Vec<_> = records.iter().filter_map(task).collect();
         let is_dead = |record: &Record| record.visible(now_ms).is_none() && !record.is_locked();
         let dead = records.into_iter().filter(|(_, record)| is_dead(record));
         let lists = batches(dead.map(|(key, record)| (key, record.version)).collect());

@@ -4,11 +4,13 @@
 //! each of these owners has every acknowledged write. Otherwise the segment has to be scanned.
 //!
 //! An engine counts its values as it stores them, but it doesn't know the time. So the replica remembers when the first
-//! value of each slot expires, and reads the slot only after that.
+//! value of each slot expires, and reads the slot only after that. Intents and decisions count as expiring at once.
+//! Only a scan can tell whether a key with an [intent](crate::record::intent) has a value.
 
 use super::digest::Digest;
 use super::engine::{Engine, Entry};
 use super::{Refusal, Replica};
+use crate::record::{Record, is_reserved};
 use crate::request::quorum::{Consistency, all_meet};
 use crate::ring::layout::Layout;
 use crate::ring::node::NodeId;
@@ -48,6 +50,12 @@ pub(super) struct Expiries {
     counting: Mutex<()>,
 }
 
+/// From when on a record doesn't count as one key any more.
+fn expiry(key: &[u8], record: &Record) -> Option<u64> {
+    let is_own = record.is_intent() || (is_reserved(key) && record.value.is_some());
+    if is_own { Some(0) } else { record.expires_at_ms }
+}
+
 impl Expiries {
     fn first_ms(&self) -> MutexGuard<'_, HashMap<Slot, u64>> {
         self.first_ms.lock().unwrap_or_else(PoisonError::into_inner)
@@ -57,7 +65,7 @@ impl Expiries {
     pub(super) fn note(&self, entries: &[Entry]) {
         let mut first_ms = None;
         for (slot, at_ms) in
-            entries.iter().filter_map(|entry| Some((entry.slot, entry.record.expires_at_ms?)))
+            entries.iter().filter_map(|entry| Some((entry.slot, expiry(&entry.key, &entry.record)?)))
         {
             first_ms
                 .get_or_insert_with(|| self.first_ms())
@@ -68,7 +76,8 @@ impl Expiries {
 }
 
 impl<E: Engine> Replica<E> {
-    /// Counts the keys of these segments that have a value at the time `now_ms`. Leaves out those that it has lost.
+    /// Counts the keys of these segments that have a value at the time `now_ms`. Leaves out those that it has lost,
+    /// and those with intents.
     pub fn count(
         &self,
         epoch: Epoch,
@@ -86,15 +95,15 @@ impl<E: Engine> Replica<E> {
         let count = |(segment, digest)| {
             let keys =
                 self.read_at_one_layout(|layout| self.keys(self.slot_at(layout, epoch, segment)?, now_ms))?;
-            Ok((segment, Count { digest, keys }))
+            Ok(keys.map(|keys| (segment, Count { digest, keys })))
         };
-        digests.into_iter().map(count).collect()
+        digests.into_iter().map(count).filter_map(Result::transpose).collect()
     }
 
-    fn keys(&self, slot: Slot, now_ms: u64) -> Result<u64, Refusal> {
+    fn keys(&self, slot: Slot, now_ms: u64) -> Result<Option<u64>, Refusal> {
         let _one_at_a_time = self.expiries.counting.lock().unwrap_or_else(PoisonError::into_inner);
         if self.expiries.first_ms().get(&slot).is_some_and(|first_ms| now_ms < *first_ms) {
-            return Ok(self.engine.stats(slot).keys);
+            return Ok(Some(self.engine.stats(slot).keys));
         }
         // Writes from now on lower it.
         self.expiries.first_ms().insert(slot, u64::MAX);
@@ -104,15 +113,16 @@ impl<E: Engine> Replica<E> {
         Ok(read?.0)
     }
 
-    /// Reads a slot. Returns how many keys have a value, and the first expiry of all values.
-    fn read_keys(&self, slot: Slot, now_ms: u64) -> Result<(u64, u64), Refusal> {
+    /// Reads a slot. Returns how many keys have a value, unless one has an intent, and the first expiry of all values.
+    fn read_keys(&self, slot: Slot, now_ms: u64) -> Result<(Option<u64>, u64), Refusal> {
         let (mut keys, mut first_ms, mut after) = (0, u64::MAX, Bytes::new());
         loop {
             let page = self.engine.outline(slot, Bound::Excluded(&after), PAGE_BYTES)?;
-            let Some((last, _)) = page.last() else { return Ok((keys, first_ms)) };
+            let Some((last, _)) = page.last() else { return Ok((Some(keys), first_ms)) };
+ if page.iter().any(|(_, record)| record.is_intent()) { return Ok((None, 0)); }
             after = last.clone();
-            keys += page.iter().filter(|(_, record)| record.visible(now_ms).is_some()).count() as u64;
-            first_ms = page.iter().filter_map(|(_, record)| record.expires_at_ms).fold(first_ms, u64::min);
+            keys += page.iter().filter(|(key, record)| record.visible(now_ms).is_some() && !is_reserved(key)).count() as u64;
+            first_ms = page.iter().filter_map(|(key, record)| expiry(key, record)).fold(first_ms, u64::min);
         }
     }
 }

@@ -19,7 +19,7 @@
 
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::Stamp;
-use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
+use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, Record, Version};
 use crate::replica::digest::{Held, Parts};
 use crate::replica::healing::Lost;
 use crate::ring::token::{Segment, Slot, Token};
@@ -74,7 +74,7 @@ impl Entry {
             if bytes > limit { Err(StorageError::TooLarge { what, bytes, limit }) } else { Ok(()) }
         };
         fits("a key", key.len(), MAX_KEY_BYTES)?;
-        fits("a value", record.value.as_ref().map_or(0, Bytes::len), MAX_VALUE_BYTES)?;
+        fits("a value", record.value.as_ref().map_or(0, Bytes::len), MAX_STORED_BYTES)?;
         fits("a content type", record.content_type.len(), MAX_CONTENT_TYPE_BYTES)
     }
 

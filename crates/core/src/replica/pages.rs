@@ -2,7 +2,7 @@
 
 use super::{Handled, Refusal, Replica, SnapshotPage};
 use crate::mutants::{Mutant, planted};
-use crate::record::Record;
+use crate::record::{Record, Version};
 use crate::replica::digest::Fingerprints;
 use crate::replica::engine::{Engine, StorageError};
 use crate::replica::handoff::Wanted;
@@ -52,7 +52,12 @@ impl<E: Engine> Replica<E> {
             None => Vec::new(),
         };
         let last = more.first().is_none_or(|(key, _)| !key.starts_with(&stretch.prefix));
-        for (_, record) in &mut records {
+        for (key, record) in &mut records {
+            // The value of an intent says whether the key has a value.
+            if stretch.keys_only && record.is_intent() {
+                let whole = self.engine.get(slot, key)?;
+                *record = whole.map_or(Record::tombstone(Version::ABSENT), Record::without_value);
+            }
             record.promised = None;
             // A listing of keys needs no values, so it shows a lost one like any other.
             if stretch.keys_only && record.is_lost() {

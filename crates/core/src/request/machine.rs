@@ -5,6 +5,7 @@
 //! answers, new layouts and the time until the request has ended.
 
 use crate::record::Version;
+use crate::record::intent::AttemptId;
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, OwnerSet, all_meet};
 use crate::ring::layout::Layout;
@@ -15,6 +16,11 @@ use std::time::Duration;
 
 /// How long after a failed request the coordinator asks the same replica again.
 pub const RETRY: Duration = Duration::from_millis(50);
+
+/// Once an owner has refused a conditional write because of a newer version, the others have this long to answer.
+/// Without this, a dead owner would block the key until the deadline. Full disks are treated alike. A healthy owner
+/// answers much sooner.
+pub(crate) const LAST_ANSWERS: Duration = Duration::from_millis(100);
 
 /// How long a request waits for a lock to disappear. A conditional write holds it for two round trips. If it lasts
 /// longer, its coordinator has probably died.
@@ -81,6 +87,9 @@ pub enum Action {
     Stamp,
     /// Read the ring's time, and judge what [`Update::judging`](super::update::Update::judging) returns.
     Judge,
+    /// The key is locked for this version, and has an intent of this attempt. Read its decision, for
+    /// [`Update::decided`](super::update::Update::decided).
+    Decide(Version, AttemptId),
     /// Fetch a layout of at least this epoch from this node, install it, and pass it to [`Machine::installed`].
     Fetch(NodeId, Epoch),
 }

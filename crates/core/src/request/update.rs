@@ -22,6 +22,9 @@
 //! quorum if the change can't be made to that. If another coordinator has just locked the copy, it waits a little. Its
 //! own newer version would make that write fail.
 //!
+//! If the base is an [intent](crate::record::intent), the coordinator reads its decision before step 2. It then judges
+//! by the content that the intent stands for. That is right only if step 3 succeeds.
+//!
 //! If the value of the base is [lost](Record::lost), the coordinator waits for the other owners, which may have a good
 //! copy. It never writes a lost value under a new version, because that would replace the good copy of an owner that is
 //! down. The key then stays locked until a later write.
@@ -34,7 +37,7 @@ use crate::record::wall::Time;
 use crate::record::{Record, Version};
 use crate::request::answers::{Consent, OwnerAnswers};
 use crate::request::judge::{Effect, Judged, Judging, Mutation, first_stamp};
-use crate::request::machine::{Action, Locks, Machine, Outcome, Terms, achievable};
+use crate::request::machine::{Action, LAST_ANSWERS, Locks, Machine, Outcome, Terms, achievable};
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, Owners, Verdict, everyone};
 use crate::request::read::Read;
@@ -52,10 +55,6 @@ const PAUSE: Duration = Duration::from_millis(8);
 
 /// See [`PAUSE`].
 const MAX_PAUSE: Duration = Duration::from_millis(250);
-
-/// Once an owner has refused because of a newer version, the others have this long to answer. Without this, a dead
-/// owner would block the key until the deadline. A healthy owner answers much sooner.
-const LAST_ANSWERS: Duration = Duration::from_millis(100);
 
 /// How a conditional write ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -115,6 +114,8 @@ struct Prepare {
     answers: OwnerAnswers<Consent>,
     base: Option<Record>,
     no_space: Vec<NodeId>,
+    /// The version of the intent for which a decision was asked for, and whether it has committed, once that is known.
+    decision: Option<(Version, Option<bool>)>,
 }
 
 /// See the module's documentation.
@@ -134,7 +135,7 @@ pub struct Update {
     /// The locks of other coordinators that were found in this node's own copy.
     locks: Option<Locks>,
     attempts: u32,
-    /// When an owner first refused this step because of a newer version.
+    /// When an owner first refused to lock the key because of a newer version.
     refused_at: Option<Moment>,
     no_space: Vec<NodeId>,
     step: Step,
@@ -232,6 +233,19 @@ impl Update {
         out.push(Action::Ask(self.me, self.layout.epoch, Ask::Read));
     }
 
+    /// Whether it waits for what [`Action::Decide`] has asked for under the lock of this version.
+    pub fn awaits_decision(&self, version: Version) -> bool {
+        matches!(&self.step, Step::Prepare(it) if it.version == version && matches!(it.decision, Some((_, None))))
+    }
+
+    /// The decision that it [awaits](Update::awaits_decision) was read.
+    pub fn decided(&mut self, has_committed: bool, now: Moment, out: &mut Vec<Action>) {
+        if let Step::Prepare(Prepare { decision: Some((_, decided)), .. }) = &mut self.step {
+            *decided = Some(has_committed);
+            self.advance(now, out);
+        }
+    }
+
     /// What [`Action::Judge`] asks to judge, unless it is too late. `time` was read after the key was locked, and
     /// before `now`.
     pub fn judging(&mut self, key: Bytes, time: Time, now: Moment) -> Option<Judging> {
@@ -245,7 +259,9 @@ impl Update {
         }
         let mut silent = prepare.answers.ids();
         silent.retain(|id| prepare.answers.of(*id).is_none());
-        let (version, base) = (prepare.version, prepare.base.take());
+        let has_committed = prepare.decision.is_some_and(|(_, decided)| decided == Some(true));
+        let meaning = |base: Record| base.intent().map_or(base, |intent| intent.meaning(has_committed));
+        let (version, base) = (prepare.version, prepare.base.take().map(meaning));
         self.step =
             Step::Judge { version, base: base.as_ref().map_or(Version::ABSENT, |base| base.version), silent };
         let time = if planted(Mutant::JudgedByEarlyTime) { self.time } else { time };
@@ -269,7 +285,6 @@ impl Update {
         let (layout, record) = (self.layout.clone(), judged.record.clone());
         let write =
             Write::under_lock(self.me, layout, self.segment, record, judged.renews(), self.terms, out);
-        self.refused_at = None;
         self.step = Step::Write { write: Box::new(write), judged, base: *base, silent: silent.clone() };
     }
 
@@ -285,6 +300,9 @@ impl Update {
 
     /// What comes of the mutations, if none of them can be made to this record.
     fn unmet(&self, record: Option<&Record>) -> Option<Vec<Effect>> {
+        if record.is_some_and(Record::is_intent) {
+            return None;
+        }
         self.mutations.iter().map(|mutation| mutation.unmet(record, self.time.now_ms)).collect()
     }
 
@@ -310,6 +328,7 @@ impl Update {
             answers: OwnerAnswers::new(layout, sets, now),
             base: None,
             no_space: Vec::new(),
+            decision: None,
         };
         prepare.ask(now, out);
         self.step = Step::Prepare(prepare);
@@ -367,7 +386,7 @@ impl Update {
                 // The owners have checked only the last stamp. The first one is a lock's token, too.
                 Verdict::Met if !prepare.is_above_base(&self.mutations) => self.stamp(out),
                 Verdict::Met if self.seeks_value(prepare) && now < self.terms.patience => {}
-                Verdict::Met => out.push(Action::Judge),
+                Verdict::Met => self.judge(out),
                 Verdict::Lost if !prepare.no_space.is_empty() => {
                     self.no_space.clone_from(&prepare.no_space);
                     self.outcome = Some(Outcome::NoSpace);
@@ -375,8 +394,7 @@ impl Update {
                 Verdict::Lost => self.pause(now),
             },
             Step::Write { write, judged, .. } => {
-                let given_up = self.is_refused(now).then_some(&Outcome::Aborted);
-                let Some(outcome) = write.outcome().or(given_up) else { return };
+                let Some(outcome) = write.outcome() else { return };
                 self.outcome = match outcome {
                     Outcome::Done((), consistency) => {
                         let Judged { record, effects, now_ms } = judged.clone();
@@ -398,13 +416,29 @@ impl Update {
         }
     }
 
+    /// The key is locked. Asks to judge the mutations, once it is known what the base stands for.
+    fn judge(&mut self, out: &mut Vec<Action>) {
+        let Step::Prepare(prepare) = &mut self.step else { return };
+        let Some(intent) = prepare.base.as_ref().and_then(Record::intent) else {
+            return out.push(Action::Judge);
+        };
+        match prepare.decision {
+            Some((_, None)) => {}
+            Some((of, Some(_))) if of == intent.new.version => out.push(Action::Judge),
+            _ => {
+                prepare.decision = Some((intent.new.version, None));
+                out.push(Action::Decide(prepare.version, intent.attempt));
+            }
+        }
+    }
+
     /// Whether the value of the base is lost, and an owner may still send a good copy.
     fn seeks_value(&self, prepare: &Prepare) -> bool {
         prepare.base.as_ref().is_some_and(Record::is_lost)
             && prepare.answers.missing().any(|id| !self.unresponsive.contains(&(id, Liveness::Down)))
     }
 
-    /// Whether an owner has refused this step, and the others had enough time to answer.
+    /// Whether an owner has refused to lock the key, and the others had enough time to answer.
     fn is_refused(&self, now: Moment) -> bool {
         self.refused_at.is_some_and(|at| now >= at + LAST_ANSWERS)
     }

@@ -16,18 +16,13 @@
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::request::answers::{Consent, OwnerAnswers};
-use crate::request::machine::{Action, Machine, Outcome, Terms, achievable};
+use crate::request::machine::{Action, LAST_ANSWERS, Machine, Outcome, Terms, achievable};
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, Verdict};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::{Epoch, Segment};
 use std::sync::Arc;
-use std::time::Duration;
-
-/// When full disks have made a quorum impossible, the coordinator waits this long for the remaining owners. If they
-/// refuse the write too, it is certain that nothing was written. A healthy owner answers much sooner.
-const LAST_ANSWERS: Duration = Duration::from_millis(100);
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -37,6 +32,9 @@ pub struct Write {
     record: Record,
     /// Whether full owners must accept the record, see [`Ask::WriteBack`].
     write_back: bool,
+    is_under_lock: bool,
+    /// When an owner first refused a write under a lock because of a newer version.
+    refused_at: Option<Moment>,
     terms: Terms,
     consistency: Consistency,
     began: Epoch,
@@ -83,7 +81,8 @@ impl Write {
         terms: Terms,
         out: &mut Vec<Action>,
     ) -> Self {
-        let mut write = Write { write_back, ..Write::new(me, layout, segment, record, terms) };
+        let mut write =
+            Write { write_back, is_under_lock: true, ..Write::new(me, layout, segment, record, terms) };
         write.ask_everyone(out);
         write
     }
@@ -95,6 +94,8 @@ impl Write {
             segment,
             record,
             write_back: false,
+            is_under_lock: false,
+            refused_at: None,
             terms,
             consistency: terms.consistency,
             began,
@@ -118,8 +119,7 @@ impl Write {
 
     /// Whether this node has owned the key without a break, from the start of the write until this layout.
     fn has_stayed_owner(&self, layout: &Layout) -> bool {
-        let slot = layout.slot(self.me, self.segment);
-        layout.ring == self.answers.layout().ring && slot.is_some_and(|slot| slot.acquired <= self.began)
+        layout.ring == self.answers.layout().ring && layout.has_owned(self.me, self.segment, self.began)
     }
 
     fn lacks_space(&self) -> bool {
@@ -155,6 +155,8 @@ impl Write {
             })
         } else if now >= self.terms.deadline {
             Some(Outcome::TimedOut)
+        } else if self.refused_at.is_some_and(|at| now >= at + LAST_ANSWERS) {
+            Some(Outcome::Aborted)
         } else {
             None
         };
@@ -197,7 +199,10 @@ impl Machine for Write {
             Answer::Superseded(_) if planted(Mutant::SupersededCountsAsAccepted) => {
                 self.answers.set(from, Consent::Given);
             }
-            Answer::Superseded(_) | Answer::Promised(_) => self.answers.refused(from),
+            Answer::Superseded(_) | Answer::Promised(_) => {
+                self.refused_at = self.refused_at.or(self.is_under_lock.then_some(now));
+                self.answers.refused(from);
+            }
             Answer::NoSpace => {
                 self.no_space.push(from);
                 self.answers.refused(from);
@@ -261,6 +266,7 @@ mod tests {
     use crate::request::quorum::everyone;
     use crate::testing::{member, ring_of};
     use std::collections::BTreeSet;
+    use std::time::Duration;
 
     const UP: &dyn Fn(NodeId) -> Liveness = &|_| Liveness::Up;
     const T0: Moment = Duration::ZERO;

@@ -1,6 +1,6 @@
 //! What a watch asks an owner, and what the owner answers.
 
-use crate::record::{Record, Version};
+use crate::record::{Record, Version, is_reserved};
 use crate::ring::layout::Layout;
 use crate::ring::token::{Epoch, Segment};
 use bytes::Bytes;
@@ -28,6 +28,7 @@ impl Scope {
     /// Whether it covers a key.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
+            _ if is_reserved(key) => false,
             Scope::Key(only) => only == key,
             Scope::Prefix(prefix) => key.starts_with(prefix),
         }

@@ -1,0 +1,337 @@
+//! Holds: what the coordinator of a key does for the leader of a [transaction](crate::transaction).
+//!
+//! A step that has locked its key keeps the key's turn. The later steps write under that lock, and the last one ends
+//! the turn. So other requests for the key wait here, and neither take over its lock nor find its intent.
+//!
+//! **Holds only save work.** The locks of the owners keep a transaction safe, so a hold may end at any time:
+//!
+//! - An attempt has a *lease* on this node, which each of its steps renews. If the leader falls silent, its holds end.
+//! - An attempt that still waits for locks gives up a key for which an older transaction waits. So transactions never
+//!   wait in a circle, and each becomes the oldest in the end.
+//! - Nothing is written under a lock that a [collection](crate::replica::collection) may have removed.
+
+use super::results::{done, ended, expired, looked};
+use super::rounds::Task;
+use super::turns::Turn;
+use super::{
+    Asker, Coordinator, Excess, Failure, Now, Operation, Reply, Request, RequestId, RequestKind, Waiter,
+};
+use crate::mutants::{Mutant, planted};
+use crate::record::intent::{AttemptId, Intent};
+use crate::record::{Record, Version, is_reserved};
+use crate::request::change::renewed;
+use crate::request::judge::Judging;
+use crate::request::machine::{Machine, Terms};
+use crate::request::quorum::Consistency;
+use crate::request::write::Write;
+use crate::ring::node::{Moment, RingId};
+use crate::ring::token::{Epoch, Token};
+use crate::transaction::{Lock, MAX_HELD_BYTES, Step};
+use bytes::Bytes;
+use foldhash::fast::FixedState;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+/// How long a silent leader keeps keys for which other requests wait. A read waits longer for the lock of a dead
+/// coordinator.
+pub(super) const LEASE: Duration = Duration::from_millis(150);
+
+/// How long it keeps the others. Ending a hold early would only abort a transaction that is slow.
+const UNCONTESTED_LEASE: Duration = Duration::from_secs(2);
+
+/// The timeout of a step or a write that no client's deadline limits.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The keys that a node holds, and the attempts for which it does.
+#[derive(Debug)]
+pub(super) struct Holds {
+    keys: HashMap<Token, Hold, FixedState>,
+    leases: BTreeMap<AttemptId, Lease>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Hold {
+    key: Bytes,
+    attempt: AttemptId,
+    lock: Lock,
+    /// The content that the key had, with the version of the lock.
+    old: Record,
+    /// The content that its intent proposes, once that was sent.
+    new: Option<Record>,
+    /// The layout at which the key was locked.
+    since: (RingId, Epoch),
+    writing: Option<Writing>,
+}
+
+/// The write that is in progress for a hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Writing {
+    Intent,
+    /// The hold ends with it.
+    Last,
+}
+
+#[derive(Debug, Default)]
+struct Lease {
+    renewed_at: Moment,
+    held: BTreeSet<Token>,
+    /// Those of its keys for which other requests have waited.
+    contested: BTreeSet<Token>,
+    /// Whether it stays without holds, for locks that wait for their turns.
+    lingers: bool,
+    is_aborted: bool,
+}
+
+impl Holds {
+    pub(super) fn new(hasher: FixedState) -> Self {
+        Holds { keys: HashMap::with_hasher(hasher), leases: BTreeMap::new(), bytes: 0 }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
+    fn renew(&mut self, attempt: AttemptId, at: Moment) -> &mut Lease {
+        let lease = self.leases.entry(attempt).or_default();
+        lease.renewed_at = lease.renewed_at.max(at);
+        lease
+    }
+
+    fn is_aborted(&self, attempt: AttemptId) -> bool {
+        self.leases.get(&attempt).is_some_and(|lease| lease.is_aborted)
+    }
+
+    fn remove(&mut self, token: Token) -> Option<Hold> {
+        let hold = self.keys.remove(&token)?;
+        self.bytes -= size(&hold.old);
+        let lease = self.leases.get_mut(&hold.attempt)?;
+        lease.held.remove(&token);
+        lease.contested.remove(&token);
+        if lease.held.is_empty() && !lease.lingers {
+            self.leases.remove(&hold.attempt);
+        }
+        Some(hold)
+    }
+}
+
+fn size(record: &Record) -> usize {
+    record.value.as_ref().map_or(0, Bytes::len)
+}
+
+/// The record that replaces an intent. It needs a version of its own, because digests don't compare values. No other
+/// version lies between the two, so it needs no lock.
+fn replacement(content: &Record) -> Record {
+    renewed(Some(content), content.version.just_after())
+}
+
+impl<W: Waiter> Coordinator<W> {
+    /// A request has begun to wait for its turn.
+    pub(super) fn waits_for_hold(&mut self, id: RequestId) {
+        let request = &self.requests[id].request;
+        if let Some((_, lock)) = request.lock() {
+            let is_younger =
+                |other| self.requests[other].request.lock().is_some_and(|(_, it)| it.age > lock.age);
+            self.turns.overtake(request.token, is_younger);
+        }
+        let attempt = self.holds.keys.get(&request.token).map(|hold| hold.attempt);
+        if let Some(lease) = attempt.and_then(|attempt| self.holds.leases.get_mut(&attempt)) {
+            lease.contested.insert(request.token);
+        }
+    }
+
+    /// Whether a request would lock its key for an attempt that is aborted, or whose leader is silent.
+    pub(super) fn is_lease_over(&self, id: RequestId, now: &Now<'_>) -> bool {
+        let pending = &self.requests[id];
+        let Some((attempt, _)) = pending.request.lock() else { return false };
+        let renewed_at = self.holds.leases.get(&attempt).map_or(Moment::ZERO, |lease| lease.renewed_at);
+        self.holds.is_aborted(attempt) || now.moment >= renewed_at.max(pending.since) + LEASE
+    }
+
+    /// The round of a request has locked its key, and still has the turn.
+    pub(super) fn hold(
+        &mut self,
+        id: RequestId,
+        Judging { key, base, version, .. }: &Judging,
+        now: &Now<'_>,
+    ) {
+        let (pending, now_ms) = (&self.requests[id], now.time.now_ms);
+        let (Some((attempt, &lock)), token) = (pending.request.lock(), pending.request.token) else { return };
+        if base.as_ref().is_some_and(|base| base.is_lost_at(now_ms)) {
+            // Not even an abort may write a lost value under a new version.
+            self.end_turn(token, Turn::Write);
+            return self.end(id, Err(Failure::ValueLost), now);
+        }
+        let lease = self.holds.renew(attempt, pending.since);
+        lease.held.insert(token);
+        lease.contested.extend(self.turns.waiting(token).next().map(|_| token));
+        let (old, since) = (renewed(base.as_ref(), *version), (self.layout.ring, self.layout.epoch));
+        self.holds.bytes += size(&old);
+        self.holds
+            .keys
+            .insert(token, Hold { key: key.clone(), attempt, lock, old, new: None, since, writing: None });
+        let failure = match self.holds.is_aborted(attempt) {
+            true => Some(Failure::NotHeld),
+            false => (self.holds.bytes > MAX_HELD_BYTES).then_some(Failure::TooLarge(Excess::Held)),
+        };
+        if let Some(failure) = failure {
+            self.give_up(token, now);
+            return self.end(id, Err(failure), now);
+        }
+        let reply = looked(base.as_ref(), lock.needs_value, self.stepped(*version), now_ms);
+        self.end_once_saved(id, Ok(reply), expired(base.as_ref(), now_ms), now);
+    }
+
+    fn stepped(&self, version: Version) -> Reply {
+        Reply::new(RequestKind::Step, version, Consistency::Quorum, self.epoch())
+    }
+
+    /// Carries out a step other than a lock.
+    pub(super) fn continue_hold(&mut self, id: RequestId, now: &Now<'_>) {
+        let Request { key, token, operation: Operation::Step(attempt, step), .. } =
+            &self.requests[id].request
+        else {
+            return;
+        };
+        let (token, attempt) = (*token, *attempt);
+        let is_ours = |hold: &&mut Hold| hold.attempt == attempt && hold.key == key && hold.writing.is_none();
+        let (record, writing) = match (&**step, self.holds.keys.get_mut(&token).filter(is_ours)) {
+            (&Step::Keep { yields }, _) => return self.keep(id, attempt, yields, now),
+            (Step::Abort, _) => return self.abort(id, attempt, now),
+            (Step::Release(version), Some(Hold { old, new: None, .. })) if *version == old.version => {
+                (old.clone(), Writing::Last)
+            }
+            (Step::Commit(record), Some(Hold { old, new: None, .. })) if record.version == old.version => {
+                (record.clone(), Writing::Last)
+            }
+            (Step::Propose(record), Some(Hold { old, new: new @ None, .. }))
+                if record.version == old.version =>
+            {
+                *new = Some(record.clone());
+                (Intent { attempt, old: old.clone(), new: record.clone() }.to_record(), Writing::Intent)
+            }
+            (Step::Finish, Some(Hold { new: Some(new), .. })) => (replacement(new), Writing::Last),
+            _ => return self.end(id, Err(Failure::NotHeld), now),
+        };
+        // Full disks refuse new values. They must accept all that a delete or the end of a transaction needs.
+        let adds_value = matches!(&**step, Step::Propose(new) | Step::Commit(new) if new.value.is_some())
+            && !is_reserved(key);
+        self.holds.renew(attempt, now.moment);
+        self.write_held(token, record, (writing, adds_value), Some(id), now);
+    }
+
+    fn keep(&mut self, id: RequestId, attempt: AttemptId, yields: bool, now: &Now<'_>) {
+        let lease = self.holds.renew(attempt, now.moment);
+        lease.lingers = true;
+        let yields = yields && !planted(Mutant::YoungerKeepsKeys);
+        let (contested, mut yielded) =
+            (if yields { lease.contested.clone() } else { BTreeSet::new() }, Vec::new());
+        for token in contested {
+            let Some(Hold { lock, new: None, writing: None, .. }) = self.holds.keys.get(&token) else {
+                continue;
+            };
+            let oldest = self.turns.waiting(token).find_map(|id| self.requests[id].request.lock());
+            if oldest.is_some_and(|(_, other)| other.age < lock.age) {
+                yielded.extend(lock.position.to_be_bytes());
+                self.give_up(token, now);
+            }
+        }
+        self.end(id, Ok(Reply { value: yielded.into(), ..self.stepped(Version::ABSENT) }), now);
+    }
+
+    fn abort(&mut self, id: RequestId, attempt: AttemptId, now: &Now<'_>) {
+        let lease = self.holds.renew(attempt, now.moment);
+        (lease.lingers, lease.is_aborted) = (true, true);
+        lease.held.clone().into_iter().for_each(|token| self.give_up(token, now));
+        self.end(id, Ok(self.stepped(Version::ABSENT)), now);
+    }
+
+    /// Ends the holds of the attempts whose leases are over.
+    pub(super) fn tick_holds(&mut self, now: &Now<'_>) {
+        let is_over = |lease: &Lease| {
+            let is_uncontested = lease.contested.is_empty() && !lease.held.is_empty();
+            now.moment >= lease.renewed_at + if is_uncontested { UNCONTESTED_LEASE } else { LEASE }
+        };
+        self.holds.leases.retain(|_, lease| !(lease.held.is_empty() && is_over(lease)));
+        let over = self.holds.leases.values().filter(|lease| is_over(lease));
+        for token in over.flat_map(|lease| &lease.held).copied().collect::<Vec<_>>() {
+            self.give_up(token, now);
+        }
+    }
+
+    /// Ends a hold without a step of its leader, unless it is writing.
+    fn give_up(&mut self, token: Token, now: &Now<'_>) {
+        let Some(hold @ Hold { writing: None, .. }) = self.holds.keys.get(&token) else { return };
+        let old = match hold.new {
+            None => hold.old.clone(),
+            Some(_) if self.holds.is_aborted(hold.attempt) || planted(Mutant::SilenceTakenAsAbort) => {
+                replacement(&hold.old)
+            }
+            Some(_) => return self.end_hold(token, false, now),
+        };
+        self.write_held(token, old, (Writing::Last, false), None, now);
+    }
+
+    /// Begins a write under the lock of a hold, for a request or for this node itself.
+    fn write_held(
+        &mut self,
+        token: Token,
+        record: Record,
+        (writing, adds_value): (Writing, bool),
+        request: Option<RequestId>,
+        now: &Now<'_>,
+    ) {
+        let Some(hold) = self.holds.keys.get_mut(&token) else { return };
+        let (layout, (ring, epoch)) = (self.layout.clone(), hold.since);
+        let segment = layout.segments.segment(token);
+        let may_be_collected = layout.collected > epoch && !layout.has_owned(self.me, segment, epoch);
+        if layout.ring != ring || (may_be_collected && !planted(Mutant::HeldPastCollection)) {
+            self.end_hold(token, false, now);
+            return request.into_iter().for_each(|id| self.end(id, Err(Failure::NotHeld), now));
+        }
+        hold.writing = Some(writing);
+        let deadline = request.map_or(now.moment + STEP_TIMEOUT, |id| self.requests[id].deadline);
+        let (key, terms) = (hold.key.clone(), Terms::new(Consistency::Quorum, false, now.moment, deadline));
+        // Owners accept a tombstone as a plain write even when they have no space for a write-back.
+        let write_back = !adds_value && record.value.is_some();
+        let write = Write::under_lock(self.me, layout, segment, record, write_back, terms, &mut self.actions);
+        self.begin_for(
+            (key, token),
+            request.into_iter().collect(),
+            Task::Held(Box::new(write)),
+            None,
+            terms,
+            now,
+        );
+    }
+
+    /// A write of a key that is held has ended.
+    pub(super) fn has_written_held(
+        &mut self,
+        token: Token,
+        request: Option<RequestId>,
+        write: &Write,
+        now: &Now<'_>,
+    ) {
+        let result = done(ended(write.outcome()), write.without_space());
+        let Some(hold) = self.holds.keys.get_mut(&token) else { return };
+        let (version, attempt) = (hold.old.version, hold.attempt);
+        match hold.writing.take() {
+            Some(Writing::Intent) if self.holds.is_aborted(attempt) => self.give_up(token, now),
+            Some(Writing::Intent) if result.is_ok() => {}
+            _ => self.end_hold(token, result.is_ok(), now),
+        }
+        let reply = Reply::new(RequestKind::Step, version, Consistency::Quorum, write.epoch());
+        request.into_iter().for_each(|id| self.end(id, result.clone().map(|_| reply.clone()), now));
+    }
+
+    /// Ends a hold and its turn. Unless its last write has succeeded, its intent may still be there.
+    fn end_hold(&mut self, token: Token, has_written: bool, now: &Now<'_>) {
+        let Some(hold) = self.holds.remove(token) else { return };
+        self.end_turn(token, Turn::Write);
+        if hold.new.is_some() && !has_written {
+            let settle = Request::new(hold.key, Operation::Unlock, Consistency::Quorum);
+            self.ask(settle, Asker::Nobody, None, now.moment + STEP_TIMEOUT);
+        }
+    }
+}

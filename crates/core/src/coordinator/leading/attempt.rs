@@ -1,0 +1,378 @@
+//! One attempt to carry out a [transaction](crate::transaction) under locks, as its leader drives it.
+//!
+//! The keys have their numbers in the transaction. The decision, if there may be one, has the next number.
+//!
+//! Until it has sent its commit, an attempt may abort for any reason. Afterwards it never says that nothing was done,
+//! unless the commit was refused with that promise. A missing decision proves nothing, because a
+//! [sweep](super::sweep) may have deleted it.
+
+use super::super::holds::{LEASE, STEP_TIMEOUT};
+use super::super::{Failure, Operation, Request};
+use super::draft::{Draft, Found};
+use super::{Next, Part, Plan, Window, sweep};
+use crate::mutants::{Mutant, planted};
+use crate::record::intent::AttemptId;
+use crate::record::wall::Time;
+use crate::record::{Record, Version};
+use crate::request::change::{Change, Edit};
+use crate::request::machine::Outcome;
+use crate::request::quorum::Consistency;
+use crate::ring::node::{Moment, NodeId};
+use crate::transaction::{Lock, Ran, Step, Transaction};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often the leader renews its leases.
+const KEEP_EVERY: Duration = LEASE.checked_div(4).unwrap();
+
+/// When it first does so, if it still waits for locks. Transactions that wait in a circle stand still until then.
+const FIRST_KEEP: Duration = Duration::from_millis(10);
+
+/// An attempt aborts if a coordinator answers nothing for this long. Otherwise a node that hangs would block the keys
+/// of other nodes until the deadline.
+pub(super) const KEEP_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// The number of the requests that renew leases.
+const KEEP: usize = usize::MAX;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Stage {
+    Lock,
+    /// The program runs.
+    Judge,
+    /// Intents and old contents are written.
+    Write,
+    Commit,
+    /// The commit may have failed, so the decision is read.
+    Verify,
+    /// The intents are replaced.
+    Finish,
+    /// The keys are settled for which that has failed.
+    Settle,
+    /// The decision is deleted.
+    Delete,
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    id: AttemptId,
+    age: Version,
+    transaction: Arc<Transaction>,
+    decision: Bytes,
+    deadline: Moment,
+    stage: Stage,
+    window: Window,
+    /// The node that holds each key, and the version of its lock.
+    holds: Vec<Option<(NodeId, Version)>>,
+    found: Found,
+    draft: Option<Draft>,
+    /// The key whose write is the commit; `None` if nothing changes.
+    commits: Option<usize>,
+    /// The nodes that have got its steps, and whether each is being asked to renew its lease.
+    nodes: BTreeMap<NodeId, bool>,
+    keep_at: Moment,
+    /// The first failure of this stage, with the number of its key. In [`Stage::Verify`], that of the commit.
+    failure: Option<(usize, Failure)>,
+    /// The keys whose intents may not have been replaced.
+    unsettled: Vec<usize>,
+}
+
+impl Attempt {
+    pub(super) fn start(
+        id: AttemptId,
+        age: Version,
+        transaction: Arc<Transaction>,
+        now: Moment,
+        deadline: Moment,
+    ) -> Self {
+        let keys = transaction.keys().len();
+        let locks_decision = transaction.written().nth(1).is_some() && !planted(Mutant::DecisionUnlocked);
+        let locks = keys + usize::from(locks_decision);
+        Attempt {
+            id,
+            age,
+            transaction,
+            decision: id.decision(),
+            deadline,
+            stage: Stage::Lock,
+            window: Window::of(0..locks),
+            holds: vec![None; locks],
+            found: Found::new(keys),
+            draft: None,
+            commits: None,
+            nodes: BTreeMap::new(),
+            keep_at: now + FIRST_KEEP,
+            failure: None,
+            unsettled: Vec::new(),
+        }
+    }
+
+    fn key(&self, at: usize) -> Bytes {
+        self.transaction.keys().get(at).map_or(&self.decision, |key| &key.key).clone()
+    }
+
+    fn change(&self, at: usize) -> Option<&Record> {
+        self.draft.as_ref()?.change(at)
+    }
+
+    /// The numbers of the keys that change.
+    fn changed(&self) -> impl Iterator<Item = usize> {
+        (0..self.transaction.keys().len()).filter(|at| self.change(*at).is_some())
+    }
+
+    fn has_intents(&self) -> bool {
+        self.commits == Some(self.transaction.keys().len())
+    }
+
+    fn step(&self, at: usize, step: Step) -> Request {
+        Request::new(self.key(at), Operation::Step(self.id, Box::new(step)), Consistency::Quorum)
+    }
+
+    /// The request of this stage for a key.
+    fn request(&self, at: usize, now: Moment) -> Next {
+        let hold = self.holds.get(at).copied().flatten();
+        let (to, version) =
+            (hold.map(|(node, _)| node), hold.map_or(Version::ABSENT, |(_, version)| version));
+        let deadline = match self.stage {
+            Stage::Lock => self.deadline,
+            Stage::Write | Stage::Commit => self.deadline.min(now + STEP_TIMEOUT),
+            _ => now + STEP_TIMEOUT,
+        };
+        let decision = || sweep::decision_of(self.changed().map(|at| self.transaction.keys()[at].token));
+        let step = match (self.stage, self.change(at)) {
+            (Stage::Lock | Stage::Judge, _) => {
+                let key = self.transaction.keys().get(at);
+                let needs_value = key.is_some_and(|key| key.usage.needs_value);
+                let condition = key.and_then(|key| Some(key.condition?.1));
+                Step::Lock(Lock { age: self.age, position: at as u32, needs_value, condition })
+            }
+            (Stage::Write, Some(record)) => Step::Propose(record.clone()),
+            (Stage::Write, None) => Step::Release(version),
+            (Stage::Commit, Some(record)) => Step::Commit(record.clone()),
+            (Stage::Commit, None) if planted(Mutant::DecisionUnlocked) => {
+                let edit = Edit::Put { value: decision(), content_type: String::new(), ttl: None };
+                return Next::ask(
+                    at,
+                    self.key(at),
+                    Operation::Change(Change { condition: None, edit }),
+                    deadline,
+                );
+            }
+            (Stage::Commit, None) => Step::Commit(Record::value(version, decision())),
+            (Stage::Verify, _) => return Next::ask(at, self.key(at), Operation::Get, deadline),
+            (Stage::Finish, _) => Step::Finish,
+            (Stage::Settle, _) => return Next::ask(at, self.key(at), Operation::Unlock, deadline),
+            (Stage::Delete, _) => return sweep::delete(self.decision.clone(), now),
+        };
+        Next::Ask { number: at, request: self.step(at, step), to, deadline }
+    }
+
+    fn begin(&mut self, stage: Stage, numbers: impl IntoIterator<Item = usize>) {
+        (self.stage, self.window) = (stage, Window::of(numbers));
+    }
+
+    /// All requests of the stage have ended. Begins the next one, and returns whether there is one.
+    fn next_stage(&mut self, time: Time, out: &mut Vec<Next>) -> bool {
+        match (self.stage, self.failure.take()) {
+            (Stage::Lock, _) => {
+                let found = std::mem::replace(&mut self.found, Found::new(0));
+                self.draft = Some(Draft::judge(&self.transaction, found, time, out));
+                self.begin(Stage::Judge, []);
+            }
+            (Stage::Judge, _) => {
+                let several = self.changed().nth(1).and(Some(self.transaction.keys().len()));
+                let commits = several.or(self.changed().next());
+                self.commits = commits;
+                self.begin(Stage::Write, (0..self.holds.len()).filter(|at| Some(*at) != commits));
+            }
+            (Stage::Write, _) => self.begin(Stage::Commit, self.commits),
+            (Stage::Commit, Some(failure)) if self.has_intents() => {
+                self.failure = Some(failure);
+                self.begin(Stage::Verify, self.commits);
+            }
+            (Stage::Commit | Stage::Verify, Some((at, why))) => {
+                out.push(Next::Reply(Err(Failure::Undecided(self.key(at), Box::new(why))), None));
+                return false;
+            }
+            (Stage::Commit | Stage::Verify, None) => return self.has_committed(out),
+            (Stage::Finish, _) => {
+                let unsettled = std::mem::take(&mut self.unsettled);
+                self.begin(Stage::Settle, unsettled);
+            }
+            (Stage::Settle, None) => self.begin(Stage::Delete, [0]),
+            // A sweep deletes the decision later.
+            (Stage::Settle, Some(_)) | (Stage::Delete, _) => return false,
+        }
+        true
+    }
+
+    /// Replies to the client. Returns whether there are intents to replace.
+    fn has_committed(&mut self, out: &mut Vec<Next>) -> bool {
+        let changed: Vec<usize> = self.changed().collect();
+        for (at, record) in changed.iter().filter_map(|at| Some((*at, self.change(*at)?))) {
+            out.push(Next::Wrote(self.transaction.keys()[at].token, record.version, record.value.is_none()));
+        }
+        out.extend(self.draft.as_mut().and_then(Draft::take_reply));
+        match planted(Mutant::DecisionDeletedEarly) {
+            true => self.begin(Stage::Delete, [0]),
+            false => self.begin(Stage::Finish, changed),
+        }
+        self.has_intents()
+    }
+
+    /// Whether the attempt has failed, and certainly has not committed.
+    fn has_failed(&self) -> bool {
+        self.failure.as_ref().is_some_and(|(_, why)| match self.stage {
+            Stage::Lock | Stage::Judge | Stage::Write => true,
+            Stage::Commit => !why.is_unknown() || planted(Mutant::UnknownCommitTakenAsAbort),
+            Stage::Verify => *why == Failure::NotFound,
+            Stage::Finish | Stage::Settle | Stage::Delete => false,
+        })
+    }
+
+    fn abort(&mut self, at: usize, why: Failure, out: &mut Vec<Next>) {
+        out.extend(self.nodes.keys().map(|node| Next::Tell(*node, self.step(KEEP, Step::Abort))));
+        let condition = self.transaction.keys().get(at).and_then(|key| key.condition);
+        let is_passing = why.is_unknown() || matches!(why, Failure::NotHeld | Failure::Unsent);
+        let failure = match (why, condition) {
+            (Failure::Unmet(why, current), Some((position, _))) => Failure::UnmetAt(position, why, current),
+            (why @ (Failure::TooLarge(_) | Failure::SlowProgram | Failure::KeyBusy), _) => why,
+            (why, _) => Failure::Undone(self.key(at), Box::new(why)),
+        };
+        out.extend([
+            if is_passing { Next::Again(failure) } else { Next::Reply(Err(failure), None) },
+            Next::End,
+        ]);
+    }
+
+    /// The client's deadline has passed.
+    fn time_out(&mut self, out: &mut Vec<Next>) {
+        match (self.stage, self.commits) {
+            (Stage::Lock, _) => self.failure = Some((KEEP, Failure::KeyBusy)),
+            (Stage::Judge, _) => self.failure = Some((KEEP, Failure::SlowProgram)),
+            (Stage::Write, _) => self.failure = Some((KEEP, Failure::Late)),
+            (Stage::Commit | Stage::Verify, Some(at)) if !self.window.is_done() => {
+                let why = Box::new(Failure::Owners(Outcome::TimedOut, Vec::new()));
+                out.push(Next::Reply(Err(Failure::Undecided(self.key(at), why)), None));
+            }
+            _ => {}
+        }
+    }
+
+    fn keep(&mut self, now: Moment, out: &mut Vec<Next>) {
+        let yields = self.stage == Stage::Lock;
+        if now < self.keep_at || self.stage > Stage::Finish || (yields && self.window.is_done()) {
+            return;
+        }
+        self.keep_at = now + KEEP_EVERY;
+        let request = self.step(KEEP, Step::Keep { yields });
+        for (node, is_asked) in self.nodes.iter_mut().filter(|(_, is_asked)| !**is_asked) {
+            *is_asked = true;
+            out.push(Next::Ask {
+                number: KEEP,
+                request: request.clone(),
+                to: Some(*node),
+                deadline: now + KEEP_TIMEOUT,
+            });
+        }
+    }
+
+    fn release_early(&self, out: &mut Vec<Next>) {
+        for (at, _) in self.transaction.keys().iter().enumerate().filter(|(_, key)| !key.usage.writes) {
+            out.extend(
+                self.holds[at].map(|(node, version)| Next::Tell(node, self.step(at, Step::Release(version)))),
+            );
+        }
+    }
+
+    fn kept(&mut self, Part { from, is_silent, result, .. }: Part) {
+        self.nodes.insert(from, false);
+        match result {
+            Ok(reply) if self.stage == Stage::Lock => {
+                for at in reply.value.as_chunks().0.iter().map(|it| u32::from_be_bytes(*it) as usize) {
+                    let held =
+                        self.holds.get_mut(at).and_then(|hold| hold.take_if(|(node, _)| *node == from));
+                    self.window.waiting.extend(held.map(|_| at));
+                }
+            }
+            Err(why) if is_silent && self.stage < Stage::Commit => {
+                _ = self.failure.get_or_insert((KEEP, why))
+            }
+            Err(Failure::Unsent) => _ = self.nodes.remove(&from),
+            _ => {}
+        }
+    }
+}
+
+impl Plan for Attempt {
+    fn advance(&mut self, now: Moment, time: Time, out: &mut Vec<Next>) {
+        if now >= self.deadline && !self.has_failed() {
+            self.time_out(out);
+        }
+        if self.has_failed()
+            && let Some((at, why)) = self.failure.take()
+        {
+            return self.abort(at, why, out);
+        }
+        if planted(Mutant::ReleasedBeforeAllLocks) && self.stage == Stage::Lock {
+            self.release_early(out);
+        }
+        while self.window.is_done() {
+            // A node may be giving up keys, or the program may be running.
+            let waits = match self.stage {
+                Stage::Lock => self.nodes.values().any(|is_asked| *is_asked),
+                Stage::Judge => !self.draft.as_ref().is_some_and(Draft::is_judged),
+                _ => false,
+            };
+            if waits {
+                break;
+            }
+            if self.stage == Stage::Lock {
+                self.keep_at = self.keep_at.max(now + FIRST_KEEP);
+            }
+            if !self.next_stage(time, out) {
+                return out.push(Next::End);
+            }
+        }
+        while let Some(at) = self.window.next() {
+            out.push(self.request(at, now));
+        }
+        self.keep(now, out);
+    }
+
+    fn ended(&mut self, part: Part) {
+        if part.number == KEEP {
+            return self.kept(part);
+        }
+        self.window.end();
+        let Part { number: at, from, result, .. } = part;
+        let failure = match (self.stage, result) {
+            (Stage::Lock, Ok(reply)) => {
+                self.holds[at] = Some((from, reply.version));
+                (at < self.transaction.keys().len()).then(|| self.found.set(at, reply).err()).flatten()
+            }
+            (Stage::Write, Err(_)) if self.change(at).is_none() && planted(Mutant::ReadKeysUnchecked) => None,
+            (Stage::Verify, Ok(_) | Err(Failure::ValueLost)) => return self.failure = None,
+            (Stage::Verify, Err(Failure::NotFound)) if planted(Mutant::MissingDecisionTakenAsAbort) => {
+                return self.failure = Some((at, Failure::NotFound));
+            }
+            (Stage::Finish, Err(_)) if planted(Mutant::RefusedIntentLeftAlone) => None,
+            (Stage::Finish, Err(_)) => return self.unsettled.push(at),
+            (_, result) => result.err(),
+        };
+        self.failure = self.failure.take().or(failure.map(|why| (at, why)));
+    }
+
+    fn sent(&mut self, to: NodeId) {
+        self.nodes.entry(to).or_default();
+    }
+
+    fn ran(&mut self, ran: Ran) {
+        if let Some(draft) = &mut self.draft {
+            draft.ran(&self.transaction, ran);
+        }
+    }
+}

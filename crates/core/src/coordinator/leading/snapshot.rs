@@ -1,0 +1,110 @@
+//! A transaction that only reads needs no locks: it reads all its keys twice. If no key has changed, they all had these
+//! records at the moment between the two passes.
+//!
+//! Versions of tombstones count, too. A key without any record may have been written, deleted and collected between two
+//! reads. That needs a new layout, so such a key must be read at the same epoch.
+//!
+//! If keys keep changing, the transaction begins again as an [attempt](super::attempt), with locks.
+
+use super::super::{Failure, Operation};
+use super::draft::{Draft, Found};
+use super::{Next, Part, Plan, Window};
+use crate::mutants::{Mutant, planted};
+use crate::record::Version;
+use crate::record::wall::Time;
+use crate::ring::node::Moment;
+use crate::ring::token::Epoch;
+use crate::transaction::{Ran, Transaction};
+use std::sync::Arc;
+
+/// The most passes. Each is compared with the one before it.
+const PASSES: u32 = 3;
+
+/// What two reads of a key have to agree on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum State {
+    Unread,
+    /// A record of this version, and whether it has a value.
+    Record(Version, bool),
+    Nothing(Epoch),
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    transaction: Arc<Transaction>,
+    deadline: Moment,
+    window: Window,
+    pass: u32,
+    /// The ring's time before this pass. A later time could call a value expired that was renewed after it was read.
+    time: Time,
+    states: Vec<State>,
+    has_changed: bool,
+    found: Found,
+    draft: Option<Draft>,
+    failure: Option<Failure>,
+}
+
+impl Snapshot {
+    pub(super) fn start(transaction: Arc<Transaction>, time: Time, deadline: Moment) -> Self {
+        let keys = transaction.keys().len();
+        Snapshot {
+            transaction,
+            deadline,
+            window: Window::of(0..keys),
+            pass: 1,
+            time,
+            states: vec![State::Unread; keys],
+            has_changed: false,
+            found: Found::new(keys),
+            draft: None,
+            failure: None,
+        }
+    }
+}
+
+impl Plan for Snapshot {
+    fn advance(&mut self, _: Moment, time: Time, out: &mut Vec<Next>) {
+        if let Some(failure) = self.failure.take() {
+            return out.extend([Next::Reply(Err(failure), None), Next::End]);
+        }
+        if self.window.is_done() && self.draft.is_none() {
+            if !self.has_changed || self.states.len() == 1 || planted(Mutant::SnapshotReadsOnce) {
+                let found = std::mem::replace(&mut self.found, Found::new(0));
+                self.draft = Some(Draft::judge(&self.transaction, found, self.time, out));
+            } else if self.pass == PASSES {
+                return out.extend([Next::Again(Failure::KeyBusy), Next::End]);
+            } else {
+                (self.window, self.pass) = (Window::of(0..self.states.len()), self.pass + 1);
+                (self.time, self.has_changed) = (time, false);
+            }
+        }
+        while let Some(at) = self.window.next() {
+            let key = &self.transaction.keys()[at];
+            out.push(Next::ask(at, key.key.clone(), Operation::Look(key.usage.needs_value), self.deadline));
+        }
+        if let Some(reply) = self.draft.as_mut().and_then(Draft::take_reply) {
+            out.extend([reply, Next::End]);
+        }
+    }
+
+    fn ended(&mut self, Part { number, key, result, .. }: Part) {
+        self.window.end();
+        let taken = result.map_err(|why| Failure::Undone(key, Box::new(why))).and_then(|reply| {
+            let state = match &reply.record {
+                Some(record) => State::Record(record.shown_version(), record.value.is_some()),
+                None if planted(Mutant::SnapshotIgnoresCollection) => State::Nothing(0),
+                None => State::Nothing(reply.epoch),
+            };
+            self.has_changed |= std::mem::replace(&mut self.states[number], state) != state;
+            self.found.set(number, reply)
+        });
+        self.failure = self.failure.take().or(taken.err());
+    }
+
+    fn ran(&mut self, ran: Ran) {
+        if let Some(draft) = &mut self.draft {
+            draft.ran(&self.transaction, ran);
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Transactions: conditions, reads and writes of any keys, which take effect at one moment or not at all.
+//!
+//! The node that has the client *leads* the transaction. It asks the coordinator of each key for [steps](Step). These
+//! need only what a conditional write needs, so the owners know nothing of transactions. An *attempt* has three rounds:
+//!
+//! 1. *Lock* all keys, and the key of the attempt's [decision](crate::record::intent). Each coordinator then *holds*
+//!    its key, so other requests wait. The leader reads the ring's time, and judges the transaction.
+//! 2. *Write* under these locks: an intent for each key that changes, and the old content for each other key. If a
+//!    write fails, another coordinator may have taken the lock. The attempt is then aborted, and nothing was done.
+//! 3. *Commit*: write the decision under its lock, and reply.
+//!
+//! The transaction takes effect between its last lock and its first write. After the reply, the coordinators replace
+//! the intents by their new contents. The leader deletes the decision when a quorum of each key is rid of its intent.
+//! If only one key changes, there are no intents: the write of that key is the commit.
+//!
+//! A request that finds an intent *settles* the key: it locks it, reads the decision, and writes what the intent stands
+//! for. A read of a decision takes over its lock, so an attempt that has not committed by then never will. A decision
+//! may also be missing because it was deleted. But then the key has a newer record, and the write fails. A plain write
+//! replaces an intent without looking, and counts as coming after the transaction.
+//!
+//! This module has what a transaction consists of. In the [coordinator](crate::coordinator), `leading` is the leader's
+//! side, and `holds` that of a key.
+
+mod step;
+
+pub use step::{Lock, Step};
+
+use crate::record::wall::Time;
+use crate::record::{MAX_STORED_BYTES, Record};
+use crate::request::change::{Change, Condition, Edit};
+use crate::ring::token::Token;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// The most keys of a transaction. Its decision has 8 bytes for each.
+pub const MAX_KEYS: usize = 1 << 18;
+
+const _: () = assert!(8 * MAX_KEYS <= MAX_STORED_BYTES);
+
+/// The most bytes of values that a transaction looks at.
+pub const MAX_READ_BYTES: usize = 32 << 20;
+
+/// The most bytes of values that the gets of a transaction return. They have to fit into one message.
+pub const MAX_RETURNED_BYTES: usize = (4 << 20) - (64 << 10);
+
+/// The most bytes of values in the keys that a node holds for all transactions together.
+pub const MAX_HELD_BYTES: usize = 512 << 20;
+
+/// One thing that a transaction does with a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Item {
+    /// The transaction fails unless this holds.
+    Require(Condition),
+    /// The transaction fails unless the key has this value.
+    RequireValue(Bytes),
+    /// Returns the value.
+    Get,
+    /// The transaction fails unless this change can be made.
+    Change(Change),
+}
+
+/// What a transaction may do with a key. It is known before the key is locked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Usage {
+    /// Whether it may change the key.
+    pub writes: bool,
+    /// Whether it looks at the value that the key has. If not, the value seems to be empty.
+    pub needs_value: bool,
+}
+
+/// A key of a transaction.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Key {
+    /// The key.
+    pub key: Bytes,
+    /// [`Token::of`] the key.
+    pub token: Token,
+    /// What the transaction may do with it.
+    pub usage: Usage,
+    /// The first item for this key and its position, if that is a condition. It can fail without a lock.
+    pub(crate) condition: Option<(usize, Condition)>,
+}
+
+/// A request for several keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Transaction {
+    keys: Vec<Key>,
+    items: Vec<(usize, Item)>,
+    program: Option<Bytes>,
+    bytes: usize,
+}
+
+/// A program of a transaction, with all that it is judged by. The node runs it.
+#[derive(Clone, Debug)]
+pub struct Program {
+    /// Commands or scripts of Redis. The core doesn't look into them.
+    pub text: Bytes,
+    /// The keys of the transaction, each with its record if it has a value.
+    pub keys: Vec<(Bytes, Option<Record>)>,
+    /// The ring's time.
+    pub time: Time,
+}
+
+/// What a [`Program`] has returned, and how it changes each of its keys.
+pub type Ran = (Bytes, Vec<Option<Edit>>);
+
+impl Item {
+    fn usage(&self) -> Usage {
+        let needs_value = matches!(
+            self,
+            Item::RequireValue(_)
+                | Item::Get
+                | Item::Change(Change { edit: Edit::Increment { .. } | Edit::Touch(_), .. })
+        );
+        Usage { writes: matches!(self, Item::Change(_)), needs_value }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Item::RequireValue(value) | Item::Change(Change { edit: Edit::Put { value, .. }, .. }) => {
+                value.len()
+            }
+            _ => 0,
+        }
+    }
+}
+
+impl Transaction {
+    /// A transaction of these items, in order.
+    pub fn of(items: Vec<(Bytes, Item)>) -> Self {
+        Transaction::new(items, None, [])
+    }
+
+    /// The same, followed by a program that uses these keys.
+    pub fn with_program(
+        items: Vec<(Bytes, Item)>,
+        program: Bytes,
+        keys: impl IntoIterator<Item = (Bytes, Usage)>,
+    ) -> Self {
+        Transaction::new(items, Some(program), keys)
+    }
+
+    fn new(
+        items: Vec<(Bytes, Item)>,
+        program: Option<Bytes>,
+        of_program: impl IntoIterator<Item = (Bytes, Usage)>,
+    ) -> Self {
+        let (mut keys, mut numbers) = (Vec::<Key>::new(), BTreeMap::new());
+        let mut add = |key: Bytes, usage: Usage, condition| {
+            let number = *numbers.entry(key.clone()).or_insert_with(|| {
+                keys.push(Key { token: Token::of(&key), key, usage, condition });
+                keys.len() - 1
+            });
+            keys[number].usage.writes |= usage.writes;
+            keys[number].usage.needs_value |= usage.needs_value;
+            number
+        };
+        let numbered = |(position, (key, item)): (usize, (Bytes, Item))| {
+            let condition =
+                if let Item::Require(condition) = item { Some((position, condition)) } else { None };
+            (add(key, item.usage(), condition), item)
+        };
+        let items: Vec<_> = items.into_iter().enumerate().map(numbered).collect();
+        of_program.into_iter().for_each(|(key, usage)| _ = add(key, usage, None));
+        let sizes = keys.iter().map(|key| key.key.len()).chain(items.iter().map(|(_, item)| item.bytes()));
+        let bytes = sizes.chain(program.as_ref().map(Bytes::len)).sum();
+        Transaction { keys, items, program, bytes }
+    }
+
+    /// Its keys. Each is there once.
+    pub fn keys(&self) -> &[Key] {
+        &self.keys
+    }
+
+    /// Its items in order, each with the number of its key.
+    pub fn items(&self) -> &[(usize, Item)] {
+        &self.items
+    }
+
+    /// The keys that it may change.
+    pub fn written(&self) -> impl Iterator<Item = &Key> {
+        self.keys.iter().filter(|key| key.usage.writes)
+    }
+
+    pub(crate) fn program(&self) -> Option<&Bytes> {
+        self.program.as_ref()
+    }
+
+    /// The size of its keys and values.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+}

@@ -1,0 +1,52 @@
+//! What the leader of a transaction asks of the coordinator of a key.
+
+use crate::record::{Record, Version};
+use crate::request::change::Condition;
+
+/// One step of an attempt. `Lock` is routed like any request. The others go to the node that has answered it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Step {
+    /// Lock the key, and hold it. The reply has the version of the lock, and the key's record.
+    Lock(Lock),
+    /// Write the key's content again under the lock of this version, and stop holding it.
+    Release(Version),
+    /// Write an intent for this record, which has the version of the lock.
+    Propose(Record),
+    /// Write this record, which has the version of the lock, and stop holding the key.
+    Commit(Record),
+    /// The attempt has committed: replace the intent, and stop holding the key.
+    Finish,
+    /// The attempt goes on. This is about all its keys on the node.
+    Keep {
+        /// Whether it gives up the keys for which older transactions wait. The value of the reply has their
+        /// [numbers](Lock::position), each in 4 bytes.
+        yields: bool,
+    },
+    /// The attempt will never commit: restore all its keys on the node.
+    Abort,
+}
+
+/// See [`Step::Lock`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Lock {
+    /// When the transaction began. It is the same in all attempts, and the older transaction gets a key first.
+    pub age: Version,
+    /// The number of the key in the transaction.
+    pub position: u32,
+    /// Whether the reply needs the value.
+    pub needs_value: bool,
+    /// If this doesn't hold, the step may fail without a lock.
+    pub condition: Option<Condition>,
+}
+
+impl Step {
+    /// The size of its value.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Step::Propose(record) | Step::Commit(record) => {
+                record.value.as_ref().map_or(0, |value| value.len())
+            }
+            _ => 0,
+        }
+    }
+}
