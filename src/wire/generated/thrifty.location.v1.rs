@@ -156,6 +156,16 @@ pub struct SetUsersRequest {
 /// See LocationService.SetUsers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetUsersResponse {}
+/// See LocationService.FinishUpgrade.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishUpgradeRequest {}
+/// See LocationService.FinishUpgrade.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishUpgradeResponse {
+    /// False if there was nothing to do: the ring had transactions already, or it is of the kind KIND_LOCATION.
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
+}
 /// See LocationService.GetLayout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetLayoutRequest {
@@ -355,6 +365,10 @@ pub struct Health {
     /// Damage on its disk; absent if it keeps no keys on a disk.
     #[prost(message, optional, tag = "7")]
     pub disk: ::core::option::Option<Disk>,
+    /// The newest version of the protocol between nodes that the program speaks; 0 from version 0.2.0 and older. The layout
+    /// lists only the versions that the ring uses.
+    #[prost(uint32, tag = "8")]
+    pub newest_protocol: u32,
 }
 /// What a node knows about damage on its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1345,6 +1359,38 @@ pub mod location_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Turns transactions on in a ring that an earlier version has founded. Earlier versions can't run in the ring from
+        /// then on. FAILED_PRECONDITION, with the nodes in its message, unless all members answer and know transactions.
+        /// Returns when the members have agreed on it. It can be repeated.
+        pub async fn finish_upgrade(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinishUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinishUpgradeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.location.v1.LocationService/FinishUpgrade",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "thrifty.location.v1.LocationService",
+                        "FinishUpgrade",
+                    ),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1423,6 +1469,16 @@ pub mod location_service_server {
             request: tonic::Request<super::SetUsersRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SetUsersResponse>,
+            tonic::Status,
+        >;
+        /// Turns transactions on in a ring that an earlier version has founded. Earlier versions can't run in the ring from
+        /// then on. FAILED_PRECONDITION, with the nodes in its message, unless all members answer and know transactions.
+        /// Returns when the members have agreed on it. It can be repeated.
+        async fn finish_upgrade(
+            &self,
+            request: tonic::Request<super::FinishUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinishUpgradeResponse>,
             tonic::Status,
         >;
     }
@@ -1893,6 +1949,52 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetUsersSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.location.v1.LocationService/FinishUpgrade" => {
+                    #[allow(non_camel_case_types)]
+                    struct FinishUpgradeSvc<T: LocationService>(pub Arc<T>);
+                    impl<
+                        T: LocationService,
+                    > tonic::server::UnaryService<super::FinishUpgradeRequest>
+                    for FinishUpgradeSvc<T> {
+                        type Response = super::FinishUpgradeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FinishUpgradeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LocationService>::finish_upgrade(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FinishUpgradeSvc(inner);
                         let codec = crate::wire::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
