@@ -27,7 +27,7 @@ mod valid;
 use crate::mutants::{Mutant, planted};
 use crate::request::quorum::{OwnerSet, OwnerSets, Owners, majority};
 use crate::ring::node::{Address, NodeId, RingId};
-use crate::ring::protocol::{CONDITIONAL_WRITES, Protocols};
+use crate::ring::protocol::Protocols;
 use crate::ring::token::{Epoch, Segment, SegmentCount, Slot, Token};
 use crate::ring::users::Users;
 use std::collections::BTreeSet;
@@ -241,8 +241,7 @@ impl Layout {
         member: Member,
     ) -> Self {
         let row = vec![Cell { member: 0, acquired: 1 }];
-        let newest = member.protocols.newest.min(CONDITIONAL_WRITES);
-        let protocols = Protocols { newest, ..member.protocols };
+        let protocols = member.protocols.of_founder(kind);
         Layout {
             ring,
             former: Vec::new(),

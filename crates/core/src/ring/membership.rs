@@ -145,6 +145,8 @@ pub struct Membership {
     wanted_seat: Option<Member>,
     /// The users for which an operator asked this node, and when that operator no longer waits.
     users: Option<(Arc<Users>, Moment)>,
+    /// The version for which an operator asked this node at the installed epoch, and when that operator no longer waits.
+    version: Option<(u32, Moment)>,
     /// See [`Membership::needs_layout`].
     needed: Option<(Epoch, RingChange)>,
 }
@@ -170,6 +172,7 @@ impl Membership {
             claims: false,
             wanted_seat: None,
             users: None,
+            version: None,
             needed: None,
         }
     }
@@ -199,6 +202,15 @@ impl Membership {
     pub fn ask_users(&mut self, users: Arc<Users>, until: Moment) {
         self.users = Some((users, until));
         self.reported = None;
+    }
+
+    /// This node proposes that all members speak this version, not longer than `until`. The caller has found that the
+    /// members of the epoch `checked` [may](Layout::may_speak). Any other layout ends the wish, because a node with an
+    /// older program may have joined in it.
+    pub fn ask_version(&mut self, version: u32, checked: Epoch, until: Moment) {
+        if checked == self.layout.epoch {
+            self.version = Some((version, until));
+        }
     }
 
     /// From now on this node reports that it keeps no data for its segments.
@@ -265,6 +277,7 @@ impl Membership {
         self.report.installed = layout.epoch;
         self.report.found = Found::Nothing;
         self.users.take_if(|(users, _)| users.revision <= layout.users.revision);
+        self.version = None;
         self.layout = layout;
         self.vote = Vote::default();
         self.attempt = None;
@@ -301,8 +314,7 @@ impl Membership {
         }
         self.claims = claims;
         self.send_report(now, view, &mut out);
-        let needed = self.needed.clone().filter(|(epoch, _)| self.layout.epoch <= *epoch && self.is_member());
-        let needed = needed.map(|(_, change)| change);
+        let needed = self.own_change(now);
         if !claims && needed.is_none() {
             self.attempt = None;
             return out;
@@ -323,9 +335,10 @@ impl Membership {
                 // The wishes may have changed. For example, a member that wanted to leave may have been restarted.
                 let change = match attempt.change.clone() {
                     _ if needed.is_some() => needed,
-                    RingChange::Dual(_) | RingChange::Users(_) | RingChange::KeepsData(_) => {
-                        self.planner.next(&self.layout, now, view)
-                    }
+                    RingChange::Dual(_)
+                    | RingChange::Users(_)
+                    | RingChange::Speak(_)
+                    | RingChange::KeepsData(_) => self.planner.next(&self.layout, now, view),
                     change => Some(change),
                 };
                 match change {
@@ -343,6 +356,14 @@ impl Membership {
             }
         }
         out
+    }
+
+    /// The change that this node proposes even if it is not the claimant.
+    fn own_change(&self, now: Moment) -> Option<RingChange> {
+        let needed = self.needed.clone().filter(|(epoch, _)| self.layout.epoch <= *epoch);
+        let version = self.version.filter(|(_, until)| now < *until);
+        let speak = version.map(|(version, _)| RingChange::Speak(version));
+        needed.map(|(_, change)| change).or(speak).filter(|_| self.is_member())
     }
 
     fn send_report(&mut self, now: Moment, view: View, out: &mut Vec<Output>) {

@@ -4,8 +4,13 @@
 //! Each member says in the layout which versions it speaks. A node uses a newer message or a newer format on disk only
 //! if [all members](Layout::speaks) speak that version. A restarted member that speaks other versions than before asks
 //! for a new layout, as it does for a new zone or weight.
+//!
+//! Older programs refuse a ring that uses a version which they don't speak. So a running ring gets [`USERS`] and
+//! [`TRANSACTIONS`] only when an operator asks for them, by [one layout](Layout::speaking) that lists the version for
+//! all members. No later layout lists less, because a node has to [speak it](Layout::understands) to be listed.
 
-use crate::ring::layout::Layout;
+use crate::ring::layout::{Kind, Layout};
+use crate::ring::node::NodeId;
 
 /// The versions that a node speaks: all from the oldest to the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,7 +23,17 @@ pub struct Protocols {
 
 impl Protocols {
     /// What this program speaks.
-    pub const OWN: Protocols = Protocols { oldest: 0, newest: USERS };
+    pub const OWN: Protocols = Protocols { oldest: 0, newest: TRANSACTIONS };
+
+    /// The versions in the entry of the member that founds a ring. A ring of the location service has no use for
+    /// transactions, so it stays open to older programs.
+    pub(super) fn of_founder(self, kind: Kind) -> Protocols {
+        let used = match kind {
+            Kind::Location => CONDITIONAL_WRITES,
+            Kind::Store => TRANSACTIONS,
+        };
+        Protocols { newest: self.newest.min(used), ..self }
+    }
 }
 
 /// From this version on, nodes lock keys for conditional writes.
@@ -28,8 +43,18 @@ pub const CONDITIONAL_WRITES: u32 = 1;
 /// user, because older programs can't take part any more from then on.
 pub const USERS: u32 = 2;
 
-/// From this version on, keys may have intents of transactions.
+/// From this version on, keys may have intents of transactions. A new store uses it from its first layout. One that an
+/// earlier version has founded uses it only when an operator finishes the upgrade.
 pub const TRANSACTIONS: u32 = 3;
+
+/// The members that keep a ring from using a version.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct NotReady {
+    /// Their programs don't speak it.
+    pub older: Vec<NodeId>,
+    /// They did not say what they speak. They may come back with an older program.
+    pub silent: Vec<NodeId>,
+}
 
 impl Layout {
     /// Whether all members speak this version.
@@ -37,6 +62,35 @@ impl Layout {
         self.members
             .iter()
             .all(|member| (member.protocols.oldest..=member.protocols.newest).contains(&version))
+    }
+
+    /// Whether this is a store whose operator still has to finish the upgrade.
+    pub fn lacks_transactions(&self) -> bool {
+        self.kind == Kind::Store && !self.speaks(TRANSACTIONS)
+    }
+
+    /// Fails unless the programs of all members speak this version, also of those that join or leave. `newest` is the
+    /// newest version of a member's program, if the member has said it.
+    pub fn may_speak(&self, version: u32, newest: impl Fn(NodeId) -> Option<u32>) -> Result<(), NotReady> {
+        let mut not_ready = NotReady::default();
+        for id in self.ids() {
+            match newest(id) {
+                None => not_ready.silent.push(id),
+                Some(newest) if newest < version => not_ready.older.push(id),
+                Some(_) => {}
+            }
+        }
+        if not_ready == NotReady::default() { Ok(()) } else { Err(not_ready) }
+    }
+
+    /// The next layout, in which all members speak this version. Nothing else changes, so this works in every phase.
+    /// A member whose program doesn't speak it stops instead of installing that layout.
+    pub fn speaking(&self, version: u32) -> Layout {
+        let mut next = Layout { epoch: self.epoch + 1, ..self.clone() };
+        for member in &mut next.members {
+            member.protocols.newest = member.protocols.newest.max(version);
+        }
+        next
     }
 
     /// The versions in the entry of a member that speaks `spoken`. Versions that the ring does not use yet are left
@@ -61,7 +115,74 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::ring_of;
+    use crate::ring::layout::{Member, Replicas};
+    use crate::ring::node::RingId;
+    use crate::ring::token::SegmentCount;
+    use crate::testing::{member, ring_of};
+    use std::collections::BTreeSet;
+
+    /// What the released versions speak.
+    const RELEASED: Protocols = Protocols { oldest: 0, newest: USERS };
+
+    fn ids<const N: usize>(ids: [u128; N]) -> BTreeSet<NodeId> {
+        ids.map(NodeId).into()
+    }
+
+    /// A node of this program, as the ring lists it.
+    fn listed(ring: &Layout, id: u128) -> Member {
+        Member { protocols: ring.lists(Protocols::OWN), ..member(id) }
+    }
+
+    #[test]
+    fn a_new_store_has_transactions_and_a_new_location_ring_stays_open_to_older_programs() {
+        let first = |kind| {
+            let founder = Member { protocols: Protocols::OWN, ..member(1) };
+            Layout::first(RingId(1), "new".into(), kind, Replicas::All, SegmentCount::DEFAULT, founder)
+        };
+        let (store, location) = (first(Kind::Store), first(Kind::Location));
+        assert!(store.speaks(TRANSACTIONS) && !store.understands(RELEASED));
+        assert!(!location.speaks(USERS) && location.understands(RELEASED));
+        assert!(!store.lacks_transactions() && !location.lacks_transactions());
+    }
+
+    #[test]
+    fn a_ring_does_not_get_transactions_when_all_its_members_are_replaced() {
+        for ring in [ring_of(2, 3, 8), ring_of(2, 3, 8).speaking(USERS)] {
+            let replaced = ring.dual(&[listed(&ring, 3), listed(&ring, 4)], &ids([1, 2])).unwrap();
+            let replaced = replaced.read_new().settled();
+            assert!(replaced.lacks_transactions() && replaced.understands(RELEASED));
+        }
+    }
+
+    #[test]
+    fn a_version_needs_the_word_of_each_member_that_stays_joins_or_leaves() {
+        let dual = ring_of(3, 3, 8).dual(&[member(4)], &ids([3])).unwrap();
+        let check = |said: [Option<u32>; 4]| dual.may_speak(TRANSACTIONS, |id| said[id.0 as usize - 1]);
+        assert_eq!(check([Some(3), Some(4), Some(3), Some(3)]), Ok(()));
+        assert_eq!(
+            check([Some(3), None, Some(0), Some(2)]),
+            Err(NotReady { older: vec![NodeId(3), NodeId(4)], silent: vec![NodeId(2)] })
+        );
+    }
+
+    #[test]
+    fn no_change_of_the_ring_takes_a_version_back() {
+        let ring = ring_of(3, 3, 8);
+        let dual = ring.dual(&[member(4)], &ids([3])).unwrap();
+        let (stable, read_new) = (ring.speaking(TRANSACTIONS), dual.read_new().speaking(TRANSACTIONS));
+        let dual = dual.speaking(TRANSACTIONS);
+        for later in [
+            dual.aborted(),
+            dual.read_new().settled(),
+            dual.forced(RingId(2), &ids([1, 2, 3])).unwrap(),
+            read_new.settled(),
+            stable.dual(&[listed(&stable, 1), listed(&stable, 5)], &ids([2])).unwrap(),
+            stable.forced(RingId(2), &ids([1, 2])).unwrap(),
+            stable.speaking(USERS),
+        ] {
+            assert!(later.speaks(TRANSACTIONS) && !later.understands(RELEASED), "{later:?}");
+        }
+    }
 
     #[test]
     fn a_version_is_used_if_all_members_speak_it() {

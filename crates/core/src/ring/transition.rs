@@ -255,6 +255,9 @@ pub enum RingChange {
     Resume(NodeId, Epoch),
     /// Other users. Everything else stays as it is.
     Users(Arc<Users>),
+    /// All members [speak](Layout::speaking) this version of the protocol from now on. The node that an operator has
+    /// asked proposes it itself.
+    Speak(u32),
     /// Whether the ring [keeps data](Layout::keeps_data) from now on. Everything else stays as it is.
     KeepsData(bool),
     /// Back to the current table.
@@ -273,6 +276,7 @@ impl RingChange {
         match (self, layout.phase) {
             (RingChange::Dual(wishes), Phase::Stable) => wishes.dual(layout, down),
             (RingChange::Users(users), _) => Some(layout.with_users(users)),
+            (RingChange::Speak(version), _) => Some(layout.speaking(*version)),
             (RingChange::Renew, _) => Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }),
             (RingChange::KeepsData(keeps), _) => {
                 Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }.keeping_data(*keeps))

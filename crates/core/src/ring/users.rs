@@ -153,15 +153,10 @@ impl Layout {
     /// layout in which all members speak [`USERS`], and which other programs refuse. Then the same wish brings the
     /// users.
     pub fn with_users(&self, users: &Arc<Users>) -> Layout {
-        let mut next = Layout { epoch: self.epoch + 1, ..self.clone() };
-        if self.speaks(USERS) {
-            next.users = users.clone();
-        } else {
-            for member in &mut next.members {
-                member.protocols.newest = member.protocols.newest.max(USERS);
-            }
+        match self.speaks(USERS) {
+            true => Layout { epoch: self.epoch + 1, users: users.clone(), ..self.clone() },
+            false => self.speaking(USERS),
         }
-        next
     }
 }
 

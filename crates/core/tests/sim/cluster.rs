@@ -96,6 +96,7 @@ impl Cluster {
         let first = members.pop().expect("a ring has members");
         let kind = if self.env.plan.theme == Theme::NoData { RingKind::Location } else { RingKind::Store };
         let first = Layout::first(ring, "sim".into(), kind, replicas, segments, first);
+        members.iter_mut().for_each(|member| member.protocols = first.lists(member.protocols));
         let layout = match first.dual(&members, &BTreeSet::new()) {
             Some(dual) => dual.read_new().settled(),
             None => first,

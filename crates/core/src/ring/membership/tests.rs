@@ -1,5 +1,5 @@
 use super::*;
-use crate::ring::protocol::{CONDITIONAL_WRITES, Protocols, USERS};
+use crate::ring::protocol::{CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
 use crate::testing::{member, ring_of};
 use std::collections::BTreeMap;
 
@@ -175,6 +175,8 @@ fn a_member_that_is_restarted_with_another_program_is_listed_anew_unless_that_is
     check(USERS, USERS + 1, gets_the_layout);
     check(0, USERS, is_listed_anew);
     check(CONDITIONAL_WRITES, USERS, gets_the_layout);
+    check(USERS, TRANSACTIONS, gets_the_layout);
+    check(TRANSACTIONS, USERS, gets_the_layout);
 }
 
 #[test]
@@ -203,4 +205,47 @@ fn other_users_are_agreed_on_in_every_phase() {
         let said = late.tick(Duration::from_secs(1), up);
         assert!(!said.iter().any(|output| matches!(output, Output::Send(_, Message::Users(_)))));
     }
+}
+
+#[test]
+fn the_node_that_an_operator_asks_proposes_a_version_in_every_phase() {
+    let stable = ring_of(3, 3, 8);
+    let dual = stable.dual(&[member(9)], &BTreeSet::new()).unwrap();
+    for layout in [stable, dual.read_new(), dual] {
+        let mut second = StandIn::new(layout.clone());
+        second.node.ask_version(TRANSACTIONS, layout.epoch, Duration::from_secs(1));
+        let changes = second.run(0, 1, &|_| Vec::new());
+        let next = changes[0].apply(&layout, &BTreeSet::new()).unwrap();
+        assert!(next.speaks(TRANSACTIONS) && next.phase == layout.phase && next.next == layout.next);
+        assert_eq!(second.run(1, 5, &|_| Vec::new()), [], "the operator no longer waits");
+    }
+}
+
+#[test]
+fn a_version_is_not_proposed_for_members_that_were_not_checked() {
+    let checked = ring_of(3, 3, 8);
+    let joined = checked.dual(&[member(9)], &BTreeSet::new()).unwrap();
+    let mut second = StandIn::new(checked.clone());
+    second.node.ask_version(TRANSACTIONS, checked.epoch, Duration::MAX);
+    second.node.installed(Arc::new(joined), Duration::ZERO);
+    assert_eq!(second.run(0, 1, &|_| Vec::new()), [], "the node joined after the wish");
+    second.node.ask_version(TRANSACTIONS, checked.epoch, Duration::MAX);
+    assert_eq!(second.run(1, 2, &|_| Vec::new()), [], "the node joined between the check and the wish");
+}
+
+#[test]
+fn an_older_node_that_asked_to_join_before_the_ring_got_a_version_stays_out() {
+    let ring = ring_of(3, 3, 8);
+    let (raised, up): (_, View) = (Arc::new(ring.speaking(TRANSACTIONS)), &|_| Liveness::Up);
+    let mut claimant = Membership::new(NodeId(1), Arc::new(ring), Vote::default(), Patience::default());
+    let asks = |claimant: &mut Membership, from: u128, protocols: Protocols| {
+        claimant.handle(NodeId(from), Message::Join(Member { protocols, ..member(9) }), Duration::ZERO, up);
+        claimant.planner.joining(Duration::ZERO).first().map(|member| member.protocols.newest)
+    };
+    let older = Protocols { oldest: 0, newest: USERS };
+    assert_eq!(asks(&mut claimant, 9, older), Some(CONDITIONAL_WRITES));
+    claimant.installed(raised, Duration::ZERO);
+    // Node 2 still has the earlier layout, and passes the request on.
+    assert_eq!(asks(&mut claimant, 2, older), None);
+    assert_eq!(asks(&mut claimant, 9, Protocols::OWN), Some(TRANSACTIONS));
 }
