@@ -71,6 +71,9 @@ pub enum Event {
     Remove(NodeId),
     /// An operator changes the users, and waits up to this long until the ring has them.
     Users(Arc<Users>, Duration),
+    /// An operator asks for this version of the protocol, which all members of this epoch speak, and waits up to this
+    /// long until the ring uses it.
+    Version(u32, Epoch, Duration),
     /// Another node refused a call of this generation, because it has seen a later generation of this node.
     Outlived(Generation),
     /// Leave the ring.
@@ -386,6 +389,9 @@ impl Agent {
                 }
             }
             Event::Users(users, patience) => self.membership.ask_users(users, self.now() + patience),
+            Event::Version(version, checked, timeout) => {
+                self.membership.ask_version(version, checked, self.now() + timeout);
+            }
             Event::Outlived(generation) => {
                 if generation == self.state.generation {
                     return Err(resume::older_copy(self.state.id));

@@ -504,6 +504,14 @@ impl Location {
         self.layout()?.member(id).map(|member| member.address.clone())
     }
 
+    /// How messages name a node.
+    fn name_of(&self, id: NodeId) -> String {
+        match self.address_of(id) {
+            Some(address) => format!("node {id:.8} at {address}"),
+            None => format!("node {id:.8}"),
+        }
+    }
+
     /// Makes the node refuse to use a single owner for a request that needs more, even if the client allows it.
     pub fn always_strict(&self) {
         self.shared.strict.store(true, Ordering::Relaxed);

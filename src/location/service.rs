@@ -6,6 +6,7 @@
 mod clients;
 mod health;
 mod peers;
+mod upgrade;
 mod users;
 
 use super::Location;
@@ -17,8 +18,18 @@ use crate::wire::location::location_peer_service_server::LocationPeerServiceServ
 use crate::wire::location::location_service_server::LocationServiceServer;
 use crate::wire::{MAX_MESSAGE_BYTES, status};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::oneshot;
-use tonic::Status;
+use tonic::{Code, Status};
+
+/// How long another node may take to say whether its program speaks a version of the protocol.
+const SPEAKS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the members may take to agree on what an operator asks for. Usually it takes a few disk writes.
+const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long the answer to the operator waits for the members that are slow to learn of it.
+const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl From<Malformed> for Status {
     fn from(error: Malformed) -> Self {
@@ -94,6 +105,32 @@ impl Service {
             .send(event)
             .await
             .map_err(|_error| status::unavailable("this node is stopping"))
+    }
+
+    /// Gives an operator's wish to the agent, and returns the first layout that `decides` it. If none comes within
+    /// `timeout`, the outcome is unknown, and the error ends with `advice`.
+    async fn agree(
+        &self,
+        wish: Event,
+        timeout: Duration,
+        decides: impl Fn(&Layout) -> bool,
+        advice: &str,
+    ) -> Result<Arc<Layout>, Status> {
+        let mut layouts = self.location.watch();
+        self.tell(wish).await?;
+        let decided = layouts.wait_for(|layout| layout.as_deref().is_some_and(&decides));
+        let decided = tokio::time::timeout(timeout, decided).await.map_err(|_elapsed| {
+            let message = format!("no majority of the nodes has agreed to this in time: {advice}");
+            status::unknown(Code::DeadlineExceeded, message)
+        })?;
+        let layout = decided.ok().and_then(|layout| layout.clone());
+        layout.ok_or_else(|| status::unavailable("this node is stopping"))
+    }
+
+    /// Waits until all members that are up have this layout, or for [`LEARN_TIMEOUT`].
+    async fn let_members_learn(&self, layout: &Layout) {
+        let known = self.location.is_known_to_all(layout);
+        let _others_learn_later = tokio::time::timeout(LEARN_TIMEOUT, known).await;
     }
 
     /// Installs the layout of a forced removal on this node.

@@ -133,6 +133,12 @@ impl Agent {
                 (_, None) => news!("audit: user {name} was removed"),
             }
         }
+        if old.lacks_transactions() && !new.lacks_transactions() {
+            news!(
+                "the upgrade of ring {} is finished: it has transactions, and refuses older programs",
+                new.name
+            );
+        }
         let before: BTreeSet<NodeId> = old.ids().collect();
         let after: BTreeSet<NodeId> = new.ids().collect();
         if new.phase != Phase::Stable {
@@ -165,9 +171,6 @@ impl Agent {
     }
 
     pub(super) fn name_of(&self, id: NodeId) -> String {
-        match self.location.address_of(id) {
-            Some(address) => format!("node {id:.8} at {address}"),
-            None => format!("node {id:.8}"),
-        }
+        self.location.name_of(id)
     }
 }

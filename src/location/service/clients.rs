@@ -14,7 +14,7 @@ use crate::wire::location as pb;
 use crate::wire::location::location_service_server::LocationService;
 use crate::wire::status;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ impl LocationService for Service {
                 .iter()
                 .filter(|m| m.id != me && self.location.liveness(m.id) != Liveness::Down)
                 .collect();
-            let answers = futures_util::future::join_all(others.iter().map(|m| self.ask_status(m))).await;
+            let answers = join_all(others.iter().map(|m| self.ask_status(m, ASK_TIMEOUT))).await;
             silent = others.iter().zip(&answers).filter(|(_, a)| a.is_none()).map(|(m, _)| m.id).collect();
             for answer in answers.into_iter().flatten() {
                 if let Some(node) = nodes.iter_mut().find(|node| node.id == answer.id) {
@@ -208,6 +208,13 @@ impl LocationService for Service {
         self.change_users(request.into_inner().users).await?;
         Ok(Response::new(pb::SetUsersResponse {}))
     }
+
+    async fn finish_upgrade(
+        &self,
+        _: Request<pb::FinishUpgradeRequest>,
+    ) -> Result<Response<pb::FinishUpgradeResponse>, Status> {
+        Ok(Response::new(pb::FinishUpgradeResponse { changed: self.turn_transactions_on().await? }))
+    }
 }
 
 impl Service {
@@ -292,14 +299,14 @@ impl Service {
     }
 
     /// Asks a node for its own status.
-    async fn ask_status(&self, member: &Member) -> Option<pb::NodeStatus> {
+    pub(super) async fn ask_status(&self, member: &Member, timeout: Duration) -> Option<pb::NodeStatus> {
         let address = self.location.address_of(member.id)?;
         let channel = self.location.shared.peers.channel(&address);
         let mut client = pb::location_service_client::LocationServiceClient::new(channel);
         let mut request = Request::new(pb::StatusRequest { local: true });
-        request.set_timeout(ASK_TIMEOUT);
+        request.set_timeout(timeout);
         let asked = wall_ms();
-        let answer = tokio::time::timeout(ASK_TIMEOUT, client.status(request)).await.ok()?.ok()?;
+        let answer = tokio::time::timeout(timeout, client.status(request)).await.ok()?.ok()?;
         let half_way = asked.midpoint(wall_ms());
         let mut nodes = answer.into_inner().nodes.into_iter();
         // Another node may have taken the address. It also lists this member, but without the time of its clock.

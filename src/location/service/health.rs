@@ -1,5 +1,6 @@
 //! What `storectl doctor` wants to know of this node.
 
+use crate::core::ring::protocol::Protocols;
 use crate::core::ring::token::Token;
 use crate::location::{DiskState, Holdings, Location};
 use crate::storage::open_files;
@@ -19,6 +20,7 @@ fn machine() -> u64 {
 pub(super) fn health(location: &Location, holdings: &Holdings, disk: Option<DiskState>) -> pb::Health {
     pb::Health {
         version: env!("CARGO_PKG_VERSION").into(),
+        newest_protocol: Protocols::OWN.newest,
         machine: machine(),
         most_files: open_files::limit().unwrap_or(0),
         sync_p99_us: holdings.sync_p99.map(|p99| p99.as_micros() as u64),

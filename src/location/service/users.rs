@@ -1,6 +1,6 @@
 //! Changes of the ring's users.
 
-use super::Service;
+use super::{AGREE_TIMEOUT, SPEAKS_TIMEOUT, Service};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::Liveness;
 use crate::core::ring::protocol::USERS;
@@ -12,17 +12,7 @@ use crate::wire::location::location_service_client::LocationServiceClient;
 use crate::wire::status;
 use futures_util::future::join_all;
 use std::sync::Arc;
-use std::time::Duration;
 use tonic::{Code, Status};
-
-/// How long the members may take to agree. Usually it takes a few disk writes.
-const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long the answer waits for the members that are slow to learn of it.
-const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long another node may take to say that it knows users.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The caller has to look at the present users, and then change them again if it still wants to.
 fn others_changed_them() -> Status {
@@ -44,23 +34,15 @@ impl Service {
             return Err(others_changed_them());
         }
         self.must_know_users(&layout).await?;
-        let mut layouts = self.location.watch();
-        self.tell(Event::Users(users.clone(), AGREE_TIMEOUT)).await?;
-        let has_changed = |layout: &Option<Arc<Layout>>| {
-            layout.as_ref().is_some_and(|layout| layout.users.revision >= users.revision)
-        };
-        let agreed = tokio::time::timeout(AGREE_TIMEOUT, layouts.wait_for(has_changed)).await;
-        let agreed = agreed.map_err(|_elapsed| {
-            status::unknown(
-                Code::DeadlineExceeded,
-                "no majority of the nodes has agreed to this in time: see `storectl status`, then `storectl user ls`",
-            )
-        })?;
-        let layout = agreed.map_err(|_closed| status::unavailable("this node is stopping"))?.clone();
-        let layout = layout.filter(|layout| layout.users == users).ok_or_else(others_changed_them)?;
+        let wish = Event::Users(users.clone(), AGREE_TIMEOUT);
+        let has_changed = |layout: &Layout| layout.users.revision >= users.revision;
+        let advice = "see `storectl status`, then `storectl user ls`";
+        let layout = self.agree(wish, AGREE_TIMEOUT, has_changed, advice).await?;
+        if layout.users != users {
+            return Err(others_changed_them());
+        }
         // When an administrator hears that a user is removed, no node should serve that user any more.
-        let known = self.location.is_known_to_all(&layout);
-        let _others_learn_later = tokio::time::timeout(LEARN_TIMEOUT, known).await;
+        self.let_members_learn(&layout).await;
         Ok(())
     }
 
@@ -73,7 +55,7 @@ impl Service {
         let others = layout.ids().filter(|id| *id != me && self.location.liveness(*id) != Liveness::Down);
         let asked = others.filter_map(|id| self.location.address_of(id)).map(|address| async move {
             let mut client = LocationServiceClient::new(self.location.shared.peers.channel(&address));
-            let answer = within(ASK_TIMEOUT, client.get_users(pb::GetUsersRequest {})).await;
+            let answer = within(SPEAKS_TIMEOUT, client.get_users(pb::GetUsersRequest {})).await;
             answer.err().map(|status| (address, status))
         });
         match join_all(asked).await.into_iter().flatten().next() {

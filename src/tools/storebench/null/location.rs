@@ -87,6 +87,12 @@ impl LocationService for NullLocation {
     ) -> Result<Response<pb::SetUsersResponse>, Status> {
         nothing()
     }
+    async fn finish_upgrade(
+        &self,
+        _: Request<pb::FinishUpgradeRequest>,
+    ) -> Result<Response<pb::FinishUpgradeResponse>, Status> {
+        nothing()
+    }
 }
 
 #[tonic::async_trait]
