@@ -3,6 +3,7 @@
 use crate::core::request::quorum::{Consistency, all_meet};
 use crate::core::ring::layout::{Layout, Phase, Standing, Table};
 use crate::core::ring::node::NodeId;
+use crate::core::ring::protocol::TRANSACTIONS;
 use crate::wire::convert;
 use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
 use serde_json::{Value, json};
@@ -35,6 +36,7 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
         "segments_with_too_few_owners": layout.short(),
         "moving": status.moving,
         "moving_least": status.moving_least,
+        "transactions": layout.speaks(TRANSACTIONS),
         "nodes": status.nodes.iter().map(node).collect::<Vec<_>>(),
     })
 }

@@ -7,7 +7,10 @@ use crate::torture::work::Work;
 use std::process::Command;
 use std::sync::Arc;
 use thrifty::core::ring::layout::Layout;
-use thrifty::core::ring::protocol::{CONDITIONAL_WRITES, Protocols};
+use thrifty::core::ring::protocol::{CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
+
+/// The versions of the protocol that 0.1.0 and 0.2.0 speak.
+const RELEASED: Protocols = Protocols { oldest: 0, newest: USERS };
 
 /// Unpacks recorded directories into the rig's folder.
 fn unpack(rig: &Rig, archive: &str) {
@@ -99,23 +102,82 @@ fn ring_of_an_earlier_version_comes_back() {
 
 #[test]
 fn ring_of_version_0_2_0_comes_back() {
-    comes_back("../released/0.2.0/ring.tgz");
+    assert!(comes_back("../released/0.2.0/ring.tgz").understands(RELEASED));
 }
 
-/// Starts a ring from the directories of three nodes that were killed, checks its keys, and returns its layout.
+#[test]
+fn ring_of_version_0_2_0_gets_transactions_when_the_operator_finishes_the_upgrade() {
+    let rig = Rig::new();
+    let (ports, mut nodes) = recorded_ring(&rig, "../released/0.2.0/ring.tgz");
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat());
+    let advice = "run `storectl finish-upgrade`";
+    let doctor = || {
+        let ran = tool(&["doctor"]);
+        let said = String::from_utf8_lossy(&ran.stdout).into_owned();
+        said.lines().find(|line| line.contains(advice)).map(str::to_owned)
+    };
+    let status = tool(&["status", "--json"]);
+    assert!(status.stderr.contains("MSET") && status.stderr.contains(advice), "{}", status.stderr);
+    assert!(status.ok().contains(r#""transactions":false"#));
+    assert!(doctor().unwrap().starts_with("hint "));
+
+    // A member that is down may come back with an older program.
+    nodes[2].stop();
+    tool(&["finish-upgrade"]).fails(4, &["nothing was done", &format!("{} does not answer", ports[2])]);
+    nodes[2] = member(&rig, &ports, 2);
+    nodes.push(member(&rig, &ports, 3));
+    rig.settled(&nodes);
+    assert!(rig.layout(&ports[0]).unwrap().understands(RELEASED));
+
+    assert!(tool(&["finish-upgrade"]).silent().contains("has transactions now; this ends the way back"));
+    let all_have_transactions = |nodes: &[Node<'_>]| {
+        for node in nodes {
+            let layout = rig.layout(&node.address()).unwrap();
+            assert!(layout.speaks(TRANSACTIONS) && !layout.understands(RELEASED));
+        }
+    };
+    all_have_transactions(&nodes);
+    assert!(tool(&["finish-upgrade"]).silent().contains("already"));
+    assert!(tool(&["status", "--json"]).silent().contains(r#""transactions":true"#));
+    assert_eq!(doctor(), None);
+
+    nodes[1].stop();
+    nodes[1] = member(&rig, &ports, 1);
+    nodes.push(member(&rig, &ports, 4));
+    rig.settled(&nodes);
+    all_have_transactions(&nodes);
+    assert_eq!(tool(&["get", "k7"]).ok(), "7");
+}
+
+#[test]
+fn new_store_has_transactions_and_refuses_older_programs() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(2);
+    let layout = rig.layout(&nodes[1].address()).unwrap();
+    assert!(layout.speaks(TRANSACTIONS) && !layout.understands(RELEASED));
+    rig.tool("storectl", &["--peer", &nodes[1].address(), "status"]).silent();
+}
+
+/// Starts a ring from the directories of three nodes that were killed. Returns five addresses, and the three nodes.
+fn recorded_ring<'a>(rig: &'a Rig, archive: &str) -> ([String; 5], Vec<Node<'a>>) {
+    unpack(rig, archive);
+    let ports = [7001, 7002, 7003, 7004, 7005].map(|port| rig.at(port));
+    let nodes: Vec<Node<'_>> = (0..3).map(|at| member(rig, &ports, at)).collect();
+    rig.settled(&nodes);
+    (ports, nodes)
+}
+
+/// Starts a node of the recorded ring. Those after the first three are new.
+fn member<'a>(rig: &'a Rig, ports: &[String], at: usize) -> Node<'a> {
+    let (data, peers) = (format!("earlier-ring/{}", at + 1), ports[..3].join(","));
+    let place = ["--listen", &ports[at], "--ring", "earlier", "--data-dir", &data, "--peer", &peers];
+    rig.spawn("storeserver", &place)
+}
+
+/// Starts a recorded ring, checks its keys, and returns its layout.
 fn comes_back(archive: &str) -> Layout {
     let rig = Rig::new();
-    unpack(&rig, archive);
-    let ports = [7001, 7002, 7003].map(|port| rig.at(port));
-    let peers = ports.join(",");
-    let nodes: Vec<Node<'_>> = (0..3)
-        .map(|at| {
-            let data = format!("earlier-ring/{}", at + 1);
-            let place = ["--listen", &ports[at], "--ring", "earlier", "--data-dir", &data, "--peer", &peers];
-            rig.spawn("storeserver", &place)
-        })
-        .collect();
-    rig.settled(&nodes);
+    let (ports, _nodes) = recorded_ring(&rig, archive);
     let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat());
     assert_eq!(tool(&["ls", "k"]).ok().lines().count(), 40);
     assert_eq!((tool(&["get", "k7"]).ok().as_str(), tool(&["incr", "count"]).ok().trim()), ("7", "42"));
@@ -125,7 +187,7 @@ fn comes_back(archive: &str) -> Layout {
 }
 
 /// Replaces the nodes of a ring under load, one by one: from an earlier version to this one, and back if that version
-/// knows the format of the data directories.
+/// knows the format of the data directories. The upgrade can't be finished while an earlier node runs.
 ///
 /// `THRIFTY_EARLIER` names the program `storeserver` of the earlier version (`just upgrade`).
 #[test]
@@ -152,6 +214,10 @@ fn nodes_are_upgraded_and_downgraded_under_load() {
     for program in &there_and_back[..ways] {
         for (at, node) in nodes.iter_mut().enumerate() {
             work.reaches(work.acknowledged() + 200);
+            if *program != earlier {
+                let refused = rig.tool("storectl", &["--peer", &peers, "finish-upgrade"]);
+                refused.fails(4, &["nothing was done", "upgrade", &ports[at]]);
+            }
             node.signal(Signal::TERM);
             node.ends_well();
             *node = start(program, at, &[]);
@@ -164,16 +230,17 @@ fn nodes_are_upgraded_and_downgraded_under_load() {
     assert!(verdict.wrong.is_empty() && verdict.keys == verdict.read_back, "{verdict:#?}");
 }
 
-/// Whether a program of an earlier version opens data directories of this one.
+/// Whether a program of an earlier version knows the format of this one's data directories. It refuses the directory of
+/// a new ring in any case: if not for the format, then for the version of the protocol.
 fn knows_the_format(rig: &Rig, earlier: &str) -> bool {
     let mut new = rig.node("new", &rig.any_port(), &["--bootstrap"]);
     new.says("started ring");
     drop(new);
     let place = ["--listen", &rig.any_port(), "--ring", rig.ring(), "--data-dir", "new"];
     let node = rig.spawn(earlier, &place);
-    until("it opens or refuses the directory", || {
+    until("it refuses the directory", || {
         let said = node.stderr();
-        let refused = said.contains("has data format");
-        (refused || said.contains("listens on")).then_some(!refused)
+        let knows = said.contains("too old or too new");
+        (knows || said.contains("has data format")).then_some(knows)
     })
 }

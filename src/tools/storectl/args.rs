@@ -18,6 +18,7 @@ use super::ring::scrub::Scrub;
 use super::ring::status::Status;
 use super::ring::stop::{Leave, Shutdown};
 use super::ring::top::Top;
+use super::ring::upgrade::FinishUpgrade;
 use super::ring::watch::Watch;
 use super::shared::target::Target;
 use crate::cli::value::{Get, Put};
@@ -116,6 +117,8 @@ Examples:
     Leave(Leave),
     /// Remove a node that is down and won't come back
     Remove(Remove),
+    /// Turn transactions on after all nodes are upgraded; there is no way back to older versions then
+    FinishUpgrade(FinishUpgrade),
     /// Make and renew certificates, for a ring that encrypts its traffic
     #[command(subcommand)]
     Tls(Tls),

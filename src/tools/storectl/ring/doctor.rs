@@ -1,5 +1,6 @@
 //! `storectl doctor`: looks for what will cause trouble later.
 
+use super::upgrade::UNFINISHED;
 use crate::cli::text::{counted, now_ms, utc};
 use crate::cli::{self, Exit, Failure};
 use crate::core::ring::layout::{Kind, Layout};
@@ -63,14 +64,18 @@ impl Doctor {
         let own = target.connect.tls()?.and_then(|own| expires_soon(own.expires_at(), now_ms()));
         found.extend(own.map(|why| Finding { ok: false, text: format!("this program: {why}") }));
         let wrong = found.iter().filter(|finding| !finding.ok).count();
+        // An operator may keep the way back open on purpose, so this is no problem.
+        let hint = client.layout().lacks_transactions().then_some(UNFINISHED);
         if self.json {
             let told = |finding: &Finding| json!({ "ok": finding.ok, "text": finding.text });
-            cli::print(json!(found.iter().map(told).collect::<Vec<_>>()))?;
+            let hint = hint.map(|text| json!({ "ok": true, "hint": true, "text": text }));
+            cli::print(json!(found.iter().map(told).chain(hint).collect::<Vec<_>>()))?;
         } else {
             let line = |Finding { ok, text }: &Finding| {
                 format!("{} {text}", if *ok { "ok     " } else { "PROBLEM" })
             };
-            cli::print(found.iter().map(line).collect::<Vec<_>>().join("\n"))?;
+            let hint = hint.map(|text| format!("hint    {text}"));
+            cli::print(found.iter().map(line).chain(hint).collect::<Vec<_>>().join("\n"))?;
         }
         match wrong {
             0 => Ok(()),
@@ -181,7 +186,7 @@ fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Finding
     });
     let versions: BTreeSet<&str> = nodes.iter().filter_map(|n| Some(&*n.health.as_ref()?.version)).collect();
     let versions: Vec<&str> = versions.into_iter().collect();
-    let mixed = format!("the nodes run different versions ({}): finish the upgrade", versions.join(", "));
+    let mixed = format!("the nodes run different versions ({}): upgrade the older ones", versions.join(", "));
     all.one(if versions.len() > 1 { vec![mixed] } else { Vec::new() }, "all nodes run the same version");
     if layout.kind == Kind::Store {
         all.each("the disks are fast enough", |_, health| {
@@ -316,6 +321,7 @@ mod tests {
             durable: true,
             health: Some(Health {
                 version: "1".into(),
+                newest_protocol: Protocols::OWN.newest,
                 machine: at,
                 most_files: 65536,
                 sync_p99_us: Some(900),

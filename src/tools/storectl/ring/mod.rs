@@ -9,4 +9,5 @@ pub(crate) mod scrub;
 pub(crate) mod status;
 pub(crate) mod stop;
 pub(crate) mod top;
+pub(crate) mod upgrade;
 pub(crate) mod watch;

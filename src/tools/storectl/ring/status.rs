@@ -1,5 +1,6 @@
 //! `storectl status`: one line about the ring, and a table of its nodes.
 
+use super::upgrade::UNFINISHED;
 use crate::cli::options::Care;
 use crate::cli::text::counted;
 use crate::cli::{self, Exit, Failure, notice, text};
@@ -60,6 +61,9 @@ impl Status {
                 TOOL,
                 "this ring is NOT ENCRYPTED: anyone who can reach a node can read and change everything",
             );
+        }
+        if layout.lacks_transactions() {
+            notice(TOOL, UNFINISHED);
         }
         match self.json {
             true => cli::print(told::status(&status, &layout))?,

@@ -1,0 +1,84 @@
+//! `storectl finish-upgrade`: turns transactions on in a ring that an earlier version has founded.
+
+use super::remove::confirm;
+use crate::cli::{self, Exit, Failure};
+use crate::client::{Client, ClientError};
+use crate::core::ring::layout::Kind;
+use crate::tools::storectl::TOOL;
+use crate::tools::storectl::shared::target::Target;
+use crate::wire::location::FinishUpgradeRequest;
+use crate::wire::status::never_sent;
+use clap::Args;
+use std::io::IsTerminal;
+use std::time::Duration;
+use tonic::{Code, Request};
+
+/// What `status` and `doctor` say until the upgrade is finished.
+pub(super) const UNFINISHED: &str = "transactions are off, and MULTI, MSET and other commands for several keys are not \
+    atomic, because this ring is still open to older versions: upgrade all nodes, then run `storectl finish-upgrade`";
+
+const NO_WAY_BACK: &str = "this ends the way back: version 0.2.0 and older can never run in this ring again";
+
+/// Longer than a node waits for the members to agree, so that its answer arrives.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Args)]
+#[command(after_help = "\
+Examples:
+  storectl finish-upgrade           on a terminal, it asks for confirmation
+  storectl finish-upgrade --yes
+
+A ring that version 0.2.0 or older has founded stays open to these versions, and has no transactions until this
+command. All its nodes have to be up, and to run a newer version. A new ring doesn't need this command.
+
+Exit codes: 0 the upgrade is finished, 2 wrong usage, 3 no node answers, 4 some nodes are too old or don't answer
+(nothing done), 5 outcome unknown (run it again).")]
+pub(crate) struct FinishUpgrade {
+    /// Don't ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+impl FinishUpgrade {
+    pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
+        let client = target.client().await?;
+        let layout = client.layout();
+        let ring = &layout.name;
+        if layout.kind == Kind::Location {
+            return cli::print(format!("ring {ring} stores no keys, so there is nothing to finish"));
+        }
+        if !layout.lacks_transactions() {
+            return cli::print(format!("ring {ring} has transactions already"));
+        }
+        // A script can't answer a question.
+        if !self.yes && std::io::stdin().is_terminal() {
+            cli::notice(TOOL, &format!("warning: {NO_WAY_BACK}"));
+            confirm(&mut std::io::stdin().lock())?;
+        }
+        finish(&client).await?;
+        cli::print(format!("ring {ring} has transactions now; {NO_WAY_BACK}"))
+    }
+}
+
+/// Calls the first node that can be reached and knows the call. That node names all that are not ready.
+async fn finish(client: &Client) -> Result<(), Failure> {
+    let mut older = Vec::new();
+    for address in client.addresses() {
+        let mut request = Request::new(FinishUpgradeRequest {});
+        request.set_timeout(TIMEOUT);
+        match client.location_at(&address).finish_upgrade(request).await {
+            Ok(_) => return Ok(()),
+            Err(status) if status.code() == Code::Unimplemented => older.push(address.to_string()),
+            Err(status) if never_sent(&status) => {}
+            Err(status) => return Err(ClientError::from(status).into()),
+        }
+    }
+    if older.is_empty() {
+        return Err(Failure::new(Exit::Unavailable, "nothing was done: no node of the ring can be reached"));
+    }
+    let message = format!(
+        "nothing was done, because all nodes have to know transactions: upgrade {}",
+        older.join(", ")
+    );
+    Err(Failure::new(Exit::Conflict, message))
+}
