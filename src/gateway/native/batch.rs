@@ -21,68 +21,24 @@
 //! Each item has the status that a separate request would have had. A `get` with status 413 means that its value did
 //! not fit into the response. If any part of the batch is invalid, the whole response is 400, and nothing is done.
 
-use super::super::body::{BODY_TIMEOUT, body};
 use super::super::failed::Failed;
-use super::conditions::{of_item, of_write};
+use super::items::{self, Delete, Entry, Key, List, Object, Put};
 use super::query::Query;
-use super::text::{given, told};
-use super::{Holds, TIMEOUT, hold, json};
-use crate::core::coordinator::{Operation, Reply, Request as StoreRequest, RequestKind};
-use crate::core::record::Version;
-use crate::core::record::ttl::{BadTtl, Ttl};
-use crate::core::request::change::{Change, Edit};
+use super::{Holds, TIMEOUT, held, json};
+use crate::core::coordinator::{Operation, Request as StoreRequest};
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::checked;
-use crate::store::error::StoreError;
 use crate::store::requests::batch::MAX_ITEMS;
-use axum::Extension;
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
-use serde::de::value::MapAccessDeserializer;
-use serde::de::{Error, MapAccess, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
-use std::fmt;
-use std::marker::PhantomData;
-use tonic::Status;
-
-/// The largest batch in JSON, in bytes.
-const MAX_BYTES: usize = 4 << 20;
+use serde::Deserialize;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Batch {
-    items: Items,
-}
-
-struct Items(Vec<Item>);
-
-/// A key, and what to do with it.
-type Item = (Bytes, Operation);
-
-/// A JSON object. Without this, serde would also accept an array with the values of the fields in order.
-struct Object<T>(T);
-
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Fields<T>(PhantomData<T>);
-
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Fields<T> {
-            type Value = Object<T>;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Object<T>, A::Error> {
-                T::deserialize(MapAccessDeserializer::new(fields)).map(Object)
-            }
-        }
-
-        deserializer.deserialize_map(Fields(PhantomData))
-    }
+    items: List<One>,
 }
 
 /// An item, with exactly one of these fields.
@@ -94,162 +50,25 @@ struct One {
     delete: Option<Object<Delete>>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Put {
-    key: Option<String>,
-    key_base64: Option<String>,
-    value: Option<String>,
-    value_base64: Option<String>,
-    ttl: Option<Time>,
-    #[serde(default)]
-    content_type: String,
-    if_match: Option<String>,
-    if_none_match: Option<String>,
-}
+impl Entry for One {
+    const NAME: &str = "item";
+    const MAX: usize = MAX_ITEMS;
+    type Asks = Operation;
 
-/// A time with its unit, or a number of seconds.
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "a time is a number of seconds, or a text like \"30s\"")]
-enum Time {
-    Text(String),
-    Seconds(serde_json::Number),
-}
-
-impl Time {
-    fn text(self) -> String {
-        match self {
-            Time::Text(text) => text,
-            Time::Seconds(seconds) => seconds.to_string(),
-        }
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Delete {
-    key: Option<String>,
-    key_base64: Option<String>,
-    if_match: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Key {
-    key: Option<String>,
-    key_base64: Option<String>,
-}
-
-impl One {
-    fn item(self) -> Result<Item, String> {
-        match self {
-            One { put: Some(Object(put)), get: None, delete: None } => {
-                let key = given("key", put.key, put.key_base64)?;
-                let value = given("value", put.value, put.value_base64)?;
-                let ttl = put.ttl.map(|ttl| ttl.text().parse::<Ttl>()).transpose();
-                let ttl = ttl.map_err(|bad: BadTtl| bad.to_string())?;
-                let condition = of_item(put.if_match.as_deref(), put.if_none_match.as_deref())?;
-                let edit = Edit::Put { value, content_type: put.content_type, ttl };
-                Ok((key, Operation::Change(Change { condition, edit })))
-            }
-            One { put: None, get: Some(Object(get)), delete: None } => {
-                Ok((given("key", get.key, get.key_base64)?, Operation::Get))
-            }
-            One { put: None, get: None, delete: Some(Object(delete)) } => {
-                let key = given("key", delete.key, delete.key_base64)?;
-                let condition = of_item(delete.if_match.as_deref(), None)?;
-                Ok((key, Operation::Change(Change { condition, edit: Edit::Delete })))
-            }
-            _ => Err("it is exactly one of put, get and delete".into()),
-        }
-    }
-}
-
-/// Stops at the limit of a batch, and adds the number of the item to an error.
-impl<'de> Deserialize<'de> for Items {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Each;
-
-        impl<'de> Visitor<'de> for Each {
-            type Value = Items;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a list of items")
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut given: A) -> Result<Items, A::Error> {
-                let mut items = Vec::new();
-                loop {
-                    let wrong = |why: String| A::Error::custom(format!("item {}: {why}", items.len()));
-                    let Some(Object(one)) =
-                        given.next_element::<Object<One>>().map_err(|bad| wrong(bad.to_string()))?
-                    else {
-                        return Ok(Items(items));
-                    };
-                    let item = one.item().map_err(wrong)?;
-                    if items.len() == MAX_ITEMS {
-                        return Err(A::Error::custom(format!("a batch has at most {MAX_ITEMS} items")));
-                    }
-                    items.push(item);
-                }
-            }
-        }
-
-        deserializer.deserialize_seq(Each)
+    fn read(self) -> Result<(Bytes, Operation), String> {
+        let (key, change) = match (self.put, self.get, self.delete) {
+            (Some(Object(put)), None, None) => put.change()?,
+            (None, Some(Object(get)), None) => return Ok((get.key()?, Operation::Get)),
+            (None, None, Some(Object(delete))) => delete.change()?,
+            _ => return Err("it is exactly one of put, get and delete".into()),
+        };
+        Ok((key, Operation::Change(change)))
     }
 }
 
 /// Reads a batch from JSON.
-fn batch_of(text: &[u8]) -> Result<Vec<Item>, Failed> {
-    let Object(Batch { items: Items(items) }) = serde_json::from_slice(text)
-        .map_err(|bad| Failed::bad(format!("the batch is invalid: {bad}; nothing was done")))?;
-    Ok(items)
-}
-
-/// The result of an item.
-#[derive(Serialize, Default)]
-struct Told<'a> {
-    status: u16,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    version: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    consistency: Option<&'static str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires_at_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    content_type: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-}
-
-impl<'a> Told<'a> {
-    fn of(result: &'a Result<Reply, StoreError>) -> Self {
-        let reply = match result {
-            Ok(reply) => reply,
-            Err(error) => {
-                let Failed { code, message, current, .. } = error.clone().into();
-                let version = current.as_ref().map(Version::to_string);
-                return Told { status: code.as_u16(), version, error: Some(message), ..Told::default() };
-            }
-        };
-        let found = reply.kind == RequestKind::Get;
-        let (value, value_base64) = if found { told(&reply.value) } else { (None, None) };
-        let status = if found { StatusCode::OK } else { StatusCode::NO_CONTENT };
-        Told {
-            status: status.as_u16(),
-            version: Some(reply.version.to_string()),
-            consistency: Some(reply.consistency.name()),
-            expires_at_ms: reply.expires_at_ms,
-            value,
-            value_base64,
-            content_type: &reply.content_type,
-            error: None,
-        }
-    }
+fn batch_of(text: &[u8]) -> Result<Vec<(Bytes, Operation)>, Failed> {
+    items::parse("batch", text).map(|Batch { items: List(items) }| items)
 }
 
 pub(super) async fn batch(
@@ -259,37 +78,26 @@ pub(super) async fn batch(
 ) -> Result<Response, Failed> {
     let (consistency, fallback_to_one) =
         Query::of(request.uri(), &["consistency", "fallback"])?.consistency()?;
-    if of_write(request.headers())?.is_some() {
-        return Err(Failed::bad(
-            "each item of a batch has its own condition, in if_match or if_none_match; nothing was done",
-        ));
-    }
     let access = Access::of(request.extensions())?;
-    let text = body(request, MAX_BYTES, BODY_TIMEOUT).await?;
-    // Parsing copies the keys and values, so this reserves the same memory again.
-    hold(&holds, text.len())?;
+    let text = items::text_of("batch", request, &holds).await?;
     let requests = batch_of(&text)?.into_iter().map(|(key, operation)| {
         Ok(StoreRequest { fallback_to_one, ..checked(key, operation, consistency)? })
     });
-    let held = holds.as_ref().map(|Extension(held)| &**held);
-    let ended = store.requests.batch(requests.collect(), TIMEOUT, held, &access).await?;
-    let mut told = b"{\"results\":[".to_vec();
-    for (at, result) in ended.iter().enumerate() {
-        if at > 0 {
-            told.push(b',');
-        }
-        let written = serde_json::to_writer(&mut told, &Told::of(result));
-        written.map_err(|error| Status::internal(error.to_string()))?;
-    }
-    told.extend_from_slice(b"]}");
-    Ok(json(told))
+    let ended = store.requests.batch(requests.collect(), TIMEOUT, held(&holds), &access).await?;
+    Ok(json(items::results(&ended)?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::request::change::Condition;
+    use crate::core::coordinator::{Reply, RequestKind};
+    use crate::core::record::Version;
+    use crate::core::record::ttl::Ttl;
+    use crate::core::request::change::{Change, Condition, Edit};
     use crate::core::request::quorum::Consistency;
+    use crate::gateway::native::items::Told;
+    use crate::store::error::StoreError;
+    use axum::http::StatusCode;
 
     fn refused(text: impl AsRef<[u8]>) -> String {
         let failed = batch_of(text.as_ref()).unwrap_err();

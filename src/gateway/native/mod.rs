@@ -54,6 +54,7 @@
 mod about;
 mod batch;
 mod conditions;
+mod items;
 mod keys;
 mod list;
 mod page;
