@@ -57,11 +57,15 @@ impl From<StoreError> for Failed {
             StoreError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
             StoreError::Denied(_) => StatusCode::FORBIDDEN,
             StoreError::NotFound => StatusCode::NOT_FOUND,
-            StoreError::ConditionNotMet(_) => StatusCode::PRECONDITION_FAILED,
-            StoreError::Impossible(_) | StoreError::ValueLost(_) => StatusCode::CONFLICT,
-            StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => {
-                StatusCode::SERVICE_UNAVAILABLE
+            StoreError::ConditionNotMet(_) | StoreError::ConditionNotMetAt { .. } => {
+                StatusCode::PRECONDITION_FAILED
             }
+            StoreError::Unsupported(_) => StatusCode::NOT_IMPLEMENTED,
+            StoreError::Impossible(_) | StoreError::ValueLost(_) => StatusCode::CONFLICT,
+            StoreError::Unavailable(_)
+            | StoreError::PassedBack(_)
+            | StoreError::PutOff
+            | StoreError::NotHeld => StatusCode::SERVICE_UNAVAILABLE,
             StoreError::Exhausted(_) => StatusCode::TOO_MANY_REQUESTS,
             StoreError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             StoreError::Aborted(_) | StoreError::TimedOut(_) => StatusCode::GATEWAY_TIMEOUT,

@@ -8,7 +8,7 @@ use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::time_limit;
 use crate::store::error::StoreError;
-use crate::store::messages::{Streamed, held, streamed};
+use crate::store::messages::{Streamed, held, memory_of_items, streamed};
 use crate::store::owner::{Owner, segments};
 use crate::store::requests::scan::{ScanPart, ScanRequest};
 use crate::store::upkeep::{repair, scrub};
@@ -19,6 +19,7 @@ use crate::wire::store::batch_item::Item;
 use crate::wire::store::batch_result::Result as BatchAnswer;
 use crate::wire::store::store_service_server::{StoreService, StoreServiceServer};
 use bytes::Bytes;
+use prost::Message;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_stream::StreamExt;
@@ -106,8 +107,8 @@ fn batched(result: Result<Reply, StoreError>) -> BatchAnswer {
         Ok(reply) => match reply.kind {
             RequestKind::Get => BatchAnswer::Get(reply.into()),
             RequestKind::Delete => BatchAnswer::Delete(reply.into()),
-            // A batch has no increments or touches.
-            RequestKind::Put | RequestKind::Increment | RequestKind::Touch => BatchAnswer::Put(reply.into()),
+            // A batch has no other kinds.
+            _ => BatchAnswer::Put(reply.into()),
         },
         Err(error) => BatchAnswer::Failure(error.into()),
     }
@@ -161,9 +162,15 @@ impl StoreService for Service {
 
     async fn transact(
         &self,
-        _: Request<pb::TransactRequest>,
+        request: Request<pb::TransactRequest>,
     ) -> Result<Response<pb::TransactResponse>, Status> {
-        Err(Status::unimplemented("this version of thrifty has no transactions"))
+        let held = held(&request);
+        let grow = |bytes| held.as_ref().map_or(Ok(()), |held| held.grow(bytes));
+        grow(memory_of_items(request.get_ref()))?;
+        let response: Response<pb::TransactResponse> = self.carry_out(request).await?;
+        // The transaction has taken effect, so its response is sent even if the memory is used up.
+        let _counted = grow(response.get_ref().encoded_len());
+        Ok(response)
     }
 
     async fn batch(&self, request: Request<pb::BatchRequest>) -> Result<Response<pb::BatchResponse>, Status> {

@@ -5,6 +5,7 @@ use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Waiter};
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::judge::{Judged, Judging};
 use crate::core::request::quorum::Consistency;
+use crate::core::transaction::{Item, Program, Ran, Transaction};
 use crate::wire::answers::{Answering, Frame};
 use crate::wire::convert;
 use bytes::Bytes;
@@ -96,6 +97,9 @@ impl Inbox {
 pub(crate) trait Interpreter: Send + Sync {
     /// Judges the mutations of a key. The first poll runs on the coordinator's task, so it must not take long.
     fn judge(&self, judging: Judging) -> BoxFuture<'static, Judged>;
+
+    /// Runs the program of a transaction. The same holds for its first poll.
+    fn run(&self, program: Program) -> BoxFuture<'static, Ran>;
 }
 
 /// Checks a request where it reaches this node, from a client or from another node.
@@ -116,6 +120,22 @@ pub(crate) fn checked(
         )));
     }
     Ok(request)
+}
+
+/// Checks a transaction of these items.
+pub(crate) fn transaction(items: Vec<(Bytes, Item)>) -> Result<Request, StoreError> {
+    checked_transaction(Transaction::of(items))
+}
+
+/// Checks a transaction where it reaches this node.
+pub(crate) fn checked_transaction(transaction: Transaction) -> Result<Request, StoreError> {
+    transaction.keys().iter().try_for_each(|key| convert::key(&key.key))?;
+    for (_, item) in transaction.items() {
+        if let Item::Change(Change { edit: Edit::Put { value, content_type, .. }, .. }) = item {
+            convert::value(value, content_type)?;
+        }
+    }
+    Ok(Request::new(Bytes::new(), Operation::Transact(Arc::new(transaction)), Consistency::Quorum))
 }
 
 /// The deadline of a request that has arrived on a pipe; `None` for a write that is too late to begin. A late read does

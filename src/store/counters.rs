@@ -56,9 +56,12 @@ impl Ending {
     pub(super) fn of(request: &Request, result: &Result<Reply, StoreError>) -> Self {
         match result {
             Ok(_)
-            | Err(StoreError::NotFound | StoreError::ConditionNotMet(_) | StoreError::Impossible(_)) => {
-                Ending::Answered
-            }
+            | Err(
+                StoreError::NotFound
+                | StoreError::ConditionNotMet(_)
+                | StoreError::ConditionNotMetAt { .. }
+                | StoreError::Impossible(_),
+            ) => Ending::Answered,
             Err(StoreError::Internal(_)) if !request.reads() => Ending::Unknown,
             Err(error) if !request.reads() && error.outcome_unknown() => Ending::Unknown,
             Err(_) => Ending::Refused,
@@ -66,9 +69,15 @@ impl Ending {
     }
 }
 
-/// All kinds of requests, in their own order.
-const KINDS: [RequestKind; 5] =
-    [RequestKind::Get, RequestKind::Put, RequestKind::Delete, RequestKind::Increment, RequestKind::Touch];
+/// The kinds of clients' requests, in their own order.
+const KINDS: [RequestKind; 6] = [
+    RequestKind::Get,
+    RequestKind::Put,
+    RequestKind::Delete,
+    RequestKind::Increment,
+    RequestKind::Touch,
+    RequestKind::Transaction,
+];
 
 /// All consistencies, in their own order.
 const CONSISTENCIES: [Consistency; 3] = [Consistency::One, Consistency::Quorum, Consistency::All];

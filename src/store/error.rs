@@ -8,6 +8,7 @@ use crate::core::record::Version;
 use crate::core::ring::token::Epoch;
 use crate::wire::convert::Malformed;
 use crate::wire::status;
+use bytes::Bytes;
 
 /// See the module's documentation. The texts are for users.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -30,6 +31,22 @@ pub enum StoreError {
     /// The condition of a write does not hold. Nothing was done. Has the version of the current value, if there is one.
     #[error("{}", status::current_value(.0.as_ref()))]
     ConditionNotMet(Option<Version>),
+    /// The same for a transaction.
+    #[error("the condition for {} does not hold: {}", status::quoted(.key), status::current_value(.current.as_ref()))]
+    ConditionNotMetAt {
+        /// The position of its item.
+        position: usize,
+        /// Its key.
+        key: Bytes,
+        /// The version of the key's value, if it has one.
+        current: Option<Version>,
+    },
+    /// The ring can't do this before its upgrade is finished. Nothing was done.
+    #[error("{0}")]
+    Unsupported(String),
+    /// The key isn't locked any more for a step of a transaction. Nothing was done, and its leader begins again.
+    #[error("other requests have taken a key from the transaction until its deadline; nothing was done")]
+    NotHeld,
     /// The key's value, or this node's layout, does not allow it. Nothing was done.
     #[error("{0}")]
     Impossible(String),
@@ -45,7 +62,7 @@ pub enum StoreError {
     /// The node is overloaded, or has no space. Nothing was done, and an immediate retry would make it worse.
     #[error("{0}")]
     Exhausted(String),
-    /// The answer would be too large.
+    /// The request or its answer is too large.
     #[error("{0}")]
     TooLarge(String),
     /// It may have been done.

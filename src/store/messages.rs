@@ -1,5 +1,9 @@
 //! Requests, replies and errors as protobuf messages and gRPC statuses. Clients and other nodes send the same ones.
 
+mod transactions;
+
+pub(crate) use transactions::memory_of_items;
+
 use super::calls::checked;
 use super::error::StoreError;
 use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
@@ -21,9 +25,14 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Response, Status};
 
 fn request(key: Bytes, operation: Operation, options: Option<Options>) -> Result<Request, StoreError> {
+    let consistency = convert::consistency(options.unwrap_or_default().consistency)?;
+    with_options(checked(key, operation, consistency)?, options)
+}
+
+fn with_options(request: Request, options: Option<Options>) -> Result<Request, StoreError> {
     let options = options.unwrap_or_default();
-    let request = checked(key, operation, convert::consistency(options.consistency)?)?;
     Ok(Request {
+        consistency: convert::consistency(options.consistency)?,
         fallback_to_one: options.fallback_to_one,
         coordinate_here: options.coordinate_here,
         trace: Trace::from_halves(options.trace_high, options.trace_low).map(Trace::id),
@@ -218,8 +227,14 @@ impl StoreError {
             StoreError::Denied(_) => Code::PermissionDenied,
             StoreError::NotFound => Code::NotFound,
             StoreError::ValueLost(_) => Code::DataLoss,
-            StoreError::ConditionNotMet(_) | StoreError::Impossible(_) => Code::FailedPrecondition,
-            StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => Code::Unavailable,
+            StoreError::ConditionNotMet(_)
+            | StoreError::ConditionNotMetAt { .. }
+            | StoreError::Impossible(_) => Code::FailedPrecondition,
+            StoreError::Unsupported(_) => Code::Unimplemented,
+            StoreError::Unavailable(_)
+            | StoreError::PassedBack(_)
+            | StoreError::PutOff
+            | StoreError::NotHeld => Code::Unavailable,
             StoreError::Exhausted(_) => Code::ResourceExhausted,
             StoreError::TooLarge(_) => Code::OutOfRange,
             StoreError::Aborted(_) => Code::Aborted,
@@ -231,33 +246,25 @@ impl StoreError {
 
 impl From<StoreError> for Status {
     fn from(error: StoreError) -> Self {
-        let (code, message) = (error.code(), error.to_string());
-        match error {
-            StoreError::ConditionNotMet(current) => status::condition_not_met(current),
-            StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => {
-                status::unavailable(message)
-            }
-            StoreError::Exhausted(_) => status::exhausted(message),
-            StoreError::Aborted(_) | StoreError::TimedOut(_) => status::unknown(code, message),
-            _ => Status::new(code, message),
-        }
+        status::of_failure(error.into())
     }
 }
 
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Self {
-        let (condition_not_met, current) = match &error {
-            StoreError::ConditionNotMet(current) => (true, current.map(convert::version_to)),
-            _ => (false, None),
+        let (condition_not_met, current, position) = match error {
+            StoreError::ConditionNotMet(current) => (true, current, None),
+            StoreError::ConditionNotMetAt { position, current, .. } => (true, current, Some(position as u32)),
+            _ => (false, None, None),
         };
         Failure {
             code: error.code().into(),
             message: error.to_string(),
             outcome_unknown: error.outcome_unknown(),
             condition_not_met,
-            current,
+            current: current.map(convert::version_to),
             node_stops: false,
-            position: None,
+            position,
         }
     }
 }

@@ -213,6 +213,7 @@ pub(crate) mod tests {
     use crate::core::ring::layout::Kind;
     use crate::core::ring::node::NodeId;
     use crate::core::ring::token::{Segment, Slot, Token};
+    use crate::core::transaction::{Program, Ran};
     use crate::location::{LocationConfig, agent};
     use crate::storage::engine::memory::MemoryEngine;
     use crate::storage::engine::{Engine, Entry, Sender};
@@ -224,6 +225,10 @@ pub(crate) mod tests {
     impl Interpreter for Idle {
         fn judge(&self, judging: Judging) -> Boxed<Judged> {
             Box::pin(std::future::ready(judging.judge(|_, _| None)))
+        }
+
+        fn run(&self, _: Program) -> Boxed<Ran> {
+            Box::pin(std::future::ready(Ran::default()))
         }
     }
 

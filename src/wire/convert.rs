@@ -17,7 +17,8 @@ use super::store as sp;
 use crate::core::record::clock::{Stamp, wall_ms};
 use crate::core::record::ttl::Ttl;
 use crate::core::record::{
-    MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, RESERVED_CONTENT_TYPE, Record, Version,
+    MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, MAX_VALUE_BYTES, RESERVED_CONTENT_TYPE, Record,
+    Version,
 };
 use crate::core::replica::collection::MAX_LISTED;
 use crate::core::replica::digest::{Digest, PARTS, Parts};
@@ -123,11 +124,11 @@ pub fn value(value: &Bytes, content_type: &str) -> Result<(), Malformed> {
     if content_type.starts_with(RESERVED_CONTENT_TYPE) {
         return Err(Malformed::ReservedContentType);
     }
-    lengths(value, content_type)
+    lengths(value, MAX_VALUE_BYTES, content_type)
 }
 
-fn lengths(value: &Bytes, content_type: &str) -> Result<(), Malformed> {
-    if value.len() > MAX_VALUE_BYTES {
+fn lengths(value: &Bytes, most_bytes: usize, content_type: &str) -> Result<(), Malformed> {
+    if value.len() > most_bytes {
         return Err(Malformed::Value(value.len()));
     }
     if content_type.len() > MAX_CONTENT_TYPE_BYTES {
@@ -200,7 +201,7 @@ pub fn stamp(stamp: Stamp, latest: Stamp) -> Result<Stamp, Malformed> {
 /// A record, with its lengths and its stamp checked.
 pub fn record(record: sp::Record, latest: Stamp) -> Result<Record, Malformed> {
     // A tombstone needs no content type, but its sender may have set one.
-    lengths(record.value.as_ref().unwrap_or(&Bytes::new()), &record.content_type)?;
+    lengths(record.value.as_ref().unwrap_or(&Bytes::new()), MAX_STORED_BYTES, &record.content_type)?;
     let only_locked = record.value.is_none() && record.promised.is_some();
     let (is_lost, written) = (record.lost.is_some(), record.lost.or(record.version));
     if written.is_none_or(|v| v.hlc == 0 && !only_locked) {

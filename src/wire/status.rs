@@ -31,6 +31,9 @@ const OTHER_RING: &str = "OTHER_RING";
 /// The metadata of [`CONDITION_NOT_MET`] that has the version of the current value.
 const VERSION: &str = "version";
 
+/// The metadata of [`CONDITION_NOT_MET`] that says which condition or operation of a transaction has failed.
+const POSITION: &str = "position";
+
 /// How long a client should wait before it retries.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -75,14 +78,21 @@ pub fn too_old(layout: &Layout) -> String {
 /// The condition of a write did not hold, so nothing was done. `current` is the version of the key's value; `None` if
 /// it has none.
 pub fn condition_not_met(current: Option<Version>) -> Status {
-    let message = current_value(current.as_ref());
-    let metadata = current.map(|version| (VERSION.to_owned(), version.to_string()));
-    let details = ErrorDetails::with_error_info(
-        CONDITION_NOT_MET,
-        "thrifty",
-        metadata.into_iter().collect::<HashMap<_, _>>(),
-    );
+    not_met_at(None, current, current_value(current.as_ref()))
+}
+
+/// The same with a text, and for a transaction with the position of what has failed.
+pub fn not_met_at(position: Option<u32>, current: Option<Version>, message: String) -> Status {
+    let version = current.map(|version| (VERSION.to_owned(), version.to_string()));
+    let position = position.map(|position| (POSITION.to_owned(), position.to_string()));
+    let metadata: HashMap<_, _> = version.into_iter().chain(position).collect();
+    let details = ErrorDetails::with_error_info(CONDITION_NOT_MET, "thrifty", metadata);
     Status::with_error_details(Code::FailedPrecondition, message, details)
+}
+
+/// A key as messages show it.
+pub fn quoted(key: &[u8]) -> String {
+    format!("\"{:.200}\"", key.escape_ascii().to_string())
 }
 
 /// How the text for a lost value begins.
@@ -97,7 +107,7 @@ pub fn lost_value(key: &[u8], is_local: bool) -> String {
                   again, or delete it"
         }
     };
-    format!("{LOST_VALUE} \"{:.200}\": {why}", key.escape_ascii().to_string())
+    format!("{LOST_VALUE} {}: {why}", quoted(key))
 }
 
 /// The text for a condition that did not hold.
@@ -119,7 +129,8 @@ pub fn of_failure(failure: Failure) -> Status {
     let code = Code::from_i32(failure.code);
     match code {
         _ if failure.condition_not_met => {
-            condition_not_met(failure.current.map(|version| convert::version(Some(version))))
+            let current = failure.current.map(|version| convert::version(Some(version)));
+            not_met_at(failure.position, current, failure.message)
         }
         _ if failure.outcome_unknown => unknown(code, failure.message),
         Code::Unavailable => unavailable(failure.message),

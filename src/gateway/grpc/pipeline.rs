@@ -9,6 +9,7 @@ use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::{DEFAULT_TIMEOUT, Recipient, Stage, deadline_of};
 use crate::store::error::StoreError;
+use crate::store::messages::memory_of_items;
 use crate::store::requests::batch::MAX_ITEMS;
 use crate::wire::answers::{Answering, Answers, Frame};
 use crate::wire::budget::Held;
@@ -78,8 +79,14 @@ impl Recipient for Serving {
     fn receive(&self, number: u64, result: Result<Reply, StoreError>) {
         let Some(Running { held, is_cancelled: false }) = self.running.lock().remove(&number) else { return };
         let result = result.and_then(|reply| {
-            held.as_ref().map_or(Ok(()), |held| held.grow(reply.value.len()))?;
-            Ok(reply)
+            let values = reply.replies.iter().flatten().chain([&reply]).map(|it| it.value.len()).sum();
+            match held.as_ref().map_or(Ok(()), |held| held.grow(values)) {
+                // A transaction that has changed something can't be refused any more.
+                Err(full) if reply.replies.iter().flatten().all(|it| it.kind == RequestKind::Get) => {
+                    Err(full.into())
+                }
+                _ => Ok(reply),
+            }
         });
         self.answering.send_held(PipelinedResponse { number, response: Some(answer(result)) }, held);
     }
@@ -112,7 +119,8 @@ impl Drop for Responses {
 
 /// The memory of a request while it runs, without its answer.
 fn size(request: &PipelinedRequest) -> usize {
-    (REQUEST_BYTES + request.encoded_len()).max(PIPELINED_BYTES)
+    let items = if let Some(Pipelined::Transact(it)) = &request.request { memory_of_items(it) } else { 0 };
+    (REQUEST_BYTES + items + request.encoded_len()).max(PIPELINED_BYTES)
 }
 
 /// Serves a pipeline. `held` is its share of the node's memory budget, if the server counts it.
@@ -215,9 +223,8 @@ fn checked(request: Option<Pipelined>) -> Result<Request, StoreError> {
         Some(Pipelined::Delete(delete)) => delete.try_into(),
         Some(Pipelined::Increment(increment)) => increment.try_into(),
         Some(Pipelined::Touch(touch)) => touch.try_into(),
-        Some(Pipelined::Transact(_)) | None => {
-            Err(StoreError::Invalid("the request is empty; nothing was done".into()))
-        }
+        Some(Pipelined::Transact(transact)) => transact.try_into(),
+        None => Err(StoreError::Invalid("the request is empty; nothing was done".into())),
     }?;
     // The key and the value are parts of the buffer in which a whole message arrived. Without a copy, a small request
     // that waits would keep up to 4 MiB in memory.
@@ -236,6 +243,7 @@ fn answer(reply: Result<Reply, StoreError>) -> Response {
             RequestKind::Delete => Response::Delete(reply.into()),
             RequestKind::Increment => Response::Increment(reply.into()),
             RequestKind::Touch => Response::Touch(reply.into()),
+            RequestKind::Transaction | RequestKind::Step => Response::Transact(reply.into()),
         },
         Err(error) => Response::Failure(error.into()),
     }

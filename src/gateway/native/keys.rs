@@ -163,9 +163,7 @@ fn changed(reply: Reply) -> Response {
             (kind, etag, format!("{}\n", reply.sum)).into_response()
         }
         RequestKind::Touch => (StatusCode::NO_CONTENT, etag).into_response(),
-        RequestKind::Get | RequestKind::Put | RequestKind::Delete => {
-            (StatusCode::NO_CONTENT, [(CONSISTENCY, achieved(reply.consistency))], etag).into_response()
-        }
+        _ => (StatusCode::NO_CONTENT, [(CONSISTENCY, achieved(reply.consistency))], etag).into_response(),
     }
 }
 

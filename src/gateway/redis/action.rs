@@ -1,13 +1,15 @@
 //! What a command does with one key. This only depends on the record that the key has.
 
+use super::contents::Across;
 use super::resp::Reply;
 use super::script::Script;
 use crate::core::record::ttl::Ttl;
 use crate::core::record::wall::Time;
-use crate::core::record::{MAX_VALUE_BYTES, Record, Version};
+use crate::core::record::{MAX_VALUE_BYTES, Record};
 use crate::core::request::change::{Change, Condition, Edit, number};
 use bytes::{Bytes, BytesMut};
 use rust_decimal::Decimal;
+use std::sync::{Arc, OnceLock};
 
 pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
@@ -101,8 +103,14 @@ pub(super) enum Action {
     /// Changes when the value expires, and returns the value.
     GetAndExpire(Expiry),
     Expire(Expiry, Option<IfExpiry>),
+    /// Notes the key's version for the next transaction.
+    Watch(Watched),
     Run(Script),
+    Across(Box<Across>),
 }
+
+/// Gets the condition that a key stays as a `WATCH` has found it. It stays empty if the key can't be read.
+pub(super) type Watched = Arc<OnceLock<Condition>>;
 
 fn value(there: Option<&Record>) -> Reply {
     there.and_then(|record| record.value.clone()).map_or(Reply::Null, Reply::Text)
@@ -131,7 +139,7 @@ impl Expiry {
 }
 
 /// The time until a moment. One that has passed is as good as now.
-fn until(at_ms: u64, now_ms: u64) -> Ttl {
+pub(super) fn until(at_ms: u64, now_ms: u64) -> Ttl {
     let left = at_ms.saturating_sub(now_ms).clamp(1, Ttl::MOST.as_millis() as u64);
     match Ttl::from_ms(left) {
         Ok(ttl) => ttl.ending_at(Some(at_ms)),
@@ -139,7 +147,7 @@ fn until(at_ms: u64, now_ms: u64) -> Ttl {
     }
 }
 
-fn too_large() -> String {
+pub(super) fn too_large() -> String {
     format!("ERR a value has at most {MAX_VALUE_BYTES} bytes; nothing was done")
 }
 
@@ -187,6 +195,7 @@ impl Action {
                 | Action::Part(..)
                 | Action::Exists
                 | Action::Type
+                | Action::Watch(_)
                 | Action::TimeLeft(_)
                 | Action::ExpiresAt(_)
                 | Action::GetAndExpire(Expiry::Keep)
@@ -194,7 +203,8 @@ impl Action {
         )
     }
 
-    fn needs_value(&self) -> bool {
+    /// Whether it looks at the value that the key has.
+    pub(super) fn needs_value(&self) -> bool {
         match self {
             Action::Set { only, says, .. } => matches!(only, Some(If::Value(_))) || *says == Says::OldValue,
             Action::Delete { only, says } => only.is_some() || *says == Says::OldValue,
@@ -284,7 +294,13 @@ impl Action {
                 let edit = changes.then(|| expires(*expiry, there, now_ms));
                 Ok((Reply::Integer(changes.into()), edit))
             }
-            Action::Run(_) => unreachable!("scripts run on other threads"),
+            Action::Watch(watched) => {
+                watched.get_or_init(|| {
+                    there.map_or(Condition::Absent, |it| Condition::Version(it.shown_version()))
+                });
+                only_reply(Reply::OK)
+            }
+            Action::Run(_) | Action::Across(_) => unreachable!("these may concern several keys"),
         }
     }
 }
@@ -318,52 +334,10 @@ fn time_of(there: Option<&Record>, time: impl Fn(u64) -> u64) -> Reply {
     Reply::Integer(time.unwrap_or(-2))
 }
 
-/// What a key has while several commands work on it, as one change.
-#[derive(Clone)]
-pub(super) struct Contents {
-    record: Option<Record>,
-    has_changed: bool,
-    time: Time,
-}
-
-impl Contents {
-    pub(super) fn new(there: Option<&Record>, time: Time) -> Self {
-        Contents { record: there.cloned(), has_changed: false, time }
-    }
-
-    pub(super) fn act(&mut self, action: &Action) -> Result<Reply, String> {
-        let (reply, edit) = action.judge(self.record.as_ref(), self.time)?;
-        if let Some(edit) = edit {
-            let change = Change { condition: None, edit };
-            let next = change.apply(self.record.as_ref(), Version::ABSENT, self.time);
-            let next = next.map_err(|why| format!("ERR an internal error on this node: {why:?}"))?;
-            self.record = next.visible(self.time.now_ms).is_some().then_some(next);
-            self.has_changed = true;
-        }
-        Ok(reply)
-    }
-
-    /// The change that has the same result, if there was any.
-    pub(super) fn edit(self) -> Option<Edit> {
-        let result = match self.record {
-            Some(Record { value: Some(value), content_type, expires_at_ms, .. }) => {
-                let ttl = expires_at_ms.map(|at_ms| until(at_ms, self.time.now_ms));
-                Edit::Put { value, content_type, ttl }
-            }
-            _ => Edit::Delete,
-        };
-        self.has_changed.then_some(result)
-    }
-
-    #[cfg(test)]
-    pub(super) fn value(&self) -> Option<Bytes> {
-        self.record.as_ref()?.value.clone()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::record::Version;
 
     const NOW: Time = Time { now_ms: 10_000, latest_ms: 10_100 };
 

@@ -1,12 +1,14 @@
-//! Translates commands for one key into a request for the store, always at `QUORUM`, and its result into their replies.
+//! Translates commands into a request for the store, always at `QUORUM`, and its result into their replies.
 
-use super::action::{Action, NOT_AN_INTEGER, Says};
+use super::action::{Action, NOT_AN_INTEGER, Says, Watched};
 use super::program;
 use super::resp::Reply;
-use crate::core::coordinator::{Operation, Reply as Stored, RequestKind};
+use crate::core::coordinator::{Operation, Reply as Stored, Request, RequestKind};
 use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::record::wall::Time;
 use crate::core::request::judge::MOST_SENT;
+use crate::core::transaction::{Item, Transaction, Usage};
+use crate::store::calls::checked_transaction;
 use crate::store::error::StoreError;
 use bytes::Bytes;
 
@@ -19,13 +21,32 @@ const VALUES_PER_PROGRAM: usize = MOST_SENT / MAX_VALUE_BYTES;
 /// The most values that are taken from one read. Each becomes a copy when it is sent.
 const VALUES_PER_READ: usize = 16;
 
-/// What a command does with one of its keys.
+/// What a command does with one of its keys, or with several that depend on each other.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Part {
+    /// The first key, if it has several.
     pub(super) key: Bytes,
     pub(super) action: Action,
-    /// The command as the client has sent it. Empty for scripts, and for commands that can have several keys.
+    /// The command as the client has sent it. Empty for scripts, and for commands that can have several parts.
     pub(super) text: Bytes,
+}
+
+impl Part {
+    /// Whether only a transaction can carry it out.
+    pub(super) fn needs_transaction(&self) -> bool {
+        matches!(&self.action, Action::Across(_))
+            || matches!(&self.action, Action::Run(it) if it.keys.len() > 1)
+    }
+
+    /// Its keys, and what it may do with each.
+    pub(super) fn keys(&self) -> Vec<(Bytes, Usage)> {
+        let usage = Usage { writes: !self.action.only_reads(), needs_value: self.action.needs_value() };
+        match &self.action {
+            Action::Across(across) => across.keys(),
+            Action::Run(script) => script.keys.iter().map(|key| (key.clone(), usage)).collect(),
+            _ => vec![(self.key.clone(), usage)],
+        }
+    }
 }
 
 /// The sum of the parts that share a request.
@@ -74,7 +95,7 @@ pub(super) enum Way {
     Read,
     /// The only command is a change that the core knows.
     Change,
-    /// The key's coordinator has run the commands.
+    /// The commands have run as a program.
     Program,
     /// This program runs here, on the record that was read. If it changes that, its commands get this error.
     ReadOnly(Bytes, String),
@@ -102,6 +123,20 @@ pub(super) fn operation<'a>(
     })
 }
 
+/// The transaction for a group of parts, which runs only if the watched keys are unchanged.
+pub(super) fn transaction<'a>(
+    group: Group,
+    parts: impl Iterator<Item = &'a Part> + Clone,
+    client: u64,
+    watched: &[(Bytes, Watched)],
+) -> Result<Request, StoreError> {
+    let unread = || StoreError::unavailable("a WATCH before this transaction has failed; nothing was done");
+    let unchanged = |(key, watched): &(Bytes, Watched)| Some((key.clone(), Item::Require(*watched.get()?)));
+    let conditions = watched.iter().map(unchanged).collect::<Option<_>>().ok_or_else(unread)?;
+    let program = program::write(parts.clone(), group.has_scripts.then_some(client))?;
+    checked_transaction(Transaction::with_program(conditions, program, parts.flat_map(Part::keys)))
+}
+
 /// The time of a read. Without a value, no reply depends on it.
 pub(super) fn time_of(read: &Result<Stored, StoreError>) -> Time {
     let now_ms = read.as_ref().map_or(0, |found| found.now_ms);
@@ -127,7 +162,9 @@ pub(super) fn error(error: &StoreError, reads: bool) -> Reply {
     let word = match error {
         StoreError::Unauthenticated(_) => "NOAUTH",
         StoreError::Denied(_) => "NOPERM",
-        StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff => "TRYAGAIN",
+        StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff | StoreError::NotHeld => {
+            "TRYAGAIN"
+        }
         StoreError::Exhausted(_) => "OOM",
         StoreError::ValueLost(_) => "LOST",
         StoreError::Aborted(_) | StoreError::TimedOut(_) if reads => "TRYAGAIN",
@@ -136,6 +173,8 @@ pub(super) fn error(error: &StoreError, reads: bool) -> Reply {
         StoreError::Invalid(_)
         | StoreError::NotFound
         | StoreError::ConditionNotMet(_)
+        | StoreError::ConditionNotMetAt { .. }
+        | StoreError::Unsupported(_)
         | StoreError::Impossible(_)
         | StoreError::TooLarge(_)
         | StoreError::Internal(_) => "ERR",

@@ -1,8 +1,12 @@
 //! The commands for keys: their arguments, and what they do with which keys.
 
-use super::action::{Action, Expiry, If, IfExpiry, NOT_A_FLOAT, NOT_AN_INTEGER, Says, decimal};
+use super::action::{
+    Action, Expiry, If, IfExpiry, NOT_A_FLOAT, NOT_AN_INTEGER, Says, Watched, decimal, too_large,
+};
 use super::call::Part;
+use super::contents::Across;
 use super::resp::Reply;
+use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::record::ttl::Ttl;
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -22,6 +26,24 @@ pub(super) struct Command {
     pub(super) reply: Gathered,
 }
 
+impl Command {
+    /// `WATCH` of these keys, and what it will find for each.
+    pub(super) fn watch(keys: &[Bytes]) -> Result<(Command, Vec<(Bytes, Watched)>), String> {
+        let watched: Vec<_> = keys.iter().map(|key| (key.clone(), Watched::default())).collect();
+        let mut parts = watched.clone().into_iter().map(|(key, it)| Part {
+            key,
+            action: Action::Watch(it),
+            text: Bytes::new(),
+        });
+        let first = parts.next().ok_or_else(|| wrong_number("watch"))?;
+        Ok((Command { first, others: parts.collect(), reply: Gathered::Ok }, watched))
+    }
+
+    pub(super) fn parts(&self) -> impl Iterator<Item = &Part> + Clone {
+        std::iter::once(&self.first).chain(&self.others)
+    }
+}
+
 /// How the replies for single keys become one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Gathered {
@@ -38,12 +60,15 @@ impl Gathered {
     /// The reply to a command, from those for its keys. Each comes with whether the command writes that key.
     pub(super) fn gather(self, replies: impl ExactSizeIterator<Item = (Reply, bool)>) -> Reply {
         let (count, mut all, mut sum) = (replies.len(), Vec::new(), 0);
-        let (mut failed, mut first_error, mut may_have_changed) = (0, None, false);
+        let (mut failed, mut first_error, mut may_have_changed, mut differ) = (0, None, false, false);
         for (reply, writes) in replies {
             may_have_changed |= writes && !matches!(&reply, Reply::Error(why) if !why.starts_with("UNKNOWN"));
             match reply {
                 _ if self == Gathered::Single => return reply,
-                Reply::Error(why) => (failed, first_error) = (failed + 1, first_error.or(Some(why))),
+                Reply::Error(why) => {
+                    differ |= first_error.as_ref().is_some_and(|first| *first != why);
+                    (failed, first_error) = (failed + 1, first_error.or(Some(why)));
+                }
                 Reply::Integer(number) => sum = number.saturating_add(sum),
                 _ if self == Gathered::List => all.push(reply),
                 _ => {}
@@ -53,7 +78,7 @@ impl Gathered {
             (None, Gathered::Single | Gathered::List) => Reply::List(all),
             (None, Gathered::Sum) => Reply::Integer(sum),
             (None, Gathered::Ok) => Reply::OK,
-            (Some(why), _) if count == 1 => Reply::Error(why),
+            (Some(why), _) if failed == count && !differ => Reply::Error(why),
             (Some(why), _) if may_have_changed => Reply::Error(format!(
                 "UNKNOWN {failed} of {count} keys failed, and others may have changed. For the first one: {why}"
             )),
@@ -99,12 +124,17 @@ const fn with_many_keys(known: Known) -> Known {
     Known { keys: (1, -1, 1), ..known }
 }
 
+const fn with_two_keys(known: Known) -> Known {
+    Known { keys: (1, 2, 1), ..known }
+}
+
 const SECOND: u64 = 1_000;
 const MILLISECOND: u64 = 1;
 
 /// All commands for keys.
 pub(super) const COMMANDS: &[Known] = &[
     writes("append", 3, |a| a.one(|a| Ok(Action::Append(a.text()?)))),
+    with_two_keys(writes("copy", -3, |a| a.across(Arguments::copy))),
     writes("decr", 2, |a| a.one(|_| Ok(Action::Increment(-1)))),
     writes("decrby", 3, |a| {
         a.one(|a| a.number()?.checked_neg().map(Action::Increment).ok_or_else(|| NOT_AN_INTEGER.into()))
@@ -128,12 +158,18 @@ pub(super) const COMMANDS: &[Known] = &[
     }),
     with_many_keys(reads("mget", -2, |a| a.each(Gathered::List, Action::Get))),
     Known { keys: (1, -1, 2), ..writes("mset", -3, |a| a.set_many()) },
+    Known {
+        keys: (1, -1, 2),
+        ..writes("msetnx", -3, |a| a.across(|a| a.pairs().map(Across::SetAllIfAbsent)))
+    },
     writes("persist", 2, |a| a.one(|_| Ok(Action::Expire(Expiry::Never, None)))),
     writes("pexpire", -3, |a| a.one(|a| a.expire(MILLISECOND, false))),
     writes("pexpireat", -3, |a| a.one(|a| a.expire(MILLISECOND, true))),
     reads("pexpiretime", 2, |a| a.one(|_| Ok(Action::ExpiresAt(MILLISECOND)))),
     writes("psetex", 4, |a| a.one(|a| a.set_with_ttl(MILLISECOND))),
     reads("pttl", 2, |a| a.one(|_| Ok(Action::TimeLeft(MILLISECOND)))),
+    with_two_keys(writes("rename", 3, |a| a.across(|a| a.rename(true)))),
+    with_two_keys(writes("renamenx", 3, |a| a.across(|a| a.rename(false)))),
     writes("set", -3, |a| a.one(Arguments::set)),
     writes("setex", 4, |a| a.one(|a| a.set_with_ttl(SECOND))),
     writes("setnx", 3, |a| a.one(|a| Ok(set(a.text()?, Expiry::Never, Some(If::Absent), Says::Number)))),
@@ -171,6 +207,12 @@ impl Known {
         }
         (self.read)(&mut Arguments { name: self.name, rest: arguments.iter(), text })
     }
+}
+
+/// A command with any number of keys, which don't depend on each other.
+fn many(reply: Gathered, actions: impl Iterator<Item = (Bytes, Action)>) -> Result<Command, String> {
+    let mut parts = actions.map(|(key, action)| Part { key, action, text: Bytes::new() });
+    Ok(Command { first: parts.next().ok_or(SYNTAX)?, others: parts.collect(), reply })
 }
 
 pub(super) fn wrong_number(name: &str) -> String {
@@ -219,27 +261,46 @@ impl Arguments<'_> {
 
     /// A command whose arguments are all keys.
     fn each(&mut self, reply: Gathered, action: Action) -> Result<Command, String> {
-        self.many(reply, |_| Ok(action.clone()))
+        many(reply, self.rest.by_ref().map(|key| (key.clone(), action.clone())))
     }
 
     fn set_many(&mut self) -> Result<Command, String> {
-        self.many(Gathered::Ok, |a| {
-            let value = a.rest.next().ok_or_else(|| wrong_number(a.name))?;
-            Ok(set(value.clone(), Expiry::Never, None, Says::Status))
-        })
+        let pairs = self.pairs()?.into_iter();
+        many(Gathered::Ok, pairs.map(|(key, value)| (key, set(value, Expiry::Never, None, Says::Status))))
     }
 
-    /// A command with any number of keys. `read` takes the arguments after each.
-    fn many(
-        &mut self,
-        reply: Gathered,
-        read: impl Fn(&mut Self) -> Result<Action, String>,
-    ) -> Result<Command, String> {
-        let mut parts = std::iter::from_fn(|| {
-            let key = self.rest.next()?.clone();
-            Some(read(self).map(|action| Part { key, action, text: Bytes::new() }))
-        });
-        Ok(Command { first: parts.next().ok_or(SYNTAX)??, others: parts.collect::<Result<_, _>>()?, reply })
+    /// The remaining arguments, which are keys with values. One value that is too large fails them all.
+    fn pairs(&mut self) -> Result<Vec<(Bytes, Bytes)>, String> {
+        let (pairs, []) = self.rest.as_slice().as_chunks() else { return Err(wrong_number(self.name)) };
+        if pairs.iter().any(|[_, value]| value.len() > MAX_VALUE_BYTES) {
+            return Err(too_large());
+        }
+        Ok(pairs.iter().cloned().map(|[key, value]| (key, value)).collect())
+    }
+
+    /// A command whose keys depend on each other. The first argument is one of them.
+    fn across(&mut self, read: impl FnOnce(&mut Self) -> Result<Across, String>) -> Result<Command, String> {
+        let key = self.rest.as_slice().first().ok_or(SYNTAX)?.clone();
+        let first =
+            Part { key, action: Action::Across(Box::new(read(self)?)), text: std::mem::take(&mut self.text) };
+        Ok(Command { first, others: Vec::new(), reply: Gathered::Single })
+    }
+
+    fn rename(&mut self, replaces: bool) -> Result<Across, String> {
+        Ok(Across::Rename { from: self.text()?, to: self.text()?, replaces })
+    }
+
+    fn copy(&mut self) -> Result<Across, String> {
+        let (from, to, mut replaces) = (self.text()?, self.text()?, false);
+        while let Some(option) = self.option() {
+            match &*option {
+                "REPLACE" => replaces = true,
+                "DB" if self.number()? == 0 => {}
+                "DB" => return Err("ERR DB index is out of range: there is only database 0".into()),
+                _ => return Err(SYNTAX.into()),
+            }
+        }
+        Ok(Across::Copy { from, to, replaces })
     }
 
     fn set(&mut self) -> Result<Action, String> {

@@ -13,10 +13,11 @@
 //! | `session` | knows the user, and answers commands that concern no key |
 //! | `commands` | reads the arguments of commands for keys |
 //! | `pipeline` | submits the commands of a connection, and puts their replies in order |
-//! | `call` | chooses the request for the commands of one key |
-//! | `program` | carries out such commands on the key's coordinator |
+//! | `call` | chooses the request for the commands of one key, or of one transaction |
+//! | `program` | carries out such commands while their keys are locked |
 //! | `action` | decides what a command does with a key |
-//! | `script` | runs Lua scripts on one key |
+//! | `contents` | applies commands to keys, also those that concern several |
+//! | `script` | runs Lua scripts |
 //! | `listing` | lists keys |
 //! | `pattern` | tells which keys match |
 //! | `output` | sends the replies |
@@ -24,6 +25,7 @@
 mod action;
 mod call;
 mod commands;
+mod contents;
 mod listing;
 mod output;
 mod pattern;
@@ -35,6 +37,7 @@ mod session;
 
 pub(crate) use program::interpreter;
 
+use crate::core::ring::protocol::TRANSACTIONS;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::Stage;
@@ -103,6 +106,13 @@ pub(crate) struct Client {
     /// `None` if everybody may do everything.
     pub(crate) login: Option<Login>,
     pub(crate) memory: Arc<Memory>,
+}
+
+impl Client {
+    /// Whether commands for several keys are atomic. Otherwise each key changes by itself.
+    fn has_transactions(&self) -> bool {
+        self.store.ring.location().layout().is_some_and(|layout| layout.speaks(TRANSACTIONS))
+    }
 }
 
 /// What the node remembers for all of these clients.
@@ -297,7 +307,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.pipeline.queued_bytes = self.session.queued_bytes();
             match step {
                 Step::One(task) => self.pipeline.add(task, bytes, self.session.version),
-                Step::All(tasks) => self.pipeline.add_all(tasks, self.session.version),
+                Step::All(tasks, watched) => self.pipeline.add_all(tasks, watched, self.session.version),
                 Step::Last(reply) => {
                     self.pipeline.add(Task::Done(reply), bytes, self.session.version);
                     self.reads = false;

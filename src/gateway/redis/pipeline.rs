@@ -4,9 +4,12 @@
 //! request, and all requests of that read are submitted together. The connection is one sequence, so the core keeps the
 //! order of each key. Results arrive in any order, and fill their slots.
 //!
+//! A command for several keys is one request too, a transaction. So are the commands between `MULTI` and `EXEC`.
+//!
 //! Requests wait here only for the limits of the connection, and for commands that concern all keys.
 
 use super::Client;
+use super::action::{Action, Watched};
 use super::call::{self, Group, Part, Way};
 use super::commands::{Command, Gathered};
 use super::listing::Listing;
@@ -62,13 +65,33 @@ struct Slot {
     version: Version,
     /// Whether it is the last one of its read. The replies up to here are then sent together.
     is_last: bool,
+    /// Whether it is left out of the replies, because a watched key has changed.
+    is_dropped: bool,
     /// The number of the next slot of its request.
     next: Option<u64>,
     /// In the first slot of a request, whose number the request has.
     group: Group,
     way: Way,
+    transaction: Option<Box<Transaction>>,
     /// The memory that is reserved for the values of its request.
     reserved: usize,
+}
+
+/// What the first slot of a transaction has.
+#[derive(Default)]
+struct Transaction {
+    watched: Vec<(Bytes, Watched)>,
+    /// If it has watched keys, its first slot is the beginning of the reply to `EXEC`: a list of so many replies, from
+    /// so many slots.
+    list: (usize, u64),
+}
+
+/// How the next slots get their requests.
+enum Joining {
+    /// Those for one key share a request if they fit into it. In a `MULTI`, they always do.
+    ByKey { is_multi: bool },
+    /// All share one. Has its first and its last slot, once there are any.
+    Transaction(Option<(u64, u64)>),
 }
 
 /// A task of the connection that has not begun yet.
@@ -166,57 +189,115 @@ impl Pipeline {
 
     /// Adds a command that takes so much memory.
     pub(super) fn add(&mut self, task: Task, bytes: usize, version: Version) {
-        self.add_task(task, bytes, version, false);
+        let is_watch = matches!(&task, Task::Command(it) if matches!(it.first.action, Action::Watch(_)));
+        let mut joining =
+            if is_watch { Joining::ByKey { is_multi: false } } else { self.joining([&task], false) };
+        // The replies of several keys may use up the memory. The next commands must be able to wait for it.
+        let is_alone = is_watch
+            || matches!(joining, Joining::Transaction(_))
+            || matches!(&task, Task::Command(it) if !it.others.is_empty());
+        if is_watch {
+            self.open.clear();
+        }
+        self.add_task(task, bytes, version, &mut joining);
+        if is_alone {
+            self.open.clear();
+        }
     }
 
-    /// Adds a transaction. What it does with one key is one request, and so one change.
-    pub(super) fn add_all(&mut self, tasks: Vec<(Task, usize)>, version: Version) {
+    /// Adds the commands between `MULTI` and `EXEC`. They are one change, unless one of them concerns all keys.
+    pub(super) fn add_all(
+        &mut self,
+        tasks: Vec<(Task, usize)>,
+        watched: Vec<(Bytes, Watched)>,
+        version: Version,
+    ) {
+        let count = tasks.len();
+        let mut joining = self.joining(tasks.iter().map(|(task, _)| task), true);
         self.open.clear();
-        self.add(Task::Done(Reply::ListOf(tasks.len())), 0, version);
-        tasks.into_iter().for_each(|(task, bytes)| self.add_task(task, bytes, version, true));
+        let first = self.push(Slot { version, ..Slot::default() });
+        if watched.is_empty() {
+            self.slot(first).reply = Some(Reply::ListOf(count));
+        } else {
+            joining = Joining::Transaction(Some((first, first)));
+            self.jobs.push_back(Job::Request(first));
+        }
+        tasks.into_iter().for_each(|(task, bytes)| self.add_task(task, bytes, version, &mut joining));
+        let list = (count, self.first + self.slots.len() as u64 - first - 1);
+        self.slot(first).transaction = Some(Box::new(Transaction { watched, list }));
         self.open.clear();
     }
 
-    fn add_task(&mut self, task: Task, bytes: usize, version: Version, is_transaction: bool) {
+    /// How the commands of one change get their requests. Commands for one key need no transaction.
+    fn joining<'a>(
+        &self,
+        tasks: impl IntoIterator<Item = &'a Task, IntoIter: Clone>,
+        is_multi: bool,
+    ) -> Joining {
+        let commands =
+            tasks.into_iter().filter_map(|task| if let Task::Command(it) = task { Some(it) } else { None });
+        let mut parts = commands.flat_map(Command::parts);
+        let first = parts.clone().next().map(|part| &part.key);
+        let needs_one = parts.clone().any(Part::needs_transaction);
+        match needs_one || (parts.any(|part| Some(&part.key) != first) && self.client.has_transactions()) {
+            true => Joining::Transaction(None),
+            false => Joining::ByKey { is_multi },
+        }
+    }
+
+    fn add_task(&mut self, task: Task, bytes: usize, version: Version, joining: &mut Joining) {
         match task {
             Task::Done(reply) => {
                 self.push(Slot { bytes: reply.bytes(), reply: Some(reply), version, ..Slot::default() });
             }
             Task::List(listing) => {
                 self.open.clear();
+                if let Joining::Transaction(slots) = joining {
+                    *slots = None;
+                }
                 let number = self.push(Slot { bytes, version, ..Slot::default() });
                 self.jobs.push_back(Job::List(number, listing));
             }
             Task::Command(Command { first, others, reply }) => {
                 let (command, bytes) = ((others.len(), reply), bytes / (1 + others.len()));
                 for part in std::iter::once(first).chain(others) {
-                    let group = self.join(&part, is_transaction);
-                    self.push(Slot { part: Some(part), bytes, command, version, group, ..Slot::default() });
-                }
-                if command.0 > 0 && !is_transaction {
-                    // Its replies may use up the memory. The next commands must be able to wait for it.
-                    self.open.clear();
+                    let (group, transaction) = self.join(&part, joining);
+                    self.push(Slot {
+                        part: Some(part),
+                        bytes,
+                        command,
+                        version,
+                        group,
+                        transaction,
+                        ..Slot::default()
+                    });
                 }
             }
         }
     }
 
-    /// Finds the request for the next slot, which gets this part. Returns the group of a new request.
-    fn join(&mut self, part: &Part, is_transaction: bool) -> Group {
+    /// Finds the request for the next slot, which gets this part. Returns what the first slot of a new request has.
+    fn join(&mut self, part: &Part, joining: &mut Joining) -> (Group, Option<Box<Transaction>>) {
         let number = self.first + self.slots.len() as u64;
-        let (first, last) = self.open.entry(part.key.clone()).or_insert((number, number));
+        let is_transaction = matches!(joining, Joining::Transaction(_));
+        let ((first, last), must_join) = match joining {
+            Joining::ByKey { is_multi } => {
+                (self.open.entry(part.key.clone()).or_insert((number, number)), *is_multi)
+            }
+            Joining::Transaction(slots) => (slots.get_or_insert((number, number)), true),
+        };
         if *first != number {
             let group = &mut self.slots[(*first - self.first) as usize].group;
             let joined = group.with(part);
-            if is_transaction || joined.surely_fits() {
+            if must_join || joined.surely_fits() {
                 *group = joined;
                 self.slots[(replace(last, number) - self.first) as usize].next = Some(number);
-                return Group::default();
+                return (Group::default(), None);
             }
             (*first, *last) = (number, number);
         }
         self.jobs.push_back(Job::Request(number));
-        Group::default().with(part)
+        (Group::default().with(part), is_transaction.then(Box::default))
     }
 
     fn push(&mut self, slot: Slot) -> u64 {
@@ -278,7 +359,11 @@ impl Pipeline {
         let values = self.slot(number).group.values;
         let most = if self.expected.is_some() { VALUES_AT_ONCE } else { FIRST_VALUES };
         let mut reserved = values * self.expected.unwrap_or(0);
+        let is_unread = |it: &Transaction| it.watched.iter().any(|(_, watched)| watched.get().is_none());
+        let awaits_watch =
+            self.slot(number).transaction.as_deref().is_some_and(is_unread) && self.running > 0;
         if self.lists
+            || awaits_watch
             || self.running >= REQUESTS_AT_ONCE
             || (values > 0 && self.values > 0 && self.values + values > most)
         {
@@ -303,15 +388,20 @@ impl Pipeline {
         let slot = |number: u64| &self.slots[(number - self.first) as usize];
         let slots = std::iter::successors(Some(slot(number)), |before| before.next.map(slot));
         let parts = slots.filter_map(|slot| slot.part.as_ref());
-        let key = parts.clone().next().map(|part| part.key.clone()).unwrap_or_default();
-        let denied = || {
-            let may = self.access().check_some(Level::Write);
-            let why = may.and_then(|()| self.access().check(Level::Write, &key)).err()?;
-            Some(format!("NOPERM {}", why.message()))
+        let (request, way) = match &slot(number).transaction {
+            Some(it) => (call::transaction(slot(number).group, parts, self.id, &it.watched)?, Way::Program),
+            None => {
+                let key = parts.clone().next().map(|part| part.key.clone()).unwrap_or_default();
+                let denied = || {
+                    let may = self.access().check_some(Level::Write);
+                    let why = may.and_then(|()| self.access().check(Level::Write, &key)).err()?;
+                    Some(format!("NOPERM {}", why.message()))
+                };
+                let (operation, way) = call::operation(slot(number).group, parts, self.id, denied)?;
+                (checked(key, operation, Consistency::Quorum)?, way)
+            }
         };
-        let (operation, way) = call::operation(slot(number).group, parts, self.id, denied)?;
         self.slot(number).way = way;
-        let request = checked(key, operation, Consistency::Quorum)?;
         Ok(Call { number, request, sequence: Some(self.sequence), limit: Limit::Patient(TIMEOUT) })
     }
 
@@ -336,6 +426,20 @@ impl Pipeline {
 
     fn receive(&mut self, number: u64, result: Result<Stored, StoreError>) {
         let time = call::time_of(&result);
+        if let Some(Transaction { watched, list: (count, slots) }) =
+            self.slot(number).transaction.take().map(|it| *it)
+            && !watched.is_empty()
+        {
+            // The list begins here, or something else replaces it.
+            let (first, replies) = match result {
+                Ok(ran) => (Reply::ListOf(count), program::replies(&ran.value)),
+                Err(StoreError::ConditionNotMetAt { .. }) => (Reply::NullList, Vec::new()),
+                Err(why) => (Reply::ListOf(count), vec![call::error(&why, false)]),
+            };
+            (1..=slots).for_each(|after| self.slot(number + after).is_dropped = first == Reply::NullList);
+            self.fill_from(number, replies);
+            return self.slot(number).reply = Some(first);
+        }
         match (take(&mut self.slot(number).way), result) {
             (Way::Change, result) => {
                 self.fill(number, |part| part.map_or(Reply::Null, |it| call::changed(&it.action, &result)));
@@ -369,7 +473,10 @@ impl Pipeline {
     fn fill_from(&mut self, number: u64, replies: Vec<Reply>) {
         let failed = if let [error @ Reply::Error(_)] = &replies[..] { Some(error.clone()) } else { None };
         let mut replies = replies.into_iter();
-        self.fill(number, |_| replies.next().or_else(|| failed.clone()).unwrap_or_else(program::unreadable));
+        let mut next = || replies.next().or_else(|| failed.clone()).unwrap_or_else(program::unreadable);
+        // The first slot after a `WATCH` has no command, but others follow it. That of a listing is alone.
+        let has_parts = self.slot(number).next.is_some();
+        self.fill(number, |part| if part.is_none() && has_parts { Reply::Null } else { next() });
     }
 
     /// Ends a request, and gives each of its slots a reply. A value for which there is no memory is left out, unless
@@ -405,7 +512,7 @@ impl Pipeline {
     pub(super) fn deliver(&mut self, output: &mut Output) {
         self.filled += self.slots.range(self.filled..).take_while(|slot| slot.reply.is_some()).count();
         let mut is_due = !self.is_running();
-        while let Some(&Slot { command: (others, gathered), version, .. }) =
+        while let Some(&Slot { command: (others, gathered), version, is_dropped, .. }) =
             self.slots.front().filter(|slot| slot.command.0 < self.filled)
         {
             let replies = self.slots.drain(..=others).map(|slot| {
@@ -413,7 +520,10 @@ impl Pipeline {
                 is_due |= slot.is_last;
                 (slot.reply.unwrap_or(Reply::Null), slot.part.is_some_and(|part| !part.action.only_reads()))
             });
-            output.push(&gathered.gather(replies), version);
+            let reply = gathered.gather(replies);
+            if !is_dropped {
+                output.push(&reply, version);
+            }
             self.first += others as u64 + 1;
             self.filled -= others + 1;
         }

@@ -1,4 +1,5 @@
-//! Programs: commands for one key that its coordinator carries out as one change, under the key's lock.
+//! Programs: commands that are carried out as one change, while their keys are locked. A program for one key runs on
+//! its coordinator. That of a transaction runs on the node that has the client.
 //!
 //! **Format.** Nodes of other versions read it, so it must not change. A program is its commands in RESP, as a client
 //! sends them, with the source of each script instead of its hash. A program with scripts begins with `CLIENT id`,
@@ -9,15 +10,17 @@
 //! [`OTHERS`] together, because other nodes take over a lock after 100 ms. Those that don't end by then, or exceed the
 //! limits of a quick script, change nothing and wait for the next round.
 
-use super::action::{Action, Contents};
+use super::action::Action;
 use super::call::Part;
 use super::commands::Known;
+use super::contents::Contents;
 use super::pipeline::TIMEOUT;
 use super::resp::{Parser, Received, Reply, Version, encode_command};
 use super::script::{RUNNER, Script};
 use crate::core::record::Record;
 use crate::core::record::wall::Time;
 use crate::core::request::judge::{Judged, Judging, Ran};
+use crate::core::transaction::{self, Program};
 use crate::store::calls::Interpreter;
 use crate::store::error::StoreError;
 use crate::wire::MAX_CONNECTION_BYTES;
@@ -36,7 +39,7 @@ const COMMANDS_AT_ONCE: usize = 128;
 /// How a program with scripts begins.
 const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
 
-const TOO_LARGE: &str = "OOM the commands for one key, or their replies, need more memory than a connection has; \
+const TOO_LARGE: &str = "OOM the commands of one change, or their replies, need more than the 32 MiB of a connection; \
     nothing was done: send fewer at once";
 
 const LATE: &str = "TRYAGAIN this command and those before it took more than 2 s; nothing was done";
@@ -54,6 +57,14 @@ struct Programs;
 impl Interpreter for Programs {
     fn judge(&self, judging: Judging) -> BoxFuture<'static, Judged> {
         judge(Arc::new(judging)).boxed()
+    }
+
+    fn run(&self, Program { text, keys, time }: Program) -> BoxFuture<'static, transaction::Ran> {
+        async move {
+            let (output, contents) = run_on(&text, Contents::new(keys.iter().cloned(), time)).await;
+            (output, keys.iter().map(|(key, _)| contents.as_ref()?.edit(key)).collect())
+        }
+        .boxed()
     }
 }
 
@@ -73,17 +84,29 @@ async fn judge(judging: Arc<Judging>) -> Judged {
     if has_scripts { RUNNER.quickly(all).await.unwrap_or(before) } else { all() }
 }
 
-/// Runs a program on a key with this record. Its scripts wait for other threads.
+/// Runs a program on a key with this record.
 pub(super) async fn run(program: &Bytes, key: &Bytes, there: Option<&Record>, time: Time) -> Ran {
+    of_key(run_on(program, Contents::new([(key.clone(), there.cloned())], time)).await, key)
+}
+
+/// The output of a program, and what its keys have afterwards unless it has failed as a whole.
+type Ended = (Bytes, Option<Contents>);
+
+fn of_key((output, contents): Ended, key: &[u8]) -> Ran {
+    (output, contents.and_then(|contents| contents.edit(key)))
+}
+
+/// Runs a program. Its scripts wait for other threads.
+async fn run_on(program: &Bytes, contents: Contents) -> Ended {
     let ran = async {
         let until = Instant::now() + TIMEOUT;
-        let mut running = Running::new(program, key, there, time);
+        let mut running = Running::new(program, contents);
         let mut turn = match running.client() {
             Some(client) => Some(RUNNER.wait_for_others_of(&client).await),
             None => None,
         };
         let mut count = 0;
-        while let Some(action) = running.next()? {
+        while let Some(Part { key, action, .. }) = running.next()? {
             if Instant::now() >= until {
                 return Err(LATE.to_owned());
             }
@@ -92,10 +115,10 @@ pub(super) async fn run(program: &Bytes, key: &Bytes, there: Option<&Record>, ti
             }
             let reply = match (action, &mut turn) {
                 (Action::Run(script), Some(client)) => {
-                    RUNNER.run(&script, key, &mut running.contents, client).await
+                    RUNNER.run(&script, &mut running.contents, client).await
                 }
                 (Action::Run(_), None) => return Err(UNKNOWN_COMMAND.to_owned()),
-                (action, _) => running.contents.act(&action),
+                (action, _) => running.contents.act(&key, &action),
             };
             running.reply(reply)?;
             count += 1;
@@ -107,31 +130,33 @@ pub(super) async fn run(program: &Bytes, key: &Bytes, there: Option<&Record>, ti
 
 /// Runs a program on this thread. Returns `None` if it needs more time or memory.
 fn run_until(program: &Bytes, judging: &Judging, there: Option<&Record>, until: Instant) -> Option<Ran> {
-    let mut running = Running::new(program, &judging.key, there, judging.time);
+    let contents = Contents::new([(judging.key.clone(), there.cloned())], judging.time);
+    let (mut running, ran) = (Running::new(program, contents), |ended| Some(of_key(ended, &judging.key)));
     running.client();
     while Instant::now() < until {
         let reply = match running.next() {
-            Ok(Some(Action::Run(script))) => script.run_quickly(&judging.key, &mut running.contents)?,
-            Ok(Some(action)) => running.contents.act(&action),
-            Ok(None) => return Some(running.end()),
-            Err(why) => return Some(failed(why)),
+            Ok(Some(Part { action: Action::Run(script), .. })) => {
+                script.run_quickly(&mut running.contents)?
+            }
+            Ok(Some(Part { key, action, .. })) => running.contents.act(&key, &action),
+            Ok(None) => return ran(running.end()),
+            Err(why) => return ran(failed(why)),
         };
         if let Err(why) = running.reply(reply) {
-            return Some(failed(why));
+            return ran(failed(why));
         }
     }
     None
 }
 
-fn failed(why: String) -> Ran {
+fn failed(why: String) -> Ended {
     let mut output = BytesMut::new();
     Reply::Error(why).encode(Version::Two, &mut output);
     (output.freeze(), None)
 }
 
 /// A program in progress. It comes from another node, so it may be anything.
-struct Running<'a> {
-    key: &'a Bytes,
+struct Running {
     has_scripts: bool,
     parser: Parser,
     rest: BytesMut,
@@ -140,15 +165,14 @@ struct Running<'a> {
     output: BytesMut,
 }
 
-impl<'a> Running<'a> {
-    fn new(program: &[u8], key: &'a Bytes, there: Option<&Record>, time: Time) -> Self {
+impl Running {
+    fn new(program: &[u8], contents: Contents) -> Self {
         Running {
-            key,
             has_scripts: program.starts_with(WITH_SCRIPTS),
             parser: Parser::default(),
             rest: program.into(),
             arguments: Vec::new(),
-            contents: Contents::new(there, time),
+            contents,
             output: BytesMut::new(),
         }
     }
@@ -159,7 +183,7 @@ impl<'a> Running<'a> {
         self.arguments.pop().filter(|id| id.len() <= size_of::<u64>())
     }
 
-    fn next(&mut self) -> Result<Option<Action>, String> {
+    fn next(&mut self) -> Result<Option<Part>, String> {
         if self.rest.is_empty() {
             return Ok(None);
         }
@@ -174,8 +198,8 @@ impl<'a> Running<'a> {
             }
             _ => Err(String::new()),
         };
-        let command = command.ok().filter(|it| it.first.key == self.key && it.others.is_empty());
-        Ok(Some(command.ok_or(UNKNOWN_COMMAND)?.first.action))
+        let command = command.ok().filter(|it| self.contents.has(&it.first.key) && it.others.is_empty());
+        Ok(Some(command.ok_or(UNKNOWN_COMMAND)?.first))
     }
 
     /// A command that fails changes nothing, and the others still count.
@@ -184,12 +208,12 @@ impl<'a> Running<'a> {
         if self.output.len() > MAX_CONNECTION_BYTES { Err(TOO_LARGE.into()) } else { Ok(()) }
     }
 
-    fn end(self) -> Ran {
-        (self.output.freeze(), self.contents.edit())
+    fn end(self) -> Ended {
+        (self.output.freeze(), Some(self.contents))
     }
 }
 
-/// The program for these parts, which have the same key. `client` is set if they have scripts.
+/// The program for these parts. `client` is set if they have scripts.
 pub(super) fn write<'a>(
     parts: impl Iterator<Item = &'a Part>,
     client: Option<u64>,
@@ -201,12 +225,12 @@ pub(super) fn write<'a>(
     for Part { key, action, text } in parts {
         match action {
             _ if !text.is_empty() => program.extend_from_slice(text),
-            Action::Run(script) => script.encode(key, &mut program),
+            Action::Run(script) => script.encode(&mut program),
             Action::Get => encode_command(&[b"GET", key], &[], &mut program),
             Action::Exists => encode_command(&[b"EXISTS", key], &[], &mut program),
             Action::Delete { .. } => encode_command(&[b"DEL", key], &[], &mut program),
             Action::Set { value, .. } => encode_command(&[b"SET", key, value], &[], &mut program),
-            _ => unreachable!("no command with several keys does this"),
+            _ => unreachable!("no command with several parts does this"),
         }
         if program.len() > MAX_CONNECTION_BYTES {
             return Err(StoreError::exhausted(TOO_LARGE.trim_start_matches("OOM ")));

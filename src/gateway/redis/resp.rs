@@ -155,6 +155,8 @@ pub(crate) enum Reply {
     Integer(i64),
     Text(Bytes),
     Null,
+    /// The reply to an `EXEC` whose watched keys have changed.
+    NullList,
     List(Vec<Reply>),
     /// The beginning of a list. So many of the next replies are its items.
     ListOf(usize),
@@ -178,7 +180,7 @@ impl Reply {
             Reply::List(all) => all.iter().map(Reply::bytes).sum(),
             Reply::Map(all) => all.iter().map(|(key, value)| key.bytes() + value.bytes()).sum(),
             Reply::Word(text) => text.len(),
-            Reply::Integer(_) | Reply::Null | Reply::ListOf(_) => 0,
+            Reply::Integer(_) | Reply::Null | Reply::NullList | Reply::ListOf(_) => 0,
         };
         size_of::<Reply>() + inside
     }
@@ -192,7 +194,8 @@ impl Reply {
             Reply::Error(text) => encode_line(b'-', text, out),
             Reply::Text(text) => encode_text(text, out),
             Reply::Null if version == Version::Two => line('$', -1),
-            Reply::Null => out.extend_from_slice(b"_\r\n"),
+            Reply::NullList if version == Version::Two => line('*', -1),
+            Reply::Null | Reply::NullList => out.extend_from_slice(b"_\r\n"),
             Reply::ListOf(count) => line('*', *count as i64),
             Reply::List(all) => {
                 line('*', all.len() as i64);

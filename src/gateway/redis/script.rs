@@ -1,20 +1,21 @@
-//! Lua scripts, as clients use them for locks and rate limits. A script works on one key.
+//! Lua scripts, as clients use them for locks and rate limits. A script works on the keys that it declares.
 //!
-//! It is a part of a [program](super::program), so it runs on the key's coordinator. It may run more than once, and
+//! It is a part of a [program](super::program), so it runs while they are locked. It may run more than once, and
 //! only the last run counts.
 //!
 //! **Isolation.** Each thread reuses its interpreter, with the scripts that it has compiled. A run gets its own copy of
 //! every table that it can reach. An interpreter is discarded when a script has failed in it, or when it has grown.
 //!
-//! **Limits.** A script has no access to anything but the key. `script/library.lua` lists the functions that it can
+//! **Limits.** A script has no access to anything but its keys. `script/library.lua` lists the functions that it can
 //! call. Its memory and time are limited, see [`limits`]. The clock is checked while the script is compiled, at each
 //! call of a function, and after some instructions. Nothing can stop a script between two checks.
 
 mod limits;
 
-use super::action::{Action, Contents};
+use super::action::Action;
 use super::call::Part;
 use super::commands::{Command, Gathered, Known, number, wrong_number};
+use super::contents::Contents;
 use super::resp::{DEEPEST, Reply, encode_command};
 use crate::wire::MAX_MESSAGE_BYTES;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
@@ -33,8 +34,8 @@ const CHECK_EVERY: u32 = 100;
 /// The bytes of a script that are compiled between two checks of the clock. Some scripts take quadratic time.
 const COMPILE_BYTES: usize = 512;
 
-/// The most arguments of a command in a script. No command for one key needs more.
-const MAX_ARGUMENTS: usize = 16;
+/// The most arguments of a command in a script. Rust can refer to only some thousand values of Lua at a time.
+const MAX_ARGUMENTS: usize = 1024;
 
 /// The most bytes of scripts that a node remembers. Then it forgets all, and clients send theirs again.
 const REMEMBERED_BYTES: usize = 4 << 20;
@@ -62,6 +63,7 @@ const COMPILED: u8 = 0x1b;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Script {
     source: Bytes,
+    pub(super) keys: Vec<Bytes>,
     arguments: Vec<Bytes>,
     pub(super) read_only: bool,
 }
@@ -102,25 +104,25 @@ impl Runner {
         lock.lock_owned().await
     }
 
-    /// Runs a script on the contents of its key, with the full limits if it needs them.
+    /// Runs a script on the contents of its keys, with the full limits if it needs them.
     pub(super) async fn run(
         &self,
         script: &Script,
-        key: &Bytes,
         contents: &mut Contents,
         author: &mut Author,
     ) -> Result<Reply, String> {
         let _turn = if author.has_exceeded { Some(self.exceeding.lock().await) } else { None };
         let job = || {
-            let (script, key, mut changed) = (script.clone(), key.clone(), contents.clone());
-            move |limits| (script.run(&key, &mut changed, limits), changed)
+            let (script, mut changed) = (script.clone(), contents.part(&script.keys));
+            move |limits| (script.run(&mut changed, limits), changed)
         };
         let mut ended = self.queues.quick.run(job()).await;
         if ended.as_ref().is_some_and(|(reply, _)| exceeds_limits(reply)) {
             ended = self.queues.slow.run(job()).await;
         }
         let (reply, changed) = ended.ok_or("TRYAGAIN this node is stopping; nothing was done")?;
-        (*contents, author.has_exceeded) = (changed, exceeds_limits(&reply));
+        contents.merge(changed);
+        author.has_exceeded = exceeds_limits(&reply);
         reply
     }
 
@@ -198,29 +200,35 @@ impl Scripts {
 impl Script {
     /// Reads the arguments of `EVAL` that follow the script.
     pub(super) fn command(source: Bytes, arguments: &[Bytes], read_only: bool) -> Result<Command, String> {
-        let keys = arguments.first().map(|keys| number(keys)).transpose()?;
-        let (Some(1), [_, key, arguments @ ..]) = (keys, arguments) else {
-            return Err("ERR a script works on exactly one key: EVAL script 1 key [arguments]".into());
+        let (count, arguments) = arguments.split_first().ok_or_else(|| wrong_number("eval"))?;
+        let split = usize::try_from(number(count)?).ok().and_then(|count| arguments.split_at_checked(count));
+        let Some((keys @ [key, ..], arguments)) = split else {
+            return Err(
+                "ERR a script needs at least one key, and as many as it says: EVAL script numkeys key..."
+                    .into(),
+            );
         };
-        let action = Action::Run(Script { source, arguments: arguments.to_vec(), read_only });
+        let action =
+            Action::Run(Script { source, keys: keys.to_vec(), arguments: arguments.to_vec(), read_only });
         let first = Part { key: key.clone(), action, text: Bytes::new() };
         Ok(Command { first, others: Vec::new(), reply: Gathered::Single })
     }
 
-    /// Appends the command that runs it on a key.
-    pub(super) fn encode(&self, key: &[u8], out: &mut BytesMut) {
+    /// Appends the command that runs it.
+    pub(super) fn encode(&self, out: &mut BytesMut) {
         let name = if self.read_only { "EVAL_RO" } else { "EVAL" };
-        encode_command(&[name.as_bytes(), &self.source, b"1", key], &self.arguments, out);
+        let (count, rest) = (self.keys.len().to_string(), [&self.keys[..], &self.arguments].concat());
+        encode_command(&[name.as_bytes(), &self.source, count.as_bytes()], &rest, out);
     }
 
     /// Runs the script on this thread. Returns `None` if it needs more than the limits of a first run.
-    pub(super) fn run_quickly(&self, key: &Bytes, contents: &mut Contents) -> Option<Result<Reply, String>> {
-        Some(self.run(key, contents, QUICK)).filter(|reply| !exceeds_limits(reply))
+    pub(super) fn run_quickly(&self, contents: &mut Contents) -> Option<Result<Reply, String>> {
+        Some(self.run(contents, QUICK)).filter(|reply| !exceeds_limits(reply))
     }
 
     /// Runs the script on this thread. If it fails, the contents stay as they were.
-    fn run(&self, key: &Bytes, contents: &mut Contents, limits: Limits) -> Result<Reply, String> {
-        self.evaluate(key, contents, limits).map_err(|error| {
+    fn run(&self, contents: &mut Contents, limits: Limits) -> Result<Reply, String> {
+        self.evaluate(contents, limits).map_err(|error| {
             let text = error.to_string();
             let first = text.lines().next().unwrap_or_default().trim_start_matches("runtime error: ");
             // An error of a command that the script has not caught keeps its first word.
@@ -236,17 +244,17 @@ impl Script {
         })
     }
 
-    fn evaluate(&self, key: &Bytes, contents: &mut Contents, limits: Limits) -> mlua::Result<Reply> {
+    fn evaluate(&self, contents: &mut Contents, limits: Limits) -> mlua::Result<Reply> {
         if self.source.first() == Some(&COMPILED) {
             return Err(mlua::Error::runtime("ERR a script is text"));
         }
         let machine = MACHINE.take().map_or_else(Machine::new, Ok)?;
         let Machine { lua, new_globals, compiled } = &machine;
-        lua.set_app_data(Run { key: key.clone(), contents: contents.clone(), read_only: self.read_only });
+        lua.set_app_data(Run { contents: contents.part(&self.keys), read_only: self.read_only });
         let (globals, of_strings): (Table, Table) = new_globals.call(())?;
         lua.set_type_metatable::<LuaString>(Some(of_strings));
         limit(lua, limits)?;
-        for (name, texts) in [("KEYS", std::slice::from_ref(key)), ("ARGV", &self.arguments)] {
+        for (name, texts) in [("KEYS", &self.keys), ("ARGV", &self.arguments)] {
             // One by one, because Rust can refer to only some thousand values of Lua at a time.
             let table = lua.create_table()?;
             texts.iter().try_for_each(|text| table.raw_push(lua.create_string(text)?))?;
@@ -269,7 +277,7 @@ impl Script {
         lua.remove_global_hook();
         lua.set_memory_limit(0)?;
         let reply = from_lua(result, 0, &mut 0)?;
-        lua.remove_app_data::<Run>().into_iter().for_each(|run| *contents = run.contents);
+        lua.remove_app_data::<Run>().into_iter().for_each(|run| contents.merge(run.contents));
         MACHINE.set((lua.used_memory() <= KEPT_BYTES).then_some(machine));
         Ok(reply)
     }
@@ -290,7 +298,6 @@ struct Machine {
 
 /// What the commands of the running script work on.
 struct Run {
-    key: Bytes,
     contents: Contents,
     read_only: bool,
 }
@@ -343,7 +350,7 @@ fn compile(lua: &Lua, before: &'static [u8], source: &Bytes) -> mlua::Result<Fun
     }
 }
 
-/// Carries out a command of a script, which has to be for its key.
+/// Carries out a command of a script, which has to be for its keys.
 fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, String> {
     let mut run = lua.app_data_mut::<Run>().ok_or("ERR no script is running")?;
     let text = |argument: &Value| match argument {
@@ -358,17 +365,15 @@ fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, String> {
     }
     let arguments = arguments.iter().map(text).collect::<Result<Vec<_>, _>>()?;
     let (name, arguments) = arguments.split_first().ok_or("ERR redis.call needs a command")?;
-    let known = Known::named(name).ok_or("ERR a script can only use commands for its key")?;
+    let known = Known::named(name).ok_or("ERR a script can only use commands for its keys")?;
     if run.read_only && known.writes {
-        return Err("ERR a read-only script can't change its key: use EVAL".into());
+        return Err("ERR a read-only script can't change its keys: use EVAL".into());
     }
-    let Command { first, others, reply } = known.command(arguments, Bytes::new())?;
-    let parts = || std::iter::once(&first).chain(&others);
-    if parts().any(|part| part.key != run.key) {
-        return Err("ERR a script can only use its own key, KEYS[1]".into());
-    }
-    let replies = parts().map(|part| Ok((run.contents.act(&part.action)?, false)));
-    Ok(reply.gather(replies.collect::<Result<Vec<_>, String>>()?.into_iter()))
+    let command = known.command(arguments, Bytes::new())?;
+    // A command that fails must change nothing, also if the script goes on.
+    command.parts().try_for_each(|part| run.contents.act(&part.key, &Action::Exists).map(drop))?;
+    let replies = command.parts().map(|part| Ok((run.contents.act(&part.key, &part.action)?, false)));
+    Ok(command.reply.gather(replies.collect::<Result<Vec<_>, String>>()?.into_iter()))
 }
 
 fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
@@ -382,7 +387,7 @@ fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
         Reply::Error(text) => named("err", &text),
         Reply::Integer(number) => Ok(Value::Number(number as f64)),
         Reply::Text(text) => Ok(Value::String(lua.create_string(&text)?)),
-        Reply::Null => Ok(Value::Boolean(false)),
+        Reply::Null | Reply::NullList => Ok(Value::Boolean(false)),
         Reply::List(all) => {
             let all = all.into_iter().map(|one| to_lua(lua, one)).collect::<mlua::Result<Vec<_>>>()?;
             Ok(Value::Table(lua.create_sequence_from(all)?))
@@ -427,11 +432,12 @@ mod tests {
     /// Runs a script on a key with this value. Returns its reply, and the value afterwards.
     fn run(source: &str, arguments: &[&str], value: Option<&str>) -> (Result<Reply, String>, Option<Bytes>) {
         let record = value.map(|value| Record::value(Version { hlc: 1, node: 1 }, value.to_owned()));
-        let mut contents = Contents::new(record.as_ref(), Time { now_ms: 1_000, latest_ms: 1_000 });
+        let mut contents = Contents::new([("k".into(), record)], Time { now_ms: 1_000, latest_ms: 1_000 });
         let arguments = arguments.iter().map(|text| Bytes::from((*text).to_owned())).collect();
-        let script = Script { source: source.to_owned().into(), arguments, read_only: false };
-        let reply = script.run(&"k".into(), &mut contents, limits::FULL);
-        (reply, contents.value())
+        let script =
+            Script { source: source.to_owned().into(), arguments, keys: vec!["k".into()], read_only: false };
+        let reply = script.run(&mut contents, limits::FULL);
+        (reply, contents.value("k"))
     }
 
     const RELEASE: &str =
@@ -585,9 +591,14 @@ mod tests {
         let run = |source: &str, arguments: usize| {
             let time = std::time::Duration::from_secs(600);
             let arguments = vec!["x".into(); arguments];
-            let script = Script { source: source.to_owned().into(), arguments, read_only: false };
-            let mut contents = Contents::new(None, Time { now_ms: 1_000, latest_ms: 1_000 });
-            script.run(&"k".into(), &mut contents, Limits { time, time_with_calls: time, ..limits::FULL })
+            let script = Script {
+                source: source.to_owned().into(),
+                arguments,
+                keys: vec!["k".into()],
+                read_only: false,
+            };
+            let mut contents = Contents::new([("k".into(), None)], Time { now_ms: 1_000, latest_ms: 1_000 });
+            script.run(&mut contents, Limits { time, time_with_calls: time, ..limits::FULL })
         };
         let fails = |source: &str, why: &str| {
             let reply = run(source, 0);
@@ -608,9 +619,14 @@ mod tests {
     async fn a_quick_script_does_not_wait_for_slow_ones() {
         let runner = Runner::default();
         let run = async |source: &'static str| {
-            let script = Script { source: source.into(), arguments: Vec::new(), read_only: false };
-            let mut contents = Contents::new(None, Time { now_ms: 1_000, latest_ms: 1_000 });
-            (runner.run(&script, &"k".into(), &mut contents, &mut Author::default()).await, contents.value())
+            let script = Script {
+                source: source.into(),
+                arguments: Vec::new(),
+                keys: vec!["k".into()],
+                read_only: false,
+            };
+            let mut contents = Contents::new([("k".into(), None)], Time { now_ms: 1_000, latest_ms: 1_000 });
+            (runner.run(&script, &mut contents, &mut Author::default()).await, contents.value("k"))
         };
         let threads = &runner.queues.slow.threads;
         let taken = threads.acquire_many(threads.available_permits() as u32).await.unwrap();
@@ -627,10 +643,16 @@ mod tests {
     #[tokio::test]
     async fn connections_with_endless_scripts_have_one_place_in_the_queue_together() {
         let (runner, runs) = (Runner::default(), Cell::new(0));
-        let script = Script { source: "while true do end".into(), arguments: Vec::new(), read_only: false };
+        let script = Script {
+            source: "while true do end".into(),
+            arguments: Vec::new(),
+            keys: vec!["k".into()],
+            read_only: false,
+        };
         let run = async |has_exceeded| {
-            let (mut contents, mut author) = (Contents::new(None, Time::default()), Author { has_exceeded });
-            runner.run(&script, &"k".into(), &mut contents, &mut author).await.unwrap_err();
+            let (mut contents, mut author) =
+                (Contents::new([("k".into(), None)], Time::default()), Author { has_exceeded });
+            runner.run(&script, &mut contents, &mut author).await.unwrap_err();
             assert!(author.has_exceeded);
             runs.replace(runs.get() + 1)
         };

@@ -1,6 +1,7 @@
 //! What a connection is like: its user, the version of the protocol, and an open transaction. It carries out the
 //! commands that concern only the connection or this node.
 
+use super::action::Watched;
 use super::commands::{COMMANDS, Command, Known, number, wrong_number};
 use super::listing::Listing;
 use super::pattern::Pattern;
@@ -9,6 +10,7 @@ use super::{Client, Login};
 use crate::core::request::quorum::majority;
 use crate::core::ring::token::Segment;
 use crate::location::access::Access;
+use crate::store::requests::failures::NO_TRANSACTIONS;
 use crate::wire::token::Token;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -28,8 +30,8 @@ static NEXT_ID: AtomicI64 = AtomicI64::new(1);
 /// What follows from a command.
 pub(super) enum Step {
     One(Task),
-    /// The commands between `MULTI` and `EXEC`, each with the memory that it takes.
-    All(Vec<(Task, usize)>),
+    /// The commands between `MULTI` and `EXEC`, each with the memory that it takes, and the keys that are watched.
+    All(Vec<(Task, usize)>, Vec<(Bytes, Watched)>),
     /// The connection ends after this reply.
     Last(Reply),
 }
@@ -63,6 +65,8 @@ pub(super) struct Session {
     is_elsewhere: bool,
     /// Whether a `WATCH` was refused that would apply to the next transaction. Some clients ignore that error.
     watch_refused: bool,
+    /// The keys for which the next transaction has conditions, and the memory for them.
+    watched: (Vec<(Bytes, Watched)>, usize),
     transaction: Option<Transaction>,
 }
 
@@ -76,6 +80,7 @@ struct Transaction {
     is_broken: bool,
     /// Whether it follows a refused `WATCH`. Then it is not carried out, because it could overwrite another change.
     is_watched: bool,
+    watched: Vec<(Bytes, Watched)>,
 }
 
 impl Session {
@@ -92,6 +97,7 @@ impl Session {
             has_ring: false,
             is_elsewhere: false,
             watch_refused: false,
+            watched: Default::default(),
             transaction: None,
         }
     }
@@ -115,9 +121,9 @@ impl Session {
         Step::reply(Reply::Error(why))
     }
 
-    /// The memory for the commands since `MULTI`.
+    /// The memory for the watched keys, and for the commands since `MULTI`.
     pub(super) fn queued_bytes(&self) -> usize {
-        self.transaction.as_ref().map_or(0, |transaction| transaction.bytes)
+        self.watched.1 + self.transaction.as_ref().map_or(0, |transaction| transaction.bytes)
     }
 
     /// Takes the next command. `text` is all of it, and it takes `bytes` of memory.
@@ -136,7 +142,12 @@ impl Session {
                 let why = "EXECABORT Transaction discarded because of previous errors; nothing was done";
                 return Step::reply(Reply::Error(why.into()));
             }
-            ("exec", Some(Transaction { tasks, .. })) => return Step::All(tasks),
+            ("exec", Some(Transaction { tasks, watched, .. })) => {
+                if !watched.is_empty() && tasks.iter().any(|(task, _)| matches!(task, Task::List(_))) {
+                    return Step::reply(Reply::Error(WATCHED_LISTING.into()));
+                }
+                return Step::All(tasks, watched);
+            }
             ("discard", Some(_)) => return Step::reply(Reply::OK),
             ("exec" | "discard", None) => {
                 let why = format!("ERR {} without MULTI", name.to_ascii_uppercase());
@@ -146,7 +157,15 @@ impl Session {
                 self.transaction = Some(transaction);
                 return Step::reply(Reply::Error("ERR MULTI calls can not be nested".into()));
             }
-            ("watch", None) => self.watch_refused |= !arguments.is_empty(),
+            ("watch", Some(transaction)) => {
+                self.transaction = Some(transaction);
+                return Step::reply(Reply::Error("ERR WATCH inside MULTI is not allowed".into()));
+            }
+            ("watch", None) => {
+                let watch = self.watch(arguments, bytes);
+                self.watch_refused |= watch.is_err() && !arguments.is_empty();
+                return Step::One(watch.map_or_else(|why| Task::Done(Reply::Error(why)), Task::Command));
+            }
             (_, transaction) => self.transaction = transaction,
         }
         // Only a command that doesn't exist or can't have these arguments breaks a transaction.
@@ -176,6 +195,17 @@ impl Session {
                 Step::reply(Reply::Error(why))
             }
         }
+    }
+
+    fn watch(&mut self, keys: &[Bytes], bytes: usize) -> Result<Command, String> {
+        self.check_keys()?;
+        let (command, mut watched) = Command::watch(keys)?;
+        if !self.client.has_transactions() {
+            return Err(format!("ERR {NO_TRANSACTIONS}"));
+        }
+        self.watched.0.append(&mut watched);
+        self.watched.1 += bytes;
+        Ok(command)
     }
 
     /// What a command asks for. Those that concern only the connection are carried out at once.
@@ -233,14 +263,12 @@ impl Session {
             ("multi", []) => {
                 // As in Redis, the watch ends with this transaction, and an `UNWATCH` inside it comes too late.
                 let is_watched = std::mem::take(&mut self.watch_refused);
-                self.transaction = Some(Transaction { is_watched, ..Transaction::default() });
+                let (watched, bytes) = std::mem::take(&mut self.watched);
+                self.transaction = Some(Transaction { is_watched, watched, bytes, ..Transaction::default() });
                 Reply::OK
             }
-            ("watch", [_, ..]) => {
-                return Err("ERR WATCH is not supported: use SET with IFEQ instead".into());
-            }
             ("unwatch", []) => {
-                self.watch_refused = false;
+                (self.watch_refused, self.watched) = Default::default();
                 Reply::OK
             }
             ("client", [command, arguments @ ..]) => self.client_command(command, arguments)?,
@@ -390,8 +418,10 @@ fn without_token(login: Option<&Login>) -> Option<Access> {
 
 const NO_AUTH: &str = "NOAUTH Authentication required: the password is the token of a user; nothing was done";
 
-const WATCHED: &str = "EXECABORT Transaction discarded because the WATCH before it is not supported; nothing was \
-    done: use SET with IFEQ, or a script";
+const WATCHED: &str =
+    "EXECABORT Transaction discarded because the WATCH before it was refused; nothing was done";
+
+const WATCHED_LISTING: &str = "EXECABORT Transaction discarded because it follows a WATCH and has a command for all keys; nothing was done";
 
 fn about_commands(arguments: &[Bytes]) -> Result<Reply, String> {
     let about = |known: &Known| {

@@ -1,5 +1,6 @@
 //! Forwarded requests, and the answers of other nodes, as protobuf messages.
 
+use super::steps;
 use crate::core::coordinator::{Failure, Operation, Reply, Request, RequestKind};
 use crate::core::record::Version;
 use crate::core::record::clock::Stamp;
@@ -90,8 +91,8 @@ pub(super) fn forward_to(request: &Request, timeout: Duration) -> question::Ask 
     question::Ask::Forward(pb::ForwardedRequest {
         timeout_ms: timeout.as_millis() as u32,
         deadline_us: 0,
-        step: None,
-        unlock: false,
+        step: steps::step_to(&request.operation),
+        unlock: request.operation == Operation::Unlock,
         request: Some(request_to(request)),
         whole_record: request.operation == Operation::GetRecord,
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
@@ -118,6 +119,8 @@ pub(super) fn result(
         Err(Unanswered::Lost) => return Err(Failure::CoordinatorLost(node)),
         Ok(Wire::NotOwnerEpoch(epoch)) => return Err(Failure::PassedBack(epoch)),
         Ok(Wire::PutOff(_)) => return Err(Failure::PutOff),
+        Ok(Wire::NotHeld(_)) => return Err(Failure::NotHeld),
+        Ok(Wire::Stepped(stepped)) => steps::reply(stepped),
         Ok(Wire::Failure(failure)) => return Err(reported(failure)),
         Ok(Wire::Get(get)) => Some(get.into()),
         // It doesn't move this node's clock, so its stamp may be any.
@@ -142,6 +145,8 @@ fn reported(
         Failure::Unmet(Unmet::Condition, current.map(|version| convert::version(Some(version))))
     } else if code == Code::NotFound as i32 {
         Failure::NotFound
+    } else if code == Code::DataLoss as i32 {
+        Failure::ValueLost
     } else {
         Failure::Reported { code, message, is_unknown: outcome_unknown }
     }
@@ -150,7 +155,9 @@ fn reported(
 /// The reverse of [`result`].
 pub(in crate::store) fn result_to(result: Result<Reply, StoreError>) -> Wire {
     match result {
-        Ok(Reply { record: Some(record), .. }) => Wire::Record(convert::record_to(*record)),
+        Ok(Reply { record: Some(record), kind: RequestKind::Get, .. }) => {
+            Wire::Record(convert::record_to(*record))
+        }
         Ok(reply) => match reply.kind {
             RequestKind::Get => Wire::Get(reply.into()),
             RequestKind::Put if reply.value.is_empty() => Wire::Put(reply.into()),
@@ -158,8 +165,10 @@ pub(in crate::store) fn result_to(result: Result<Reply, StoreError>) -> Wire {
             RequestKind::Delete => Wire::Delete(reply.into()),
             RequestKind::Increment => Wire::Increment(reply.into()),
             RequestKind::Touch => Wire::Touch(reply.into()),
+            RequestKind::Step | RequestKind::Transaction => Wire::Stepped(steps::reply_to(reply)),
         },
         Err(StoreError::PassedBack(epoch)) => Wire::NotOwnerEpoch(epoch),
+        Err(StoreError::NotHeld) => Wire::NotHeld(pb::Nothing {}),
         Err(StoreError::PutOff) => Wire::PutOff(pb::Nothing {}),
         Err(error) => Wire::Failure(error.into()),
     }

@@ -4,12 +4,13 @@
 //! client's request. Each node keeps a [pair of pipes](PipePair) to every other node that it asks. The asking node
 //! can't know how large an answer will be; [`crate::wire::answers`] handles that.
 //!
-//! [`messages`] has the conversions from and to protobuf. [`older`] translates for nodes of earlier versions, and
+//! [`messages`] and `steps` have the conversions from and to protobuf. [`older`] translates for nodes of earlier versions, and
 //! `programs` runs the programs that their coordinator can't.
 
 pub(crate) mod messages;
 pub(crate) mod older;
 mod programs;
+pub(super) mod steps;
 
 use super::calls::{Inbox, Interpreter};
 use super::error::StoreError;
@@ -83,7 +84,10 @@ impl Protocol for Link {
             Asking::Batch(batch) => batch.bytes(),
             Asking::Other(Ask::Forward(forward), _) => match &forward.request {
                 Some(forwarded_request::Request::Put(put)) => put.value.len(),
-                _ => forward.program.as_ref().map_or(0, Bytes::len),
+                _ => {
+                    forward.program.as_ref().map_or(0, Bytes::len)
+                        + forward.step.as_ref().map_or(0, steps::bytes)
+                }
             },
             Asking::Other(..) => 0,
         }

@@ -10,7 +10,7 @@ use crate::core::ring::token::Token;
 use crate::store::calls::{Call, Recipient, checked, deadline_of};
 use crate::store::error::StoreError;
 use crate::store::links::messages::{answer_to, result_to};
-use crate::store::links::older;
+use crate::store::links::{older, steps};
 use crate::store::owner::paired;
 use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
@@ -161,6 +161,10 @@ impl Peers {
             Request::try_from(forward.request.ok_or(Malformed::Missing("a forwarded request"))?)?;
         if let Some(program) = forward.program {
             request = checked(request.key, Operation::Run(program), request.consistency)?;
+        } else if let Some(step) = forward.step {
+            request.operation = steps::step(step)?;
+        } else if forward.unlock {
+            request.operation = Operation::Unlock;
         } else if forward.whole_record {
             request.operation = Operation::GetRecord;
         }

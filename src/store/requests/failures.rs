@@ -1,14 +1,32 @@
 //! Turns the failure of a request into an error that says what happened, why, and whether anything was done.
 
 use super::Requests;
-use crate::core::coordinator::{Failure, Operation, Request};
+use crate::core::coordinator::{Excess, Failure, Operation, Request};
+use crate::core::record::is_reserved;
 use crate::core::request::change::Unmet;
 use crate::core::request::machine::Outcome;
+use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Segment;
+use crate::core::transaction::{MAX_HELD_BYTES, MAX_KEYS, MAX_READ_BYTES, MAX_RETURNED_BYTES};
 use crate::store::error::StoreError;
 use crate::wire::{status, store as pb};
+use bytes::Bytes;
+
+/// Why a ring has no transactions, and what to do.
+pub(crate) const NO_TRANSACTIONS: &str = "this needs transactions, which are off until the ring's upgrade is \
+    finished: upgrade all nodes, and run `storectl finish-upgrade`; nothing was done";
+
+fn too_large(excess: Excess) -> StoreError {
+    let limit = match excess {
+        Excess::Keys => format!("a transaction has at most {MAX_KEYS} keys"),
+        Excess::Read => format!("a transaction looks at values of at most {} MiB", MAX_READ_BYTES >> 20),
+        Excess::Returned => format!("the results of a transaction have at most {MAX_RETURNED_BYTES} bytes"),
+        Excess::Held => format!("transactions lock values of at most {} MiB on a node", MAX_HELD_BYTES >> 20),
+    };
+    StoreError::TooLarge(format!("{limit}: use fewer keys at once; nothing was done"))
+}
 
 impl Requests {
     /// The error of a request that has failed at this layout.
@@ -38,6 +56,27 @@ impl Requests {
             Failure::Unmet(Unmet::Overflow, _) => {
                 StoreError::Impossible("the sum would be above 2^63-1 or below -2^63; nothing was done".into())
             }
+            Failure::UnmetAt(position, why, current) => {
+                let Operation::Transact(it) = &request.operation else { unreachable!("only it has items") };
+                let key = it.keys()[it.items()[position].0].key.clone();
+                match why {
+                    Unmet::Condition => StoreError::ConditionNotMetAt { position, key, current },
+                    _ => StoreError::Impossible(self.of_key(key, Failure::Unmet(why, current), layout).1),
+                }
+            }
+            Failure::Undone(key, why) => match self.of_key(key, *why, layout) {
+                (StoreError::Aborted(_) | StoreError::TimedOut(_), text) => nothing_done(&text),
+                (StoreError::Unavailable(_), text) => StoreError::Unavailable(text),
+                (StoreError::Exhausted(_), text) => StoreError::Exhausted(text),
+                (error, _) => error,
+            },
+            Failure::Undecided(key, why) => match self.of_key(key, *why, layout) {
+                (StoreError::TimedOut(_), text) => StoreError::TimedOut(text),
+                (_, text) => StoreError::Aborted(text),
+            },
+            Failure::NotHeld => StoreError::NotHeld,
+            Failure::TooLarge(excess) => too_large(excess),
+            Failure::NoTransactions => StoreError::Unsupported(NO_TRANSACTIONS.into()),
             Failure::Overloaded => StoreError::exhausted("this node is overloaded; nothing was done"),
             Failure::Crowded => nothing_done("too many requests for this key are waiting"),
             Failure::KeyBusy => nothing_done("timed out while waiting for other requests for this key"),
@@ -70,6 +109,15 @@ impl Requests {
                 pb::Failure { code, message, outcome_unknown: is_unknown, ..pb::Failure::default() }.into()
             }
         }
+    }
+
+    /// The error of a request that this node has made for another one, and a text for it that names its key.
+    fn of_key(&self, key: Bytes, why: Failure, layout: &Layout) -> (StoreError, String) {
+        let name =
+            if is_reserved(&key) { "the decision of a transaction".into() } else { status::quoted(&key) };
+        let error = self.explain(why, &Request::new(key, Operation::Get, Consistency::Quorum), layout);
+        let text = format!("for {name}: {error}");
+        (error, text)
     }
 
     /// Why the owners have not carried out a request. `whom` names the segment and its owners.
@@ -140,7 +188,6 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::request::quorum::Consistency;
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
 

@@ -8,7 +8,7 @@
 pub(crate) mod batch;
 mod cached;
 mod count;
-mod failures;
+pub(crate) mod failures;
 pub(crate) mod scan;
 mod task;
 
@@ -20,7 +20,9 @@ use super::owner::Owner;
 use super::ring::Ring;
 use crate::cache::Cache;
 use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Submitted};
+use crate::core::record::{RESERVED_KEY, is_reserved};
 use crate::core::request::quorum::Consistency;
+use crate::core::ring::users::Level;
 use crate::location::access::Access;
 use crate::wire::MAX_CONNECTION_BYTES;
 use crate::wire::budget::Budget;
@@ -76,6 +78,16 @@ async fn only(mut results: Results) -> Result<Reply, StoreError> {
     results.recv().await.ok_or_else(stopped)?.1
 }
 
+/// Checks that a client may use a key in this way.
+fn check_key(key: &[u8], level: Level, access: &Access) -> Result<(), StoreError> {
+    if is_reserved(key) {
+        let why =
+            format!("keys that begin with {RESERVED_KEY} are reserved: choose another one; nothing was done");
+        return Err(StoreError::Invalid(why));
+    }
+    Ok(access.check(level, key)?)
+}
+
 impl Requests {
     pub(super) fn new(
         ring: Arc<Ring>,
@@ -112,8 +124,9 @@ impl Requests {
                 Trace::from(trace)
                     .say(format_args!("this node got the {} from a client", request.kind().name()));
             }
-            match (access.check(request.level(), &request.key), &is_member) {
-                (Err(denied), _) => to.receive(call.number, Err(denied.into())),
+            let checked = request.keys().try_for_each(|(key, _, level)| check_key(key, level, access));
+            match (checked, &is_member) {
+                (Err(denied), _) => to.receive(call.number, Err(denied)),
                 (_, Err(error)) => to.receive(call.number, Err(error.clone())),
                 (_, Ok(layout)) if self.may_be_cached(call, layout) => self.get_cached(call.clone(), to),
                 _ => return true,
@@ -127,9 +140,7 @@ impl Requests {
     pub(super) fn begin(&self, calls: Vec<Call>, is_routed: bool, to: &Arc<dyn Recipient>) {
         let submitted = |Call { number, mut request, sequence, limit }| {
             request.fallback_to_one &= !self.ring.location().is_strict();
-            if !request.reads() {
-                self.cache.forget(&request.key);
-            }
+            self.forget_cached(&request);
             Submitted {
                 request,
                 waiter: Caller { to: to.clone(), number, is_routed },
@@ -142,6 +153,14 @@ impl Requests {
             self.in_flight.fetch_add(calls.len(), Ordering::AcqRel);
             self.inbox.send(Input::Requests(calls.into_iter().map(submitted).collect()));
         }
+    }
+
+    /// Removes the keys that a request may change from the cache.
+    fn forget_cached(&self, request: &Request) {
+        request
+            .keys()
+            .filter(|(.., level)| *level == Level::Write)
+            .for_each(|(key, ..)| self.cache.forget(key));
     }
 
     /// A call that is in no sequence.
@@ -192,13 +211,13 @@ impl Requests {
         all
     }
 
-    /// Unlocks a key that a conditional write has left locked.
-    pub(super) async fn unlock(&self, key: Bytes) {
-        let request = Request::new(key, Operation::Unlock, Consistency::Quorum);
+    /// Unlocks or sweeps a key that a dead node has left behind.
+    pub(super) async fn clean_up(&self, key: Bytes, operation: Operation) {
+        let request = Request::new(key, operation, Consistency::Quorum);
         if let Err(error) =
             self.carry_out_own(self.call(0, request, Instant::now() + DEFAULT_TIMEOUT), true).await
         {
-            tracing::debug!(%error, "a key stays locked");
+            tracing::debug!(%error, "a lock, an intent or a decision stays");
         }
     }
 

@@ -6,8 +6,9 @@
 
 use super::Requests;
 use crate::core::coordinator::{
-    Coordinator, Ended, Failure, Frame, Input, Need, Note, Now, Operation, Outputs,
+    Coordinator, Ended, Failure, Frame, Input, Need, Note, Now, Operation, Outputs, RequestKind,
 };
+use crate::core::record::is_reserved;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Epoch;
@@ -101,7 +102,7 @@ impl Task<'_> {
             Input::Answers(_, all) => self.items += all.len(),
             Input::Results(_, all) => self.items += all.len(),
             Input::Provided(need) => self.needs.retain(|other| other != need),
-            Input::Judged(..) | Input::Tick => {}
+            Input::Judged(..) | Input::Ran(..) | Input::Tick => {}
         }
         self.inputs.push(input);
     }
@@ -148,12 +149,12 @@ impl Task<'_> {
         requests.in_flight.fetch_sub(ended, Ordering::AcqRel);
         own.into_iter().for_each(|frame| self.ask_own_replica(frame));
         for (round, judging) in outputs.judgings.drain(..) {
-            let mut judged =
-                requests.interpreter.judge(judging).map(move |judged| Input::Judged(round, judged));
-            match (&mut judged).now_or_never() {
-                Some(input) => self.inputs.push(input),
-                None => self.beside(judged),
-            }
+            self.at_once_or_beside(
+                requests.interpreter.judge(judging).map(move |it| Input::Judged(round, it)),
+            );
+        }
+        for (lead, program) in outputs.programs.drain(..) {
+            self.at_once_or_beside(requests.interpreter.run(program).map(move |ran| Input::Ran(lead, ran)));
         }
         for need in outputs.needs.drain(..) {
             if !self.needs.contains(&need) {
@@ -175,6 +176,14 @@ impl Task<'_> {
         self.beside.spawn(async move { inbox.send(work.await) });
     }
 
+    /// The same, unless the work ends without waiting.
+    fn at_once_or_beside(&mut self, mut work: impl Future<Output = Input<Caller>> + Send + Unpin + 'static) {
+        match (&mut work).now_or_never() {
+            Some(input) => self.inputs.push(input),
+            None => self.beside(work),
+        }
+    }
+
     fn ask_own_replica(&mut self, Frame { to: me, questions, .. }: Frame) {
         let inbox = self.requests.inbox.clone();
         let later = move |answers| inbox.send(Input::Answers(me, answers));
@@ -191,9 +200,10 @@ impl Task<'_> {
             requests.refused.fetch_add(1, Ordering::Relaxed);
         }
         let mut result = result.map_err(|failure| requests.explain(failure, &request, &self.layout));
-        if let Some(took) =
-            took.filter(|_| !matches!(request.operation, Operation::GetLocal | Operation::Unlock))
-        {
+        let is_own = matches!(request.operation, Operation::GetLocal | Operation::Unlock)
+            || request.kind() == RequestKind::Step
+            || is_reserved(&request.key);
+        if let Some(took) = took.filter(|_| !is_own) {
             requests.counters.ended(request.kind(), request.consistency, Ending::of(&request, &result), took);
             if let Some(trace) = request.trace.map(Trace::from) {
                 let (what, took) = (request.kind().name(), took.as_secs_f64() * 1e3);
@@ -205,7 +215,7 @@ impl Task<'_> {
         }
         if !request.reads() {
             // The cache has to forget the key before the client hears of the change.
-            requests.cache.forget(&request.key);
+            requests.forget_cached(&request);
             if !waiter.is_routed {
                 result = result.map_err(|error| error.of_write(request.is_conditional()));
             }

@@ -6,6 +6,7 @@
 
 use super::Upkeep;
 use super::handoff::{Client, Clients};
+use crate::core::coordinator::Operation;
 use crate::core::record::Record;
 use crate::core::replica::collection::{
     CollectionResult, CollectionTask, Collector, DeadKeys, Found, unless_written,
@@ -123,7 +124,7 @@ async fn carry_on(upkeep: &Upkeep, collector: &mut Collector) {
                 CollectionTask::Confirm(node, ..)
                 | CollectionTask::Installed(node)
                 | CollectionTask::Forget(node, ..) => clients.of(&upkeep.ring, *node),
-                CollectionTask::Page(..) | CollectionTask::Unlock(_) => {
+                CollectionTask::Page(..) | CollectionTask::Unlock(_) | CollectionTask::Sweep(_) => {
                     Err(StoreError::Internal("this question is for this node itself".into()))
                 }
             };
@@ -152,7 +153,11 @@ async fn answer(
     let answer = match task {
         CollectionTask::Page(segment, after) => page(upkeep, layout, segment, after).await,
         CollectionTask::Unlock(key) => {
-            upkeep.requests.unlock(key).await;
+            upkeep.requests.clean_up(key, Operation::Unlock).await;
+            Ok(CollectionResult::Done)
+        }
+        CollectionTask::Sweep(key) => {
+            upkeep.requests.clean_up(key, Operation::Sweep).await;
             Ok(CollectionResult::Done)
         }
         CollectionTask::Confirm(owner, segment, dead) => {

@@ -6,6 +6,7 @@
 //! older epoch.
 
 use super::{Upkeep, leftovers, mend};
+use crate::core::coordinator::Operation;
 use crate::core::replica::digest::{Fingerprints, MAX_FINGERPRINTS, PartSet};
 use crate::core::replica::handoff::{Leaver, Offer, PullTask, Puller};
 use crate::core::request::question::{Answer, Question};
@@ -386,7 +387,8 @@ async fn carry_out(
             }
         }
         Offer::Unlock(keys) => {
-            futures_util::future::join_all(keys.into_iter().map(|key| upkeep.requests.unlock(key))).await;
+            let unlock = |key| upkeep.requests.clean_up(key, Operation::Unlock);
+            futures_util::future::join_all(keys.into_iter().map(unlock)).await;
         }
     }
     Ok(())

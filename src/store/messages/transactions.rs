@@ -1,0 +1,92 @@
+//! Transactions and their replies as protobuf messages.
+
+use super::with_options;
+use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
+use crate::core::request::change::{Condition, Edit};
+use crate::core::request::quorum::Consistency;
+use crate::core::transaction::Item;
+use crate::store::calls::transaction;
+use crate::store::error::StoreError;
+use crate::wire::convert::{self, Malformed};
+use crate::wire::store::key_condition::Condition as Required;
+use crate::wire::store::transact_operation::Operation as Asked;
+use crate::wire::store::transact_result::Result as Outcome;
+use crate::wire::store::{
+    KeyCondition, Nothing, TransactOperation, TransactRequest, TransactResponse, TransactResult,
+};
+use bytes::Bytes;
+
+/// The memory of a condition or an operation while its transaction runs, besides its key and its value.
+const ITEM_BYTES: usize = 512;
+
+/// The memory of all conditions and operations, besides their keys and values.
+pub(crate) fn memory_of_items(transact: &TransactRequest) -> usize {
+    (transact.conditions.len() + transact.operations.len()) * ITEM_BYTES
+}
+
+fn condition(KeyCondition { key, condition }: KeyCondition) -> Result<(Bytes, Item), StoreError> {
+    let item =
+        match condition.ok_or(Malformed::Missing("the kind of a condition (exists, version or value)"))? {
+            Required::Exists(false) => Item::Require(Condition::Absent),
+            Required::Exists(true) => Item::Require(Condition::Present),
+            Required::Version(version) => Item::Require(Condition::Version(convert::version(Some(version)))),
+            Required::Value(value) => Item::RequireValue(Bytes::copy_from_slice(&value)),
+        };
+    Ok((key, item))
+}
+
+fn operation(TransactOperation { operation }: TransactOperation) -> Result<(Bytes, Item), StoreError> {
+    let request: Request = match operation.ok_or(Malformed::Missing("the kind of an operation"))? {
+        Asked::Put(put) => put.try_into(),
+        Asked::Get(get) => get.try_into(),
+        Asked::Delete(delete) => delete.try_into(),
+        Asked::Increment(increment) => increment.try_into(),
+        Asked::Touch(touch) => touch.try_into(),
+    }?;
+    check_options(&request)?;
+    let Operation::Change(mut change) = request.operation else { return Ok((request.key, Item::Get)) };
+    if let Edit::Put { value, .. } = &mut change.edit {
+        *value = Bytes::copy_from_slice(value);
+    }
+    Ok((request.key, Item::Change(change)))
+}
+
+fn check_options(request: &Request) -> Result<(), StoreError> {
+    if request.consistency == Consistency::Quorum && request.operation != Operation::GetLocal {
+        return Ok(());
+    }
+    Err(StoreError::Invalid(
+        "a transaction needs consistency QUORUM, and has no local gets; nothing was done".into(),
+    ))
+}
+
+/// The keys and values are copied. Otherwise a small transaction that waits would keep a whole message in memory.
+impl TryFrom<TransactRequest> for Request {
+    type Error = StoreError;
+
+    fn try_from(
+        TransactRequest { conditions, operations, options }: TransactRequest,
+    ) -> Result<Self, StoreError> {
+        let items = conditions.into_iter().map(condition).chain(operations.into_iter().map(operation));
+        let items = items.map(|item| item.map(|(key, item)| (Bytes::copy_from_slice(&key), item)));
+        let request = with_options(transaction(items.collect::<Result<_, _>>()?)?, options)?;
+        check_options(&request)?;
+        Ok(request)
+    }
+}
+
+impl From<Reply> for TransactResponse {
+    fn from(reply: Reply) -> Self {
+        let outcome = |reply: Reply| match reply.kind {
+            RequestKind::Put => Outcome::Put(reply.into()),
+            RequestKind::Delete => Outcome::Delete(reply.into()),
+            RequestKind::Increment => Outcome::Increment(reply.into()),
+            RequestKind::Touch => Outcome::Touch(reply.into()),
+            RequestKind::Get | RequestKind::Transaction | RequestKind::Step => Outcome::Get(reply.into()),
+        };
+        let result = |reply: Option<Reply>| TransactResult {
+            result: Some(reply.map_or(Outcome::NotFound(Nothing {}), outcome)),
+        };
+        TransactResponse { results: reply.replies.into_iter().map(result).collect(), epoch: reply.epoch }
+    }
+}
