@@ -391,6 +391,24 @@ impl Mutant {
         Mutant::LostValueShown,
     ];
 
+    /// The bugs that the simulator has to find while clients send transactions.
+    pub const TRANSACTIONS: [Mutant; 14] = [
+        Mutant::DecisionUnlocked,
+        Mutant::ReleasedBeforeAllLocks,
+        Mutant::ReadKeysUnchecked,
+        Mutant::IntentReadAsOld,
+        Mutant::IntentScannedAsOld,
+        Mutant::UnknownCommitTakenAsAbort,
+        Mutant::MissingDecisionTakenAsAbort,
+        Mutant::SilenceTakenAsAbort,
+        Mutant::DecisionDeletedEarly,
+        Mutant::RefusedIntentLeftAlone,
+        Mutant::SweptByScanAlone,
+        Mutant::SnapshotReadsOnce,
+        Mutant::SnapshotIgnoresCollection,
+        Mutant::HeldPastCollection,
+    ];
+
     /// The bugs that show when one clock is wrong.
     pub const CLOCKS: [Mutant; 4] = [
         Mutant::ExpiredByOwnClock,

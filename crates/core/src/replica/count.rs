@@ -119,9 +119,14 @@ impl<E: Engine> Replica<E> {
         loop {
             let page = self.engine.outline(slot, Bound::Excluded(&after), PAGE_BYTES)?;
             let Some((last, _)) = page.last() else { return Ok((Some(keys), first_ms)) };
- if page.iter().any(|(_, record)| record.is_intent()) { return Ok((None, 0)); }
+            if page.iter().any(|(_, record)| record.is_intent()) {
+                return Ok((None, 0));
+            }
             after = last.clone();
-            keys += page.iter().filter(|(key, record)| record.visible(now_ms).is_some() && !is_reserved(key)).count() as u64;
+            keys += page
+                .iter()
+                .filter(|(key, record)| record.visible(now_ms).is_some() && !is_reserved(key))
+                .count() as u64;
             first_ms = page.iter().filter_map(|(key, record)| expiry(key, record)).fold(first_ms, u64::min);
         }
     }

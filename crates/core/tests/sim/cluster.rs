@@ -59,7 +59,7 @@ pub(crate) struct Cluster {
     pub(crate) watcher: Option<Watcher>,
     pub(crate) ended: BTreeMap<u64, Reply>,
     /// The given schedule, and the faults that have struck so far.
-    schedule: Schedule,
+    pub(crate) schedule: Schedule,
     pub(crate) struck: Vec<Strike>,
     /// A majority was lost on purpose.
     pub(crate) forcing: bool,
@@ -422,6 +422,11 @@ impl Cluster {
         let Some(node) = self.env.with_luck(luck, |env| client::choose(env, &running)) else {
             return self.think(client);
         };
+        if self.schedule.transacts && self.env.with_luck(luck, |env| env.rng.chance(800)) {
+            let id = self.env.fresh();
+            self.clients[client].waits_for = Some(id);
+            return self.send_deal(id, node);
+        }
         let burst = self.env.with_luck(luck, client::burst);
         self.clients[client].waits_for = burst.commands.last().map(|command| command.number);
         self.submit_burst(node, &burst);

@@ -6,6 +6,7 @@ use crate::counts::Kind;
 use crate::env::{Env, Index, MS, Micros, Packet, index_of};
 use crate::node::Process;
 use bytes::Bytes;
+use thrifty_core::coordinator::Operation;
 use thrifty_core::record::Version;
 use thrifty_core::replica::Refusal;
 use thrifty_core::replica::collection::{
@@ -145,7 +146,9 @@ impl Process {
                     CollectionTask::Confirm(to, ..)
                     | CollectionTask::Installed(to)
                     | CollectionTask::Forget(to, ..) => *to,
-                    CollectionTask::Page(..) | CollectionTask::Unlock(_) => self.id,
+                    CollectionTask::Page(..) | CollectionTask::Unlock(_) | CollectionTask::Sweep(_) => {
+                        self.id
+                    }
                 };
                 let answer = (to == self.id).then(|| self.answer_collector(epoch, ask.clone(), env));
                 if answer.is_none() {
@@ -192,9 +195,11 @@ impl Process {
             }
             CollectionTask::Unlock(key) => {
                 env.count(Kind::CollectorUnlocked);
-                if let Some(key) = env.plan.keys.iter().position(|known| *known == key) {
-                    self.unlock(key, env);
-                }
+                self.clean_up(key, Operation::Unlock, env);
+                Ok(CollectionResult::Done)
+            }
+            CollectionTask::Sweep(key) => {
+                self.clean_up(key, Operation::Sweep, env);
                 Ok(CollectionResult::Done)
             }
             CollectionTask::Confirm(..) | CollectionTask::Forget(..) if self.disk_fails() => {
@@ -232,8 +237,7 @@ impl Process {
         env.note(|| format!("{} collected {held:?}", self.index));
         let owners: Vec<Index> = layout.current_owners(segment).map(index_of).collect();
         for (key, version) in held {
-            let key = env.plan.keys.iter().position(|known| *known == key);
-            let key = key.expect("the keys are those that clients write");
+            let Some(key) = env.plan.keys.iter().position(|known| *known == key) else { continue };
             let account = env.checker.account(layout.ring, key);
             let expired = env.checker.forgets(account, version, &owners);
             env.count(if expired { Kind::ForgotExpired } else { Kind::Forgot });

@@ -10,11 +10,13 @@ use crate::node::Process;
 use crate::programs;
 use crate::rounds::Rounds;
 use crate::scans::Scan;
+use crate::transactions;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::coordinator::{
-    self, Coordinator, Ended, Failure, Frame, Input, Limit, Need, Now, Operation, Request, RequestId,
+    self, Coordinator, Ended, Failure, Frame, Input, LeadId, Limit, Need, Now, Operation, Request, RequestId,
     RoundId, Submitted, Ticket, TraceId, Waiter,
 };
 use thrifty_core::mutants::{Mutant, planted};
@@ -26,6 +28,7 @@ use thrifty_core::request::question::{Answer, Ask, Question};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
+use thrifty_core::transaction::Program;
 
 /// How long a node tries to unlock a key for the collector.
 const UNLOCKED_WITHIN: Micros = 500 * MS;
@@ -49,6 +52,8 @@ pub(crate) enum Caller {
     Node(Index, u64),
     Scan(Box<Scan>),
     Collector,
+    /// A client that has sent the [deal](crate::transactions) with this number.
+    Deal(u64),
 }
 
 impl Caller {
@@ -69,7 +74,8 @@ impl Waiter for Caller {
 #[derive(Clone, Debug)]
 pub(crate) struct Forward {
     ask_id: u64,
-    command: Command,
+    /// `None` if the checker doesn't follow its rounds.
+    command: Option<Command>,
     request: Request,
     timeout: Duration,
     /// All steady clocks are the same here, so this is the latest deadline that a real sender could name.
@@ -98,27 +104,29 @@ pub(crate) struct Requests {
     needs: Vec<Need>,
     /// The programs that it is busy running.
     judgings: BTreeMap<RoundId, Judging>,
+    programs: BTreeMap<LeadId, Program>,
     rounds: Rounds,
     stepped_at: Micros,
 }
 
 impl Requests {
-    pub(crate) fn new(me: NodeId, layout: Arc<Layout>) -> Self {
-        let (inputs, asked, forwarded, needs, judgings, rounds, stepped_at) = Default::default();
+    pub(crate) fn new(me: NodeId, life: u32, layout: Arc<Layout>) -> Self {
+        let (inputs, asked, forwarded, needs, judgings, programs, rounds, stepped_at) = Default::default();
         Requests {
-            coordinator: Coordinator::new(me, layout, me.low()),
+            coordinator: Coordinator::new(me, layout, life.into()),
             inputs,
             asked,
             forwarded,
             needs,
             judgings,
+            programs,
             rounds,
             stepped_at,
         }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.coordinator.in_flight() == 0 && self.rounds.is_empty()
+        self.coordinator.in_flight() == 0 && self.coordinator.is_idle() && self.rounds.is_empty()
     }
 
     /// Queues the answer to a question. It is handled at the end of the current event.
@@ -137,6 +145,12 @@ impl Requests {
     pub(crate) fn judged(&mut self, round: RoundId) {
         let judging = self.judgings.remove(&round);
         self.inputs.extend(judging.map(|judging| Input::Judged(round, programs::run(&judging))));
+    }
+
+    /// The program of a transaction has run.
+    pub(crate) fn ran(&mut self, lead: LeadId, env: &mut Env) {
+        let program = self.programs.remove(&lead);
+        self.inputs.extend(program.map(|program| Input::Ran(lead, env.deals.run(&program))));
     }
 
     /// Queues the tick that even an idle coordinator needs. In a ring that lives for days, nodes wake too seldom for
@@ -207,11 +221,20 @@ impl Process {
             let result = Err(Failure::PassedBack(self.layout().epoch));
             return env.send(self.index, from, Packet::Done { ask_id, result });
         };
-        self.requests.follow(command, Caller::Node(from, ask_id).submits(request, env.moment() + left), env);
+        let submitted = Caller::Node(from, ask_id).submits(request, env.moment() + left);
+        match command {
+            Some(command) => self.requests.follow(command, submitted, env),
+            None => self.requests.submit(submitted),
+        }
     }
 
-    /// Unlocks a key that the collector has found locked.
-    pub(crate) fn unlock(&mut self, key: usize, env: &mut Env) {
+    /// Unlocks or sweeps a key that the collector has found.
+    pub(crate) fn clean_up(&mut self, key: Bytes, operation: Operation, env: &mut Env) {
+        let Some(key) = env.plan.keys.iter().position(|known| *known == key) else {
+            let deadline = env.moment() + Duration::from_micros(UNLOCKED_WITHIN);
+            let request = Request::new(key, operation, Consistency::Quorum);
+            return self.requests.submit(Caller::Collector.submits(request, deadline));
+        };
         let (consistency, patience) = (Consistency::Quorum, UNLOCKED_WITHIN);
         let (number, wish) = (env.fresh(), Wish::Unlock);
         let command = Command { number, key, wish, ttl: None, consistency, fallback: false, patience };
@@ -297,6 +320,12 @@ impl Process {
             let delay = env.rng.below(longest);
             self.wake_after(delay, Timer::Judged(round), env);
         }
+        for (lead, program) in out.programs {
+            self.requests.programs.insert(lead, program);
+            let longest = env.rng.pick(&[1, 1, MS, 20 * MS, 300 * MS]);
+            let delay = env.rng.below(longest);
+            self.wake_after(delay, Timer::Ran(lead), env);
+        }
         for need in out.needs {
             if !self.requests.needs.contains(&need) {
                 self.requests.needs.push(need);
@@ -338,7 +367,11 @@ impl Process {
             let (ask_id, command) = (env.fresh(), self.requests.rounds.command(request.trace));
             // Some links break while they wait for the result.
             let breaks = !env.healed && env.rng.chance(300);
-            let until = env.now + if breaks { env.plan.ask_timeout } else { 2 * command.patience };
+            let patience = command.map_or(timeout.as_micros() as Micros, |command| command.patience);
+            let until = env.now + if breaks { env.plan.ask_timeout } else { 2 * patience };
+            if command.is_none() {
+                env.note(|| format!("{} forwards to {} #{ask_id}: {request:?}", self.index, index_of(to)));
+            }
             self.requests.forwarded.insert(ask_id, Awaited { id, to, until });
             if is_unsent {
                 self.requests.forward_ended(ask_id, Err(Failure::Unsent));
@@ -367,7 +400,10 @@ impl Process {
                 env.send(self.index, from, Packet::Done { ask_id, result });
             }
             Caller::Scan(scan) => self.continue_scan(scan, result, env),
-            Caller::Collector => {}
+            Caller::Deal(id) => transactions::hears(id, &request, &result, env),
+            Caller::Collector => {
+                env.counts.add(Kind::Swept, (request.operation == Operation::Sweep && result.is_ok()).into());
+            }
         }
     }
 }

@@ -124,6 +124,12 @@ kinds! {
     WatchedExpiry = "expiries reported by watches",
     WatchReset = "watches that began with the current values",
     WatchResumed = "watches that continued from a marker",
+    Committed = "transactions committed",
+    Snapshot = "transactions that only read",
+    TransactionUnmet = "transactions whose condition did not hold",
+    Undone = "transactions that failed, nothing done",
+    Undecided = "transactions with an unknown outcome",
+    Swept = "decisions swept",
     NothingDone = "requests refused, nothing done",
     NoAnswer = "requests without a reply",
 }
@@ -132,6 +138,10 @@ impl Kind {
     /// The events that need a watch.
     pub(crate) const OF_WATCHES: [Kind; 4] =
         [Kind::WatchedChange, Kind::WatchedExpiry, Kind::WatchReset, Kind::WatchResumed];
+
+    /// The events that need transactions.
+    pub(crate) const OF_TRANSACTIONS: [Kind; 6] =
+        [Kind::Committed, Kind::Snapshot, Kind::TransactionUnmet, Kind::Undone, Kind::Undecided, Kind::Swept];
 
     /// The events that need disks that rot.
     pub(crate) const OF_ROT: [Kind; 3] = [Kind::Rotted, Kind::ValueLost, Kind::Healed];

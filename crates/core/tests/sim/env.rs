@@ -13,12 +13,13 @@ use crate::gossip::Gossip;
 use crate::results::Results;
 use crate::rng::Rng;
 use crate::schedule::{Schedule, Strike};
+use crate::transactions::Deals;
 use bytes::Bytes;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Arc;
-use thrifty_core::coordinator::{Need, RoundId};
+use thrifty_core::coordinator::{LeadId, Need, RoundId};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::collection;
@@ -120,6 +121,8 @@ pub(crate) enum Timer {
     Provide(Need),
     /// The programs of a round have run.
     Judged(RoundId),
+    /// The program of a transaction has run.
+    Ran(LeadId),
 }
 
 /// Something that happens at a point in time.
@@ -233,6 +236,7 @@ pub(crate) struct Env {
     pub(crate) gossip: Gossip,
     pub(crate) checker: Checker,
     pub(crate) results: Results,
+    pub(crate) deals: Deals,
     /// When each node has made progress with a handoff.
     pub(crate) progress: BTreeMap<Index, Vec<Micros>>,
     /// The newest epoch that each node has installed.
@@ -269,6 +273,7 @@ impl Env {
             gossip: Gossip::new(plan.detect, plan.suspicion),
             checker: Checker::new(plan.keys.len(), plan.lasting),
             results: Results::default(),
+            deals: Deals::default(),
             plan,
             rng,
             fate,

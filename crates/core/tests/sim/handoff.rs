@@ -10,6 +10,7 @@ use crate::transfer::{Step, Transfer};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use thrifty_core::coordinator::Operation;
 use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::handoff::{Leaver, Offer, PullTask, Puller};
 use thrifty_core::replica::leftovers::{Leftovers, NextStep};
@@ -257,10 +258,7 @@ impl Process {
                 Some(Offer::Unlock(keys)) => {
                     env.counts.add(Kind::LeaverUnlocked, keys.len() as u64);
                     offering.rests_until = env.now + env.plan.ask_timeout;
-                    for key in keys {
-                        let key = env.plan.keys.iter().position(|known| *known == key);
-                        self.unlock(key.expect("clients write only these"), env);
-                    }
+                    keys.into_iter().for_each(|key| self.clean_up(key, Operation::Unlock, env));
                 }
             }
         }

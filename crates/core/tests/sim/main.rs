@@ -28,6 +28,7 @@
 //! | `locks` | keys as locks while one clock is wrong |
 //! | `renewals` | values that are renewed and read in their last moment |
 //! | `watches` | a client that watches keys, and what it must get |
+//! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `rounds`, `checker`, `linear`, `results`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
 //!
@@ -60,8 +61,10 @@ mod rot;
 mod rounds;
 mod scans;
 mod schedule;
+mod serial;
 mod shrink;
 mod strikes;
+mod transactions;
 mod transfer;
 mod trouble;
 mod watches;
@@ -172,6 +175,11 @@ fn simulate_disks_that_rot() {
     check_seeds(Schedule::rotting);
 }
 
+#[test]
+fn simulate_transactions() {
+    check_seeds(Schedule::transacting);
+}
+
 fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 200));
     let begun = Instant::now();
@@ -183,8 +191,11 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
         eprintln!("seed {seed}: {why}\nnow shrinking it");
         panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
-    let Schedule { watched, no_data, rotting, .. } = schedule_of(first);
+    let Schedule { watched, no_data, rotting, transacts, .. } = schedule_of(first);
     let fits = |kind: &&Kind| {
+        if transacts || Kind::OF_TRANSACTIONS.contains(kind) {
+            return transacts && Kind::OF_TRANSACTIONS.contains(kind);
+        }
         Kind::OF_ROT.contains(kind) == rotting
             && (rotting || Kind::OF_WATCHES.contains(kind) == watched)
             && Kind::WITHOUT_DATA.contains(kind) == no_data
@@ -283,12 +294,14 @@ fn every_mutant_is_caught() {
         .chain(Mutant::WATCHES)
         .chain(Mutant::WITHOUT_DATA)
         .chain(Mutant::ROTTING)
+        .chain(Mutant::TRANSACTIONS)
         .filter(|m| only.as_ref().is_none_or(|only| format!("{m:?}") == *only));
     let mutants: Vec<Mutant> = mutants.collect();
     let schedule = |mutant, seed| Schedule {
         watched: Mutant::WATCHES.contains(&mutant),
         no_data: Mutant::WITHOUT_DATA.contains(&mutant),
         rotting: Mutant::ROTTING.contains(&mutant),
+        transacts: Mutant::TRANSACTIONS.contains(&mutant),
         ..Schedule::of(seed)
     };
     // Panics are caught and reported as failures. Their usual output would drown the table.

@@ -120,7 +120,7 @@ impl Process {
             life,
             skew_ms,
             wall: WallClock::new(env.wall_ms(skew_ms), env.moment(), wall_ms(disk.mark), disk.expired_ms),
-            requests: Requests::new(member.id, layout.clone()),
+            requests: Requests::new(member.id, life, layout.clone()),
             membership: Membership::new(member.id, layout, vote, env.plan.patience),
             replica,
             disk,
@@ -203,6 +203,7 @@ impl Process {
             }
             Timer::Provide(need) => self.provide(need, env),
             Timer::Judged(round) => self.requests.judged(round),
+            Timer::Ran(lead) => self.requests.ran(lead, env),
             Timer::Deadlines => {
                 self.deadline_check_due = false;
                 self.requests.tick(env.now);

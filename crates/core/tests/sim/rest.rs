@@ -11,6 +11,7 @@ use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
 use crate::faults::Theme;
 use crate::node::Process;
 use bytes::Bytes;
+use thrifty_core::record::{Record, is_reserved};
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::{Layout, Phase};
@@ -26,6 +27,10 @@ const FORGET_WITHIN: Micros = 60 * SECOND;
 
 /// How long clients keep sending after the faults have ended.
 pub(crate) const AFTERGLOW: Micros = 300 * MS;
+
+fn is_garbage(key: &[u8], record: &Record) -> bool {
+    record.value.is_none() || record.is_intent() || is_reserved(key)
+}
 
 impl Cluster {
     /// Ends the faults and checks what must hold after them.
@@ -44,6 +49,9 @@ impl Cluster {
         }
         self.restore_values();
         (0..self.env.plan.keys.len()).try_for_each(|key| self.read_at_last(key))?;
+        if self.schedule.transacts {
+            self.read_accounts_at_last()?;
+        }
         let latest = self.env.now + CATCH_UP_WITHIN;
         self.run_until(|cluster| cluster.env.now >= latest || cluster.difference().is_none())?;
         if let Some(difference) = self.difference() {
@@ -52,6 +60,9 @@ impl Cluster {
         self.watch_at_last()?;
         if self.env.plan.collects {
             self.forget_at_last()?;
+        }
+        if !self.forcing {
+            self.env.deals.check()?;
         }
         self.env.checker.search(&mut self.env.counts)
     }
@@ -67,7 +78,7 @@ impl Cluster {
         (0..self.env.plan.keys.len()).try_for_each(|key| self.read_at_last(key))
     }
 
-    /// A tombstone that an owner still holds.
+    /// A tombstone, an intent or a decision that an owner still holds.
     fn remembered(&self) -> Option<String> {
         let layout = self.env.checker.newest()?;
         layout.segments.all().find_map(|segment| {
@@ -77,7 +88,7 @@ impl Cluster {
                 let (key, _) = page
                     .records
                     .into_iter()
-                    .find(|(key, record)| record.value.is_none() && !self.is_partly_expired(layout, key))?;
+                    .find(|(key, record)| is_garbage(key, record) && !self.is_partly_expired(layout, key))?;
                 Some(format!("{key:?} in segment {segment} at {index}"))
             })
         })
@@ -212,7 +223,7 @@ impl Cluster {
 
 #[test]
 fn owners_with_different_values_of_one_version_are_reported() {
-    use thrifty_core::record::{Record, Version};
+    use thrifty_core::record::Version;
     use thrifty_core::replica::engine::{Engine, Entry, Sender};
     use thrifty_core::ring::token::Token;
     let cluster = Cluster::new(&crate::schedule::Schedule::of(1), false);

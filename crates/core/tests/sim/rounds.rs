@@ -70,8 +70,8 @@ impl Rounds {
     }
 
     /// What the client of a request has asked for.
-    pub(crate) fn command(&self, trace: Option<TraceId>) -> Command {
-        self.followed[&trace.expect("only scans have none")].command
+    pub(crate) fn command(&self, trace: Option<TraceId>) -> Option<Command> {
+        trace.map(|trace| self.followed[&trace].command)
     }
 
     pub(crate) fn is_read(&self, trace: Option<TraceId>) -> bool {

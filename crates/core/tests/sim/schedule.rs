@@ -39,6 +39,8 @@ pub(crate) struct Schedule {
     pub(crate) no_data: bool,
     /// Whether disks [rot](crate::rot).
     pub(crate) rotting: bool,
+    /// Whether clients also send [transactions](crate::transactions).
+    pub(crate) transacts: bool,
     /// When the faults end; `None` to use the seed's time.
     pub(crate) until: Option<Micros>,
     /// The clients that send requests; `None` for all.
@@ -70,6 +72,11 @@ impl Schedule {
         Schedule { rotting: true, watched: seed % 4 == 3, ..Schedule::of(seed) }
     }
 
+    /// What a seed generates for a ring with transactions. Some of these have a watch, or disks that rot.
+    pub(crate) fn transacting(seed: u64) -> Self {
+        Schedule { transacts: true, watched: seed % 8 == 3, rotting: seed % 8 == 5, ..Schedule::of(seed) }
+    }
+
     /// Parses the output of [`Display`](fmt::Display).
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut schedule = Schedule::default();
@@ -83,6 +90,7 @@ impl Schedule {
                 "watched" => schedule.watched = true,
                 "no-data" => schedule.no_data = true,
                 "rotting" => schedule.rotting = true,
+                "transacts" => schedule.transacts = true,
                 "until" => schedule.until = Some(number(1)?),
                 "clients" => {
                     let clients: Result<Vec<_>, _> = (1..words.len()).map(number).collect();
@@ -121,6 +129,9 @@ impl fmt::Display for Schedule {
         if self.rotting {
             writeln!(f, "rotting")?;
         }
+        if self.transacts {
+            writeln!(f, "transacts")?;
+        }
         if let Some(until) = self.until {
             writeln!(f, "until {until}")?;
         }
@@ -151,6 +162,7 @@ fn schedule_survives_formatting_and_parsing() {
         watched: true,
         no_data: true,
         rotting: true,
+        transacts: true,
         until: Some(9),
         clients: Some(vec![0, 3]),
         calm: vec!["late"],

@@ -159,7 +159,8 @@ impl Cluster {
         let key = self.env.plan.keys.last().expect("a plan has keys").clone();
         let scope = match self.env.rng.below(3) as usize {
             2 => Scope::Key(key),
-            length => Scope::Prefix(key.slice(..length)),
+            // It can read only the keys of the plan.
+            length => Scope::Prefix(key.slice(..length.max(self.schedule.transacts.into()))),
         };
         let (marker, values, versions, unlisted) = Default::default();
         self.watcher = Some(Watcher { scope, marker, values, versions, unlisted, session: None });

@@ -252,9 +252,10 @@ fn a_node_with_a_long_search_collects_too_while_others_start_again_and_again() {
                     )
                 }
                 CollectionTask::Confirm(_, _, dead) => CollectionResult::Held(vec![true; dead.len()]),
-                CollectionTask::Installed(_) | CollectionTask::Forget(..) | CollectionTask::Unlock(_) => {
-                    CollectionResult::Done
-                }
+                CollectionTask::Installed(_)
+                | CollectionTask::Forget(..)
+                | CollectionTask::Unlock(_)
+                | CollectionTask::Sweep(_) => CollectionResult::Done,
             });
             let answers: Vec<CollectionResult> = answers.collect();
             if !answers.is_empty() {

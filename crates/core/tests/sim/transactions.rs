@@ -1,0 +1,332 @@
+//! Transactions beside plain requests, on a few keys of their own: the *accounts*. A request for these is a *deal*.
+//!
+//! The other checks follow the rounds of each key. This one knows only what clients send and hear:
+//!
+//! 1. All deals at QUORUM have [one order](crate::serial). One that has heard "nothing was done" is not in it.
+//! 2. Scans and reads at ONE show no intent, no decision, and no value of a transaction that has not committed.
+//! 3. A scan at QUORUM shows each account at least as new as any reply has before the scan began.
+//! 4. In the end, collection leaves no intent and no decision, see [`rest`](crate::rest).
+//!
+//! A forced removal may lose some keys of a transaction and keep others. So the first three rules end with it.
+
+use crate::client::Reply;
+use crate::cluster::Cluster;
+use crate::coordinator::{Caller, Outcome};
+use crate::counts::Kind;
+use crate::env::{Env, Event, Index, MS, Micros, SECOND, index_of};
+use crate::linear::{Value, Verdict};
+use crate::serial::{self, KEYS, Values};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use thrifty_core::coordinator::{Failure, Operation, Request, Scanning};
+use thrifty_core::record::{Record, Version, is_reserved};
+use thrifty_core::request::change::{Change, Condition, Edit};
+use thrifty_core::request::question::Stretch;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_core::transaction::{Item, Program, Ran, Transaction, Usage};
+
+/// The limit of the search for an order.
+const MOST_STEPS: usize = 2_000_000;
+
+/// Only the accounts from this one on are ever deleted.
+const FIRST_DELETED: usize = 2;
+
+/// What a deal asks for.
+#[derive(Clone, Debug)]
+enum Asked {
+    /// A plain request, or a transaction of items. It reads these accounts, in the order of its gets.
+    Gets(Vec<usize>),
+    /// A transaction whose program returns all that it reads.
+    Program,
+    /// A read at ONE.
+    Stale,
+    /// A scan, and the versions that it has to show at least.
+    Scan(Vec<(usize, Version)>),
+}
+
+#[derive(Debug)]
+struct Deal {
+    asked: Asked,
+    operation: serial::Operation,
+    is_refused: bool,
+}
+
+/// All deals of a run, by their numbers. A deal writes its number.
+#[derive(Default)]
+pub(crate) struct Deals {
+    all: BTreeMap<u64, Deal>,
+    /// The newest version of each account that a reply has named, with its value.
+    newest: [(Version, Value); KEYS],
+    /// The values that scans and reads at ONE have shown.
+    shown: Vec<u64>,
+    /// The first rule that is broken.
+    broken: Option<String>,
+}
+
+fn account(at: usize) -> Bytes {
+    format!("account{at}").into()
+}
+
+fn number(text: &[u8]) -> Value {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+fn value(record: Option<&Record>) -> Value {
+    number(record?.value.as_ref()?)
+}
+
+fn edit(value: Value) -> Edit {
+    value.map_or(Edit::Delete, |it| Edit::Put {
+        value: it.to_string().into(),
+        content_type: String::new(),
+        ttl: None,
+    })
+}
+
+impl Deals {
+    /// Runs the program of a deal. Only its last run can take effect.
+    pub(crate) fn run(&mut self, Program { text, keys, .. }: &Program) -> Ran {
+        let deal = self.all.get_mut(&number(text).expect("a number")).expect("it was sent");
+        let at = |key: &Bytes| (0..KEYS).find(|at| account(*at) == key).expect("an account");
+        deal.operation.reads = keys.iter().map(|(key, record)| (at(key), value(record.as_ref()))).collect();
+        let written = |key| deal.operation.writes.iter().find(|(of, _)| *of == at(key)).map(|it| edit(it.1));
+        (format!("{:?}", deal.operation.reads).into(), keys.iter().map(|(key, _)| written(key)).collect())
+    }
+
+    /// A client hears the result of a deal at this time.
+    fn hears(&mut self, id: u64, result: &Outcome, time: u64) -> Result<(), String> {
+        let Deal { asked, operation, is_refused } = self.all.get_mut(&id).expect("it was sent");
+        let mut named = Vec::new();
+        match (&*asked, result) {
+            (Asked::Stale, Ok(reply)) => {
+                self.shown.push(number(&reply.value).ok_or("a read shows an intent")?)
+            }
+            (Asked::Scan(floors), Ok(reply)) => {
+                let records = &reply.page.as_ref().expect("a scan has one").records;
+                for (key, record) in records.iter().filter(|(key, _)| !key.starts_with(b"k")) {
+                    if record.is_intent() || (is_reserved(key) && record.value.is_some()) {
+                        return Err(format!("a scan shows {key:?} as {record:?}"));
+                    }
+                    self.shown.extend(value(Some(record)));
+                }
+                let found = |at| records.iter().find(|(key, _)| *key == account(at)).map(|(_, it)| it);
+                let is_old =
+                    |(at, floor): &&(usize, Version)| match found(*at).filter(|it| it.value.is_some()) {
+                        Some(record) => record.shown_version() < *floor,
+                        None => *at < FIRST_DELETED && *floor != Version::ABSENT,
+                    };
+                if let Some((at, floor)) = floors.iter().find(is_old) {
+                    return Err(format!("a scan shows account {at} as {:?} after {floor:?}", found(*at)));
+                }
+            }
+            (Asked::Stale | Asked::Scan(_), Err(_)) => {}
+            (Asked::Program, Ok(reply)) if reply.value != format!("{:?}", operation.reads) => {
+                return Err(format!("deal {id} hears {reply:?} after {operation:?}"));
+            }
+            (Asked::Program, Ok(_)) => {}
+            (Asked::Gets(gets), Ok(reply)) => {
+                let one = [Some(reply.clone())];
+                let replies = if reply.replies.is_empty() { &one[..] } else { &reply.replies };
+                let (reads, writes) = replies.split_at(gets.len());
+                for (at, reply) in gets.iter().zip(reads) {
+                    operation.reads.push((*at, reply.as_ref().and_then(|it| number(&it.value))));
+                    named.extend(reply.as_ref().map(|it| (*at, it.version, number(&it.value))));
+                }
+                let writes = operation.writes.iter().zip(writes.iter().flatten());
+                named.extend(writes.map(|((at, value), reply)| (*at, reply.version, *value)));
+            }
+            (Asked::Gets(gets), Err(Failure::NotFound)) => operation.reads.push((gets[0], None)),
+            (_, Err(failure)) => {
+                *is_refused = !failure.is_unknown();
+                return Ok(());
+            }
+        }
+        (operation.ended, operation.took_effect) = (Some(time), true);
+        named
+            .into_iter()
+            .for_each(|(at, version, value)| self.newest[at] = self.newest[at].max((version, value)));
+        Ok(())
+    }
+
+    /// After the run: checks the rules.
+    pub(crate) fn check(&mut self) -> Result<(), String> {
+        self.broken.take().map_or(Ok(()), Err)?;
+        for id in &self.shown {
+            let deal = self.all.get_mut(id).filter(|deal| !deal.is_refused);
+            let deal = deal.ok_or_else(|| format!("the value {id} is shown, though nothing was done"))?;
+            // A single write may stay on a minority for ever.
+            deal.operation.took_effect |= deal.operation.writes.len() > 1;
+        }
+        let has_run =
+            |deal: &&Deal| !matches!(deal.asked, Asked::Program) || !deal.operation.reads.is_empty();
+        let operations = self.all.values().filter(|deal| !deal.is_refused).filter(has_run);
+        match serial::check(operations.map(|deal| deal.operation.clone()).collect(), MOST_STEPS) {
+            (Verdict::Linearizable, _) => Ok(()),
+            (Verdict::Not, at) => Err(format!("no order of the deals explains them, from about {at:?} on")),
+            (Verdict::Undecided, at) => {
+                Err(format!("no order of the deals in {MOST_STEPS} steps, at {at:?}"))
+            }
+        }
+    }
+}
+
+/// The node that has accepted a deal tells its client the result.
+pub(crate) fn hears(id: u64, request: &Request, result: &Outcome, env: &mut Env) {
+    let time = env.checker.time();
+    env.note(|| format!("deal {id} ends at {time}: {result:?}"));
+    if let Operation::Transact(_) = request.operation {
+        env.count(match result {
+            Ok(_) if request.reads() => Kind::Snapshot,
+            Ok(_) => Kind::Committed,
+            Err(Failure::UnmetAt(..)) => Kind::TransactionUnmet,
+            Err(failure) if failure.is_unknown() => Kind::Undecided,
+            Err(_) => Kind::Undone,
+        });
+    }
+    let broken = env.deals.hears(id, result, time).err();
+    env.deals.broken = env.deals.broken.take().or(broken);
+    env.after(0, Event::Replied { command: id, reply: Reply::of(result) });
+}
+
+/// Some of the accounts, at least so many, in any order.
+fn accounts(least: u64, env: &mut Env) -> Vec<usize> {
+    let mut all: Vec<usize> = (0..KEYS).collect();
+    let count = env.rng.pick(&[least, 2, 2, 2, 3, KEYS as u64]);
+    (0..count).map(|_| all.swap_remove(env.rng.below(all.len() as u64) as usize)).collect()
+}
+
+/// A random deal with this number: its request, what it asks for, and what it reads for certain and writes.
+fn deal(id: u64, env: &mut Env) -> (Request, Asked, Values, Values) {
+    let at = env.rng.below(KEYS as u64) as usize;
+    let plain = |operation| Request::new(account(at), operation, Consistency::Quorum);
+    let transact = |it| Request::new(Bytes::new(), Operation::Transact(Arc::new(it)), Consistency::Quorum);
+    let written =
+        |at: usize, env: &mut Env| (at, Some(id).filter(|_| at < FIRST_DELETED || env.rng.chance(600)));
+    let (version, holds) = env.deals.newest[at];
+    let condition = if holds.is_some() { Condition::Version(version) } else { Condition::Absent };
+    let (none, is_conditional) = (Vec::new, env.rng.chance(400));
+    let required = Vec::from_iter(is_conditional.then_some((at, holds)));
+    match env.rng.below(20) {
+        0..4 => (plain(Operation::Get), Asked::Gets(vec![at]), none(), none()),
+        4..7 => {
+            let (write, condition) = (written(at, env), is_conditional.then_some(condition));
+            let request = plain(Operation::Change(Change { condition, edit: edit(write.1) }));
+            (request, Asked::Gets(Vec::new()), required, vec![write])
+        }
+        7 => {
+            (Request { consistency: Consistency::One, ..plain(Operation::Get) }, Asked::Stale, none(), none())
+        }
+        8 => scan(at, env),
+        9..12 => {
+            let gets = accounts(2, env);
+            let request =
+                transact(Transaction::of(gets.iter().map(|at| (account(*at), Item::Get)).collect()));
+            (request, Asked::Gets(gets), none(), none())
+        }
+        12..15 => {
+            let (gets, puts) = (accounts(0, env), accounts(1, env));
+            let put =
+                |at: &usize| (account(*at), Item::Change(Change { condition: None, edit: edit(Some(id)) }));
+            let items = is_conditional.then(|| (account(at), Item::Require(condition))).into_iter();
+            let items =
+                items.chain(gets.iter().map(|at| (account(*at), Item::Get))).chain(puts.iter().map(put));
+            let writes = puts.iter().map(|at| (*at, Some(id))).collect();
+            (transact(Transaction::of(items.collect())), Asked::Gets(gets), required, writes)
+        }
+        _ => {
+            let used = accounts(1, env);
+            let changed: Vec<usize> = used.iter().copied().filter(|_| env.rng.chance(750)).collect();
+            let usage =
+                |at: &usize| (account(*at), Usage { writes: changed.contains(at), needs_value: true });
+            let transaction =
+                Transaction::with_program(Vec::new(), id.to_string().into(), used.iter().map(usage));
+            (
+                transact(transaction),
+                Asked::Program,
+                none(),
+                changed.iter().map(|at| written(*at, env)).collect(),
+            )
+        }
+    }
+}
+
+/// A scan of the accounts and the decisions in the segment of an account.
+fn scan(at: usize, env: &mut Env) -> (Request, Asked, Values, Values) {
+    let layout = env.checker.newest().expect("there is a ring").clone();
+    let (segment, (prefix, after)) = (layout.segment(&account(at)), Default::default());
+    let stretch = Stretch { segment, prefix, after, keys_only: env.rng.chance(300), max_bytes: 1 << 20 };
+    let scanning = Scanning { stretch, is_local: false, pages: Vec::new(), silent: Vec::new() };
+    let consistency = env.rng.pick(&[Consistency::One, Consistency::Quorum, Consistency::Quorum]);
+    let here =
+        (0..KEYS).filter(|at| consistency != Consistency::One && layout.segment(&account(*at)) == segment);
+    let asked = Asked::Scan(here.map(|at| (at, env.deals.newest[at].0)).collect());
+    (
+        Request::new(Bytes::new(), Operation::Scan(Box::new(scanning)), consistency),
+        asked,
+        Vec::new(),
+        Vec::new(),
+    )
+}
+
+impl Cluster {
+    /// Sends a random deal with this number to a node.
+    pub(crate) fn send_deal(&mut self, id: u64, node: Index) {
+        let env = &mut self.env;
+        let (mut request, asked, reads, writes) = deal(id, env);
+        let longest = env.rng.pick(env.plan.deadlines).max(SECOND);
+        let patience = env.rng.range(100 * MS, longest);
+        let layout = self.seats[node].process.as_ref().expect("it runs").layout();
+        // Another owner than the first takes over locks, as it does when nodes disagree about liveness.
+        request.coordinate_here = !request.key.is_empty() && !env.healed && env.rng.chance(env.plan.raced);
+        let owners = layout.coordinators(layout.segment(&request.key));
+        let node = if request.coordinate_here { index_of(env.rng.pick(&owners)) } else { node };
+        self.submit_deal(id, node, (request, patience), asked, (reads, writes));
+    }
+
+    fn submit_deal(
+        &mut self,
+        id: u64,
+        node: Index,
+        (request, patience): (Request, Micros),
+        asked: Asked,
+        (reads, writes): (Values, Values),
+    ) {
+        let (seat, env) = (&mut self.seats[node], &mut self.env);
+        env.after(patience, Event::GivenUp(id));
+        let Some(process) = seat.process.as_mut().filter(|_| seat.paused_until <= env.now) else { return };
+        let operation = serial::Operation { begun: env.checker.time(), reads, writes, ..Default::default() };
+        env.note(|| format!("{node} accepts deal {id}: {asked:?} {operation:?}"));
+        env.deals.all.insert(id, Deal { asked, operation, is_refused: false });
+        process
+            .requests
+            .submit(Caller::Deal(id).submits(request, env.moment() + Duration::from_micros(patience)));
+        process.drain(env);
+        self.handle_end(node);
+    }
+
+    /// Reads all accounts as of one moment, and retries like a user would.
+    pub(crate) fn read_accounts_at_last(&mut self) -> Result<(), String> {
+        for _ in 0..5 {
+            let (id, gets) = (self.env.fresh(), (0..KEYS).map(|at| (account(at), Item::Get)).collect());
+            let operation = Operation::Transact(Arc::new(Transaction::of(gets)));
+            let request = Request::new(Bytes::new(), operation, Consistency::Quorum);
+            let running = self.running();
+            let node = self.env.rng.pick(&running);
+            self.submit_deal(
+                id,
+                node,
+                (request, 2 * SECOND),
+                Asked::Gets((0..KEYS).collect()),
+                Default::default(),
+            );
+            let latest = self.env.now + 3 * SECOND;
+            self.run_until(|cluster| cluster.env.now >= latest || cluster.ended.contains_key(&id))?;
+            if self.ended.get(&id) == Some(&Reply::Done) {
+                return Ok(());
+            }
+        }
+        Err(format!("the accounts can't be read in the end:\n{}", self.describe()))
+    }
+}
