@@ -275,6 +275,8 @@ pub enum Mutant {
     HeldPastCollection,
     /// A transaction keeps a key for which an older one waits.
     YoungerKeepsKeys,
+    /// A read takes over the lock of a coordinator that is alive.
+    HeldKeyTakenOver,
 }
 
 impl Mutant {

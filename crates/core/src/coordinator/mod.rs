@@ -49,7 +49,6 @@ pub use request::{Excess, Failure, Operation, Reply, Request, RequestKind, Scann
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
-use crate::record::intent::is_decision;
 use crate::request::machine::{Action, Outcome};
 use crate::request::question::Answer;
 use crate::ring::layout::Layout;
@@ -508,8 +507,6 @@ impl<W: Waiter> Coordinator<W> {
 impl<W> Pending<W> {
     fn new(request: Request, asker: Asker<W>, limit: Limit, since: Moment) -> Self {
         Pending {
-            // A decision is read when its leader seems to be dead. Waiting for its lock would only block other keys.
-            unlocks: request.operation == Operation::Get && is_decision(&request.key),
             request,
             asker,
             is_routed: false,
@@ -522,6 +519,7 @@ impl<W> Pending<W> {
             place: Place::Follows,
             route: Route::default(),
             has_asked_time: false,
+            unlocks: false,
             is_alone: false,
             held: None,
             reread: None,

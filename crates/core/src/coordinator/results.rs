@@ -156,11 +156,8 @@ impl<W: Waiter> Coordinator<W> {
         now_ms: Option<u64>,
         now: &Now<'_>,
     ) {
-        let pending = &mut self.requests[id];
-        // A conditional write was given up, and has left the key locked.
-        if *outcome == Outcome::Locked && now.moment < pending.deadline {
-            pending.unlocks = true;
-            return self.coordinate(id, now);
+        if *outcome == Outcome::Locked && now.moment < self.requests[id].deadline {
+            return self.unlock_for(id, now);
         }
         let (record, achieved) = match done(outcome, &[]) {
             Ok((record, achieved)) => (record.as_ref(), achieved),
@@ -169,10 +166,9 @@ impl<W: Waiter> Coordinator<W> {
         let old = record.and_then(Record::intent).map(|intent| intent.old);
         // At ONE, the old content is as good as any other that is stale.
         if old.is_some() && achieved != Consistency::One && !planted(Mutant::IntentReadAsOld) {
-            pending.unlocks = true;
-            return self.coordinate(id, now);
+            return self.unlock_for(id, now);
         }
-        let record = old.as_ref().or(record);
+        let (record, pending) = (old.as_ref().or(record), &mut self.requests[id]);
         if now_ms.is_none() && record.is_some_and(|record| record.expires_at_ms.is_some()) {
             // This read needs the time after all, and must have it before it asks.
             pending.place = Place::Time;

@@ -303,6 +303,7 @@ impl<W: Waiter> Coordinator<W> {
         let (judge_by, deadline) = all()
             .fold((Moment::MAX, Moment::ZERO), |(min, max), it| (min.min(it.deadline), max.max(it.deadline)));
         let terms = Terms { judge_by, ..Terms::new(Consistency::Quorum, false, now.moment, deadline) };
+        // Other keys wait for a decision, and its read has waited for its lock already.
         let terms =
             if is_reserved(&first.request.key) { Terms { patience: now.moment, ..terms } } else { terms };
         let mutations = all().map(|pending| pending.request.mutation(pending.is_routed)).collect();

@@ -9,6 +9,7 @@
 
 use super::{Asker, Coordinator, Failure, Note, Now, Operation, Pending, Place, Reply, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
+use crate::request::machine::LOCK_PATIENCE;
 use crate::request::quorum::Owners;
 use crate::request::read::HEDGE;
 use crate::ring::layout::Layout;
@@ -127,6 +128,27 @@ impl<W: Waiter> Coordinator<W> {
         (*place, route.away, route.sent_at) = (Place::Away(to), route.away.saturating_add(1), now.moment);
         self.out.note(request.trace.as_slice(), || Note::Forwarded(to));
         self.out.frame(to).forwards.push((id, request.clone(), left));
+    }
+
+    /// A read has found a lock or an intent that stays, and has to unlock its key. It leaves that to an earlier
+    /// candidate that is alive, because that one may [hold](super::holds) the key for a transaction.
+    pub(super) fn unlock_for(&mut self, id: RequestId, now: &Now<'_>) {
+        let pending = &mut self.requests[id];
+        let candidates =
+            self.layout.candidates(self.layout.segments.segment(pending.request.token), now.liveness);
+        let is_alive =
+            |node: &NodeId| self.heard.get(node).is_some_and(|heard| now.moment < *heard + LOCK_PATIENCE);
+        let earlier = candidates.into_iter().take_while(|node| *node != self.me).find(is_alive);
+        match earlier.filter(|_| !planted(Mutant::HeldKeyTakenOver)) {
+            Some(node) => {
+                pending.route.untried = Owners::from_iter([self.me]);
+                self.send(id, node, now);
+            }
+            None => {
+                pending.unlocks = true;
+                self.coordinate(id, now);
+            }
+        }
     }
 
     /// Whether a read waits for a coordinator that hangs, and another one can get it.

@@ -24,7 +24,7 @@ pub(crate) const LAST_ANSWERS: Duration = Duration::from_millis(100);
 
 /// How long a request waits for a lock to disappear. A conditional write holds it for two round trips. If it lasts
 /// longer, its coordinator has probably died.
-const LOCK_PATIENCE: Duration = Duration::from_millis(100);
+pub(crate) const LOCK_PATIENCE: Duration = Duration::from_millis(100);
 
 /// How long a request waits for locks that follow each other. Their coordinators are alive, and a write fails if
 /// another coordinator takes the key away from it.

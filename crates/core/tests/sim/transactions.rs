@@ -105,7 +105,9 @@ impl Deals {
             }
             (Asked::Scan(floors), Ok(reply)) => {
                 let records = &reply.page.as_ref().expect("a scan has one").records;
-                for (key, record) in records.iter().filter(|(key, _)| !key.starts_with(b"k")) {
+                for (key, record) in
+                    records.iter().filter(|(key, _)| key.starts_with(b"account") || is_reserved(key))
+                {
                     if record.is_intent() || (is_reserved(key) && record.value.is_some()) {
                         return Err(format!("a scan shows {key:?} as {record:?}"));
                     }

@@ -6,7 +6,7 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "only tests use it")]
 
 use super::{Dead, Engine, Entry, Merged, Sender, SlotStats};
-use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
+use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, Record, Version};
 use crate::replica::digest::{Digest, Held};
 use crate::replica::engine::{StorageError, codec};
 use crate::ring::token::{Segment, Slot, Token};
@@ -404,7 +404,7 @@ pub fn later_entries_of_a_batch_see_earlier_ones(engine: &dyn Engine) {
 }
 
 pub fn the_largest_keys_and_values_fit_and_larger_ones_are_refused(engine: &dyn Engine) {
-    let large = "v".repeat(MAX_VALUE_BYTES);
+    let large = "v".repeat(MAX_STORED_BYTES);
     let key = vec![0xff; MAX_KEY_BYTES];
     let write = entry(1, &key, 1, Some(&large));
     merge(engine, std::slice::from_ref(&write));
