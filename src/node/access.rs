@@ -74,7 +74,7 @@ const CALLS: [(&str, Needs); 31] = [
 ];
 
 /// The HTTP paths. Load balancers and service managers, which have no certificate, ask the first two.
-const PATHS: [(&str, Needs); 11] = [
+const PATHS: [(&str, Needs); 12] = [
     ("/livez", Needs::Nothing),
     ("/readyz", Needs::Nothing),
     ("/metrics", READ),
@@ -87,6 +87,7 @@ const PATHS: [(&str, Needs); 11] = [
     // The store checks each key.
     ("/v1/kv", READ),
     ("/v1/batch", READ),
+    ("/v1/transaction", READ),
 ];
 
 /// What a call needs, and its name for the log. The name never comes from the request, which could contain anything.

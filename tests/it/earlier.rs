@@ -121,6 +121,13 @@ fn ring_of_version_0_2_0_gets_transactions_when_the_operator_finishes_the_upgrad
     assert!(status.ok().contains(r#""transactions":false"#));
     assert!(doctor().unwrap().starts_with("hint "));
 
+    let transact = |at: usize| {
+        let items = br#"{"items":[{"put":{"key":"x","value":"1"}},{"get":{"key":"k7"}}]}"#;
+        ask(&ports[at], "POST /v1/transaction", &[], items).unwrap()
+    };
+    let refused = transact(0);
+    assert!(refused.status == 501 && refused.text().contains("finish-upgrade"), "{}", refused.text());
+
     // A member that is down may come back with an older program.
     nodes[2].stop();
     tool(&["finish-upgrade"]).fails(4, &["nothing was done", &format!("{} does not answer", ports[2])]);
@@ -137,6 +144,7 @@ fn ring_of_version_0_2_0_gets_transactions_when_the_operator_finishes_the_upgrad
         }
     };
     all_have_transactions(&nodes);
+    assert_eq!(transact(3).status, 200);
     assert!(tool(&["finish-upgrade"]).silent().contains("already"));
     assert!(tool(&["status", "--json"]).silent().contains(r#""transactions":true"#));
     assert_eq!(doctor(), None);

@@ -10,6 +10,7 @@
 //! | `GET /v1/kv` | 200 with a page of keys, in the order of the ring (see `list`) |
 //! | `GET /v1/kv/KEY?watch`, `/v1/kv?prefix=P&watch` | 200 with server-sent events (see `watch`) |
 //! | `POST /v1/batch` | 200 with the results of many puts, gets and deletes (see `batch`) |
+//! | `POST /v1/transaction` | 200 with the results of all its items; 412 (see `transaction`) |
 //! | `GET /v1/status`, `/v1/ring` | 200 with the output of `storectl status --json` and `storectl ring --json` |
 //! | `GET /metrics` | 200 with the metrics for Prometheus |
 //! | `GET /` | a web page about the ring (see `page`) |
@@ -60,6 +61,7 @@ mod list;
 mod page;
 mod query;
 mod text;
+mod transaction;
 mod watch;
 
 use super::failed::Failed;
@@ -115,6 +117,7 @@ fn of_store(store: Store) -> Router {
         .route("/v1/kv/", with_changes(get(keys::read)))
         .route("/v1/kv", with_changes(get(read_or_list)))
         .route("/v1/batch", post(batch::batch))
+        .route("/v1/transaction", post(transaction::transaction))
         .route("/v1/status", get(about::status))
         .route("/v1/ring", get(about::ring))
         .with_state(store)

@@ -10,7 +10,7 @@ use std::net::Shutdown;
 use thrifty::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// Every route, as a request that would succeed without the header that the test adds.
-const ROUTES: [(&str, &str); 9] = [
+const ROUTES: [(&str, &str); 10] = [
     ("GET /v1/kv/a", ""),
     ("HEAD /v1/kv/a", ""),
     ("PUT /v1/kv/a", "apple"),
@@ -18,6 +18,7 @@ const ROUTES: [(&str, &str); 9] = [
     ("DELETE /v1/kv/a", ""),
     ("GET /v1/kv", ""),
     ("POST /v1/batch", r#"{"items":[{"put":{"key":"a","value":"apple"}}]}"#),
+    ("POST /v1/transaction", r#"{"items":[{"put":{"key":"a","value":"apple"}}]}"#),
     ("GET /v1/status", ""),
     ("GET /v1/ring", ""),
 ];

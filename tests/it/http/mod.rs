@@ -2,6 +2,7 @@
 
 mod hostile;
 mod page;
+mod transaction;
 
 use crate::rig::http::{Answer, ask};
 use crate::rig::{Node, Rig, addresses, until};
