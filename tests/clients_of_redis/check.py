@@ -55,6 +55,29 @@ def locks(protocol):
     assert client.get("py/locked") == "20"
 
 
+def transfers(protocol):
+    """Each of these threads moves money with WATCH, and begins again if another one was faster."""
+    connect(protocol).mset({"py/from": 20, "py/to": 0})
+
+    def move(pipe):
+        source, target = map(int, pipe.mget("py/from", "py/to"))
+        assert source + target == 20
+        pipe.multi()
+        pipe.set("py/from", source - 1).set("py/to", target + 1)
+
+    def repeat():
+        own = connect(protocol)
+        for _ in range(5):
+            own.transaction(move, "py/from", "py/to")
+
+    threads = [threading.Thread(target=repeat) for _ in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert connect(protocol).mget("py/from", "py/to") == ["0", "20"]
+
+
 async def tasks(protocol):
     client = connect(protocol, redis.asyncio.Redis)
     await client.delete("py/tasks")
@@ -67,4 +90,5 @@ for version in (2, 3):
     pipelines(connect(version))
     keys(connect(version))
     locks(version)
+    transfers(version)
     asyncio.run(tasks(version))

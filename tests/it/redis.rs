@@ -107,7 +107,7 @@ fn pipelined_commands_keep_their_order_for_each_key() {
     assert!(others.iter().all(Result::is_ok));
     assert_eq!(redis.get("pairs"), Ok(200));
 
-    // Of several keys, each one changes by itself.
+    // A command for all keys ends the change before it.
     let mut several = pipe();
     several.atomic().ping();
     (0..500).for_each(|number| _ = several.incr(format!("m{}", number % 250), number));

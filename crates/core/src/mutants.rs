@@ -394,21 +394,17 @@ impl Mutant {
     ];
 
     /// The bugs that the simulator has to find while clients send transactions.
-    pub const TRANSACTIONS: [Mutant; 14] = [
+    pub const TRANSACTIONS: [Mutant; 10] = [
         Mutant::DecisionUnlocked,
         Mutant::ReleasedBeforeAllLocks,
         Mutant::ReadKeysUnchecked,
         Mutant::IntentReadAsOld,
         Mutant::IntentScannedAsOld,
         Mutant::UnknownCommitTakenAsAbort,
-        Mutant::MissingDecisionTakenAsAbort,
         Mutant::SilenceTakenAsAbort,
         Mutant::DecisionDeletedEarly,
         Mutant::RefusedIntentLeftAlone,
-        Mutant::SweptByScanAlone,
         Mutant::SnapshotReadsOnce,
-        Mutant::SnapshotIgnoresCollection,
-        Mutant::HeldPastCollection,
     ];
 
     /// The bugs that show when one clock is wrong.

@@ -375,7 +375,7 @@ mod tests {
     use crate::storage::engine::memory::MemoryEngine;
     use crate::storage::vault::MemoryVault;
 
-    /// The only member of a ring. It runs programs.
+    /// The only member of a ring without transactions. It runs programs.
     async fn store() -> Store {
         let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         (state.id, state.layout) = (NodeId(1), Some(Arc::new(ring_of(1, 1, 4))));
@@ -507,7 +507,7 @@ mod tests {
         let check = async |before: &[&str], is_carried_out: bool| {
             let commands = [before, &["SET n 1", "EXEC", "GET n", "QUIT"]].concat();
             let all = replies(1 << 20, &commands).await;
-            let end = if is_carried_out { "*1\r\n+OK\r\n$1\r\n1\r\n" } else { "or a script\r\n$-1\r\n" };
+            let end = if is_carried_out { "*1\r\n+OK\r\n$1\r\n1\r\n" } else { "refused; nothing was done\r\n$-1\r\n" };
             assert!(all.ends_with(&format!("{end}+OK\r\n")), "{before:?}: {all}");
             assert_eq!(all.contains("QUEUED"), is_carried_out, "{before:?}: {all}");
         };

@@ -244,7 +244,7 @@ impl Rig {
 impl Drop for Rig {
     fn drop(&mut self) {
         let it = &self.coordinator;
-        let is_idle = it.in_flight() == 0 && it.rounds.is_empty();
+        let is_idle = it.in_flight() == 0 && it.is_idle();
         assert!(
             std::thread::panicking() || (is_idle && it.turns.is_empty() && it.last_in_sequence.is_empty())
         );
@@ -294,3 +294,4 @@ mod load;
 mod lost;
 mod routing;
 mod time;
+mod transactions;

@@ -1,0 +1,282 @@
+//! Transactions. The rules that the simulator seldom needs have their schedules here, each with its planted bug.
+
+use super::*;
+use crate::mutants::plant;
+use crate::record::intent::{AttemptId, Intent, is_decision};
+use crate::replica::engine::Engine;
+use crate::ring::protocol::TRANSACTIONS;
+use crate::transaction::{Item, Lock, Step, Transaction};
+use std::collections::BTreeSet;
+
+/// An attempt of another leader.
+const OTHER: AttemptId = AttemptId(7);
+
+impl Rig {
+    fn transacting(me: usize) -> Self {
+        let mut rig = Rig::at(me);
+        let mut layout = Layout::clone(&rig.layout);
+        layout.members.iter_mut().for_each(|member| member.protocols.newest = TRANSACTIONS);
+        rig.layout = Arc::new(layout);
+        rig
+    }
+
+    fn install(&mut self, layout: Layout) {
+        self.layout = Arc::new(layout);
+        self.replicas.iter().for_each(|replica| replica.install(self.layout.clone()));
+        self.step(Input::Tick);
+    }
+
+    fn records(&self, node: usize) -> Vec<(Bytes, Record)> {
+        self.replicas[node].snapshot(self.layout.epoch, Segment(0), None, usize::MAX).unwrap().records
+    }
+
+    fn decisions(&self, node: usize) -> Vec<(Bytes, Record)> {
+        self.records(node)
+            .into_iter()
+            .filter(|(key, record)| is_decision(key) && record.value.is_some())
+            .collect()
+    }
+
+    /// Asks some owners something, as another coordinator would.
+    fn tell_owners(&self, nodes: &[usize], key: impl Into<Bytes>, ask: Ask) {
+        let batch = Batch::from(&Question { epoch: self.layout.epoch, key: key.into(), ask });
+        nodes.iter().for_each(|node| _ = self.ask(*node, &batch));
+    }
+
+    /// Carries out a step of another leader for the key "k".
+    fn step_of_other(&mut self, step: Step) -> Result<Reply, Failure> {
+        let request = Request { operation: Operation::Step(OTHER, Box::new(step)), ..get("k") };
+        self.submit_as([request], |submitted| submitted.is_routed = true);
+        self.settle();
+        self.results.last().cloned().flatten().unwrap()
+    }
+
+    fn lock_for_other(&mut self) -> Version {
+        let lock = Lock { age: version(1), position: 0, needs_value: true, condition: None };
+        self.step_of_other(Step::Lock(lock)).unwrap().version
+    }
+
+    fn text(&mut self, key: &str) -> Option<Bytes> {
+        self.run(get(key)).ok().map(|reply| reply.value)
+    }
+}
+
+fn transaction<K: ToString>(items: impl IntoIterator<Item = (K, Item)>) -> Request {
+    let items = items.into_iter().map(|(key, item)| (key.to_string().into(), item)).collect();
+    Request { operation: Operation::Transact(Arc::new(Transaction::of(items))), ..get("") }
+}
+
+fn edit(edit: Edit) -> Item {
+    Item::Change(Change { condition: None, edit })
+}
+
+fn increment(by: i64) -> Item {
+    edit(Edit::Increment { by, ttl: None })
+}
+
+fn transfer() -> Request {
+    transaction([("j", increment(-1)), ("k", increment(1))])
+}
+
+/// Checks that a schedule ends well, and that it doesn't with the bug.
+fn needs(mutant: Mutant, ends_well: impl Fn() -> bool) {
+    assert!(ends_well());
+    plant(Some(mutant));
+    assert!(!ends_well(), "this test would not notice the mistake");
+}
+
+#[test]
+fn a_transfer_takes_three_rounds_and_leaves_nothing_behind() {
+    let mut rig = Rig::transacting(A);
+    rig.submit([transfer()]);
+    let trips = std::iter::from_fn(|| (rig.results[0].is_none() && rig.deliver()).then_some(())).count();
+    assert_eq!(trips, 1 + 3, "a look at the own copy, which needs no network, and then the rounds");
+    let replies: Vec<_> = rig.ok(0).replies.into_iter().flatten().collect();
+    assert_eq!((replies[0].sum, replies[1].sum), (-1, 1));
+    rig.settle();
+    assert!(rig.records(B).iter().all(|(_, record)| !record.is_intent() && !record.is_locked()));
+    assert_eq!(rig.decisions(B), []);
+    assert_eq!(rig.run(get("k")).unwrap().version, replies[1].version);
+}
+
+#[test]
+fn a_transaction_that_changes_one_key_writes_no_intent() {
+    let mut rig = Rig::transacting(A);
+    rig.run(transaction([
+        ("lock", Item::Require(Condition::Absent)),
+        ("k", increment(1)),
+        ("k", increment(2)),
+    ]))
+    .unwrap();
+    let keys: Vec<_> = rig.records(B).into_iter().map(|(key, record)| (key, record.value)).collect();
+    assert_eq!(keys, [("k".into(), Some("3".into())), ("lock".into(), None)]);
+}
+
+#[test]
+fn an_item_that_fails_is_named_and_nothing_changes() {
+    let mut rig = Rig::transacting(A);
+    let at = Some(rig.run(put("x")).unwrap().version);
+    for (item, why) in [
+        (Item::Require(Condition::Absent), Unmet::Condition),
+        (Item::RequireValue("y".into()), Unmet::Condition),
+        (increment(1), Unmet::NotANumber),
+    ] {
+        assert_eq!(
+            rig.run(transaction([("j", increment(1)), ("k", item)])),
+            Err(Failure::UnmetAt(1, why, at))
+        );
+        rig.pass(200);
+        assert_eq!((rig.text("j"), rig.run(get("k")).ok().map(|reply| reply.version)), (None, at));
+    }
+    rig.tell_owners(&[A, B, C], "k", Ask::Write(Record::value(version(2 * START_MS - 1), "x").lost()));
+    assert_eq!(rig.run(transfer()), Err(Failure::Undone("k".into(), Box::new(Failure::ValueLost))));
+    rig.pass(200);
+}
+
+#[test]
+fn an_intent_outlives_both_of_its_values_and_each_keeps_its_expiry() {
+    let mut rig = Rig::transacting(A);
+    rig.run(change(None, value("old", Some(50)))).unwrap();
+    let (version, expires_at_ms) = (rig.lock_for_other(), Some(START_MS + 60));
+    rig.step_of_other(Step::Propose(Record { expires_at_ms, ..Record::value(version, "new") })).unwrap();
+    assert!(rig.records(B)[0].1.visible(u64::MAX).is_some());
+    rig.step_of_other(Step::Finish).unwrap();
+    assert_eq!(rig.run(get("k")).unwrap().expires_at_ms, expires_at_ms);
+    rig.pass(60);
+    rig.run(transaction([("k", Item::Require(Condition::Absent)), ("j", increment(1))])).unwrap();
+}
+
+#[test]
+fn transactions_that_wait_in_a_circle_both_commit_at_their_first_attempts() {
+    needs(Mutant::YoungerKeepsKeys, || {
+        // Each locks the first half of its keys before it asks for the others.
+        let mut rig = Rig::transacting(A);
+        let keys = || (0..1024).map(|key| (key, increment(1)));
+        rig.submit([transaction(keys()), transaction(keys().rev())]);
+        rig.pass(100);
+        let are_done = rig.results.iter().all(|result| matches!(result, Some(Ok(_))));
+        let attempts = rig.records(B).iter().filter(|(key, _)| is_decision(key)).count();
+        rig.pass(TIMEOUT_MS + 200);
+        are_done && attempts == 2 && rig.text("500") == Some("2".into())
+    });
+}
+
+#[test]
+fn a_transaction_keeps_its_place_in_the_sequence_of_each_key() {
+    let mut rig = Rig::transacting(A);
+    let both = transaction([("j", Item::Get), ("k", Item::Get)]);
+    rig.submit_as([put("5"), transfer(), add(10), both, get("j")], |submitted| submitted.sequence = Some(1));
+    rig.pass(10);
+    let values: Vec<_> = rig.ok(3).replies.into_iter().flatten().map(|reply| reply.value).collect();
+    assert_eq!((values, rig.ok(4).value), (vec!["-1".into(), "16".into()], "-1".into()));
+}
+
+#[test]
+fn a_silent_leader_blocks_a_key_only_for_its_lease() {
+    let mut rig = Rig::transacting(A);
+    rig.run(put("old")).unwrap();
+    let version = rig.lock_for_other();
+    rig.submit([get("k")]);
+    let read = rig.results.len() - 1;
+    for _ in 0..10 {
+        rig.pass(100);
+        rig.step_of_other(Step::Keep { yields: true }).unwrap();
+    }
+    rig.step_of_other(Step::Propose(Record::value(version, "new"))).unwrap();
+    rig.pass(holds::LEASE.as_millis() as u64 - 5);
+    assert_eq!(rig.results[read], None);
+    rig.pass(5);
+    assert_eq!(rig.ok(read).value, "old");
+    assert_eq!(rig.step_of_other(Step::Finish), Err(Failure::NotHeld));
+    rig.pass(5);
+}
+
+#[test]
+fn a_read_leaves_the_lock_of_a_coordinator_alone_while_that_answers() {
+    needs(Mutant::HeldKeyTakenOver, || {
+        let mut rig = Rig::transacting(B);
+        rig.ask_owners(&Ask::Prepare(version(START_MS)));
+        rig.submit_as([get("k")], |submitted| submitted.is_routed = true);
+        rig.pass(400);
+        let is_left = rig.away().contains(&A) && rig.records(C)[0].1.is_locked();
+        rig.slow = vec![A];
+        rig.pass(500);
+        is_left && rig.failure(0) == Failure::NotFound
+    });
+}
+
+#[test]
+fn a_leader_that_finds_no_decision_does_not_say_that_nothing_was_done() {
+    needs(Mutant::MissingDecisionTakenAsAbort, || {
+        let mut rig = Rig::transacting(A);
+        rig.submit([transfer()]);
+        (0..3).for_each(|_| assert!(rig.deliver()));
+        // The owners store the commit, and their answers are lost. Then a sweep finishes the transaction.
+        take(&mut rig.batches).iter().for_each(|(node, batch, _)| _ = rig.ask(*node, batch));
+        let (decision, later) = (rig.decisions(B).remove(0).0, version(START_MS + 10));
+        for (key, record) in
+            [("j".into(), Record::value(later, "-1")), ("k".into(), Record::value(later, "1"))]
+        {
+            rig.tell_owners(&[A, B, C], Bytes::clone(&key), Ask::Write(record));
+        }
+        rig.tell_owners(&[A, B, C], decision, Ask::Write(Record::tombstone(later)));
+        rig.install_next();
+        rig.pass(2 * TIMEOUT_MS);
+        rig.failure(0).is_unknown()
+    });
+}
+
+#[test]
+fn a_sweep_keeps_a_request_that_has_found_an_intent_from_writing() {
+    needs(Mutant::SweptByScanAlone, || {
+        let mut rig = Rig::transacting(A);
+        let [at, locked, newer] = [1, 2, 3].map(|ms| version(START_MS - 10 + ms));
+        let intent = Intent { attempt: OTHER, old: Record::tombstone(at), new: Record::value(at, "new") };
+        let fingerprint = Token::of(b"k").0.to_be_bytes()[..8].to_vec();
+        rig.tell_owners(&[A, B, C], OTHER.decision(), Ask::Write(Record::value(at, fingerprint)));
+        rig.ask_owners(&Ask::Write(intent.to_record()));
+        rig.tell_owners(&[B, C], "k", Ask::Prepare(locked));
+        // A plain write reaches one owner, and hides the intent from a scan.
+        rig.tell_owners(&[A], "k", Ask::Write(Record::value(newer, "plain")));
+        rig.submit([Request::new(OTHER.decision(), Operation::Sweep, Consistency::Quorum)]);
+        rig.pass(500);
+        assert_eq!((rig.results[0].as_ref().map(Result::is_ok), rig.decisions(B)), (Some(true), Vec::new()));
+        // The request finds no decision now, and takes the intent for its old content.
+        rig.tell_owners(&[B, C], "k", Ask::Write(Record::tombstone(locked)));
+        [B, C].iter().any(|node| rig.records(*node)[0].1.value.is_some())
+    });
+}
+
+#[test]
+fn a_key_that_was_written_and_collected_between_two_passes_counts_as_changed() {
+    needs(Mutant::SnapshotIgnoresCollection, || {
+        let mut rig = Rig::transacting(OUTSIDER);
+        rig.submit([transaction([("j", Item::Get), ("k", Item::Get)])]);
+        for epoch in [1, 1, 2, 2] {
+            rig.reply(A, Ok(Reply::new(RequestKind::Step, Version::ABSENT, Consistency::Quorum, epoch)));
+        }
+        let reads_again = rig.results[0].is_none();
+        rig.pass(TIMEOUT_MS);
+        reads_again
+    });
+}
+
+#[test]
+fn a_former_owner_writes_nothing_under_a_lock_from_before_a_collection() {
+    needs(Mutant::HeldPastCollection, || {
+        let mut rig = Rig::transacting(A);
+        let version = rig.lock_for_other();
+        let left = rig.layout.dual(&[], &BTreeSet::from([rig.nodes[A]])).unwrap().read_new().settled();
+        rig.install(left.collecting());
+        // Another coordinator has taken the lock and deleted the key, and the owners have collected the tombstone.
+        for replica in &rig.replicas {
+            replica.engine().slots().iter().for_each(|(slot, _)| replica.engine().drop_slot(*slot).unwrap());
+        }
+        rig.step_of_other(Step::Commit(Record::value(version, "late"))) == Err(Failure::NotHeld)
+    });
+}
+
+#[test]
+fn an_older_ring_refuses_transactions() {
+    assert_eq!(Rig::at(A).run(transfer()), Err(Failure::NoTransactions));
+}

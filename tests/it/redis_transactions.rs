@@ -1,0 +1,106 @@
+//! Commands of Redis for several keys. The rings have five nodes, so that none owns all keys.
+
+use crate::redis::connect;
+use crate::rig::{Rig, addresses, until};
+use redis::{Commands, Connection, Value, pipe};
+use std::sync::atomic::{AtomicBool, Ordering};
+use thrifty::client::Event;
+use thrifty::core::record::{MAX_VALUE_BYTES, RESERVED_KEY};
+
+/// Sends all commands at once, and returns their replies as text. Each word is an argument.
+fn replies(redis: &mut Connection, commands: &str) -> String {
+    let mut all = pipe();
+    commands
+        .split("; ")
+        .for_each(|it| _ = all.add_command(redis::Cmd::new().arg(Vec::from_iter(it.split(' '))).clone()));
+    redis.send_packed_command(&all.get_packed_pipeline()).unwrap();
+    let replies = (0..all.len()).map(|_| text(&redis.recv_response().unwrap()));
+    replies.filter(|reply| reply != "QUEUED").collect::<Vec<_>>().join("; ")
+}
+
+fn text(value: &Value) -> String {
+    match value {
+        Value::Array(all) => format!("[{}]", all.iter().map(text).collect::<Vec<_>>().join(" ")),
+        Value::ServerError(error) => error.code().into(),
+        Value::Nil => "nil".into(),
+        other => redis::from_redis_value_ref(other).unwrap(),
+    }
+}
+
+#[test]
+fn commands_for_several_keys_reply_as_in_redis() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(5);
+    let mut redis = connect(&nodes[0]);
+    let swap =
+        "local\ta=redis.call('getset',KEYS[1],redis.call('get',KEYS[2]));return\tredis.call('set',KEYS[2],a)";
+    for (commands, expected) in [
+        ("MSET a 1 b 2; MGET a none b a; EXISTS a a none", "OK; [1 nil 2 1]; 2"),
+        ("MSETNX c 3 a 0; MSETNX c 3 d 4; MGET a c d", "0; 1; [1 3 4]"),
+        ("EXPIRE c 100; RENAME c d; TTL d; MGET c d; RENAME c d; RENAME d d", "1; OK; 100; [nil 3]; ERR; OK"),
+        ("RENAMENX d a; RENAMENX d c; RENAMENX c c; MGET c d", "0; 1; 0; [3 nil]"),
+        ("COPY a b; COPY a d; COPY b d REPLACE; COPY none e; COPY a a; GET d", "0; 1; 1; 0; ERR; 2"),
+        ("DEL c d none c; DBSIZE", "2; 2"),
+        (&format!("EVAL {swap} 2 a b; MGET a b"), "OK; [2 1]"),
+        ("EVAL redis.call('del',KEYS[1]);redis.call('del','c') 2 a b; GET a", "ERR; 2"),
+        ("MULTI; INCR a; PING; APPEND b x; INCR b; MGET a b; EXEC", "OK; [3 PONG 2 ERR [3 1x]]"),
+        ("WATCH a none; MULTI; SET b 1; PING; EXEC", "OK; OK; [OK PONG]"),
+        ("WATCH a; INCR a; MULTI; SET b 2; PING; MGET a b; EXEC; GET b", "OK; 4; OK; nil; 1"),
+        ("WATCH none; SET none 1; MULTI; EXEC; MULTI; EXEC", "OK; OK; OK; nil; OK; []"),
+        ("WATCH a; INCR a; UNWATCH; MULTI; INCR b; EXEC", "OK; 5; OK; OK; [2]"),
+        ("WATCH a; INCR a; MULTI; DISCARD; MULTI; WATCH a; INCR b; EXEC", "OK; 6; OK; OK; OK; ERR; [3]"),
+        ("WATCH a; MULTI; FLUSHDB; EXEC; GET a", "OK; OK; EXECABORT; 6"),
+        (&format!("MSET a 0 {RESERVED_KEY}x 0; GET {RESERVED_KEY}x; GET a"), "ERR; ERR; 6"),
+        (&format!("MSET a 0 b {}; GET a", "x".repeat(MAX_VALUE_BYTES + 1)), "ERR; 6"),
+    ] {
+        assert_eq!(replies(&mut redis, commands), expected, "{commands:.200}");
+    }
+}
+
+#[test]
+fn readers_see_two_keys_equal_while_clients_set_both() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(5);
+    let [mut one, mut other, mut reader] = [0, 1, 2].map(|at| connect(&nodes[at]));
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                let (x, y): (Option<i64>, Option<i64>) = reader.mget(&["x", "y"]).unwrap();
+                assert_eq!(x, y);
+            }
+        });
+        let writers = [
+            scope.spawn(|| {
+                (0..50).try_for_each(|it| pipe().atomic().set("x", it).set("y", it).exec(&mut one))
+            }),
+            scope.spawn(|| (50..100).try_for_each(|it| other.mset::<_, _, ()>(&[("y", it), ("x", it)]))),
+        ];
+        let ended = writers.map(|writer| writer.join());
+        is_over.store(true, Ordering::Relaxed);
+        assert!(ended.iter().all(|ended| matches!(ended, Ok(Ok(())))), "{ended:?}");
+    });
+}
+
+#[test]
+fn scans_and_watches_show_only_what_large_transactions_have_committed() {
+    const KEYS: usize = 3000;
+    let rig = Rig::new();
+    let nodes = rig.ring_of(5);
+    let client = rig.client(&addresses(&nodes));
+    let _entered = rig.runtime().enter();
+    let mut watch = client.watch_prefix("");
+    while !matches!(rig.wait(watch.next()).unwrap(), Event::Synced) {}
+    let mut redis = connect(&nodes[0]);
+    let mut all = pipe();
+    (0..KEYS).fold(all.atomic(), |all, key| all.set(key, "v").ignore()).exec(&mut redis).unwrap();
+    // The intents are still being replaced.
+    assert_eq!(redis::cmd("DBSIZE").query(&mut connect(&nodes[1])), Ok(KEYS));
+    assert_eq!(connect(&nodes[2]).keys::<_, Vec<usize>>("*").unwrap().len(), KEYS);
+    for _ in 0..KEYS {
+        let event = rig.wait(watch.next()).unwrap();
+        assert!(matches!(&event, Event::Put(_, found) if found.value == "v"), "{event:?}");
+    }
+    let stored = || rig.status(&nodes[0].address()).map(|it| it.nodes.iter().filter_map(|it| it.keys).sum::<u64>());
+    until("the decision is deleted", || (stored() == Some(3 * KEYS as u64)).then_some(()));
+}
