@@ -275,6 +275,8 @@ pub enum Mutant {
     HeldPastCollection,
     /// A transaction keeps a key for which an older one waits.
     YoungerKeepsKeys,
+    /// A read takes over the lock of a coordinator that is alive.
+    HeldKeyTakenOver,
 }
 
 impl Mutant {
@@ -389,6 +391,20 @@ impl Mutant {
         Mutant::HealedUnsynced,
         Mutant::LostValueRenewed,
         Mutant::LostValueShown,
+    ];
+
+    /// The bugs that the simulator has to find while clients send transactions.
+    pub const TRANSACTIONS: [Mutant; 10] = [
+        Mutant::DecisionUnlocked,
+        Mutant::ReleasedBeforeAllLocks,
+        Mutant::ReadKeysUnchecked,
+        Mutant::IntentReadAsOld,
+        Mutant::IntentScannedAsOld,
+        Mutant::UnknownCommitTakenAsAbort,
+        Mutant::SilenceTakenAsAbort,
+        Mutant::DecisionDeletedEarly,
+        Mutant::RefusedIntentLeftAlone,
+        Mutant::SnapshotReadsOnce,
     ];
 
     /// The bugs that show when one clock is wrong.
