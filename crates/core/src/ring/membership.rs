@@ -145,7 +145,7 @@ pub struct Membership {
     wanted_seat: Option<Member>,
     /// The users for which an operator asked this node, and when that operator no longer waits.
     users: Option<(Arc<Users>, Moment)>,
-    /// The version for which an operator asked this node at the installed epoch, and when that operator no longer waits.
+    /// The version for which an operator asked this node at this epoch, and when that operator no longer waits.
     version: Option<(u32, Moment)>,
     /// See [`Membership::needs_layout`].
     needed: Option<(Epoch, RingChange)>,
