@@ -19,6 +19,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .out_dir(generated)
         .bytes(".")
+        // Few requests have one, and it would make all of them larger.
+        .boxed(".thrifty.store.v1.ForwardedRequest.step")
         .codec_path("crate::wire::bounded::Bounded")
         .server_mod_attribute(".", r#"#[cfg(feature = "location")]"#)
         .compile_fds(descriptors)?;

@@ -468,13 +468,13 @@ mod tests {
     }
 
     #[test]
-    fn a_script_is_limited_to_its_key_and_its_time() {
+    fn a_script_is_limited_to_its_keys_and_its_time() {
         let fails = |source: &str, why: &str| {
             let (reply, value) = run(source, &[], Some("5"));
             assert!(reply.as_ref().is_err_and(|error| error.contains(why)), "{source}: {reply:?}");
             assert_eq!(value, Some("5".into()));
         };
-        fails("return redis.call('get', 'other')", "only use its own key");
+        fails("return redis.call('get', 'other')", "only use the keys that it declares");
         fails("return redis.call('keys', '*')", "commands for its key");
         fails("while true do end", "takes too long");
         fails("while true do pcall(function() while true do end end) end", "pcall");

@@ -91,7 +91,7 @@ pub(super) fn forward_to(request: &Request, timeout: Duration) -> question::Ask 
     question::Ask::Forward(pb::ForwardedRequest {
         timeout_ms: timeout.as_millis() as u32,
         deadline_us: 0,
-        step: steps::step_to(&request.operation),
+        step: steps::step_to(&request.operation).map(Box::new),
         unlock: request.operation == Operation::Unlock,
         request: Some(request_to(request)),
         whole_record: request.operation == Operation::GetRecord,

@@ -86,7 +86,7 @@ impl Protocol for Link {
                 Some(forwarded_request::Request::Put(put)) => put.value.len(),
                 _ => {
                     forward.program.as_ref().map_or(0, Bytes::len)
-                        + forward.step.as_ref().map_or(0, steps::bytes)
+                        + forward.step.as_deref().map_or(0, steps::bytes)
                 }
             },
             Asking::Other(..) => 0,

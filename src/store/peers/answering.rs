@@ -162,7 +162,7 @@ impl Peers {
         if let Some(program) = forward.program {
             request = checked(request.key, Operation::Run(program), request.consistency)?;
         } else if let Some(step) = forward.step {
-            request.operation = steps::step(step)?;
+            request.operation = steps::step(*step)?;
         } else if forward.unlock {
             request.operation = Operation::Unlock;
         } else if forward.whole_record {

@@ -76,6 +76,9 @@ impl Requests {
             },
             Failure::NotHeld => StoreError::NotHeld,
             Failure::TooLarge(excess) => too_large(excess),
+            Failure::TooSlow(keys) => nothing_done(&format!(
+                "the transaction of {keys} keys did not end within its timeout: give it more time, or use fewer keys"
+            )),
             Failure::NoTransactions => StoreError::Unsupported(NO_TRANSACTIONS.into()),
             Failure::Overloaded => StoreError::exhausted("this node is overloaded; nothing was done"),
             Failure::Crowded => nothing_done("too many requests for this key are waiting"),

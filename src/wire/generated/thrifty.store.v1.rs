@@ -928,8 +928,8 @@ pub struct ForwardedRequest {
     #[prost(bytes = "bytes", optional, tag = "9")]
     pub program: ::core::option::Option<::prost::bytes::Bytes>,
     /// Carry out this step of a transaction on the key of `get`.
-    #[prost(message, optional, tag = "10")]
-    pub step: ::core::option::Option<Step>,
+    #[prost(message, optional, boxed, tag = "10")]
+    pub step: ::core::option::Option<::prost::alloc::boxed::Box<Step>>,
     /// Unlock the key of `get`, and replace its intent if it has one.
     #[prost(bool, tag = "11")]
     pub unlock: bool,

@@ -301,6 +301,8 @@ pub enum Failure {
     NotHeld,
     /// A transaction exceeds this limit.
     TooLarge(Excess),
+    /// A transaction of so many keys was still in progress at its deadline.
+    TooSlow(usize),
     /// Some members are too old for transactions, or the upgrade of the ring is not finished.
     NoTransactions,
     /// The node has too many requests.

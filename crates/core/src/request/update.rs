@@ -90,7 +90,7 @@ enum Step {
     Pause(Moment),
     /// The driver has to make a version.
     Stamp,
-    Prepare(Prepare),
+    Prepare(Box<Prepare>),
     /// The key is locked, and the driver judges the mutations.
     Judge {
         version: Version,
@@ -240,7 +240,9 @@ impl Update {
 
     /// The decision that it [awaits](Update::awaits_decision) was read.
     pub fn decided(&mut self, has_committed: bool, now: Moment, out: &mut Vec<Action>) {
-        if let Step::Prepare(Prepare { decision: Some((_, decided)), .. }) = &mut self.step {
+        if let Step::Prepare(prepare) = &mut self.step
+            && let Some((_, decided)) = &mut prepare.decision
+        {
             *decided = Some(has_committed);
             self.advance(now, out);
         }
@@ -331,7 +333,7 @@ impl Update {
             decision: None,
         };
         prepare.ask(now, out);
-        self.step = Step::Prepare(prepare);
+        self.step = Step::Prepare(Box::new(prepare));
     }
 
     /// This node's own copy was read.

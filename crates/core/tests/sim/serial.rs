@@ -166,7 +166,7 @@ fn half_of_a_transaction_and_write_skew_have_no_order() {
     assert_eq!(verdict(&[unknown.clone(), operation((2, Some(3)), &both, &[])]), Verdict::Linearizable);
     assert_eq!(verdict(&[unknown.clone(), operation((2, Some(3)), &half, &[])]), Verdict::Not);
     let one_by_one = [operation((2, Some(3)), &half[..1], &[]), operation((4, Some(5)), &half[1..], &[])];
-    assert_eq!(verdict(&[&[unknown.clone()], &one_by_one[..]].concat()), Verdict::Not);
+    assert_eq!(verdict(&[std::slice::from_ref(&unknown), &one_by_one[..]].concat()), Verdict::Not);
     let deleted = operation((1, None), &[], &[(1, None)]);
     assert_eq!(verdict(&[&[unknown, deleted], &one_by_one[..]].concat()), Verdict::Linearizable);
     let skew = |key| operation((1, Some(9)), &[(0, None), (1, None)], &[(key, Some(1))]);

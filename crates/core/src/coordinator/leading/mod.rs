@@ -22,8 +22,8 @@ mod sweep;
 
 use super::holds::STEP_TIMEOUT;
 use super::{
-    Asker, Coordinator, Due, Excess, Failure, LeadId, Limit, Need, Now, Operation, Place, Reply, Request,
-    RequestId, Waiter,
+    Asker, Coordinator, Due, Excess, Failure, LeadId, Limit, Need, Now, Operation, Pending, Place, Reply,
+    Request, RequestId, Waiter,
 };
 use crate::record::Version;
 use crate::record::intent::AttemptId;
@@ -342,10 +342,10 @@ impl<W: Waiter> Coordinator<W> {
                     self.own_writes.remember(token, version, is_deleted)
                 }
                 Next::Reply(result, expired_at_ms) => {
-                    let request = self.leads.running[id].request.take();
-                    request
-                        .into_iter()
-                        .for_each(|id| self.end_once_saved(id, result.clone(), expired_at_ms, now));
+                    if let Some(id) = self.leads.running[id].request.take() {
+                        let result = result.map_err(|why| self.blame(id, why, now));
+                        self.end_once_saved(id, result, expired_at_ms, now);
+                    }
                 }
                 Next::Again(why) => {
                     let request = self.leads.running[id].request.take();
@@ -363,7 +363,19 @@ impl<W: Waiter> Coordinator<W> {
         let pause = (PAUSE * (1 << doublings)).min(MAX_PAUSE);
         match now.moment + 2 * pause < pending.deadline {
             true => pending.place = Place::Paused(now.moment + pause),
-            false => self.end(id, Err(why), now),
+            false => self.end(id, Err(self.blame(id, why, now)), now),
+        }
+    }
+
+    /// Why a lead has failed. If a large transaction runs out of time, the key at which that happens is not to blame.
+    fn blame(&self, id: RequestId, why: Failure, now: &Now<'_>) -> Failure {
+        let Pending { request, since, deadline, .. } = &self.requests[id];
+        let is_late = now.moment >= *deadline - deadline.saturating_sub(*since) / 10;
+        match (request.keys().count(), why) {
+            (keys, Failure::Undone(..) | Failure::KeyBusy) if keys > WINDOW && is_late => {
+                Failure::TooSlow(keys)
+            }
+            (_, why) => why,
         }
     }
 }
