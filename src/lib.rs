@@ -61,7 +61,7 @@ pub mod tools;
 pub mod wire;
 
 #[cfg(feature = "client")]
-pub use client::{Client, ClientConfig, ClientError, PutOptions};
+pub use client::{Client, ClientConfig, ClientError, KeyCondition, PutOptions, TransactError, Transaction};
 #[cfg(feature = "location")]
 pub use location::{Location, LocationConfig};
 pub use thrifty_core as core;

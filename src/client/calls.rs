@@ -7,13 +7,16 @@ use super::routes::Node;
 use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::core::ring::node::Address;
 use crate::core::ring::protocol::CONDITIONAL_WRITES;
+use crate::wire::pipe::FRAME_BYTES;
 use crate::wire::status::never_sent;
 use crate::wire::store::{
     BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, IncrementRequest,
-    IncrementResponse, PutRequest, PutResponse, TouchRequest, TouchResponse, batch_item, pipelined_request,
-    pipelined_response,
+    IncrementResponse, PipelinedResponse, PutRequest, PutResponse, TouchRequest, TouchResponse,
+    TransactRequest, batch_item, pipelined_request, pipelined_response,
 };
-use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, PIPELINED_BYTES, REQUEST_BYTES, status};
+use crate::wire::{
+    MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES, MAX_STREAMS, PIPELINED_BYTES, REQUEST_BYTES, status,
+};
 use prost::Message;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -34,6 +37,9 @@ const LEAST_TIME: Duration = Duration::from_millis(5);
 /// Larger requests for single keys are not sent, because they would not fit into a message with others. The node would
 /// refuse them anyway, and some smaller ones.
 const LARGEST: usize = 2 * MAX_VALUE_BYTES;
+
+/// Larger transactions are not sent, because they would not fit into a message with the requests before them.
+const LARGEST_TRANSACTION: usize = MAX_MESSAGE_BYTES - 2 * FRAME_BYTES;
 
 /// Whether a request changes anything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -153,6 +159,37 @@ pipelined! {
     DeleteRequest => DeleteResponse, Delete: |delete| delete.condition.is_some(),
     IncrementRequest => IncrementResponse, Increment: |_| true,
     TouchRequest => TouchResponse, Touch: |_| true
+}
+
+impl Routed for TransactRequest {
+    /// The results, or the condition that has failed.
+    type Answer = PipelinedResponse;
+
+    fn coordinate_here(&mut self) {
+        self.options.get_or_insert_default().coordinate_here = true;
+    }
+
+    fn is_conditional(&self) -> bool {
+        true
+    }
+
+    fn size(&self) -> usize {
+        (REQUEST_BYTES + self.encoded_len()).max(PIPELINED_BYTES)
+    }
+
+    fn check(&self) -> Result<(), Status> {
+        match self.encoded_len() {
+            ..=LARGEST_TRANSACTION => Ok(()),
+            bytes => Err(Status::invalid_argument(format!(
+                "the transaction has {bytes} bytes, and may have at most {LARGEST_TRANSACTION}; nothing was done"
+            ))),
+        }
+    }
+
+    async fn send(self, connection: &Connection, timeout: Duration) -> Result<PipelinedResponse, Status> {
+        let response = connection.pipelined(pipelined_request::Request::Transact(self), timeout).await?;
+        Ok(PipelinedResponse { number: 0, response: Some(response) })
+    }
 }
 
 impl Routed for BatchRequest {
@@ -354,7 +391,7 @@ impl Client {
     }
 
     /// Fetches the layout after a failure that a newer layout may solve. Waits for it until the deadline at most.
-    async fn refreshed(&self, deadline: Instant) {
+    pub(super) async fn refreshed(&self, deadline: Instant) {
         let mut ended = self.refresher.start(&self.ring, self.ring.epoch());
         let _ended_or_too_late = tokio::time::timeout_at(deadline, ended.changed()).await;
     }

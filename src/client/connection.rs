@@ -1,7 +1,7 @@
 //! One connection to a node.
 //!
-//! Requests for single keys share two pipelines, one for small and one for large values. Each batch is a gRPC call of
-//! its own.
+//! Requests for single keys and transactions share two pipelines, one for small and one for large values. Each batch is
+//! a gRPC call of its own.
 
 use super::calls::is_denied;
 use super::store;
@@ -135,7 +135,8 @@ impl Connection {
         other
     }
 
-    /// Sends a request for one key, and waits for the answer.
+    /// Sends a request through a pipeline, and waits for the answer. The failed condition of a transaction counts as
+    /// an answer.
     pub(super) async fn pipelined(&self, request: Request, timeout: Duration) -> Result<Response, Status> {
         let Some(token) = self.token() else { return self.pipelined_once(request, timeout).await };
         let used = self.pipelines().token.clone().unwrap_or(token);
@@ -154,7 +155,7 @@ impl Connection {
         let denied = || self.denied.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let answer = async { (&mut asked).await.map_err(|why| denied().unwrap_or_else(|| unanswered(why))) };
         match channel::within(timeout, answer).await {
-            Ok(Response::Failure(failure)) => {
+            Ok(Response::Failure(failure)) if failure.position.is_none() => {
                 if failure.node_stops {
                     // As if the node could not be reached any more, so that the client avoids it from now on.
                     *self.pipelines() = Pipelines::default();

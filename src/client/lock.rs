@@ -1,14 +1,20 @@
 //! Locks: keys that one client holds at a time.
 //!
 //! The holder stores a random id under the key, on the condition that the key has no value. This value expires, unless
-//! the holder renews it in time. So a holder that dies blocks the others only for a while.
+//! the holder renews it in time. So a holder that dies blocks the others only for a while. The id has 32 hex digits.
+//! If the lock has a text, a space and the text follow. The clients for Python and Node do the same.
 //!
 //! **A lock can't stop its holder.** A process may be suspended, and go on after its lock has expired, before it
-//! notices the loss. If two holders at the same time would do harm, send the [token](Lock::token) with every request to
-//! the protected service. That service must refuse a token that is lower than one that it has seen.
+//! notices the loss. So write the keys that it protects with [`Lock::put`], or with the condition [`Lock::held`]. To
+//! protect another service, send the [token](Lock::token) with every request to it. That service must refuse a token
+//! that is lower than one that it has seen.
 
 use super::calls::Op;
-use super::{Client, ClientError, Event, PutOptions};
+use super::connection::wrong_answer;
+use super::{
+    Client, ClientError, Event, KeyCondition, OperationResult, PutOptions, TransactError, Transaction,
+    Written,
+};
 use crate::core::record::Version;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
@@ -34,9 +40,15 @@ const RETRIES: usize = 4;
 /// How long the watch of a lock may take to begin. It never does while most nodes are of version 0.1.0.
 const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The length of a holder's id.
+const ID_DIGITS: usize = 32;
+
 /// A lock that this client holds. It renews itself until it is dropped or released.
 #[derive(Debug)]
 pub struct Lock {
+    client: Arc<Client>,
+    key: Bytes,
+    value: Bytes,
     token: u64,
     /// When it expires, unless it is renewed.
     until: watch::Receiver<Instant>,
@@ -44,11 +56,21 @@ pub struct Lock {
     keeper: JoinHandle<()>,
 }
 
+/// Who holds a lock.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LockHolder {
+    /// The text that the holder gave; may be empty.
+    pub text: String,
+    /// When the lock expires unless it is renewed, in milliseconds since 1970.
+    pub expires_at_ms: u64,
+}
+
 /// What the task that renews a lock knows about it.
 struct Keeper {
     client: Arc<Client>,
     key: Bytes,
-    id: Bytes,
+    value: Bytes,
     ttl: Ttl,
     version: Version,
     /// When the value expires, unless it is renewed. It counts from before the request was sent, so it is never too
@@ -62,9 +84,19 @@ impl Client {
     ///
     /// To wait for a limited time only, use [`tokio::time::timeout`].
     pub async fn lock(self: &Arc<Self>, key: impl Into<Bytes>, ttl: Ttl) -> Result<Lock, ClientError> {
+        self.lock_with_text(key, ttl, "").await
+    }
+
+    /// Like [`lock`](Client::lock), with a text that tells others [who holds it](Client::lock_holder).
+    pub async fn lock_with_text(
+        self: &Arc<Self>,
+        key: impl Into<Bytes>,
+        ttl: Ttl,
+        text: &str,
+    ) -> Result<Lock, ClientError> {
         let key = key.into();
         loop {
-            if let Some(lock) = self.try_lock(key.clone(), ttl).await? {
+            if let Some(lock) = self.try_lock_with_text(key.clone(), ttl, text).await? {
                 return Ok(lock);
             }
             if self.released(key.clone()).await.is_none() {
@@ -95,13 +127,23 @@ impl Client {
         key: impl Into<Bytes>,
         ttl: Ttl,
     ) -> Result<Option<Lock>, ClientError> {
+        self.try_lock_with_text(key, ttl, "").await
+    }
+
+    /// Like [`try_lock`](Client::try_lock), with a text that tells others [who holds it](Client::lock_holder).
+    pub async fn try_lock_with_text(
+        self: &Arc<Self>,
+        key: impl Into<Bytes>,
+        ttl: Ttl,
+        text: &str,
+    ) -> Result<Option<Lock>, ClientError> {
         if Duration::from_millis(ttl.as_ms()) < LEAST_TTL {
             return Err(ClientError::Invalid(format!("a lock lasts at least {LEAST_TTL:?}, not {ttl}")));
         }
         let (key, mut retries) = (key.into(), 0..RETRIES);
         loop {
             // A task of its own, which gives the lock back if the caller no longer waits for it.
-            let attempt = tokio::spawn(self.clone().take_lock(key.clone(), ttl));
+            let attempt = tokio::spawn(self.clone().take_lock(key.clone(), new_value(text), ttl));
             match attempt.await.map_err(|error| ClientError::OutcomeUnknown(error.to_string()))? {
                 Err(ClientError::OutcomeUnknown(_)) if retries.next().is_some() => pause().await,
                 result => return result,
@@ -109,24 +151,37 @@ impl Client {
         }
     }
 
-    async fn take_lock(self: Arc<Self>, key: Bytes, ttl: Ttl) -> Result<Option<Lock>, ClientError> {
-        // Each attempt has an id of its own. So a late copy of an earlier one is never taken for this one.
-        let (id, begun) = (Bytes::from(format!("{:032x}", rand::random::<u128>())), Instant::now());
+    /// Who holds this lock; `None` if it is free.
+    pub async fn lock_holder(&self, key: impl Into<Bytes>) -> Result<Option<LockHolder>, ClientError> {
+        let key = key.into();
+        let Some(found) = self.newest(key.clone()).await? else { return Ok(None) };
+        let Some(expires_at_ms) = found.expires_at_ms else {
+            return Err(ClientError::Refused(format!(
+                "\"{}\" has a value that never expires, so it is no lock: choose another name",
+                key.escape_ascii()
+            )));
+        };
+        let text = match found.value.split_at_checked(ID_DIGITS) {
+            Some((id, [b' ', text @ ..])) if id.iter().all(u8::is_ascii_hexdigit) => text,
+            _ => &[],
+        };
+        Ok(Some(LockHolder { text: String::from_utf8_lossy(text).into_owned(), expires_at_ms }))
+    }
+
+    async fn take_lock(
+        self: Arc<Self>,
+        key: Bytes,
+        value: Bytes,
+        ttl: Ttl,
+    ) -> Result<Option<Lock>, ClientError> {
+        let begun = Instant::now();
         let free = PutOptions { ttl: Some(ttl), condition: Some(Condition::Absent), ..PutOptions::default() };
-        let version = match self.put_with(key.clone(), id.clone(), free).await {
+        let version = match self.put_with(key.clone(), value.clone(), free).await {
             Ok(written) => written.version,
-            Err(ClientError::ConditionNotMet(_)) => {
-                let found = self.newest(key.clone()).await?;
-                return match found.is_some_and(|found| found.expires_at_ms.is_none()) {
-                    true => Err(ClientError::Refused(format!(
-                        "\"{}\" has a value that never expires, so it is no lock: choose another name",
-                        key.escape_ascii()
-                    ))),
-                    false => Ok(None),
-                };
-            }
+            // This fails if the key is no lock.
+            Err(ClientError::ConditionNotMet(_)) => return self.lock_holder(key).await.map(|_holder| None),
             Err(error @ ClientError::OutcomeUnknown(_)) => match self.newest(key.clone()).await? {
-                Some(found) if found.value == id => found.version,
+                Some(found) if found.value == value => found.version,
                 Some(_) => return Ok(None),
                 None => return Err(error),
             },
@@ -138,10 +193,23 @@ impl Client {
         }
         let (renewed, until) = watch::channel(ends);
         let (release, released) = oneshot::channel();
-        let keeper = Keeper { client: self, key, id, ttl, version, until: ends };
+        let keeper = Keeper {
+            client: self.clone(),
+            key: key.clone(),
+            value: value.clone(),
+            ttl,
+            version,
+            until: ends,
+        };
         let keeper = tokio::spawn(keeper.keep(released, renewed));
-        Ok(Some(Lock { token: version.hlc, until, release, keeper }))
+        Ok(Some(Lock { client: self, key, value, token: version.hlc, until, release, keeper }))
     }
+}
+
+/// The value of a lock. Each attempt has an id of its own, so a late copy of an earlier one is never taken for it.
+fn new_value(text: &str) -> Bytes {
+    let space = if text.is_empty() { "" } else { " " };
+    format!("{:0ID_DIGITS$x}{space}{text}", rand::random::<u128>()).into()
 }
 
 /// Waits before the next attempt, for a random time, so that clients don't keep colliding.
@@ -158,6 +226,41 @@ impl Lock {
     /// Whether this client still holds the lock, as far as it knows.
     pub fn is_held(&self) -> bool {
         Instant::now() < *self.until.borrow()
+    }
+
+    /// The condition that this client still holds the lock, for a transaction. Unlike [`is_held`](Lock::is_held), it
+    /// is checked at the moment of the writes.
+    pub fn held(&self) -> KeyCondition {
+        // Renewals change the version, but not the value.
+        KeyCondition::value(self.key.clone(), self.value.clone())
+    }
+
+    /// The value of the lock's key.
+    #[cfg(feature = "bin")]
+    pub(crate) fn value(&self) -> &Bytes {
+        &self.value
+    }
+
+    /// Stores a value under a key if this client still holds the lock. Otherwise it fails with
+    /// [`TransactError::ConditionNotMet`].
+    pub async fn put(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<Written, TransactError> {
+        self.write(Transaction::new().put(key, value)).await
+    }
+
+    /// Deletes a key if this client still holds the lock, like [`put`](Lock::put).
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Written, TransactError> {
+        self.write(Transaction::new().delete(key)).await
+    }
+
+    async fn write(&self, write: Transaction) -> Result<Written, TransactError> {
+        match self.client.commit(write.require(self.held())).await?[..] {
+            [OperationResult::Written(written)] => Ok(written),
+            _ => Err(ClientError::from(wrong_answer()).into()),
+        }
     }
 
     /// Returns when the lock is lost, because it could not be renewed in time or a client deleted its key. Stop at once
@@ -223,7 +326,7 @@ impl Keeper {
             // An earlier attempt may have renewed it under another version. The next one shows whether this is so.
             Err(error @ (ClientError::ConditionNotMet(_) | ClientError::OutcomeUnknown(_))) => {
                 let found = self.client.newest(self.key.clone()).await?;
-                match found.filter(|found| found.value == self.id) {
+                match found.filter(|found| found.value == self.value) {
                     Some(found) => {
                         self.version = found.version;
                         Err(error)

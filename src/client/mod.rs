@@ -39,14 +39,18 @@ mod replacement;
 mod routes;
 mod scan;
 mod shun;
+mod transact;
+mod transaction;
 mod watch;
 
 pub use crate::core::watch::hint::Scope;
 pub use batch::{Done, Item};
 pub use find::find_on_loopback;
 pub use follow::Followed;
-pub use lock::Lock;
+pub use lock::{Lock, LockHolder};
 pub use scan::{Scan, ScanOptions, Scanned};
+pub use transact::{TransactionHandle, pause_after_conflict};
+pub use transaction::{KeyCondition, OperationResult, TransactError, Transaction};
 pub use watch::{Event, Watch, WatchOptions};
 
 use crate::core::record::Version;
