@@ -6,7 +6,8 @@
 //! caches, too, their `ttl` adds to its own. The cache never returns a value after its expiry.
 //!
 //! **Changes.** A writer announces a change with [`Cache::changing`]. Reads after the end of the change see the new
-//! value, because the cache drops every value whose read began before that.
+//! value, because the cache drops every value whose read began before that. [`Cache::transact`] and [`Cache::commit`]
+//! do this for all keys that a transaction writes.
 //!
 //! **Loads.** If several callers read the same key at once, the cache loads it only once. A caller that waits for the
 //! load of another one reads for itself if that load fails, is cancelled, or takes longer than `ttl`. If the key
@@ -29,7 +30,7 @@
 //! # }
 //! ```
 
-use crate::client::Found;
+use crate::client::{Client, Found, OperationResult, TransactError, Transaction, TransactionHandle};
 use crate::core::request::quorum::Consistency;
 use bytes::Bytes;
 use moka::sync::Cache as Kept;
@@ -210,6 +211,27 @@ impl Cache {
         Changing { cache: self, key }
     }
 
+    /// Like [`Client::transact`], and drops the cached values of the keys that it writes. Its reads bypass the cache.
+    pub async fn transact<'c, T, E: From<TransactError>, F: Future<Output = Result<T, E>>>(
+        &self,
+        client: &'c Client,
+        function: impl FnMut(TransactionHandle<'c>) -> F,
+    ) -> Result<T, E> {
+        let mut changing = ChangingKeys { cache: self, keys: Vec::new() };
+        client.transact_announcing(function, |transaction| changing.add(transaction)).await
+    }
+
+    /// Like [`Client::commit`], and drops the cached values of the keys that it writes.
+    pub async fn commit(
+        &self,
+        client: &Client,
+        transaction: Transaction,
+    ) -> Result<Vec<OperationResult>, TransactError> {
+        let mut changing = ChangingKeys { cache: self, keys: Vec::new() };
+        changing.add(&transaction);
+        client.commit(transaction).await
+    }
+
     /// Drops the cached value of a key after a change. Loads in progress won't be cached or shared any more.
     pub fn forget(&self, key: &Bytes) {
         // Without any read so far the cache is empty, and writes need not take the lock.
@@ -260,6 +282,24 @@ pub struct Changing<'a> {
 impl Drop for Changing<'_> {
     fn drop(&mut self) {
         self.cache.forget(self.key);
+    }
+}
+
+/// Like [`Changing`], for the keys that transactions write.
+struct ChangingKeys<'a> {
+    cache: &'a Cache,
+    keys: Vec<Bytes>,
+}
+
+impl ChangingKeys<'_> {
+    fn add(&mut self, transaction: &Transaction) {
+        self.keys.extend(transaction.written_keys().cloned().inspect(|key| self.cache.forget(key)));
+    }
+}
+
+impl Drop for ChangingKeys<'_> {
+    fn drop(&mut self) {
+        self.keys.iter().for_each(|key| self.cache.forget(key));
     }
 }
 
