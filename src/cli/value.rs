@@ -61,7 +61,8 @@ impl Get {
     }
 }
 
-fn as_json(found: &Found) -> Value {
+/// A value with its version and what else is known of it.
+pub(crate) fn as_json(found: &Found) -> Value {
     let mut object = json!({ "version": found.version.to_string(), "consistency": found.consistency.name() });
     text::insert(&mut object, "value", &found.value);
     if let Some(at) = found.expires_at_ms {

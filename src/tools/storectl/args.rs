@@ -9,6 +9,7 @@ use super::data::import::Import;
 use super::keys::change::{Del, Incr, Prime, Touch};
 use super::keys::lock::Lock;
 use super::keys::ls::Ls;
+use super::keys::transact::Transact;
 use super::ring::compare::{Repair, Verify};
 use super::ring::demo::Demo;
 use super::ring::doctor::Doctor;
@@ -102,6 +103,8 @@ Examples:
     /// Add to a number, and print the sum; a key without a value counts as 0
     #[command(visible_alias = "increment")]
     Incr(Incr),
+    /// Check, read and write several keys at one moment, all or nothing
+    Transact(Transact),
     /// Run a command while holding a lock, so that it never runs twice at the same time
     Lock(Lock),
     /// Store the NATO alphabet as example data: A = Alpha to Z = Zulu

@@ -45,6 +45,7 @@ async fn control(Cli { target, command }: Cli) -> Result<(), Failure> {
         Command::Del(del) => del.run(&target).boxed_local().await,
         Command::Touch(touch) => touch.run(&target).boxed_local().await,
         Command::Incr(incr) => incr.run(&target).boxed_local().await,
+        Command::Transact(transact) => transact.run(&target).boxed_local().await,
         Command::Lock(lock) => lock.run(&target).boxed_local().await,
         Command::Prime(prime) => prime.run(&target).boxed_local().await,
         Command::Verify(verify) => verify.run(&target).boxed_local().await,

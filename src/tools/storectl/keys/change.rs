@@ -21,7 +21,7 @@ const WORDS: [&str; 26] = [
 
 /// When a value expires, counted from now; `None` = never.
 #[derive(Clone, Copy, Debug)]
-struct Expiry(Option<Ttl>);
+pub(super) struct Expiry(pub(super) Option<Ttl>);
 
 impl FromStr for Expiry {
     type Err = BadTtl;
@@ -32,7 +32,7 @@ impl FromStr for Expiry {
 }
 
 /// Reads the number to add.
-fn whole_number(text: &str) -> Result<i64, &'static str> {
+pub(super) fn whole_number(text: &str) -> Result<i64, &'static str> {
     text.parse().map_err(|_bad| "it must be a whole number from -2^63 to 2^63-1")
 }
 

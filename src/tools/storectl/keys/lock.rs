@@ -1,5 +1,6 @@
 //! `storectl lock`: runs a command while holding a lock.
 
+use super::transact::words::quoted;
 use crate::Client;
 use crate::cli::key::Key;
 use crate::cli::options::must_store;
@@ -26,13 +27,15 @@ Examples:
   storectl lock nightly-backup -- ./backup.sh
   storectl lock --no-wait report -- make report         don't run it if another machine does
   storectl lock --ttl 1m report -- sh -c 'make report && make mail'
+  storectl lock --text \"$HOSTNAME\" report -- make report   tell those who wait where it runs
 
 It ends with the exit code of the command. If the lock is lost, it kills the command, with all that the command
 has started, and ends with code 4. The command can't read from the terminal.
 
 If `storectl` itself is killed with `kill -9`, the command goes on, and another one may start after --ttl. If
 that would do harm, use $THRIFTY_LOCK_TOKEN, a number that grows with each holder of the lock: send it to
-whatever the command changes, and refuse lower numbers there.")]
+whatever the command changes, and refuse lower numbers there. To protect keys of the ring, write them with
+`storectl transact`, and begin its input with the line in $THRIFTY_LOCK_CONDITION.")]
 pub(crate) struct Lock {
     #[command(flatten)]
     key: Key,
@@ -40,6 +43,10 @@ pub(crate) struct Lock {
     /// How long others have to wait if this program dies: seconds, or a number and a unit, at least 500ms
     #[arg(long, value_name = "TIME", default_value = "10s")]
     ttl: Ttl,
+
+    /// Who holds the lock, for others that can't get it
+    #[arg(long, value_name = "TEXT")]
+    text: Option<String>,
 
     /// If another one holds the lock, don't wait: end with code 4, without running the command
     #[arg(long)]
@@ -53,16 +60,23 @@ pub(crate) struct Lock {
 impl Lock {
     /// Takes the lock, and says so if it has to wait.
     async fn take(&self, client: &Arc<Client>, key: Bytes) -> Result<crate::client::Lock, Failure> {
-        let name = text::escape(&key);
-        if let Some(lock) = client.try_lock(key.clone(), self.ttl).await? {
+        let (name, own_text) = (text::escape(&key), self.text.as_deref().unwrap_or_default());
+        if let Some(lock) = client.try_lock_with_text(key.clone(), self.ttl, own_text).await? {
             return Ok(lock);
         }
+        let holder = match client.lock_holder(key.clone()).await {
+            Ok(Some(holder)) if !holder.text.is_empty() => {
+                format!(" (held by {})", text::escape(holder.text.as_bytes()))
+            }
+            _ => String::new(),
+        };
         if self.no_wait {
-            let message = format!("another one holds the lock \"{name}\", so the command was not run");
+            let message =
+                format!("another one holds the lock \"{name}\"{holder}, so the command was not run");
             return Err(Failure::new(Exit::Conflict, message));
         }
-        notice(TOOL, &format!("waiting for the lock \"{name}\""));
-        Ok(client.lock(key, self.ttl).await?)
+        notice(TOOL, &format!("waiting for the lock \"{name}\"{holder}"));
+        Ok(client.lock_with_text(key, self.ttl, own_text).await?)
     }
 
     /// Takes the lock, runs the command, and ends with its exit code.
@@ -71,7 +85,7 @@ impl Lock {
         let client = Arc::new(must_store(target.client().await?)?);
         // Without these, Ctrl-C or `kill` would end this program and leave the command running without a lock.
         let mut signals = Signals::caught().map_err(not_run)?;
-        let mut taking = std::pin::pin!(self.take(&client, key));
+        let mut taking = std::pin::pin!(self.take(&client, key.clone()));
         let lock = loop {
             tokio::select! {
                 lock = &mut taking => break lock?,
@@ -84,6 +98,7 @@ impl Lock {
         let [program, arguments @ ..] = &self.command[..] else { return Ok(()) };
         let mut command = Command::new(program);
         command.args(arguments).env("THRIFTY_LOCK_TOKEN", lock.token().to_string()).kill_on_drop(true);
+        command.env("THRIFTY_LOCK_CONDITION", format!("if value {} {}", quoted(&key), quoted(lock.value())));
         // In a group of its own, it can be killed with all processes that it has started. But such a group would be
         // suspended when it reads from the terminal.
         command.process_group(0);
