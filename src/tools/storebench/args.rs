@@ -50,6 +50,20 @@ pub(crate) enum Command {
     /// Measure deletes
     #[command(after_help = "Example:\n  storebench delete --preload")]
     Delete(Load),
+    /// Measure transactions that move 1 between two keys. A transfer counts as one request, with all its retries
+    #[command(after_help = "\
+Example:
+  storebench transfer --preload --keys 10
+
+Each transfer reads both keys, and writes them if neither has changed. The values are numbers, so --value-bytes
+has no effect.")]
+    Transfer {
+        #[command(flatten)]
+        load: Load,
+        /// Don't read: send two increments in one transaction
+        #[arg(long)]
+        increments: bool,
+    },
     /// Measure batches of writes. Each batch counts as one request
     #[command(after_help = "Example:\n  storebench batch --items 1000 --callers 8")]
     Batch {

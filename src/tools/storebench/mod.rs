@@ -35,6 +35,9 @@ pub fn main() -> ExitCode {
         Command::Get(load) => measure(load, Mode::Get),
         Command::Replace(load) => measure(load, Mode::Replace),
         Command::Delete(load) => measure(load, Mode::Delete),
+        Command::Transfer { load, increments } => {
+            measure(Load { value_bytes: 1, ..load }, Mode::Transfer { increments })
+        }
         Command::Mix { load, read_ratio } => measure(load, Mode::Mix { read_ratio }),
         Command::Batch { load, items } => measure(load, Mode::Batch { items }),
         Command::Scan { load, length } => measure(load, Mode::Scan { keys: length }),

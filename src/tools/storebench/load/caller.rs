@@ -4,7 +4,7 @@ use super::options::Load;
 use super::random::Random;
 use super::schedule::Schedule;
 use super::workload::{Call, CallKind, Workload};
-use crate::client::{Client, ClientError, Item, PutOptions, ScanOptions};
+use crate::client::{Client, ClientError, Found, Item, PutOptions, ScanOptions, Transaction};
 use crate::core::request::change::Condition;
 use crate::core::ring::layout::Layout;
 use crate::tools::storebench::report::tally::{Ended, Tally};
@@ -13,6 +13,7 @@ use crate::wire::convert::{self, Cursor};
 use crate::wire::store::store_service_client::StoreServiceClient;
 use crate::wire::store::{GetRequest, Options, PutRequest};
 use bytes::Bytes;
+use futures_util::future::try_join;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tonic::{Code, Request, Status};
@@ -65,6 +66,14 @@ impl Caller {
                 Ok(_) => client.put(key, value).await.map(drop),
                 Err(error) => Err(error),
             }),
+            (CallKind::Transfer, _) => {
+                Ended::Write(self.transfer(&key, &workload.other_key(&key, random)).await)
+            }
+            (CallKind::Increments, _) => {
+                let other = workload.other_key(&key, random);
+                let transfer = Transaction::new().increment(key, -1, None).increment(other, 1, None);
+                Ended::Write(client.commit(transfer).await.map(drop).map_err(ClientError::from))
+            }
             (CallKind::Batch, _) => {
                 let others = (1..workload.length()).map(|number| workload.ask(number.into(), random));
                 let asks = std::iter::once(Call { kind, key, value }).chain(others);
@@ -72,6 +81,18 @@ impl Caller {
                 Ended::Write(client.batch(items).await.into_iter().try_for_each(|result| result.map(drop)))
             }
         }
+    }
+
+    /// Moves 1 from one key to another.
+    async fn transfer(&self, from: &Bytes, to: &Bytes) -> Result<(), ClientError> {
+        self.client
+            .transact(async |tx| {
+                let (payer, payee) = try_join(tx.get(from.clone()), tx.get(to.clone())).await?;
+                tx.put(from.clone(), balance(payer)?.saturating_sub(1).to_string());
+                tx.put(to.clone(), balance(payee)?.saturating_add(1).to_string());
+                Ok(())
+            })
+            .await
     }
 
     /// Reads so many keys after this one. Returns whether there were any.
@@ -87,6 +108,13 @@ impl Caller {
         }
         Ok(found)
     }
+}
+
+/// The number under a key; 0 if it has no value.
+fn balance(found: Option<Found>) -> Result<i64, ClientError> {
+    let number = found.map_or(Some(0), |found| str::from_utf8(&found.value).ok()?.parse().ok());
+    number
+        .ok_or_else(|| ClientError::Invalid("a value is not a number: --preload replaces all values".into()))
 }
 
 /// Sends each put and get as a gRPC call of its own, to the key's first coordinator.

@@ -28,6 +28,10 @@ pub(crate) enum CallKind {
     Batch,
     /// Reads the keys that follow one in the order of the ring.
     Scan,
+    /// Reads two keys, and moves 1 from one to the other if neither has changed.
+    Transfer,
+    /// Moves 1 from one key to another by two increments in one transaction.
+    Increments,
 }
 
 /// The mix of requests.
@@ -48,6 +52,10 @@ pub(crate) enum Mode {
     Scan {
         /// The keys that one scan reads.
         keys: u16,
+    },
+    Transfer {
+        /// Whether it sends increments instead of reading first.
+        increments: bool,
     },
     Ycsb(Ycsb),
 }
@@ -85,6 +93,8 @@ impl Mode {
             Mode::Mix { .. } => "mix".into(),
             Mode::Batch { .. } => "batch".into(),
             Mode::Scan { .. } => "scan".into(),
+            Mode::Transfer { increments: false } => "transfer".into(),
+            Mode::Transfer { increments: true } => "transfer by increments".into(),
             Mode::Ycsb(workload) => format!("ycsb {workload:?}").to_lowercase(),
         }
     }
@@ -103,6 +113,8 @@ impl Mode {
             Mode::Delete => vec![(CallKind::Delete, 1.0)],
             Mode::Batch { .. } => vec![(CallKind::Batch, 1.0)],
             Mode::Scan { .. } => vec![(CallKind::Scan, 1.0)],
+            Mode::Transfer { increments: false } => vec![(CallKind::Transfer, 1.0)],
+            Mode::Transfer { increments: true } => vec![(CallKind::Increments, 1.0)],
             Mode::Mix { read_ratio } => vec![(CallKind::Get, read_ratio), (CallKind::Put, 1.0 - read_ratio)],
             Mode::Ycsb(Ycsb::A) => vec![(CallKind::Get, 0.5), (CallKind::Put, 0.5)],
             Mode::Ycsb(Ycsb::B) => vec![(CallKind::Get, 0.95), (CallKind::Put, 0.05)],
@@ -199,8 +211,13 @@ impl Workload {
             let message = format!("with different popularity, there can be at most {MAX_ZIPF_KEYS} --keys");
             return Err(Failure::new(Exit::Usage, message));
         }
+        let transfers = matches!(mode, Mode::Transfer { .. });
+        if transfers && count < 2 {
+            return Err(Failure::new(Exit::Usage, "a transfer needs two keys: use --keys 2 or more"));
+        }
         let mut random = Random::new(0);
-        let values: Vec<u8> = (0..load.value_bytes + SPARE_BYTES).map(|_| random.next() as u8).collect();
+        let byte = |_| if transfers { b'0' } else { random.next() as u8 };
+        let values: Vec<u8> = (0..load.value_bytes + SPARE_BYTES).map(byte).collect();
         let mut sum = 0.0;
         for (_, up_to) in &mut kinds {
             sum += *up_to;
@@ -235,6 +252,12 @@ impl Workload {
             number /= 10;
         }
         key.into()
+    }
+
+    /// Any key but this one. All are equally likely.
+    pub(crate) fn other_key(&self, key: &Bytes, random: &mut Random) -> Bytes {
+        let other = self.key(random.below(self.count - 1));
+        if other == key { self.key(self.count - 1) } else { other }
     }
 
     /// How many keys a batch or scan has.
