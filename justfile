@@ -110,6 +110,10 @@ publish *parts:
 peers seconds="5" rounds="5" *rows:
     bash benches/peers.sh {{seconds}} {{rounds}} {{rows}}
 
+# Measure transactions beside etcd, conditional writes and plain pipelines: `just transactions 5 3`.
+transactions seconds="5" rounds="3":
+    bash benches/transactions.sh {{seconds}} {{rounds}}
+
 # Measure how soon watches report writes, beside etcd: `just watch 10`.
 watch seconds="10":
     bash benches/watch.sh {{seconds}}

@@ -7,6 +7,7 @@
 //! | load | each request |
 //! | --- | --- |
 //! | `set`, `get` | writes or reads a random key, with a value of 100 bytes |
+//! | `multi` | like `set`, and each pipeline is one transaction |
 //! | `fill` | writes the next key, until all are there; `SECONDS` is the limit |
 //! | `incr` | increments a counter |
 //! | `limiter`, `script` | increments a counter and sets its expiry, in a transaction or in a script |
@@ -54,7 +55,7 @@ impl Load<'_> {
     fn request(&self, pipeline: &mut Vec<u8>, number: usize) -> usize {
         let (key, counter) = (&key(b"key:", number), &key(b"sum:", number));
         let commands: &[&[&[u8]]] = match self.name {
-            "set" | "fill" => &[&[b"SET", key, &VALUE]],
+            "set" | "fill" | "multi" => &[&[b"SET", key, &VALUE]],
             "get" => &[&[b"GET", key]],
             "incr" => &[&[b"INCR", counter]],
             "limiter" => &[&[b"MULTI"], &[b"INCR", counter], &[b"EXPIRE", counter, b"60"], &[b"EXEC"]],
@@ -82,17 +83,26 @@ impl Load<'_> {
                 break;
             }
             pipeline.clear();
-            let mut commands = 0;
+            let (mut commands, is_transaction) = (0, self.name == "multi");
+            if is_transaction {
+                command(&mut pipeline, &[b"MULTI"]);
+            }
             for at in 0..self.pipeline {
                 let number = if fills { filled + at } else { xorshift(&mut random) };
                 commands = self.request(&mut pipeline, number % self.keys);
+            }
+            if is_transaction {
+                command(&mut pipeline, &[b"EXEC"]);
             }
             if let Some(wait) = self.wait {
                 command(&mut pipeline, &[b"WAIT", wait.as_bytes(), b"0"]);
             }
             let sent = Instant::now();
             stream.write_all(&pipeline).unwrap();
-            let failed = (0..self.pipeline).filter(|_| !replies.are_good(commands)).count();
+            let failed = match is_transaction {
+                true => self.pipeline * usize::from(!replies.are_good(self.pipeline + 2)),
+                false => (0..self.pipeline).filter(|_| !replies.are_good(commands)).count(),
+            };
             assert!(replies.are_good(self.wait.iter().len()), "WAIT failed");
             results.times.push(sent.elapsed());
             results.done += self.pipeline - failed;

@@ -4,6 +4,7 @@
 //! cargo bench --bench etcd -- put etcd HOST:PORT SECONDS KEYS CALLERS
 //! cargo bench --bench etcd -- replace etcd HOST:PORT SECONDS KEYS CALLERS    a transaction for each conditional put
 //! cargo bench --bench etcd -- replace thrifty HOST:PORT SECONDS KEYS CALLERS
+//! cargo bench --bench etcd -- transfer|transfer-at-once etcd HOST:PORT SECONDS KEYS CALLERS
 //! cargo bench --bench etcd -- watch-keys|watch-prefix|watch-nothing etcd|thrifty HOST:PORT SECONDS KEYS RATE
 //! ```
 //!
@@ -12,6 +13,7 @@
 //! be shipped.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark that is run by hand")]
 
+mod transfer;
 mod watch;
 
 use prost::Message;
@@ -40,15 +42,15 @@ struct Put {
 #[derive(Clone, PartialEq, Message)]
 struct PutResponse {}
 
-/// Puts a value if the key was last changed at this revision. Otherwise reads the key.
+/// Runs the operations of `success` if all comparisons hold, and otherwise those of `failure`.
 #[derive(Clone, PartialEq, Message)]
 struct Transaction {
-    #[prost(message, optional, tag = "1")]
-    compare: Option<Compare>,
-    #[prost(message, optional, tag = "2")]
-    success: Option<Operation>,
-    #[prost(message, optional, tag = "3")]
-    failure: Option<Operation>,
+    #[prost(message, repeated, tag = "1")]
+    compare: Vec<Compare>,
+    #[prost(message, repeated, tag = "2")]
+    success: Vec<Operation>,
+    #[prost(message, repeated, tag = "3")]
+    failure: Vec<Operation>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -110,6 +112,8 @@ struct RangeResponse {
 struct Found {
     #[prost(int64, tag = "3")]
     revision: i64,
+    #[prost(bytes = "vec", tag = "5")]
+    value: Vec<u8>,
 }
 
 async fn call<Q, A>(channel: &Channel, path: &'static str, request: Q) -> Option<A>
@@ -159,9 +163,9 @@ impl Store {
                 let key = put.key.clone();
                 let revision = Some(known.hlc.cast_signed());
                 let transaction = Transaction {
-                    compare: Some(Compare { target: MODIFIED, key: key.clone(), revision }),
-                    success: Some(Operation { put: Some(put), range: None }),
-                    failure: Some(Operation { put: None, range: Some(Range { key }) }),
+                    compare: vec![Compare { target: MODIFIED, key: key.clone(), revision }],
+                    success: vec![Operation { put: Some(put), range: None }],
+                    failure: vec![Operation { put: None, range: Some(Range { key }) }],
                 };
                 let channel = &channels[caller % CONNECTIONS];
                 let done: TransactionResponse =
@@ -191,7 +195,7 @@ impl Store {
 async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
     let [operation, name, address, seconds, keys, callers] = &arguments[..] else {
-        return println!("usage: put|replace etcd|thrifty HOST:PORT SECONDS KEYS CALLERS");
+        return println!("usage: put|replace|transfer etcd|thrifty HOST:PORT SECONDS KEYS CALLERS");
     };
     let (keys, callers): (u64, usize) = (keys.parse().unwrap(), callers.parse().unwrap());
     let (seconds, replaces): (u64, _) = (seconds.parse().unwrap(), operation == "replace");
@@ -199,6 +203,13 @@ async fn main() {
     if let Some(what) = operation.strip_prefix("watch-") {
         return watch::measure(store, what, seconds as usize, keys as usize, callers).await;
     }
+    if let (Some(how), Store::Etcd(channels)) = (operation.strip_prefix("transfer"), &*store) {
+        return transfer::measure(channels, how == "-at-once", seconds, keys, callers).await;
+    }
+    assert!(
+        replaces || operation == "put",
+        "{name} has no load {operation}: see the top of benches/etcd/main.rs"
+    );
     let (done, counting) = (Arc::new(AtomicU64::new(0)), Instant::now() + Duration::from_secs(1));
     let end = counting + Duration::from_secs(seconds);
     let callers = (0..callers).map(|caller| {
