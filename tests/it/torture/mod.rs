@@ -1,16 +1,19 @@
 //! The torture test: nodes of a real ring are killed, paused and cut off from each other, and join and leave, while
-//! clients write and read. Then every acknowledged write is read back.
+//! clients write and read. Then every acknowledged write is read back. Other clients move money between accounts
+//! (`bank.rs`).
 //!
 //! A seed determines the faults and their order, and each run prints its seed. The exact timing also depends on the
 //! machine. `THRIFTY_TORTURE_KILLS`, `_KEYS` and `_SEED` set the size and the seed. The history is kept for the judge
 //! here and for other checkers (`README.md`).
 
+mod bank;
 pub(crate) mod history;
 pub(crate) mod judge;
 mod through_redis;
 pub(crate) mod work;
 
 use crate::rig::{Network, Node, Rig, Signal, setting};
+use bank::Bank;
 use history::History;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -73,6 +76,7 @@ fn torture_loses_no_acknowledged_write() {
     history.note(&format!("seed {seed}"));
 
     let mut torture = Torture::begin(&rig, network.as_ref(), history.clone(), seed);
+    let bank = Bank::open(&rig, &torture.addresses());
     let mut deck = Vec::new();
     while torture.kills < kills {
         let fault = deck.pop().unwrap_or_else(|| {
@@ -94,6 +98,7 @@ fn torture_loses_no_acknowledged_write() {
     // The nodes must run until everything has been read.
     let Torture { work, kills, done, members: _members, .. } = torture;
     let acknowledged = work.acknowledged();
+    let books = bank.close();
     let verdict = work.judged(&rig, &places);
     println!(
         "{kills} kills, {acknowledged} unique keys in {} s; {done:?}; {verdict:#?}",
@@ -102,6 +107,8 @@ fn torture_loses_no_acknowledged_write() {
     assert!(verdict.wrong.is_empty(), "seed {seed}: {:#?}", verdict.wrong);
     assert!(verdict.acknowledged >= acknowledged && verdict.read_back >= acknowledged);
     assert!(verdict.deletes > 0 && verdict.replaced > 0 && verdict.numbers > 0);
+    bank::nothing_is_left(&rig, &places);
+    books.check(&rig, &places);
 }
 
 /// A node and its position in the network.

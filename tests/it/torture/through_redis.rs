@@ -26,7 +26,7 @@ pub(super) fn run(shared: &Arc<Shared>, nodes: &[String]) {
     }
 }
 
-fn open(node: &str) -> Option<Connection> {
+pub(super) fn open(node: &str) -> Option<Connection> {
     let client = redis::Client::open(format!("redis://{node}")).ok()?;
     let connection = client.get_connection_with_timeout(TRY).ok()?;
     connection.set_read_timeout(Some(TRY)).ok().map(|()| connection)

@@ -68,7 +68,7 @@ pub(crate) struct Work {
     tasks: Vec<JoinHandle<()>>,
 }
 
-fn client(rig: &Rig, seeds: &[String]) -> Arc<Client> {
+pub(super) fn client(rig: &Rig, seeds: &[String]) -> Arc<Client> {
     Arc::new(rig.client_with(seeds, ClientConfig { timeout: TRY, ..ClientConfig::default() }))
 }
 
