@@ -60,6 +60,7 @@ mod stories_start;
 mod ties;
 mod tls;
 mod torture;
+mod transact_client;
 mod users;
 mod watch;
 mod web_pages;
