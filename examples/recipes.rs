@@ -70,7 +70,8 @@ async fn visit(client: &Client, id: &str) -> Result<Option<String>, Box<dyn Erro
 /// Waits until this process is the leader, and leads for as long as it can.
 async fn lead(client: &Arc<Client>, name: &str) -> Result<(), Box<dyn Error>> {
     loop {
-        let lock = client.lock(format!("leader/{name}"), LEASE.parse()?).await?;
+        let who = format!("process {}", std::process::id()); // others can ask with `lock_holder`
+        let lock = client.lock_with_text(format!("leader/{name}"), LEASE.parse()?, &who).await?;
         println!("leads in term {}", lock.token());
         lock.lost().await;
         println!("leads no longer");
