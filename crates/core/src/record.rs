@@ -171,6 +171,11 @@ impl Record {
         self.is_lost() && self.visible(now_ms).is_some()
     }
 
+    /// The size of its value.
+    pub(crate) fn value_bytes(&self) -> usize {
+        self.value.as_ref().map_or(0, Bytes::len)
+    }
+
     /// The version to show to clients.
     pub fn shown_version(&self) -> Version {
         self.renews.unwrap_or(self.version)

@@ -60,14 +60,16 @@ pub(super) fn bytes(step: &pb::Step) -> usize {
     record.value.as_ref().map_or(0, |value| value.len())
 }
 
-pub(super) fn reply_to(Reply { version, record, epoch, value, .. }: Reply) -> pb::Stepped {
+pub(super) fn reply_to(Reply { version, record, epoch, value, value_bytes, .. }: Reply) -> pb::Stepped {
     let (version, record) = (Some(convert::version_to(version)), record.map(|it| convert::record_to(*it)));
-    pb::Stepped { version, record, epoch, yielded: value }
+    pb::Stepped { version, record, epoch, yielded: value, value_bytes: value_bytes as u32 }
 }
 
 /// The reverse of [`reply_to`]; `None` if the reply is invalid. It doesn't move this node's clock.
-pub(super) fn reply(pb::Stepped { version, record, epoch, yielded }: pb::Stepped) -> Option<Reply> {
+pub(super) fn reply(
+    pb::Stepped { version, record, epoch, yielded, value_bytes }: pb::Stepped,
+) -> Option<Reply> {
     let record = record.map(|record| convert::record(record, Stamp::MAX).map(Box::new)).transpose().ok()?;
     let reply = Reply::new(RequestKind::Step, convert::version(version), Consistency::Quorum, epoch);
-    Some(Reply { record, value: yielded, ..reply })
+    Some(Reply { record, value: yielded, value_bytes: value_bytes as usize, ..reply })
 }

@@ -1,7 +1,7 @@
 //! Turns the failure of a request into an error that says what happened, why, and whether anything was done.
 
 use super::Requests;
-use crate::core::coordinator::{Excess, Failure, Operation, Request};
+use crate::core::coordinator::{Excess, Failure, Operation, Request, RequestKind};
 use crate::core::record::is_reserved;
 use crate::core::request::change::Unmet;
 use crate::core::request::machine::Outcome;
@@ -9,7 +9,9 @@ use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Segment;
-use crate::core::transaction::{MAX_HELD_BYTES, MAX_KEYS, MAX_READ_BYTES, MAX_RETURNED_BYTES};
+use crate::core::transaction::{
+    MAX_HELD_BYTES, MAX_KEYS, MAX_READ_BYTES, MAX_RETURNED_BYTES, MAX_USED_BYTES,
+};
 use crate::store::error::StoreError;
 use crate::wire::{status, store as pb};
 use bytes::Bytes;
@@ -21,7 +23,10 @@ pub(crate) const NO_TRANSACTIONS: &str = "this needs transactions, which are off
 fn too_large(excess: Excess) -> StoreError {
     let limit = match excess {
         Excess::Keys => format!("a transaction has at most {MAX_KEYS} keys"),
-        Excess::Read => format!("a transaction looks at values of at most {} MiB", MAX_READ_BYTES >> 20),
+        Excess::Read => {
+            let (read, used) = (MAX_READ_BYTES >> 20, MAX_USED_BYTES >> 20);
+            format!("a transaction looks at values of at most {read} MiB, or {used} MiB if it writes")
+        }
         Excess::Returned => format!("the results of a transaction have at most {MAX_RETURNED_BYTES} bytes"),
         Excess::Held => format!("transactions lock values of at most {} MiB on a node", MAX_HELD_BYTES >> 20),
     };
@@ -68,6 +73,9 @@ impl Requests {
                 (StoreError::Aborted(_) | StoreError::TimedOut(_), text) => nothing_done(&text),
                 (StoreError::Unavailable(_), text) => StoreError::Unavailable(text),
                 (StoreError::Exhausted(_), text) => StoreError::Exhausted(text),
+                (StoreError::ValueLost(why), _) if !request.reads() => {
+                    StoreError::ValueLost(format!("{why}, without other keys; nothing was done"))
+                }
                 (error, _) => error,
             },
             Failure::Undecided(key, why) => match self.of_key(key, *why, layout) {
@@ -98,7 +106,12 @@ impl Requests {
             Failure::Owners(outcome, full) => {
                 let (consistency, owners) = (request.consistency.name(), self.describe_owners(segment));
                 let whom = format!("segment {segment} at epoch {epoch}, {consistency} of {owners}");
-                self.of_owners(&outcome, &full, &whom)
+                match self.of_owners(&outcome, &full, &whom) {
+                    StoreError::Exhausted(why) if request.kind() == RequestKind::Step => {
+                        StoreError::Exhausted(format!("{why}: to free space, delete keys one at a time"))
+                    }
+                    error => error,
+                }
             }
             Failure::PutOff => StoreError::PutOff,
             Failure::PassedBack(epoch) => StoreError::PassedBack(epoch),
@@ -118,7 +131,7 @@ impl Requests {
     fn of_key(&self, key: Bytes, why: Failure, layout: &Layout) -> (StoreError, String) {
         let name =
             if is_reserved(&key) { "the decision of a transaction".into() } else { status::quoted(&key) };
-        let error = self.explain(why, &Request::new(key, Operation::Get, Consistency::Quorum), layout);
+        let error = self.explain(why, &Request::new(key, Operation::Look(true), Consistency::Quorum), layout);
         let text = format!("for {name}: {error}");
         (error, text)
     }

@@ -1031,6 +1031,9 @@ pub struct Stepped {
     /// The numbers of the keys that were given up, 4 bytes each.
     #[prost(bytes = "bytes", tag = "4")]
     pub yielded: ::prost::bytes::Bytes,
+    /// The size of the value that was read or written.
+    #[prost(uint32, tag = "5")]
+    pub value_bytes: u32,
 }
 /// Answers to questions of a LinkRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]

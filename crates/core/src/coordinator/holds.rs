@@ -21,7 +21,7 @@ use crate::record::intent::{AttemptId, Intent};
 use crate::record::{Record, Version, is_reserved};
 use crate::request::change::renewed;
 use crate::request::judge::Judging;
-use crate::request::machine::{Machine, Terms};
+use crate::request::machine::Terms;
 use crate::request::quorum::Consistency;
 use crate::request::write::Write;
 use crate::ring::node::{Moment, RingId};
@@ -41,6 +41,9 @@ const UNCONTESTED_LEASE: Duration = Duration::from_secs(2);
 
 /// The timeout of a step or a write that no client's deadline limits.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The intent of a delete has the old value. A larger one than this must not use up the reserve of a full disk.
+const SMALL_INTENT_BYTES: usize = 4 << 10;
 
 /// The keys that a node holds, and the attempts for which it does.
 #[derive(Debug)]
@@ -78,7 +81,9 @@ struct Lease {
     held: BTreeSet<Token>,
     /// Those of its keys for which other requests have waited.
     contested: BTreeSet<Token>,
-    /// Whether it stays without holds, for locks that wait for their turns.
+    /// The positions of the keys that it has lost, until its leader is told.
+    lost: Vec<u32>,
+    /// Whether it stays without holds, for locks that wait for their turns and for what it has lost.
     lingers: bool,
     is_aborted: bool,
 }
@@ -90,6 +95,10 @@ impl Holds {
 
     pub(super) fn is_empty(&self) -> bool {
         self.leases.is_empty()
+    }
+
+    pub(super) fn has(&self, token: Token) -> bool {
+        !self.keys.is_empty() && self.keys.contains_key(&token)
     }
 
     fn renew(&mut self, attempt: AttemptId, at: Moment) -> &mut Lease {
@@ -104,7 +113,7 @@ impl Holds {
 
     fn remove(&mut self, token: Token) -> Option<Hold> {
         let hold = self.keys.remove(&token)?;
-        self.bytes -= size(&hold.old);
+        self.bytes -= hold.old.value_bytes();
         let lease = self.leases.get_mut(&hold.attempt)?;
         lease.held.remove(&token);
         lease.contested.remove(&token);
@@ -113,10 +122,6 @@ impl Holds {
         }
         Some(hold)
     }
-}
-
-fn size(record: &Record) -> usize {
-    record.value.as_ref().map_or(0, Bytes::len)
 }
 
 /// The record that replaces an intent. It needs a version of its own, because digests don't compare values. No other
@@ -166,7 +171,7 @@ impl<W: Waiter> Coordinator<W> {
         lease.held.insert(token);
         lease.contested.extend(self.turns.waiting(token).next().map(|_| token));
         let (old, since) = (renewed(base.as_ref(), *version), (self.layout.ring, self.layout.epoch));
-        self.holds.bytes += size(&old);
+        self.holds.bytes += old.value_bytes();
         self.holds
             .keys
             .insert(token, Hold { key: key.clone(), attempt, lock, old, new: None, since, writing: None });
@@ -213,9 +218,11 @@ impl<W: Waiter> Coordinator<W> {
             (Step::Finish, Some(Hold { new: Some(new), .. })) => (replacement(new), Writing::Last),
             _ => return self.end(id, Err(Failure::NotHeld), now),
         };
-        // Full disks refuse new values. They must accept all that a delete or the end of a transaction needs.
-        let adds_value = matches!(&**step, Step::Propose(new) | Step::Commit(new) if new.value.is_some())
-            && !is_reserved(key);
+        // Full disks refuse new values. They accept what the end of a transaction needs, and small deletes.
+        let is_large = writing == Writing::Intent && record.value_bytes() > SMALL_INTENT_BYTES;
+        let adds_value = is_large
+            || (matches!(&**step, Step::Propose(new) | Step::Commit(new) if new.value.is_some())
+                && !is_reserved(key));
         self.holds.renew(attempt, now.moment);
         self.write_held(token, record, (writing, adds_value), Some(id), now);
     }
@@ -223,20 +230,16 @@ impl<W: Waiter> Coordinator<W> {
     fn keep(&mut self, id: RequestId, attempt: AttemptId, yields: bool, now: &Now<'_>) {
         let lease = self.holds.renew(attempt, now.moment);
         lease.lingers = true;
-        let yields = yields && !planted(Mutant::YoungerKeepsKeys);
-        let (contested, mut yielded) =
-            (if yields { lease.contested.clone() } else { BTreeSet::new() }, Vec::new());
-        for token in contested {
-            let Some(Hold { lock, new: None, writing: None, .. }) = self.holds.keys.get(&token) else {
-                continue;
-            };
+        let may_yield = yields && !planted(Mutant::YoungerKeepsKeys);
+        for token in if may_yield { lease.contested.clone() } else { BTreeSet::new() } {
             let oldest = self.turns.waiting(token).find_map(|id| self.requests[id].request.lock());
-            if oldest.is_some_and(|(_, other)| other.age < lock.age) {
-                yielded.extend(lock.position.to_be_bytes());
-                self.give_up(token, now);
+            if oldest.zip(self.holds.keys.get(&token)).is_some_and(|((_, it), hold)| it.age < hold.lock.age) {
+                self.take_away(token, now);
             }
         }
-        self.end(id, Ok(Reply { value: yielded.into(), ..self.stepped(Version::ABSENT) }), now);
+        let lost = std::mem::take(&mut self.holds.renew(attempt, now.moment).lost);
+        let value = lost.into_iter().flat_map(u32::to_be_bytes).collect();
+        self.end(id, Ok(Reply { value, ..self.stepped(Version::ABSENT) }), now);
     }
 
     fn abort(&mut self, id: RequestId, attempt: AttemptId, now: &Now<'_>) {
@@ -248,15 +251,26 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Ends the holds of the attempts whose leases are over.
     pub(super) fn tick_holds(&mut self, now: &Now<'_>) {
-        let is_over = |lease: &Lease| {
-            let is_uncontested = lease.contested.is_empty() && !lease.held.is_empty();
-            now.moment >= lease.renewed_at + if is_uncontested { UNCONTESTED_LEASE } else { LEASE }
-        };
-        self.holds.leases.retain(|_, lease| !(lease.held.is_empty() && is_over(lease)));
-        let over = self.holds.leases.values().filter(|lease| is_over(lease));
-        for token in over.flat_map(|lease| &lease.held).copied().collect::<Vec<_>>() {
-            self.give_up(token, now);
+        let mut over = Vec::new();
+        self.holds.leases.retain(|_, lease| {
+            let silence = now.moment.saturating_sub(lease.renewed_at);
+            if silence >= LEASE {
+                over.extend(if silence >= UNCONTESTED_LEASE { &lease.held } else { &lease.contested });
+            }
+            !lease.held.is_empty() || silence < if lease.lost.is_empty() { LEASE } else { UNCONTESTED_LEASE }
+        });
+        over.into_iter().for_each(|token| self.take_away(token, now));
+    }
+
+    /// Ends a hold whose attempt may go on. If that still waits for locks, it asks for this one again.
+    fn take_away(&mut self, token: Token, now: &Now<'_>) {
+        if let Some(Hold { attempt, lock, new: None, writing: None, .. }) = self.holds.keys.get(&token)
+            && let Some(lease) = self.holds.leases.get_mut(attempt)
+        {
+            lease.lingers = true;
+            lease.lost.push(lock.position);
         }
+        self.give_up(token, now);
     }
 
     /// Ends a hold without a step of its leader, unless it is writing.
@@ -316,12 +330,13 @@ impl<W: Waiter> Coordinator<W> {
         let result = done(ended(write.outcome()), write.without_space());
         let Some(hold) = self.holds.keys.get_mut(&token) else { return };
         let (version, attempt) = (hold.old.version, hold.attempt);
+        let value_bytes = hold.old.value_bytes() + hold.new.as_ref().map_or(0, Record::value_bytes);
         match hold.writing.take() {
             Some(Writing::Intent) if self.holds.is_aborted(attempt) => self.give_up(token, now),
             Some(Writing::Intent) if result.is_ok() => {}
             _ => self.end_hold(token, result.is_ok(), now),
         }
-        let reply = Reply::new(RequestKind::Step, version, Consistency::Quorum, write.epoch());
+        let reply = Reply { value_bytes, ..self.stepped(version) };
         request.into_iter().for_each(|id| self.end(id, result.clone().map(|_| reply.clone()), now));
     }
 

@@ -486,6 +486,7 @@ impl<W: Waiter> Coordinator<W> {
                 }
                 Place::Away(node) => Failure::CoordinatorSilent(node),
                 Place::Follows | Place::Time => Failure::Late,
+                Place::Turn if self.holds.has(pending.request.token) => Failure::PutOff,
                 Place::Turn => Failure::KeyBusy,
                 Place::Round if planted(Mutant::RunningCalledUndone) => Failure::KeyBusy,
                 Place::Round => Failure::Owners(Outcome::TimedOut, Vec::new()),

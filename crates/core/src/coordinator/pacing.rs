@@ -29,6 +29,11 @@ const WINDOW: Duration = Duration::from_millis(200);
 /// See [`Submitted::sequence`]. The requests without one count as one sequence.
 type Sequence = Option<u64>;
 
+/// What a request counts towards [`MOST_BYTES`]. A large transaction has only a part of its values on their way.
+fn size(request: &Request) -> usize {
+    request.bytes().min(MOST_BYTES / 8)
+}
+
 /// The requests of a sequence.
 #[derive(Debug)]
 struct Queue<W> {
@@ -104,7 +109,7 @@ impl<W> Pacing<W> {
                 self.turns.push_back(sequence);
             }
             if let Some(next) = next {
-                self.accepted = (count + 1, bytes + next.request.bytes());
+                self.accepted = (count + 1, bytes + size(&next.request));
                 return Some(next);
             }
         }
@@ -112,7 +117,7 @@ impl<W> Pacing<W> {
 
     /// A request that was accepted has ended.
     pub(super) fn end(&mut self, sequence: Sequence, request: &Request) {
-        self.accepted = (self.accepted.0 - 1, self.accepted.1 - request.bytes());
+        self.accepted = (self.accepted.0 - 1, self.accepted.1 - size(request));
         self.ended[1] += 1;
         let Some(queue) = self.queues.get_mut(&sequence) else { return };
         queue.accepted -= 1;

@@ -227,6 +227,8 @@ pub struct Reply {
     pub now_ms: u64,
     /// The number after an increment; otherwise 0.
     pub sum: i64,
+    /// The size of the value that a step has read or written, even if the reply leaves it out.
+    pub value_bytes: usize,
     /// What [`Operation::GetRecord`] has found. A coordinator of version 0.1.0 replies as to a get instead.
     pub record: Option<Box<Record>>,
     /// What [`Operation::Scan`] has found, with deleted and expired records.
@@ -248,6 +250,7 @@ impl Reply {
             expires_at_ms: None,
             now_ms: 0,
             sum: 0,
+            value_bytes: 0,
             record: None,
             page: None,
             replies: Vec::new(),
@@ -325,7 +328,8 @@ pub enum Failure {
     SlowDisk,
     /// The programs for the key had not ended at the deadline.
     SlowProgram,
-    /// Other programs for the key came first, and half of the time has passed. A patient request begins again.
+    /// Other programs for the key came first, and half of the time has passed. Or a transaction has held the key until
+    /// the deadline. A patient request begins again.
     PutOff,
     /// The owners of the key did not carry it out. Has those that refused it because they are full.
     Owners(Outcome<()>, Vec<NodeId>),
@@ -353,7 +357,7 @@ pub enum Failure {
 pub enum Excess {
     /// [`MAX_KEYS`](crate::transaction::MAX_KEYS).
     Keys,
-    /// [`MAX_READ_BYTES`](crate::transaction::MAX_READ_BYTES).
+    /// [`MAX_READ_BYTES`](crate::transaction::MAX_READ_BYTES), or [`MAX_USED_BYTES`](crate::transaction::MAX_USED_BYTES).
     Read,
     /// [`MAX_RETURNED_BYTES`](crate::transaction::MAX_RETURNED_BYTES).
     Returned,

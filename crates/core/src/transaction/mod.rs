@@ -37,8 +37,11 @@ pub const MAX_KEYS: usize = 1 << 18;
 
 const _: () = assert!(8 * MAX_KEYS <= MAX_STORED_BYTES);
 
-/// The most bytes of values that a transaction looks at.
+/// The most bytes of values that a transaction looks at, if it only reads.
 pub const MAX_READ_BYTES: usize = 32 << 20;
+
+/// The same if it may write. Even a new expiry needs the value.
+pub const MAX_USED_BYTES: usize = 256 << 20;
 
 /// The most bytes of values that the gets of a transaction return. They have to fit into one message.
 pub const MAX_RETURNED_BYTES: usize = (4 << 20) - (64 << 10);

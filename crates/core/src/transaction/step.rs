@@ -18,8 +18,8 @@ pub enum Step {
     Finish,
     /// The attempt goes on. This is about all its keys on the node.
     Keep {
-        /// Whether it gives up the keys for which older transactions wait. The value of the reply has their
-        /// [numbers](Lock::position), each in 4 bytes.
+        /// Whether it gives up the keys for which older transactions wait. The value of the reply then has the
+        /// [numbers](Lock::position) of all keys that it has lost here, each in 4 bytes.
         yields: bool,
     },
     /// The attempt will never commit: restore all its keys on the node.
@@ -43,9 +43,7 @@ impl Step {
     /// The size of its value.
     pub fn bytes(&self) -> usize {
         match self {
-            Step::Propose(record) | Step::Commit(record) => {
-                record.value.as_ref().map_or(0, |value| value.len())
-            }
+            Step::Propose(record) | Step::Commit(record) => record.value_bytes(),
             _ => 0,
         }
     }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use thrifty_core::coordinator::{Failure, Operation, Request, Scanning};
+use thrifty_core::coordinator::{Failure, Limit, Operation, Request, Scanning, Submitted};
 use thrifty_core::record::{Record, Version, is_reserved};
 use thrifty_core::request::change::{Change, Condition, Edit};
 use thrifty_core::request::question::Stretch;
@@ -301,9 +301,12 @@ impl Cluster {
         let operation = serial::Operation { begun: env.checker.time(), reads, writes, ..Default::default() };
         env.note(|| format!("{node} accepts deal {id}: {asked:?} {operation:?}"));
         env.deals.all.insert(id, Deal { asked, operation, is_refused: false });
-        process
-            .requests
-            .submit(Caller::Deal(id).submits(request, env.moment() + Duration::from_micros(patience)));
+        let timeout = Duration::from_micros(patience);
+        let is_patient =
+            matches!(request.operation, Operation::Transact(_)) && !env.healed && env.rng.chance(200);
+        let submitted = Caller::Deal(id).submits(request, env.moment() + timeout);
+        let limit = if is_patient { Limit::Patient(timeout) } else { submitted.limit };
+        process.requests.submit(Submitted { limit, ..submitted });
         process.drain(env);
         self.handle_end(node);
     }

@@ -9,7 +9,8 @@
 use super::super::holds::{LEASE, STEP_TIMEOUT};
 use super::super::{Failure, Operation, Request};
 use super::draft::{Draft, Found};
-use super::{Next, Part, Plan, Window, sweep};
+use super::plan::{Next, Part, Plan, Times, Window};
+use super::sweep;
 use crate::mutants::{Mutant, planted};
 use crate::record::intent::AttemptId;
 use crate::record::wall::Time;
@@ -18,7 +19,7 @@ use crate::request::change::{Change, Edit};
 use crate::request::machine::Outcome;
 use crate::request::quorum::Consistency;
 use crate::ring::node::{Moment, NodeId};
-use crate::transaction::{Lock, Ran, Step, Transaction};
+use crate::transaction::{Lock, MAX_READ_BYTES, MAX_USED_BYTES, Ran, Step, Transaction};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ const FIRST_KEEP: Duration = Duration::from_millis(10);
 pub(super) const KEEP_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The number of the requests that renew leases.
-const KEEP: usize = usize::MAX;
+pub(super) const KEEP: usize = usize::MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Stage {
@@ -62,7 +63,6 @@ pub(super) struct Attempt {
     age: Version,
     transaction: Arc<Transaction>,
     decision: Bytes,
-    deadline: Moment,
     stage: Stage,
     window: Window,
     /// The node that holds each key, and the version of its lock.
@@ -81,26 +81,20 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    pub(super) fn start(
-        id: AttemptId,
-        age: Version,
-        transaction: Arc<Transaction>,
-        now: Moment,
-        deadline: Moment,
-    ) -> Self {
+    pub(super) fn start(id: AttemptId, age: Version, transaction: Arc<Transaction>, now: Moment) -> Self {
         let keys = transaction.keys().len();
         let locks_decision = transaction.written().nth(1).is_some() && !planted(Mutant::DecisionUnlocked);
         let locks = keys + usize::from(locks_decision);
+        let most_bytes = if transaction.written().next().is_some() { MAX_USED_BYTES } else { MAX_READ_BYTES };
         Attempt {
             id,
             age,
             transaction,
             decision: id.decision(),
-            deadline,
             stage: Stage::Lock,
             window: Window::of(0..locks),
             holds: vec![None; locks],
-            found: Found::new(keys),
+            found: Found::new(keys, most_bytes),
             draft: None,
             commits: None,
             nodes: BTreeMap::new(),
@@ -132,13 +126,13 @@ impl Attempt {
     }
 
     /// The request of this stage for a key.
-    fn request(&self, at: usize, now: Moment) -> Next {
+    fn request(&self, at: usize, Times { now, deadline, .. }: Times) -> Next {
         let hold = self.holds.get(at).copied().flatten();
         let (to, version) =
             (hold.map(|(node, _)| node), hold.map_or(Version::ABSENT, |(_, version)| version));
         let deadline = match self.stage {
-            Stage::Lock => self.deadline,
-            Stage::Write | Stage::Commit => self.deadline.min(now + STEP_TIMEOUT),
+            Stage::Lock => deadline,
+            Stage::Write | Stage::Commit => deadline.min(now + STEP_TIMEOUT),
             _ => now + STEP_TIMEOUT,
         };
         let decision = || sweep::decision_of(self.changed().map(|at| self.transaction.keys()[at].token));
@@ -178,7 +172,7 @@ impl Attempt {
     fn next_stage(&mut self, time: Time, out: &mut Vec<Next>) -> bool {
         match (self.stage, self.failure.take()) {
             (Stage::Lock, _) => {
-                let found = std::mem::replace(&mut self.found, Found::new(0));
+                let found = std::mem::take(&mut self.found);
                 self.draft = Some(Draft::judge(&self.transaction, found, time, out));
                 self.begin(Stage::Judge, []);
             }
@@ -295,7 +289,7 @@ impl Attempt {
                 for at in reply.value.as_chunks().0.iter().map(|it| u32::from_be_bytes(*it) as usize) {
                     let held =
                         self.holds.get_mut(at).and_then(|hold| hold.take_if(|(node, _)| *node == from));
-                    self.window.waiting.extend(held.map(|_| at));
+                    held.into_iter().for_each(|_| self.window.add(at));
                 }
             }
             Err(why) if is_silent && self.stage < Stage::Commit => {
@@ -308,8 +302,9 @@ impl Attempt {
 }
 
 impl Plan for Attempt {
-    fn advance(&mut self, now: Moment, time: Time, out: &mut Vec<Next>) {
-        if now >= self.deadline && !self.has_failed() {
+    fn advance(&mut self, times: Times, out: &mut Vec<Next>) {
+        let Times { now, ring: time, deadline } = times;
+        if now >= deadline && !self.has_failed() {
             self.time_out(out);
         }
         if self.has_failed()
@@ -338,7 +333,7 @@ impl Plan for Attempt {
             }
         }
         while let Some(at) = self.window.next() {
-            out.push(self.request(at, now));
+            out.push(self.request(at, times));
         }
         self.keep(now, out);
     }
@@ -347,7 +342,7 @@ impl Plan for Attempt {
         if part.number == KEEP {
             return self.kept(part);
         }
-        self.window.end();
+        self.window.end(&part.result);
         let Part { number: at, from, result, .. } = part;
         let failure = match (self.stage, result) {
             (Stage::Lock, Ok(reply)) => {

@@ -1,25 +1,25 @@
 //! Judging a transaction: what its items and its program make of the records that its keys have.
 
 use super::super::{Excess, Failure, Reply, RequestKind};
-use super::Next;
+use super::plan::Next;
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
 use crate::request::change::{Change, Edit, Unmet, number};
 use crate::request::quorum::Consistency;
 use crate::ring::token::Epoch;
-use crate::transaction::{Item, MAX_READ_BYTES, MAX_RETURNED_BYTES, Program, Ran, Transaction};
-use bytes::Bytes;
+use crate::transaction::{Item, MAX_RETURNED_BYTES, Program, Ran, Transaction};
 
 /// What a result takes in a message, besides its value and its content type.
 const RESULT_BYTES: usize = 64;
 
 /// What the coordinators of a transaction's keys have replied, by the numbers of the keys.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Found {
     records: Vec<Option<Record>>,
     /// The versions for which the keys are locked.
     versions: Vec<Version>,
     bytes: usize,
+    most_bytes: usize,
     epoch: Epoch,
 }
 
@@ -35,19 +35,25 @@ pub(super) struct Draft {
 }
 
 fn size(record: Option<&Record>) -> usize {
-    record.and_then(|record| record.value.as_ref()).map_or(0, Bytes::len)
+    record.map_or(0, Record::value_bytes)
 }
 
 impl Found {
-    pub(super) fn new(keys: usize) -> Self {
-        Found { records: vec![None; keys], versions: vec![Version::ABSENT; keys], bytes: 0, epoch: 0 }
+    pub(super) fn new(keys: usize, most_bytes: usize) -> Self {
+        Found {
+            records: vec![None; keys],
+            versions: vec![Version::ABSENT; keys],
+            bytes: 0,
+            most_bytes,
+            epoch: 0,
+        }
     }
 
     pub(super) fn set(&mut self, at: usize, reply: Reply) -> Result<(), Failure> {
         self.bytes = self.bytes - size(self.records[at].as_ref()) + size(reply.record.as_deref());
         (self.records[at], self.versions[at]) = (reply.record.map(|record| *record), reply.version);
         self.epoch = self.epoch.max(reply.epoch);
-        if self.bytes > MAX_READ_BYTES { Err(Failure::TooLarge(Excess::Read)) } else { Ok(()) }
+        if self.bytes > self.most_bytes { Err(Failure::TooLarge(Excess::Read)) } else { Ok(()) }
     }
 }
 

@@ -17,6 +17,7 @@
 mod attempt;
 mod draft;
 mod page;
+mod plan;
 mod snapshot;
 mod sweep;
 
@@ -27,30 +28,28 @@ use super::{
 };
 use crate::record::Version;
 use crate::record::intent::AttemptId;
-use crate::record::wall::Time;
 use crate::request::question::TraceId;
-use crate::request::quorum::Consistency;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Token;
-use crate::transaction::{MAX_KEYS, Program, Ran, Transaction};
+use crate::transaction::{MAX_KEYS, Ran};
 use attempt::Attempt;
-use bytes::Bytes;
 use page::Page;
+use plan::{FIRST_WINDOW, Next, Part, Plan, Times, WINDOW};
 use slotmap::SlotMap;
 use snapshot::Snapshot;
 use std::collections::VecDeque;
-use std::fmt::Debug;
 use std::time::Duration;
 use sweep::Sweep;
 
-/// The most requests of one lead that run at the same time.
-const WINDOW: usize = 512;
+/// The most requests of all small transactions that a node leads, and of all large ones. So neither kind waits for the
+/// other. Several nodes may send theirs to one coordinator.
+const MOST: usize = super::admission::MOST / 8;
 
-/// The most requests of all transactions that a node leads. Several nodes may send theirs to one coordinator.
-const MOST: usize = super::admission::MOST / 4;
+/// The timeout of a [patient](Limit::Patient) transaction begins again whenever it makes progress, for this long.
+const LONGEST: Duration = Duration::from_secs(60);
 
-/// A [patient](Limit::Patient) transaction gets its timeout once more for so many keys, and for so many bytes.
-const PER_TIMEOUT: (usize, usize) = (2048, 4 << 20);
+/// Its later attempts don't count as progress.
+const PATIENT_ATTEMPTS: u32 = 4;
 
 /// The pause before the second attempt. It doubles with each further one, up to [`MAX_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(4);
@@ -60,91 +59,6 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 
 /// How many ids a node tries to find a decision that it coordinates itself, which saves two hops.
 const IDS_TRIED: usize = 32;
-
-/// The state machine of a lead.
-trait Plan: Debug + Send {
-    /// Does what has become possible. `time` was read after the last result had arrived.
-    fn advance(&mut self, now: Moment, time: Time, out: &mut Vec<Next>);
-
-    /// One of its requests has ended.
-    fn ended(&mut self, ended: Part);
-
-    /// One of its requests was given to this node.
-    fn sent(&mut self, _to: NodeId) {}
-
-    /// The program that it has asked for has run.
-    fn ran(&mut self, _ran: Ran) {}
-}
-
-/// What a [`Plan`] asks for.
-#[derive(Debug)]
-enum Next {
-    /// Make this request, under this number. With `to`, only that node may get it.
-    Ask {
-        number: usize,
-        request: Request,
-        to: Option<NodeId>,
-        deadline: Moment,
-    },
-    /// Send a request to this node. Its result doesn't matter.
-    Tell(NodeId, Request),
-    Run(Program),
-    /// This key is written with this version, and perhaps deleted.
-    Wrote(Token, Version, bool),
-    /// Reply to the client. The result may show that a value has expired at this time.
-    Reply(Result<Reply, Failure>, Option<u64>),
-    /// Nothing was done, for this reason. Begin the transaction again.
-    Again(Failure),
-    /// The plan has ended.
-    End,
-}
-
-/// A request of a lead that has ended.
-#[derive(Debug)]
-struct Part {
-    number: usize,
-    key: Bytes,
-    /// The node that had it last.
-    from: NodeId,
-    /// Whether that node has answered nothing at all for [`attempt::KEEP_TIMEOUT`].
-    is_silent: bool,
-    result: Result<Reply, Failure>,
-}
-
-impl Next {
-    /// A request at QUORUM that is routed like any other.
-    fn ask(number: usize, key: Bytes, operation: Operation, deadline: Moment) -> Self {
-        Next::Ask { number, request: Request::new(key, operation, Consistency::Quorum), to: None, deadline }
-    }
-}
-
-/// The requests of a plan, by their numbers. At most [`WINDOW`] of them run at a time.
-#[derive(Debug, Default)]
-struct Window {
-    waiting: VecDeque<usize>,
-    running: usize,
-}
-
-impl Window {
-    fn of(numbers: impl IntoIterator<Item = usize>) -> Self {
-        Window { waiting: numbers.into_iter().collect(), running: 0 }
-    }
-
-    /// The next request to make.
-    fn next(&mut self) -> Option<usize> {
-        let number = (self.running < WINDOW).then(|| self.waiting.pop_front())??;
-        self.running += 1;
-        Some(number)
-    }
-
-    fn end(&mut self) {
-        self.running -= 1;
-    }
-
-    fn is_done(&self) -> bool {
-        self.running == 0 && self.waiting.is_empty()
-    }
-}
 
 /// What a transaction keeps from one attempt to the next.
 #[derive(Debug)]
@@ -159,19 +73,28 @@ struct Lead {
     /// The request that waits for its reply.
     request: Option<RequestId>,
     trace: Option<TraceId>,
-    /// Its part of [`MOST`].
-    weight: usize,
+    deadline: Moment,
+    weight: Weight,
     /// Whether it is in the coordinator's list of what is due.
     is_due: bool,
+}
+
+/// The number of a [`Pool`], and how many requests of it a lead takes.
+type Weight = (usize, usize);
+
+/// The small transactions of a node, or the large ones.
+#[derive(Debug, Default)]
+struct Pool {
+    taken: usize,
+    /// Those at [`Place::Unled`], with their weights. Some may have ended.
+    unled: VecDeque<(RequestId, usize)>,
 }
 
 /// The leads of a node.
 #[derive(Debug)]
 pub(super) struct Leads {
     running: SlotMap<LeadId, Lead>,
-    weight: usize,
-    /// The transactions at [`Place::Unled`]. Some may have ended.
-    unled: VecDeque<RequestId>,
+    pools: [Pool; 2],
     /// What the ids of attempts are made of. It is counted up for each.
     seed: u128,
 }
@@ -179,7 +102,7 @@ pub(super) struct Leads {
 impl Leads {
     pub(super) fn new(me: NodeId, secret: u64) -> Self {
         let seed = me.0 ^ (u128::from(secret) << 64);
-        Leads { running: SlotMap::with_key(), weight: 0, unled: VecDeque::new(), seed }
+        Leads { running: SlotMap::with_key(), pools: Default::default(), seed }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -202,16 +125,17 @@ impl Leads {
     }
 }
 
-/// How many requests of a transaction may run at once. One is for its decision.
-fn weight(transaction: &Transaction) -> usize {
-    WINDOW.min(transaction.keys().len() + 1)
+/// A transaction has a request for each key, and one for its decision.
+fn weight(keys: usize) -> Weight {
+    (usize::from(keys > FIRST_WINDOW), WINDOW.min(keys + 1))
 }
 
 impl<W: Waiter> Coordinator<W> {
     /// Takes on a transaction, or begins it again.
     pub(super) fn lead(&mut self, id: RequestId, now: &Now<'_>) {
         let pending = &mut self.requests[id];
-        if pending.request.keys().nth(MAX_KEYS).is_some() {
+        let keys = pending.request.keys().count();
+        if keys > MAX_KEYS {
             return self.end(id, Err(Failure::TooLarge(Excess::Keys)), now);
         }
         if !now.knows_time && !pending.has_asked_time {
@@ -222,36 +146,39 @@ impl<W: Waiter> Coordinator<W> {
             pending.deadline = Moment::MAX;
         }
         pending.place = Place::Unled;
-        self.leads.unled.push_back(id);
+        let (pool, requests) = weight(keys);
+        self.leads.pools[pool].unled.push_back((id, requests));
     }
 
     /// Begins the next transaction that waits, if there is room for it. Returns whether there was one.
     pub(super) fn lead_next(&mut self, now: &Now<'_>) -> bool {
-        let Some(&id) = self.leads.unled.front() else { return false };
-        let operation = self.requests.get(id).map(|pending| &pending.request.operation);
-        let transaction = if let Some(Operation::Transact(it)) = operation { Some(it.clone()) } else { None };
-        if transaction.as_ref().is_some_and(|it| self.leads.weight + weight(it) > MOST) {
+        let has_room = |pool: &&mut Pool| pool.unled.front().is_some_and(|(_, it)| pool.taken + it <= MOST);
+        let Some((id, _)) =
+            self.leads.pools.iter_mut().find(has_room).and_then(|pool| pool.unled.pop_front())
+        else {
             return false;
-        }
-        self.leads.unled.pop_front();
-        let Some(transaction) = transaction else { return true };
+        };
+        let Some(Operation::Transact(transaction)) =
+            self.requests.get(id).map(|it| it.request.operation.clone())
+        else {
+            return true;
+        };
         if self.is_given_up(id) {
             self.end(id, Err(Failure::Late), now);
             return true;
         }
         let pending = &mut self.requests[id];
         if let (Limit::Patient(timeout), None) = (pending.limit, &pending.tries) {
-            let more = transaction.keys().len() / PER_TIMEOUT.0 + transaction.bytes() / PER_TIMEOUT.1;
-            pending.deadline = now.moment + timeout * (1 + more as u32);
+            (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
         }
         let age =
             || Version { hlc: (now.clock)().tick(now.node_ms).unwrap_or_default(), node: self.me.low() };
         let tries = pending.tries.get_or_insert_with(|| Box::new(Tries { age: age(), count: 0 }));
         tries.count += 1;
-        let (age, deadline, weight) = (tries.age, pending.deadline, weight(&transaction));
+        let (age, weight) = (tries.age, weight(transaction.keys().len()));
         let plan: Box<dyn Plan> = match tries.count == 1 && pending.request.reads() {
-            true => Box::new(Snapshot::start(transaction, now.time, deadline)),
-            false => Box::new(Attempt::start(self.new_attempt(now), age, transaction, now.moment, deadline)),
+            true => Box::new(Snapshot::start(transaction, now.time)),
+            false => Box::new(Attempt::start(self.new_attempt(now), age, transaction, now.moment)),
         };
         self.begin_lead(id, plan, weight);
         true
@@ -269,7 +196,7 @@ impl<W: Waiter> Coordinator<W> {
     /// Takes on an [`Operation::Sweep`].
     pub(super) fn sweep(&mut self, id: RequestId) {
         let sweep = Sweep::start(self.requests[id].request.key.clone(), self.layout.segments);
-        self.begin_lead(id, Box::new(sweep), 0);
+        self.begin_lead(id, Box::new(sweep), (0, 0));
     }
 
     /// Ends a scan with the page in this reply, once that has no intents and no decisions.
@@ -278,17 +205,16 @@ impl<W: Waiter> Coordinator<W> {
         let needs_values = matches!(&pending.request.operation, Operation::Scan(it) if !it.stretch.keys_only);
         match page::hide(&mut reply) {
             intents if intents.is_empty() => self.end(id, Ok(reply), now),
-            intents => {
-                self.begin_lead(id, Box::new(Page::start(reply, intents, needs_values, pending.deadline)), 0)
-            }
+            intents => self.begin_lead(id, Box::new(Page::start(reply, intents, needs_values)), (0, 0)),
         }
     }
 
-    fn begin_lead(&mut self, id: RequestId, plan: Box<dyn Plan>, weight: usize) {
+    fn begin_lead(&mut self, id: RequestId, plan: Box<dyn Plan>, weight: Weight) {
         let pending = &mut self.requests[id];
         pending.place = Place::Led;
-        self.leads.weight += weight;
-        let lead = Lead { plan, request: Some(id), trace: pending.request.trace, weight, is_due: true };
+        self.leads.pools[weight.0].taken += weight.1;
+        let (trace, deadline) = (pending.request.trace, pending.deadline);
+        let lead = Lead { plan, request: Some(id), trace, deadline, weight, is_due: true };
         self.due.push_back(Due::Lead(self.leads.running.insert(lead)));
     }
 
@@ -306,13 +232,31 @@ impl<W: Waiter> Coordinator<W> {
         &mut self,
         id: LeadId,
         (number, from): (usize, NodeId),
-        Request { key, .. }: Request,
+        request: Request,
         result: Result<Reply, Failure>,
         now: &Now<'_>,
     ) {
+        let is_progress = number != attempt::KEEP && matches!(result, Ok(_) | Err(Failure::PutOff));
+        let extended = is_progress.then(|| self.extend_deadline(id, now)).flatten();
+        if let (Err(Failure::PutOff), Some(deadline)) = (&result, extended) {
+            return self.ask(request, Asker::Lead(id, number), None, deadline);
+        }
+        let result = result.map_err(|why| if why == Failure::PutOff { Failure::KeyBusy } else { why });
         let is_silent = matches!(result, Err(Failure::CoordinatorSilent(_)))
             && self.heard.get(&from).is_none_or(|heard| now.moment >= *heard + attempt::KEEP_TIMEOUT);
-        self.tell_lead(id, |plan| plan.ended(Part { number, key, from, is_silent, result }));
+        self.tell_lead(id, |plan| plan.ended(Part { number, key: request.key, from, is_silent, result }));
+    }
+
+    /// Gives a lead a new timeout, if its request is patient. Returns the deadline.
+    fn extend_deadline(&mut self, id: LeadId, now: &Now<'_>) -> Option<Moment> {
+        let lead = self.leads.running.get_mut(id)?;
+        let pending = &mut self.requests[lead.request?];
+        let Limit::Patient(timeout) = pending.limit else { return None };
+        if now.moment >= pending.since + LONGEST || pending.tries.as_ref()?.count > PATIENT_ATTEMPTS {
+            return None;
+        }
+        (lead.deadline, pending.deadline) = (now.moment + timeout, now.moment + timeout);
+        Some(lead.deadline)
     }
 
     pub(super) fn ran(&mut self, id: LeadId, ran: Ran) {
@@ -328,7 +272,7 @@ impl<W: Waiter> Coordinator<W> {
         let Some(lead) = self.leads.running.get_mut(id) else { return };
         let (mut all, trace) = (Vec::new(), lead.trace);
         lead.is_due = false;
-        lead.plan.advance(now.moment, now.time, &mut all);
+        lead.plan.advance(Times { now: now.moment, ring: now.time, deadline: lead.deadline }, &mut all);
         for next in all {
             match next {
                 Next::Ask { number, request, to, deadline } => {
@@ -351,7 +295,10 @@ impl<W: Waiter> Coordinator<W> {
                     let request = self.leads.running[id].request.take();
                     request.into_iter().for_each(|id| self.lead_again(id, why.clone(), now));
                 }
-                Next::End => self.leads.weight -= self.leads.running.remove(id).map_or(0, |lead| lead.weight),
+                Next::End => {
+                    let (pool, requests) = self.leads.running.remove(id).map_or((0, 0), |lead| lead.weight);
+                    self.leads.pools[pool].taken -= requests;
+                }
             }
         }
     }

@@ -4,12 +4,10 @@
 //! shows its old content. Otherwise its key is read again, because its transaction may have been acknowledged.
 
 use super::super::{Failure, Operation, Reply};
-use super::{Next, Part, Plan, Window};
+use super::plan::{Next, Part, Plan, Times, Window};
 use crate::mutants::{Mutant, planted};
-use crate::record::wall::Time;
 use crate::record::{Record, Version, is_reserved};
 use crate::request::quorum::Consistency;
-use crate::ring::node::Moment;
 use bytes::Bytes;
 
 fn records(reply: &mut Reply) -> &mut [(Bytes, Record)] {
@@ -37,17 +35,16 @@ pub(super) struct Page {
     result: Result<Reply, Failure>,
     window: Window,
     needs_values: bool,
-    deadline: Moment,
 }
 
 impl Page {
-    pub(super) fn start(reply: Reply, intents: Vec<usize>, needs_values: bool, deadline: Moment) -> Self {
-        Page { result: Ok(reply), window: Window::of(intents), needs_values, deadline }
+    pub(super) fn start(reply: Reply, intents: Vec<usize>, needs_values: bool) -> Self {
+        Page { result: Ok(reply), window: Window::of(intents), needs_values }
     }
 }
 
 impl Plan for Page {
-    fn advance(&mut self, _: Moment, _: Time, out: &mut Vec<Next>) {
+    fn advance(&mut self, Times { deadline, .. }: Times, out: &mut Vec<Next>) {
         let (Ok(reply), false) = (&mut self.result, self.window.is_done()) else {
             return out.extend([Next::Reply(self.result.clone(), None), Next::End]);
         };
@@ -56,13 +53,13 @@ impl Plan for Page {
                 at,
                 records(reply)[at].0.clone(),
                 Operation::Look(self.needs_values),
-                self.deadline,
+                deadline,
             ));
         }
     }
 
     fn ended(&mut self, Part { number, key, result, .. }: Part) {
-        self.window.end();
+        self.window.end(&result);
         match (result, &mut self.result) {
             (Ok(read), Ok(reply)) => {
                 records(reply)[number].1 = read.record.map_or(Record::tombstone(Version::ABSENT), |it| *it);

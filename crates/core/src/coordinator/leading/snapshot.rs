@@ -8,13 +8,12 @@
 
 use super::super::{Failure, Operation};
 use super::draft::{Draft, Found};
-use super::{Next, Part, Plan, Window};
+use super::plan::{Next, Part, Plan, Times, Window};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::wall::Time;
-use crate::ring::node::Moment;
 use crate::ring::token::Epoch;
-use crate::transaction::{Ran, Transaction};
+use crate::transaction::{MAX_READ_BYTES, Ran, Transaction};
 use std::sync::Arc;
 
 /// The most passes. Each is compared with the one before it.
@@ -33,7 +32,6 @@ enum State {
 #[derive(Debug)]
 pub(super) struct Snapshot {
     transaction: Arc<Transaction>,
-    deadline: Moment,
     window: Window,
     pass: u32,
     /// The ring's time before this pass. A later time could call a value expired that was renewed after it was read.
@@ -46,17 +44,16 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn start(transaction: Arc<Transaction>, time: Time, deadline: Moment) -> Self {
+    pub(super) fn start(transaction: Arc<Transaction>, time: Time) -> Self {
         let keys = transaction.keys().len();
         Snapshot {
             transaction,
-            deadline,
             window: Window::of(0..keys),
             pass: 1,
             time,
             states: vec![State::Unread; keys],
             has_changed: false,
-            found: Found::new(keys),
+            found: Found::new(keys, MAX_READ_BYTES),
             draft: None,
             failure: None,
         }
@@ -64,13 +61,13 @@ impl Snapshot {
 }
 
 impl Plan for Snapshot {
-    fn advance(&mut self, _: Moment, time: Time, out: &mut Vec<Next>) {
+    fn advance(&mut self, Times { ring: time, deadline, .. }: Times, out: &mut Vec<Next>) {
         if let Some(failure) = self.failure.take() {
             return out.extend([Next::Reply(Err(failure), None), Next::End]);
         }
         if self.window.is_done() && self.draft.is_none() {
             if !self.has_changed || self.states.len() == 1 || planted(Mutant::SnapshotReadsOnce) {
-                let found = std::mem::replace(&mut self.found, Found::new(0));
+                let found = std::mem::take(&mut self.found);
                 self.draft = Some(Draft::judge(&self.transaction, found, self.time, out));
             } else if self.pass == PASSES {
                 return out.extend([Next::Again(Failure::KeyBusy), Next::End]);
@@ -81,7 +78,7 @@ impl Plan for Snapshot {
         }
         while let Some(at) = self.window.next() {
             let key = &self.transaction.keys()[at];
-            out.push(Next::ask(at, key.key.clone(), Operation::Look(key.usage.needs_value), self.deadline));
+            out.push(Next::ask(at, key.key.clone(), Operation::Look(key.usage.needs_value), deadline));
         }
         if let Some(reply) = self.draft.as_mut().and_then(Draft::take_reply) {
             out.extend([reply, Next::End]);
@@ -89,7 +86,7 @@ impl Plan for Snapshot {
     }
 
     fn ended(&mut self, Part { number, key, result, .. }: Part) {
-        self.window.end();
+        self.window.end(&result);
         let taken = result.map_err(|why| Failure::Undone(key, Box::new(why))).and_then(|reply| {
             let state = match &reply.record {
                 Some(record) => State::Record(record.shown_version(), record.value.is_some()),

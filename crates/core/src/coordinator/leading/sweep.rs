@@ -9,10 +9,9 @@
 
 use super::super::holds::STEP_TIMEOUT;
 use super::super::{Failure, Operation, Reply, RequestKind, Scanning};
-use super::{Next, Part, Plan};
+use super::plan::{Next, Part, Plan, Times};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
-use crate::record::wall::Time;
 use crate::request::change::{Change, Edit};
 use crate::request::question::{ScanPage, Stretch};
 use crate::request::quorum::Consistency;
@@ -95,7 +94,7 @@ impl Sweep {
 const SETTLE: usize = 1;
 
 impl Plan for Sweep {
-    fn advance(&mut self, now: Moment, _: Time, out: &mut Vec<Next>) {
+    fn advance(&mut self, Times { now, .. }: Times, out: &mut Vec<Next>) {
         if let Stage::Over(result) = &self.stage {
             let reply = Reply::new(RequestKind::Get, Version::ABSENT, Consistency::Quorum, 0);
             return out.extend([Next::Reply(result.clone().map(|()| reply), None), Next::End]);

@@ -192,6 +192,50 @@ fn a_silent_leader_blocks_a_key_only_for_its_lease() {
 }
 
 #[test]
+fn patient_requests_wait_for_a_transaction_that_outlasts_their_timeout() {
+    let mut rig = Rig::transacting(A);
+    let version = rig.lock_for_other();
+    let patient = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
+    rig.submit_as([transfer(), add(10)], |submitted| submitted.limit = patient);
+    for _ in 0..3 * TIMEOUT_MS / 100 {
+        rig.pass(100);
+        rig.step_of_other(Step::Keep { yields: true }).unwrap();
+    }
+    rig.step_of_other(Step::Commit(Record::value(version, "100"))).unwrap();
+    rig.pass(200);
+    assert_eq!((rig.ok(1).kind, rig.ok(2).kind), (RequestKind::Transaction, RequestKind::Increment));
+    assert_eq!(rig.text("k"), Some("111".into()));
+}
+
+#[test]
+fn a_leader_that_was_silent_for_a_while_hears_which_keys_it_has_lost() {
+    let mut rig = Rig::transacting(A);
+    rig.lock_for_other();
+    rig.submit([put("x")]);
+    rig.pass(500);
+    assert_eq!(rig.step_of_other(Step::Keep { yields: true }).unwrap().value, [0; 4][..]);
+    rig.pass(200);
+}
+
+#[test]
+fn large_transactions_lock_few_large_values_at_once_and_keep_no_small_one_waiting() {
+    let mut rig = Rig::transacting(A);
+    let large = Bytes::from(vec![0; 1 << 20]);
+    for key in 0..64 {
+        rig.tell_owners(&[A, B, C], format!("0/{key}"), Ask::Write(Record::value(version(1), large.clone())));
+    }
+    let delete = |at: usize| transaction((0..300).map(|key| (format!("{at}/{key}"), edit(Edit::Delete))));
+    rig.submit([delete(0)]);
+    (0..2).for_each(|_| assert!(rig.deliver()));
+    assert_eq!(rig.rounds.len(), 32 + 8);
+    rig.submit((1..8).map(delete).chain([transfer()]));
+    (0..4).for_each(|_| assert!(rig.deliver()));
+    assert_eq!(rig.results.iter().flatten().count(), 1);
+    rig.pass(200);
+    assert!(rig.results.iter().all(|result| matches!(result, Some(Ok(_)))));
+}
+
+#[test]
 fn a_read_leaves_the_lock_of_a_coordinator_alone_while_that_answers() {
     needs(Mutant::HeldKeyTakenOver, || {
         let mut rig = Rig::transacting(B);

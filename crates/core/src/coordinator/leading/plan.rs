@@ -1,0 +1,125 @@
+//! What the state machines of leads have in common.
+
+use super::super::{Failure, Operation, Reply, Request};
+use crate::record::Version;
+use crate::record::wall::Time;
+use crate::request::quorum::Consistency;
+use crate::ring::node::{Moment, NodeId};
+use crate::ring::token::Token;
+use crate::transaction::{Program, Ran};
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::fmt::Debug;
+
+/// The most requests of one lead that run at the same time.
+pub(super) const WINDOW: usize = 256;
+
+/// About the most bytes of values that these requests read or write.
+const WINDOW_BYTES: usize = 8 << 20;
+
+/// So many requests run before the first result shows how large the values are.
+pub(super) const FIRST_WINDOW: usize = 32;
+
+/// The state machine of a lead.
+pub(super) trait Plan: Debug + Send {
+    /// Does what has become possible.
+    fn advance(&mut self, times: Times, out: &mut Vec<Next>);
+
+    /// One of its requests has ended.
+    fn ended(&mut self, ended: Part);
+
+    /// One of its requests was given to this node.
+    fn sent(&mut self, _to: NodeId) {}
+
+    /// The program that it has asked for has run.
+    fn ran(&mut self, _ran: Ran) {}
+}
+
+/// What a [`Plan`] asks for.
+#[derive(Debug)]
+pub(super) enum Next {
+    /// Make this request, under this number. With `to`, only that node may get it.
+    Ask {
+        number: usize,
+        request: Request,
+        to: Option<NodeId>,
+        deadline: Moment,
+    },
+    /// Send a request to this node. Its result doesn't matter.
+    Tell(NodeId, Request),
+    Run(Program),
+    /// This key is written with this version, and perhaps deleted.
+    Wrote(Token, Version, bool),
+    /// Reply to the client. The result may show that a value has expired at this time.
+    Reply(Result<Reply, Failure>, Option<u64>),
+    /// Nothing was done, for this reason. Begin the transaction again.
+    Again(Failure),
+    /// The plan has ended.
+    End,
+}
+
+/// A request of a lead that has ended.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) number: usize,
+    pub(super) key: Bytes,
+    /// The node that had it last.
+    pub(super) from: NodeId,
+    /// Whether that node has answered nothing at all for [`KEEP_TIMEOUT`](super::attempt::KEEP_TIMEOUT).
+    pub(super) is_silent: bool,
+    pub(super) result: Result<Reply, Failure>,
+}
+
+impl Next {
+    /// A request at QUORUM that is routed like any other.
+    pub(super) fn ask(number: usize, key: Bytes, operation: Operation, deadline: Moment) -> Self {
+        Next::Ask { number, request: Request::new(key, operation, Consistency::Quorum), to: None, deadline }
+    }
+}
+
+/// The clocks for [`Plan::advance`]. They were read after the last result had arrived.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Times {
+    pub(super) now: Moment,
+    pub(super) ring: Time,
+    /// When the client needs its reply.
+    pub(super) deadline: Moment,
+}
+
+/// The requests of a plan, by their numbers. The larger their values are, the fewer run at a time.
+#[derive(Debug)]
+pub(super) struct Window {
+    waiting: VecDeque<usize>,
+    running: usize,
+    /// The size that the next values are expected to have.
+    expected: usize,
+}
+
+impl Window {
+    pub(super) fn of(numbers: impl IntoIterator<Item = usize>) -> Self {
+        Window { waiting: numbers.into_iter().collect(), running: 0, expected: WINDOW_BYTES / FIRST_WINDOW }
+    }
+
+    /// Adds a request, which runs before the others that wait.
+    pub(super) fn add(&mut self, number: usize) {
+        self.waiting.push_front(number);
+    }
+
+    /// The next request to make.
+    pub(super) fn next(&mut self) -> Option<usize> {
+        let has_room = self.running < WINDOW && self.running * self.expected < WINDOW_BYTES;
+        let number = has_room.then(|| self.waiting.pop_front())??;
+        self.running += 1;
+        Some(number)
+    }
+
+    /// A request has ended. One large value counts for a while, because others like it may follow.
+    pub(super) fn end(&mut self, result: &Result<Reply, Failure>) {
+        let bytes = result.as_ref().map_or(0, |reply| reply.value_bytes.min(WINDOW_BYTES));
+        (self.running, self.expected) = (self.running - 1, bytes.max(self.expected - self.expected / 16));
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.running == 0 && self.waiting.is_empty()
+    }
+}
