@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 from grpc import StatusCode
 
-from thrifty import AsyncClient, Client, ExhaustedError, Get, OutcomeUnknownError, Put, UnavailableError
+from thrifty import AsyncClient, Client, ExhaustedError, Get, OutcomeUnknownError, Put, RefusedError, UnavailableError
 from thrifty._core.pipeline import error_of
 from thrifty._core.streams import events_of
 from thrifty._core.view import View, segment_of
+from thrifty._requests import Transact
 from thrifty._settings import Settings
 from thrifty.location.v1 import location_pb2 as location
 from thrifty.store.v1 import store_pb2 as store
@@ -60,6 +61,21 @@ def test_only_a_refusal_means_nothing_was_done(code: StatusCode, unknown: bool, 
     failure = store.Failure(code=code.value[0], outcome_unknown=unknown)
     assert type(error_of(Get("a").message, failure)) is of_read
     assert type(error_of(Put("a", "").message, failure)) is of_write
+    assert type(error_of(Transact([], [Get("a")]).message, failure)) is of_read
+    assert type(error_of(Transact([], [Get("a"), Put("a", "")]).message, failure)) is of_write
+
+
+@pytest.mark.parametrize(
+    ("code", "message"),
+    [
+        (StatusCode.INVALID_ARGUMENT, "the request is empty; nothing was done"),
+        (StatusCode.UNIMPLEMENTED, "run `storectl finish-upgrade`"),
+    ],
+)
+def test_ring_without_transactions_asks_for_an_upgrade(code: StatusCode, message: str) -> None:
+    error = error_of(Transact([], [Put("a", "")]).message, store.Failure(code=code.value[0], message=message))
+    assert isinstance(error, RefusedError)
+    assert "storectl finish-upgrade" in str(error)
 
 
 def test_marker_advances_with_the_last_event_of_a_message() -> None:

@@ -6,12 +6,13 @@
 b'apple'
 """
 
-from ._async import AsyncClient, AsyncLock, AsyncStream
+from ._async import AsyncClient, AsyncLock, AsyncStream, AsyncTransaction
 from ._errors import (
     ConditionNotMetError,
     DeniedError,
     ExhaustedError,
     InvalidError,
+    LockLostError,
     NoNodeError,
     OutcomeUnknownError,
     RefusedError,
@@ -20,14 +21,27 @@ from ._errors import (
     ValueLostError,
 )
 from ._requests import Consistency, Delete, Get, Put
-from ._results import DeleteEvent, Event, Found, InterruptedEvent, PutEvent, ResetEvent, SyncedEvent, Version, Written
-from ._sync import Client, Lock, Stream
+from ._results import (
+    DeleteEvent,
+    Event,
+    Found,
+    InterruptedEvent,
+    LockHolder,
+    PutEvent,
+    ResetEvent,
+    SyncedEvent,
+    Value,
+    Version,
+    Written,
+)
+from ._sync import Client, Lock, Stream, Transaction
 from ._version import __version__
 
 __all__ = [
     "AsyncClient",
     "AsyncLock",
     "AsyncStream",
+    "AsyncTransaction",
     "Client",
     "ConditionNotMetError",
     "Consistency",
@@ -41,6 +55,8 @@ __all__ = [
     "InterruptedEvent",
     "InvalidError",
     "Lock",
+    "LockHolder",
+    "LockLostError",
     "NoNodeError",
     "OutcomeUnknownError",
     "Put",
@@ -50,7 +66,9 @@ __all__ = [
     "Stream",
     "SyncedEvent",
     "ThriftyError",
+    "Transaction",
     "UnavailableError",
+    "Value",
     "ValueLostError",
     "Version",
     "Written",

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
-from typing import TypeVar
+from typing import TypeAlias, TypeVar
 
-from ._base import BaseClient, BaseLock, BaseStream
-from ._core import calls, streams, thread
-from ._core.lease import DEFAULT_TTL, Lease
+from ._base import BaseClient, BaseLock, BaseStream, BaseTransaction
+from ._core import calls, streams, thread, transaction
+from ._core.lease import DEFAULT_TTL, Lease, holder
+from ._core.transaction import DEFAULT_TIMEOUT, Run, Runs
 from ._errors import ThriftyError
 from ._requests import (
     Consistency,
@@ -23,12 +24,14 @@ from ._requests import (
     Put,
     Touch,
     batch_items,
+    gets_of,
     scan_request,
     watch_request,
 )
-from ._results import Event, Found, Written
+from ._results import Event, Found, LockHolder, Value, Written
 
 T = TypeVar("T")
+Function: TypeAlias = Callable[["AsyncTransaction"], Awaitable[T]]
 
 
 class AsyncClient(BaseClient):
@@ -82,6 +85,28 @@ class AsyncClient(BaseClient):
         """Returns the result or the error of each item. Items for the same key run in order, others in parallel."""
         return await _run(calls.batch(self._ring, batch_items(items)))
 
+    async def get_many(self, keys: Iterable[Data]) -> list[Found | None]:
+        """Reads several keys as of one moment. The results have the order of the keys."""
+        return await _run(transaction.get_many(self._ring, gets_of(keys)))
+
+    async def transact(self, function: Function[T], *, timeout: Duration = DEFAULT_TIMEOUT) -> T:
+        """Calls `function` with a handle, and returns its result. Its reads and writes take effect at one moment.
+
+        If another client changes what it has read, the function runs again, so it should have no other effects. If that
+        still happens after `timeout`, this raises `ConditionNotMetError`. If the function raises, nothing is written.
+        """
+        runs = Runs(timeout)
+        while True:
+            run = Run(self._ring)
+            try:
+                result = await function(AsyncTransaction(run))
+            except Exception as error:
+                if await _run(runs.is_last(run, error)):
+                    raise
+            else:
+                if await _run(runs.is_last(run)):
+                    return result
+
     def scan(
         self,
         prefix: Data = "",
@@ -101,20 +126,24 @@ class AsyncClient(BaseClient):
 
     @asynccontextmanager
     async def lock(
-        self, key: Data, *, ttl: Duration = DEFAULT_TTL, wait: Duration | None = None
+        self, key: Data, *, ttl: Duration = DEFAULT_TTL, wait: Duration | None = None, text: str = ""
     ) -> AsyncIterator[AsyncLock]:
         """Holds a lock during an `async with` block. If this process dies, others get the lock after `ttl`.
 
-        Raises `ConditionNotMetError` if another client still holds the lock after `wait`. Raises `ThriftyError` at the
-        end of the block if the lock was lost.
+        Raises `ConditionNotMetError` if another client still holds the lock after `wait`. Raises `LockLostError` at
+        the end of the block if the lock was lost. Others can read `text` with `lock_holder`.
         """
-        lease = Lease(self._leases, key, ttl)
+        lease = Lease(self._leases, key, ttl, text)
         try:
             await _run(lease.acquire(wait))
             yield AsyncLock(lease)
             lease.check_held()
         finally:
             await _wait(thread.clean_up(lease.release))
+
+    async def lock_holder(self, key: Data) -> LockHolder | None:
+        """Returns the text and expiry of a lock, or None if it is free."""
+        return await _run(holder(self._ring, key))
 
     async def close(self) -> None:
         """Releases all locks, and closes the client. Requests, scans and watches that are in progress fail."""
@@ -128,8 +157,28 @@ class AsyncClient(BaseClient):
         await self.close()
 
 
+class AsyncTransaction(BaseTransaction):
+    """The handle that `AsyncClient.transact` passes to its function. Reads see the writes of this handle."""
+
+    async def get(self, key: Data) -> Value | None:
+        """Reads a key. Returns None if it has no value."""
+        return (await self.get_many([key]))[0]
+
+    async def get_many(self, keys: Iterable[Data]) -> list[Value | None]:
+        """Reads several keys with one request."""
+        return await _run(self._state.read(gets_of(keys)))
+
+
 class AsyncLock(BaseLock):
     """A lock that an `AsyncClient` holds, and renews in the background."""
+
+    async def put(self, key: Data, value: Data, *, ttl: Duration | None = None, content_type: str = "") -> Written:
+        """Stores a value only if this lock is held at that moment. Otherwise raises `LockLostError`."""
+        return await _run(transaction.write_under(self._lease, Put(key, value, ttl=ttl, content_type=content_type)))
+
+    async def delete(self, key: Data) -> Written:
+        """Deletes a key only if this lock is held at that moment. Otherwise raises `LockLostError`."""
+        return await _run(transaction.write_under(self._lease, Delete(key)))
 
     async def lost(self, timeout: Duration | None = None) -> bool:
         """Waits until the lock is lost or released. Returns False if it is still held after `timeout`."""

@@ -11,7 +11,9 @@ from typing import Generic, TypeVar
 from ._core import thread
 from ._core.lease import Lease, Leases
 from ._core.ring import Ring
-from ._requests import Duration
+from ._core.transaction import Run
+from ._errors import InvalidError
+from ._requests import Data, Delete, Duration, Increment, Put, Touch
 from ._settings import DEFAULT_TIMEOUT, Settings
 
 T = TypeVar("T")
@@ -50,6 +52,35 @@ class BaseLock:
     def is_held(self) -> bool:
         """Whether this client still holds the lock, as far as it knows."""
         return self._lease.is_held
+
+
+class BaseTransaction:
+    """Writes are only noted here, so they return nothing. They are sent when the function returns."""
+
+    def __init__(self, run: Run) -> None:
+        self._state = run
+
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, content_type: str = "") -> None:
+        """Stores a value, which expires after `ttl`."""
+        self._state.write(Put(key, value, ttl=ttl, content_type=content_type))
+
+    def delete(self, key: Data) -> None:
+        """Deletes a key. It is no error if the key has no value."""
+        self._state.write(Delete(key))
+
+    def increment(self, key: Data, by: int = 1, *, ttl: Duration | None = None) -> None:
+        """Adds to a number without reading it, so that it causes no conflict. Only a new number gets the `ttl`."""
+        self._state.write(Increment(key, by, ttl))
+
+    def touch(self, key: Data, ttl: Duration | None) -> None:
+        """Makes a value expire after `ttl`, or never. Without a value, `transact` raises `ConditionNotMetError`."""
+        self._state.write(Touch(key, ttl, ...))
+
+    def require_lock(self, lock: BaseLock) -> None:
+        """Lets the transaction take effect only while `lock` is held. Otherwise `transact` raises `LockLostError`."""
+        if not isinstance(lock, BaseLock):
+            raise InvalidError(f"lock must be the name after `with client.lock(...) as`, not {type(lock).__name__}")
+        self._state.require(lock._lease)
 
 
 class BaseStream(Generic[T]):

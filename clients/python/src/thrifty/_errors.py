@@ -26,17 +26,22 @@ class ExhaustedError(UnavailableError):
 class OutcomeUnknownError(ThriftyError):
     """A write may have been carried out or not.
 
-    Once its timeout has passed, a read shows whether a conditional write, an increment or a touch has happened. A plain
-    put or delete may still take effect later.
+    Once its timeout has passed, a read shows whether a conditional write, an increment, a touch or a transaction has
+    happened. A plain put or delete may still take effect later.
     """
 
 
 class ConditionNotMetError(ThriftyError):
-    """The condition of a write does not hold. Nothing was done. `version` is that of the key's value, if it has one."""
+    """A condition on `key` does not hold. Nothing was done. `version` is that of the key's value, if it has one."""
 
-    def __init__(self, message: str, version: Version | None = None) -> None:
+    def __init__(self, message: str, version: Version | None = None, key: bytes | None = None) -> None:
         super().__init__(message)
         self.version = version
+        self.key = key
+
+
+class LockLostError(ThriftyError):
+    """This client no longer holds a lock. A write that required the lock was not done, and a retry won't help."""
 
 
 class DeniedError(ThriftyError):

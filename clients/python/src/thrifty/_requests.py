@@ -2,7 +2,7 @@
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from types import EllipsisType
 from typing import Generic, Literal, TypeAlias, TypeVar
@@ -16,24 +16,30 @@ MAX_KEY_BYTES = 4096
 MAX_VALUE_BYTES = 1 << 20
 MAX_CONTENT_TYPE_BYTES = 255
 MAX_SECONDS = 100 * 365 * 86_400
+MAX_MESSAGE_BYTES = 4 << 20
+# The rest of a message is for the fields around a transaction.
+MAX_TRANSACTION_BYTES = MAX_MESSAGE_BYTES - 1024
+# The value of a lock begins with an id of 32 bytes and a space.
+MAX_LOCK_TEXT_BYTES = MAX_VALUE_BYTES - 33
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
 Duration: TypeAlias = float | timedelta
 Consistency: TypeAlias = Literal["one", "quorum", "all"]
 # "No condition" is `...` and not None. Otherwise the version of a missing value would make a write unconditional.
 IfVersion: TypeAlias = Version | str | EllipsisType
+Response: TypeAlias = pb.PipelinedResponse | pb.TransactResult
 
 T_co = TypeVar("T_co", covariant=True)
 
 
 class Request(ABC, Generic[T_co]):
-    """A request for one key."""
+    """A request, and the key whose owners should get it."""
 
     key: bytes
     message: pb.PipelinedRequest
 
     @abstractmethod
-    def result(self, response: pb.PipelinedResponse) -> T_co:
+    def result(self, response: Response) -> T_co:
         """What the caller gets for this response."""
 
 
@@ -44,7 +50,7 @@ class Get(Request[Found | None]):
         self.key = key_of(key)
         self.message = pb.PipelinedRequest(get=pb.GetRequest(key=self.key, options=_options(consistency)))
 
-    def result(self, response: pb.PipelinedResponse) -> Found | None:
+    def result(self, response: Response) -> Found | None:
         return found_of(self.key, response.get) if response.HasField("get") else None
 
 
@@ -75,7 +81,7 @@ class Put(Request[Written]):
         )
         self.message = pb.PipelinedRequest(put=put)
 
-    def result(self, response: pb.PipelinedResponse) -> Written:
+    def result(self, response: Response) -> Written:
         return Written(version_of(response.put.version))
 
 
@@ -91,7 +97,7 @@ class Delete(Request[Written]):
         )
         self.message = pb.PipelinedRequest(delete=delete)
 
-    def result(self, response: pb.PipelinedResponse) -> Written:
+    def result(self, response: Response) -> Written:
         return Written(version_of(response.delete.version))
 
 
@@ -101,7 +107,7 @@ class Increment(Request[int]):
         increment = pb.IncrementRequest(key=self.key, by=_integer("by", by, least=-(2**63)), ttl_ms=_ttl_ms(ttl))
         self.message = pb.PipelinedRequest(increment=increment)
 
-    def result(self, response: pb.PipelinedResponse) -> int:
+    def result(self, response: Response) -> int:
         return response.increment.value
 
 
@@ -111,8 +117,52 @@ class Touch(Request[Written]):
         touch = pb.TouchRequest(key=self.key, ttl_ms=_ttl_ms(ttl), condition=_condition(if_version))
         self.message = pb.PipelinedRequest(touch=touch)
 
-    def result(self, response: pb.PipelinedResponse) -> Written:
+    def result(self, response: Response) -> Written:
         return Written(version_of(response.touch.version))
+
+
+class Transact(Request[Sequence[pb.TransactResult]]):
+    def __init__(self, conditions: Iterable[pb.KeyCondition], operations: Iterable[Request[object]]) -> None:
+        self.message = pb.PipelinedRequest(transact=pb.TransactRequest(conditions=conditions))
+        transact = self.message.transact
+        for operation in operations:
+            kind = str(operation.message.WhichOneof("request"))
+            added = getattr(transact.operations.add(), kind)
+            added.CopyFrom(getattr(operation.message, kind))
+            added.ClearField("options")
+        self.key = key_at(transact, 0)
+        if (size := transact.ByteSize()) > MAX_TRANSACTION_BYTES:
+            raise InvalidError(f"a transaction may have {MAX_TRANSACTION_BYTES:,} bytes, not {size:,}: split it")
+
+    def result(self, response: Response) -> Sequence[pb.TransactResult]:
+        assert isinstance(response, pb.PipelinedResponse)
+        return response.transact.results
+
+
+def key_at(transact: pb.TransactRequest, position: int) -> bytes:
+    """The key at a position of a transaction. The conditions count from 0, and then the operations."""
+    if position < len(transact.conditions):
+        return transact.conditions[position].key
+    operation = transact.operations[position - len(transact.conditions)]
+    return bytes(getattr(operation, str(operation.WhichOneof("operation"))).key)
+
+
+def is_read(message: pb.PipelinedRequest) -> bool:
+    """Whether a request changes nothing, so that it can always be sent again."""
+    if message.HasField("transact"):
+        return all(operation.HasField("get") for operation in message.transact.operations)
+    return message.HasField("get")
+
+
+def gets_of(keys: Iterable[Data]) -> list[Get]:
+    if isinstance(keys, Data) or not isinstance(keys, Iterable):
+        raise InvalidError(f'keys must be a list such as ["a", "b"], not {type(keys).__name__}')
+    return [Get(key) for key in keys]
+
+
+def lock_text(text: str) -> bytes:
+    _check_type("the text of a lock", text, str)
+    return _bytes("the text of a lock", text, 0, MAX_LOCK_TEXT_BYTES)
 
 
 def batch_items(items: Iterable[Get | Put | Delete]) -> list[Get | Put | Delete]:

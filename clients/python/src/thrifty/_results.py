@@ -42,6 +42,32 @@ class Found:
 
 
 @dataclass(frozen=True, slots=True)
+class Value:
+    """A key and its value, as a transaction sees them. It has no version, because a write gets one only at the commit.
+
+    For the same reason, `expires_at` is an estimate if the transaction has set it.
+    """
+
+    key: bytes
+    value: bytes
+    content_type: str
+    expires_at: datetime | None
+
+    @property
+    def text(self) -> str:
+        """The value, decoded as UTF-8."""
+        return self.value.decode()
+
+
+@dataclass(frozen=True, slots=True)
+class LockHolder:
+    """The text that the holder of a lock gave, which may be empty, and when the lock expires unless it is renewed."""
+
+    text: str
+    expires_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
 class ResetEvent:
     """The current values follow. At the next "synced", drop the keys that were not among them."""
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterable, Iterator
+import inspect
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
-from typing import TypeVar
+from typing import TypeAlias, TypeVar
 
-from ._base import BaseClient, BaseLock, BaseStream
-from ._core import calls, streams, thread
-from ._core.lease import DEFAULT_TTL, Lease
-from ._errors import ThriftyError
+from ._base import BaseClient, BaseLock, BaseStream, BaseTransaction
+from ._core import calls, streams, thread, transaction
+from ._core.lease import DEFAULT_TTL, Lease, holder
+from ._core.transaction import DEFAULT_TIMEOUT, Run, Runs
+from ._errors import InvalidError, ThriftyError
 from ._requests import (
     Consistency,
     Data,
@@ -22,12 +24,14 @@ from ._requests import (
     Put,
     Touch,
     batch_items,
+    gets_of,
     scan_request,
     watch_request,
 )
-from ._results import Event, Found, Written
+from ._results import Event, Found, LockHolder, Value, Written
 
 T = TypeVar("T")
+Function: TypeAlias = Callable[["Transaction"], T]
 
 
 class Client(BaseClient):
@@ -81,6 +85,31 @@ class Client(BaseClient):
         """Returns the result or the error of each item. Items for the same key run in order, others in parallel."""
         return _run(calls.batch(self._ring, batch_items(items)))
 
+    def get_many(self, keys: Iterable[Data]) -> list[Found | None]:
+        """Reads several keys as of one moment. The results have the order of the keys."""
+        return _run(transaction.get_many(self._ring, gets_of(keys)))
+
+    def transact(self, function: Function[T], *, timeout: Duration = DEFAULT_TIMEOUT) -> T:
+        """Calls `function` with a handle, and returns its result. Its reads and writes take effect at one moment.
+
+        If another client changes what it has read, the function runs again, so it should have no other effects. If that
+        still happens after `timeout`, this raises `ConditionNotMetError`. If the function raises, nothing is written.
+        """
+        runs = Runs(timeout)
+        while True:
+            run = Run(self._ring)
+            try:
+                result = function(Transaction(run))
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise InvalidError("the function of a transaction is async, so it did not run: use AsyncClient")
+            except Exception as error:
+                if _run(runs.is_last(run, error)):
+                    raise
+            else:
+                if _run(runs.is_last(run)):
+                    return result
+
     def scan(
         self,
         prefix: Data = "",
@@ -99,19 +128,25 @@ class Client(BaseClient):
         return Stream(self, streams.watch(self._ring, watch_request(key, prefix, keys_only, marker)))
 
     @contextmanager
-    def lock(self, key: Data, *, ttl: Duration = DEFAULT_TTL, wait: Duration | None = None) -> Iterator[Lock]:
+    def lock(
+        self, key: Data, *, ttl: Duration = DEFAULT_TTL, wait: Duration | None = None, text: str = ""
+    ) -> Iterator[Lock]:
         """Holds a lock during a `with` block. If this process dies, others get the lock after `ttl`.
 
-        Raises `ConditionNotMetError` if another client still holds the lock after `wait`. Raises `ThriftyError` at the
-        end of the block if the lock was lost.
+        Raises `ConditionNotMetError` if another client still holds the lock after `wait`. Raises `LockLostError` at
+        the end of the block if the lock was lost. Others can read `text` with `lock_holder`.
         """
-        lease = Lease(self._leases, key, ttl)
+        lease = Lease(self._leases, key, ttl, text)
         try:
             _run(lease.acquire(wait))
             yield Lock(lease)
             lease.check_held()
         finally:
             _wait(thread.clean_up(lease.release))
+
+    def lock_holder(self, key: Data) -> LockHolder | None:
+        """Returns the text and expiry of a lock, or None if it is free."""
+        return _run(holder(self._ring, key))
 
     def close(self) -> None:
         """Releases all locks, and closes the client. Requests, scans and watches that are in progress fail."""
@@ -125,8 +160,28 @@ class Client(BaseClient):
         self.close()
 
 
+class Transaction(BaseTransaction):
+    """The handle that `Client.transact` passes to its function. Reads see the writes of this handle."""
+
+    def get(self, key: Data) -> Value | None:
+        """Reads a key. Returns None if it has no value."""
+        return self.get_many([key])[0]
+
+    def get_many(self, keys: Iterable[Data]) -> list[Value | None]:
+        """Reads several keys with one request."""
+        return _run(self._state.read(gets_of(keys)))
+
+
 class Lock(BaseLock):
     """A lock that a `Client` holds, and renews in the background."""
+
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, content_type: str = "") -> Written:
+        """Stores a value only if this lock is held at that moment. Otherwise raises `LockLostError`."""
+        return _run(transaction.write_under(self._lease, Put(key, value, ttl=ttl, content_type=content_type)))
+
+    def delete(self, key: Data) -> Written:
+        """Deletes a key only if this lock is held at that moment. Otherwise raises `LockLostError`."""
+        return _run(transaction.write_under(self._lease, Delete(key)))
 
     def lost(self, timeout: Duration | None = None) -> bool:
         """Waits until the lock is lost or released. Returns False if it is still held after `timeout`."""

@@ -7,7 +7,7 @@ from time import monotonic
 from typing import TypeVar
 
 from .._errors import ExhaustedError, ThriftyError, UnavailableError
-from .._requests import Get, Request
+from .._requests import Request, is_read
 from .pipeline import BacklogError
 from .ring import Ring
 
@@ -65,14 +65,14 @@ async def call(ring: Ring, request: Request[T], timeout: float | None = None) ->
 
 
 async def _call_with_retries(ring: Ring, request: Request[T], timeout: float) -> T:
-    retries, is_read = Retries(timeout), isinstance(request, Get)
+    retries, reads = Retries(timeout), is_read(request.message)
     while True:
         owners = ring.view.owners(request.key)
         node = await ring.choose(owners, retries.tried, retries.deadline)
         if not owners:  # The first connection has just brought the layout.
             owners = ring.view.owners(request.key)
             node = await ring.choose(owners, retries.tried, retries.deadline)
-        deadline = min(retries.deadline, monotonic() + timeout * READ_SHARE) if is_read else retries.deadline
+        deadline = min(retries.deadline, monotonic() + timeout * READ_SHARE) if reads else retries.deadline
         # Otherwise this owner would forward the request to the first one, which may hang.
         coordinate_here = node.address in owners[1:]
         try:
@@ -81,7 +81,7 @@ async def _call_with_retries(ring: Ring, request: Request[T], timeout: float) ->
             raise
         except UnavailableError as error:
             # A full ring stays full. But a read may only have met larger values than the pipeline expected.
-            if isinstance(error, ExhaustedError) and not is_read:
+            if isinstance(error, ExhaustedError) and not reads:
                 raise
             retries.failed_at(node.address)
             if not await retries.pause():

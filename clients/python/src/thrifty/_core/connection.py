@@ -15,6 +15,7 @@ from .._errors import (
     UnavailableError,
     ValueLostError,
 )
+from .._requests import MAX_MESSAGE_BYTES
 from .._settings import read_tls
 from ..location.v1 import location_pb2 as pb
 from ..location.v1.location_pb2_grpc import LocationServiceStub
@@ -29,6 +30,7 @@ OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),  # Otherwise channels would share their connection, and its backoff.
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
+    ("grpc.max_receive_message_length", 2 * MAX_MESSAGE_BYTES),  # The values of a transaction alone may fill a message.
 )
 
 # When a node itself answers with one of these codes, it has done nothing.

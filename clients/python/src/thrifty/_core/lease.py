@@ -2,6 +2,7 @@
 
 The holder stores a random id under the key, on the condition that the key has no value. This value expires unless the
 holder renews it. After a write with an unknown outcome, the id shows whose value the key has.
+If the lock has a text, a space and the text follow the id.
 
 Each caller makes its first attempt at once, so that it learns of errors. If the lock is held, the caller joins its
 client's queue for that key. Only the first in the queue watches the key and tries again.
@@ -9,6 +10,7 @@ client's queue for that key. Only the first in the queue watches the key and tri
 
 import asyncio
 import math
+import re
 import secrets
 from contextlib import aclosing, suppress
 from time import monotonic
@@ -18,13 +20,14 @@ from .._errors import (
     ConditionNotMetError,
     ExhaustedError,
     InvalidError,
+    LockLostError,
     OutcomeUnknownError,
     RefusedError,
     ThriftyError,
     UnavailableError,
 )
-from .._requests import Data, Delete, Duration, Get, Put, Touch, key_of, seconds_of
-from .._results import Found, Version
+from .._requests import Data, Delete, Duration, Get, Put, Touch, key_of, lock_text, seconds_of
+from .._results import Found, LockHolder, Version
 from ..store.v1 import store_pb2 as pb
 from .calls import call
 from .ring import Ring
@@ -42,6 +45,8 @@ RENEW_PAUSE = 1 / 20
 POLL_INTERVAL = 0.1
 # The most writes to take or release a lock, if their outcome is unknown. On a full ring, all of them may fail.
 MAX_WRITES = 3
+
+NOT_WRITTEN = "nothing was done: take the lock again, and read what it protects"
 
 
 class Leases:
@@ -61,14 +66,15 @@ class Leases:
 
 
 class Lease:
-    def __init__(self, leases: Leases, key: Data, ttl: Duration) -> None:
+    def __init__(self, leases: Leases, key: Data, ttl: Duration, text: str) -> None:
         self.token = 0
         self._leases = leases
-        self._ring = leases.ring
+        self.ring = leases.ring
         self._key = key_of(key)
         self._name = repr(key)
         self._ttl = seconds_of("the ttl of a lock", ttl, MIN_TTL)
-        self._id = b""
+        self._text = lock_text(text)
+        self._value = b""
         # When the value expires. It counts from before the request was sent, so it is never too late.
         self._until = -math.inf
         self._why_lost = "it was not renewed in time"
@@ -81,13 +87,27 @@ class Lease:
     def is_held(self) -> bool:
         return monotonic() < self._until
 
+    @property
+    def condition(self) -> pb.KeyCondition:
+        """Holds as long as the ring has this holder's value. Renewals change only its version."""
+        return pb.KeyCondition(key=self._key, value=self._value)
+
     def check_held(self) -> None:
         if not self.is_held:
-            detail = f" ({self._renewal_error})" if self._renewal_error else ""
-            raise ThriftyError(
-                f"the lock {self._name} was lost, because {self._why_lost}{detail}; "
-                "another client may have held it since, so check the work that it protects"
-            )
+            raise self._lost("another client may have held it since, so check the work that it protects")
+
+    def check_writable(self) -> None:
+        if not self.is_held:
+            raise self._lost(NOT_WRITTEN)
+
+    def lose(self) -> LockLostError:
+        """Ends the lock after its condition has failed. Returns the error for the write."""
+        assert self._keeper
+        if self.is_held:
+            self._why_lost, self._renewal_error = "its key has expired, or was deleted or overwritten", None
+            self._until = -math.inf
+            self._keeper.cancel()
+        return self._lost(NOT_WRITTEN)
 
     async def acquire(self, wait: Duration | None) -> None:
         """Takes the lock. `release` must follow, even if this fails or is cancelled."""
@@ -108,12 +128,17 @@ class Lease:
 
     async def release(self) -> None:
         """Gives the lock back. If that fails, the lock expires by itself."""
-        if self.is_held and self._leases.is_closed:
-            self._why_lost, self._renewal_error = "its client was closed", None
+        if self.is_held:
+            self._why_lost = "its client was closed" if self._leases.is_closed else "its block has ended"
+            self._renewal_error = None
         self._until = -math.inf
         self._releaser = self._releaser or asyncio.create_task(self._delete())
         await self._releaser
         self._leases.active.discard(self)
+
+    def _lost(self, consequence: str) -> LockLostError:
+        detail = f" ({self._renewal_error})" if self._renewal_error else ""
+        return LockLostError(f"the lock {self._name} was lost, because {self._why_lost}{detail}; {consequence}")
 
     def _check_open(self) -> None:
         # A caller that gave up has begun the release, and sees no error.
@@ -147,21 +172,22 @@ class Lease:
 
     async def _take(self, is_waiting: bool) -> tuple[Version, float] | None:
         """Returns the version and expiry of the lock, or None if it has another holder."""
-        ids: list[bytes] = []
+        values: list[bytes] = []
         version: Version | None = None  # Of a value that one of these writes has stored.
         failure: ThriftyError
         for _ in range(MAX_WRITES):
             # Each write has its own id, so that a late copy of an earlier one is not mistaken for it.
-            self._id, until = secrets.token_hex(16).encode(), monotonic() + self._ttl
-            ids.append(self._id)
-            put = Put(self._key, self._id, ttl=self._ttl, if_absent=not version, if_version=version or ...)
+            self._value = secrets.token_hex(16).encode() + (b" " + self._text if self._text else b"")
+            values.append(self._value)
+            until = monotonic() + self._ttl
+            put = Put(self._key, self._value, ttl=self._ttl, if_absent=not version, if_version=version or ...)
             try:
-                version = (await call(self._ring, put)).version
+                version = (await call(self.ring, put)).version
             except (ConditionNotMetError, OutcomeUnknownError) as error:
                 found = await self._read_after(error, is_waiting)
-                if found and found.value not in ids:
+                if found and found.value not in values:
                     return None
-                if not found or found.value != self._id:
+                if not found or found.value != self._value:
                     version, failure = found.version if found else None, error
                     continue
                 version = found.version
@@ -174,14 +200,14 @@ class Lease:
 
     async def _read_after(self, failure: ThriftyError, is_waiting: bool) -> Found | None:
         try:
-            found = await call(self._ring, Get(self._key))
+            found = await call(self.ring, Get(self._key))
         except ThriftyError as error:
             # A waiter needs the error of the read, which shows whether this is an outage.
             if isinstance(failure, OutcomeUnknownError) and not is_waiting:
                 raise failure from error
             raise
         if found and not found.expires_at:
-            raise RefusedError(f"{self._name} has a value that never expires, so it is no lock: choose another name")
+            raise _no_lock(self._name)
         return found
 
     async def _delete(self) -> None:
@@ -194,7 +220,7 @@ class Lease:
             version, unknown = taken[0] if taken else None, 0
             while version and unknown < MAX_WRITES:
                 try:
-                    await call(self._ring, Delete(self._key, if_version=version))
+                    await call(self.ring, Delete(self._key, if_version=version))
                     return
                 except OutcomeUnknownError:  # The condition makes it safe to repeat the delete.
                     unknown += 1
@@ -205,7 +231,7 @@ class Lease:
         """Returns when another attempt is worthwhile."""
         is_taken = False
         try:
-            async with aclosing(watch(self._ring, pb.WatchRequest(key=self._key, keys_only=True))) as pages:
+            async with aclosing(watch(self.ring, pb.WatchRequest(key=self._key, keys_only=True))) as pages:
                 async for events in pages:
                     for event in events:
                         if event.type != "synced":
@@ -229,11 +255,11 @@ class Lease:
 
     async def _renew(self, version: Version | None) -> tuple[Version, float] | None:
         """Returns the new version and expiry, or None if the key no longer has this holder's id."""
-        timeout = min(self._ring.timeout, self._ttl * RENEW_TIMEOUT)
+        timeout = min(self.ring.timeout, self._ttl * RENEW_TIMEOUT)
         while version:
             until = monotonic() + self._ttl
             try:
-                return (await call(self._ring, Touch(self._key, self._ttl, version), timeout)).version, until
+                return (await call(self.ring, Touch(self._key, self._ttl, version), timeout)).version, until
             except ThriftyError as error:
                 self._renewal_error = error
             # A renewal with an unknown outcome may have changed the version.
@@ -245,5 +271,19 @@ class Lease:
         return None
 
     async def _own_version(self, timeout: float | None = None) -> Version | None:
-        found = await call(self._ring, Get(self._key), timeout)
-        return found.version if found and found.value == self._id else None
+        found = await call(self.ring, Get(self._key), timeout)
+        return found.version if found and found.value == self._value else None
+
+
+async def holder(ring: Ring, key: Data) -> LockHolder | None:
+    found = await call(ring, Get(key))
+    if not found:
+        return None
+    if not found.expires_at:
+        raise _no_lock(repr(key))
+    match = re.fullmatch(rb"[0-9a-f]{32} (.*)", found.value, re.DOTALL)
+    return LockHolder(match[1].decode(errors="replace") if match else "", found.expires_at)
+
+
+def _no_lock(name: str) -> RefusedError:
+    return RefusedError(f"{name} has a value that never expires, so it is no lock: choose another name")

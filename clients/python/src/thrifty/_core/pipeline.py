@@ -1,4 +1,4 @@
-"""The stream that carries all requests for single keys to one node.
+"""The stream that carries all requests except scans and watches to one node.
 
 A request waits in a queue until the node has accepted the stream, and is then written. If it fails in the queue,
 nothing was done. After that, only the node's answer can say so. A call for each request would not show this difference,
@@ -17,8 +17,15 @@ from time import monotonic
 import grpc
 from grpc import StatusCode
 
-from .._errors import ConditionNotMetError, ExhaustedError, OutcomeUnknownError, ThriftyError, UnavailableError
-from .._requests import MAX_VALUE_BYTES
+from .._errors import (
+    ConditionNotMetError,
+    ExhaustedError,
+    OutcomeUnknownError,
+    RefusedError,
+    ThriftyError,
+    UnavailableError,
+)
+from .._requests import MAX_MESSAGE_BYTES, MAX_VALUE_BYTES, is_read, key_at
 from .._results import version_of
 from ..store.v1 import store_pb2 as pb
 from .connection import REFUSALS, Connection
@@ -27,7 +34,7 @@ from .connection import REFUSALS, Connection
 MAX_SENT_BYTES = 16 << 20
 # The least memory that a request counts for. This also keeps a frame below the node's limit of 1000 requests.
 MIN_REQUEST_BYTES = 32 << 10
-# A frame is complete at this size. With its last request, it stays below the node's limit of 4 MiB.
+# The most bytes of a frame with several requests. A larger transaction gets a frame of its own.
 FRAME_BYTES = 2 << 20
 # A request may wait in the queue for this share of its time. With less time left, its outcome would often be unknown.
 QUEUE_SHARE = 0.5
@@ -38,10 +45,18 @@ CODES = {code.value[0]: code for code in StatusCode}
 
 # A node's message about an unknown outcome has these words, followed by its advice.
 MAYBE = "the write may or may not have happened"
+# The answer to a transaction from nodes up to version 0.2.0.
+EMPTY = "the request is empty"
 
 
 class BacklogError(ExhaustedError):
     """A request was not sent, because too many others of this client are ahead of it."""
+
+
+class UnmetError(ConditionNotMetError):
+    """A transaction has failed at `position`. Its conditions count from 0, and then its operations."""
+
+    position: int
 
 
 @dataclass(slots=True)
@@ -144,17 +159,19 @@ class Pipeline:
 
     def _next_frame(self) -> list[pb.PipelinedRequest]:
         requests, frame_bytes = [], 0
-        while self._age and self._queued and frame_bytes < FRAME_BYTES and self._sent_bytes < MAX_SENT_BYTES:
-            number, pending = self._queued.popitem(last=False)
-            request, now = pending.request, monotonic()
+        while self._age and self._queued and self._sent_bytes < MAX_SENT_BYTES:
+            number, pending = next(iter(self._queued.items()))
+            request, size, now = pending.request, pending.request.ByteSize(), monotonic()
+            if frame_bytes and frame_bytes + size > FRAME_BYTES:
+                break
+            del self._queued[number]
             if pending.response.done() or now >= pending.send_by:
                 pending.finish()
                 continue
             request.timeout_ms = math.ceil((pending.deadline - now) * 1000)
             age_us, heard_at = self._age
             request.deadline_us = age_us + math.ceil((pending.deadline - heard_at) * CLOCK_RATE * 1e6)
-            size = request.ByteSize()
-            pending.memory = max(size, MIN_REQUEST_BYTES, self._value_bytes if request.HasField("get") else 0)
+            pending.memory = max(size, MIN_REQUEST_BYTES, min(_gets(request) * self._value_bytes, MAX_MESSAGE_BYTES))
             self._sent[number] = pending
             self._sent_bytes += pending.memory
             requests.append(request)
@@ -172,8 +189,8 @@ class Pipeline:
                 for response in frame.responses:
                     if pending := self._sent.get(response.number):
                         pending.finish(response)
-                        if pending.request.HasField("get"):
-                            self._value_bytes = max(response.ByteSize(), self._value_bytes * 15 // 16)
+                        if gets := _gets(pending.request):
+                            self._value_bytes = max(response.ByteSize() // gets, self._value_bytes * 15 // 16)
                     if response.failure.node_stops or CODES.get(response.failure.code) == StatusCode.UNAUTHENTICATED:
                         self.retire()
 
@@ -186,8 +203,11 @@ def error_of(request: pb.PipelinedRequest, failure: pb.Failure) -> ThriftyError 
     if failure.outcome_unknown or code not in REFUSALS:
         return _in_doubt(request, failure.message)
     if failure.condition_not_met:
-        return ConditionNotMetError(
-            failure.message, version_of(failure.current) if failure.HasField("current") else None
+        return _not_met(request, failure)
+    if request.HasField("transact") and code == StatusCode.INVALID_ARGUMENT and failure.message.startswith(EMPTY):
+        return RefusedError(
+            "nothing was done, because a node is too old for transactions: "
+            "upgrade all nodes, and then run `storectl finish-upgrade`"
         )
     if code == StatusCode.UNAUTHENTICATED:
         # The token was valid when the stream began. A retry connects again, with the token that the folder has now.
@@ -195,8 +215,25 @@ def error_of(request: pb.PipelinedRequest, failure: pb.Failure) -> ThriftyError 
     return REFUSALS[code](failure.message)
 
 
+def _gets(request: pb.PipelinedRequest) -> int:
+    """How many values the answer may have."""
+    if request.HasField("transact"):
+        return sum(operation.HasField("get") for operation in request.transact.operations)
+    return int(request.HasField("get"))
+
+
+def _not_met(request: pb.PipelinedRequest, failure: pb.Failure) -> ConditionNotMetError:
+    version = version_of(failure.current) if failure.HasField("current") else None
+    if not request.HasField("transact"):
+        return ConditionNotMetError(failure.message, version, getattr(request, str(request.WhichOneof("request"))).key)
+    key, has = key_at(request.transact, failure.position), f"a value of version {version}" if version else "no value"
+    error = UnmetError(f"the key {key!r} has {has}; nothing was done", version, key)
+    error.position = failure.position
+    return error
+
+
 def _in_doubt(request: pb.PipelinedRequest, why: str) -> ThriftyError:
-    if request.HasField("get"):
+    if is_read(request):
         return UnavailableError(f"the read failed: {why}; try again later")
     if MAYBE in why:
         return OutcomeUnknownError(f"outcome unknown: {why}")

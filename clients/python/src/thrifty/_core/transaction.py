@@ -1,0 +1,188 @@
+"""Transactions: a function reads from the ring, and its writes are sent together when it returns.
+
+Each read becomes a condition: the key still has this version, or still no value. So a commit succeeds only if all that
+the function has seen is true at one moment. Otherwise the function runs again. The ring holds nothing for a function
+that runs, so a slow or dead client blocks no key.
+"""
+
+import asyncio
+import random
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta, timezone
+from time import monotonic
+from typing import TypeAlias
+
+from .._errors import (
+    ConditionNotMetError,
+    InvalidError,
+    LockLostError,
+    OutcomeUnknownError,
+    RefusedError,
+    UnavailableError,
+)
+from .._requests import Delete, Duration, Get, Increment, Put, Touch, Transact, seconds_of
+from .._results import Found, Value, Written
+from ..store.v1 import store_pb2 as pb
+from .calls import call
+from .lease import Lease
+from .pipeline import UnmetError
+from .ring import Ring
+
+# For how long a function may run again after conflicts.
+DEFAULT_TIMEOUT = 10
+# The longest pause after the second conflict. It is random, and long enough that most rivals of a busy key pause too.
+FIRST_PAUSE = 0.3
+# Each further pause is shorter by this factor. If pauses grew, new callers would starve those that have waited longest.
+PAUSE_FACTOR = 0.7
+# Pauses shrink no further, so that many old callers don't overload the ring.
+LAST_PAUSE = 0.05
+
+Write: TypeAlias = Put | Delete | Increment | Touch
+
+
+class Runs:
+    """Decides whether and when the function of a transaction runs again."""
+
+    def __init__(self, timeout: Duration) -> None:
+        self._timeout = seconds_of("timeout", timeout, least=0)
+        self._deadline = monotonic() + self._timeout
+        self._pause = 0.0
+
+    async def is_last(self, run: "Run", error: Exception | None = None) -> bool:
+        """Ends a run whose function has returned, or raised `error`. Returns False if the function must run again."""
+        conflict = await (run.commit() if error is None else run.abort(error))
+        if not conflict:
+            return True
+        left = self._deadline - monotonic()
+        if left <= 0:
+            raise ConditionNotMetError(
+                f"the transaction had conflicts for {self._timeout:g} s, and in the last one {conflict}: "
+                "try again, or allow a longer timeout",
+                conflict.version,
+                conflict.key,
+            )
+        await asyncio.sleep(min(random.uniform(0, self._pause), left))
+        self._pause = max(self._pause * PAUSE_FACTOR, LAST_PAUSE) if self._pause else FIRST_PAUSE
+        return False
+
+
+class Run:
+    """What one call of the function has read and written. Only its coroutines run in the background thread."""
+
+    def __init__(self, ring: Ring) -> None:
+        self._ring = ring
+        self._reads: dict[bytes, Found | None] = {}
+        self._moments = 0  # The requests that have brought these reads.
+        self._writes: dict[bytes, list[Write]] = {}
+        self._leases: list[Lease] = []
+        self._is_over = False
+
+    def write(self, write: Write) -> None:
+        self._check_open()
+        self._writes.setdefault(write.key, []).append(write)
+
+    def require(self, lease: Lease) -> None:
+        self._check_open()
+        lease.check_writable()
+        self._leases.append(lease)
+
+    async def read(self, gets: Sequence[Get]) -> list[Value | None]:
+        self._check_open()
+        missing = list({get.key: get for get in gets if self._needs_read(get.key)}.values())
+        if missing:
+            found = [await call(self._ring, missing[0])] if len(missing) == 1 else await get_many(self._ring, missing)
+            self._moments += 1
+            for get, one in zip(missing, found, strict=True):
+                self._reads.setdefault(get.key, one)  # A concurrent read may have returned the key already.
+        return [self._value(get.key) for get in gets]
+
+    async def commit(self) -> UnmetError | None:
+        """Sends the writes. Returns the conflict if a read is stale."""
+        self._is_over = True
+        writes = [write for writes in self._writes.values() for write in writes]
+        return await self._send(self._leases, writes) if writes or self._leases or self._moments > 1 else None
+
+    async def abort(self, error: Exception) -> UnmetError | None:
+        """Drops the writes. Returns the conflict if reads from different moments may have caused the error."""
+        self._is_over = True
+        if self._moments <= 1 or isinstance(error, OutcomeUnknownError | LockLostError | UnavailableError):
+            return None
+        return await self._send([], [])
+
+    async def _send(self, leases: list[Lease], writes: list[Write]) -> UnmetError | None:
+        conditions = [_unchanged(key, found) for key, found in self._reads.items()]
+        try:
+            await _transact(self._ring, leases, conditions, writes)
+        except UnmetError as error:
+            if error.position < len(leases) + len(conditions):
+                return error
+            raise ConditionNotMetError(str(error), error.version, error.key) from None
+        return None
+
+    def _check_open(self) -> None:
+        if self._is_over:
+            raise InvalidError("the transaction is over: use its handle only until its function returns")
+
+    def _needs_read(self, key: bytes) -> bool:
+        is_replaced = key in self._writes and isinstance(self._writes[key][0], Put | Delete)
+        return key not in self._reads and not is_replaced
+
+    def _value(self, key: bytes) -> Value | None:
+        found = self._reads.get(key)
+        value = Value(key, found.value, found.content_type, found.expires_at) if found else None
+        for write in self._writes.get(key, []):
+            value = _after(write, value)
+        return value
+
+
+async def get_many(ring: Ring, gets: Sequence[Get]) -> list[Found | None]:
+    ring.check_open()
+    if not gets:
+        return []
+    results = await call(ring, Transact([], gets))
+    return [get.result(result) for get, result in zip(gets, results, strict=True)]
+
+
+async def write_under(lease: Lease, write: Put | Delete) -> Written:
+    return write.result((await _transact(lease.ring, [lease], [], [write]))[0])
+
+
+async def _transact(
+    ring: Ring, leases: list[Lease], conditions: list[pb.KeyCondition], writes: Iterable[Write]
+) -> Sequence[pb.TransactResult]:
+    """Sends a transaction that also requires these locks. Their conditions come first."""
+    for lease in leases:
+        lease.check_writable()
+    try:
+        return await call(ring, Transact([lease.condition for lease in leases] + conditions, writes))
+    except UnmetError as error:
+        if error.position < len(leases):
+            raise leases[error.position].lose() from None
+        raise
+
+
+def _unchanged(key: bytes, found: Found | None) -> pb.KeyCondition:
+    if not found:
+        return pb.KeyCondition(key=key, exists=False)
+    return pb.KeyCondition(key=key, version=pb.Version(hlc=found.version.hlc, node=found.version.node))
+
+
+def _after(write: Write, old: Value | None) -> Value | None:
+    """The value that a node will make of `old`."""
+    message = write.message
+    if isinstance(write, Put):
+        return Value(write.key, message.put.value, message.put.content_type, _expiry(message.put.ttl_ms))
+    if isinstance(write, Increment):
+        old = old or Value(write.key, b"0", "", _expiry(message.increment.ttl_ms))
+        if not re.fullmatch(rb"\s*[+-]?\d+\s*", old.value):
+            raise RefusedError(f"{write.key!r} can't be incremented, because its value is no number; nothing was done")
+        return replace(old, value=b"%d" % (int(old.value) + message.increment.by))
+    if isinstance(write, Touch) and old:
+        return replace(old, expires_at=_expiry(message.touch.ttl_ms))
+    return None
+
+
+def _expiry(ttl_ms: int) -> datetime | None:
+    return datetime.now(timezone.utc) + timedelta(milliseconds=ttl_ms) if ttl_ms else None
