@@ -9,8 +9,9 @@ import { got, written } from "./results";
 import { send } from "./ring/attempts";
 import { Ring } from "./ring/ring";
 import { scan, watch } from "./streams";
+import * as transactions from "./transaction";
 import type * as api from "./types";
-import { MAX_TIMEOUT_MS } from "./wire/protocol";
+import { MAX_TIMEOUT_MS, MAX_TTL_MS } from "./wire/protocol";
 import { Tls } from "./wire/tls";
 
 const DEFAULT_TIMEOUT_MS = 2000;
@@ -84,6 +85,24 @@ export class Client {
     return batch(this.#ring, Array.from(items, requests.batchItem));
   }
 
+  /** Reads several keys as of one moment. The results have the order of the keys. */
+  async getMany(keys: readonly api.Bytes[]): Promise<(api.Found | undefined)[]> {
+    return transactions.getMany(this.#ring, requests.gets(keys));
+  }
+
+  /**
+   * Calls `body` with a handle, and returns its result. Its reads and writes take effect at one moment. If it throws,
+   * nothing is written.
+   *
+   * If another client changes what it has read, `body` runs again, so it should have no other effects. If that still
+   * happens after `timeoutMs`, this fails with `ConditionNotMetError`.
+   */
+  async transact<T>(body: api.TransactionFunction<T>, options: api.TransactOptions = {}): Promise<T> {
+    const { timeoutMs = transactions.DEFAULT_TIMEOUT_MS } = check.options(options, ["timeoutMs"]);
+    if (typeof body !== "function") throw check.invalid("a transaction", "a function", body);
+    return transactions.transact(this.#ring, body, check.integer("timeoutMs", timeoutMs, 0, MAX_TTL_MS));
+  }
+
   /** Lists keys, not in alphabetical order. A key that exists all the time comes exactly once, even if nodes fail. */
   scan(options?: api.ScanOptions): AsyncGenerator<api.Found, void> {
     return scan(this.#ring, requests.scan(options));
@@ -102,14 +121,18 @@ export class Client {
 
   /** Waits until this lock is free, and takes it. */
   async lock(key: api.Bytes, options: api.LockOptions = {}): Promise<api.Lock> {
-    const { ttlMs, signal } = check.options(options, ["ttlMs", "signal"]);
-    return this.#locker.lock(check.key(key), lockTtl(ttlMs), check.signal(signal));
+    const { signal } = check.options(options, ["ttlMs", "text", "signal"]);
+    return this.#locker.lock(claim(key, options), check.signal(signal));
   }
 
   /** Takes this lock if it is free, and otherwise returns `undefined`. */
   async tryLock(key: api.Bytes, options: api.TryLockOptions = {}): Promise<api.Lock | undefined> {
-    const { ttlMs } = check.options(options, ["ttlMs"]);
-    return this.#locker.tryLock(check.key(key), lockTtl(ttlMs));
+    return this.#locker.tryLock(claim(key, check.options(options, ["ttlMs", "text"])));
+  }
+
+  /** Returns the text and expiry of a lock; `undefined` if it is free. */
+  async lockHolder(key: api.Bytes): Promise<api.LockHolder | undefined> {
+    return locks.holder(this.#ring, check.key(key));
   }
 
   /** Releases all locks, ends all watches, and disconnects. Writes that were already sent still get their answers. */
@@ -120,6 +143,7 @@ export class Client {
   }
 }
 
-function lockTtl(ttlMs = locks.DEFAULT_TTL_MS): number {
-  return check.integer("ttlMs", ttlMs, locks.MIN_TTL_MS, locks.MAX_TTL_MS);
+function claim(key: api.Bytes, { ttlMs = locks.DEFAULT_TTL_MS, text = "" }: api.TryLockOptions): locks.Claim {
+  check.bytes("text", check.string("text", text), 0, locks.MAX_TEXT_BYTES);
+  return { key: check.key(key), ttlMs: check.integer("ttlMs", ttlMs, locks.MIN_TTL_MS, locks.MAX_TTL_MS), text };
 }

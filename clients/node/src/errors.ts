@@ -22,7 +22,7 @@ export class ExhaustedError extends ThriftyError {
 
 /**
  * A write may have been carried out or not. Once its timeout has passed, a read shows whether a conditional write, an
- * increment or a touch has happened. A plain put or delete may still take effect later.
+ * increment, a touch or a transaction has happened. A plain put or delete may still take effect later.
  */
 export class OutcomeUnknownError extends ThriftyError {
   override readonly name = "OutcomeUnknownError";
@@ -33,11 +33,21 @@ export class ConditionNotMetError extends ThriftyError {
   override readonly name = "ConditionNotMetError";
   /** The version of the key's value; `undefined` if it has none. */
   readonly current: Version | undefined;
+  /** The key whose condition does not hold. Use `keyBytes` if your keys are not UTF-8. */
+  readonly key: string | undefined;
+  readonly keyBytes: Buffer | undefined;
 
-  constructor(message: string, current?: Version) {
+  constructor(message: string, current?: Version, keyBytes?: Buffer) {
     super(message);
     this.current = current;
+    this.key = keyBytes?.toString();
+    this.keyBytes = keyBytes;
   }
+}
+
+/** A write required a lock that this client no longer holds. Nothing was done, and trying again won't help. */
+export class LockLostError extends ThriftyError {
+  override readonly name = "LockLostError";
 }
 
 /** This program has no right to do this. Nothing was done. */

@@ -2,17 +2,27 @@
 //
 // The holder stores a random id under the key, on the condition that the key has no value. This value expires unless
 // the holder renews it in time. The holder counts that time from before each request, so it gives up first.
+// If the lock has a text, a space and the text follow the id.
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import { ConditionNotMetError, OutcomeUnknownError, RefusedError, ThriftyError, UnavailableError } from "./errors";
+import * as check from "./check";
+import {
+  ConditionNotMetError,
+  LockLostError,
+  OutcomeUnknownError,
+  RefusedError,
+  ThriftyError,
+  UnavailableError,
+} from "./errors";
 import * as requests from "./requests";
 import { got, written } from "./results";
 import { send } from "./ring/attempts";
 import type { Ring } from "./ring/ring";
 import { watch } from "./streams";
-import type { Found, Lock, Version } from "./types";
+import type { Bytes, Found, Lock, LockHolder, ValueOptions, Version, Written } from "./types";
 import * as pb from "./wire/protocol";
+import { UnmetError } from "./wire/status";
 
 export const DEFAULT_TTL_MS = 10_000;
 
@@ -21,6 +31,9 @@ export const MIN_TTL_MS = 500;
 
 /** The longest time that `setTimeout` can wait. */
 export const MAX_TTL_MS = 2 ** 31 - 1;
+
+/** The value of a lock begins with an id of 32 bytes and a space. */
+export const MAX_TEXT_BYTES = pb.MAX_VALUE_BYTES - 33;
 
 /** The shares of the time to live after which the holder renews the lock, and retries a failed renewal. */
 const RENEW_AFTER = 1 / 3;
@@ -32,27 +45,33 @@ const MAX_WRITES = 3;
 /** How often a client tries to take a lock that another one holds, if it can't watch the key. */
 export const POLL_MS = 100;
 
-/** What a client has stored under the key of a lock. */
-interface Lease {
+/** The lock that a caller asks for. */
+export interface Claim {
   readonly key: Buffer;
-  readonly id: Buffer;
   readonly ttlMs: number;
+  readonly text: string;
+}
+
+/** What a client has stored under the key of a lock. */
+interface Lease extends Claim {
+  readonly value: Buffer;
   version: Version;
   /** When the last successful request began, by `performance.now()`. */
   since: number;
 }
 
 /** Takes a lock, unless it has another holder. */
-export async function take(ring: Ring, key: Buffer, ttlMs: number, isWaiting: boolean): Promise<Lock | undefined> {
-  const ids: Buffer[] = [];
+export async function take(ring: Ring, claim: Claim, isWaiting: boolean): Promise<Lock | undefined> {
+  const { key, ttlMs, text } = claim;
+  const values: Buffer[] = [];
   let version: Version | undefined; // Of a value that one of these writes has stored.
   let failure: Error | undefined;
-  while (ids.length < MAX_WRITES) {
+  while (values.length < MAX_WRITES) {
     // Each write has an id of its own. So a late copy of an earlier one is never taken for this one.
-    const id = Buffer.from(randomBytes(16).toString("hex"));
-    ids.push(id);
+    const value = Buffer.from(randomBytes(16).toString("hex") + (text && ` ${text}`));
+    values.push(value);
     const since = performance.now();
-    const put = requests.put(key, id, version ? { ttlMs, ifVersion: version } : { ttlMs, ifAbsent: true });
+    const put = requests.put(key, value, version ? { ttlMs, ifVersion: version } : { ttlMs, ifAbsent: true });
     try {
       version = written(await send(ring, put, { urgent: true })).version;
     } catch (error) {
@@ -61,15 +80,13 @@ export async function take(ring: Ring, key: Buffer, ttlMs: number, isWaiting: bo
         // A waiter needs the error of the read, which shows whether this is an outage.
         throw error instanceof OutcomeUnknownError && !isWaiting ? error : unread;
       });
-      if (found && found.expiresAtMs === undefined) {
-        throw new RefusedError(`"${key}" has a value that never expires, so it is no lock: choose another name`);
-      }
-      if (found && !ids.some((own) => own.equals(found.value))) return undefined;
+      if (found && found.expiresAtMs === undefined) throw noLock(key);
+      if (found && !values.some((own) => own.equals(found.value))) return undefined;
       version = found?.version;
       failure = error;
-      if (!version || !found?.value.equals(id)) continue;
+      if (!version || !found?.value.equals(value)) continue;
     }
-    if (performance.now() < since + ttlMs) return new HeldLock(ring, { key, id, ttlMs, version, since });
+    if (performance.now() < since + ttlMs) return new HeldLock(ring, { ...claim, value, version, since });
     failure = new UnavailableError(`the lock "${key}" expired before the ring answered: use a longer ttlMs`);
   }
   if (failure instanceof ConditionNotMetError) return undefined; // The holder has released the lock since.
@@ -90,13 +107,43 @@ export async function released(ring: Ring, key: Buffer, signal?: AbortSignal): P
   }
 }
 
+export async function holder(ring: Ring, key: Buffer): Promise<LockHolder | undefined> {
+  const found = got(key, await send(ring, requests.get(key)));
+  if (!found) return undefined;
+  if (found.expiresAtMs === undefined) throw noLock(key);
+  return { text: /^[\da-f]{32} (.*)/s.exec(found.value.toString())?.[1] ?? "", expiresAtMs: found.expiresAtMs };
+}
+
+/** Sends a transaction that also requires these locks. Their conditions come first. */
+export async function transactUnder(
+  ring: Ring,
+  locks: HeldLock[],
+  conditions: pb.KeyCondition[],
+  writes: pb.Operation[],
+): Promise<pb.TransactResult[]> {
+  for (const lock of locks) lock.checkHeld();
+  const request = requests.transact([...locks.map((lock) => lock.condition), ...conditions], writes);
+  try {
+    return (await send(ring, request)).transact!.results;
+  } catch (error) {
+    const lost = error instanceof UnmetError ? locks[error.position] : undefined;
+    lost?.lose();
+    lost?.checkHeld();
+    throw error;
+  }
+}
+
+function noLock(key: Buffer): RefusedError {
+  return new RefusedError(`"${key}" has a value that never expires, so it is no lock: choose another name`);
+}
+
 async function read(ring: Ring, key: Buffer): Promise<Found | undefined> {
   return got(key, await send(ring, requests.get(key), { urgent: true }));
 }
 
-class HeldLock implements Lock {
+export class HeldLock implements Lock {
   readonly #ending = new AbortController();
-  readonly signal = this.#ending.signal;
+  readonly signal: AbortSignal = this.#ending.signal;
   readonly token: bigint;
   readonly #ring: Ring;
   readonly #lease: Lease;
@@ -114,6 +161,30 @@ class HeldLock implements Lock {
     return !this.signal.aborted && this.#msUntil(1) > 0;
   }
 
+  /** Holds as long as the ring has this holder's value. Renewals change only its version. */
+  get condition(): pb.KeyCondition {
+    return { key: this.#lease.key, value: this.#lease.value };
+  }
+
+  async put(key: Bytes, value: Bytes, options: ValueOptions = {}): Promise<Written> {
+    return this.#write(requests.put(key, value, check.options(options, ["ttlMs", "contentType"])));
+  }
+
+  async delete(key: Bytes): Promise<Written> {
+    return this.#write(requests.remove(key));
+  }
+
+  checkHeld(): void {
+    if (this.isHeld) return;
+    const why = this.signal.reason?.message ?? `the lock "${this.#lease.key}" is lost, because it has expired`;
+    throw new LockLostError(`${why}; nothing was done: take the lock again, and read what it protects`);
+  }
+
+  /** Ends the lock, because the ring no longer has this holder's value. */
+  lose(): void {
+    this.#end("is lost, because its key has expired, or was deleted or overwritten");
+  }
+
   release(): Promise<void> {
     this.#end("was released");
     return this.#keeping;
@@ -121,6 +192,10 @@ class HeldLock implements Lock {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.release();
+  }
+
+  async #write(write: pb.Operation): Promise<Written> {
+    return written((await transactUnder(this.#ring, [this], [], [write]))[0]!);
   }
 
   /** Renews the lock until it is released or lost, and then deletes it. Never rejects. */
@@ -167,8 +242,8 @@ class HeldLock implements Lock {
       if (!(error instanceof ConditionNotMetError)) throw error;
       // A renewal with an unknown outcome may have changed the version.
       const found = await read(this.#ring, lease.key);
-      if (found?.value.equals(lease.id)) await write(found.version);
-      else this.#end("is lost, because its key has expired, or was deleted or overwritten");
+      if (found?.value.equals(lease.value)) await write(found.version);
+      else this.lose();
     }
   }
 

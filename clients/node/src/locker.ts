@@ -5,7 +5,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { UnavailableError } from "./errors";
-import { POLL_MS, released, take } from "./lock";
+import { type Claim, POLL_MS, released, take } from "./lock";
 import type { Ring } from "./ring/ring";
 import type { Lock } from "./types";
 
@@ -21,18 +21,18 @@ export class Locker {
     this.#ring = ring;
   }
 
-  async lock(key: Buffer, ttlMs: number, signal?: AbortSignal): Promise<Lock> {
+  async lock(claim: Claim, signal?: AbortSignal): Promise<Lock> {
     signal?.throwIfAborted();
     const lock =
-      (await this.tryLock(key, ttlMs)) ?? (await this.#inQueue(key, signal, () => this.#wait(key, ttlMs, signal)));
+      (await this.tryLock(claim)) ?? (await this.#inQueue(claim.key, signal, () => this.#wait(claim, signal)));
     if (signal?.aborted) await lock.release();
     signal?.throwIfAborted();
     return lock;
   }
 
-  async tryLock(key: Buffer, ttlMs: number, { isWaiting = false } = {}): Promise<Lock | undefined> {
+  async tryLock(claim: Claim, { isWaiting = false } = {}): Promise<Lock | undefined> {
     this.#closing.signal.throwIfAborted();
-    const taking = take(this.#ring, key, ttlMs, isWaiting);
+    const taking = take(this.#ring, claim, isWaiting);
     const attempt = taking.catch(() => undefined);
     const forget = () => this.#attempts.delete(attempt);
     this.#attempts.add(attempt);
@@ -70,13 +70,13 @@ export class Locker {
     }
   }
 
-  async #wait(key: Buffer, ttlMs: number, signal?: AbortSignal): Promise<Lock> {
+  async #wait(claim: Claim, signal?: AbortSignal): Promise<Lock> {
     for (;;) {
       this.#closing.signal.throwIfAborted();
-      await released(this.#ring, key, signal);
+      await released(this.#ring, claim.key, signal);
       signal?.throwIfAborted();
       try {
-        const lock = await this.tryLock(key, ttlMs, { isWaiting: true });
+        const lock = await this.tryLock(claim, { isWaiting: true });
         if (lock) return lock;
       } catch (error) {
         if (!(error instanceof UnavailableError)) throw error;

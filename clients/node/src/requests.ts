@@ -45,6 +45,26 @@ export function touch(key: api.Bytes, options: api.TouchOptions): pb.Request<"to
   return { kind: "touch", key: check.key(key), ttlMs: ttl(ttlMs ?? undefined), condition: condition(options) };
 }
 
+export function gets(keys: readonly api.Bytes[]): pb.Request<"get">[] {
+  if (!Array.isArray(keys)) throw check.invalid("the keys", "an array", keys);
+  return Array.from(keys, (key) => get(key));
+}
+
+/** Needs at least one condition or operation. It goes to an owner of the first key. */
+export function transact(conditions: pb.KeyCondition[], operations: pb.Operation[]): pb.Request<"transact"> {
+  const message = {
+    conditions,
+    operations: operations.map((operation) => ({ [operation.kind]: { ...operation, options: undefined } })),
+  };
+  const bytes = pb.store.Transact.requestSerialize(message).length;
+  if (bytes > pb.MAX_TRANSACTION_BYTES) {
+    throw new InvalidError(`a transaction may have ${pb.MAX_TRANSACTION_BYTES} bytes, not ${bytes}: split it`);
+  }
+  const keys = [...conditions, ...operations].map(({ key }) => key);
+  const gets = operations.filter(({ kind }) => kind === "get").length;
+  return { kind: "transact", key: keys[0]!, keys, gets, bytes, ...message };
+}
+
 export function batchItem(item: api.BatchItem): pb.Request {
   if (item?.type === "put") {
     const { type, key, value, ...options } = item;

@@ -2,18 +2,23 @@
 
 import { isUtf8 } from "node:buffer";
 import { InvalidError } from "./errors";
-import type { Deleted, Found, Written } from "./types";
+import type { Deleted, Found, Value as ApiValue, Written } from "./types";
 import * as pb from "./wire/protocol";
 
 /** What gets, scans and watches say of a key. */
 type Item = Omit<pb.ScanItem, "lost">;
 
-export function written(response: pb.Response): Written {
+type Content = Pick<Item, "value" | "contentType"> & { expiresAtMs?: string | number };
+
+/** The answer to a request for one key, or to an operation of a transaction. */
+type Result = pb.Response | pb.TransactResult;
+
+export function written(response: Result): Written {
   const { version } = (response.put ?? response.delete ?? response.touch)!;
   return { version: pb.formatVersion(version!) };
 }
 
-export function got(key: Buffer, response: pb.Response): Found | undefined {
+export function got(key: Buffer, response: Result): Found | undefined {
   return response.get ? found({ key, ...response.get }) : undefined;
 }
 
@@ -30,20 +35,18 @@ export function deleted({ key, version, expiresAtMs }: Item): Deleted {
   };
 }
 
-class Entry implements Found {
+export class Value implements ApiValue {
   readonly key;
   readonly keyBytes: Buffer;
   readonly value: Buffer;
-  readonly version;
   readonly contentType;
   readonly expiresAtMs;
 
-  constructor({ key, value, version, contentType, expiresAtMs }: Item) {
+  constructor(key: Buffer, { value, contentType, expiresAtMs }: Content) {
     this.key = key.toString();
     // Callers keep these for long, and the originals would keep their whole message in memory.
     this.keyBytes = Buffer.from(key);
     this.value = Buffer.from(value);
-    this.version = pb.formatVersion(version!);
     this.contentType = contentType;
     this.expiresAtMs = expiresAtMs ? Number(expiresAtMs) : undefined;
   }
@@ -51,5 +54,14 @@ class Entry implements Found {
   get text(): string {
     if (!isUtf8(this.value)) throw new InvalidError(`the value of "${this.key}" is not UTF-8: use .value, not .text`);
     return this.value.toString();
+  }
+}
+
+class Entry extends Value implements Found {
+  readonly version;
+
+  constructor(item: Item) {
+    super(item.key, item);
+    this.version = pb.formatVersion(item.version!);
   }
 }

@@ -34,7 +34,9 @@ export interface Conditions {
   ifVersion?: Version;
 }
 
-export interface PutOptions extends RequestOptions, Conditions {
+export interface PutOptions extends RequestOptions, Conditions, ValueOptions {}
+
+export interface ValueOptions {
   /** The time after which the value expires. By default it never does. */
   ttlMs?: number | undefined;
   /** The MIME type of the value, at most 255 bytes. */
@@ -74,11 +76,18 @@ export interface WatchOptions {
 export interface TryLockOptions {
   /** How long the lock outlives a holder that dies: at least 500. The default is 10,000. */
   ttlMs?: number | undefined;
+  /** A text that others can read with `lockHolder`, such as the name of this host. */
+  text?: string | undefined;
 }
 
 export interface LockOptions extends TryLockOptions {
   /** Ends the wait: `lock` then rejects with the signal's reason. It has no effect on a lock that is held. */
   signal?: AbortSignal | undefined;
+}
+
+export interface TransactOptions {
+  /** For how long the function may run again after conflicts. The default is 10,000. */
+  timeoutMs?: number | undefined;
 }
 
 /** The result of a put, delete or touch. */
@@ -87,19 +96,23 @@ export interface Written {
 }
 
 // Only for a class does TypeScript know that `{ ...found }` leaves out the getter.
-/** A key with its value. */
-export declare class Found {
+/** A key with its value. A transaction's own writes have no version yet, and their expiry is an estimate. */
+export declare class Value {
   /** The key as text. Use `keyBytes` if your keys are not UTF-8. */
   readonly key: string;
   readonly keyBytes: Buffer;
   readonly value: Buffer;
   /** The value as text. Throws `InvalidError` if the value is not UTF-8. */
   get text(): string;
-  readonly version: Version;
   /** The MIME type that the writer gave; may be empty. */
   readonly contentType: string;
   /** When the value expires, in milliseconds since 1970; `undefined` = never. */
   readonly expiresAtMs: number | undefined;
+}
+
+/** A key with its value, as the ring has stored it. */
+export declare class Found extends Value {
+  readonly version: Version;
 }
 
 /** A key that has no value any more. */
@@ -137,6 +150,37 @@ export type WatchEvent = { readonly marker: string } & (
   | { readonly type: "interrupted"; readonly reason: string }
 );
 
+export type TransactionFunction<T> = (tx: Transaction) => T | PromiseLike<T>;
+
+/**
+ * The handle that `transact` passes to its function. Reads see the writes of this handle. Writes are only noted here,
+ * so they return nothing. They are sent when the function returns.
+ */
+export interface Transaction {
+  /** Reads the value of a key; `undefined` if it has none. */
+  get(key: Bytes): Promise<Value | undefined>;
+  /** Reads several keys with one request. */
+  getMany(keys: readonly Bytes[]): Promise<(Value | undefined)[]>;
+  /** Stores a value under a key. */
+  put(key: Bytes, value: Bytes, options?: ValueOptions): void;
+  /** Deletes a key. It is no error if the key has no value. */
+  delete(key: Bytes): void;
+  /** Adds to a number without reading it, so that it causes no conflict. A key without a value counts as 0. */
+  increment(key: Bytes, by?: number | bigint, options?: IncrementOptions): void;
+  /** Changes when a value expires. If the key has no value, `transact` fails with `ConditionNotMetError`. */
+  touch(key: Bytes, options: Pick<TouchOptions, "ttlMs">): void;
+  /** Lets the transaction take effect only while `lock` is held. Otherwise `transact` fails with `LockLostError`. */
+  requireLock(lock: Lock): void;
+}
+
+/** What the ring knows of the holder of a lock. */
+export interface LockHolder {
+  /** The text that the holder gave; may be empty. */
+  readonly text: string;
+  /** When the lock expires unless it is renewed, in milliseconds since 1970. */
+  readonly expiresAtMs: number;
+}
+
 /** A lock that this client has taken. It renews itself until it is released or lost. */
 export interface Lock {
   /** The fencing token: each holder of a lock has a higher one than all before it. */
@@ -145,6 +189,10 @@ export interface Lock {
   readonly signal: AbortSignal;
   /** Whether this client still holds the lock. Unlike `signal`, this is current even while the event loop is busy. */
   readonly isHeld: boolean;
+  /** Stores a value only if this lock is held at that moment. Otherwise it fails with `LockLostError`. */
+  put(key: Bytes, value: Bytes, options?: ValueOptions): Promise<Written>;
+  /** Deletes a key only if this lock is held at that moment. Otherwise it fails with `LockLostError`. */
+  delete(key: Bytes): Promise<Written>;
   /** Gives the lock back. This never fails: if the ring can't be reached, the lock expires. */
   release(): Promise<void>;
   /** Releases the lock at the end of the scope of `await using`. */

@@ -4,7 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { ExhaustedError, UnavailableError } from "../errors";
 import * as clock from "../wire/clock";
 import type { Schedule } from "../wire/pipeline";
-import type * as pb from "../wire/protocol";
+import * as pb from "../wire/protocol";
 import type { Node } from "./node";
 import type { Ring, Route } from "./ring";
 
@@ -21,7 +21,7 @@ export interface AttemptOptions {
   signal?: AbortSignal;
 }
 
-/** Carries out a request for one key. */
+/** Carries out a request. */
 export async function send(ring: Ring, request: pb.Request, options?: AttemptOptions): Promise<pb.Response> {
   const attempts = new Attempts(ring, request.key, options);
   for (;;) {
@@ -34,7 +34,7 @@ export async function send(ring: Ring, request: pb.Request, options?: AttemptOpt
       return response;
     } catch (error) {
       // A read is retried, because its answer may only have been larger than the pipeline expected.
-      if (error instanceof ExhaustedError && request.kind !== "get") throw error;
+      if (error instanceof ExhaustedError && !pb.isRead(request)) throw error;
       attempts.failed(error);
     }
   }
@@ -46,7 +46,7 @@ export async function send(ring: Ring, request: pb.Request, options?: AttemptOpt
  */
 function bypassesPrimary(request: pb.Request, { primary }: Route): boolean {
   if (!primary || primary.pipeline) return false;
-  return primary.isLost || request.kind === "get";
+  return primary.isLost || pb.isRead(request);
 }
 
 /** The attempts of one request. No node is asked twice before all others were asked. */

@@ -32,6 +32,7 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.enable_http_proxy": 0,
   "grpc.enable_channelz": 0,
   "grpc.use_local_subchannel_pool": 1,
+  "grpc.max_receive_message_length": 2 * pb.MAX_MESSAGE_BYTES, // The values of a transaction alone may fill a message.
   "grpc-node.flow_control_window": 2 * pb.MAX_VALUE_BYTES,
 };
 

@@ -1,4 +1,4 @@
-// Carries all requests for single keys to one node, on one gRPC stream.
+// Carries all requests except scans and watches to one node, on one gRPC stream.
 //
 // A request is first queued and then sent. If it fails while it is queued, nothing was done. Once it is sent, only the
 // node's answer to this very request can say so. Requests stay queued until the node has accepted the stream, which
@@ -20,7 +20,7 @@ const MAX_SENT_BYTES = 8 << 20;
 /** The memory of a request without its value. At most 256 requests are sent at a time. */
 const REQUEST_BYTES = 32 << 10;
 
-/** A message is complete at this size. Even with one more value, it is within the limit of 4 MiB. */
+/** The most bytes of a message with several requests. A larger transaction gets a message of its own. */
 const MESSAGE_BYTES = 2 << 20;
 
 /** The least size that is expected of a value that is read, since large ones can follow small ones at any time. */
@@ -130,17 +130,17 @@ export class Pipeline {
 
   #sendMessage(age: Age): void {
     const now = clock.now();
-    const limit = Math.min(this.#sentBytes + MESSAGE_BYTES, MAX_SENT_BYTES);
+    const limit = this.#sentBytes + MESSAGE_BYTES;
     const requests: pb.PipelinedRequest[] = [];
     let taken = 0;
     for (const queued of this.#queued) {
-      if (this.#sentBytes >= limit) break;
+      const bytes = REQUEST_BYTES + this.#valueBytes(queued.request);
+      if (this.#sentBytes >= MAX_SENT_BYTES || (requests.length > 0 && this.#sentBytes + bytes > limit)) break;
       taken++;
       if (this.#rejectIfLate(queued, now)) continue;
       const { request, schedule } = queued;
       schedule.deadline = this.#deadline(queued);
-      const timeoutMs = Math.floor((schedule.deadline - now) * (request.kind === "get" ? READ_SHARE : 1));
-      const bytes = REQUEST_BYTES + this.#valueBytes(request);
+      const timeoutMs = Math.floor((schedule.deadline - now) * (pb.isRead(request) ? READ_SHARE : 1));
       const number = this.#nextNumber++;
       this.#sent.set(number, { ...queued, bytes, expiresAt: now + timeoutMs });
       this.#sentBytes += bytes;
@@ -153,7 +153,9 @@ export class Pipeline {
 
   #valueBytes(request: pb.Request): number {
     if (request.kind === "put") return request.value?.length ?? 0;
-    return request.kind === "get" ? Math.max(this.#readBytes, MIN_READ_BYTES) : 0;
+    const readBytes = Math.max(this.#readBytes, MIN_READ_BYTES);
+    if (request.kind === "transact") return Math.min(request.bytes + request.gets * readBytes, pb.MAX_MESSAGE_BYTES);
+    return request.kind === "get" ? readBytes : 0;
   }
 
   /** Time in the queue doesn't count while the node makes progress. So a burst of requests doesn't time out. */
@@ -172,9 +174,10 @@ export class Pipeline {
     if (failure?.nodeStops) this.connection.close(`${this.connection.address} is stopping`);
     const sent = this.#take(Number(response.number));
     if (!sent) return;
-    const isRead = sent.request.kind === "get";
-    if (!failure || (isRead && failure.code === status.NOT_FOUND)) {
-      if (isRead) this.#readBytes = Math.max(response.get?.value.length ?? 0, Math.floor((this.#readBytes * 15) / 16));
+    if (!failure || (sent.request.kind === "get" && failure.code === status.NOT_FOUND)) {
+      for (const { get } of pb.isRead(sent.request) ? (response.transact?.results ?? [response]) : []) {
+        this.#readBytes = Math.max(get?.value.length ?? 0, Math.floor((this.#readBytes * 15) / 16));
+      }
       this.#progressAt = clock.now();
       sent.resolve(response);
     } else if (failure.code === status.UNAUTHENTICATED) {
@@ -214,7 +217,7 @@ export class Pipeline {
       queued.schedule.deadline = this.#deadline(queued);
       queued.reject(error);
     }
-    for (const [number, { request }] of this.#sent) if (request.kind === "get") this.#take(number)?.reject(error);
+    for (const [number, { request }] of this.#sent) if (pb.isRead(request)) this.#take(number)?.reject(error);
     if (this.#sent.size === 0) this.#end();
   }
 

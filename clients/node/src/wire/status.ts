@@ -7,20 +7,41 @@ import * as pb from "./protocol";
 /** A node's message about an unknown outcome has these words, followed by its advice. */
 const MAYBE = "the write may or may not have happened";
 
+/** The answer to a transaction from nodes up to version 0.2.0. */
+const EMPTY = "the request is empty";
+
+/** A transaction has failed at `position`. Its conditions count from 0, and then its operations. */
+export class UnmetError extends errors.ConditionNotMetError {
+  readonly position: number;
+
+  constructor(keys: Buffer[], position: number, current: string | undefined) {
+    const has = current ? `a value of version ${current}` : "no value";
+    super(`the key "${keys[position]}" has ${has}; nothing was done`, current, keys[position]);
+    this.position = position;
+  }
+}
+
 /** The error for a node's answer to one request. */
 export function ofFailure(request: pb.Request, failure: pb.Failure): errors.ThriftyError {
   const { code, message, current } = failure;
   if (failure.outcomeUnknown) return unanswered(request, message);
   if (failure.conditionNotMet) {
-    return new errors.ConditionNotMetError(message, current ? pb.formatVersion(current) : undefined);
+    const version = current ? pb.formatVersion(current) : undefined;
+    if (request.kind === "transact") return new UnmetError(request.keys, failure.position ?? 0, version);
+    return new errors.ConditionNotMetError(message, version, request.key);
   }
+  if (request.kind === "transact" && code === status.INVALID_ARGUMENT && message.startsWith(EMPTY)) {
+    const advice = "upgrade all nodes, and then run `storectl finish-upgrade`";
+    return new errors.RefusedError(`nothing was done, because a node is too old for transactions: ${advice}`);
+  }
+  if (code === status.UNIMPLEMENTED) return new errors.RefusedError(message);
   if (code === status.UNAVAILABLE) return new errors.UnavailableError(message);
   return refusal(code, message) ?? unanswered(request, message);
 }
 
 /** The error for a request that was sent, and of which the client knows no more. */
 export function unanswered(request: pb.Request, why: string): errors.ThriftyError {
-  if (request.kind === "get") return new errors.UnavailableError(why);
+  if (pb.isRead(request)) return new errors.UnavailableError(why);
   const isPlain = (request.kind === "put" || request.kind === "delete") && !request.condition;
   const advice = isPlain ? ", and may still take effect later" : ": once its timeout has passed, read the key";
   return new errors.OutcomeUnknownError(`outcome unknown: ${why}${why.includes(MAYBE) ? "" : `; ${MAYBE}${advice}`}`);
