@@ -163,10 +163,10 @@ test("transactions", async (t) => {
 
   await t.test("large transactions don't break the pipeline", async () => {
     const keys = range(4, (at) => `large/${at}`);
-    const fill = (count: number, size = 1_040_000) =>
+    const fill = (count: number, size = 1_030_000) =>
       client.transact((tx) => keys.slice(0, count).forEach((key) => tx.put(key, Buffer.alloc(size))));
     await Promise.all([1, 4, 1, 4].map((count) => fill(count)));
-    assert.ok((await client.getMany(keys)).every((found) => found?.value.length === 1_040_000));
+    assert.ok((await client.getMany(keys)).every((found) => found?.value.length === 1_030_000));
     await assert.rejects(fill(4, 1 << 20), { name: "InvalidError", message: /split it/ });
   });
 

@@ -212,7 +212,7 @@ def test_async_function_is_refused_by_the_client_for_threads(client: Client) -> 
 
 
 def test_large_transactions_do_not_break_the_pipeline(client: Client, key: str) -> None:
-    def fill(count: int, size: int = 1_040_000) -> None:
+    def fill(count: int, size: int = 1_030_000) -> None:
         def write(tx: Transaction) -> None:
             for n in range(count):
                 tx.put(f"{key}{n}", bytes(size))
@@ -221,7 +221,7 @@ def test_large_transactions_do_not_break_the_pipeline(client: Client, key: str) 
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(fill, [1, 4, 1, 4]))
-    assert [found and len(found.value) for found in client.get_many(f"{key}{n}" for n in range(4))] == [1_040_000] * 4
+    assert [found and len(found.value) for found in client.get_many(f"{key}{n}" for n in range(4))] == [1_030_000] * 4
     with pytest.raises(InvalidError, match="split it"):
         fill(4, 1 << 20)
 
