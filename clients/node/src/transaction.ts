@@ -19,14 +19,20 @@ import { UnmetError } from "./wire/status";
 /** For how long a function may run again after conflicts. */
 export const DEFAULT_TIMEOUT_MS = 10_000;
 
-/** The longest pause after the second conflict. It is random, and long enough that most rivals of a key pause too. */
-const FIRST_PAUSE_MS = 300;
+/**
+ * After the second conflict, a random pause lasts up to this many times as long as the run before it. Then few of many
+ * rivals run at the same time, however fast or slow the ring is.
+ */
+const FIRST_PAUSE_RUNS = 32;
 
 /** Each further pause is shorter by this factor. If pauses grew, new callers would starve those that waited longest. */
 const PAUSE_FACTOR = 0.7;
 
 /** Pauses shrink no further, so that many old callers don't overload the ring. */
-const LAST_PAUSE_MS = 50;
+const LAST_PAUSE_RUNS = 4;
+
+/** The longest pause, however slow the function is. */
+const LONGEST_PAUSE_MS = 1000;
 
 /** Stale reads don't explain these errors of a function, so it never runs again after them. */
 const FINAL_ERRORS = [errors.OutcomeUnknownError, errors.LockLostError, errors.UnavailableError, errors.ExhaustedError];
@@ -35,7 +41,8 @@ type Write = pb.Request<"put" | "delete" | "increment" | "touch">;
 
 export async function transact<T>(ring: Ring, body: api.TransactionFunction<T>, timeoutMs: number): Promise<T> {
   const deadline = performance.now() + timeoutMs;
-  for (let pauseMs = 0; ; pauseMs = pauseMs ? Math.max(pauseMs * PAUSE_FACTOR, LAST_PAUSE_MS) : FIRST_PAUSE_MS) {
+  for (let runs = 0; ; runs = runs ? Math.max(runs * PAUSE_FACTOR, LAST_PAUSE_RUNS) : FIRST_PAUSE_RUNS) {
+    const beganAt = performance.now();
     const outcome = await new Run(ring).call(body);
     if (!(outcome instanceof UnmetError)) return outcome.result;
     const leftMs = deadline - performance.now();
@@ -44,7 +51,7 @@ export async function transact<T>(ring: Ring, body: api.TransactionFunction<T>, 
       const { current, keyBytes } = outcome;
       throw new errors.ConditionNotMetError(`${what}: try again, or allow a longer timeoutMs`, current, keyBytes);
     }
-    if (pauseMs) await sleep(Math.min(Math.random() * pauseMs, leftMs));
+    if (runs) await sleep(Math.random() * Math.min(runs * (performance.now() - beganAt), LONGEST_PAUSE_MS, leftMs));
   }
 }
 

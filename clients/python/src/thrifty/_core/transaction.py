@@ -32,12 +32,15 @@ from .ring import Ring
 
 # For how long a function may run again after conflicts.
 DEFAULT_TIMEOUT = 10
-# The longest pause after the second conflict. It is random, and long enough that most rivals of a busy key pause too.
-FIRST_PAUSE = 0.3
+# After the second conflict, a random pause lasts up to this many times as long as the run before it. Then few of many
+# rivals run at the same time, however fast or slow the ring is.
+FIRST_PAUSE_RUNS = 32
 # Each further pause is shorter by this factor. If pauses grew, new callers would starve those that have waited longest.
 PAUSE_FACTOR = 0.7
 # Pauses shrink no further, so that many old callers don't overload the ring.
-LAST_PAUSE = 0.05
+LAST_PAUSE_RUNS = 4
+# The longest pause, however slow the function is.
+LONGEST_PAUSE = 1.0
 
 Write: TypeAlias = Put | Delete | Increment | Touch
 
@@ -48,7 +51,7 @@ class Runs:
     def __init__(self, timeout: Duration) -> None:
         self._timeout = seconds_of("timeout", timeout, least=0)
         self._deadline = monotonic() + self._timeout
-        self._pause = 0.0
+        self._pause_runs = 0.0
 
     async def is_last(self, run: "Run", error: Exception | None = None) -> bool:
         """Ends a run whose function has returned, or raised `error`. Returns False if the function must run again."""
@@ -63,8 +66,9 @@ class Runs:
                 conflict.version,
                 conflict.key,
             )
-        await asyncio.sleep(min(random.uniform(0, self._pause), left))
-        self._pause = max(self._pause * PAUSE_FACTOR, LAST_PAUSE) if self._pause else FIRST_PAUSE
+        runs = self._pause_runs
+        self._pause_runs = max(runs * PAUSE_FACTOR, LAST_PAUSE_RUNS) if runs else FIRST_PAUSE_RUNS
+        await asyncio.sleep(random.uniform(0, min(runs * (monotonic() - run.began_at), LONGEST_PAUSE, left)))
         return False
 
 
@@ -72,6 +76,7 @@ class Run:
     """What one call of the function has read and written. Only its coroutines run in the background thread."""
 
     def __init__(self, ring: Ring) -> None:
+        self.began_at = monotonic()
         self._ring = ring
         self._reads: dict[bytes, Found | None] = {}
         self._moments = 0  # The requests that have brought these reads.
