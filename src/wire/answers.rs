@@ -179,7 +179,10 @@ impl<F: Frame> Stream for Answers<F> {
         let queue = if large { &mut this.large } else { &mut this.small };
         let mut answers = Vec::with_capacity(queue.len());
         let (mut bytes, mut counted) = (0, 0);
+        // The largest answers fill a message by themselves.
+        let fits = |bytes, size| bytes == 0 || bytes + size < MAX_MESSAGE_BYTES - FRAME_BYTES;
         while bytes < FRAME_BYTES
+            && queue.front().is_some_and(|next| fits(bytes, next.size))
             && let Some(Ready { answer, size, held }) = queue.pop_front()
         {
             bytes += size;
@@ -196,6 +199,7 @@ impl<F: Frame> Stream for Answers<F> {
 
 #[cfg(test)]
 mod tests {
+    use super::MAX_MESSAGE_BYTES;
     use super::*;
     use crate::wire::store::{Record, answer};
     use futures_util::{FutureExt, StreamExt};
@@ -208,6 +212,14 @@ mod tests {
     fn next(answers: &mut Answers<LinkResponse>) -> Vec<u64> {
         let frame = answers.next().now_or_never().unwrap().unwrap().unwrap();
         frame.answers.iter().map(|answer| answer.number).collect()
+    }
+
+    #[test]
+    fn an_answer_that_fills_a_message_goes_alone() {
+        let (sender, mut answers) = Answers::channel();
+        sender.send(sized(0, FRAME_BYTES - 1000));
+        sender.send(sized(1, MAX_MESSAGE_BYTES - 1000));
+        assert_eq!([next(&mut answers), next(&mut answers)], [[0], [1]]);
     }
 
     #[test]
