@@ -269,7 +269,8 @@ fn the_tools_run_transactions() {
     let storectl = |arguments: &[&str], input: &str| {
         rig.tool_fed("storectl", &[&["--peer", &peer], arguments].concat(), input.as_bytes())
     };
-    let pay = "\u{feff}# once\r\nif absent paid\r\nput paid \"by Ann\"\r\nincr ann -30\r\nincr 'b b' 30\r\nget paid\r\nget x";
+    let pay = "\u{feff}# once\r\nif absent paid\r\nput paid \"by Ann\"\r\n\
+               incr ann -30\r\nincr 'b b' 30\r\nget paid\r\nget x";
     assert_eq!(storectl(&["transact"], pay).silent(), "ann -30\n\"b b\" 30\npaid \"by Ann\"\nx\n");
     std::fs::write(rig.folder().join("pay"), pay).unwrap();
     storectl(&["transact", "pay"], "").fails(4, &["line 2", "\"paid\"", "nothing was done"]);
