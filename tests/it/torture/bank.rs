@@ -43,6 +43,9 @@ struct Tally {
 
 /// The running clients.
 pub(super) struct Bank {
+    /// Each client ends after its next success.
+    closes: Arc<AtomicBool>,
+    /// Each client ends at once.
     stop: Arc<AtomicBool>,
     clients: Vec<(Job, JoinHandle<Tally>)>,
 }
@@ -56,10 +59,10 @@ impl Bank {
     pub(super) fn open(rig: &Rig, seeds: &[String]) -> Self {
         let fill = ACCOUNTS.iter().fold(Transaction::new(), |fill, key| fill.put(*key, BALANCE.to_string()));
         until("the accounts are filled", || rig.wait(client(rig, seeds).commit(fill.clone())));
-        let stop = Arc::new(AtomicBool::new(false));
+        let [closes, stop] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
         let start = |job| {
             let (client, nodes, stop) = (client(rig, seeds), seeds.to_vec(), stop.clone());
-            let runtime = rig.runtime().handle().clone();
+            let (runtime, closes) = (rig.runtime().handle().clone(), closes.clone());
             let run = move || {
                 let (mut tally, mut connection) = (Tally::default(), None);
                 let mut nodes = nodes.iter().cycle();
@@ -72,25 +75,30 @@ impl Bank {
                             by_redis(job, &mut connection, nodes.next().unwrap())
                         }
                     };
-                    std::thread::sleep(if ended.is_ok() { BREATH } else { PAUSE });
+                    let succeeded = ended.is_ok();
                     tally.count(ended);
+                    if succeeded && closes.load(Ordering::Relaxed) {
+                        break;
+                    }
+                    std::thread::sleep(if succeeded { BREATH } else { PAUSE });
                 }
                 tally
             };
             (job, std::thread::spawn(run))
         };
         let jobs = [Job::Transact, Job::Increments, Job::GetMany, Job::Watch, Job::Multi, Job::Mget];
-        Bank { clients: jobs.map(start).into(), stop }
+        Bank { clients: jobs.map(start).into(), closes, stop }
     }
 
-    /// Stops the clients, and checks what they have read.
+    /// Waits until each client has succeeded once more, and checks what they have read.
     pub(super) fn close(mut self) -> Books {
-        self.stop.store(true, Ordering::Relaxed);
+        self.closes.store(true, Ordering::Relaxed);
+        let all_ended = || self.clients.iter().all(|(_, client)| client.is_finished()).then_some(());
+        until("each client of the bank succeeds", all_ended);
         let books =
             Books(self.clients.drain(..).map(|(job, client)| (job, client.join().unwrap())).collect());
         println!("{books:?}");
         assert!(books.0.iter().all(|(_, tally)| tally.wrong.is_empty()), "a reader saw a wrong sum");
-        assert!(books.0.iter().all(|(_, tally)| tally.done > 0), "a client never succeeded");
         books
     }
 }
