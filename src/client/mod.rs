@@ -30,6 +30,7 @@ mod batch;
 mod calls;
 mod change;
 mod connection;
+mod contended;
 mod find;
 mod follow;
 mod lock;

@@ -2,6 +2,7 @@
 
 use super::calls::{made_here, timed_out_here};
 use super::connection::Connection;
+use super::contended::Contended;
 use super::race::first_good;
 use super::shun::Shun;
 use super::{ClientConfig, location, replacement};
@@ -187,6 +188,7 @@ pub(super) struct Ring {
     routes: ArcSwap<Routes>,
     nodes: Mutex<HashMap<Address, Arc<Node>>>,
     started: Instant,
+    pub(super) contended: Contended,
 }
 
 impl Ring {
@@ -203,6 +205,7 @@ impl Ring {
             routes: ArcSwap::new(Routes::new(Arc::new(layout), unresponsive)),
             nodes: Mutex::default(),
             started: Instant::now(),
+            contended: Contended::default(),
         }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! The function locks nothing while it runs. The handle remembers the version of each key that it reads, and buffers
 //! the writes. Then the client commits the writes on the condition that all those keys still have their versions.
-//! Otherwise the function runs again (optimistic concurrency control).
+//! Otherwise the function runs again (optimistic concurrency control). Before that, it [queues](super::contended) behind
+//! this client's other functions for the same keys. Conflicts with other clients lead to random pauses.
 //!
 //! Two reads may be of different moments, so the function may see a state that never existed. Such a run has no effect,
 //! and the caller never gets its result or its error: the client checks the reads even if there is nothing to write.
@@ -82,7 +83,7 @@ impl Client {
         mut announce: impl FnMut(&Transaction),
     ) -> Result<T, E> {
         self.must_have_transactions().await.map_err(TransactError::from)?;
-        let (began, mut runs) = (Instant::now(), 0);
+        let (began, mut runs, mut place) = (Instant::now(), 0, None);
         loop {
             let (handle, run_began) =
                 (TransactionHandle { client: self, run: Arc::default() }, Instant::now());
@@ -91,7 +92,14 @@ impl Client {
             if result.is_err() {
                 run = Run { reads: run.reads, moments: run.moments, ..Run::default() };
             }
-            let Some(changed) = self.finish(&run, &mut announce).await? else { return result };
+            // A first run doesn't overtake the functions that wait for its keys.
+            let may_overtake = runs > 0 || run.writes.is_empty();
+            let conflict = match self.ring.contended.first_of(run.reads.keys()).filter(|_| !may_overtake) {
+                None => self.finish(&run, &mut announce).await?,
+                queued => queued,
+            };
+            let Some(changed) = conflict else { return result };
+            drop(place.take());
             runs += 1;
             if runs >= LEAST_RUNS && began.elapsed() >= self.config.timeout {
                 return Err(TransactError::from(ClientError::Unavailable(format!(
@@ -104,6 +112,9 @@ impl Client {
             if runs > 1 {
                 tokio::time::sleep(pause_after_conflict(run_began.elapsed(), began.elapsed())).await;
             }
+            // The timeout limits the wait for a function that hangs, or that has called this one.
+            let first_in_queues = self.ring.contended.wait(run.reads.into_keys().collect());
+            place = tokio::time::timeout(self.config.timeout, first_in_queues).await.ok();
         }
     }
 
