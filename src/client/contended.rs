@@ -6,20 +6,18 @@
 
 use bytes::Bytes;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::OwnedMutexGuard;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
 
-type Queue = Arc<tokio::sync::Mutex<()>>;
-
-/// The queue of each key that has one, with the number of functions in it.
+/// For each key that has a queue, a channel that closes when its last function leaves.
 #[derive(Default)]
-pub(super) struct Contended(Mutex<HashMap<Bytes, (Queue, usize)>>);
+pub(super) struct Contended(Mutex<HashMap<Bytes, watch::Receiver<()>>>);
 
 /// A function's place in the queues of its keys. It leaves them when this is dropped.
 pub(super) struct Place<'a> {
     contended: &'a Contended,
     keys: Vec<Bytes>,
-    held: Vec<OwnedMutexGuard<()>>,
+    leaves: watch::Sender<()>,
 }
 
 impl Contended {
@@ -29,34 +27,31 @@ impl Contended {
         keys.find(|key| queues.contains_key(*key)).cloned()
     }
 
-    /// Waits until the caller is first in the queues of these keys. They must be sorted, so that no callers deadlock.
+    /// Waits until the caller is first in the queues of these keys. It joins all of them at once, so it waits only for
+    /// earlier callers.
     pub(super) async fn wait(&self, keys: Vec<Bytes>) -> Place<'_> {
-        let join = |key: &Bytes| {
+        let place = Place { contended: self, keys, leaves: watch::Sender::new(()) };
+        let earlier: Vec<_> = {
             let mut queues = self.queues();
-            let (queue, count) = queues.entry(key.clone()).or_default();
-            *count += 1;
-            queue.clone()
+            place.keys.iter().filter_map(|key| queues.insert(key.clone(), place.leaves.subscribe())).collect()
         };
-        let queues: Vec<Queue> = keys.iter().map(join).collect();
-        let mut place = Place { contended: self, keys, held: Vec::new() };
-        for queue in queues {
-            place.held.push(queue.lock_owned().await);
+        for mut function in earlier {
+            let _has_left = function.changed().await;
         }
         place
     }
 
-    fn queues(&self) -> MutexGuard<'_, HashMap<Bytes, (Queue, usize)>> {
+    fn queues(&self) -> MutexGuard<'_, HashMap<Bytes, watch::Receiver<()>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        let mut queues = self.contended.queues();
+        let (mut queues, own) = (self.contended.queues(), self.leaves.subscribe());
         for key in &self.keys {
-            match queues.get_mut(key) {
-                Some((_, count @ 2..)) => *count -= 1,
-                _ => _ = queues.remove(key),
+            if queues.get(key).is_some_and(|last| last.same_channel(&own)) {
+                queues.remove(key);
             }
         }
     }
