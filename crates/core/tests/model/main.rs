@@ -40,10 +40,11 @@
 //! | `order` | which write a conditional write must follow |
 //! | `settle` | which states are merged |
 //! | `clocks` | a model of its own, of members' clocks and the expiry of values |
+//! | `transactions` | a model of its own, of a transaction with two keys |
 //! | `explore` | the search, and the schedule of a failure |
 //!
 //! Votes, writes at `ONE`, requests at `ALL`, timeouts, broken links, sequences, second attempts of conditional writes,
-//! expiring records and writes of several keys are left out on purpose.
+//! expiring records and writes of several keys are left out on purpose. `transactions` has its own bounds.
 
 mod clocks;
 mod collect;
@@ -58,6 +59,7 @@ mod scenario;
 mod scenarios;
 mod settle;
 mod steps;
+mod transactions;
 mod world;
 
 use explore::{Explored, explore};
