@@ -6,6 +6,7 @@
 //! If the asking end does not read its answers, this node stops taking its questions. That limits the memory for unread
 //! answers that no memory budget counts.
 
+use crate::wire::MAX_MESSAGE_BYTES;
 use crate::core::request::deadline::time_left;
 use crate::wire::budget::Held;
 use crate::wire::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
@@ -199,7 +200,6 @@ impl<F: Frame> Stream for Answers<F> {
 
 #[cfg(test)]
 mod tests {
-    use super::MAX_MESSAGE_BYTES;
     use super::*;
     use crate::wire::store::{Record, answer};
     use futures_util::{FutureExt, StreamExt};

@@ -125,7 +125,8 @@ impl Holds {
 }
 
 /// The record that replaces an intent. It needs a version of its own, because digests don't compare values. No other
-/// version lies between the two, so it needs no lock.
+/// version lies between the two, so it needs no lock. No other node takes that version either: ids are random, so two
+/// of them are no more likely to be adjacent than to be equal.
 fn replacement(content: &Record) -> Record {
     renewed(Some(content), content.version.just_after())
 }
