@@ -6,8 +6,8 @@
 //! If the asking end does not read its answers, this node stops taking its questions. That limits the memory for unread
 //! answers that no memory budget counts.
 
-use crate::wire::MAX_MESSAGE_BYTES;
 use crate::core::request::deadline::time_left;
+use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::budget::Held;
 use crate::wire::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
 use crate::wire::store::{Answer, LinkResponse};

@@ -468,6 +468,10 @@ impl<W: Waiter> Coordinator<W> {
         let is_due = |pending: &Pending<W>| match pending.place {
             Place::Paused(until) | Place::Permit(until) => now.moment >= until.min(pending.deadline),
             Place::Led => false,
+            // A quarter of its time is left to lock the key.
+            Place::Turn if pending.request.lock().is_some() => {
+                now.moment >= pending.deadline - pending.deadline.saturating_sub(pending.since) / 4
+            }
             _ => now.moment >= pending.deadline || self.should_hedge(pending, now),
         };
         for id in self.waiting(is_due) {
@@ -486,7 +490,9 @@ impl<W: Waiter> Coordinator<W> {
                 }
                 Place::Away(node) => Failure::CoordinatorSilent(node),
                 Place::Follows | Place::Time => Failure::Late,
-                Place::Turn if self.holds.has(pending.request.token) => Failure::PutOff,
+                Place::Turn if pending.request.lock().is_some() || self.holds.has(pending.request.token) => {
+                    Failure::PutOff
+                }
                 Place::Turn => Failure::KeyBusy,
                 Place::Round if planted(Mutant::RunningCalledUndone) => Failure::KeyBusy,
                 Place::Round => Failure::Owners(Outcome::TimedOut, Vec::new()),

@@ -48,8 +48,8 @@ const MOST: usize = super::admission::MOST / 8;
 /// The timeout of a [patient](Limit::Patient) transaction begins again whenever it makes progress, for this long.
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// Its later attempts don't count as progress.
-const PATIENT_ATTEMPTS: u32 = 4;
+/// Its most attempts, because each of them may make some progress.
+const PATIENT_ATTEMPTS: u32 = 10;
 
 /// The pause before the second attempt. It doubles with each further one, up to [`MAX_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(4);
@@ -252,7 +252,7 @@ impl<W: Waiter> Coordinator<W> {
         let lead = self.leads.running.get_mut(id)?;
         let pending = &mut self.requests[lead.request?];
         let Limit::Patient(timeout) = pending.limit else { return None };
-        if now.moment >= pending.since + LONGEST || pending.tries.as_ref()?.count > PATIENT_ATTEMPTS {
+        if now.moment >= pending.since + LONGEST {
             return None;
         }
         (lead.deadline, pending.deadline) = (now.moment + timeout, now.moment + timeout);
@@ -306,9 +306,10 @@ impl<W: Waiter> Coordinator<W> {
     /// Begins a transaction again after a pause, or ends it with this failure if its time is almost over.
     fn lead_again(&mut self, id: RequestId, why: Failure, now: &Now<'_>) {
         let pending = &mut self.requests[id];
-        let doublings = pending.tries.as_ref().map_or(0, |tries| tries.count.min(8) - 1);
-        let pause = (PAUSE * (1 << doublings)).min(MAX_PAUSE);
-        match now.moment + 2 * pause < pending.deadline {
+        let count = pending.tries.as_ref().map_or(1, |tries| tries.count);
+        let pause = (PAUSE * (1 << (count.min(8) - 1))).min(MAX_PAUSE);
+        let has_attempts = count < PATIENT_ATTEMPTS || matches!(pending.limit, Limit::Deadline(_));
+        match has_attempts && now.moment + 2 * pause < pending.deadline {
             true => pending.place = Place::Paused(now.moment + pause),
             false => self.end(id, Err(self.blame(id, why, now)), now),
         }

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 
 /// The most requests of one lead that run at the same time.
-pub(super) const WINDOW: usize = 256;
+pub(super) const WINDOW: usize = 512;
 
 /// About the most bytes of values that these requests read or write.
 const WINDOW_BYTES: usize = 8 << 20;
