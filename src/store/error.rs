@@ -56,7 +56,8 @@ pub enum StoreError {
     /// This node doesn't coordinate a forwarded request at its epoch, which is given here. Nothing was done.
     #[error("this node does not coordinate the key at epoch {0}; nothing was done")]
     PassedBack(Epoch),
-    /// Other programs or transactions for the key came first. Nothing was done, and the node that has the client begins again.
+    /// Other programs or transactions for the key came first. Nothing was done, and the node that has the client
+    /// begins again.
     #[error("too many scripts and transactions wait for this key; nothing was done")]
     PutOff,
     /// The node is overloaded, or has no space. Nothing was done, and an immediate retry would make it worse.

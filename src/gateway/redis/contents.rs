@@ -1,4 +1,4 @@
-//! What keys have while several commands work on them as one change, and the commands that concern several keys at once.
+//! What keys have while several commands work on them as one change, and the commands whose keys depend on each other.
 
 use super::action::{Action, until};
 use super::resp::Reply;

@@ -421,7 +421,8 @@ const NO_AUTH: &str = "NOAUTH Authentication required: the password is the token
 const WATCHED: &str =
     "EXECABORT Transaction discarded because the WATCH before it was refused; nothing was done";
 
-const WATCHED_LISTING: &str = "EXECABORT Transaction discarded because it follows a WATCH and has a command for all keys; nothing was done";
+const WATCHED_LISTING: &str = "EXECABORT Transaction discarded because it follows a WATCH and has a command \
+    for all keys; nothing was done";
 
 fn about_commands(arguments: &[Bytes]) -> Result<Reply, String> {
     let about = |known: &Known| {

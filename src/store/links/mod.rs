@@ -4,8 +4,8 @@
 //! client's request. Each node keeps a [pair of pipes](PipePair) to every other node that it asks. The asking node
 //! can't know how large an answer will be; [`crate::wire::answers`] handles that.
 //!
-//! [`messages`] and `steps` have the conversions from and to protobuf. [`older`] translates for nodes of earlier versions, and
-//! `programs` runs the programs that their coordinator can't.
+//! [`messages`] and `steps` have the conversions from and to protobuf. [`older`] translates for nodes of earlier
+//! versions, and `programs` runs the programs that their coordinator can't.
 
 pub(crate) mod messages;
 pub(crate) mod older;

@@ -81,7 +81,7 @@ struct Lease {
     held: BTreeSet<Token>,
     /// Those of its keys for which other requests have waited.
     contested: BTreeSet<Token>,
-    /// The positions of the keys that it has lost, until its leader is told.
+    /// The positions of the keys that it has lost. The reply to its next `Keep` has them.
     lost: Vec<u32>,
     /// Whether it stays without holds, for locks that wait for their turns and for what it has lost.
     lingers: bool,

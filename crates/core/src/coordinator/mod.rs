@@ -133,7 +133,7 @@ struct Pending<W> {
     tries: Option<Box<Tries>>,
 }
 
-/// Who gets the result of a request.
+/// The recipient of a request's result.
 #[derive(Debug)]
 enum Asker<W> {
     /// A client, or another node.

@@ -357,7 +357,8 @@ pub enum Failure {
 pub enum Excess {
     /// [`MAX_KEYS`](crate::transaction::MAX_KEYS).
     Keys,
-    /// [`MAX_READ_BYTES`](crate::transaction::MAX_READ_BYTES), or [`MAX_USED_BYTES`](crate::transaction::MAX_USED_BYTES).
+    /// [`MAX_READ_BYTES`](crate::transaction::MAX_READ_BYTES), or
+    /// [`MAX_USED_BYTES`](crate::transaction::MAX_USED_BYTES).
     Read,
     /// [`MAX_RETURNED_BYTES`](crate::transaction::MAX_RETURNED_BYTES).
     Returned,
