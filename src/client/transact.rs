@@ -2,8 +2,8 @@
 //!
 //! The function locks nothing while it runs. The handle remembers the version of each key that it reads, and buffers
 //! the writes. Then the client commits the writes on the condition that all those keys still have their versions.
-//! Otherwise the function runs again (optimistic concurrency control). Before that, it [queues](super::contended) behind
-//! this client's other functions for the same keys. Conflicts with other clients lead to random pauses.
+//! Otherwise the function runs again (optimistic concurrency control). Before that, it [queues](super::contended)
+//! behind this client's other functions for the same keys. Conflicts with other clients lead to random pauses.
 //!
 //! Two reads may be of different moments, so the function may see a state that never existed. Such a run has no effect,
 //! and the caller never gets its result or its error: the client checks the reads even if there is nothing to write.

@@ -9,7 +9,7 @@
 use super::super::holds::{LEASE, STEP_TIMEOUT};
 use super::super::{Failure, Operation, Request};
 use super::draft::{Draft, Found};
-use super::plan::{Next, Part, Plan, Times, Window};
+use super::plan::{FIRST_WINDOW, Next, Part, Plan, Times, Window};
 use super::sweep;
 use crate::mutants::{Mutant, planted};
 use crate::record::intent::AttemptId;
@@ -31,12 +31,12 @@ const KEEP_EVERY: Duration = LEASE.checked_div(4).unwrap();
 /// When it first does so, if it still waits for locks. Transactions that wait in a circle stand still until then.
 const FIRST_KEEP: Duration = Duration::from_millis(10);
 
-/// An attempt aborts if a coordinator answers nothing for this long. Otherwise a node that hangs would block the keys
-/// of other nodes until the deadline.
+/// A small attempt aborts if a coordinator answers nothing for this long. Otherwise a node that hangs would block the
+/// keys of other nodes until the deadline. A large one has too much to lose, and waits until a step times out.
 pub(super) const KEEP_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The number of the requests that renew leases.
-pub(super) const KEEP: usize = usize::MAX;
+const KEEP: usize = usize::MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Stage {
@@ -292,7 +292,11 @@ impl Attempt {
                     held.into_iter().for_each(|_| self.window.add(at));
                 }
             }
-            Err(why) if is_silent && self.stage < Stage::Commit => {
+            Err(why)
+                if is_silent
+                    && self.stage < Stage::Commit
+                    && self.transaction.keys().len() <= FIRST_WINDOW =>
+            {
                 _ = self.failure.get_or_insert((KEEP, why))
             }
             Err(Failure::Unsent) => _ = self.nodes.remove(&from),
@@ -332,7 +336,7 @@ impl Plan for Attempt {
                 return out.push(Next::End);
             }
         }
-        while let Some(at) = self.window.next() {
+        while let Some(at) = self.window.next(now) {
             out.push(self.request(at, times));
         }
         self.keep(now, out);

@@ -45,7 +45,8 @@ use sweep::Sweep;
 /// other. Several nodes may send theirs to one coordinator.
 const MOST: usize = super::admission::MOST / 8;
 
-/// The timeout of a [patient](Limit::Patient) transaction begins again whenever it makes progress, for this long.
+/// The timeout of a [patient](Limit::Patient) transaction begins again whenever one of its requests succeeds, for
+/// this long. Each of these has a timeout of its own.
 const LONGEST: Duration = Duration::from_secs(60);
 
 /// Its most attempts, because each of them may make some progress.
@@ -236,7 +237,7 @@ impl<W: Waiter> Coordinator<W> {
         result: Result<Reply, Failure>,
         now: &Now<'_>,
     ) {
-        let is_progress = number != attempt::KEEP && matches!(result, Ok(_) | Err(Failure::PutOff));
+        let is_progress = matches!(result, Ok(_) | Err(Failure::PutOff));
         let extended = is_progress.then(|| self.extend_deadline(id, now)).flatten();
         if let (Err(Failure::PutOff), Some(deadline)) = (&result, extended) {
             return self.ask(request, Asker::Lead(id, number), None, deadline);

@@ -44,11 +44,11 @@ impl Page {
 }
 
 impl Plan for Page {
-    fn advance(&mut self, Times { deadline, .. }: Times, out: &mut Vec<Next>) {
+    fn advance(&mut self, Times { now, deadline, .. }: Times, out: &mut Vec<Next>) {
         let (Ok(reply), false) = (&mut self.result, self.window.is_done()) else {
             return out.extend([Next::Reply(self.result.clone(), None), Next::End]);
         };
-        while let Some(at) = self.window.next() {
+        while let Some(at) = self.window.next(now) {
             out.push(Next::ask(
                 at,
                 records(reply)[at].0.clone(),

@@ -10,6 +10,7 @@ use crate::transaction::{Program, Ran};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::fmt::Debug;
+use std::time::Duration;
 
 /// The most requests of one lead that run at the same time.
 pub(super) const WINDOW: usize = 512;
@@ -17,8 +18,12 @@ pub(super) const WINDOW: usize = 512;
 /// About the most bytes of values that these requests read or write.
 const WINDOW_BYTES: usize = 8 << 20;
 
-/// So many requests run before the first result shows how large the values are.
+/// So many requests run before the first results show how large the values are, and how fast the ring is.
 pub(super) const FIRST_WINDOW: usize = 32;
+
+/// Beyond those, about as many run at a time as have ended within this time. So on a slow ring each still takes only a
+/// small part of its timeout.
+const PACE: Duration = Duration::from_millis(100);
 
 /// The state machine of a lead.
 pub(super) trait Plan: Debug + Send {
@@ -86,18 +91,23 @@ pub(super) struct Times {
     pub(super) deadline: Moment,
 }
 
-/// The requests of a plan, by their numbers. The larger their values are, the fewer run at a time.
+/// The requests of a plan, by their numbers. Fewer run at a time if values are large, or the ring is slow.
 #[derive(Debug)]
 pub(super) struct Window {
     waiting: VecDeque<usize>,
     running: usize,
     /// The size that the next values are expected to have.
     expected: usize,
+    /// When the present interval of [`PACE`] began.
+    since: Moment,
+    /// How many requests have ended in the interval before it, and in this one.
+    ended: [usize; 2],
 }
 
 impl Window {
     pub(super) fn of(numbers: impl IntoIterator<Item = usize>) -> Self {
-        Window { waiting: numbers.into_iter().collect(), running: 0, expected: WINDOW_BYTES / FIRST_WINDOW }
+        let (waiting, expected) = (numbers.into_iter().collect(), WINDOW_BYTES / FIRST_WINDOW);
+        Window { waiting, running: 0, expected, since: Moment::ZERO, ended: [0; 2] }
     }
 
     /// Adds a request, which runs before the others that wait.
@@ -106,8 +116,12 @@ impl Window {
     }
 
     /// The next request to make.
-    pub(super) fn next(&mut self) -> Option<usize> {
-        let has_room = self.running < WINDOW && self.running * self.expected < WINDOW_BYTES;
+    pub(super) fn next(&mut self, now: Moment) -> Option<usize> {
+        if now >= self.since + PACE {
+            (self.since, self.ended) = (now, [self.ended[1], 0]);
+        }
+        let most = WINDOW.min(FIRST_WINDOW + self.ended[0].max(self.ended[1]));
+        let has_room = self.running < most && self.running * self.expected < WINDOW_BYTES;
         let number = has_room.then(|| self.waiting.pop_front())??;
         self.running += 1;
         Some(number)
@@ -115,6 +129,7 @@ impl Window {
 
     /// A request has ended. One large value counts for a while, because others like it may follow.
     pub(super) fn end(&mut self, result: &Result<Reply, Failure>) {
+        self.ended[1] += usize::from(result.is_ok());
         let bytes = result.as_ref().map_or(0, |reply| reply.value_bytes.min(WINDOW_BYTES));
         (self.running, self.expected) = (self.running - 1, bytes.max(self.expected - self.expected / 16));
     }

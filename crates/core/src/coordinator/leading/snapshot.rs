@@ -61,7 +61,7 @@ impl Snapshot {
 }
 
 impl Plan for Snapshot {
-    fn advance(&mut self, Times { ring: time, deadline, .. }: Times, out: &mut Vec<Next>) {
+    fn advance(&mut self, Times { now, ring: time, deadline }: Times, out: &mut Vec<Next>) {
         if let Some(failure) = self.failure.take() {
             return out.extend([Next::Reply(Err(failure), None), Next::End]);
         }
@@ -76,7 +76,7 @@ impl Plan for Snapshot {
                 (self.time, self.has_changed) = (time, false);
             }
         }
-        while let Some(at) = self.window.next() {
+        while let Some(at) = self.window.next(now) {
             let key = &self.transaction.keys()[at];
             out.push(Next::ask(at, key.key.clone(), Operation::Look(key.usage.needs_value), deadline));
         }
