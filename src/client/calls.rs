@@ -274,11 +274,13 @@ impl Client {
         let mut tried = vec![first.address.clone()];
         let mut pause = FIRST_PAUSE;
         let mut next = last.next;
+        // A retry with little time left may time out, which would turn "nothing was done" into an unknown outcome.
+        let least = LEAST_TIME.max(self.config.timeout / 10);
         loop {
             let all_tried = self.ring.untried(key, &tried).is_empty();
             if next == Next::Later || all_tried {
                 let pausing = pause.mul_f64(rand::random_range(0.5..1.5));
-                if Instant::now() + pausing >= deadline {
+                if Instant::now() + pausing + least >= deadline {
                     return Err(last.status);
                 }
                 tokio::time::sleep(pausing).await;
@@ -289,7 +291,7 @@ impl Client {
                 }
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            if left < LEAST_TIME {
+            if left < least {
                 return Err(last.status);
             }
             let Some(node) = self.ring.another(key, &tried) else { return Err(last.status) };
