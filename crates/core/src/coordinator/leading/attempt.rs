@@ -230,7 +230,8 @@ impl Attempt {
     fn abort(&mut self, at: usize, why: Failure, out: &mut Vec<Next>) {
         out.extend(self.nodes.keys().map(|node| Next::Tell(*node, self.step(KEEP, Step::Abort))));
         let condition = self.transaction.keys().get(at).and_then(|key| key.condition);
-        let is_passing = why.is_unknown() || matches!(why, Failure::NotHeld | Failure::Unsent);
+        let is_passing = why.is_unknown()
+            || matches!(why, Failure::NotHeld | Failure::Unsent | Failure::KeyBusy | Failure::Late);
         let failure = match (why, condition) {
             (Failure::Unmet(why, current), Some((position, _))) => Failure::UnmetAt(position, why, current),
             (why @ (Failure::TooLarge(_) | Failure::SlowProgram | Failure::KeyBusy), _) => why,

@@ -143,12 +143,15 @@ impl<W: Waiter> Coordinator<W> {
             pending.place = Place::Time;
             return self.out.need(Need::Time);
         }
-        if matches!(pending.limit, Limit::Patient(_)) && pending.tries.is_none() {
+        if matches!(pending.limit, Limit::Patient(_)) {
             pending.deadline = Moment::MAX;
         }
         pending.place = Place::Unled;
         let (pool, requests) = weight(keys);
-        self.leads.pools[pool].unled.push_back((id, requests));
+        match pending.tries {
+            Some(_) => self.leads.pools[pool].unled.push_front((id, requests)),
+            None => self.leads.pools[pool].unled.push_back((id, requests)),
+        }
     }
 
     /// Begins the next transaction that waits, if there is room for it. Returns whether there was one.
@@ -169,8 +172,9 @@ impl<W: Waiter> Coordinator<W> {
             return true;
         }
         let pending = &mut self.requests[id];
-        if let (Limit::Patient(timeout), None) = (pending.limit, &pending.tries) {
-            (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
+        if let Limit::Patient(timeout) = pending.limit {
+            pending.since = if pending.tries.is_none() { now.moment } else { pending.since };
+            pending.deadline = now.moment + timeout;
         }
         let age =
             || Version { hlc: (now.clock)().tick(now.node_ms).unwrap_or_default(), node: self.me.low() };
@@ -309,8 +313,11 @@ impl<W: Waiter> Coordinator<W> {
         let pending = &mut self.requests[id];
         let count = pending.tries.as_ref().map_or(1, |tries| tries.count);
         let pause = (PAUSE * (1 << (count.min(8) - 1))).min(MAX_PAUSE);
-        let has_attempts = count < PATIENT_ATTEMPTS || matches!(pending.limit, Limit::Deadline(_));
-        match has_attempts && now.moment + 2 * pause < pending.deadline {
+        let has_time = match pending.limit {
+            Limit::Deadline(_) => now.moment + 2 * pause < pending.deadline,
+            Limit::Patient(_) => count < PATIENT_ATTEMPTS && now.moment < pending.since + LONGEST,
+        };
+        match has_time {
             true => pending.place = Place::Paused(now.moment + pause),
             false => self.end(id, Err(self.blame(id, why, now)), now),
         }

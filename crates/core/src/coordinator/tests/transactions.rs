@@ -208,6 +208,21 @@ fn patient_requests_wait_for_a_transaction_that_outlasts_their_timeout() {
 }
 
 #[test]
+fn a_patient_transaction_begins_again_with_a_new_timeout() {
+    let mut rig = Rig::transacting(OUTSIDER);
+    let patient = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
+    rig.submit_as([transfer()], |submitted| submitted.limit = patient);
+    rig.ms += 2 * TIMEOUT_MS;
+    rig.step(Input::Tick);
+    rig.forwards.clear();
+    rig.pass(10);
+    let locks = rig.forwards.iter().filter(|(.., request)| request.lock().is_some()).count();
+    assert_eq!((&rig.results[0], locks), (&None, 3));
+    rig.pass(10 * TIMEOUT_MS);
+    assert!(!rig.failure(0).is_unknown());
+}
+
+#[test]
 fn a_leader_that_was_silent_for_a_while_hears_which_keys_it_has_lost() {
     let mut rig = Rig::transacting(A);
     rig.lock_for_other();
