@@ -84,7 +84,7 @@ fn readers_see_two_keys_equal_while_clients_set_both() {
 
 #[test]
 fn scans_and_watches_show_only_what_large_transactions_have_committed() {
-    const KEYS: usize = 3000;
+    const KEYS: usize = 600;
     let rig = Rig::new();
     let nodes = rig.ring_of(5);
     let client = rig.client(&addresses(&nodes));

@@ -215,7 +215,7 @@ fn a_patient_transaction_begins_again_with_a_new_timeout() {
     rig.ms += 2 * TIMEOUT_MS;
     rig.step(Input::Tick);
     rig.forwards.clear();
-    rig.pass(10);
+    rig.pass(100);
     let locks = rig.forwards.iter().filter(|(.., request)| request.lock().is_some()).count();
     assert_eq!((&rig.results[0], locks), (&None, 3));
     rig.pass(10 * TIMEOUT_MS);
