@@ -56,7 +56,7 @@ pub struct Lock {
     keeper: JoinHandle<()>,
 }
 
-/// Who holds a lock.
+/// The holder of a lock.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LockHolder {
@@ -151,7 +151,7 @@ impl Client {
         }
     }
 
-    /// Who holds this lock; `None` if it is free.
+    /// The holder of this lock; `None` if it is free.
     pub async fn lock_holder(&self, key: impl Into<Bytes>) -> Result<Option<LockHolder>, ClientError> {
         let key = key.into();
         let Some(found) = self.newest(key.clone()).await? else { return Ok(None) };

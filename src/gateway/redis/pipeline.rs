@@ -81,8 +81,8 @@ struct Slot {
 #[derive(Default)]
 struct Transaction {
     watched: Vec<(Bytes, Watched)>,
-    /// If it has watched keys, its first slot is the beginning of the reply to `EXEC`: a list of so many replies, from
-    /// so many slots.
+    /// The number of replies that `EXEC` returns, and the number of slots that they come from. If the transaction has
+    /// watched keys, its first slot holds the header of that list.
     list: (usize, u64),
 }
 
