@@ -1,6 +1,7 @@
 import { setMaxListeners } from "node:events";
 import { batch } from "./batch";
 import * as check from "./check";
+import { Contended } from "./contended";
 import { InvalidError } from "./errors";
 import * as locks from "./lock";
 import { Locker } from "./locker";
@@ -27,6 +28,7 @@ const MIN_TIMEOUT_MS = 100;
  */
 export class Client {
   readonly #closing = new AbortController();
+  readonly #contended = new Contended();
   readonly #locker: Locker;
   readonly #ring: Ring;
 
@@ -100,7 +102,8 @@ export class Client {
   async transact<T>(body: api.TransactionFunction<T>, options: api.TransactOptions = {}): Promise<T> {
     const { timeoutMs = transactions.DEFAULT_TIMEOUT_MS } = check.options(options, ["timeoutMs"]);
     if (typeof body !== "function") throw check.invalid("a transaction", "a function", body);
-    return transactions.transact(this.#ring, body, check.integer("timeoutMs", timeoutMs, 0, MAX_TTL_MS));
+    check.integer("timeoutMs", timeoutMs, 0, MAX_TTL_MS);
+    return transactions.transact(this.#ring, this.#contended, body, timeoutMs);
   }
 
   /** Lists keys, not in alphabetical order. A key that exists all the time comes exactly once, even if nodes fail. */

@@ -1,11 +1,12 @@
 // Transactions: a function reads from the ring, and its writes are sent together when it returns.
 //
 // Each read becomes a condition: the key still has this version, or still no value. So a commit succeeds only if all
-// that the function has seen is true at one moment. Otherwise the function runs again. The ring holds nothing for a
-// function that runs, so a slow or dead client blocks no key.
+// that the function has seen is true at one moment. Otherwise the function runs again, behind this client's other
+// functions for the same keys. The ring holds nothing for a function that runs, so a slow or dead client blocks no key.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import * as check from "./check";
+import type { Contended } from "./contended";
 import * as errors from "./errors";
 import { HeldLock, transactUnder } from "./lock";
 import * as requests from "./requests";
@@ -38,20 +39,34 @@ const LONGEST_PAUSE_MS = 1000;
 const FINAL_ERRORS = [errors.OutcomeUnknownError, errors.LockLostError, errors.UnavailableError, errors.ExhaustedError];
 
 type Write = pb.Request<"put" | "delete" | "increment" | "touch">;
+type Outcome<T> = { result: T } | UnmetError | "deferred";
 
-export async function transact<T>(ring: Ring, body: api.TransactionFunction<T>, timeoutMs: number): Promise<T> {
+export async function transact<T>(
+  ring: Ring,
+  contended: Contended,
+  body: api.TransactionFunction<T>,
+  timeoutMs: number,
+): Promise<T> {
   const deadline = performance.now() + timeoutMs;
+  const leftMs = () => deadline - performance.now();
+  let run = new Run(ring);
+  // A first run doesn't overtake the functions that wait for its keys, unless its time is up.
+  let outcome = await run.call(body, () => leftMs() > 0 && contended.hasQueue(run.readKeys));
   for (let runs = 0; ; runs = runs ? Math.max(runs * PAUSE_FACTOR, LAST_PAUSE_RUNS) : FIRST_PAUSE_RUNS) {
-    const beganAt = performance.now();
-    const outcome = await new Run(ring).call(body);
-    if (!(outcome instanceof UnmetError)) return outcome.result;
-    const leftMs = deadline - performance.now();
-    if (leftMs <= 0) {
+    if (outcome !== "deferred" && !(outcome instanceof UnmetError)) return outcome.result;
+    if (outcome !== "deferred" && leftMs() <= 0) {
       const what = `the transaction had conflicts for ${timeoutMs} ms, and in the last one ${outcome.message}`;
       const { current, keyBytes } = outcome;
       throw new errors.ConditionNotMetError(`${what}: try again, or allow a longer timeoutMs`, current, keyBytes);
     }
-    if (runs) await sleep(Math.random() * Math.min(runs * (performance.now() - beganAt), LONGEST_PAUSE_MS, leftMs));
+    const longestMs = Math.min(runs * (performance.now() - run.beganAt), LONGEST_PAUSE_MS, leftMs());
+    if (longestMs > 0) await sleep(Math.random() * longestMs);
+    // The client's timeout limits the wait for a function that hangs, or that has called this one.
+    const waitMs = Math.max(0, Math.min(ring.settings.timeoutMs, leftMs()));
+    outcome = await contended.inOrder(run.readKeys, waitMs, () => {
+      run = new Run(ring);
+      return run.call(body);
+    });
   }
 }
 
@@ -64,6 +79,7 @@ export async function getMany(ring: Ring, gets: pb.Request<"get">[]): Promise<(a
 
 /** What one call of the function has read and written. */
 class Run implements api.Transaction {
+  readonly beganAt = performance.now();
   readonly #ring: Ring;
   /** Both by `nameOf` the key. */
   readonly #reads = new Map<string, { condition: pb.KeyCondition; found: api.Found | undefined }>();
@@ -77,8 +93,12 @@ class Run implements api.Transaction {
     this.#ring = ring;
   }
 
-  /** Calls the function, and commits. Returns the conflict if the function must run again. */
-  async call<T>(body: api.TransactionFunction<T>): Promise<{ result: T } | UnmetError> {
+  get readKeys(): string[] {
+    return [...this.#reads.keys()];
+  }
+
+  /** Calls the function, and commits, unless it has written and `mustQueue` holds. Without a result, it runs again. */
+  async call<T>(body: api.TransactionFunction<T>, mustQueue?: () => boolean): Promise<Outcome<T>> {
     let result: T;
     try {
       result = await body(this);
@@ -93,6 +113,7 @@ class Run implements api.Transaction {
     this.#isOver = true;
     const writes = [...this.#writes.values()].flat();
     if (writes.length === 0 && this.#locks.length === 0 && this.#moments <= 1) return { result };
+    if (writes.length > 0 && mustQueue?.()) return "deferred";
     return (await this.#send(this.#locks, writes)) ?? { result };
   }
 

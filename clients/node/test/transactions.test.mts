@@ -68,6 +68,52 @@ test("transactions", async (t) => {
     assert.deepEqual(new Set(seen), new Set(range(30, (at) => at)));
   });
 
+  await t.test("functions of one client run only once more after a conflict", async () => {
+    const callers = 16;
+    const seen: number[] = [];
+    const count = async (tx: Transaction) => {
+      const old = number(await tx.get("queued"));
+      seen.push(old);
+      await until(() => seen.length >= callers);
+      tx.put("queued", String(old + 1));
+    };
+    await Promise.all(range(callers, () => client.transact(count, { timeoutMs: TIMEOUT_MS })));
+    assert.deepEqual(seen, [...range(callers, () => 0), ...range(callers - 1, (at) => at + 1)]);
+  });
+
+  for (const end of ["commits", "throws"]) {
+    await t.test(`a new function queues behind one that runs again and ${end}`, async () => {
+      const seen: number[] = [];
+      const reset = async (tx: Transaction) => {
+        seen.push(number(await tx.get(end)));
+        tx.put(end, "0");
+      };
+      let second: Promise<void> | undefined;
+      const first = client.transact(async (tx) => {
+        const found = await tx.get(end);
+        tx.put(end, "11");
+        if (!found) return client.put(end, "1");
+        second ??= client.transact(reset);
+        await until(() => seen.length > 0);
+        if (end === "throws") throw new RangeError();
+      });
+      await (end === "throws" ? assert.rejects(first, RangeError) : first);
+      await second;
+      await client.transact(reset);
+      assert.deepEqual(seen, [1, end === "throws" ? 1 : 11, 0]);
+    });
+  }
+
+  await t.test("a nested call doesn't wait for its caller forever", async () => {
+    const copy = async (tx: Transaction) => tx.put("inner", (await tx.get("outer"))!.text);
+    await client.transact(async (tx) => {
+      if (await tx.get("outer")) await client.transact(copy, { timeoutMs: 200 });
+      else await client.put("outer", "1");
+      tx.put("outer", "2");
+    });
+    assert.deepEqual((await client.getMany(["inner", "outer"])).map(number), [1, 2]);
+  });
+
   await t.test("getMany keeps the order of the keys", async () => {
     await client.put("fruit", "apple", { ttlMs, contentType: "text/plain" });
     const found = await client.get("fruit");

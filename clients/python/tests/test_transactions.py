@@ -93,6 +93,80 @@ def test_tasks_lose_no_update(shared: Ring, key: str) -> None:
     asyncio.run(main())
 
 
+def test_threads_of_one_client_run_only_once_more_after_a_conflict(client: Client, key: str) -> None:
+    callers = 16
+    all_have_read = threading.Barrier(callers, timeout=TIMEOUT)
+    seen = []
+
+    def count(tx: Transaction) -> None:
+        seen.append(old := number(tx.get(key)))
+        if not old:
+            all_have_read.wait()
+        tx.put(key, str(old + 1))
+
+    with ThreadPoolExecutor(callers) as pool:
+        list(pool.map(lambda _: client.transact(count, timeout=TIMEOUT), range(callers)))
+    assert seen == [0] * callers + list(range(1, callers))
+
+
+@pytest.mark.parametrize("end", ["commits", "raises", "is cancelled", "hangs"])
+def test_new_task_queues_behind_a_function_that_runs_again(shared: Ring, key: str, end: str) -> None:
+    async def main(client: AsyncClient) -> None:
+        runs_again, has_read = asyncio.Event(), asyncio.Event()
+        seen = []
+
+        async def old(tx: AsyncTransaction) -> None:
+            tx.put(key, str(number(found := await tx.get(key)) + 10))
+            if not found:
+                await client.put(key, "1")
+                return
+            runs_again.set()
+            await has_read.wait()
+            if end == "raises":
+                raise LookupError
+            if end == "is cancelled":
+                first.cancel()
+            if end != "commits":
+                await asyncio.Future()
+
+        async def new(tx: AsyncTransaction) -> None:
+            seen.append(number(await tx.get(key)))
+            tx.put(key, "0")
+            has_read.set()
+
+        first = asyncio.create_task(client.transact(old, timeout=TIMEOUT))
+        await runs_again.wait()
+        await asyncio.wait_for(client.transact(new, timeout=2 if end == "hangs" else TIMEOUT), TIMEOUT / 2)
+        # A slow first run may have used up the short timeout, and then it commits without a wait.
+        assert seen == [1, 11 if end == "commits" else 1] or (end, seen) == ("hangs", [1])
+        first.cancel()
+        await asyncio.gather(first, return_exceptions=True)
+        seen.clear()
+        await client.transact(new)
+        assert seen == [0]
+        await client.close()
+
+    asyncio.run(main(AsyncClient(shared.peers, timeout=TIMEOUT)))
+
+
+def test_nested_call_does_not_queue_behind_its_caller(client: Client, key: str) -> None:
+    seen = []
+
+    def inner(tx: Transaction) -> None:
+        seen.append(number(tx.get(key)))
+        tx.put(key + "copy", "")
+
+    def outer(tx: Transaction) -> None:
+        if tx.get(key):
+            client.transact(inner)
+        else:
+            client.put(key, "1")
+        tx.put(key, "2")
+
+    client.transact(outer, timeout=TIMEOUT)
+    assert seen == [1]
+
+
 def test_get_many_keeps_the_order_of_the_keys(client: Client, key: str) -> None:
     client.put(key, "apple", ttl=3600, content_type="text/plain")
     assert client.get_many([key, key + "missing", key]) == [client.get(key), None, client.get(key)]

@@ -95,17 +95,17 @@ class AsyncClient(BaseClient):
         If another client changes what it has read, the function runs again, so it should have no other effects. If that
         still happens after `timeout`, this raises `ConditionNotMetError`. If the function raises, nothing is written.
         """
-        runs = Runs(timeout)
-        while True:
-            run = Run(self._ring)
-            try:
-                result = await function(AsyncTransaction(run))
-            except Exception as error:
-                if await _run(runs.is_last(run, error)):
-                    raise
-            else:
-                if await _run(runs.is_last(run)):
-                    return result
+        with Runs(self._queues, timeout) as runs:
+            while True:
+                run = Run(self._ring)
+                try:
+                    result = await function(AsyncTransaction(run))
+                except Exception as error:
+                    if await _run(runs.is_last(run, error)):
+                        raise
+                else:
+                    if await _run(runs.is_last(run)):
+                        return result
 
     def scan(
         self,

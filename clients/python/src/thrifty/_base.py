@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from typing import Generic, TypeVar
 
 from ._core import thread
+from ._core.contended import Queues
 from ._core.lease import Lease, Leases
 from ._core.ring import Ring
 from ._core.transaction import Run
@@ -36,6 +37,7 @@ class BaseClient:
         """
         self._ring = Ring(Settings(peers, tls, timeout))
         self._leases = Leases(self._ring)
+        self._queues: Queues = {}
         weakref.finalize(self, thread.clean_up, self._ring.close).atexit = False
 
 

@@ -95,20 +95,20 @@ class Client(BaseClient):
         If another client changes what it has read, the function runs again, so it should have no other effects. If that
         still happens after `timeout`, this raises `ConditionNotMetError`. If the function raises, nothing is written.
         """
-        runs = Runs(timeout)
-        while True:
-            run = Run(self._ring)
-            try:
-                result = function(Transaction(run))
-                if inspect.iscoroutine(result):
-                    result.close()
-                    raise InvalidError("the function of a transaction is async, so it did not run: use AsyncClient")
-            except Exception as error:
-                if _run(runs.is_last(run, error)):
-                    raise
-            else:
-                if _run(runs.is_last(run)):
-                    return result
+        with Runs(self._queues, timeout) as runs:
+            while True:
+                run = Run(self._ring)
+                try:
+                    result = function(Transaction(run))
+                    if inspect.iscoroutine(result):
+                        result.close()
+                        raise InvalidError("the function of a transaction is async, so it did not run: use AsyncClient")
+                except Exception as error:
+                    if _run(runs.is_last(run, error)):
+                        raise
+                else:
+                    if _run(runs.is_last(run)):
+                        return result
 
     def scan(
         self,

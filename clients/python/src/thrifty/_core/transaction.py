@@ -1,14 +1,16 @@
 """Transactions: a function reads from the ring, and its writes are sent together when it returns.
 
 Each read becomes a condition: the key still has this version, or still no value. So a commit succeeds only if all that
-the function has seen is true at one moment. Otherwise the function runs again. The ring holds nothing for a function
-that runs, so a slow or dead client blocks no key.
+the function has seen is true at one moment. Otherwise the function runs again, behind this client's other functions
+for the same keys. The ring holds nothing for a function that runs, so a slow or dead client blocks no key.
 """
 
 import asyncio
 import random
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime, timedelta, timezone
 from time import monotonic
@@ -25,7 +27,9 @@ from .._errors import (
 from .._requests import Delete, Duration, Get, Increment, Put, Touch, Transact, seconds_of
 from .._results import Found, Value, Written
 from ..store.v1 import store_pb2 as pb
+from . import thread
 from .calls import call
+from .contended import Place, Queues
 from .lease import Lease
 from .pipeline import UnmetError
 from .ring import Ring
@@ -44,32 +48,68 @@ LONGEST_PAUSE = 1.0
 
 Write: TypeAlias = Put | Delete | Increment | Touch
 
+# Whether this thread or task is inside a call of `transact`.
+_is_inside = ContextVar("is_inside", default=False)
+
 
 class Runs:
-    """Decides whether and when the function of a transaction runs again."""
+    """Decides whether and when the function of a transaction runs again. Its `with` block surrounds all runs."""
 
-    def __init__(self, timeout: Duration) -> None:
+    def __init__(self, queues: Queues, timeout: Duration) -> None:
+        # A nested call gets queues of its own. Otherwise it could wait for the function that has called it.
+        self._queues = {} if _is_inside.get() else queues
+        self._place: Place | None = None
         self._timeout = seconds_of("timeout", timeout, least=0)
         self._deadline = monotonic() + self._timeout
         self._pause_runs = 0.0
 
+    def __enter__(self) -> "Runs":
+        self._outside = _is_inside.set(True)
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type:  # Otherwise `is_last` has left the queues.
+            thread.clean_up(self._leave)
+        with suppress(ValueError):  # The garbage collector closes an abandoned task in another context.
+            _is_inside.reset(self._outside)
+
     async def is_last(self, run: "Run", error: Exception | None = None) -> bool:
         """Ends a run whose function has returned, or raised `error`. Returns False if the function must run again."""
-        conflict = await (run.commit() if error is None else run.abort(error))
-        if not conflict:
-            return True
-        left = self._deadline - monotonic()
-        if left <= 0:
-            raise ConditionNotMetError(
-                f"the transaction had conflicts for {self._timeout:g} s, and in the last one {conflict}: "
-                "try again, or allow a longer timeout",
-                conflict.version,
-                conflict.key,
-            )
+        run.is_over = True
+        if error is not None or not self._must_queue(run):
+            conflict = await (run.commit() if error is None else run.abort(error))
+            await self._leave()
+            if not conflict:
+                return True
+            if self._time_left() <= 0:
+                raise ConditionNotMetError(
+                    f"the transaction had conflicts for {self._timeout:g} s, and in the last one {conflict}: "
+                    "try again, or allow a longer timeout",
+                    conflict.version,
+                    conflict.key,
+                )
         runs = self._pause_runs
         self._pause_runs = max(runs * PAUSE_FACTOR, LAST_PAUSE_RUNS) if runs else FIRST_PAUSE_RUNS
-        await asyncio.sleep(random.uniform(0, min(runs * (monotonic() - run.began_at), LONGEST_PAUSE, left)))
+        longest = min(runs * (monotonic() - run.began_at), LONGEST_PAUSE, self._time_left())
+        await asyncio.sleep(random.uniform(0, longest))
+        self._place = Place(self._queues, run.reads)
+        # The client's timeout limits the wait for a function that hangs.
+        await self._place.wait(min(run.ring.timeout, self._time_left()))
         return False
+
+    def _must_queue(self, run: "Run") -> bool:
+        """A first run that writes doesn't overtake the functions that wait for its keys, unless its time is up."""
+        is_first = not self._pause_runs
+        overtakes = bool(run.writes) and any(key in self._queues for key in run.reads)
+        return is_first and overtakes and self._time_left() > 0
+
+    def _time_left(self) -> float:
+        return self._deadline - monotonic()
+
+    async def _leave(self) -> None:
+        if self._place:
+            self._place.leave()
+            self._place = None
 
 
 class Run:
@@ -77,16 +117,16 @@ class Run:
 
     def __init__(self, ring: Ring) -> None:
         self.began_at = monotonic()
-        self._ring = ring
-        self._reads: dict[bytes, Found | None] = {}
+        self.ring = ring
+        self.reads: dict[bytes, Found | None] = {}
         self._moments = 0  # The requests that have brought these reads.
-        self._writes: dict[bytes, list[Write]] = {}
+        self.writes: dict[bytes, list[Write]] = {}
         self._leases: list[Lease] = []
-        self._is_over = False
+        self.is_over = False
 
     def write(self, write: Write) -> None:
         self._check_open()
-        self._writes.setdefault(write.key, []).append(write)
+        self.writes.setdefault(write.key, []).append(write)
 
     def require(self, lease: Lease) -> None:
         self._check_open()
@@ -97,29 +137,27 @@ class Run:
         self._check_open()
         missing = list({get.key: get for get in gets if self._needs_read(get.key)}.values())
         if missing:
-            found = [await call(self._ring, missing[0])] if len(missing) == 1 else await get_many(self._ring, missing)
+            found = [await call(self.ring, missing[0])] if len(missing) == 1 else await get_many(self.ring, missing)
             self._moments += 1
             for get, one in zip(missing, found, strict=True):
-                self._reads.setdefault(get.key, one)  # A concurrent read may have returned the key already.
+                self.reads.setdefault(get.key, one)  # A concurrent read may have returned the key already.
         return [self._value(get.key) for get in gets]
 
     async def commit(self) -> UnmetError | None:
         """Sends the writes. Returns the conflict if a read is stale."""
-        self._is_over = True
-        writes = [write for writes in self._writes.values() for write in writes]
+        writes = [write for writes in self.writes.values() for write in writes]
         return await self._send(self._leases, writes) if writes or self._leases or self._moments > 1 else None
 
     async def abort(self, error: Exception) -> UnmetError | None:
         """Drops the writes. Returns the conflict if reads from different moments may have caused the error."""
-        self._is_over = True
         if self._moments <= 1 or isinstance(error, OutcomeUnknownError | LockLostError | UnavailableError):
             return None
         return await self._send([], [])
 
     async def _send(self, leases: list[Lease], writes: list[Write]) -> UnmetError | None:
-        conditions = [_unchanged(key, found) for key, found in self._reads.items()]
+        conditions = [_unchanged(key, found) for key, found in self.reads.items()]
         try:
-            await _transact(self._ring, leases, conditions, writes)
+            await _transact(self.ring, leases, conditions, writes)
         except UnmetError as error:
             if error.position < len(leases) + len(conditions):
                 return error
@@ -127,17 +165,17 @@ class Run:
         return None
 
     def _check_open(self) -> None:
-        if self._is_over:
+        if self.is_over:
             raise InvalidError("the transaction is over: use its handle only until its function returns")
 
     def _needs_read(self, key: bytes) -> bool:
-        is_replaced = key in self._writes and isinstance(self._writes[key][0], Put | Delete)
-        return key not in self._reads and not is_replaced
+        is_replaced = key in self.writes and isinstance(self.writes[key][0], Put | Delete)
+        return key not in self.reads and not is_replaced
 
     def _value(self, key: bytes) -> Value | None:
-        found = self._reads.get(key)
+        found = self.reads.get(key)
         value = Value(key, found.value, found.content_type, found.expires_at) if found else None
-        for write in self._writes.get(key, []):
+        for write in self.writes.get(key, []):
             value = _after(write, value)
         return value
 
