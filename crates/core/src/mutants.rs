@@ -394,7 +394,7 @@ impl Mutant {
     ];
 
     /// The bugs that the simulator has to find while clients send transactions.
-    pub const TRANSACTIONS: [Mutant; 10] = [
+    pub const TRANSACTIONS: [Mutant; 14] = [
         Mutant::DecisionUnlocked,
         Mutant::ReleasedBeforeAllLocks,
         Mutant::ReadKeysUnchecked,
@@ -405,6 +405,10 @@ impl Mutant {
         Mutant::DecisionDeletedEarly,
         Mutant::RefusedIntentLeftAlone,
         Mutant::SnapshotReadsOnce,
+        Mutant::MissingDecisionTakenAsAbort,
+        Mutant::SweptByScanAlone,
+        Mutant::SnapshotIgnoresCollection,
+        Mutant::HeldPastCollection,
     ];
 
     /// The bugs that show when one clock is wrong.

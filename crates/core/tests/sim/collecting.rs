@@ -23,6 +23,10 @@ const PAUSE: Micros = 100 * MS;
 /// The size of a list of dead records, in pages. Depending on the plan, a page holds one record or all.
 const LIST_PAGES: usize = 100;
 
+/// How much larger the list is in runs with transactions, each of which leaves a dead decision. Otherwise hundreds of
+/// collecting layouts would follow each other for a minute, and each would end the rounds of repair.
+const DECISIONS_BYTES: usize = 8 << 10;
+
 /// The state of a node's collection.
 #[derive(Default)]
 pub(crate) struct Collecting {
@@ -91,8 +95,9 @@ impl Process {
             if layout.phase != Phase::Stable || layout.ids().any(|id| view.of(id) != Liveness::Up) {
                 return;
             }
-            self.collecting.collector =
-                Some(Collector::look(self.id, layout, LIST_PAGES * env.plan.page_bytes));
+            let list_bytes =
+                LIST_PAGES * env.plan.page_bytes + usize::from(env.plan.transacts) * DECISIONS_BYTES;
+            self.collecting.collector = Some(Collector::look(self.id, layout, list_bytes));
         }
         self.ask_rounds(env);
     }

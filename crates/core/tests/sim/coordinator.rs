@@ -10,6 +10,7 @@ use crate::node::Process;
 use crate::programs;
 use crate::rounds::Rounds;
 use crate::scans::Scan;
+use crate::stragglers::Straggler;
 use crate::transactions;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -28,7 +29,7 @@ use thrifty_core::request::question::{Answer, Ask, Question};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
-use thrifty_core::transaction::Program;
+use thrifty_core::transaction::Ran;
 
 /// How long a node tries to unlock a key for the collector.
 const UNLOCKED_WITHIN: Micros = 500 * MS;
@@ -76,7 +77,7 @@ pub(crate) struct Forward {
     ask_id: u64,
     /// `None` if the checker doesn't follow its rounds.
     command: Option<Command>,
-    request: Request,
+    pub(crate) request: Request,
     timeout: Duration,
     /// All steady clocks are the same here, so this is the latest deadline that a real sender could name.
     deadline: Moment,
@@ -104,7 +105,7 @@ pub(crate) struct Requests {
     needs: Vec<Need>,
     /// The programs that it is busy running.
     judgings: BTreeMap<RoundId, Judging>,
-    programs: BTreeMap<LeadId, Program>,
+    programs: BTreeMap<LeadId, Ran>,
     rounds: Rounds,
     stepped_at: Micros,
 }
@@ -148,9 +149,8 @@ impl Requests {
     }
 
     /// The program of a transaction has run.
-    pub(crate) fn ran(&mut self, lead: LeadId, env: &mut Env) {
-        let program = self.programs.remove(&lead);
-        self.inputs.extend(program.map(|program| Input::Ran(lead, env.deals.run(&program))));
+    pub(crate) fn ran(&mut self, lead: LeadId) {
+        self.inputs.extend(self.programs.remove(&lead).map(|ran| Input::Ran(lead, ran)));
     }
 
     /// Queues the tick that even an idle coordinator needs. In a ring that lives for days, nodes wake too seldom for
@@ -321,8 +321,11 @@ impl Process {
             self.wake_after(delay, Timer::Judged(round), env);
         }
         for (lead, program) in out.programs {
-            self.requests.programs.insert(lead, program);
-            let longest = env.rng.pick(&[1, 1, MS, 20 * MS, 300 * MS]);
+            self.requests.programs.insert(lead, env.deals.run(&program));
+            let longest = match env.plan.straggler() {
+                Some(Straggler::Program) => env.plan.lateness,
+                _ => env.rng.pick(&[1, 1, MS, 20 * MS, 300 * MS]),
+            };
             let delay = env.rng.below(longest);
             self.wake_after(delay, Timer::Ran(lead), env);
         }

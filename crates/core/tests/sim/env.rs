@@ -237,6 +237,8 @@ pub(crate) struct Env {
     pub(crate) checker: Checker,
     pub(crate) results: Results,
     pub(crate) deals: Deals,
+    /// Until when the requests that each node forwards, and their results, are held up.
+    pub(crate) stalled: BTreeMap<Index, Micros>,
     /// When each node has made progress with a handoff.
     pub(crate) progress: BTreeMap<Index, Vec<Micros>>,
     /// The newest epoch that each node has installed.
@@ -260,8 +262,10 @@ impl Env {
         let mut plan = match (schedule.no_data, schedule.rotting) {
             (true, _) => Plan::without_data(&mut rng),
             (_, true) => Plan::with_rot(&mut rng),
+            _ if schedule.transacts && schedule.seed.is_multiple_of(8) => Plan::of_stragglers(&mut rng),
             _ => Plan::random(&mut rng),
         };
+        plan.transacts = schedule.transacts;
         let fate = Rng::new(rng.next());
         plan.calm(&schedule.calm);
         plan.duration = schedule.until.unwrap_or(plan.duration);
@@ -274,6 +278,7 @@ impl Env {
             checker: Checker::new(plan.keys.len(), plan.lasting),
             results: Results::default(),
             deals: Deals::default(),
+            stalled: BTreeMap::new(),
             plan,
             rng,
             fate,
@@ -382,6 +387,7 @@ impl Env {
             self.count(Kind::Late);
             delay += self.rng.below(self.plan.lateness);
         }
+        delay += self.straggles(from, to, &packet);
         if !self.healed && self.plan.page_delay > 0 && matches!(packet, Packet::Page { .. }) {
             delay += self.rng.below(self.plan.page_delay);
         }

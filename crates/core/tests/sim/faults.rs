@@ -7,6 +7,7 @@
 use crate::env::{HOUR, MS, Micros, SECOND};
 use crate::no_data::Host;
 use crate::rng::Rng;
+use crate::stragglers::Straggler;
 use bytes::Bytes;
 use std::time::Duration;
 use thrifty_core::ring::layout::Replicas;
@@ -143,6 +144,7 @@ pub(crate) enum Theme {
     Rivals,
     Veterans,
     NoData,
+    Stragglers(Straggler),
 }
 
 /// Everything that is fixed at the start of a run.
@@ -167,6 +169,8 @@ pub(crate) struct Plan {
     pub(crate) collects: bool,
     /// The longest time until a node drops segments that others own; 0 for at once.
     pub(crate) tidies_within: Micros,
+    /// Whether clients also send transactions.
+    pub(crate) transacts: bool,
     pub(crate) clients: usize,
     /// A client's pause between two requests.
     pub(crate) think: Micros,
@@ -270,6 +274,7 @@ impl Plan {
             conditional: Rng::new(rng.clone().next() ^ 7).pick(&[0, 0, 300, 800]),
             collects: false,
             tidies_within: 0,
+            transacts: false,
             clients: rng.range(2, 10) as usize,
             think: rng.range(2 * MS, 40 * MS),
             deadlines: &[300 * MS, 300 * MS, 300 * MS, 1_000 * MS, 5_000 * MS],

@@ -29,6 +29,7 @@
 //! | `renewals` | values that are renewed and read in their last moment |
 //! | `watches` | a client that watches keys, and what it must get |
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
+//! | `stragglers` | transactions whose steps are slower than collection |
 //! | `rounds`, `checker`, `linear`, `results`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
 //!
@@ -63,6 +64,7 @@ mod scans;
 mod schedule;
 mod serial;
 mod shrink;
+mod stragglers;
 mod strikes;
 mod transactions;
 mod transfer;
@@ -266,6 +268,7 @@ fn shrunk_schedule_fails_only_with_the_planted_bug() {
 /// The theme whose schedules can expose a mutant that other themes hardly ever expose.
 fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
     use faults::Theme;
+    use stragglers::Straggler;
     use thrifty_core::mutants::Mutant;
     match mutant {
         Mutant::VotesNotDurable | Mutant::PromiseForgotten | Mutant::WonWithoutMajority => {
@@ -276,6 +279,10 @@ fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
         | Mutant::LateAfterCollection
         | Mutant::LatePagesMerged
         | Mutant::LockedCollected => Some(Theme::Collectors),
+        Mutant::MissingDecisionTakenAsAbort => Some(Theme::Stragglers(Straggler::Commit)),
+        Mutant::SweptByScanAlone => Some(Theme::Stragglers(Straggler::Replacement)),
+        Mutant::SnapshotIgnoresCollection => Some(Theme::Stragglers(Straggler::Look)),
+        Mutant::HeldPastCollection => Some(Theme::Stragglers(Straggler::Program)),
         Mutant::OutagesAddedUp | Mutant::ClaimantUninformed => Some(Theme::Veterans),
         _ => None,
     }
@@ -295,7 +302,7 @@ fn every_mutant_is_caught() {
         .chain(Mutant::WITHOUT_DATA)
         .chain(Mutant::ROTTING)
         .chain(Mutant::TRANSACTIONS)
-        .filter(|m| only.as_ref().is_none_or(|only| format!("{m:?}") == *only));
+        .filter(|m| only.as_ref().is_none_or(|only| only.split(',').any(|name| name == format!("{m:?}"))));
     let mutants: Vec<Mutant> = mutants.collect();
     let schedule = |mutant, seed| Schedule {
         watched: Mutant::WATCHES.contains(&mutant),
@@ -313,7 +320,8 @@ fn every_mutant_is_caught() {
             plant(Some(mutant));
             let theme = theme_of(mutant);
             let fits = |seed: &u64| {
-                theme.is_none_or(|theme| Cluster::new(&Schedule::of(*seed), false).env.plan.theme == theme)
+                theme
+                    .is_none_or(|theme| Cluster::new(&schedule(mutant, *seed), false).env.plan.theme == theme)
             };
             let mut failures = (first..)
                 .filter(fits)
@@ -326,7 +334,7 @@ fn every_mutant_is_caught() {
                     .iter()
                     .cloned()
                     .chain(failures)
-                    .map(|(seed, _)| Cluster::new(&Schedule::of(seed), false).env.plan.theme)
+                    .map(|(seed, _)| Cluster::new(&schedule(mutant, seed), false).env.plan.theme)
                     .collect();
                 eprintln!("{mutant:?}: {} of {many} {themes:?}", themes.len());
             }

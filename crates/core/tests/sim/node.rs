@@ -203,7 +203,7 @@ impl Process {
             }
             Timer::Provide(need) => self.provide(need, env),
             Timer::Judged(round) => self.requests.judged(round),
-            Timer::Ran(lead) => self.requests.ran(lead, env),
+            Timer::Ran(lead) => self.requests.ran(lead),
             Timer::Deadlines => {
                 self.deadline_check_due = false;
                 self.requests.tick(env.now);

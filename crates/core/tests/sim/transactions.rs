@@ -16,6 +16,7 @@ use crate::counts::Kind;
 use crate::env::{Env, Event, Index, MS, Micros, SECOND, index_of};
 use crate::linear::{Value, Verdict};
 use crate::serial::{self, KEYS, Values};
+use crate::stragglers::Straggler;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +33,37 @@ const MOST_STEPS: usize = 2_000_000;
 
 /// Only the accounts from this one on are ever deleted.
 const FIRST_DELETED: usize = 2;
+
+/// A kind of deal.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sort {
+    Get,
+    Change,
+    GetAtOne,
+    Scan,
+    Snapshot,
+    Items,
+    /// A program that reads some accounts, and changes most of them.
+    Program,
+    /// A program that changes two accounts, and often deletes the second.
+    Pair,
+    /// A snapshot of these two.
+    PairSnapshot,
+}
+
+/// How often each kind is sent, unless the plan has a [straggler](crate::stragglers).
+const USUAL: &[(Sort, usize)] = &[
+    (Sort::Get, 4),
+    (Sort::Change, 3),
+    (Sort::GetAtOne, 1),
+    (Sort::Scan, 1),
+    (Sort::Snapshot, 3),
+    (Sort::Items, 3),
+    (Sort::Program, 5),
+];
+
+/// The accounts of [`Sort::Pair`].
+const PAIR: [usize; 2] = [FIRST_DELETED - 1, FIRST_DELETED];
 
 /// What a deal asks for.
 #[derive(Clone, Debug)]
@@ -86,7 +118,7 @@ fn edit(value: Value) -> Edit {
 }
 
 impl Deals {
-    /// Runs the program of a deal. Only its last run can take effect.
+    /// Runs the program of a deal when an attempt asks for that. Only the last attempt can take effect.
     pub(crate) fn run(&mut self, Program { text, keys, .. }: &Program) -> Ran {
         let deal = self.all.get_mut(&number(text).expect("a number")).expect("it was sent");
         let at = |key: &Bytes| (0..KEYS).find(|at| account(*at) == key).expect("an account");
@@ -210,24 +242,27 @@ fn deal(id: u64, env: &mut Env) -> (Request, Asked, Values, Values) {
     let condition = if holds.is_some() { Condition::Version(version) } else { Condition::Absent };
     let (none, is_conditional) = (Vec::new, env.rng.chance(400));
     let required = Vec::from_iter(is_conditional.then_some((at, holds)));
-    match env.rng.below(20) {
-        0..4 => (plain(Operation::Get), Asked::Gets(vec![at]), none(), none()),
-        4..7 => {
+    let mix = env.plan.straggler().map_or(USUAL, Straggler::deals).iter();
+    let sort = env.rng.pick(&mix.flat_map(|&(sort, weight)| vec![sort; weight]).collect::<Vec<_>>());
+    let is_pair = matches!(sort, Sort::Pair | Sort::PairSnapshot);
+    match sort {
+        Sort::Get => (plain(Operation::Get), Asked::Gets(vec![at]), none(), none()),
+        Sort::Change => {
             let (write, condition) = (written(at, env), is_conditional.then_some(condition));
             let request = plain(Operation::Change(Change { condition, edit: edit(write.1) }));
             (request, Asked::Gets(Vec::new()), required, vec![write])
         }
-        7 => {
+        Sort::GetAtOne => {
             (Request { consistency: Consistency::One, ..plain(Operation::Get) }, Asked::Stale, none(), none())
         }
-        8 => scan(at, env),
-        9..12 => {
-            let gets = accounts(2, env);
+        Sort::Scan => scan(at, env),
+        Sort::Snapshot | Sort::PairSnapshot => {
+            let gets = if is_pair { PAIR.to_vec() } else { accounts(2, env) };
             let request =
                 transact(Transaction::of(gets.iter().map(|at| (account(*at), Item::Get)).collect()));
             (request, Asked::Gets(gets), none(), none())
         }
-        12..15 => {
+        Sort::Items => {
             let (gets, puts) = (accounts(0, env), accounts(1, env));
             let put =
                 |at: &usize| (account(*at), Item::Change(Change { condition: None, edit: edit(Some(id)) }));
@@ -237,9 +272,10 @@ fn deal(id: u64, env: &mut Env) -> (Request, Asked, Values, Values) {
             let writes = puts.iter().map(|at| (*at, Some(id))).collect();
             (transact(Transaction::of(items.collect())), Asked::Gets(gets), required, writes)
         }
-        _ => {
-            let used = accounts(1, env);
-            let changed: Vec<usize> = used.iter().copied().filter(|_| env.rng.chance(750)).collect();
+        Sort::Program | Sort::Pair => {
+            let used = if is_pair { PAIR.to_vec() } else { accounts(1, env) };
+            let changed: Vec<usize> =
+                used.iter().copied().filter(|_| is_pair || env.rng.chance(750)).collect();
             let usage =
                 |at: &usize| (account(*at), Usage { writes: changed.contains(at), needs_value: true });
             let transaction =
