@@ -1,7 +1,7 @@
 //! Wrong wall clocks. A preloaded library sets the clocks of running nodes.
 
-use crate::redis::connect;
 use crate::rig::http::ask;
+use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, addresses, not_tested, until};
 use crate::ties::keep;
 use std::fs::OpenOptions;

@@ -274,7 +274,7 @@ fn value_without_a_good_copy_is_named_handed_on_and_restored() {
 fn client_of_redis_can_delete_a_lost_value() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
-    let (mut redis, value) = (crate::redis::connect(&nodes[0]), "it changes on the disk ".repeat(100));
+    let (mut redis, value) = (crate::rig::redis::connect(&nodes[0]), "it changes on the disk ".repeat(100));
     redis.set::<_, _, ()>("cold", &value).unwrap();
     flip_text(&rig, "1", &value);
     assert_eq!(redis.get::<_, String>("cold").unwrap_err().code(), Some("LOST"));

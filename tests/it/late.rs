@@ -1,6 +1,6 @@
 //! Messages that a broken network holds back, and delivers seconds later.
 
-use crate::redis::connect;
+use crate::rig::redis::connect;
 use crate::rig::{Network, Node, Rig, until};
 use redis::Commands;
 

@@ -1,21 +1,14 @@
 //! Clients of Redis, as their users write programs with them.
 
 use crate::rig::http::ask;
+use crate::rig::redis::{Connection, connect};
 use crate::rig::{Node, Rig, until};
 use crate::tls;
-use redis::{Commands, Connection, ErrorKind, RedisResult, pipe};
+use redis::{Commands, ErrorKind, RedisResult, pipe};
 use rustix::process::Signal;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
-
-pub(crate) fn connect(node: &Node<'_>) -> Connection {
-    let client = redis::Client::open(format!("redis://{}", node.address())).unwrap();
-    let connection = client.get_connection().unwrap();
-    connection.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    connection
-}
 
 #[test]
 fn keys_are_the_same_through_all_protocols() {

@@ -1,8 +1,8 @@
 //! Commands of Redis for several keys. The rings have five nodes, so that none owns all keys.
 
-use crate::redis::connect;
+use crate::rig::redis::{Connection, connect};
 use crate::rig::{Rig, addresses, until};
-use redis::{Commands, Connection, Value, pipe};
+use redis::{Commands, Value, pipe};
 use std::sync::atomic::{AtomicBool, Ordering};
 use thrifty::client::Event;
 use thrifty::core::record::{MAX_VALUE_BYTES, RESERVED_KEY};
@@ -84,7 +84,7 @@ fn readers_see_two_keys_equal_while_clients_set_both() {
 
 #[test]
 fn scans_and_watches_show_only_what_large_transactions_have_committed() {
-    const KEYS: usize = 600;
+    const KEYS: usize = 3000;
     let rig = Rig::new();
     let nodes = rig.ring_of(5);
     let client = rig.client(&addresses(&nodes));

@@ -3,6 +3,7 @@
 pub(crate) mod http;
 mod network;
 mod node;
+pub(crate) mod redis;
 mod tools;
 mod wait;
 
@@ -29,7 +30,7 @@ use thrifty::wire::location::{GetLayoutRequest, NodeState, Phase, StatusRequest,
 use tokio::runtime::Runtime;
 use tools::command;
 pub(crate) use tools::{Ran, program};
-pub(crate) use wait::{LONGEST, until};
+pub(crate) use wait::{LONGEST, resumed, until};
 
 /// The number of segments of a ring, unless a test sets another one. With the usual 1024, each change of the ring costs
 /// seconds of processor time in unoptimized code.

@@ -36,7 +36,7 @@ impl Manager {
     fn within(&self, time: Duration) -> Option<String> {
         let mut message = [0; 4096];
         self.socket.set_read_timeout(Some(time)).unwrap();
-        let length = self.socket.recv(&mut message).ok()?;
+        let length = crate::rig::resumed(|| self.socket.recv(&mut message)).ok()?;
         Some(String::from_utf8(message[..length].to_vec()).unwrap())
     }
 

@@ -5,9 +5,9 @@
 //! for a processor or the disk, still makes progress.
 
 use std::fmt::{Debug, Display};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 /// How long the programs may be asleep in total before a wait gives up: far longer than any timeout of the nodes.
 const ASLEEP: Duration = Duration::from_secs(30);
@@ -67,6 +67,17 @@ pub(crate) fn until<S: Seen>(what: impl Display, mut look: impl FnMut() -> S) ->
             begun.elapsed()
         );
         std::thread::sleep(LOOK_AGAIN);
+    }
+}
+
+/// Reads from a socket with a timeout. Linux doesn't resume such a read after a signal, not even after SIGCHLD, which
+/// is ignored. That signal goes to any thread if a program ends while the thread that has started it starts another.
+pub(crate) fn resumed<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match read() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
     }
 }
 

@@ -1,0 +1,66 @@
+//! A connection for the crate `redis`. Its own one fails if a signal interrupts a read, see [`resumed`].
+
+use super::{Node, resumed};
+use redis::{ConnectionLike, Parser, RedisResult, Value};
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+/// The longest wait for the next bytes of a reply.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) struct Connection {
+    socket: Socket,
+    parser: Parser,
+}
+
+struct Socket(TcpStream);
+
+impl Read for Socket {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        resumed(|| self.0.read(buffer))
+    }
+}
+
+pub(crate) fn connect(node: &Node<'_>) -> Connection {
+    let stream = TcpStream::connect(node.address()).unwrap();
+    stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
+    Connection { socket: Socket(stream), parser: Parser::new() }
+}
+
+impl Connection {
+    pub(crate) fn send_packed_command(&mut self, commands: &[u8]) -> RedisResult<()> {
+        Ok(self.socket.0.write_all(commands)?)
+    }
+
+    pub(crate) fn recv_response(&mut self) -> RedisResult<Value> {
+        self.parser.parse_value(&mut self.socket)
+    }
+}
+
+impl ConnectionLike for Connection {
+    fn req_packed_command(&mut self, command: &[u8]) -> RedisResult<Value> {
+        self.send_packed_command(command)?;
+        self.recv_response()
+    }
+
+    fn req_packed_commands(&mut self, commands: &[u8], skip: usize, count: usize) -> RedisResult<Vec<Value>> {
+        self.send_packed_command(commands)?;
+        let mut replies: Vec<_> =
+            (0..skip + count).map(|_| self.recv_response()).collect::<Result<_, _>>()?;
+        replies.drain(..skip).try_for_each(|reply| reply.extract_error().map(drop))?;
+        Ok(replies)
+    }
+
+    fn get_db(&self) -> i64 {
+        0
+    }
+
+    fn check_connection(&mut self) -> bool {
+        redis::cmd("PING").exec(self).is_ok()
+    }
+
+    fn is_open(&self) -> bool {
+        true
+    }
+}
