@@ -111,6 +111,12 @@ impl Holds {
         self.leases.get(&attempt).is_some_and(|lease| lease.is_aborted)
     }
 
+    /// The positions of an attempt's keys for which other requests have waited.
+    fn contested(&self, attempt: AttemptId) -> Vec<u32> {
+        let tokens = self.leases.get(&attempt).into_iter().flat_map(|lease| &lease.contested);
+        tokens.filter_map(|token| Some(self.keys.get(token)?.lock.position)).collect()
+    }
+
     fn remove(&mut self, token: Token) -> Option<Hold> {
         let hold = self.keys.remove(&token)?;
         self.bytes -= hold.old.value_bytes();
@@ -143,6 +149,7 @@ impl<W: Waiter> Coordinator<W> {
         let attempt = self.holds.keys.get(&request.token).map(|hold| hold.attempt);
         if let Some(lease) = attempt.and_then(|attempt| self.holds.leases.get_mut(&attempt)) {
             lease.contested.insert(request.token);
+            self.cleanup.hurry();
         }
     }
 
@@ -238,8 +245,12 @@ impl<W: Waiter> Coordinator<W> {
                 self.take_away(token, now);
             }
         }
-        let lost = std::mem::take(&mut self.holds.renew(attempt, now.moment).lost);
-        let value = lost.into_iter().flat_map(u32::to_be_bytes).collect();
+        let lease = self.holds.renew(attempt, now.moment);
+        let positions = match yields {
+            true => std::mem::take(&mut lease.lost),
+            false => self.holds.contested(attempt),
+        };
+        let value = positions.into_iter().flat_map(u32::to_be_bytes).collect();
         self.end(id, Ok(Reply { value, ..self.stepped(Version::ABSENT) }), now);
     }
 

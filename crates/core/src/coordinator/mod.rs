@@ -14,6 +14,7 @@
 //!
 //! A [transaction](crate::transaction) is not routed. In `leading`, the node that has accepted it makes requests of its
 //! own for the single keys. These pass the same stages, and `holds` keeps a key's turn from one of them to the next.
+//! `cleanup` defers those that follow the reply.
 //!
 //! `suspension` keeps writes from beginning late after the process was suspended. `own_writes` lets reads at ONE see
 //! what was written through this node.
@@ -28,6 +29,7 @@
 //! A new kind of request is an [`Operation`]. If it asks the owners in a new way, it also gets a kind of round.
 
 mod admission;
+mod cleanup;
 mod holds;
 mod leading;
 mod messages;
@@ -55,6 +57,7 @@ use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::{Epoch, Token};
 use admission::Admission;
+use cleanup::Cleanup;
 use foldhash::fast::FixedState;
 use holds::Holds;
 use leading::{Leads, Tries};
@@ -92,6 +95,7 @@ pub struct Coordinator<W> {
     turns: Turns,
     holds: Holds,
     leads: Leads,
+    cleanup: Cleanup,
     /// When each node has last answered.
     heard: BTreeMap<NodeId, Moment>,
     pauses: Pauses,
@@ -158,6 +162,8 @@ enum Place {
     Away(NodeId),
     /// For the ring's time.
     Time,
+    /// For another write, whose sync it can share.
+    Deferred,
     /// For its permit to run, at most until this moment.
     Permit(Moment),
     /// For its turn on the key.
@@ -200,6 +206,7 @@ impl<W: Waiter> Coordinator<W> {
             turns: Turns::new(hasher),
             holds: Holds::new(hasher),
             leads: Leads::new(me, secret),
+            cleanup: Cleanup::default(),
             heard: BTreeMap::new(),
             pauses: Pauses::default(),
             own_writes: OwnWrites::new(hasher),
@@ -269,7 +276,7 @@ impl<W: Waiter> Coordinator<W> {
             Some(Due::Key(token)) => self.next_turn(token, now),
             Some(Due::Lead(id)) => self.advance_lead(id, now),
             Some(Due::Decided(round, version, ended)) => self.decided(round, version, *ended, now),
-            None if self.lead_next(now) => {}
+            None if self.lead_next(now) || self.clean_up(now) => {}
             None => match self.admission.next_permitted(self.rounds.len()) {
                 Some(id) => self.permitted(id, now),
                 None if self.requests.len() >= admission::MOST => return false,
@@ -489,7 +496,7 @@ impl<W: Waiter> Coordinator<W> {
                     continue;
                 }
                 Place::Away(node) => Failure::CoordinatorSilent(node),
-                Place::Follows | Place::Time => Failure::Late,
+                Place::Follows | Place::Time | Place::Deferred => Failure::Late,
                 Place::Turn if pending.request.lock().is_some() || self.holds.has(pending.request.token) => {
                     Failure::PutOff
                 }

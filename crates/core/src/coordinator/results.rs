@@ -16,6 +16,7 @@ use crate::record::{Record, Version};
 use crate::request::judge::Effect;
 use crate::request::machine::{Machine, Outcome};
 use crate::request::quorum::Consistency;
+use crate::request::read::Read;
 use crate::request::update::{Update, Updated};
 use crate::ring::node::NodeId;
 use crate::ring::token::Epoch;
@@ -97,7 +98,7 @@ impl<W: Waiter> Coordinator<W> {
                 let note = || Note::Ended { outcome: outcome.clone(), now_ms: now_ms.unwrap_or(0) };
                 self.out.note(&round.traces, note);
                 if kind.is_some() {
-                    self.has_read(first, outcome, read.epoch(), now_ms, now);
+                    self.has_read(first, read, now_ms, now);
                 }
             }
             Task::Write(write, version) => {
@@ -149,18 +150,12 @@ impl<W: Waiter> Coordinator<W> {
         Some(round)
     }
 
-    fn has_read(
-        &mut self,
-        id: RequestId,
-        outcome: &Outcome<Option<Record>>,
-        epoch: Epoch,
-        now_ms: Option<u64>,
-        now: &Now<'_>,
-    ) {
+    fn has_read(&mut self, id: RequestId, read: &Read, now_ms: Option<u64>, now: &Now<'_>) {
+        let (outcome, epoch) = (ended(read.outcome()), read.epoch());
         if *outcome == Outcome::Locked && now.moment < self.requests[id].deadline {
             return self.unlock_for(id, now);
         }
-        let (record, achieved) = match done(outcome, &[]) {
+        let (record, achieved) = match done(outcome, read.without_space()) {
             Ok((record, achieved)) => (record.as_ref(), achieved),
             Err(failure) => return self.end(id, Err(failure), now),
         };

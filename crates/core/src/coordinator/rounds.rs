@@ -14,7 +14,7 @@ use crate::record::{Version, is_reserved};
 use crate::request::change::Edit;
 use crate::request::judge::{Judged, Judging};
 use crate::request::machine::{Action, Machine, Terms};
-use crate::request::question::Answer;
+use crate::request::question::{Answer, Ask};
 use crate::request::quorum::Consistency;
 use crate::request::read::Read;
 use crate::request::scan::Scan;
@@ -150,6 +150,9 @@ impl<W: Waiter> Coordinator<W> {
     pub(super) fn coordinate(&mut self, id: RequestId, now: &Now<'_>) {
         if matches!(self.requests[id].request.operation, Operation::GetLocal) {
             return self.begin_local(id, now);
+        }
+        if self.defers(id, now) {
+            return;
         }
         if self.requests[id].request.continues() {
             return self.continue_hold(id, now);
@@ -373,6 +376,9 @@ impl<W: Waiter> Coordinator<W> {
             for action in self.actions.drain(..) {
                 match action {
                     Action::Ask(to, epoch, ask) => {
+                        if matches!(ask, Ask::Prepare(_) | Ask::Write(_) | Ask::WriteBack(_)) {
+                            self.cleanup.hurry();
+                        }
                         let (ticket, trace) = (Ticket { round: id, epoch }, round.traces.first().copied());
                         self.out.frame(to).questions.push(
                             ticket,

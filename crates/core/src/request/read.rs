@@ -79,6 +79,7 @@ pub struct Read {
     down: Vec<NodeId>,
     /// The owners that have sent a lost value, with its version.
     lost: Vec<(NodeId, Version)>,
+    no_space: Vec<NodeId>,
     rounds: u32,
     target: Option<Version>,
     locks: Option<Locks>,
@@ -138,6 +139,7 @@ impl Read {
             fetching: None,
             down: Vec::new(),
             lost: Vec::new(),
+            no_space: Vec::new(),
             rounds: 0,
             target: None,
             locks: None,
@@ -148,6 +150,11 @@ impl Read {
     /// The outcome; `None` while the read is in progress.
     pub fn outcome(&self) -> Option<&Outcome<Option<Record>>> {
         self.outcome.as_ref()
+    }
+
+    /// The owners that refused a write-back because their disks are full.
+    pub fn without_space(&self) -> &[NodeId] {
+        &self.no_space
     }
 
     /// Begins with the owners of this layout.
@@ -405,6 +412,9 @@ impl Machine for Read {
     fn answered(&mut self, from: NodeId, epoch: Epoch, answer: Answer, now: Moment, out: &mut Vec<Action>) {
         if self.outcome.is_some() || !self.answers.counts(from, epoch, &answer, out) {
             return;
+        }
+        if answer == Answer::NoSpace && !self.no_space.contains(&from) {
+            self.no_space.push(from);
         }
         let before = self.version_at(from);
         match answer {

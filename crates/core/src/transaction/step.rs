@@ -16,10 +16,11 @@ pub enum Step {
     Commit(Record),
     /// The attempt has committed: replace the intent, and stop holding the key.
     Finish,
-    /// The attempt goes on. This is about all its keys on the node.
+    /// The attempt goes on. This is about all its keys on the node. The value of the reply has
+    /// [numbers of keys](Lock::position), each in 4 bytes.
     Keep {
-        /// Whether it gives up the keys for which older transactions wait. The value of the reply then has the
-        /// [numbers](Lock::position) of all keys that it has lost here, each in 4 bytes.
+        /// Whether it gives up the keys for which older transactions wait. The reply then names all keys that it
+        /// has lost here. Otherwise it names those for which requests wait, whose intents are replaced first.
         yields: bool,
     },
     /// The attempt will never commit: restore all its keys on the node.

@@ -7,7 +7,7 @@
 //! [sweep](super::sweep) may have deleted it.
 
 use super::super::holds::{LEASE, STEP_TIMEOUT};
-use super::super::{Failure, Operation, Request};
+use super::super::{Failure, Operation, Reply, Request};
 use super::draft::{Draft, Found};
 use super::plan::{FIRST_WINDOW, Next, Part, Plan, Times, Window};
 use super::sweep;
@@ -78,6 +78,11 @@ pub(super) struct Attempt {
     failure: Option<(usize, Failure)>,
     /// The keys whose intents may not have been replaced.
     unsettled: Vec<usize>,
+}
+
+/// The keys that the reply to a [`Step::Keep`] names.
+fn positions(reply: &Reply) -> impl Iterator<Item = usize> {
+    reply.value.as_chunks().0.iter().map(|it| u32::from_be_bytes(*it) as usize)
 }
 
 impl Attempt {
@@ -230,8 +235,12 @@ impl Attempt {
     fn abort(&mut self, at: usize, why: Failure, out: &mut Vec<Next>) {
         out.extend(self.nodes.keys().map(|node| Next::Tell(*node, self.step(KEEP, Step::Abort))));
         let condition = self.transaction.keys().get(at).and_then(|key| key.condition);
-        let is_passing = why.is_unknown()
-            || matches!(why, Failure::NotHeld | Failure::Unsent | Failure::KeyBusy | Failure::Late);
+        let is_passing = match &why {
+            Failure::NotHeld | Failure::Unsent | Failure::KeyBusy | Failure::Late => true,
+            // The next decision may have other owners.
+            Failure::Owners(Outcome::NoSpace, _) => at == self.transaction.keys().len(),
+            why => why.is_unknown(),
+        };
         let failure = match (why, condition) {
             (Failure::Unmet(why, current), Some((position, _))) => Failure::UnmetAt(position, why, current),
             (why @ (Failure::TooLarge(_) | Failure::SlowProgram | Failure::KeyBusy), _) => why,
@@ -286,8 +295,11 @@ impl Attempt {
     fn kept(&mut self, Part { from, is_silent, result, .. }: Part) {
         self.nodes.insert(from, false);
         match result {
+            Ok(reply) if self.stage == Stage::Finish => {
+                positions(&reply).for_each(|at| self.window.hurry(at))
+            }
             Ok(reply) if self.stage == Stage::Lock => {
-                for at in reply.value.as_chunks().0.iter().map(|it| u32::from_be_bytes(*it) as usize) {
+                for at in positions(&reply) {
                     let held =
                         self.holds.get_mut(at).and_then(|hold| hold.take_if(|(node, _)| *node == from));
                     held.into_iter().for_each(|_| self.window.add(at));

@@ -8,7 +8,7 @@ use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Token;
 use crate::transaction::{Program, Ran};
 use bytes::Bytes;
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -94,7 +94,9 @@ pub(super) struct Times {
 /// The requests of a plan, by their numbers. Fewer run at a time if values are large, or the ring is slow.
 #[derive(Debug)]
 pub(super) struct Window {
-    waiting: VecDeque<usize>,
+    waiting: BTreeSet<usize>,
+    /// Those that run before the others that wait.
+    urgent: Vec<usize>,
     running: usize,
     /// The size that the next values are expected to have.
     expected: usize,
@@ -107,12 +109,17 @@ pub(super) struct Window {
 impl Window {
     pub(super) fn of(numbers: impl IntoIterator<Item = usize>) -> Self {
         let (waiting, expected) = (numbers.into_iter().collect(), WINDOW_BYTES / FIRST_WINDOW);
-        Window { waiting, running: 0, expected, since: Moment::ZERO, ended: [0; 2] }
+        Window { waiting, urgent: Vec::new(), running: 0, expected, since: Moment::ZERO, ended: [0; 2] }
     }
 
     /// Adds a request, which runs before the others that wait.
     pub(super) fn add(&mut self, number: usize) {
-        self.waiting.push_front(number);
+        self.urgent.push(number);
+    }
+
+    /// Lets a request run before the others, if it still waits.
+    pub(super) fn hurry(&mut self, number: usize) {
+        self.urgent.extend(self.waiting.take(&number));
     }
 
     /// The next request to make.
@@ -122,7 +129,7 @@ impl Window {
         }
         let most = WINDOW.min(FIRST_WINDOW + self.ended[0].max(self.ended[1]));
         let has_room = self.running < most && self.running * self.expected < WINDOW_BYTES;
-        let number = has_room.then(|| self.waiting.pop_front())??;
+        let number = has_room.then(|| self.urgent.pop().or_else(|| self.waiting.pop_first()))??;
         self.running += 1;
         Some(number)
     }
@@ -135,6 +142,6 @@ impl Window {
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.running == 0 && self.waiting.is_empty()
+        self.running == 0 && self.waiting.is_empty() && self.urgent.is_empty()
     }
 }

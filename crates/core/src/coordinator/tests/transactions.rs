@@ -4,6 +4,7 @@ use super::*;
 use crate::mutants::plant;
 use crate::record::intent::{AttemptId, Intent, is_decision};
 use crate::replica::engine::Engine;
+use crate::request::question::Stretch;
 use crate::ring::protocol::TRANSACTIONS;
 use crate::transaction::{Item, Lock, Step, Transaction};
 use std::collections::BTreeSet;
@@ -45,9 +46,10 @@ impl Rig {
 
     /// Carries out a step of another leader for the key "k".
     fn step_of_other(&mut self, step: Step) -> Result<Reply, Failure> {
+        let deferred_ms = if step == Step::Finish { 5 } else { 0 };
         let request = Request { operation: Operation::Step(OTHER, Box::new(step)), ..get("k") };
         self.submit_as([request], |submitted| submitted.is_routed = true);
-        self.settle();
+        self.pass(deferred_ms);
         self.results.last().cloned().flatten().unwrap()
     }
 
@@ -93,10 +95,25 @@ fn a_transfer_takes_three_rounds_and_leaves_nothing_behind() {
     assert_eq!(trips, 1 + 3, "a look at the own copy, which needs no network, and then the rounds");
     let replies: Vec<_> = rig.ok(0).replies.into_iter().flatten().collect();
     assert_eq!((replies[0].sum, replies[1].sum), (-1, 1));
-    rig.settle();
+    rig.pass(10);
     assert!(rig.records(B).iter().all(|(_, record)| !record.is_intent() && !record.is_locked()));
     assert_eq!(rig.decisions(B), []);
     assert_eq!(rig.run(get("k")).unwrap().version, replies[1].version);
+}
+
+#[test]
+fn intents_are_replaced_with_the_next_write_or_when_a_request_waits() {
+    for next in [Request { key: "other".into(), token: Token::of(b"other"), ..put("x") }, get("k")] {
+        let mut rig = Rig::transacting(A);
+        let intents = |rig: &Rig| rig.records(B).iter().filter(|(_, record)| record.is_intent()).count();
+        rig.run(transfer()).unwrap();
+        assert_eq!(intents(&rig), 2);
+        rig.submit([next]);
+        assert!(rig.deliver());
+        assert_eq!(intents(&rig), 0);
+        rig.pass(5);
+        assert_eq!(rig.decisions(B), []);
+    }
 }
 
 #[test]
@@ -248,6 +265,42 @@ fn large_transactions_lock_few_large_values_at_once_and_keep_no_small_one_waitin
     assert_eq!(rig.results.iter().flatten().count(), 1);
     rig.pass(200);
     assert!(rig.results.iter().all(|result| matches!(result, Some(Ok(_)))));
+}
+
+#[test]
+fn a_read_and_a_scan_do_not_wait_until_a_large_transaction_has_cleaned_up() {
+    const KEYS: usize = 5000;
+    let mut rig = Rig::transacting(A);
+    rig.submit([transaction((0..KEYS).map(|key| (key, increment(1))))]);
+    // Each round trip takes 20 ms.
+    let until_ended = |rig: &mut Rig, request: usize| {
+        while rig.results[request].is_none() {
+            rig.deliver();
+            rig.ms += 20;
+            rig.step(Input::Tick);
+        }
+    };
+    until_ended(&mut rig, 0);
+    let (prefix, after) = Default::default();
+    let stretch = Stretch { segment: Segment(0), prefix, after, keys_only: false, max_bytes: 1 << 20 };
+    let scanning = Scanning { stretch, is_local: false, pages: Vec::new(), silent: Vec::new() };
+    let scan = Request { operation: Operation::Scan(Box::new(scanning)), ..get("") };
+    rig.submit([get(&(KEYS - 1).to_string()), scan]);
+    (1..=2).for_each(|request| until_ended(&mut rig, request));
+    assert!(rig.records(B).iter().any(|(_, record)| record.is_intent()));
+    let values = rig.ok(2).page.unwrap().records.into_iter().filter_map(|(_, record)| record.value);
+    assert_eq!((rig.ok(1).value, values.collect()), ("1".into(), vec![Bytes::from("1"); KEYS]));
+    rig.pass(200);
+}
+
+#[test]
+fn a_read_that_needs_a_write_back_names_the_full_disks() {
+    let mut rig = Rig::at(A);
+    rig.tell_owners(&[A], "k", Ask::Write(Record::value(version(1), "x")));
+    [B, C].iter().for_each(|node| _ = rig.replicas[*node].set_exhausted(true));
+    rig.submit([get("k")]);
+    rig.pass(TIMEOUT_MS);
+    assert_eq!(rig.failure(0), Failure::Owners(Outcome::TimedOut, vec![rig.nodes[B], rig.nodes[C]]));
 }
 
 #[test]
