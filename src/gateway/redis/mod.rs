@@ -331,6 +331,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             match received {
                 Ok(Received::Part) if self.received.is_empty() && self.discarding.is_none() => return None,
                 Ok(Received::Part) => {
+                    if self.session.make_room_for(self.received.len()).is_some() {
+                        self.pipeline.queued_bytes = self.session.queued_bytes();
+                        self.pipeline.deliver(&mut self.output);
+                    }
                     let strangers = self.client.strangers.as_ref().filter(|_| !self.session.is_known());
                     let arriving = || {
                         let held = strangers.unwrap_or(&self.client.budget).hold(0).ok()?;
@@ -350,7 +354,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     let bytes = COMMAND_BYTES + text.len() + ARGUMENT_BYTES * arguments.len();
                     let step = match reserved {
                         Ok(()) => self.session.take(name, arguments, text, bytes),
-                        Err(status) => self.session.refuse(name, format!("OOM {}", status.message())),
+                        Err(status) => {
+                            let why =
+                                self.session.make_room_for(bytes + READ_AHEAD).unwrap_or(status.message());
+                            self.session.refuse(name, format!("OOM {why}"))
+                        }
                     };
                     if is_large {
                         (self.parser, self.arguments) = Default::default();
@@ -500,6 +508,17 @@ mod tests {
         }
         let enough = replies(64 * COMMAND_BYTES, &commands).await;
         assert!(enough.ends_with(":20\r\n$2\r\n20\r\n+OK\r\n"), "{enough}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transaction_that_exceeds_the_memory_of_its_connection_hears_the_limit() {
+        for (size, count) in [(1, 2000), (300_000, 5)] {
+            let set = format!("SET k {}", "x".repeat(size));
+            let commands = [&["MULTI"][..], &vec![&*set; count], &["EXEC", "GET k", "QUIT"]].concat();
+            let replies = replies(1 << 20, &commands).await;
+            assert!(replies.contains("-EXECABORT the commands of a MULTI have at most"), "{replies}");
+            assert!(replies.ends_with("$-1\r\n+OK\r\n"), "{replies}");
+        }
     }
 
     #[tokio::test]

@@ -24,6 +24,9 @@ const MAX_NAME_BYTES: usize = 256;
 /// So much of the name of a command is looked at.
 const MAX_COMMAND_NAME_BYTES: usize = 64;
 
+const TOO_LARGE: &str = "the commands of a MULTI have at most 32 MiB, and each counts 1 KiB more than its size: send \
+    fewer at once, or a pipeline without MULTI; nothing was done";
+
 /// The id of the next connection.
 static NEXT_ID: AtomicI64 = AtomicI64::new(1);
 
@@ -78,6 +81,8 @@ struct Transaction {
     bytes: usize,
     /// Whether one was invalid. Then none is carried out.
     is_broken: bool,
+    /// Whether it has exceeded the memory of the connection. It is broken then.
+    is_too_large: bool,
     /// Whether it follows a refused `WATCH`. Then it is not carried out, because it could overwrite another change.
     is_watched: bool,
     watched: Vec<(Bytes, Watched)>,
@@ -116,9 +121,19 @@ impl Session {
             self.transaction = None;
         }
         if let Some(transaction) = &mut self.transaction {
-            *transaction = Transaction { is_broken: true, ..Transaction::default() };
+            let is_too_large = transaction.is_too_large;
+            *transaction = Transaction { is_broken: true, is_too_large, ..Transaction::default() };
         }
         Step::reply(Reply::Error(why))
+    }
+
+    /// Gives up a transaction that leaves no room for a next command of this size, because waiting would not help.
+    /// Returns the error for that.
+    pub(super) fn make_room_for(&mut self, bytes: usize) -> Option<&'static str> {
+        let is_full = self.queued_bytes() + bytes > self.client.budget.most();
+        let transaction = self.transaction.as_mut().filter(|it| is_full && it.bytes > 0)?;
+        *transaction = Transaction { is_broken: true, is_too_large: true, ..Transaction::default() };
+        Some(TOO_LARGE)
     }
 
     /// The memory for the watched keys, and for the commands since `MULTI`.
@@ -137,6 +152,9 @@ impl Session {
             // Not null, which means that a key has changed: clients would try again for ever.
             ("exec", Some(Transaction { is_watched: true, .. })) => {
                 return Step::reply(Reply::Error(WATCHED.into()));
+            }
+            ("exec", Some(Transaction { is_too_large: true, .. })) => {
+                return Step::reply(Reply::Error(format!("EXECABORT {TOO_LARGE}")));
             }
             ("exec", Some(Transaction { is_broken: true, .. })) => {
                 let why = "EXECABORT Transaction discarded because of previous errors; nothing was done";
