@@ -166,7 +166,7 @@ impl StoreService for Service {
     ) -> Result<Response<pb::TransactResponse>, Status> {
         let held = held(&request);
         let grow = |bytes| held.as_ref().map_or(Ok(()), |held| held.grow(bytes));
-        grow(memory_of_items(request.get_ref()))?;
+        grow(memory_of_items(request.get_ref())?)?;
         let response: Response<pb::TransactResponse> = self.carry_out(request).await?;
         // The transaction has taken effect, so its response is sent even if the memory is used up.
         let _counted = grow(response.get_ref().encoded_len());

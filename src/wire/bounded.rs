@@ -4,12 +4,15 @@
 //! could be built to take hundreds of megabytes of memory. That is why the codec counts the fields before it decodes a
 //! message.
 //!
-//! It only counts the fields at the top level. The only long list below that is the list of records to collect.
-//! Decoded, one of its entries takes about sixty bytes for two, which is tolerable.
+//! It counts the fields at the top level, and the items of the transactions in a pipeline. The only other long list is
+//! that of records to collect. Decoded, one of its entries takes about sixty bytes for two, which is tolerable.
 
+use super::MAX_MESSAGE_BYTES;
+use super::store::PipelineRequest;
 use bytes::Buf;
 use prost::Message;
-use prost::encoding::{DecodeContext, decode_key, skip_field};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use std::any::TypeId;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
@@ -17,6 +20,13 @@ use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 /// The most fields at the top level of a message. The longest valid message has the digests of all segments of the
 /// largest ring.
 const MAX_FIELDS: usize = (1 << 16) + 64;
+
+/// The most items of all transactions in a message of a pipeline. A valid item has at least 7 bytes, so only invalid
+/// ones end the pipeline.
+const MAX_ITEMS: usize = MAX_MESSAGE_BYTES / 7;
+
+/// The numbers of `PipelineRequest.requests` and `PipelinedRequest.transact`.
+const TO_ITEMS: [u32; 2] = [1, 9];
 
 /// The size of the smallest field.
 const LEAST_BYTES: usize = 2;
@@ -54,52 +64,69 @@ where
 #[derive(Debug)]
 pub struct BoundedDecoder<U>(ProstDecoder<U>);
 
-impl<U: Message + Default> Decoder for BoundedDecoder<U> {
+impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         // The whole message is in one chunk.
-        if message.remaining() > MAX_FIELDS * LEAST_BYTES && has_too_many_fields(message.chunk()) {
+        let exceeds =
+            |path, most| message.remaining() > most * LEAST_BYTES && fields(message.chunk(), path) > most;
+        if exceeds(&[], MAX_FIELDS) {
             return Err(Status::invalid_argument(format!("a message has at most {MAX_FIELDS} fields")));
+        }
+        if TypeId::of::<U>() == TypeId::of::<PipelineRequest>() && exceeds(&TO_ITEMS, MAX_ITEMS) {
+            return Err(Status::invalid_argument("a transaction has items without keys"));
         }
         self.0.decode(message)
     }
 }
 
-/// Whether a message has more than [`MAX_FIELDS`] fields. Returns `false` for malformed ones, which the decoder
-/// refuses.
-fn has_too_many_fields(mut message: &[u8]) -> bool {
-    for _ in 0..MAX_FIELDS {
-        if message.is_empty() {
-            return false;
+/// How many fields all submessages at this path have. It stops where a message is malformed, as the decoder does.
+fn fields(mut message: &[u8], path: &[u32]) -> usize {
+    let mut count = 0;
+    while let Ok((tag, kind)) = decode_key(&mut message) {
+        let mut field = message;
+        if skip_field(kind, tag, &mut message, DecodeContext::default()).is_err() {
+            break;
         }
-        let skipped = decode_key(&mut message)
-            .and_then(|(tag, kind)| skip_field(kind, tag, &mut message, DecodeContext::default()));
-        if skipped.is_err() {
-            return false;
-        }
+        count += match path {
+            [] => 1,
+            [next, rest @ ..] if (tag, kind) == (*next, WireType::LengthDelimited) => {
+                decode_varint(&mut field).map_or(0, |length| fields(&field[..length as usize], rest))
+            }
+            _ => 0,
+        };
     }
-    !message.is_empty()
+    count
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::MAX_MESSAGE_BYTES;
-    use crate::wire::store::{DigestsResponse, LinkRequest, Question, SegmentDigest};
+    use crate::wire::store::pipelined_request::Request;
+    use crate::wire::store::{
+        DigestsResponse, LinkRequest, PipelinedRequest, Question, SegmentDigest, TransactRequest,
+    };
 
     #[test]
     fn the_largest_ring_fits_and_too_many_empty_fields_are_refused() {
         let one =
             SegmentDigest { segment: u16::MAX.into(), digest: vec![7; 16].into(), ..Default::default() };
         let all = DigestsResponse { epoch: u64::MAX, segments: vec![one; 1 << 16] }.encode_to_vec();
-        assert!(all.len() < MAX_MESSAGE_BYTES && !has_too_many_fields(&all));
+        assert!(all.len() < MAX_MESSAGE_BYTES && fields(&all, &[]) <= MAX_FIELDS);
         let frame = |questions| LinkRequest { hello: None, questions: vec![Question::default(); questions] };
-        assert!(!has_too_many_fields(&frame(MAX_FIELDS).encode_to_vec()));
-        assert!(has_too_many_fields(&frame(MAX_FIELDS + 1).encode_to_vec()));
+        assert_eq!(fields(&frame(MAX_FIELDS + 1).encode_to_vec(), &[]), MAX_FIELDS + 1);
         assert_eq!(frame(MAX_FIELDS).encoded_len(), MAX_FIELDS * LEAST_BYTES);
         assert!(size_of::<Question>() * MAX_FIELDS < 16 << 20, "the most memory of such a message");
-        assert!(!has_too_many_fields(&vec![0xff; 1 << 20]), "it is not protobuf");
+        assert_eq!(fields(&vec![0xff; 1 << 20], &[]), 0, "it is not protobuf");
+    }
+
+    #[test]
+    fn the_items_of_all_transactions_in_a_pipeline_are_counted() {
+        let (conditions, operations) = (vec![Default::default(); 2], vec![Default::default(); 3]);
+        let request = Some(Request::Transact(TransactRequest { conditions, operations, options: None }));
+        let requests = vec![PipelinedRequest { number: 1, request, ..Default::default() }; 10];
+        assert_eq!(fields(&PipelineRequest { requests, cancelled: vec![1] }.encode_to_vec(), &TO_ITEMS), 50);
     }
 }

@@ -80,9 +80,10 @@ impl Budget {
             Some(whole) => {
                 let before = self.held.fetch_add(bytes, Ordering::AcqRel);
                 let taken = match before.saturating_add(bytes) > self.most {
-                    true => Err(status::exhausted(
-                        "the requests of this connection use all the memory that they may; nothing was done",
-                    )),
+                    true => Err(status::exhausted(format!(
+                        "the requests of this connection use all the memory that they may ({} KiB); nothing was done",
+                        self.most >> 10
+                    ))),
                     false => whole.take_beside(before, bytes),
                 };
                 if taken.is_err() {

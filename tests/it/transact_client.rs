@@ -35,6 +35,7 @@ fn transactions_work_on_five_nodes() {
     let client = &Arc::new(rig.client_with(&addresses(&nodes), config));
     rig.wait(operations_run_in_order(client));
     rig.wait(a_failed_condition_names_its_key_and_nothing_is_done(client));
+    rig.wait(too_many_keys_are_refused_with_the_limit(client));
     rig.wait(a_function_sees_its_own_writes(client));
     rig.wait(a_function_that_fails_writes_nothing(client));
     rig.wait(contradicting_reads_never_reach_the_caller(client));
@@ -82,6 +83,11 @@ async fn a_failed_condition_names_its_key_and_nothing_is_done(client: &Client) {
     let holds = write().require(KeyCondition::version("d", new)).require(KeyCondition::value("d", "2"));
     client.commit(holds).await.unwrap();
     assert_eq!(client.get("d").await.unwrap().unwrap().version, new, "a condition changes no version");
+}
+
+async fn too_many_keys_are_refused_with_the_limit(client: &Client) {
+    let refused = client.get_many((0..100_000).map(|key| key.to_string())).await.unwrap_err();
+    assert!(refused.to_string().contains("at most 50000 conditions and operations"), "{refused}");
 }
 
 async fn a_function_sees_its_own_writes(client: &Client) {

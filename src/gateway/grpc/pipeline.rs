@@ -118,9 +118,9 @@ impl Drop for Responses {
 }
 
 /// The memory of a request while it runs, without its answer.
-fn size(request: &PipelinedRequest) -> usize {
-    let items = if let Some(Pipelined::Transact(it)) = &request.request { memory_of_items(it) } else { 0 };
-    (REQUEST_BYTES + items + request.encoded_len()).max(PIPELINED_BYTES)
+fn size(request: &PipelinedRequest) -> Result<usize, StoreError> {
+    let items = if let Some(Pipelined::Transact(it)) = &request.request { memory_of_items(it)? } else { 0 };
+    Ok((REQUEST_BYTES + items + request.encoded_len()).max(PIPELINED_BYTES))
 }
 
 /// Serves a pipeline. `held` is its share of the node's memory budget, if the server counts it.
@@ -179,14 +179,11 @@ async fn start_all(
             // A client that always has more requests must not keep this thread from others.
             tokio::task::coop::consume_budget().await;
             let number = request.number;
-            let held = match *store.stage.borrow() {
-                Stage::Open => held.map(|held| held.another(size(&request))).transpose(),
-                _ => {
-                    answering.send(refusal(number));
-                    continue;
-                }
-            };
-            let held = held.map_err(StoreError::from);
+            if *store.stage.borrow() != Stage::Open {
+                answering.send(refusal(number));
+                continue;
+            }
+            let held = size(&request).and_then(|size| Ok(held.map(|held| held.another(size)).transpose()?));
             match held.and_then(|held| Ok((held, timed(request, answering, arrived)?))) {
                 Ok((held, (request, deadline))) => {
                     serving.add(number, held)?;

@@ -80,6 +80,7 @@ fn transaction_of(text: &[u8]) -> Result<Vec<(Bytes, Item)>, Failed> {
 struct Transaction {
     #[serde(default)]
     conditions: List<Required>,
+    #[serde(default)]
     items: List<One>,
 }
 

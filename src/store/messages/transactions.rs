@@ -14,14 +14,26 @@ use crate::wire::store::transact_result::Result as Outcome;
 use crate::wire::store::{
     KeyCondition, Nothing, TransactOperation, TransactRequest, TransactResponse, TransactResult,
 };
+use crate::wire::{MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES};
 use bytes::Bytes;
 
 /// The memory of a condition or an operation while its transaction runs, besides its key and its value.
 const ITEM_BYTES: usize = 512;
 
-/// The memory of all conditions and operations, besides their keys and values.
-pub(crate) fn memory_of_items(transact: &TransactRequest) -> usize {
-    (transact.conditions.len() + transact.operations.len()) * ITEM_BYTES
+/// The most conditions and operations. With the largest message, they fit into the memory of a connection.
+const MAX_ITEMS: usize = 50_000;
+
+const _: () = assert!(MAX_ITEMS * ITEM_BYTES + MAX_MESSAGE_BYTES < MAX_CONNECTION_BYTES);
+
+/// The memory of all conditions and operations, besides their keys and values. Fails if there are too many.
+pub(crate) fn memory_of_items(transact: &TransactRequest) -> Result<usize, StoreError> {
+    match transact.conditions.len() + transact.operations.len() {
+        items @ ..=MAX_ITEMS => Ok(items * ITEM_BYTES),
+        items => Err(StoreError::TooLarge(format!(
+            "a transaction has at most {MAX_ITEMS} conditions and operations, and this one has {items}: use fewer \
+             keys at once; nothing was done"
+        ))),
+    }
 }
 
 fn condition(KeyCondition { key, condition }: KeyCondition) -> Result<(Bytes, Item), StoreError> {

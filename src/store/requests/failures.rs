@@ -5,7 +5,7 @@ use crate::core::coordinator::{Excess, Failure, Operation, Request, RequestKind}
 use crate::core::record::is_reserved;
 use crate::core::request::change::Unmet;
 use crate::core::request::machine::Outcome;
-use crate::core::request::quorum::Consistency;
+use crate::core::request::quorum::{Consistency, everyone};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Segment;
@@ -28,7 +28,13 @@ fn too_large(excess: Excess) -> StoreError {
             format!("a transaction looks at values of at most {read} MiB, or {used} MiB if it writes")
         }
         Excess::Returned => format!("the results of a transaction have at most {MAX_RETURNED_BYTES} bytes"),
-        Excess::Held => format!("transactions lock values of at most {} MiB on a node", MAX_HELD_BYTES >> 20),
+        // One transaction alone stays below this limit.
+        Excess::Held => {
+            return StoreError::Exhausted(format!(
+                "all transactions together lock values of at most {} MiB on a node: try again later; nothing was done",
+                MAX_HELD_BYTES >> 20
+            ));
+        }
     };
     StoreError::TooLarge(format!("{limit}: use fewer keys at once; nothing was done"))
 }
@@ -85,7 +91,8 @@ impl Requests {
             Failure::NotHeld => StoreError::NotHeld,
             Failure::TooLarge(excess) => too_large(excess),
             Failure::TooSlow(keys) => nothing_done(&format!(
-                "the transaction of {keys} keys did not end within its timeout: give it more time, or use fewer keys"
+                "the transaction of {keys} keys did not end in time: use fewer keys, or a longer timeout for the \
+                 client's requests"
             )),
             Failure::NoTransactions => StoreError::Unsupported(NO_TRANSACTIONS.into()),
             Failure::Overloaded => StoreError::exhausted("this node is overloaded; nothing was done"),
@@ -106,12 +113,13 @@ impl Requests {
             Failure::Owners(outcome, full) => {
                 let (consistency, owners) = (request.consistency.name(), self.describe_owners(segment));
                 let whom = format!("segment {segment} at epoch {epoch}, {consistency} of {owners}");
-                match self.of_owners(&outcome, &full, &whom) {
-                    StoreError::Exhausted(why) if request.kind() == RequestKind::Step => {
-                        StoreError::Exhausted(format!("{why}: to free space, delete keys one at a time"))
-                    }
-                    error => error,
+                let is_up = |id: &NodeId| self.ring.location().liveness(*id) == Liveness::Up;
+                if outcome == Outcome::Unavailable && everyone(&layout.owner_sets(segment)).iter().all(is_up) {
+                    return nothing_done(&format!("too few owners answered in time ({whom})"));
                 }
+                let is_step = request.kind() == RequestKind::Step && !full.is_empty();
+                let advice = if is_step { "; to free space, delete keys one at a time" } else { "" };
+                self.of_owners(&outcome, &full, &format!("{whom}{advice}"))
             }
             Failure::PutOff => StoreError::PutOff,
             Failure::PassedBack(epoch) => StoreError::PassedBack(epoch),

@@ -282,7 +282,8 @@ pub mod batch_result {
         Failure(super::Failure),
     }
 }
-/// See StoreService.Transact. It has at most 4 MiB, and its results have at most 4032 KiB.
+/// See StoreService.Transact. It has at most 4 MiB and 50,000 conditions and operations. Its results have at most
+/// 4032 KiB.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactRequest {
     /// All of these must hold before the first operation. Otherwise nothing is done.

@@ -44,7 +44,7 @@ pub(crate) struct Lock {
     #[arg(long, value_name = "TIME", default_value = "10s")]
     ttl: Ttl,
 
-    /// Who holds the lock, for others that can't get it
+    /// A text about this holder, such as its host. Others see it when they can't get the lock
     #[arg(long, value_name = "TEXT")]
     text: Option<String>,
 
