@@ -259,6 +259,8 @@ pub enum Mutant {
     UnknownCommitTakenAsAbort,
     /// A leader says that nothing was done because it finds no decision, which a sweep may have deleted.
     MissingDecisionTakenAsAbort,
+    /// A leader believes a decision that says "aborted", although its commit may have been collected before.
+    AbortTrustedPastCollection,
     /// A coordinator restores the old content of an intent because the leader is silent.
     SilenceTakenAsAbort,
     /// A leader deletes its decision before the intents are replaced.

@@ -7,6 +7,7 @@
 //! a lock never get the same token. The last change that is made gets the version for which the key is locked.
 
 use crate::mutants::{Mutant, planted};
+use crate::record::intent::{aborted, is_decision};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
 use crate::request::change::{Change, Edit, Unmet, renewed};
@@ -147,6 +148,7 @@ impl Judging {
                 }
                 Record { version: self.version, ..last }
             }
+            None if self.base.is_none() && is_decision(&self.key) => aborted(self.version),
             None => renewed(self.base.as_ref(), self.version),
         };
         Judged { record, effects, now_ms }

@@ -3,8 +3,8 @@
 //! The keys have their numbers in the transaction. The decision, if there may be one, has the next number.
 //!
 //! Until it has sent its commit, an attempt may abort for any reason. Afterwards it never says that nothing was done,
-//! unless the commit was refused with that promise. A missing decision proves nothing, because a
-//! [sweep](super::sweep) may have deleted it.
+//! unless the commit was refused with that promise, or the decision is [aborted]. A missing decision proves nothing,
+//! because a [sweep](super::sweep) may have deleted it.
 
 use super::super::holds::{LEASE, STEP_TIMEOUT};
 use super::super::{Failure, Operation, Reply, Request};
@@ -12,13 +12,14 @@ use super::draft::{Draft, Found};
 use super::plan::{FIRST_WINDOW, Next, Part, Plan, Times, Window};
 use super::sweep;
 use crate::mutants::{Mutant, planted};
-use crate::record::intent::AttemptId;
+use crate::record::intent::{AttemptId, aborted};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
 use crate::request::change::{Change, Edit};
 use crate::request::machine::Outcome;
 use crate::request::quorum::Consistency;
 use crate::ring::node::{Moment, NodeId};
+use crate::ring::token::Epoch;
 use crate::transaction::{Lock, MAX_READ_BYTES, MAX_USED_BYTES, Ran, Step, Transaction};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -67,6 +68,8 @@ pub(super) struct Attempt {
     window: Window,
     /// The node that holds each key, and the version of its lock.
     holds: Vec<Option<(NodeId, Version)>>,
+    /// The epoch at which the decision was locked.
+    locked_at: Epoch,
     found: Found,
     draft: Option<Draft>,
     /// The key whose write is the commit; `None` if nothing changes.
@@ -99,6 +102,7 @@ impl Attempt {
             stage: Stage::Lock,
             window: Window::of(0..locks),
             holds: vec![None; locks],
+            locked_at: 0,
             found: Found::new(keys, most_bytes),
             draft: None,
             commits: None,
@@ -161,7 +165,7 @@ impl Attempt {
                 );
             }
             (Stage::Commit, None) => Step::Commit(Record::value(version, decision())),
-            (Stage::Verify, _) => return Next::ask(at, self.key(at), Operation::Get, deadline),
+            (Stage::Verify, _) => return Next::ask(at, self.key(at), Operation::Look(false), deadline),
             (Stage::Finish, _) => Step::Finish,
             (Stage::Settle, _) => return Next::ask(at, self.key(at), Operation::Unlock, deadline),
             (Stage::Delete, _) => return sweep::delete(self.decision.clone(), now),
@@ -227,7 +231,7 @@ impl Attempt {
         self.failure.as_ref().is_some_and(|(_, why)| match self.stage {
             Stage::Lock | Stage::Judge | Stage::Write => true,
             Stage::Commit => !why.is_unknown() || planted(Mutant::UnknownCommitTakenAsAbort),
-            Stage::Verify => *why == Failure::NotFound,
+            Stage::Verify => *why == Failure::NotHeld,
             Stage::Finish | Stage::Settle | Stage::Delete => false,
         })
     }
@@ -289,6 +293,18 @@ impl Attempt {
             out.extend(
                 self.holds[at].map(|(node, version)| Next::Tell(node, self.step(at, Step::Release(version)))),
             );
+        }
+    }
+
+    /// The decision was read after a commit that may have failed. At a later epoch, even one that says "aborted" may
+    /// have been committed, deleted and collected before.
+    fn verified(&mut self, at: usize, Reply { record, epoch, .. }: &Reply) {
+        let is_current = *epoch == self.locked_at || planted(Mutant::AbortTrustedPastCollection);
+        let is_aborted = record.as_ref().is_some_and(|record| **record == aborted(record.version));
+        if record.as_ref().is_some_and(|record| record.value.is_some()) {
+            self.failure = None;
+        } else if (is_aborted && is_current) || planted(Mutant::MissingDecisionTakenAsAbort) {
+            self.failure = Some((at, Failure::NotHeld));
         }
     }
 
@@ -364,13 +380,14 @@ impl Plan for Attempt {
         let failure = match (self.stage, result) {
             (Stage::Lock, Ok(reply)) => {
                 self.holds[at] = Some((from, reply.version));
-                (at < self.transaction.keys().len()).then(|| self.found.set(at, reply).err()).flatten()
+                if at == self.transaction.keys().len() {
+                    return self.locked_at = reply.epoch;
+                }
+                self.found.set(at, reply).err()
             }
             (Stage::Write, Err(_)) if self.change(at).is_none() && planted(Mutant::ReadKeysUnchecked) => None,
-            (Stage::Verify, Ok(_) | Err(Failure::ValueLost)) => return self.failure = None,
-            (Stage::Verify, Err(Failure::NotFound)) if planted(Mutant::MissingDecisionTakenAsAbort) => {
-                return self.failure = Some((at, Failure::NotFound));
-            }
+            (Stage::Verify, Ok(decision)) => return self.verified(at, &decision),
+            (Stage::Verify, Err(Failure::ValueLost)) => return self.failure = None,
             (Stage::Finish, Err(_)) if planted(Mutant::RefusedIntentLeftAlone) => None,
             (Stage::Finish, Err(_)) => return self.unsettled.push(at),
             (_, result) => result.err(),

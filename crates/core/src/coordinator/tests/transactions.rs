@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::mutants::plant;
-use crate::record::intent::{AttemptId, Intent, is_decision};
+use crate::record::intent::{AttemptId, Intent, aborted, is_decision};
 use crate::replica::engine::Engine;
 use crate::request::question::Stretch;
 use crate::ring::protocol::TRANSACTIONS;
@@ -318,24 +318,44 @@ fn a_read_leaves_the_lock_of_a_coordinator_alone_while_that_answers() {
 }
 
 #[test]
+fn a_leader_whose_decision_was_taken_over_begins_again() {
+    let mut rig = Rig::transacting(A);
+    rig.submit([transfer()]);
+    (0..3).for_each(|_| assert!(rig.deliver()));
+    // Before the commit arrives, another owner unlocks the decision for a reader.
+    let (key, _) = rig.records(B).into_iter().find(|(key, _)| is_decision(key)).unwrap();
+    let (version, mutations) = (version(START_MS + 1), Vec::new());
+    let unlocked = Judging { key: key.clone(), mutations, base: None, version, time: Time::default() };
+    rig.tell_owners(&[B, C], key, Ask::WriteBack(unlocked.judge(|_, _| None).record));
+    rig.pass(500);
+    assert_eq!((rig.ok(0).kind, rig.text("k")), (RequestKind::Transaction, Some("1".into())));
+}
+
+/// Whether the outcome of a transfer is unknown, if a sweep has finished it and its decision is this record by now.
+fn is_unknown_after_a_sweep(decision: fn(Version) -> Record) -> bool {
+    let mut rig = Rig::transacting(A);
+    rig.submit([transfer()]);
+    (0..3).for_each(|_| assert!(rig.deliver()));
+    // The owners store the commit, and their answers are lost.
+    take(&mut rig.batches).iter().for_each(|(node, batch, _)| _ = rig.ask(*node, batch));
+    let (key, later) = (rig.decisions(B).remove(0).0, version(START_MS + 10));
+    for (key, value) in [("j", "-1"), ("k", "1")] {
+        rig.tell_owners(&[A, B, C], key, Ask::Write(Record::value(later, value)));
+    }
+    rig.tell_owners(&[A, B, C], key, Ask::Write(decision(later)));
+    rig.install_next();
+    rig.pass(2 * TIMEOUT_MS);
+    matches!(&rig.results[0], Some(Err(failure)) if failure.is_unknown())
+}
+
+#[test]
 fn a_leader_that_finds_no_decision_does_not_say_that_nothing_was_done() {
-    needs(Mutant::MissingDecisionTakenAsAbort, || {
-        let mut rig = Rig::transacting(A);
-        rig.submit([transfer()]);
-        (0..3).for_each(|_| assert!(rig.deliver()));
-        // The owners store the commit, and their answers are lost. Then a sweep finishes the transaction.
-        take(&mut rig.batches).iter().for_each(|(node, batch, _)| _ = rig.ask(*node, batch));
-        let (decision, later) = (rig.decisions(B).remove(0).0, version(START_MS + 10));
-        for (key, record) in
-            [("j".into(), Record::value(later, "-1")), ("k".into(), Record::value(later, "1"))]
-        {
-            rig.tell_owners(&[A, B, C], Bytes::clone(&key), Ask::Write(record));
-        }
-        rig.tell_owners(&[A, B, C], decision, Ask::Write(Record::tombstone(later)));
-        rig.install_next();
-        rig.pass(2 * TIMEOUT_MS);
-        rig.failure(0).is_unknown()
-    });
+    needs(Mutant::MissingDecisionTakenAsAbort, || is_unknown_after_a_sweep(Record::tombstone));
+}
+
+#[test]
+fn a_decision_that_was_collected_and_unlocked_does_not_count_as_aborted() {
+    needs(Mutant::AbortTrustedPastCollection, || is_unknown_after_a_sweep(aborted));
 }
 
 #[test]
