@@ -44,6 +44,10 @@ row alone-put '≤ 1' 'alone quiet put' 'alone earlier put' \
 row alone-get '≤ 1' 'alone quiet get' 'alone earlier get' 'the same for a get'
 row alone-set '≤ 1' 'alone_resp quiet_one set' 'alone_resp earlier_one set' \
   'the same for `SET` in memory, one node'
+for operation in put get; do
+  row "earlier-$operation" '≥ 0.98' "rust quiet $operation 64" "rust earlier $operation 64" \
+    "${operation}s on disk, three nodes, Rust client, 64 callers / the earlier build"
+done
 row replace-hot '' 'etcd_bench disk replace 1 64' 'etcd_bench etcd replace 1 64' 'conditional puts on one key / etcd'
 row replace '' 'etcd_bench disk replace 100000 64' 'etcd_bench etcd replace 100000 64' \
   'conditional puts on 100,000 keys / etcd'

@@ -35,8 +35,8 @@ pub fn is_decision(key: &[u8]) -> bool {
     key.strip_prefix(RESERVED_KEY.as_bytes()).is_some_and(|rest| rest.starts_with(b"decision/"))
 }
 
-/// What replaces the lock of a decision that has no record, so that its attempt can't commit any more. It is a tombstone
-/// that renews "no record". So it differs from that of a deleted decision, and is collected like any other.
+/// What replaces the lock of a decision that has no record, so that its attempt can't commit any more. It is a
+/// tombstone that renews "no record". So it differs from that of a deleted decision, and is collected like any other.
 pub fn aborted(version: Version) -> Record {
     Record { renews: Some(Version::ABSENT), ..Record::tombstone(version) }
 }

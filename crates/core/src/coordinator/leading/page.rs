@@ -1,9 +1,9 @@
 //! Keeps intents and decisions out of the pages of scans.
 //!
 //! A reserved key stays in its page as a tombstone, because the next page begins after the last key. At ONE, an intent
-//! shows its old content. Otherwise its transaction may have been acknowledged, so its decision is read. If there is one,
-//! the intent shows its new content, and the scan doesn't wait for a large transaction to clean up. A missing decision
-//! may have been deleted, so the key is then read again.
+//! shows its old content. Otherwise its transaction may have been acknowledged, so its decision is read. If there is
+//! one, the intent shows its new content, and the scan doesn't wait for a large transaction to clean up. A missing
+//! decision may have been deleted, so the key is then read again.
 
 use super::super::{Failure, Operation, Reply};
 use super::plan::{Next, Part, Plan, Times, Window};
