@@ -158,7 +158,8 @@ impl<W: Waiter> Coordinator<W> {
         let pending = &self.requests[id];
         let Some((attempt, _)) = pending.request.lock() else { return false };
         let renewed_at = self.holds.leases.get(&attempt).map_or(Moment::ZERO, |lease| lease.renewed_at);
-        self.holds.is_aborted(attempt) || now.moment >= renewed_at.max(pending.since) + LEASE
+        let lease = LEASE + self.slack.at(now.moment);
+        self.holds.is_aborted(attempt) || now.moment >= renewed_at.max(pending.since) + lease
     }
 
     /// The round of a request has locked its key, and still has the turn.
@@ -263,9 +264,9 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Ends the holds of the attempts whose leases are over.
     pub(super) fn tick_holds(&mut self, now: &Now<'_>) {
-        let mut over = Vec::new();
+        let (mut over, slack) = (Vec::new(), self.slack.at(now.moment));
         self.holds.leases.retain(|_, lease| {
-            let silence = now.moment.saturating_sub(lease.renewed_at);
+            let silence = now.moment.saturating_sub(lease.renewed_at + slack);
             if silence >= LEASE {
                 over.extend(if silence >= UNCONTESTED_LEASE { &lease.held } else { &lease.contested });
             }

@@ -14,7 +14,7 @@
 //!
 //! A [transaction](crate::transaction) is not routed. In `leading`, the node that has accepted it makes requests of its
 //! own for the single keys. These pass the same stages, and `holds` keeps a key's turn from one of them to the next.
-//! `cleanup` defers those that follow the reply.
+//! `cleanup` defers those that follow the reply, and `slack` keeps a slow ring from aborting them.
 //!
 //! `suspension` keeps writes from beginning late after the process was suspended. `own_writes` lets reads at ONE see
 //! what was written through this node.
@@ -39,6 +39,7 @@ mod request;
 mod results;
 mod rounds;
 mod routing;
+mod slack;
 mod suspension;
 mod turns;
 
@@ -65,6 +66,7 @@ use own_writes::{OwnWrites, Reread};
 use pacing::Pacing;
 use rounds::Round;
 use routing::Route;
+use slack::Slack;
 use slotmap::SlotMap;
 use smallvec::SmallVec;
 use std::collections::hash_map::Entry;
@@ -98,6 +100,7 @@ pub struct Coordinator<W> {
     cleanup: Cleanup,
     /// When each node has last answered.
     heard: BTreeMap<NodeId, Moment>,
+    slack: Slack,
     pauses: Pauses,
     own_writes: OwnWrites,
     /// What this step still has to do. Doing it at once would nest as deep as a key's queue is long.
@@ -208,6 +211,7 @@ impl<W: Waiter> Coordinator<W> {
             leads: Leads::new(me, secret),
             cleanup: Cleanup::default(),
             heard: BTreeMap::new(),
+            slack: Slack::default(),
             pauses: Pauses::default(),
             own_writes: OwnWrites::new(hasher),
             due: VecDeque::new(),

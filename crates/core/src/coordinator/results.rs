@@ -122,7 +122,12 @@ impl<W: Waiter> Coordinator<W> {
                 }
             }
             Task::Locked(judging) => self.hold(first, judging, now),
-            Task::Held(write) => self.has_written_held(round.token, kind.and(Some(first)), write, now),
+            Task::Held(write) => {
+                if matches!(write.outcome(), Some(Outcome::Done(..))) {
+                    self.slack.wrote(now.moment.saturating_sub(round.since), now.moment);
+                }
+                self.has_written_held(round.token, kind.and(Some(first)), write, now);
+            }
             Task::Update(update) => self.has_updated(&round, update, now),
             Task::Scan(_) | Task::Unstamped => {}
         }

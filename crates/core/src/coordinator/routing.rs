@@ -136,8 +136,9 @@ impl<W: Waiter> Coordinator<W> {
         let pending = &mut self.requests[id];
         let candidates =
             self.layout.candidates(self.layout.segments.segment(pending.request.token), now.liveness);
+        let patience = LOCK_PATIENCE + self.slack.at(now.moment);
         let is_alive =
-            |node: &NodeId| self.heard.get(node).is_some_and(|heard| now.moment < *heard + LOCK_PATIENCE);
+            |node: &NodeId| self.heard.get(node).is_some_and(|heard| now.moment < *heard + patience);
         let earlier = candidates.into_iter().take_while(|node| *node != self.me).find(is_alive);
         match earlier.filter(|_| !planted(Mutant::HeldKeyTakenOver)) {
             Some(node) => {

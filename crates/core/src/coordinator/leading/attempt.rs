@@ -385,6 +385,8 @@ impl Plan for Attempt {
                 }
                 self.found.set(at, reply).err()
             }
+            // Its lease has run out while it waited for the key.
+            (Stage::Lock, Err(Failure::NotHeld)) => return self.window.add(at),
             (Stage::Write, Err(_)) if self.change(at).is_none() && planted(Mutant::ReadKeysUnchecked) => None,
             (Stage::Verify, Ok(decision)) => return self.verified(at, &decision),
             (Stage::Verify, Err(Failure::ValueLost)) => return self.failure = None,

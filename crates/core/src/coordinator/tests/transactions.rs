@@ -209,6 +209,21 @@ fn a_silent_leader_blocks_a_key_only_for_its_lease() {
 }
 
 #[test]
+fn a_lease_lasts_longer_while_writes_are_slow() {
+    let mut rig = Rig::transacting(A);
+    let version = rig.lock_for_other();
+    let propose = Operation::Step(OTHER, Box::new(Step::Propose(Record::value(version, "new"))));
+    rig.slow = vec![B, C];
+    rig.submit_as([Request { operation: propose, ..get("k") }, get("k")], |it| it.is_routed = true);
+    rig.pass(100);
+    rig.slow.clear();
+    rig.pass(400);
+    assert_eq!(rig.results[2], None);
+    rig.pass(100);
+    assert_eq!(rig.failure(2), Failure::NotFound);
+}
+
+#[test]
 fn patient_requests_wait_for_a_transaction_that_outlasts_their_timeout() {
     let mut rig = Rig::transacting(A);
     let version = rig.lock_for_other();
@@ -290,7 +305,8 @@ fn a_read_and_a_scan_do_not_wait_until_a_large_transaction_has_cleaned_up() {
     assert!(rig.records(B).iter().any(|(_, record)| record.is_intent()));
     let values = rig.ok(2).page.unwrap().records.into_iter().filter_map(|(_, record)| record.value);
     assert_eq!((rig.ok(1).value, values.collect()), ("1".into(), vec![Bytes::from("1"); KEYS]));
-    rig.pass(200);
+    // Its lease has slack, because these writes were slow.
+    rig.pass(500);
 }
 
 #[test]
