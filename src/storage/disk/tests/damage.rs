@@ -152,7 +152,8 @@ fn a_damaged_table_costs_only_its_segments_but_these_wholly() {
             engine.data.seal_with_journal().unwrap();
             engine.data.wait_for_flushes().unwrap();
         };
-        store((0..800).flat_map(|key| everywhere(key, 1, if key < 4 { 5000 } else { 100 })).collect());
+        // Large values are most of their file. Otherwise the collector could move them to the journal's end.
+        store((0..800).flat_map(|key| everywhere(key, 1, if key < 16 { 50_000 } else { 100 })).collect());
         // Each table gets a few blocks, and a newer one has a record of each segment.
         engine.data.records.tree.rewrite(1).unwrap();
         store(everywhere(0, 2, 5000));
