@@ -48,10 +48,6 @@ pub(crate) const UNKNOWN: &str = "writes with an unknown outcome";
 /// How often each of the last reads is tried.
 const LAST_TRIES: usize = 10;
 
-/// How often it is tried beyond that, until the watch agrees. A node notices only after 7 s that a cut connection has
-/// swallowed its poll for hints.
-const LOST_POLL_TRIES: usize = 14;
-
 /// The counters that a long run must raise.
 pub(crate) fn wanted() -> impl Iterator<Item = &'static str> {
     let failures = [Failure::Refused, Failure::Unknown, Failure::Unanswered].map(Failure::name);
@@ -143,16 +139,13 @@ impl Load {
     /// Reads a key in the settled ring. If there is a watch, it must arrive at the same version.
     async fn read_last(&self, key: &str, watches: bool, get: impl AsyncFn() -> Option<Option<Version>>) {
         let mut why = String::new();
-        for tried in 1..=LAST_TRIES + LOST_POLL_TRIES {
+        for _ in 0..LAST_TRIES {
             let (read, watched) = (get().await, self.watched.borrow().values.get(key).copied());
             why = match read {
                 Some(read) if !watches || read == watched => return,
                 Some(read) => format!("the watch ends with {watched:?}, but the key has {read:?}"),
                 None => "it can't be read in a settled ring".into(),
             };
-            if read.is_none() && tried >= LAST_TRIES {
-                break;
-            }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
         self.check(key, Err(why));
