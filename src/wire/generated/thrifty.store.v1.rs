@@ -1029,7 +1029,8 @@ pub struct Stepped {
     /// The epoch at which it was read.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// The numbers of the keys that were given up, 4 bytes each.
+    /// The numbers of keys, 4 bytes each: those that were given up if `keep` was true, and otherwise those for which
+    /// requests wait.
     #[prost(bytes = "bytes", tag = "4")]
     pub yielded: ::prost::bytes::Bytes,
     /// The size of the value that was read or written.

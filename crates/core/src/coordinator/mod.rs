@@ -14,7 +14,7 @@
 //!
 //! A [transaction](crate::transaction) is not routed. In `leading`, the node that has accepted it makes requests of its
 //! own for the single keys. These pass the same stages, and `holds` keeps a key's turn from one of them to the next.
-//! `cleanup` defers those that follow the reply, and `slack` keeps a slow ring from aborting them.
+//! `cleanup` defers those that follow the reply, and `slack` lengthens leases on a slow ring.
 //!
 //! `suspension` keeps writes from beginning late after the process was suspended. `own_writes` lets reads at ONE see
 //! what was written through this node.
@@ -334,7 +334,7 @@ impl<W: Waiter> Coordinator<W> {
         self.due.push_back(Due::Start(id));
     }
 
-    /// Whether nobody waits for the result of a request any more.
+    /// Whether the client, lead or round that has made a request is gone.
     fn is_given_up(&self, id: RequestId) -> bool {
         match &self.requests[id].asker {
             Asker::Waiter(waiter) => waiter.is_gone(),
