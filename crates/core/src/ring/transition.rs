@@ -647,12 +647,12 @@ impl ChangePlanner {
         };
         let failed = |id: NodeId| self.reports.get(&id).is_some_and(|r| r.what.failed == layout.epoch);
         let pullers = layout.all_pullers();
-        // A leaving node offers the records that only it holds, and the change waits for them. If the node stops, the
-        // change goes on without it.
+        // A leaving node offers the records that only it holds, and the change waits for them. If the node stops or
+        // was restarted, the change goes on without it. Missing reports show neither: they may go to another claimant.
         let leaves = |m: &&Member| {
             m.standing == Standing::Leaving
                 && liveness(m.id) != Liveness::Down
-                && self.leaving(m.id, now)
+                && self.report(m.id, now).is_none_or(|report| report.leaving)
                 && !planted(Mutant::LeaverNotAwaited)
         };
         let leavers = layout.members.iter().filter(leaves).map(|m| m.id);

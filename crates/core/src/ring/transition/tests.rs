@@ -129,6 +129,17 @@ fn a_leave_starts_again_if_the_leaver_could_not_hand_over_its_records() {
 }
 
 #[test]
+fn a_leaver_that_is_up_is_awaited_even_without_a_report() {
+    let dual = ring_of(2, 2, 8).dual(&[], &BTreeSet::from([NodeId(2)])).unwrap();
+    let mut planner = ChangePlanner::new(Patience::default());
+    planner.hear_report(NodeId(1), report(dual.epoch, dual.epoch), secs(1.0));
+    assert_eq!(planner.next(&dual, secs(1.0), UP), None);
+    assert_eq!(planner.next(&dual, secs(1.0), &down(&[2])), Some(RingChange::ReadNew));
+    planner.hear_report(NodeId(2), report(dual.epoch, 0), secs(1.0));
+    assert_eq!(planner.next(&dual, secs(1.0), UP), Some(RingChange::ReadNew), "it was restarted");
+}
+
+#[test]
 fn a_read_new_ends_when_no_old_read_can_succeed() {
     let mut planner = ChangePlanner::new(Patience::default());
     let read_new = ring_of(3, 3, 8).dual(&[member(4)], &BTreeSet::new()).unwrap().read_new();
