@@ -24,9 +24,24 @@ use tower::Service;
 /// still has time to try another owner.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After this time without traffic, a connection is pinged, even if it is idle. So a host that has disappeared is
-/// noticed.
-const KEEPALIVE: Duration = Duration::from_secs(5);
+/// A connection is pinged when it has had no traffic for `idle`, and closed if the reply takes longer than `timeout`.
+/// So a host that has disappeared is noticed.
+#[derive(Clone, Copy)]
+struct Keepalive {
+    idle: Duration,
+    timeout: Duration,
+}
+
+/// Requests notice a dead connection by their own timeouts, and their outcome is unknown if it is closed.
+const OF_REQUESTS: Keepalive = Keepalive { idle: Duration::from_secs(5), timeout: Duration::from_secs(5) };
+
+/// A call that waits for changes can't tell a dead connection from a quiet one, and is cheap to repeat.
+const OF_WAITING: Keepalive = Keepalive { idle: Duration::from_secs(1), timeout: Duration::from_secs(2) };
+
+/// The most unread bytes of each stream of a connection, and of all together.
+type Windows = (u32, u32);
+
+const LARGE_WINDOWS: Windows = (1 << 20, 4 << 20);
 
 /// The default ports. A node without a given port takes the first free one, and other programs scan them on 127.0.0.1.
 pub const LOOPBACK_PORTS: std::ops::RangeInclusive<u16> = 9900..=9925;
@@ -142,24 +157,33 @@ impl Service<Request<Body>> for Channel {
 
 /// A channel that connects on first use, and again when the connection is lost.
 pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
-    with_windows(1 << 20, 4 << 20, address, tls)
+    lazy_with(LARGE_WINDOWS, OF_REQUESTS, address, tls)
 }
 
-/// The same for watches. Those that are not read don't hold up the others. Their windows are small, so that the node
-/// sees the progress of a slow reader.
+/// The same for calls that wait for changes. It notices sooner that its connection is dead.
+pub fn lazy_for_waiting(address: &Address, tls: Option<&Tls>) -> Channel {
+    lazy_with(LARGE_WINDOWS, OF_WAITING, address, tls)
+}
+
+/// The same for the watches of clients. Those that are not read don't hold up the others. Their windows are small,
+/// so that the node sees the progress of a slow reader.
 pub fn lazy_for_watches(address: &Address, tls: Option<&Tls>) -> Channel {
-    with_windows(64 << 10, MAX_STREAMS * (64 << 10), address, tls)
+    lazy_with((64 << 10, MAX_STREAMS * (64 << 10)), OF_WAITING, address, tls)
 }
 
-/// The windows limit the unread bytes of each stream, and of all together.
-fn with_windows(of_stream: u32, of_all: u32, address: &Address, tls: Option<&Tls>) -> Channel {
+fn lazy_with(
+    (of_stream, of_all): Windows,
+    keepalive: Keepalive,
+    address: &Address,
+    tls: Option<&Tls>,
+) -> Channel {
     // Addresses are checked when they are made. If one still isn't a valid URI, all calls fail. The scheme is `http`
     // even with TLS, because the connector encrypts, and not the library.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://127.0.0.1:0"))
         .tcp_nodelay(true)
-        .http2_keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE)
+        .http2_keep_alive_interval(keepalive.idle)
+        .keep_alive_timeout(keepalive.timeout)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(of_stream)
         .initial_connection_window_size(of_all);

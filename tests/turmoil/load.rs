@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
-use thrifty::client::{Client, ClientConfig, ClientError, PutOptions};
+use thrifty::client::{Client, ClientConfig, ClientError, Event, PutOptions};
 use thrifty::core::record::Version;
 use thrifty::core::record::ttl::Ttl;
 use tokio::time::Instant;
@@ -184,6 +184,27 @@ pub(crate) async fn expired(ring: Rc<Ring>, ttl: Ttl) -> turmoil::Result {
         }
     }
     Ok(())
+}
+
+/// The counter that says that the watch of [`watched`] has begun.
+pub(crate) const SYNCED: &str = "watch synced";
+
+/// Watches a key, changes it when the faults are over, and returns when the watch has reported that.
+pub(crate) async fn watched(ring: Rc<Ring>) -> turmoil::Result {
+    let (watcher, writer) = (connect(&ring).await, connect(&ring).await);
+    let mut watch = watcher.watch("key");
+    while !matches!(watch.next().await?, Event::Synced) {}
+    writer.delete("key").await?;
+    ring.count(SYNCED);
+    while !ring.over.get() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let reported = async {
+        while !matches!(watch.next().await?, Event::Put(..)) {}
+        Ok::<_, ClientError>(())
+    };
+    let (_reply_is_lost, reported) = tokio::join!(writer.put("key", "value"), reported);
+    Ok(reported?)
 }
 
 /// The whole run of the client.

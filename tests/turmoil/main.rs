@@ -146,6 +146,14 @@ fn requests_to_silent_hosts_end_in_time() {
     }
 }
 
+#[test]
+fn watch_notices_a_dead_connection() {
+    ring::simulate_connections();
+    if let Err(why) = strikes::watch_cut_off() {
+        panic!("{why}");
+    }
+}
+
 /// The client and the other nodes must not keep sending requests to a node that has ended instead of its successor.
 #[test]
 fn restarted_node_receives_requests_again() {

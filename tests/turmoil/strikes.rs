@@ -287,6 +287,27 @@ pub(crate) fn all_silent() -> Result<(), String> {
     result.map_err(|why: String| format!("{}\n{why}", run.ring.log()))
 }
 
+/// A watch is cut off for a moment, while its key changes. The simulated network never sends lost packets again, so the
+/// connection stays dead, as if a firewall had forgotten it.
+pub(crate) fn watch_cut_off() -> Result<(), String> {
+    const TO_NOTICE: u64 = 4_500;
+    let mut run = prepare_with(0, |ring| load::watched(ring.clone()));
+    let result = (|| {
+        run.rest()?;
+        while !run.ring.counts().contains_key(load::SYNCED) {
+            run.pass(100)?;
+        }
+        let hosts: Vec<_> = (0..run.ring.len()).map(name).collect();
+        hosts.iter().for_each(|host| run.sim.partition_oneway(&**host, CLIENT));
+        run.ring.over.set(true);
+        run.pass(200)?;
+        hosts.iter().for_each(|host| run.sim.repair_oneway(&**host, CLIENT));
+        run.pass(TO_NOTICE)?;
+        if run.step()? { Ok(()) } else { Err("the watch has not reported the change".into()) }
+    })();
+    result.map_err(|why: String| format!("{}\n{why}", run.ring.log()))
+}
+
 /// All nodes stop and restart one after the other, while the processes of their hosts continue.
 pub(crate) fn all_stopped_in_turn() -> Result<(), String> {
     let mut run = prepare(0);

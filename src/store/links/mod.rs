@@ -25,7 +25,7 @@ use crate::core::request::question::{Answer, Question, ScanPage, Stretch};
 use crate::core::ring::node::{Address, Liveness, NodeId, RingId};
 use crate::core::ring::token::{Epoch, Segment};
 use crate::wire::MAX_MESSAGE_BYTES;
-use crate::wire::channel::Channel;
+use crate::wire::channel::{self, Channel};
 use crate::wire::convert::{self, Malformed, id_bytes};
 use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, Unanswered};
 use crate::wire::store::question::Ask;
@@ -282,8 +282,12 @@ impl Links {
 
     /// Asks another node for the hints of a watch; `None` if it gives none.
     pub(super) async fn poll(self: &Arc<Self>, to: NodeId, poll: pb::Poll) -> Option<pb::Hints> {
-        let ask = || self.with(to, |peer, open| peer.polls.ask(Asking::Other(Ask::Poll(poll), None), open));
-        let answer = (!self.is_down(to)).then(ask)??;
+        let ask = |Peer { polls, address, ring, .. }: &mut Peer| {
+            let open =
+                || self.open(to, *ring, channel::lazy_for_waiting(address, self.ring.location().tls()));
+            polls.ask(Asking::Other(Ask::Poll(poll), None), &open)
+        };
+        let answer = (!self.is_down(to)).then(|| self.with(to, |peer, _| ask(peer)))??;
         if let Ok(answer::Answer::Hints(hints)) = answer.await { Some(hints) } else { None }
     }
 
@@ -350,22 +354,23 @@ impl Links {
             let (pipes, polls) = Default::default();
             Peer { address: address.clone(), ring, pipes, polls, pages: None }
         };
-        let open = || {
-            // The pipes belong to the links, so they must not keep these alive.
-            let links = Arc::downgrade(self);
-            let report = move |outcomes| _ = links.upgrade().map(|links| links.report(to, outcomes));
-            let hello =
-                LinkHello { from: id_bytes(self.ring.me.0), to: id_bytes(to.0), ring_id: id_bytes(ring.0) };
-            let (hello, channel) =
-                (LinkRequest { hello: Some(hello), questions: Vec::new() }, location.connect(&address));
-            Pipe::reporting_to(report, hello, |frames| call(channel, frames))
-        };
+        let open = || self.open(to, ring, location.connect(&address));
         let mut peers = self.peers.lock();
         let peer = peers.entry(to).or_insert_with(new);
         if peer.address != address || peer.ring != ring {
             *peer = new();
         }
         Some(use_peer(peer, &open))
+    }
+
+    fn open(self: &Arc<Self>, to: NodeId, ring: RingId, channel: Channel) -> Pipe<Link> {
+        // The pipes belong to the links, so they must not keep these alive.
+        let links = Arc::downgrade(self);
+        let report = move |outcomes| _ = links.upgrade().map(|links| links.report(to, outcomes));
+        let hello =
+            LinkHello { from: id_bytes(self.ring.me.0), to: id_bytes(to.0), ring_id: id_bytes(ring.0) };
+        let hello = LinkRequest { hello: Some(hello), questions: Vec::new() };
+        Pipe::reporting_to(report, hello, |frames| call(channel, frames))
     }
 }
 
