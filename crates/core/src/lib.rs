@@ -16,12 +16,14 @@
 //! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
 //! | [`coordinator`] | where and when a client's request runs, and what the client is told |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
+//! | [`group`] | which worker holds which shard, and when a lease has ended |
 //!
 //! Cargo and Clippy enforce the rules above: the crate depends on nothing that does I/O, and `clippy.toml` lists the
 //! disallowed methods and types, which only this crate denies.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod coordinator;
+pub mod group;
 pub mod mutants;
 pub mod record;
 pub mod replica;

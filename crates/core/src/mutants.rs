@@ -279,6 +279,34 @@ pub enum Mutant {
     YoungerKeepsKeys,
     /// A read takes over the lock of a coordinator that is alive.
     HeldKeyTakenOver,
+    /// A manager writes its step although the state of the group has changed.
+    StepUnconditional,
+    /// A manager counts a lease from when it first saw it, and not from its last renewal.
+    RenewalOverlooked,
+    /// A manager ends a lease after exactly its length, although the worker's clock may be slower.
+    DriftIgnored,
+    /// A revoked claim is freed before its holder has released it.
+    ReleaseNotAwaited,
+    /// A renewal releases a claim that its worker had not heard of yet.
+    UnseenClaimReleased,
+    /// A claim's key keeps its token while the shard has no holder.
+    FreedClaimKept,
+    /// A worker ends the lease of an earlier one of its name.
+    NameTakenOver,
+    /// A worker keeps its lease although it never releases a revoked shard.
+    HandoverUnlimited,
+    /// The lease of such a worker is ended, and not waited out.
+    EvictedAtOnce,
+    /// A worker counts its lease from when the answer arrives.
+    LeaseFromAnswer,
+    /// A worker takes each answer for a renewal.
+    RefusalTakenAsRenewal,
+    /// A worker begins a shard after its lease has ended.
+    StartedWithoutLease,
+    /// A worker begins a shard again that it has released.
+    TokenBegunTwice,
+    /// A worker gets a new lease while work under its last one has not ended.
+    RenewedWhileStuck,
 }
 
 impl Mutant {
@@ -411,6 +439,24 @@ impl Mutant {
         Mutant::SweptByScanAlone,
         Mutant::SnapshotIgnoresCollection,
         Mutant::HeldPastCollection,
+    ];
+
+    /// The bugs of groups.
+    pub const GROUPS: [Mutant; 14] = [
+        Mutant::StepUnconditional,
+        Mutant::RenewalOverlooked,
+        Mutant::DriftIgnored,
+        Mutant::ReleaseNotAwaited,
+        Mutant::UnseenClaimReleased,
+        Mutant::FreedClaimKept,
+        Mutant::NameTakenOver,
+        Mutant::HandoverUnlimited,
+        Mutant::EvictedAtOnce,
+        Mutant::LeaseFromAnswer,
+        Mutant::RefusalTakenAsRenewal,
+        Mutant::StartedWithoutLease,
+        Mutant::TokenBegunTwice,
+        Mutant::RenewedWhileStuck,
     ];
 
     /// The bugs that show when one clock is wrong.

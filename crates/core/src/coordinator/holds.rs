@@ -227,7 +227,7 @@ impl<W: Waiter> Coordinator<W> {
             (Step::Finish, Some(Hold { new: Some(new), .. })) => (replacement(new), Writing::Last),
             _ => return self.end(id, Err(Failure::NotHeld), now),
         };
-        // Full disks refuse new values. They accept what the end of a transaction needs, and small deletes.
+        // Full disks refuse new values. They accept small deletes, and the ring's own decisions and leases.
         let is_large = writing == Writing::Intent && record.value_bytes() > SMALL_INTENT_BYTES;
         let adds_value = is_large
             || (matches!(&**step, Step::Propose(new) | Step::Commit(new) if new.value.is_some())

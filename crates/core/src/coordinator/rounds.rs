@@ -10,6 +10,7 @@ use super::{
     Asker, Coordinator, Due, Failure, Need, Note, Now, Operation, Pending, Place, Reply, Request, RequestId,
     RoundId, Scanning, Ticket, TraceId, Waiter,
 };
+use crate::record::intent::is_decision;
 use crate::record::{Version, is_reserved};
 use crate::request::change::Edit;
 use crate::request::judge::{Judged, Judging};
@@ -167,7 +168,7 @@ impl<W: Waiter> Coordinator<W> {
         }
         // A request that waits for its key takes no permit, so it doesn't hold up those for other keys.
         let is_free = self.turns.is_free_for(pending.request.token, pending.turn());
-        // Rounds that have permits may wait for a decision.
+        // Rounds that have permits may wait for a decision. And leases must be renewed on a busy ring, too.
         if is_free && !is_reserved(&pending.request.key) && !self.admission.permits(id, self.rounds.len()) {
             pending.place = Place::Permit(now.moment + pending.deadline.saturating_sub(now.moment) / 2);
             return;
@@ -308,7 +309,7 @@ impl<W: Waiter> Coordinator<W> {
         let terms = Terms { judge_by, ..Terms::new(Consistency::Quorum, false, now.moment, deadline) };
         // Other keys wait for a decision, and its read has waited for its lock already.
         let terms =
-            if is_reserved(&first.request.key) { Terms { patience: now.moment, ..terms } } else { terms };
+            if is_decision(&first.request.key) { Terms { patience: now.moment, ..terms } } else { terms };
         let mutations = all().map(|pending| pending.request.mutation(pending.is_routed)).collect();
         let (layout, segment) = (self.layout.clone(), self.layout.segments.segment(first.request.token));
         let update =

@@ -4,13 +4,13 @@
 //! each of these owners has every acknowledged write. Otherwise the segment has to be scanned.
 //!
 //! An engine counts its values as it stores them, but it doesn't know the time. So the replica remembers when the first
-//! value of each slot expires, and reads the slot only after that. Intents and decisions count as expiring at once.
-//! Only a scan can tell whether a key with an [intent](crate::record::intent) has a value.
+//! value of each slot expires, and reads the slot only after that. The few reserved keys are subtracted. An
+//! [intent](crate::record::intent) counts as expiring at once, because only a scan can tell whether its key has a value.
 
 use super::digest::Digest;
 use super::engine::{Engine, Entry};
 use super::{Refusal, Replica};
-use crate::record::{Record, is_reserved};
+use crate::record::{RESERVED_KEY, Record, is_reserved};
 use crate::request::quorum::{Consistency, all_meet};
 use crate::ring::layout::Layout;
 use crate::ring::node::NodeId;
@@ -52,8 +52,7 @@ pub(super) struct Expiries {
 
 /// From when on a record doesn't count as one key any more.
 fn expiry(key: &[u8], record: &Record) -> Option<u64> {
-    let is_own = record.is_intent() || (is_reserved(key) && record.value.is_some());
-    if is_own { Some(0) } else { record.expires_at_ms }
+    if record.is_intent() && !is_reserved(key) { Some(0) } else { record.expires_at_ms }
 }
 
 impl Expiries {
@@ -103,7 +102,7 @@ impl<E: Engine> Replica<E> {
     fn keys(&self, slot: Slot, now_ms: u64) -> Result<Option<u64>, Refusal> {
         let _one_at_a_time = self.expiries.counting.lock().unwrap_or_else(PoisonError::into_inner);
         if self.expiries.first_ms().get(&slot).is_some_and(|first_ms| now_ms < *first_ms) {
-            return Ok(Some(self.engine.stats(slot).keys));
+            return Ok(Some(self.engine.stats(slot).keys.saturating_sub(self.reserved_keys(slot)?)));
         }
         // Writes from now on lower it.
         self.expiries.first_ms().insert(slot, u64::MAX);
@@ -113,13 +112,27 @@ impl<E: Engine> Replica<E> {
         Ok(read?.0)
     }
 
+    /// How many reserved keys of a slot have a value.
+    fn reserved_keys(&self, slot: Slot) -> Result<u64, Refusal> {
+        let (mut keys, mut after) = (0, Bytes::from(RESERVED_KEY));
+        loop {
+            // Each page has one record, so that no other keys are read.
+            match self.engine.outline(slot, Bound::Excluded(&after), 1)?.pop() {
+                Some((key, record)) if is_reserved(&key) => {
+                    (keys, after) = (keys + u64::from(record.value.is_some()), key)
+                }
+                _ => return Ok(keys),
+            }
+        }
+    }
+
     /// Reads a slot. Returns how many keys have a value, unless one has an intent, and the first expiry of all values.
     fn read_keys(&self, slot: Slot, now_ms: u64) -> Result<(Option<u64>, u64), Refusal> {
         let (mut keys, mut first_ms, mut after) = (0, u64::MAX, Bytes::new());
         loop {
             let page = self.engine.outline(slot, Bound::Excluded(&after), PAGE_BYTES)?;
             let Some((last, _)) = page.last() else { return Ok((Some(keys), first_ms)) };
-            if page.iter().any(|(_, record)| record.is_intent()) {
+            if page.iter().any(|(key, record)| record.is_intent() && !is_reserved(key)) {
                 return Ok((None, 0));
             }
             after = last.clone();
@@ -143,11 +156,11 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn deleted_and_expired_keys_do_not_count() {
+    fn deleted_expired_and_reserved_keys_do_not_count() {
         let (me, layout) = (NodeId(1), Arc::new(ring_of(1, 1, 1)));
         let replica = Replica::new(me, MemoryEngine::new(), layout.clone(), Clock::resume(0)).unwrap();
-        let store = |key: &'static str, record| {
-            let page = SnapshotPage { records: vec![(key.into(), record)], next: None, clock: 0 };
+        let store = |key: &str, record| {
+            let page = SnapshotPage { records: vec![(key.to_owned().into(), record)], next: None, clock: 0 };
             replica.absorb(layout.epoch, layout.slots(me)[0], page).unwrap();
         };
         let at = Version { hlc: 1, node: 1 };
@@ -156,6 +169,9 @@ mod tests {
         store("stays", Record::value(at, "v"));
         store("deleted", Record::tombstone(at));
         store("late", until(30));
+        store(&format!("{RESERVED_KEY}a"), Record::value(at, "v"));
+        store(&format!("{RESERVED_KEY}b"), Record::tombstone(at));
+        store(&format!("{RESERVED_KEY}c"), Record::value(at, "v"));
         assert_eq!([0, 10].map(keys), [2, 2]);
         store("early", until(20));
         assert_eq!([19, 20, 29, 30, 40].map(keys), [3, 2, 2, 1, 1]);

@@ -80,6 +80,8 @@ pub struct Key {
     pub token: Token,
     /// What the transaction may do with it.
     pub usage: Usage,
+    /// Whether all its items are conditions on its value.
+    pub is_only_compared: bool,
     /// The first item for this key and its position, if that is a condition. It can fail without a lock.
     pub(crate) condition: Option<(usize, Condition)>,
 }
@@ -149,22 +151,23 @@ impl Transaction {
         of_program: impl IntoIterator<Item = (Bytes, Usage)>,
     ) -> Self {
         let (mut keys, mut numbers) = (Vec::<Key>::new(), BTreeMap::new());
-        let mut add = |key: Bytes, usage: Usage, condition| {
+        let mut add = |key: Bytes, usage: Usage, condition, is_only_compared| {
             let number = *numbers.entry(key.clone()).or_insert_with(|| {
-                keys.push(Key { token: Token::of(&key), key, usage, condition });
+                keys.push(Key { token: Token::of(&key), key, usage, is_only_compared, condition });
                 keys.len() - 1
             });
             keys[number].usage.writes |= usage.writes;
             keys[number].usage.needs_value |= usage.needs_value;
+            keys[number].is_only_compared &= is_only_compared;
             number
         };
         let numbered = |(position, (key, item)): (usize, (Bytes, Item))| {
             let condition =
                 if let Item::Require(condition) = item { Some((position, condition)) } else { None };
-            (add(key, item.usage(), condition), item)
+            (add(key, item.usage(), condition, matches!(item, Item::RequireValue(_))), item)
         };
         let items: Vec<_> = items.into_iter().enumerate().map(numbered).collect();
-        of_program.into_iter().for_each(|(key, usage)| _ = add(key, usage, None));
+        of_program.into_iter().for_each(|(key, usage)| _ = add(key, usage, None, false));
         let sizes = keys.iter().map(|key| key.key.len()).chain(items.iter().map(|(_, item)| item.bytes()));
         let bytes = sizes.chain(program.as_ref().map(Bytes::len)).sum();
         Transaction { keys, items, program, bytes }

@@ -28,9 +28,8 @@ impl Scope {
     /// Whether it covers a key.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
-            _ if is_reserved(key) => false,
             Scope::Key(only) => only == key,
-            Scope::Prefix(prefix) => key.starts_with(prefix),
+            Scope::Prefix(prefix) => key.starts_with(prefix) && !is_reserved(key),
         }
     }
 

@@ -206,9 +206,11 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Ends a scan with the page in this reply, once that has no intents and no decisions.
     pub(super) fn show_page(&mut self, id: RequestId, mut reply: Reply, now: &Now<'_>) {
-        let pending = &self.requests[id];
-        let needs_values = matches!(&pending.request.operation, Operation::Scan(it) if !it.stretch.keys_only);
-        match page::hide(&mut reply) {
+        let Operation::Scan(scan) = &self.requests[id].request.operation else {
+            return self.end(id, Ok(reply), now);
+        };
+        let needs_values = !scan.stretch.keys_only;
+        match page::hide(&mut reply, &scan.stretch.prefix) {
             intents if intents.is_empty() => self.end(id, Ok(reply), now),
             intents => self.begin_lead(id, Box::new(Page::start(reply, intents, needs_values)), (0, 0)),
         }

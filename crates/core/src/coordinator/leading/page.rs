@@ -21,13 +21,13 @@ fn records(reply: &mut Reply) -> &mut [(Bytes, Record)] {
     reply.page.as_mut().map_or(&mut [], |page| &mut page.records)
 }
 
-/// Hides what it can in the reply to a scan. Returns the intents that are left.
-pub(super) fn hide(reply: &mut Reply) -> Intents {
+/// Hides what it can in the reply to a scan of this prefix. Returns the intents that are left.
+pub(super) fn hide(reply: &mut Reply, prefix: &[u8]) -> Intents {
     let may_be_stale = reply.consistency == Consistency::One || planted(Mutant::IntentScannedAsOld);
     let mut intents = Intents::new();
     for (at, (key, record)) in records(reply).iter_mut().enumerate() {
         match record.intent() {
-            _ if is_reserved(key) => *record = Record::tombstone(record.version),
+            _ if is_reserved(key) && !is_reserved(prefix) => *record = Record::tombstone(record.version),
             Some(intent) if may_be_stale => *record = intent.old,
             Some(intent) => intents.entry(intent.attempt).or_default().push(at),
             None => {}

@@ -1,0 +1,423 @@
+//! One group at one node: when to read and write its state, and whom to tell what.
+//!
+//! A manager has one transaction in progress at a time. It answers a renewal only after a write that began later has
+//! succeeded, so each answer rests on the current state. If a write fails, it reads the state and takes the step again.
+
+use super::step::{Connected, Step};
+use super::table::Leases;
+use super::timers::Timers;
+use super::{Assignment, Grant, GroupName, Profile, Renewal, Shard, State, Table, Unreadable, WorkerId};
+use crate::mutants::{Mutant, planted};
+use crate::record::Version;
+use crate::request::change::{Change, Condition, Edit};
+use crate::ring::node::Moment;
+use crate::ring::token::SegmentCount;
+use crate::transaction::Item;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A renewal that changes no claim waits for others until this part of its lease has passed since the last write.
+const BATCH: u32 = 40;
+
+/// A manager reads the leases this often in the lease of a worker at another node. It ends such a lease that much late.
+const READS_PER_LEASE: u32 = 20;
+
+/// It reads them at least this often, and so notices that it is cut off.
+const READ_EVERY: Duration = Duration::from_secs(1);
+
+/// The pause after a write while other nodes have workers. Their writes need a read first, and would always be too late.
+const YIELD: Duration = Duration::from_millis(5);
+
+/// The pause after a transaction has failed.
+const BACKOFF: Duration = Duration::from_millis(100);
+
+/// After so many failures in a row, clients should try another node.
+const STALLED_AFTER: u32 = 2;
+
+/// The number of a client's stream at this manager.
+pub type StreamId = u64;
+
+/// What the driver has to do for a manager.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Action {
+    /// Carry out this transaction, and pass its outcome to [`Manager::done`].
+    Transact(Vec<(Bytes, Item)>),
+    /// Send this to a worker. It replaces any that was not sent yet.
+    Assign(StreamId, Assignment),
+    /// End a stream. The manager has forgotten it.
+    End(StreamId, Ending),
+    /// The group has this table now.
+    Publish(Arc<Table>),
+}
+
+/// Why a stream ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Ending {
+    /// The worker has left, or the operator's wish is stored.
+    Done,
+    /// The group has this number of shards, and the worker has asked for another one.
+    OtherShards(SegmentCount),
+    /// Another worker of this name keeps renewing its lease.
+    NameInUse,
+    /// The table has no room for the worker.
+    Full,
+    /// The group has no worker of the name that the operator gave.
+    NoSuchWorker,
+}
+
+/// What came of a transaction.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// It has taken effect. Has the version and value of each get and put; `None` for a get that found no value.
+    Done(Vec<Option<(Version, Bytes)>>),
+    /// Its condition did not hold.
+    Conflict,
+    /// It has failed otherwise, and may still take effect.
+    Failed,
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Manager {
+    name: GroupName,
+    table: Arc<Table>,
+    leases: Leases,
+    /// The condition that the leases are still these.
+    unchanged: Condition,
+    timers: Timers,
+    /// [`Table::grants`].
+    grants: BTreeMap<WorkerId, Vec<Grant>>,
+    workers: BTreeMap<StreamId, Stream>,
+    /// The names of workers that operators want to drain, or to be active again.
+    drains: BTreeMap<StreamId, (String, bool)>,
+    in_progress: Option<InProgress>,
+    /// What has to be read before the next step.
+    stale: Option<Read>,
+    next_step: Moment,
+    next_read: Moment,
+    /// No transaction begins before this.
+    paused_until: Moment,
+    last_write: Moment,
+    failures: u32,
+}
+
+#[derive(Debug)]
+struct Stream {
+    worker: Connected,
+    /// Whether its last renewal waits for a write to begin.
+    is_asking: bool,
+    /// [`Assignment::answers`] and [`Assignment::is_renewed`] of the last answer.
+    answer: Option<(Moment, bool)>,
+}
+
+impl Stream {
+    /// Whether the worker asks for a lease, or was refused one and waits.
+    fn wants_lease(&self) -> bool {
+        self.is_asking || matches!(self.answer, Some((_, false)))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Read {
+    Leases,
+    LeasesAndTable,
+}
+
+#[derive(Debug)]
+enum InProgress {
+    Read(Read),
+    Write(Write),
+}
+
+/// A step, and what to tell the streams once it is stored.
+#[derive(Debug)]
+struct Write {
+    /// `None` if the table stays as it is.
+    table: Option<Table>,
+    leases: Leases,
+    answers: Vec<(StreamId, (Moment, bool))>,
+    endings: Vec<(StreamId, Ending)>,
+}
+
+impl Manager {
+    /// A manager that knows nothing of its group yet.
+    pub fn new(name: GroupName) -> Self {
+        Manager {
+            name,
+            table: Arc::default(),
+            leases: Leases::default(),
+            unchanged: Condition::Absent,
+            timers: Timers::default(),
+            grants: BTreeMap::new(),
+            workers: BTreeMap::new(),
+            drains: BTreeMap::new(),
+            in_progress: None,
+            stale: Some(Read::LeasesAndTable),
+            next_step: Moment::ZERO,
+            next_read: Moment::ZERO,
+            paused_until: Moment::ZERO,
+            last_write: Moment::ZERO,
+            failures: 0,
+        }
+    }
+
+    /// A [checked](Profile::check) worker has opened a stream with this renewal.
+    pub fn connect(
+        &mut self,
+        stream: StreamId,
+        (profile, shards): (Arc<Profile>, Option<SegmentCount>),
+        first: Renewal,
+        now: Moment,
+    ) {
+        let worker = Connected { profile, shards, since: now, last: first };
+        self.workers.insert(stream, Stream { worker, is_asking: true, answer: None });
+        self.next_step = now;
+    }
+
+    /// A worker has sent another renewal.
+    pub fn renew(&mut self, stream: StreamId, renewal: Renewal, now: Moment) {
+        let Some(Stream { worker, is_asking, .. }) = self.workers.get_mut(&stream) else { return };
+        let mut grants = self.grants.get(&worker.profile.id).into_iter().flatten();
+        let is_urgent = renewal.is_leaving || grants.any(|grant| renewal.releases(grant.shard, grant.token));
+        let due = if is_urgent { now } else { self.last_write + worker.profile.lease / BATCH };
+        self.next_step = self.next_step.min(due);
+        (worker.last, *is_asking) = (renewal, true);
+    }
+
+    /// An operator wants a worker to give all its shards away, or to take shards again. The stream ends with the result.
+    pub fn drain(&mut self, stream: StreamId, worker: String, drains: bool) {
+        self.drains.insert(stream, (worker, drains));
+        self.next_step = Moment::ZERO;
+    }
+
+    /// A stream has broken. Its worker keeps its lease, and may go on at any node.
+    pub fn disconnect(&mut self, stream: StreamId) {
+        self.workers.remove(&stream);
+        self.drains.remove(&stream);
+    }
+
+    /// Another node may have changed the table. Without this hint, the manager notices that within a second.
+    pub fn look_again(&mut self) {
+        self.stale = self.stale.max(Some(Read::Leases));
+    }
+
+    /// Whether this node can't read or write the group now.
+    pub fn has_stalled(&self) -> bool {
+        self.failures >= STALLED_AFTER
+    }
+
+    /// How long the manager should go on after its last client. Then it has removed the workers that were dead.
+    pub fn lingers(&self) -> Duration {
+        let times = self.table.workers.values().map(|entry| 2 * entry.profile.lease + entry.profile.grace);
+        times.max().unwrap_or_default() + 2 * READ_EVERY
+    }
+
+    /// Begins the transaction that is due. To be called after anything has happened, and at the returned moment.
+    /// `now_ms` is the ring's time.
+    pub fn advance(&mut self, now: Moment, now_ms: u64, out: &mut Vec<Action>) -> Option<Moment> {
+        if self.in_progress.is_some() {
+            return None;
+        }
+        if now < self.paused_until {
+            return Some(self.paused_until);
+        }
+        if self.stale.is_none() && now >= self.next_step {
+            self.step(now, now_ms, out);
+        }
+        if self.in_progress.is_none()
+            && let Some(read) = self.stale.take().or((now >= self.next_read).then_some(Read::Leases))
+        {
+            let table = (read == Read::LeasesAndTable).then(|| self.name.table());
+            out.push(Action::Transact(
+                [self.name.leases()].into_iter().chain(table).map(|key| (key, Item::Get)).collect(),
+            ));
+            self.in_progress = Some(InProgress::Read(read));
+        }
+        self.in_progress.is_none().then(|| self.next_step.min(self.next_read))
+    }
+
+    /// The transaction has ended.
+    pub fn done(&mut self, outcome: Outcome, now: Moment, out: &mut Vec<Action>) -> Result<(), Unreadable> {
+        match (self.in_progress.take(), outcome) {
+            (Some(InProgress::Read(read)), Outcome::Done(found)) => self.read(read, &found, now, out)?,
+            (Some(InProgress::Write(write)), Outcome::Done(written)) => {
+                self.unchanged = unchanged(written.first());
+                self.written(write, now, out);
+            }
+            (in_progress, outcome) => {
+                match in_progress {
+                    Some(InProgress::Write(write)) => self.set_asking(&write, true),
+                    Some(InProgress::Read(read)) => self.stale = self.stale.max(Some(read)),
+                    None => {}
+                }
+                self.look_again();
+                if outcome == Outcome::Failed {
+                    (self.failures, self.paused_until) = (self.failures + 1, now + BACKOFF);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Computes the next state, and writes it unless nothing would change and nobody waits for an answer.
+    fn step(&mut self, now: Moment, now_ms: u64, out: &mut Vec<Action>) {
+        let mut step = Step::after(&self.table, &self.leases, now_ms);
+        self.workers.values().filter(|it| it.is_asking).for_each(|it| step.renew(&it.worker));
+        step.time_out(&self.timers, now);
+        let mut endings: Vec<_> =
+            self.drains.iter().map(|(stream, (name, drains))| (*stream, step.drain(name, *drains))).collect();
+        for (id, stream) in self.workers.iter().filter(|(_, it)| it.wants_lease()) {
+            endings.extend(step.join(&stream.worker, &self.timers).err().map(|refusal| (*id, refusal)));
+        }
+        step.place(&self.table);
+        let renewals = self.workers.values().map(|it| (it.worker.profile.id, &it.worker.last));
+        let moved = step.move_claims(&renewals.collect());
+        step.dismiss();
+
+        let mut answers = Vec::new();
+        for (id, Stream { worker: Connected { profile, last, .. }, is_asking, .. }) in &self.workers {
+            if last.is_leaving && !step.leases.renewed.contains_key(&profile.id) {
+                endings.push((*id, Ending::Done));
+            } else if *is_asking || step.renews(profile.id) {
+                answers.push((*id, (last.sent, step.renews(profile.id))));
+            }
+        }
+        let Step { table, mut leases } = step;
+        let is_changed = table.workers != self.table.workers || table.claims != self.table.claims;
+        if !is_changed && answers.is_empty() && endings.is_empty() {
+            (self.next_step, self.failures) = (self.first_lease_ends(), 0);
+            return;
+        }
+        let table = is_changed.then_some(table);
+        leases.revision = table.as_ref().map_or(leases.revision, |table| table.revision);
+        let write = Write { table, leases, answers, endings };
+        out.push(Action::Transact(self.items(&write, &moved)));
+        self.set_asking(&write, false);
+        (self.in_progress, self.next_step) = (Some(InProgress::Write(write)), Moment::MAX);
+    }
+
+    fn set_asking(&mut self, write: &Write, is_asking: bool) {
+        for (stream, _) in &write.answers {
+            self.workers.entry(*stream).and_modify(|stream| stream.is_asking = is_asking);
+        }
+    }
+
+    /// The other timers need not be exact. A step after each read is enough for them.
+    fn first_lease_ends(&self) -> Moment {
+        let ends = self.table.workers.values().filter_map(|entry| self.timers.lease_ends(&entry.profile));
+        ends.min().unwrap_or(Moment::MAX)
+    }
+
+    fn items(&self, Write { table, leases, .. }: &Write, moved: &[Shard]) -> Vec<(Bytes, Item)> {
+        let put = |value| {
+            Item::Change(Change {
+                condition: None,
+                edit: Edit::Put { value, content_type: String::new(), ttl: None },
+            })
+        };
+        let mut items = vec![(self.name.leases(), put(leases.encode()))];
+        if !planted(Mutant::StepUnconditional) {
+            items.insert(0, (self.name.leases(), Item::Require(self.unchanged)));
+        }
+        if let Some(table) = table {
+            items.push((self.name.table(), put(table.encode())));
+            for shard in moved {
+                let token = table.claims[shard.index()].map(|claim| claim.token.to_string());
+                if token.is_some() || !planted(Mutant::FreedClaimKept) {
+                    items.push((self.name.claim(*shard), put(token.unwrap_or_default().into())));
+                }
+            }
+        }
+        items
+    }
+
+    fn read(
+        &mut self,
+        read: Read,
+        found: &[Option<(Version, Bytes)>],
+        now: Moment,
+        out: &mut Vec<Action>,
+    ) -> Result<(), Unreadable> {
+        let value = |at: usize| found.get(at).and_then(Option::as_ref).map(|(_, value)| &value[..]);
+        let leases = value(0).map(Leases::decode).transpose()?.unwrap_or_default();
+        let table = match read {
+            Read::LeasesAndTable => Some(value(1).map(Table::decode).transpose()?.unwrap_or_default()),
+            Read::Leases if leases.revision == self.table.revision => None,
+            Read::Leases => {
+                self.stale = Some(Read::LeasesAndTable);
+                return Ok(());
+            }
+        };
+        self.unchanged = unchanged(found.first());
+        self.stored(table, leases, now, out);
+        self.next_step = self.next_step.min(now);
+        Ok(())
+    }
+
+    fn written(&mut self, write: Write, now: Moment, out: &mut Vec<Action>) {
+        for (stream, ending) in write.endings {
+            if self.workers.contains_key(&stream) || self.drains.contains_key(&stream) {
+                self.disconnect(stream);
+                out.push(Action::End(stream, ending));
+            }
+        }
+        // The answers replace what `stored` would tell these workers.
+        for (stream, _) in &write.answers {
+            self.workers.entry(*stream).and_modify(|stream| stream.answer = None);
+        }
+        let has_changed = write.table.is_some();
+        self.stored(write.table, write.leases, now, out);
+        for (id, answer) in write.answers {
+            self.workers.entry(id).and_modify(|stream| stream.answer = Some(answer));
+            out.extend(self.assignment(id));
+        }
+        // After a change, more claims may have to move.
+        self.next_step = self.next_step.min(if has_changed { now } else { self.first_lease_ends() });
+        (self.last_write, self.failures) = (now, 0);
+        if self.shortest_lease_elsewhere().is_some() {
+            self.paused_until = now + YIELD;
+        }
+    }
+
+    /// The shortest lease of the workers that are not connected here.
+    fn shortest_lease_elsewhere(&self) -> Option<Duration> {
+        let here: BTreeSet<_> = self.workers.values().map(|stream| stream.worker.profile.id).collect();
+        let others =
+            self.table.workers.iter().filter(|(id, it)| it.state != State::Away && !here.contains(id));
+        others.map(|(_, entry)| entry.profile.lease).min()
+    }
+
+    /// This state is stored. Tells the workers whose claims it changes.
+    fn stored(&mut self, table: Option<Table>, leases: Leases, now: Moment, out: &mut Vec<Action>) {
+        if let Some(table) = table {
+            let before = std::mem::replace(&mut self.grants, table.grants());
+            self.table = Arc::new(table);
+            let is_changed = |id: &WorkerId| before.get(id) != self.grants.get(id);
+            let concerned = self.workers.iter().filter(|(_, stream)| is_changed(&stream.worker.profile.id));
+            out.extend(concerned.filter_map(|(stream, _)| self.assignment(*stream)));
+            out.push(Action::Publish(self.table.clone()));
+        }
+        self.timers.see(&self.table, &leases, now);
+        self.leases = leases;
+        let often = self.shortest_lease_elsewhere().map(|lease| lease / READS_PER_LEASE);
+        self.next_read = now + often.unwrap_or(READ_EVERY).min(READ_EVERY);
+    }
+
+    /// The assignment for a stream; `None` before its first answer, and while the group has no shards.
+    fn assignment(&self, id: StreamId) -> Option<Action> {
+        let stream = self.workers.get(&id)?;
+        let ((answers, is_renewed), shards) = (stream.answer?, self.table.shards()?);
+        let grants = self.grants.get(&stream.worker.profile.id).cloned().unwrap_or_default();
+        Some(Action::Assign(
+            id,
+            Assignment { answers, is_renewed, revision: self.table.revision, shards, grants },
+        ))
+    }
+}
+
+/// The condition that a key is still as a transaction has found or left it.
+fn unchanged(result: Option<&Option<(Version, Bytes)>>) -> Condition {
+    result.and_then(Option::as_ref).map_or(Condition::Absent, |(version, _)| Condition::Version(*version))
+}

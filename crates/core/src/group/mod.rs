@@ -1,0 +1,157 @@
+//! Groups: workers divide the *shards* of a group, and each shard has at most one holder at a time.
+//!
+//! Workers are clients of the ring. Each one sends [renewals](Renewal) to any node, and gets
+//! [assignments](Assignment) back. All state is in three kinds of reserved keys:
+//!
+//! | key | value | it changes |
+//! | --- | --- | --- |
+//! | the [table](Table) | the workers, and the claim of each shard | when workers come or go, or shards move |
+//! | the leases | for each worker, the number of the last write that has renewed its lease | with every write |
+//! | one claim for each shard | the token of its holder | with the table, if that shard changes hands |
+//!
+//! Each node that has clients of a group runs a [`Manager`] for it. There is no leader among them. A manager takes a
+//! *step*: it computes the next state from the one that it has read, and writes it in one transaction. The condition
+//! is that the leases still have the version that it has read. So the states form one sequence, whoever writes them.
+//!
+//! **The invariant**: while a worker works on a shard, the shard's claim names that worker. A claim is freed in two
+//! ways only:
+//!
+//! - The worker has released it: it has seen the claim, and doesn't hold the shard. A [`Worker`] never begins a token
+//!   twice, so a renewal that says this stays true, however late it arrives.
+//! - Its lease has ended. A worker counts its lease from before it sent a renewal. A manager counts from after it has
+//!   seen that renewal stored, and a little longer. Both use steady clocks, so the worker stops first.
+//!
+//! A worker that is paused in the middle of its work can't stop. For that case there are tokens. A token is the
+//! [revision](Table::revision) of the table that has granted the shard, so it only grows. A write *through a shard* is
+//! a transaction with the condition that the claim's key has this token.
+//!
+//! | module | what it has |
+//! | --- | --- |
+//! | `messages` | what workers and managers tell each other |
+//! | `table`, `codec` | the stored state, and its bytes |
+//! | `timers` | for how long a manager has seen parts of that state unchanged |
+//! | `step` | the rules for the next state |
+//! | `manager` | when to read and write, and whom to tell what |
+//! | `worker` | the client's side |
+
+mod codec;
+mod manager;
+mod messages;
+mod step;
+mod table;
+mod timers;
+mod worker;
+
+pub use codec::Unreadable;
+pub use manager::{Action, Ending, Manager, Outcome, StreamId};
+pub use messages::{Assignment, Grant, Invalid, Profile, Renewal, WorkerId};
+pub use table::{Claim, Entry, State, Table};
+pub use worker::{Order, Worker};
+
+use crate::record::RESERVED_KEY;
+use crate::ring::token::Segment;
+use bytes::Bytes;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// A part of a group's keys. As for a segment of the ring, its number is the first bits of their MD5.
+pub type Shard = Segment;
+
+/// The number of shards, unless the first worker of a group chooses another one.
+pub const DEFAULT_SHARDS: usize = 256;
+
+/// The most shards. Each change rewrites the table, which has 25 bytes for each.
+pub const MAX_SHARDS: usize = 4096;
+
+/// The default of [`Profile::lease`].
+pub const DEFAULT_LEASE: Duration = Duration::from_secs(10);
+
+/// The default of [`Profile::handover`]. Kubernetes gives a process as long to stop.
+pub const DEFAULT_HANDOVER: Duration = Duration::from_secs(30);
+
+/// The longest name of a group, in bytes.
+const MAX_NAME_BYTES: usize = 128;
+
+/// The name of a group. It has no slash, so no group's keys are among those of another one.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct GroupName(String);
+
+impl GroupName {
+    /// What the keys of all tables begin with.
+    pub fn tables() -> String {
+        format!("{RESERVED_KEY}group/table/")
+    }
+
+    /// The group of which this key is a claim.
+    pub fn of_claim(key: &[u8]) -> Option<Self> {
+        let rest = key.strip_prefix(RESERVED_KEY.as_bytes())?.strip_prefix(b"group/claim/")?;
+        str::from_utf8(rest).ok()?.split_once('/')?.0.parse().ok()
+    }
+
+    /// The key of its [`Table`].
+    pub fn table(&self) -> Bytes {
+        format!("{}{self}", Self::tables()).into()
+    }
+
+    fn leases(&self) -> Bytes {
+        format!("{RESERVED_KEY}group/leases/{self}").into()
+    }
+
+    /// What the keys of its claims begin with. The number of the shard follows.
+    pub fn claims(&self) -> String {
+        format!("{RESERVED_KEY}group/claim/{self}/")
+    }
+
+    /// The key of a shard's claim. Its value is the holder's token as a decimal number, or empty.
+    pub fn claim(&self, shard: Shard) -> Bytes {
+        format!("{}{shard}", self.claims()).into()
+    }
+
+    /// What the keys begin with that its workers keep for their shards. A user has the same rights for the group as for
+    /// these keys.
+    pub fn prefix(&self) -> String {
+        format!("{self}/")
+    }
+}
+
+impl FromStr for GroupName {
+    type Err = Invalid;
+
+    fn from_str(name: &str) -> Result<Self, Invalid> {
+        let is_valid = name.len() <= MAX_NAME_BYTES
+            && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.:".contains(it));
+        if is_valid { Ok(GroupName(name.into())) } else { Err(Invalid::GroupName) }
+    }
+}
+
+impl fmt::Display for GroupName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_fit_into_keys_and_paths() {
+        for good in ["billing", "7", "eu-1.jobs_v2:a", &"a".repeat(MAX_NAME_BYTES)] {
+            assert_eq!(good.parse::<GroupName>().map(|name| name.to_string()).as_deref(), Ok(good));
+        }
+        for bad in ["", "..", "-a", "a/b", "a b", "a\n", "ä", &"a".repeat(MAX_NAME_BYTES + 1)] {
+            assert_eq!(bad.parse::<GroupName>(), Err(Invalid::GroupName), "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_a_claim_names_its_group() {
+        let name: GroupName = "billing".parse().unwrap();
+        assert_eq!(GroupName::of_claim(&name.claim(Segment(7))), Some(name.clone()));
+        for other in [name.table(), name.leases(), "group/claim/billing/7".into()] {
+            assert_eq!(GroupName::of_claim(&other), None);
+        }
+    }
+}

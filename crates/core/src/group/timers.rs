@@ -1,0 +1,77 @@
+//! For how long a manager has seen parts of a group's state unchanged, by its own steady clock.
+//!
+//! Each timer starts when a read or a write has returned. That is after the state was stored, so no timer ends early.
+
+use super::table::Leases;
+use super::{Profile, Shard, State, Table, WorkerId};
+use crate::mutants::{Mutant, planted};
+use crate::ring::node::Moment;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A manager waits longer than a lease by this part of it, because a worker's clock may be 2 % slower than its own.
+const DRIFT: u32 = 50;
+
+#[derive(Debug, Default)]
+pub(super) struct Timers {
+    /// Each lease, with the write that has last renewed it.
+    renewed: Since<(WorkerId, u64)>,
+    away: Since<WorkerId>,
+    /// Each revoked claim, with its token.
+    revoked: Since<(Shard, u64)>,
+}
+
+/// Since when each of some facts has been true.
+#[derive(Debug)]
+struct Since<T>(BTreeMap<T, Moment>);
+
+impl<T> Default for Since<T> {
+    fn default() -> Self {
+        Since(BTreeMap::new())
+    }
+}
+
+impl<T: Ord> Since<T> {
+    fn see(&mut self, facts: impl Iterator<Item = T>, now: Moment) {
+        let since = |fact: T| {
+            let since = self.0.get(&fact).copied();
+            (fact, since.unwrap_or(now))
+        };
+        self.0 = facts.map(since).collect();
+    }
+}
+
+impl Timers {
+    /// This state is stored.
+    pub(super) fn see(&mut self, table: &Table, leases: &Leases, now: Moment) {
+        let number = |write| if planted(Mutant::RenewalOverlooked) { 0 } else { write };
+        self.renewed.see(leases.renewed.iter().map(|(id, write)| (*id, number(*write))), now);
+        self.away.see(table.workers.iter().filter(|(_, it)| it.state == State::Away).map(|(id, _)| *id), now);
+        let revoked = table.held().filter(|(_, claim)| claim.is_revoked);
+        self.revoked.see(revoked.map(|(shard, claim)| (shard, claim.token)), now);
+    }
+
+    /// When this manager has seen the last renewal of a worker.
+    pub(super) fn renewed(&self, id: WorkerId) -> Option<Moment> {
+        self.renewed.0.range((id, 0)..=(id, u64::MAX)).next().map(|(_, since)| *since)
+    }
+
+    /// When the lease of a worker ends, unless it is renewed.
+    pub(super) fn lease_ends(&self, worker: &Profile) -> Option<Moment> {
+        let drift = if planted(Mutant::DriftIgnored) { Moment::ZERO } else { worker.lease / DRIFT };
+        Some(self.renewed(worker.id)? + worker.lease + drift)
+    }
+
+    /// When the grace time of a worker ends, if it is away.
+    pub(super) fn grace_ends(&self, worker: &Profile) -> Option<Moment> {
+        Some(*self.away.0.get(&worker.id)? + worker.grace)
+    }
+
+    /// The workers that have not given a shard away in time.
+    pub(super) fn overdue(&self, table: &Table, now: Moment) -> BTreeSet<WorkerId> {
+        let overdue = |((shard, _), since): (&(Shard, u64), &Moment)| {
+            let (holder, _) = table.holder(*shard)?;
+            (now >= *since + holder.handover).then_some(holder.id)
+        };
+        self.revoked.0.iter().filter_map(overdue).collect()
+    }
+}

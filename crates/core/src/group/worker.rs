@@ -1,0 +1,179 @@
+//! A worker's side of a group: when it may work on which shard. The clients for Python and Node follow the same rules.
+//!
+//! Its clock has to be steady, and to go on while the machine is suspended.
+
+use super::{Assignment, Renewal, Shard};
+use crate::mutants::{Mutant, planted};
+use crate::ring::node::Moment;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The renewals in one lease. If one has no answer when the next is due, the worker tries another node. So it can try
+/// three more nodes before its lease ends.
+const RENEWALS: u32 = 5;
+
+/// What the driver has to do for a worker.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Order {
+    /// Send this to the node. It replaces any that was not sent yet.
+    Send(Renewal),
+    /// Close the stream, open one to another node, and call [`Worker::connected`].
+    Reconnect,
+    /// Begin to work on a shard, with this token.
+    Start(Shard, u64),
+    /// Begin no new work on a shard, finish what is running, and then call [`Worker::finished`].
+    HandOver(Shard),
+    /// Stop the work on a shard at once, and then call [`Worker::finished`]. It may have another holder already.
+    Abandon(Shard),
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Worker {
+    lease: Duration,
+    /// When the lease ends, unless it is renewed.
+    until: Moment,
+    /// See [`Renewal::revision`]. It never begins a token that is not higher.
+    revision: u64,
+    shards: BTreeMap<Shard, (u64, Stage)>,
+    is_leaving: bool,
+    /// Whether it has something to tell before the next renewal is due.
+    has_news: bool,
+    /// When the last regular renewal was sent, and whether it was answered; `None` while there is no stream.
+    asked: Option<(Moment, bool)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Stage {
+    Working,
+    HandingOver,
+    Abandoned,
+}
+
+impl Worker {
+    /// A worker that has no lease and no stream yet.
+    pub fn new(lease: Duration) -> Self {
+        let (until, shards) = (Moment::ZERO, BTreeMap::new());
+        Worker { lease, until, revision: 0, shards, is_leaving: false, has_news: false, asked: None }
+    }
+
+    /// When its lease ends, unless it is renewed. No work may begin from then on.
+    pub fn until(&self) -> Moment {
+        self.until
+    }
+
+    /// Whether it works on no shard.
+    pub fn is_idle(&self) -> bool {
+        self.shards.is_empty()
+    }
+
+    /// A stream was opened.
+    pub fn connected(&mut self, now: Moment) {
+        (self.asked, self.has_news) = (Some((now, false)), true);
+    }
+
+    /// The stream has ended.
+    pub fn disconnected(&mut self) {
+        self.asked = None;
+    }
+
+    /// The node has sent an assignment.
+    pub fn assigned(&mut self, assignment: &Assignment, now: Moment, out: &mut Vec<Order>) {
+        self.check_lease(now, out);
+        if self.is_stuck(now) || assignment.revision < self.revision {
+            return;
+        }
+        self.asked = self.asked.map(|(at, is_answered)| (at, is_answered || assignment.answers >= at));
+        if assignment.is_renewed || planted(Mutant::RefusalTakenAsRenewal) {
+            let begins = if planted(Mutant::LeaseFromAnswer) { now } else { assignment.answers };
+            self.until = self.until.max(begins + self.lease);
+        }
+        if now >= self.until && !planted(Mutant::StartedWithoutLease) {
+            return;
+        }
+        let grants: BTreeMap<_, _> = assignment.grants.iter().map(|grant| (grant.shard, grant)).collect();
+        self.stop(out, |shard, token| match grants.get(&shard).filter(|grant| grant.token == token) {
+            Some(grant) if grant.is_revoked => Stage::HandingOver,
+            Some(_) => Stage::Working,
+            None => Stage::Abandoned,
+        });
+        for grant in &assignment.grants {
+            let is_new = grant.token > self.revision || planted(Mutant::TokenBegunTwice);
+            if !is_new || self.shards.contains_key(&grant.shard) {
+                continue;
+            }
+            if grant.is_revoked || self.is_leaving {
+                self.has_news = true;
+            } else {
+                self.shards.insert(grant.shard, (grant.token, Stage::Working));
+                out.push(Order::Start(grant.shard, grant.token));
+            }
+        }
+        self.revision = assignment.revision;
+    }
+
+    /// All work on a shard has ended, as it was ordered or by itself. The shard is released.
+    pub fn finished(&mut self, shard: Shard) {
+        self.shards.remove(&shard);
+        self.has_news = true;
+    }
+
+    /// Hands all shards over, and leaves the group. The node ends the stream when that is done.
+    pub fn leave(&mut self, out: &mut Vec<Order>) {
+        (self.is_leaving, self.has_news) = (true, true);
+        self.stop(out, |_, _| Stage::HandingOver);
+    }
+
+    /// Does what is due. To be called after anything has happened, and at the returned moment.
+    pub fn advance(&mut self, now: Moment, out: &mut Vec<Order>) -> Moment {
+        self.check_lease(now, out);
+        let lease_ends = if now < self.until { self.until } else { Moment::MAX };
+        let Some((mut asked, is_answered)) = self.asked.filter(|_| !self.is_stuck(now)) else {
+            return lease_ends;
+        };
+        if now >= asked + self.lease / RENEWALS {
+            if !is_answered {
+                self.disconnected();
+                out.push(Order::Reconnect);
+                return lease_ends;
+            }
+            (asked, self.asked, self.has_news) = (now, Some((now, false)), true);
+        }
+        if std::mem::take(&mut self.has_news) {
+            let holding = self.shards.keys().copied().collect();
+            out.push(Order::Send(Renewal {
+                sent: now,
+                revision: self.revision,
+                holding,
+                is_leaving: self.is_leaving,
+            }));
+        }
+        lease_ends.min(asked + self.lease / RENEWALS)
+    }
+
+    /// Whether work has outlasted the lease. A new lease would keep its shards from others for as long as it hangs.
+    fn is_stuck(&self, now: Moment) -> bool {
+        now >= self.until && !self.is_idle() && !planted(Mutant::RenewedWhileStuck)
+    }
+
+    fn check_lease(&mut self, now: Moment, out: &mut Vec<Order>) {
+        if now >= self.until {
+            self.stop(out, |_, _| Stage::Abandoned);
+        }
+    }
+
+    /// Brings each shard to the stage that `least` gives for it and its token, unless it is further already.
+    fn stop(&mut self, out: &mut Vec<Order>, least: impl Fn(Shard, u64) -> Stage) {
+        for (shard, (token, stage)) in &mut self.shards {
+            let least = least(*shard, *token);
+            if least > *stage {
+                *stage = least;
+                out.push(if least == Stage::Abandoned {
+                    Order::Abandon(*shard)
+                } else {
+                    Order::HandOver(*shard)
+                });
+            }
+        }
+    }
+}

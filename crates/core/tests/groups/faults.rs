@@ -1,0 +1,125 @@
+//! A run with random faults. After them, each shard must get a holder, and the shares must follow the weights.
+
+use crate::stories::profile;
+use crate::world::{MS, NODES, Process, SECOND, Time, World};
+use std::time::Duration;
+use thrifty_core::group::{Profile, State};
+
+/// How long the group may take to settle: a late message, a handover, some leases, and a grace time.
+const TO_SETTLE: Time = 40 * SECOND;
+
+const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+
+pub(crate) fn run(seed: u64) -> Result<(), String> {
+    let mut world = World::new(seed);
+    // Few groups have more shards than one step moves.
+    let shards = if world.rng.chance(10) { 512 } else { world.rng.pick(&[1, 4, 16]) };
+    let start = |world: &mut World, name: &str| {
+        let mut seconds = |some: &[u64]| Duration::from_secs(world.rng.pick(some));
+        let (lease, grace, handover) = (seconds(&[1, 2, 3]), seconds(&[0, 0, 2]), seconds(&[1, 3]));
+        let weight = world.rng.pick(&[1, 1, 3]);
+        let process = world.start(&Profile { lease, grace, handover, weight, ..profile(name) }, shards);
+        world.processes[process].cleanup = Some(world.rng.pick(&[0, 20 * MS, 2 * SECOND]));
+    };
+    world.trouble = world.rng.pick(&[0, 0, 10, 80]);
+    NAMES[..3].iter().for_each(|name| start(&mut world, name));
+    for _ in 0..world.rng.range(3, 20) {
+        let quiet = world.rng.pick(&[5 * MS, 300 * MS, 2 * SECOND]);
+        let quiet = world.rng.below(quiet);
+        world.run_for(quiet)?;
+        strike(&mut world, start);
+    }
+    world.run_for(SECOND)?;
+    world.trouble = 0;
+    start(&mut world, "last");
+    // Workers that always take longer than their handover would evict each other for ever. Work that hangs stays so.
+    world.processes.iter_mut().filter_map(|it| it.cleanup.as_mut()).for_each(|time| *time = (*time).min(20 * MS));
+    let end = world.now + TO_SETTLE;
+    loop {
+        world.run_for(SECOND)?;
+        match unsettled(&world) {
+            None => return Ok(()),
+            Some(why) if world.now >= end => return Err(why),
+            Some(_) => {}
+        }
+    }
+}
+
+fn strike(world: &mut World, start: impl Fn(&mut World, &str)) {
+    let World { rng, now, processes, .. } = world;
+    let alive: Vec<_> = (0..processes.len()).filter(|at| processes[*at].is_alive).collect();
+    let (name, node, until) =
+        (rng.pick(&NAMES), rng.below(NODES as u64) as usize, *now + rng.below(5 * SECOND));
+    let process = if alive.is_empty() { return start(world, name) } else { rng.pick(&alive) };
+    match rng.below(15) {
+        // Its name may be in use.
+        0..3 => start(world, name),
+        3 => world.leave(process),
+        4 => world.kill(process),
+        5 => {
+            let name = processes[process].profile.name.clone();
+            if rng.chance(500) {
+                world.kill(process)
+            } else {
+                world.leave(process)
+            }
+            start(world, &name);
+        }
+        6 => alive.into_iter().skip(1).for_each(|process| world.kill(process)),
+        7 => processes[process].paused_until = until,
+        8 => processes[process].cut_until = until,
+        9 => processes[process].cleanup = None,
+        10 => world.fail_work(process),
+        11 => {
+            let drains = rng.chance(600);
+            world.drain(name, drains);
+        }
+        12 => world.restart_node(node),
+        13 => world.nodes[node].paused_until = until,
+        _ => {
+            let all = rng.chance(400);
+            world
+                .nodes
+                .iter_mut()
+                .enumerate()
+                .filter(|(at, _)| all || *at == node)
+                .for_each(|(_, it)| it.cut_until = until);
+        }
+    }
+}
+
+/// What is still wrong with the group.
+fn unsettled(world: &World) -> Option<String> {
+    let table = &world.store.table;
+    let is_well =
+        |it: &Process| it.is_alive && !it.is_leaving && it.work.values().all(|work| !work.is_stopping);
+    let mut active = Vec::new();
+    for (id, entry) in &table.workers {
+        let process = &world.processes[id.0 as usize];
+        match entry.state {
+            State::Active if is_well(process) => active.push(process),
+            State::Drained if is_well(process) && process.work.is_empty() => {}
+            state => {
+                return Some(format!("{} stays in the group, and is {}", entry.profile.name, state.name()));
+            }
+        }
+    }
+    if let Some(outside) =
+        world.processes.iter().find(|it| is_well(it) && table.named(&it.profile.name).is_none())
+    {
+        return Some(format!("{} doesn't get into the group", outside.profile.name));
+    }
+    let (shards, weights) =
+        (table.claims.len(), active.iter().map(|it| it.profile.weight as usize).sum::<usize>());
+    for process in &active {
+        let (share, has) = (shards * process.profile.weight as usize, process.work.len());
+        if has < share / weights || has > share.div_ceil(weights) {
+            return Some(format!(
+                "{} has {has} of {shards} shards, which is not its share",
+                process.profile.name
+            ));
+        }
+    }
+    let held: usize = active.iter().map(|it| it.work.len()).sum();
+    (held != shards).then(|| format!("only {held} of {shards} shards have a holder"))
+}

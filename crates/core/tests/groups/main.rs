@@ -1,0 +1,57 @@
+//! The simulator of groups: real managers and workers in one thread, determined by one seed.
+//!
+//! Workers and nodes crash, pause and have drifting clocks. Work hangs or fails, and streams are slow or die silently.
+//! The store is one map with atomic transactions, which may be late, fail, or take effect after they have failed. The
+//! simulator in `tests/sim` checks that a ring behaves like that.
+//!
+//! More seeds: `THRIFTY_SIM_SEEDS=100000 cargo test --release --package thrifty-core --test groups`.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `world` | the nodes, the workers, and the messages between them |
+//! | `store` | the keys, and what must hold after each write |
+//! | `faults` | a run with random faults, and what must hold after them |
+//! | `stories` | runs without faults: how many shards move, and how fast |
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+
+mod faults;
+#[path = "../sim/rng.rs"]
+mod rng;
+mod store;
+mod stories;
+mod world;
+
+use thrifty_core::mutants::{Mutant, plant};
+
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
+}
+
+/// The first of these seeds that fails, with the reason.
+fn first_failure(mut seeds: impl Iterator<Item = u64>) -> Option<(u64, String)> {
+    seeds.find_map(|seed| Some((seed, faults::run(seed).err()?)))
+}
+
+#[test]
+fn no_shard_has_two_holders_and_all_have_one_in_the_end() {
+    let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 1_000));
+    let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get());
+    let failures: Vec<_> = std::thread::scope(|scope| {
+        let part = |part| scope.spawn(move || first_failure((first + part..first + many).step_by(threads)));
+        let parts: Vec<_> = (0..threads as u64).map(part).collect();
+        parts.into_iter().filter_map(|part| part.join().unwrap()).collect()
+    });
+    assert_eq!(failures, []);
+}
+
+#[test]
+fn every_mutant_is_caught() {
+    for mutant in Mutant::GROUPS {
+        plant(Some(mutant));
+        let (seed, why) = first_failure(0..3_000).unwrap_or_else(|| panic!("{mutant:?} was not caught"));
+        plant(None);
+        eprintln!("{:<24} {:>5} seeds  {why}", format!("{mutant:?}"), seed + 1);
+        assert_eq!(faults::run(seed), Ok(()), "seed {seed} caught {mutant:?}, but fails without it");
+    }
+}

@@ -1,0 +1,149 @@
+//! Runs without faults: how many shards move, how fast, and whom a group refuses.
+
+use crate::world::{MS, SECOND, Time, World};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use thrifty_core::group::{DEFAULT_HANDOVER, DEFAULT_LEASE, Ending, Profile, WorkerId};
+use thrifty_core::ring::token::SegmentCount;
+
+pub(crate) fn profile(name: &str) -> Profile {
+    Profile {
+        id: WorkerId(0),
+        name: name.into(),
+        address: String::new(),
+        labels: BTreeMap::new(),
+        weight: 1,
+        lease: DEFAULT_LEASE,
+        grace: Duration::ZERO,
+        handover: DEFAULT_HANDOVER,
+    }
+}
+
+/// A settled group of 256 shards.
+fn group_of(workers: &[Profile]) -> World {
+    let mut world = World::new(0);
+    workers.iter().for_each(|worker| _ = world.start(worker, 256));
+    world.run_for(SECOND).unwrap();
+    world
+}
+
+fn five() -> World {
+    group_of(&["a", "b", "c", "d", "e"].map(profile))
+}
+
+/// How many shards each live worker has.
+fn shares(world: &World) -> Vec<usize> {
+    world.processes.iter().filter(|it| it.is_alive).map(|it| it.work.len()).collect()
+}
+
+/// How many shards are begun within this time.
+fn starts(world: &mut World, time: Time) -> usize {
+    let before = world.starts();
+    world.run_for(time).unwrap();
+    world.starts() - before
+}
+
+fn holders(world: &World) -> Vec<Option<String>> {
+    let table = &world.store.table;
+    table.shards().unwrap().all().map(|shard| Some(table.holder(shard)?.0.name.clone())).collect()
+}
+
+#[test]
+fn a_join_moves_only_the_share_of_the_new_worker() {
+    let mut world = five();
+    world.start(&profile("f"), 256);
+    assert_eq!(starts(&mut world, 100 * MS), 42);
+    assert_eq!(starts(&mut world, 60 * SECOND), 0);
+    assert!(shares(&world).iter().all(|share| (42..=43).contains(share)), "{:?}", shares(&world));
+}
+
+#[test]
+fn the_shards_of_a_leaver_move_at_once_and_those_of_a_dead_worker_after_its_lease() {
+    let mut world = five();
+    let share = shares(&world)[0];
+    world.leave(0);
+    assert_eq!(starts(&mut world, 50 * MS), share);
+    assert_eq!((shares(&world), world.processes[0].ending), (vec![64; 4], Some(Ending::Done)));
+    world.kill(1);
+    assert_eq!([starts(&mut world, 7 * SECOND), starts(&mut world, 4 * SECOND)], [0, 64]);
+}
+
+#[test]
+fn restarts_within_the_grace_time_move_no_shard_even_if_they_overlap() {
+    let worker = |(name, weight)| Profile { weight, grace: Duration::from_secs(20), ..profile(name) };
+    let workers = [("a", 1), ("b", 2), ("c", 3), ("d", 5), ("e", 7), ("f", 11)].map(worker);
+    let mut world = group_of(&workers);
+    let before = holders(&world);
+    for (first, pair) in (0..).step_by(2).zip(workers.chunks(2)) {
+        world.leave(first);
+        world.kill(first + 1);
+        assert_eq!(starts(&mut world, 15 * SECOND), 0);
+        for worker in pair {
+            let process = world.start(worker, 256);
+            assert_eq!(starts(&mut world, SECOND), world.processes[process].work.len());
+        }
+    }
+    assert_eq!(holders(&world), before);
+    let share = shares(&world)[0];
+    world.leave(workers.len());
+    assert_eq!([starts(&mut world, 19 * SECOND), starts(&mut world, 3 * SECOND)], [0, share]);
+}
+
+#[test]
+fn a_worker_that_is_restarted_at_once_waits_for_its_old_lease() {
+    let worker = |name| Profile { grace: Duration::from_secs(5), ..profile(name) };
+    let mut world = group_of(&["a", "b"].map(worker));
+    let before = holders(&world);
+    world.kill(0);
+    world.start(&worker("a"), 256);
+    assert_eq!([starts(&mut world, 7 * SECOND), starts(&mut world, 4 * SECOND)], [0, 128]);
+    assert_eq!(holders(&world), before);
+}
+
+#[test]
+fn workers_keep_their_shards_while_nodes_restart_or_pause() {
+    let mut world = five();
+    for node in [0, 1, 2, 0] {
+        world.restart_node(node);
+        world.nodes[(node + 1) % 3].paused_until = world.now + 3 * SECOND;
+        assert_eq!(starts(&mut world, 20 * SECOND), 0);
+    }
+    assert_eq!(shares(&world).iter().sum::<usize>(), 256);
+}
+
+#[test]
+fn without_a_quorum_workers_stop_and_go_on_afterwards() {
+    let mut world = five();
+    let end = world.now + 30 * SECOND;
+    world.nodes.iter_mut().for_each(|node| node.cut_until = end);
+    world.run_for(11 * SECOND).unwrap();
+    assert_eq!(shares(&world), [0; 5]);
+    world.run_for(24 * SECOND).unwrap();
+    assert!(shares(&world).iter().all(|share| (51..=52).contains(share)), "{:?}", shares(&world));
+}
+
+#[test]
+fn a_drained_worker_has_no_shards_until_that_is_undone() {
+    let mut world = group_of(&["a", "b"].map(profile));
+    for (drains, expected) in [(true, [0, 256]), (false, [128, 128])] {
+        world.drain("a", drains);
+        assert_eq!((starts(&mut world, SECOND), shares(&world)), (128, expected.into()));
+    }
+}
+
+#[test]
+fn a_name_in_use_and_another_number_of_shards_are_refused() {
+    let mut world = five();
+    let (twin, other) = (world.start(&profile("a"), 256), world.start(&profile("f"), 16));
+    assert_eq!(starts(&mut world, 15 * SECOND), 0);
+    assert_eq!(world.processes[twin].ending, Some(Ending::NameInUse));
+    assert_eq!(world.processes[other].ending, Some(Ending::OtherShards(SegmentCount::new(256).unwrap())));
+}
+
+#[test]
+fn a_group_refuses_the_worker_for_which_its_table_has_no_room() {
+    let large = |number: usize| Profile { address: "a".repeat(2000), ..profile(&format!("{number:04}")) };
+    let world = group_of(&(0..470).map(large).collect::<Vec<_>>());
+    let refused = world.processes.iter().filter(|it| it.ending == Some(Ending::Full)).count();
+    assert_eq!((world.store.table.workers.len(), refused), (465, 5));
+}

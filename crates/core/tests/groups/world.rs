@@ -1,0 +1,450 @@
+//! The nodes, the workers, and the messages between them. It checks the invariant after each write and each start.
+
+use crate::rng::Rng;
+use crate::store::Store;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use thrifty_core::group::{
+    Action, Assignment, Ending, Manager, Order, Outcome, Profile, Renewal, Shard, StreamId, Worker, WorkerId,
+};
+use thrifty_core::ring::node::Moment;
+use thrifty_core::ring::token::SegmentCount;
+use thrifty_core::transaction::Item;
+
+/// The true time, in microseconds.
+pub(crate) type Time = u64;
+
+pub(crate) const MS: Time = 1_000;
+pub(crate) const SECOND: Time = 1_000_000;
+
+pub(crate) const NODES: usize = 3;
+
+/// The stream of an operator. Those of workers count from 0.
+const OPERATOR: StreamId = StreamId::MAX;
+
+/// A steady clock that shows so many thousandths of the true time.
+#[derive(Clone, Copy)]
+struct Clock(u64);
+
+impl Clock {
+    fn at(self, time: Time) -> Moment {
+        Duration::from_micros(time * self.0 / 1000)
+    }
+
+    fn when(self, moment: Moment) -> Time {
+        u64::try_from((moment.as_micros() * 1000).div_ceil(self.0.into())).unwrap_or(Time::MAX)
+    }
+}
+
+pub(crate) struct Node {
+    manager: Manager,
+    /// Counts its restarts.
+    life: u64,
+    clock: Clock,
+    /// How far its wall clock is ahead.
+    ahead_ms: u64,
+    due: Time,
+    pub(crate) paused_until: Time,
+    /// Until then it reaches no quorum.
+    pub(crate) cut_until: Time,
+}
+
+/// One run of a worker.
+pub(crate) struct Process {
+    pub(crate) profile: Arc<Profile>,
+    pub(crate) shards: SegmentCount,
+    worker: Worker,
+    clock: Clock,
+    due: Time,
+    stream: StreamId,
+    pub(crate) work: BTreeMap<Shard, Work>,
+    pub(crate) is_alive: bool,
+    pub(crate) is_leaving: bool,
+    pub(crate) ending: Option<Ending>,
+    pub(crate) paused_until: Time,
+    /// Until then all that it sends is lost.
+    pub(crate) cut_until: Time,
+    /// How long its work takes to stop; `None` if it hangs for ever.
+    pub(crate) cleanup: Option<Time>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Work {
+    token: u64,
+    pub(crate) is_stopping: bool,
+    is_abandoned: bool,
+}
+
+struct Stream {
+    process: usize,
+    node: usize,
+    life: u64,
+    has_joined: bool,
+    is_dead: bool,
+    /// When the last messages arrive at the node and at the worker. Later ones don't overtake them.
+    arrivals: [Time; 2],
+}
+
+enum Event {
+    /// The store carries out a transaction. The node in this life gets its outcome, if it still waits.
+    Transact(Vec<(Bytes, Item)>, Option<(usize, u64)>),
+    Node(usize, u64, AtNode),
+    Process(usize, AtProcess),
+}
+
+enum AtNode {
+    Timer,
+    Hint,
+    Done(Outcome),
+    Renewal(StreamId, Renewal),
+    Closed(StreamId),
+    Drain(String, bool),
+}
+
+enum AtProcess {
+    Timer,
+    Assignment(StreamId, Assignment),
+    Ended(StreamId, Option<Ending>),
+    Finished(Shard, u64),
+    Leave,
+}
+
+pub(crate) struct World {
+    pub(crate) rng: Rng,
+    pub(crate) now: Time,
+    /// Of a thousand messages and transactions, so many are late, lost or fail.
+    pub(crate) trouble: u64,
+    pub(crate) store: Store,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) processes: Vec<Process>,
+    streams: Vec<Stream>,
+    events: BTreeMap<(Time, u64), Event>,
+    scheduled: u64,
+    /// Each shard and token on which work has begun.
+    begun: BTreeSet<(Shard, u64)>,
+}
+
+impl World {
+    pub(crate) fn new(seed: u64) -> Self {
+        let (rng, store) = (Rng::new(seed), Store::new());
+        let (nodes, processes, streams, events, begun) = Default::default();
+        let mut world =
+            World { rng, now: 0, trouble: 0, store, nodes, processes, streams, events, scheduled: 0, begun };
+        world.nodes = (0..NODES).map(|_| world.new_node(0)).collect();
+        world
+    }
+
+    fn new_node(&mut self, life: u64) -> Node {
+        let (clock, ahead_ms) = (Clock(self.rng.pick(&[1000, 1005])), self.rng.pick(&[0, 0, 86_400_000]));
+        let manager = Manager::new(self.store.group.clone());
+        Node { manager, life, clock, ahead_ms, due: Time::MAX, paused_until: 0, cut_until: 0 }
+    }
+
+    /// Starts a worker with the id of its process, and returns that number.
+    pub(crate) fn start(&mut self, profile: &Profile, shards: u64) -> usize {
+        let process = self.processes.len();
+        self.processes.push(Process {
+            profile: Arc::new(Profile { id: WorkerId(process as u64), ..profile.clone() }),
+            shards: SegmentCount::new(shards).unwrap(),
+            worker: Worker::new(profile.lease),
+            // The slowest one is just within the drift that managers allow for.
+            clock: Clock(self.rng.pick(&[986, 1000, 1020])),
+            due: Time::MAX,
+            stream: 0,
+            work: BTreeMap::new(),
+            is_alive: true,
+            is_leaving: false,
+            ending: None,
+            paused_until: 0,
+            cut_until: 0,
+            cleanup: Some(0),
+        });
+        self.connect(process);
+        self.after(0, Event::Process(process, AtProcess::Timer));
+        process
+    }
+
+    pub(crate) fn leave(&mut self, process: usize) {
+        self.after(0, Event::Process(process, AtProcess::Leave));
+    }
+
+    pub(crate) fn kill(&mut self, process: usize) {
+        self.processes[process].is_alive = false;
+        self.close(process);
+    }
+
+    /// The work on one of a worker's shards ends by itself.
+    pub(crate) fn fail_work(&mut self, process: usize) {
+        let kept = self.processes[process].work.iter().find(|(_, work)| !work.is_stopping);
+        if let Some((shard, work)) = kept {
+            self.after(0, Event::Process(process, AtProcess::Finished(*shard, work.token)));
+        }
+    }
+
+    pub(crate) fn drain(&mut self, name: &str, drains: bool) {
+        self.after(0, Event::Node(0, self.nodes[0].life, AtNode::Drain(name.into(), drains)));
+    }
+
+    pub(crate) fn restart_node(&mut self, node: usize) {
+        self.end_streams(node);
+        self.nodes[node] = self.new_node(self.nodes[node].life + 1);
+    }
+
+    /// How often work on a shard has begun.
+    pub(crate) fn starts(&self) -> usize {
+        self.begun.len()
+    }
+
+    pub(crate) fn run_for(&mut self, time: Time) -> Result<(), String> {
+        let end = self.now + time;
+        while let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= end) {
+            let event;
+            ((self.now, _), event) = next.remove_entry();
+            self.handle(event)?;
+        }
+        self.now = end;
+        Ok(())
+    }
+
+    fn after(&mut self, time: Time, event: Event) {
+        self.scheduled += 1;
+        self.events.insert((self.now.saturating_add(time), self.scheduled), event);
+    }
+
+    fn delay(&mut self) -> Time {
+        let most = if self.rng.chance(self.trouble) {
+            self.rng.pick(&[50 * MS, SECOND, 4 * SECOND])
+        } else {
+            2 * MS
+        };
+        self.rng.below(most)
+    }
+
+    /// The time until a message of a stream arrives at this end; `None` if it is lost.
+    fn carry(&mut self, stream: StreamId, end: usize) -> Option<Time> {
+        let (arrival, dies) = (self.now + self.delay(), self.rng.chance(self.trouble / 4));
+        let stream = &mut self.streams[stream as usize];
+        stream.is_dead |= dies || self.now < self.processes[stream.process].cut_until;
+        stream.arrivals[end] = arrival.max(stream.arrivals[end]);
+        (!stream.is_dead).then(|| stream.arrivals[end] - self.now)
+    }
+
+    fn send_to_node(&mut self, stream: StreamId, message: AtNode) {
+        let Stream { node, life, .. } = self.streams[stream as usize];
+        if let Some(time) = self.carry(stream, 0) {
+            self.after(time, Event::Node(node, life, message));
+        }
+    }
+
+    fn send_to_worker(&mut self, stream: StreamId, message: AtProcess) {
+        let process = self.streams[stream as usize].process;
+        if let Some(time) = self.carry(stream, 1) {
+            self.after(time, Event::Process(process, message));
+        }
+    }
+
+    fn connect(&mut self, process: usize) {
+        let node = self.rng.below(NODES as u64) as usize;
+        let life = self.nodes[node].life;
+        let it = &mut self.processes[process];
+        it.stream = self.streams.len() as StreamId;
+        it.worker.connected(it.clock.at(self.now));
+        self.streams.push(Stream {
+            process,
+            node,
+            life,
+            has_joined: false,
+            is_dead: false,
+            arrivals: [0; 2],
+        });
+    }
+
+    fn close(&mut self, process: usize) {
+        let stream = self.processes[process].stream;
+        self.send_to_node(stream, AtNode::Closed(stream));
+    }
+
+    fn end_streams(&mut self, node: usize) {
+        for process in 0..self.processes.len() {
+            let stream = self.processes[process].stream;
+            if self.streams[stream as usize].node == node {
+                self.nodes[node].manager.disconnect(stream);
+                self.send_to_worker(stream, AtProcess::Ended(stream, None));
+            }
+        }
+    }
+
+    fn handle(&mut self, event: Event) -> Result<(), String> {
+        let paused_until = match event {
+            Event::Transact(..) => 0,
+            Event::Node(node, ..) => self.nodes[node].paused_until,
+            Event::Process(process, _) => self.processes[process].paused_until,
+        };
+        match event {
+            _ if self.now < paused_until => self.after(paused_until - self.now, event),
+            Event::Transact(items, waiting) => self.transact(items, waiting)?,
+            Event::Node(node, life, event) if life == self.nodes[node].life => self.at_node(node, event),
+            Event::Process(process, event) if self.processes[process].is_alive => {
+                self.at_process(process, event)?
+            }
+            Event::Node(..) | Event::Process(..) => {}
+        }
+        Ok(())
+    }
+
+    fn transact(&mut self, items: Vec<(Bytes, Item)>, waiting: Option<(usize, u64)>) -> Result<(), String> {
+        let revision = self.store.table.revision;
+        let outcome = self.store.transact(items)?;
+        if let Some((node, life)) = waiting {
+            let delay = self.delay();
+            self.after(delay, Event::Node(node, life, AtNode::Done(outcome)));
+        }
+        if self.store.table.revision == revision {
+            return Ok(());
+        }
+        for node in 0..NODES {
+            let delay = self.delay();
+            self.after(delay, Event::Node(node, self.nodes[node].life, AtNode::Hint));
+        }
+        self.processes.iter().try_for_each(|process| self.check(process))
+    }
+
+    /// The invariant: if a worker may work on a shard, then the shard's claim has its token.
+    fn check(&self, process: &Process) -> Result<(), String> {
+        let has_lease = process.is_alive && process.clock.at(self.now) < process.worker.until();
+        let mut held = process.work.iter().filter(|(_, work)| has_lease && !work.is_abandoned);
+        match held.find(|(shard, work)| self.store.token(**shard) != Some(work.token)) {
+            Some((shard, _)) => {
+                Err(format!("{} works on shard {shard} without its claim", process.profile.name))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn at_node(&mut self, node: usize, event: AtNode) {
+        let (Node { manager, clock, life, ahead_ms, due, .. }, mut actions) =
+            (&mut self.nodes[node], Vec::new());
+        let (now, life, has_failed) =
+            (clock.at(self.now), *life, matches!(event, AtNode::Done(Outcome::Failed)));
+        match event {
+            AtNode::Timer if self.now < *due => return,
+            AtNode::Timer => *due = Time::MAX,
+            AtNode::Hint => manager.look_again(),
+            AtNode::Done(outcome) => manager.done(outcome, now, &mut actions).unwrap(),
+            AtNode::Closed(stream) => manager.disconnect(stream),
+            AtNode::Drain(name, drains) => manager.drain(OPERATOR, name, drains),
+            AtNode::Renewal(id, renewal) => {
+                let stream = &mut self.streams[id as usize];
+                let Process { profile, shards, .. } = &self.processes[stream.process];
+                match std::mem::replace(&mut stream.has_joined, true) {
+                    false => manager.connect(id, (profile.clone(), Some(*shards)), renewal, now),
+                    true => manager.renew(id, renewal, now),
+                }
+            }
+        }
+        let next = manager.advance(now, self.now / MS + *ahead_ms, &mut actions).map(|next| clock.when(next));
+        let has_stalled = has_failed && manager.has_stalled();
+        if let Some(next) = next.filter(|next| next < due) {
+            *due = next;
+            self.after(next.saturating_sub(self.now), Event::Node(node, life, AtNode::Timer));
+        }
+        for action in actions {
+            match action {
+                Action::Transact(items) => self.begin(node, items),
+                Action::Assign(stream, assignment) => {
+                    self.send_to_worker(stream, AtProcess::Assignment(stream, assignment))
+                }
+                Action::End(OPERATOR, _) | Action::Publish(_) => {}
+                Action::End(stream, ending) => {
+                    self.send_to_worker(stream, AtProcess::Ended(stream, Some(ending)))
+                }
+            }
+        }
+        if has_stalled {
+            self.end_streams(node);
+        }
+    }
+
+    fn begin(&mut self, node: usize, items: Vec<(Bytes, Item)>) {
+        let (Node { life, cut_until, .. }, delay) = (&self.nodes[node], self.rng.below(SECOND));
+        let (life, is_cut) = (*life, self.now < *cut_until);
+        if !is_cut && !self.rng.chance(self.trouble) {
+            let delay = self.delay();
+            return self.after(delay, Event::Transact(items, Some((node, life))));
+        }
+        self.after(delay, Event::Node(node, life, AtNode::Done(Outcome::Failed)));
+        if !is_cut && self.rng.chance(500) {
+            let late = self.rng.below(3 * SECOND);
+            self.after(late, Event::Transact(items, None));
+        }
+    }
+
+    fn at_process(&mut self, process: usize, event: AtProcess) -> Result<(), String> {
+        let (it, mut orders) = (&mut self.processes[process], Vec::new());
+        let now = it.clock.at(self.now);
+        match event {
+            AtProcess::Timer if self.now < it.due && it.due < Time::MAX => return Ok(()),
+            AtProcess::Timer => it.due = Time::MAX,
+            AtProcess::Assignment(stream, _) | AtProcess::Ended(stream, _) if stream != it.stream => {}
+            AtProcess::Assignment(_, assignment) => it.worker.assigned(&assignment, now, &mut orders),
+            AtProcess::Ended(_, None) => self.connect(process),
+            // A worker that has had a lease keeps trying, as the clients do.
+            AtProcess::Ended(_, Some(_)) if !it.is_leaving && it.worker.until() > Moment::ZERO => {
+                self.connect(process)
+            }
+            AtProcess::Ended(_, Some(_)) if !it.work.is_empty() => self.connect(process),
+            AtProcess::Ended(_, ending) => (it.ending, it.is_alive) = (ending, false),
+            AtProcess::Finished(shard, token) => {
+                if it.work.get(&shard).is_some_and(|work| work.token == token) {
+                    it.work.remove(&shard);
+                    it.worker.finished(shard);
+                }
+            }
+            AtProcess::Leave => {
+                it.is_leaving = true;
+                it.worker.leave(&mut orders);
+            }
+        }
+        loop {
+            let it = &mut self.processes[process];
+            let next = it.clock.when(it.worker.advance(now, &mut orders));
+            if orders.is_empty() {
+                if next < it.due {
+                    it.due = next;
+                    self.after(next.saturating_sub(self.now), Event::Process(process, AtProcess::Timer));
+                }
+                return self.check(&self.processes[process]);
+            }
+            std::mem::take(&mut orders).into_iter().try_for_each(|order| self.carry_out(process, order))?;
+        }
+    }
+
+    fn carry_out(&mut self, process: usize, order: Order) -> Result<(), String> {
+        let it = &mut self.processes[process];
+        let stream = it.stream;
+        match order {
+            Order::Send(renewal) => self.send_to_node(stream, AtNode::Renewal(stream, renewal)),
+            Order::Reconnect => {
+                self.close(process);
+                self.connect(process);
+            }
+            Order::Start(shard, token) => {
+                it.work.insert(shard, Work { token, is_stopping: false, is_abandoned: false });
+                if self.store.token(shard) != Some(token) || !self.begun.insert((shard, token)) {
+                    return Err(format!("{} begins shard {shard} with an old token", it.profile.name));
+                }
+            }
+            Order::HandOver(shard) | Order::Abandon(shard) => {
+                let work = it.work.get_mut(&shard).unwrap();
+                work.is_abandoned = order == Order::Abandon(shard);
+                if let (false, Some(cleanup)) = (std::mem::replace(&mut work.is_stopping, true), it.cleanup) {
+                    let (token, time) = (work.token, self.rng.below(cleanup));
+                    self.after(time, Event::Process(process, AtProcess::Finished(shard, token)));
+                }
+            }
+        }
+        Ok(())
+    }
+}
