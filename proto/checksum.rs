@@ -1,7 +1,7 @@
 use std::path::Path;
 
 /// The protocol files.
-const FILES: [&str; 2] = ["thrifty/location/v1/location.proto", "thrifty/store/v1/store.proto"];
+const FILES: [&str; 3] = ["thrifty/group/v1/group.proto", "thrifty/location/v1/location.proto", "thrifty/store/v1/store.proto"];
 
 /// The checksum of the protocol files in this folder (FNV-1a). Line ends don't count, because Git may change them.
 fn checksum(proto: &Path) -> std::io::Result<String> {

@@ -79,6 +79,8 @@ mod layers;
 mod documents {
     #[doc = include_str!("../docs/clients.md")]
     mod clients {}
+    #[doc = include_str!("../docs/groups.md")]
+    mod groups {}
     #[doc = include_str!("../docs/watch.md")]
     mod watch {}
 }

@@ -10,11 +10,7 @@
 //! that is lower than one that it has seen.
 
 use super::calls::Op;
-use super::connection::wrong_answer;
-use super::{
-    Client, ClientError, Event, KeyCondition, OperationResult, PutOptions, TransactError, Transaction,
-    Written,
-};
+use super::{Client, ClientError, Event, KeyCondition, PutOptions, TransactError, Transaction, Written};
 use crate::core::record::Version;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
@@ -248,19 +244,12 @@ impl Lock {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Written, TransactError> {
-        self.write(Transaction::new().put(key, value)).await
+        self.client.write_if(self.held(), Transaction::new().put(key, value)).await
     }
 
     /// Deletes a key if this client still holds the lock, like [`put`](Lock::put).
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Written, TransactError> {
-        self.write(Transaction::new().delete(key)).await
-    }
-
-    async fn write(&self, write: Transaction) -> Result<Written, TransactError> {
-        match self.client.commit(write.require(self.held())).await?[..] {
-            [OperationResult::Written(written)] => Ok(written),
-            _ => Err(ClientError::from(wrong_answer()).into()),
-        }
+        self.client.write_if(self.held(), Transaction::new().delete(key)).await
     }
 
     /// Returns when the lock is lost, because it could not be renewed in time or a client deleted its key. Stop at once

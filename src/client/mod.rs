@@ -33,6 +33,7 @@ mod connection;
 mod contended;
 mod find;
 mod follow;
+mod group;
 mod lock;
 mod race;
 mod refresher;
@@ -48,6 +49,9 @@ pub use crate::core::watch::hint::Scope;
 pub use batch::{Done, Item};
 pub use find::find_on_loopback;
 pub use follow::Followed;
+pub use group::{
+    Group, GroupOptions, GroupSummary, GroupTable, Hold, NotMine, Owner, Router, Shard, Worker, WorkerState,
+};
 pub use lock::{Lock, LockHolder};
 pub use scan::{Scan, ScanOptions, Scanned};
 pub use transact::{TransactionHandle, pause_after_conflict};

@@ -96,6 +96,18 @@ impl Client {
         understood.unwrap_or_else(|| Err(ClientError::from(wrong_answer()).into()))
     }
 
+    /// Carries out a transaction of one put or delete, on a condition.
+    pub(super) async fn write_if(
+        &self,
+        condition: KeyCondition,
+        write: Transaction,
+    ) -> Result<Written, TransactError> {
+        match self.commit(write.require(condition)).await?[..] {
+            [OperationResult::Written(written)] => Ok(written),
+            _ => Err(ClientError::from(wrong_answer()).into()),
+        }
+    }
+
     /// Reads several keys as of one moment. Returns their values in the same order; `None` for a key without one.
     pub async fn get_many(
         &self,

@@ -56,7 +56,7 @@ impl From<StoreError> for Failed {
             StoreError::Invalid(_) => StatusCode::BAD_REQUEST,
             StoreError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
             StoreError::Denied(_) => StatusCode::FORBIDDEN,
-            StoreError::NotFound => StatusCode::NOT_FOUND,
+            StoreError::NotFound | StoreError::Missing(_) => StatusCode::NOT_FOUND,
             StoreError::ConditionNotMet(_) | StoreError::ConditionNotMetAt { .. } => {
                 StatusCode::PRECONDITION_FAILED
             }

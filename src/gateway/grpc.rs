@@ -1,5 +1,6 @@
 //! The gRPC service `StoreService`, for clients.
 
+pub(crate) mod groups;
 mod pipeline;
 
 use crate::core::coordinator::{Reply, Request as StoreRequest, RequestKind};

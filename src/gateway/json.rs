@@ -1,5 +1,7 @@
 //! The status and the layout of a ring as JSON. HTTP and `storectl --json` use the same format.
 
+pub mod groups;
+
 use crate::core::request::quorum::{Consistency, all_meet};
 use crate::core::ring::layout::{Layout, Phase, Standing, Table};
 use crate::core::ring::node::NodeId;

@@ -62,7 +62,19 @@ impl Access {
     /// Fails if the sender may not read all keys with a prefix.
     #[cfg(feature = "store")]
     pub(crate) fn check_scan(&self, prefix: &[u8]) -> Result<(), Status> {
-        self.judge(Level::Read, Keys::With(prefix))
+        self.check_prefix(Level::Read, prefix)
+    }
+
+    /// Fails if the sender may not do this with all keys that have a prefix.
+    #[cfg(feature = "store")]
+    pub(crate) fn check_prefix(&self, level: Level, prefix: &[u8]) -> Result<(), Status> {
+        self.judge(level, Keys::With(prefix))
+    }
+
+    /// Whether the sender may read all keys with a prefix. It has not asked for them, so the log says nothing.
+    #[cfg(feature = "store")]
+    pub(crate) fn may_read(&self, prefix: &[u8]) -> bool {
+        self.allows(Level::Read, Keys::With(prefix)).unwrap_or(false)
     }
 
     /// Fails if the sender may not do this with any key.
@@ -75,12 +87,13 @@ impl Access {
         !self.check_some(Level::Read).is_err_and(|why| why.code() == Code::Unauthenticated)
     }
 
-    fn judge(&self, level: Level, keys: Keys<'_>) -> Result<(), Status> {
-        let Some(Sender { location, user: name, token }) = self.0.as_deref() else { return Ok(()) };
+    /// Fails if the ring doesn't know the sender.
+    fn allows(&self, level: Level, keys: Keys<'_>) -> Result<bool, Status> {
+        let Some(Sender { location, user: name, token }) = self.0.as_deref() else { return Ok(true) };
         let layout = location.shared.layout.load();
         let user = layout.as_ref().and_then(|layout| layout.users.all.get(name));
         let user = user.filter(|user| token.is_none_or(|token| user.tokens.contains(&token)));
-        let may = match (user, token) {
+        Ok(match (user, token) {
             (Some(user), _) => match keys {
                 Keys::One(key) | Keys::With(key) => user.may(level, key),
                 Keys::Some => user.may_some(level),
@@ -94,10 +107,15 @@ impl Access {
                     "the ring does not know this token: ask an administrator for a new one; nothing was done",
                 ));
             }
-        };
-        if may {
+        })
+    }
+
+    fn judge(&self, level: Level, keys: Keys<'_>) -> Result<(), Status> {
+        let (Some(Sender { location, user: name, .. }), false) =
+            (self.0.as_deref(), self.allows(level, keys)?)
+        else {
             return Ok(());
-        }
+        };
         let what = match (level, keys) {
             (Level::Admin, _) => "do this, which is for administrators".into(),
             (level, Keys::One(_)) => format!("{} this key", level.name()),

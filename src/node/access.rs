@@ -37,10 +37,17 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 31] = [
+const CALLS: [(&str, Needs); 37] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),
+    // The store checks the right for each group.
+    ("thrifty.group.v1.GroupService/Work", WRITE),
+    ("thrifty.group.v1.GroupService/DrainWorker", WRITE),
+    ("thrifty.group.v1.GroupService/GetGroup", READ),
+    ("thrifty.group.v1.GroupService/WatchGroup", READ),
+    ("thrifty.group.v1.GroupService/ListGroups", READ),
+    ("thrifty.group.v1.GroupService/", Needs::Action),
     ("thrifty.location.v1.LocationService/GetLayout", READ),
     ("thrifty.location.v1.LocationService/Locate", READ),
     ("thrifty.location.v1.LocationService/Status", READ),
@@ -74,7 +81,7 @@ const CALLS: [(&str, Needs); 31] = [
 ];
 
 /// The HTTP paths. Load balancers and service managers, which have no certificate, ask the first two.
-const PATHS: [(&str, Needs); 12] = [
+const PATHS: [(&str, Needs); 13] = [
     ("/livez", Needs::Nothing),
     ("/readyz", Needs::Nothing),
     ("/metrics", READ),
@@ -88,6 +95,7 @@ const PATHS: [(&str, Needs); 12] = [
     ("/v1/kv", READ),
     ("/v1/batch", READ),
     ("/v1/transaction", READ),
+    ("/v1/groups", READ),
 ];
 
 /// What a call needs, and its name for the log. The name never comes from the request, which could contain anything.

@@ -59,6 +59,9 @@ const LINK_PATH: &str = "/thrifty.store.v1.StorePeerService/Link";
 /// are limited. While no request is in progress, its connection counts as idle.
 const PIPELINE_PATH: &str = "/thrifty.store.v1.StoreService/Pipeline";
 
+/// The path of a worker's call. It stays open like a pipeline, but its connection is never idle meanwhile.
+const WORK_PATH: &str = "/thrifty.group.v1.GroupService/Work";
+
 /// The budgets for the requests of a whole node, or of one connection.
 pub(super) struct Budgets {
     clients: Arc<Budget>,
@@ -153,6 +156,11 @@ impl Budgets {
             return Ok(Holds { own, message: None, pipeline, is_link: false });
         }
         let own = self.hold(path)?;
+        if path == WORK_PATH && is_grpc(request) {
+            let own = Arc::new(own);
+            arriving.limit_messages(own.clone());
+            return Ok(Holds { own, message: None, pipeline: None, is_link: false });
+        }
         let message = Arc::new(own.another(arriving.announced())?);
         arriving.limit_request(request, message.clone());
         Ok(Holds { own: Arc::new(own), message: Some(message), pipeline: None, is_link: false })

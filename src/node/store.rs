@@ -16,6 +16,7 @@ use crate::store::Store;
 use crate::store::commit::committer::AnyEngine;
 use crate::store::commit::free_space::{FreeSpace, default_reserve};
 use crate::wire::budget::Budget;
+use crate::wire::group::group_service_server;
 use crate::wire::store::store_service_server;
 use std::fmt;
 use std::sync::Arc;
@@ -130,11 +131,12 @@ impl Extension for Store {
     }
 
     fn add_services(&self, routes: Routes) -> Routes {
-        routes.add_service(grpc::service(self.clone())).add_service(self.peers.service())
+        let routes = routes.add_service(grpc::service(self.clone())).add_service(self.peers.service());
+        routes.add_service(grpc::groups::service(self.groups.clone()))
     }
 
     fn client_services(&self) -> Vec<&'static str> {
-        vec![store_service_server::SERVICE_NAME]
+        vec![store_service_server::SERVICE_NAME, group_service_server::SERVICE_NAME]
     }
 
     fn http(&self, location: &Location, allow_hosts: Vec<String>) -> Routes {

@@ -25,6 +25,9 @@ pub enum StoreError {
     /// There is no such key.
     #[error("no such key")]
     NotFound,
+    /// There is no such group or worker.
+    #[error("{0}")]
+    Missing(String),
     /// The key's value was damaged on a disk, and there is no good copy. Nothing was done.
     #[error("{0}")]
     ValueLost(String),

@@ -225,7 +225,7 @@ impl StoreError {
             StoreError::Invalid(_) => Code::InvalidArgument,
             StoreError::Unauthenticated(_) => Code::Unauthenticated,
             StoreError::Denied(_) => Code::PermissionDenied,
-            StoreError::NotFound => Code::NotFound,
+            StoreError::NotFound | StoreError::Missing(_) => Code::NotFound,
             StoreError::ValueLost(_) => Code::DataLoss,
             StoreError::ConditionNotMet(_)
             | StoreError::ConditionNotMetAt { .. }

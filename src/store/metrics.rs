@@ -10,6 +10,7 @@ use crate::core::ring::node::{Liveness, NodeId};
 use crate::location::{Holdings, Location, Progress, SegmentHost};
 use crate::store::Store;
 use crate::store::counters::Timings;
+use crate::wire::group::GroupSummary;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use std::collections::BTreeSet;
@@ -20,7 +21,7 @@ use std::time::Duration;
 pub(crate) const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
 
 /// Labels of a value: names and values.
-type Labels<const N: usize> = [(&'static str, &'static str); N];
+type Labels<'a, const N: usize> = [(&'a str, &'a str); N];
 
 /// The metrics that were defined so far.
 #[derive(Default)]
@@ -44,11 +45,11 @@ impl Metrics {
         self.gauges(name, help, value.into().map(|value| ([], value)));
     }
 
-    fn gauges<const N: usize>(
+    fn gauges<'a, const N: usize>(
         &mut self,
         name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (Labels<N>, f64)>,
+        values: impl IntoIterator<Item = (Labels<'a, N>, f64)>,
     ) {
         let values = values.into_iter().map(|(labels, value)| {
             let (mut metric, mut gauge) = (labeled(labels), Gauge::default());
@@ -74,7 +75,7 @@ impl Metrics {
         &mut self,
         name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (Labels<N>, &'a Timings)>,
+        values: impl IntoIterator<Item = (Labels<'a, N>, &'a Timings)>,
     ) {
         let values = values.into_iter().map(|(labels, timings)| {
             let mut metric = labeled(labels);
@@ -85,7 +86,7 @@ impl Metrics {
     }
 }
 
-fn labeled<const N: usize>(labels: Labels<N>) -> Metric {
+fn labeled<const N: usize>(labels: Labels<'_, N>) -> Metric {
     let pair = |(name, value): (&str, &str)| {
         let mut pair = LabelPair::default();
         pair.set_name(name.into());
@@ -131,6 +132,7 @@ pub(crate) fn text(location: &Location, store: Option<&Store>) -> Result<String,
     if let Some(store) = store {
         all.of_requests(store);
         all.of_watches(store);
+        all.of_groups(store);
         all.of_disk(store);
         all.of_damage(store);
     }
@@ -226,6 +228,30 @@ impl Metrics {
             "ring_changing",
             "Whether segments are moving to other nodes.",
             flag(layout.phase != Phase::Stable),
+        );
+    }
+
+    /// The groups that have clients at this node.
+    fn of_groups(&mut self, store: &Store) {
+        let groups = store.groups.managed();
+        let each = |value: fn(&GroupSummary, usize) -> f64| {
+            groups.iter().map(move |(group, here)| ([("group", group.name.as_str())], value(group, *here)))
+        };
+        self.gauges(
+            "group_workers",
+            "Workers of a group that have a lease.",
+            each(|it, _| it.workers.into()),
+        );
+        self.gauges(
+            "group_workers_here",
+            "Workers of a group that use this node.",
+            each(|_, here| here as f64),
+        );
+        self.gauges("group_shards", "Shards of a group.", each(|it, _| it.shards.into()));
+        self.gauges(
+            "group_shards_without_holder",
+            "Shards of a group that no worker holds.",
+            each(|it, _| it.without_holder.into()),
         );
     }
 

@@ -22,6 +22,7 @@
 //! | `links` | asks other nodes |
 //! | `requests` | runs the coordinator, and so all requests of clients |
 //! | `watches` | sends changes of keys to clients |
+//! | `groups` | divides work among clients |
 //! | `upkeep` | hands off, repairs, scrubs, heals and collects garbage, in the background |
 //! | `peers` | serves other nodes |
 //! | `metrics` | reports to Prometheus |
@@ -30,6 +31,7 @@ pub(crate) mod calls;
 pub mod commit;
 mod counters;
 pub(crate) mod error;
+pub(crate) mod groups;
 pub(crate) mod links;
 pub(crate) mod messages;
 pub(crate) mod metrics;
@@ -51,6 +53,7 @@ use crate::storage::{Batches, StorageError};
 use calls::{Inbox, Interpreter, Stage};
 use commit::committer::AnyEngine;
 use commit::free_space::FreeSpace;
+use groups::Groups;
 use links::Links;
 use owner::Owner;
 use peers::Peers;
@@ -71,6 +74,7 @@ pub struct Store {
     links: Arc<Links>,
     pub(crate) requests: Arc<Requests>,
     pub(crate) watches: Arc<Watches>,
+    pub(crate) groups: Arc<Groups>,
     pub(crate) upkeep: Arc<Upkeep>,
     pub(crate) peers: Arc<Peers>,
     /// How this node serves streams of requests. It stops only after all receivers are dropped, or a limited time.
@@ -107,10 +111,11 @@ impl Store {
             requests.clone(),
             stage.clone(),
         ));
+        let groups = Arc::new(Groups::new(ring.clone(), requests.clone(), watches.clone(), stage.clone()));
         let upkeep = Arc::new(Upkeep::new(ring.clone(), owner.clone(), links.clone(), requests.clone()));
         let peers =
             Peers::new(ring.clone(), owner.clone(), requests.clone(), watches.clone(), upkeep.clone());
-        Store { ring, owner, links, requests, watches, upkeep, peers: Arc::new(peers), stage }
+        Store { ring, owner, links, requests, watches, groups, upkeep, peers: Arc::new(peers), stage }
     }
 
     /// Connects the store to the location service. Called once, before the store serves requests.

@@ -1,9 +1,11 @@
 //! Checked conversions between protobuf and core types.
 
+mod group;
 mod pages;
 mod ring;
 mod users;
 
+pub use group::Joining;
 pub use pages::{Cursor, page, page_to, page_token, page_token_to, prefix, stretch, stretch_to};
 pub use ring::{
     accepted, accepted_to, ballot, ballot_to, kind, kind_to, layout, layout_bytes, layout_from_bytes,

@@ -13,6 +13,9 @@
     reason = "generated code"
 )]
 mod generated {
+    pub mod group {
+        include!("generated/thrifty.group.v1.rs");
+    }
     pub mod location {
         include!("generated/thrifty.location.v1.rs");
     }
@@ -34,7 +37,7 @@ pub mod tls;
 pub mod token;
 pub mod trace;
 
-pub use generated::{location, store};
+pub use generated::{group, location, store};
 
 /// The compiled protocol files, for the standard reflection service.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/thrifty.bin");

@@ -36,7 +36,7 @@ pub(super) async fn ring(State(store): State<Store>, holds: Holds, uri: Uri) -> 
     answer(&holds, &told::ring(&layout(&service).await?))
 }
 
-fn answer(holds: &Holds, told: &serde_json::Value) -> Result<Response, Failed> {
+pub(super) fn answer(holds: &Holds, told: &serde_json::Value) -> Result<Response, Failed> {
     let text = told.to_string().into_bytes();
     hold(holds, text.len())?;
     Ok(json(text))

@@ -11,6 +11,8 @@
 //! | `GET /v1/kv/KEY?watch`, `/v1/kv?prefix=P&watch` | 200 with server-sent events (see `watch`) |
 //! | `POST /v1/batch` | 200 with the results of many puts, gets and deletes (see `batch`) |
 //! | `POST /v1/transaction` | 200 with the results of all its items; 412 (see `transaction`) |
+//! | `GET /v1/groups`, `/v1/groups/GROUP` | 200 with all groups, or the workers of one; with `?watch` as events |
+//! | `GET /v1/groups/GROUP/owner?key=KEY` | 200 with the worker that has a key; 503 while none has it |
 //! | `GET /v1/status`, `/v1/ring` | 200 with the output of `storectl status --json` and `storectl ring --json` |
 //! | `GET /metrics` | 200 with the metrics for Prometheus |
 //! | `GET /` | a web page about the ring (see `page`) |
@@ -55,6 +57,7 @@
 mod about;
 mod batch;
 mod conditions;
+mod groups;
 mod items;
 mod keys;
 mod list;
@@ -100,7 +103,7 @@ pub fn routes(location: &Location, store: Option<&Store>, hosts: &Hosts) -> Rout
         .with_state(location.clone())
         .route("/metrics", get(about::metrics))
         .with_state((location.clone(), store.cloned()))
-        .merge(page::routes(location));
+        .merge(page::routes(location, store));
     let routes = store.into_iter().fold(health, |routes, store| routes.merge(of_store(store.clone())));
     routes
         .method_not_allowed_fallback(not_allowed)
@@ -118,6 +121,9 @@ fn of_store(store: Store) -> Router {
         .route("/v1/kv", with_changes(get(read_or_list)))
         .route("/v1/batch", post(batch::batch))
         .route("/v1/transaction", post(transaction::transaction))
+        .route("/v1/groups", get(groups::list))
+        .route("/v1/groups/{group}", get(groups::table))
+        .route("/v1/groups/{group}/owner", get(groups::owner))
         .route("/v1/status", get(about::status))
         .route("/v1/ring", get(about::ring))
         .with_state(store)

@@ -24,8 +24,10 @@ use axum::extract::Request;
 use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
 use serde_json::json;
+use std::convert::Infallible;
 use std::io::{self, Write};
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -37,39 +39,60 @@ const HEADERS: [(HeaderName, &str); 3] = [
     (HeaderName::from_static("x-accel-buffering"), "no"),
 ];
 
+/// What is sent while nothing changes.
+pub(super) const HEARTBEAT: &[u8] = b":\n";
+
+/// The text of a stream of events, in parts.
+type Parts = BoxStream<'static, Result<Vec<u8>, StoreError>>;
+
 pub(super) fn watch(store: &Store, holds: &Holds, request: &Request) -> Result<Response, Failed> {
     let asked = asked(request)?;
     let is_folder = matches!(&asked.scope, Scope::Key(key) if key.ends_with(b"/") || key.ends_with(b"*"));
     let advice = is_folder
         .then(|| Ok(b": this watches one key; for all with a prefix, use /v1/kv?prefix=P&watch\n".to_vec()));
-    let values = !asked.keys_only;
+    let (values, mut last_marker) = (!asked.keys_only, String::new());
+    let text = move |message: Result<Message, StoreError>| match message? {
+        message if message.events.is_empty() && message.marker == last_marker => Ok(HEARTBEAT.to_vec()),
+        message => {
+            last_marker.clone_from(&message.marker);
+            events(&message, values).map_err(|error| StoreError::Internal(error.to_string()))
+        }
+    };
+    let messages = store.watches.start(asked, held(holds), Access::of(request.extensions())?);
+    respond(request, messages.map(|messages| stream::iter(advice).chain(messages.map(text)).boxed()))
+}
+
+/// Responds with events. An error becomes the event `end`.
+pub(super) fn respond(request: &Request, started: Result<Parts, StoreError>) -> Result<Response, Failed> {
     let is_browser = request.headers().get(header::ACCEPT).is_some_and(|kind| kind == EVENT_STREAM);
-    let messages = match store.watches.start(asked, held(holds), Access::of(request.extensions())?) {
+    let parts = match started {
         // After any status but 200, an `EventSource` never tries again.
         Err(error @ (StoreError::Unavailable(_) | StoreError::Exhausted(_))) if is_browser => {
             stream::iter([Err(error)]).boxed()
         }
         started => started?,
     };
-    let mut last_marker = String::new();
-    let events = messages.map(move |message| match message {
-        Ok(message) if message.events.is_empty() && message.marker == last_marker => Ok(b":\n".to_vec()),
-        Ok(message) => {
-            last_marker.clone_from(&message.marker);
-            events(&message, values)
-        }
-        Err(why) => Ok(format!("event: end\ndata: {}\n\n", json!({ "error": why.to_string() })).into_bytes()),
-    });
-    Ok((HEADERS, Body::from_stream(stream::iter(advice).chain(events))).into_response())
+    let end = |why: StoreError| {
+        format!("event: end\ndata: {}\n\n", json!({ "error": why.to_string() })).into_bytes()
+    };
+    let parts = parts.map(move |part| Ok::<_, Infallible>(part.unwrap_or_else(end)));
+    Ok((HEADERS, Body::from_stream(parts)).into_response())
+}
+
+/// Whether a request has the parameter `watch`.
+pub(super) fn is_asked(query: &Query) -> Result<bool, Failed> {
+    match query.bytes("watch") {
+        None => Ok(false),
+        Some(b"" | b"true" | b"1") => Ok(true),
+        Some(_) => Err(Failed::bad("watch needs no value: write ?watch, or leave it out to read once")),
+    }
 }
 
 fn asked(request: &Request) -> Result<WatchRequest, Failed> {
     let uri = request.uri();
     let is_prefix = uri.path() == "/v1/kv" && !has(uri, "key");
     let query = Query::of(uri, &["watch", "from", "values", if is_prefix { "prefix" } else { "key" }])?;
-    if !matches!(query.bytes("watch"), Some(b"" | b"true" | b"1")) {
-        return Err(Failed::bad("watch needs no value: write ?watch, or leave it out to read once"));
-    }
+    is_asked(&query)?;
     let scope = match is_prefix {
         true => Scope::Prefix(Bytes::copy_from_slice(query.bytes("prefix").unwrap_or_default())),
         false => Scope::Key(key(uri, &query)?),

@@ -172,6 +172,7 @@ pub(super) fn error(error: &StoreError, reads: bool) -> Reply {
         StoreError::Aborted(_) | StoreError::TimedOut(_) => "UNKNOWN",
         StoreError::Invalid(_)
         | StoreError::NotFound
+        | StoreError::Missing(_)
         | StoreError::ConditionNotMet(_)
         | StoreError::ConditionNotMetAt { .. }
         | StoreError::Unsupported(_)

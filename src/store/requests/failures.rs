@@ -2,6 +2,7 @@
 
 use super::Requests;
 use crate::core::coordinator::{Excess, Failure, Operation, Request, RequestKind};
+use crate::core::record::intent::is_decision;
 use crate::core::record::is_reserved;
 use crate::core::request::change::Unmet;
 use crate::core::request::machine::Outcome;
@@ -137,8 +138,11 @@ impl Requests {
 
     /// The error of a request that this node has made for another one, and a text for it that names its key.
     fn of_key(&self, key: Bytes, why: Failure, layout: &Layout) -> (StoreError, String) {
-        let name =
-            if is_reserved(&key) { "the decision of a transaction".into() } else { status::quoted(&key) };
+        let name = match is_reserved(&key) {
+            true if is_decision(&key) => "the decision of a transaction".into(),
+            true => "the state of a group".into(),
+            false => status::quoted(&key),
+        };
         let error = self.explain(why, &Request::new(key, Operation::Look(true), Consistency::Quorum), layout);
         let text = format!("for {name}: {error}");
         (error, text)

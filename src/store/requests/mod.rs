@@ -12,7 +12,7 @@ pub(crate) mod failures;
 pub(crate) mod scan;
 mod task;
 
-use super::calls::{Call, Caller, DEFAULT_TIMEOUT, Event, Inbox, Interpreter, Recipient};
+use super::calls::{self, Call, Caller, DEFAULT_TIMEOUT, Event, Inbox, Interpreter, Recipient};
 use super::counters::Counters;
 use super::error::StoreError;
 use super::links::Links;
@@ -20,9 +20,11 @@ use super::owner::Owner;
 use super::ring::Ring;
 use crate::cache::Cache;
 use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Submitted};
+use crate::core::group::GroupName;
 use crate::core::record::{RESERVED_KEY, is_reserved};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
+use crate::core::transaction::Item;
 use crate::location::access::Access;
 use crate::wire::MAX_CONNECTION_BYTES;
 use crate::wire::budget::Budget;
@@ -78,14 +80,25 @@ async fn only(mut results: Results) -> Result<Reply, StoreError> {
     results.recv().await.ok_or_else(stopped)?.1
 }
 
-/// Checks that a client may use a key in this way.
-fn check_key(key: &[u8], level: Level, access: &Access) -> Result<(), StoreError> {
-    if is_reserved(key) {
-        let why =
-            format!("keys that begin with {RESERVED_KEY} are reserved: choose another one; nothing was done");
-        return Err(StoreError::Invalid(why));
-    }
-    Ok(access.check(level, key)?)
+/// Fails for a key or a prefix that is reserved.
+pub(super) fn check_unreserved(key: &[u8]) -> Result<(), StoreError> {
+    let why =
+        || format!("keys that begin with {RESERVED_KEY} are reserved: choose another one; nothing was done");
+    if is_reserved(key) { Err(StoreError::Invalid(why())) } else { Ok(()) }
+}
+
+/// Checks that a client may use the keys of a request in this way. Of the reserved keys, it may only compare claims.
+fn check_keys(request: &Request, access: &Access) -> Result<(), StoreError> {
+    let check = |key: &[u8], level| check_unreserved(key).and_then(|()| Ok(access.check(level, key)?));
+    let Operation::Transact(transaction) = &request.operation else {
+        return request.keys().try_for_each(|(key, _, level)| check(key, level));
+    };
+    request.keys().zip(transaction.keys()).try_for_each(|((key, _, level), it)| {
+        match GroupName::of_claim(key).filter(|_| it.is_only_compared) {
+            Some(group) => Ok(access.check_prefix(level, group.prefix().as_bytes())?),
+            None => check(key, level),
+        }
+    })
 }
 
 impl Requests {
@@ -124,8 +137,7 @@ impl Requests {
                 Trace::from(trace)
                     .say(format_args!("this node got the {} from a client", request.kind().name()));
             }
-            let checked = request.keys().try_for_each(|(key, _, level)| check_key(key, level, access));
-            match (checked, &is_member) {
+            match (check_keys(request, access), &is_member) {
                 (Err(denied), _) => to.receive(call.number, Err(denied)),
                 (_, Err(error)) => to.receive(call.number, Err(error.clone())),
                 (_, Ok(layout)) if self.may_be_cached(call, layout) => self.get_cached(call.clone(), to),
@@ -192,6 +204,12 @@ impl Requests {
         self.begin(vec![call], is_routed, &to);
         drop(to);
         only(results).await
+    }
+
+    /// Carries out a transaction of this node itself, and returns the replies to its gets and changes.
+    pub(super) async fn transact(&self, items: Vec<(Bytes, Item)>) -> Result<Vec<Option<Reply>>, StoreError> {
+        let call = self.call(0, calls::transaction(items)?, Instant::now() + DEFAULT_TIMEOUT);
+        Ok(self.carry_out_own(call, false).await?.replies)
     }
 
     /// Reads the records of keys through their coordinators, and returns them in the same order.

@@ -7,7 +7,7 @@
 //! There are a thousand or more segments, and most have few matching keys or none. So the scan first asks each owner
 //! for the first pages of many segments in one call. It then reads only the remaining pages segment by segment.
 
-use super::Requests;
+use super::{Requests, check_unreserved};
 use crate::core::coordinator::{self, Operation, Request};
 use crate::core::record::Record;
 use crate::core::request::machine::{Action, Terms};
@@ -213,6 +213,36 @@ impl Requests {
     /// Starts a scan, which runs as fast as the caller takes its results. `deadline` is for the whole scan, and `held`
     /// is the call's share of the memory budget.
     pub(crate) fn scan(
+        self: &Arc<Self>,
+        request: ScanRequest,
+        deadline: Option<Instant>,
+        held: Option<Arc<Held>>,
+        access: &Access,
+    ) -> Result<Scanning, StoreError> {
+        check_unreserved(&request.prefix)?;
+        self.scan_any(request, deadline, held, access)
+    }
+
+    /// Starts a scan of reserved keys, for this node itself.
+    pub(in crate::store) fn scan_own(
+        self: &Arc<Self>,
+        prefix: Bytes,
+        deadline: Instant,
+    ) -> Result<Scanning, StoreError> {
+        let request = ScanRequest {
+            prefix,
+            page_token: Bytes::new(),
+            limit: 0,
+            keys_only: false,
+            include_lost: false,
+            local: false,
+            consistency: Consistency::Quorum,
+            fallback_to_one: false,
+        };
+        self.scan_any(request, Some(deadline), None, &Access::FULL)
+    }
+
+    fn scan_any(
         self: &Arc<Self>,
         request: ScanRequest,
         deadline: Option<Instant>,

@@ -202,7 +202,7 @@ impl Task<'_> {
         let mut result = result.map_err(|failure| requests.explain(failure, &request, &self.layout));
         let is_own = matches!(request.operation, Operation::GetLocal | Operation::Unlock)
             || request.kind() == RequestKind::Step
-            || is_reserved(&request.key);
+            || request.keys().all(|(key, ..)| is_reserved(key));
         if let Some(took) = took.filter(|_| !is_own) {
             requests.counters.ended(request.kind(), request.consistency, Ending::of(&request, &result), took);
             if let Some(trace) = request.trace.map(Trace::from) {

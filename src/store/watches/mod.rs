@@ -11,7 +11,7 @@ mod serving;
 use super::calls::Stage;
 use super::links::Links;
 use super::owner::Owner;
-use super::requests::Requests;
+use super::requests::{Requests, check_unreserved};
 use super::ring::Ring;
 use crate::core::ring::token::Epoch;
 use crate::core::watch::hint::Scope;
@@ -21,6 +21,7 @@ use crate::store::error::StoreError;
 use crate::wire::budget::{Budget, Held};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use serving::Serving;
@@ -113,6 +114,25 @@ impl Watches {
 
     /// Starts a watch. `held` is the call's share of the memory budget, if the server counts it.
     pub(crate) fn start(
+        self: &Arc<Self>,
+        request: WatchRequest,
+        held: Option<&Held>,
+        access: Access,
+    ) -> Result<Watching, StoreError> {
+        check_unreserved(request.scope.bytes())?;
+        self.start_any(request, held, access)
+    }
+
+    /// Starts a watch of a reserved key without its values, for this node itself.
+    pub(super) fn start_own(self: &Arc<Self>, key: Bytes) -> Result<Watching, StoreError> {
+        self.start_any(
+            WatchRequest { scope: Scope::Key(key), marker: String::new(), keys_only: true },
+            None,
+            Access::FULL,
+        )
+    }
+
+    fn start_any(
         self: &Arc<Self>,
         request: WatchRequest,
         held: Option<&Held>,

@@ -6,6 +6,7 @@ use super::access::user::UserCommand;
 use super::data::backup::{Backup, Restore};
 use super::data::export::Export;
 use super::data::import::Import;
+use super::group::GroupCommand;
 use super::keys::change::{Del, Incr, Prime, Touch};
 use super::keys::lock::Lock;
 use super::keys::ls::Ls;
@@ -108,6 +109,9 @@ Examples:
     Transact(Transact),
     /// Run a command while holding a lock, so that it never runs twice at the same time
     Lock(Lock),
+    /// Divide work among workers, so that each key has exactly one; show groups and their workers
+    #[command(subcommand)]
+    Group(GroupCommand),
     /// Store the NATO alphabet as example data: A = Alpha to Z = Zulu
     Prime(Prime),
     /// Check that all owners of each key hold the same data

@@ -7,6 +7,7 @@
 mod access;
 mod args;
 mod data;
+mod group;
 mod keys;
 mod ring;
 mod shared;
@@ -47,6 +48,7 @@ async fn control(Cli { target, command }: Cli) -> Result<(), Failure> {
         Command::Incr(incr) => incr.run(&target).boxed_local().await,
         Command::Transact(transact) => transact.run(&target).boxed_local().await,
         Command::Lock(lock) => lock.run(&target).boxed_local().await,
+        Command::Group(group) => group.run(&target).boxed_local().await,
         Command::Prime(prime) => prime.run(&target).boxed_local().await,
         Command::Verify(verify) => verify.run(&target).boxed_local().await,
         Command::Repair(repair) => repair.run(&target).boxed_local().await,

@@ -7,6 +7,7 @@ use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Segment, Token};
 use crate::gateway::activity::Activity;
 use crate::gateway::json::{id, phase, state, without_quorum};
+use crate::wire::group::GroupSummary;
 use crate::wire::location::NodeStatus;
 use maud::{Markup, html};
 use std::f64::consts::TAU;
@@ -195,6 +196,23 @@ fn moving(node: &NodeStatus, activity: Option<&Activity>) -> Markup {
         progress max=(node.to_pull) value=(node.pulled) aria-label="Segments copied" {}
         span { (node.pulled * 100 / node.to_pull.max(1)) " %" @if rate > 0.0 { ", " (format!("{:.0}", left / rate)) " s left" } }
     }
+}
+
+/// The table of the groups; nothing if there are none.
+pub(super) fn groups(groups: &[&GroupSummary]) -> Markup {
+    html! { @if !groups.is_empty() { div class="card" { table {
+        caption { "Groups" }
+        thead { tr {
+            th scope="col" { "group" } th scope="col" { "workers" } th scope="col" { "shards" }
+            th scope="col" { "without a holder" }
+        } }
+        tbody { @for group in groups { tr {
+            th scope="row" { a href={ "v1/groups/" (group.name) } { (group.name) } }
+            td data-label="workers" { (thousands(group.workers.into())) }
+            td data-label="shards" { (thousands(group.shards.into())) }
+            td data-label="without a holder" { (thousands(group.without_holder.into())) }
+        } } }
+    } } } }
 }
 
 /// The table of all nodes. `me` is the one that serves the page.

@@ -15,6 +15,7 @@ use crate::core::ring::node::NodeId;
 use crate::core::ring::users::Level;
 use crate::location::Location;
 use crate::location::access::Access;
+use crate::store::Store;
 use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
@@ -41,10 +42,10 @@ const POLICY: (HeaderName, HeaderValue) = (
 const FIRST_LOOK: Duration = Duration::from_millis(1500);
 
 /// The parts of the page that are kept up to date, by their ids.
-const PARTS: [&str; 6] = ["headline", "circle", "mark", "key", "nodes", "history"];
+const PARTS: [&str; 7] = ["headline", "circle", "mark", "key", "nodes", "history", "groups"];
 
 /// The routes of the page.
-pub(super) fn routes(location: &Location) -> Router {
+pub(super) fn routes(location: &Location, store: Option<&Store>) -> Router {
     let file = |kind: &'static str, text: &'static str| {
         get(move || async move {
             let kind = (header::CONTENT_TYPE, HeaderValue::from_static(kind));
@@ -54,7 +55,7 @@ pub(super) fn routes(location: &Location) -> Router {
     Router::new()
         .route("/", get(page))
         .route("/events", get(events))
-        .with_state(Watcher::new(location.clone()))
+        .with_state(Watcher::new(location.clone(), store.map(|store| store.groups.clone())))
         .route("/page.js", file("text/javascript", include_str!("page.js")))
         .route("/page.css", file("text/css", include_str!("page.css")))
 }
@@ -70,7 +71,7 @@ fn wanted(uri: &Uri) -> Result<Option<Vec<u8>>, Failed> {
 }
 
 /// A part of the page. Before the first look, there is nothing to show in it.
-fn part(name: &str, location: &Location, look: Option<&Look>, key: Option<&[u8]>) -> String {
+fn part(name: &str, location: &Location, look: Option<&Look>, key: Option<&[u8]>, access: &Access) -> String {
     let Some(look) = look else {
         let why =
             location.readiness().err().map_or("the ring does not answer yet".into(), |why| why.to_string());
@@ -82,6 +83,11 @@ fn part(name: &str, location: &Location, look: Option<&Look>, key: Option<&[u8]>
         ("mark" | "key", None) => return String::new(),
         ("mark", Some(key)) => return draw::mark(key).into_string(),
         ("key", Some(key)) => return draw::key(&look.layout, key, address).into_string(),
+        ("groups", _) => {
+            let visible =
+                look.groups.iter().filter(|group| access.may_read(format!("{}/", group.name).as_bytes()));
+            return draw::groups(&visible.collect::<Vec<_>>()).into_string();
+        }
         _ => {}
     }
     let draw = || {
@@ -96,12 +102,17 @@ fn part(name: &str, location: &Location, look: Option<&Look>, key: Option<&[u8]>
     look.drawn.get_or_init(draw).get(name).cloned().unwrap_or_default()
 }
 
-async fn page(State(watcher): State<Watcher>, uri: Uri) -> Result<Response, Failed> {
+async fn page(
+    State(watcher): State<Watcher>,
+    Extension(access): Extension<Access>,
+    uri: Uri,
+) -> Result<Response, Failed> {
     let key = wanted(&uri)?;
     let mut looks = watcher.watch();
     let first = tokio::time::timeout(FIRST_LOOK, looks.wait_for(Option::is_some)).await;
     let look = first.ok().and_then(|look| look.ok()?.clone());
-    let live = |name: &str| PreEscaped(part(name, &watcher.location, look.as_deref(), key.as_deref()));
+    let live =
+        |name: &str| PreEscaped(part(name, &watcher.location, look.as_deref(), key.as_deref(), &access));
     let ring = watcher.location.ring_name();
     let typed =
         key.as_deref().filter(|key| can_be_typed(key)).map(String::from_utf8_lossy).unwrap_or_default();
@@ -138,6 +149,7 @@ async fn page(State(watcher): State<Watcher>, uri: Uri) -> Result<Response, Fail
                     }
                 }
                 div class="card" id="nodes" data-live { (live("nodes")) }
+                div id="groups" data-live { (live("groups")) }
             } }
         }
     };
@@ -163,11 +175,12 @@ async fn events(
     // A page that connects again gets all parts.
     let mut sent = PARTS.map(|_| None);
     // The stream ends with the user's right to see the ring.
-    let looks = looks.take_while(move |_| std::future::ready(access.check_some(Level::Read).is_ok()));
+    let user = access.clone();
+    let looks = looks.take_while(move |_| std::future::ready(user.check_some(Level::Read).is_ok()));
     let events = looks.flat_map(move |look| {
         let mut events = Vec::new();
         for (name, sent) in PARTS.into_iter().zip(&mut sent) {
-            let now = part(name, &location, look.as_deref(), key.as_deref());
+            let now = part(name, &location, look.as_deref(), key.as_deref(), &access);
             if sent.as_ref() != Some(&now) {
                 events.push(Ok(Event::default().event(name).data(&now)));
                 *sent = Some(now);

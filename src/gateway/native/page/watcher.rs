@@ -5,7 +5,10 @@ use crate::core::ring::node::NodeId;
 use crate::gateway::activity::{Activity, Seen};
 use crate::gateway::json::{from_median, id, state};
 use crate::location::Location;
+use crate::location::access::Access;
 use crate::location::service::Service;
+use crate::store::groups::Groups;
+use crate::wire::group::GroupSummary;
 use crate::wire::location::StatusRequest;
 use crate::wire::location::location_service_server::LocationService as _;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,6 +19,9 @@ use tonic::Request;
 
 /// How often the ring is looked at.
 const EVERY: Duration = Duration::from_secs(1);
+
+/// The groups are listed in one of so many looks, because that takes a scan.
+const LIST_GROUPS: u64 = 3;
 
 /// How many looks are remembered: five minutes.
 const REMEMBERED: usize = 300;
@@ -36,6 +42,8 @@ pub(super) struct Look {
     pub(super) history: Arc<VecDeque<Moment>>,
     /// The last changes of the ring, the latest first.
     pub(super) changes: Arc<VecDeque<(SystemTime, String)>>,
+    /// All groups, as they were last listed.
+    pub(super) groups: Arc<Vec<GroupSummary>>,
     /// The parts of the page, which are drawn once for all pages.
     pub(super) drawn: OnceLock<BTreeMap<&'static str, String>>,
 }
@@ -56,14 +64,16 @@ type Looks = watch::Sender<Option<Arc<Look>>>;
 #[derive(Clone)]
 pub(super) struct Watcher {
     pub(super) location: Location,
+    /// `None` at a node of the location service.
+    groups: Option<Arc<Groups>>,
     looks: Arc<Looks>,
     /// Whether a task is looking.
     looking: Arc<Mutex<bool>>,
 }
 
 impl Watcher {
-    pub(super) fn new(location: Location) -> Self {
-        Watcher { location, looks: Arc::default(), looking: Arc::default() }
+    pub(super) fn new(location: Location, groups: Option<Arc<Groups>>) -> Self {
+        Watcher { location, groups, looks: Arc::default(), looking: Arc::default() }
     }
 
     /// Receives each look from now on. The looks go on as long as there is such a receiver.
@@ -79,9 +89,9 @@ impl Watcher {
     async fn look_on(self) {
         let mut every = tokio::time::interval(EVERY);
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
+        for looks in 0_u64.. {
             every.tick().await;
-            let look = self.look().await.map(Arc::new);
+            let look = self.look(looks.is_multiple_of(LIST_GROUPS)).await.map(Arc::new);
             // Locked, so that no receiver appears between the check and the end.
             let mut looking = self.looking.lock().unwrap_or_else(PoisonError::into_inner);
             if self.looks.receiver_count() == 0 {
@@ -94,9 +104,16 @@ impl Watcher {
         }
     }
 
-    async fn look(&self) -> Option<Look> {
+    /// The groups, if they can be listed in time for this look.
+    async fn groups(&self) -> Option<Arc<Vec<GroupSummary>>> {
+        tokio::time::timeout(EVERY, self.groups.as_ref()?.list(&Access::FULL)).await.ok()?.ok().map(Arc::new)
+    }
+
+    async fn look(&self, lists_groups: bool) -> Option<Look> {
         let (service, last) = (Service::new(self.location.clone()), self.looks.borrow().clone());
-        let answer = service.status(Request::new(StatusRequest::default())).await;
+        let groups = async { if lists_groups { self.groups().await } else { None } };
+        let (answer, groups) = tokio::join!(service.status(Request::new(StatusRequest::default())), groups);
+        let groups = groups.or_else(|| Some(last.as_ref()?.groups.clone())).unwrap_or_default();
         let mut status = answer.ok()?.into_inner();
         from_median(&mut status.nodes);
         status.nodes.sort_by(|one, other| one.address.cmp(&other.address));
@@ -104,7 +121,16 @@ impl Watcher {
         let colours = colours(last.as_ref().map(|last| &last.colours), &layout);
         let Some(last) = last else {
             let (nodes, history, changes) = (BTreeMap::new(), Arc::default(), Arc::default());
-            return Some(Look { seen, layout, colours, nodes, history, changes, drawn: OnceLock::new() });
+            return Some(Look {
+                seen,
+                layout,
+                colours,
+                nodes,
+                history,
+                changes,
+                groups,
+                drawn: OnceLock::new(),
+            });
         };
         let activity = |node| Some((id(node), Activity::of_node(&last.seen, &seen, node)?));
         let nodes = seen.status.nodes.iter().filter_map(activity).collect();
@@ -116,7 +142,7 @@ impl Watcher {
         new.into_iter().for_each(|what| changes.push_front((SystemTime::now(), what)));
         changes.truncate(CHANGES);
         let (history, changes) = (Arc::new(history), Arc::new(changes));
-        Some(Look { seen, layout, colours, nodes, history, changes, drawn: OnceLock::new() })
+        Some(Look { seen, layout, colours, nodes, history, changes, groups, drawn: OnceLock::new() })
     }
 }
 

@@ -7,19 +7,13 @@ use crate::cli::options::must_store;
 use crate::cli::{Exit, Failure, notice, text};
 use crate::core::record::ttl::Ttl;
 use crate::tools::storectl::TOOL;
+use crate::tools::storectl::shared::child::{Child, Signals, exit_as};
 use crate::tools::storectl::shared::target::Target;
 use bytes::Bytes;
 use clap::Args;
-use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group};
+use rustix::process::Signal;
 use std::ffi::OsString;
-use std::future::poll_fn;
-use std::io::{ErrorKind, IsTerminal};
-use std::os::unix::process::ExitStatusExt;
-use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
-use std::task::Poll;
-use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -83,115 +77,36 @@ impl Lock {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let key = self.key.bytes()?;
         let client = Arc::new(must_store(target.client().await?)?);
-        // Without these, Ctrl-C or `kill` would end this program and leave the command running without a lock.
-        let mut signals = Signals::caught().map_err(not_run)?;
-        let mut taking = std::pin::pin!(self.take(&client, key.clone()));
-        let lock = loop {
-            tokio::select! {
-                lock = &mut taking => break lock?,
-                signal = signals.next() => match signal {
-                    Signal::TSTP => suspend(),
-                    _ => return Err(Failure::new(Exit::Unavailable, "stopped while it waited for the lock")),
-                }
-            }
-        };
-        let [program, arguments @ ..] = &self.command[..] else { return Ok(()) };
-        let mut command = Command::new(program);
-        command.args(arguments).env("THRIFTY_LOCK_TOKEN", lock.token().to_string()).kill_on_drop(true);
-        command.env("THRIFTY_LOCK_CONDITION", format!("if value {} {}", quoted(&key), quoted(lock.value())));
-        // In a group of its own, it can be killed with all processes that it has started. But such a group would be
-        // suspended when it reads from the terminal.
-        command.process_group(0);
-        if std::io::stdin().is_terminal() {
-            command.stdin(Stdio::null());
-        }
-        let mut child = match command.spawn() {
+        let mut signals = Signals::caught()?;
+        let lock = signals.unless_stopped(self.take(&client, key.clone())).await;
+        let lock =
+            lock.ok_or_else(|| Failure::new(Exit::Unavailable, "stopped while it waited for the lock"))??;
+        let variables = [
+            ("THRIFTY_LOCK_TOKEN", lock.token().to_string()),
+            ("THRIFTY_LOCK_CONDITION", format!("if value {} {}", quoted(&key), quoted(lock.value()))),
+        ];
+        let mut child = match Child::start(&self.command, &variables) {
             Ok(child) => child,
-            Err(error) => {
+            Err(failure) => {
                 lock.release().await;
-                let name = program.display();
-                return Err(match error.kind() {
-                    ErrorKind::NotFound => {
-                        Failure::new(Exit::Usage, format!("there is no program {name}, so nothing was run"))
-                    }
-                    _ => not_run(error),
-                });
+                return Err(failure);
             }
         };
-        let ended = loop {
+        let code = loop {
             tokio::select! {
-                ended = child.wait() => break ended.map_err(not_run)?,
+                code = child.wait() => break code?,
                 () = lock.lost() => {
-                    send(&child, Signal::KILL);
+                    child.send(Signal::KILL);
                     let _has_ended = child.wait().await;
                     return Err(Failure::new(Exit::Conflict, "the lock was lost, so the command was killed"));
                 }
                 signal = signals.next() => match signal {
-                    // The lock expires while this program is suspended. So the command must not run meanwhile.
-                    Signal::TSTP => {
-                        send(&child, Signal::STOP);
-                        suspend();
-                        if lock.is_held() {
-                            send(&child, Signal::CONT);
-                        }
-                    }
-                    signal => send(&child, signal),
+                    Signal::TSTP => child.suspend(|| lock.is_held()),
+                    signal => child.send(signal),
                 }
             }
         };
         lock.release().await;
-        match code(ended) {
-            0 => Ok(()),
-            code => std::process::exit(code),
-        }
+        exit_as(code)
     }
-}
-
-/// The signals that end or suspend a program.
-struct Signals(Vec<(tokio::signal::unix::Signal, Signal)>);
-
-impl Signals {
-    /// Catches them from now on, except those that this program was started to ignore, as with `nohup`.
-    fn caught() -> std::io::Result<Self> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
-        let all = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::TSTP].into_iter();
-        let caught = all.filter(|each| ignored >> (each.as_raw() - 1) & 1 == 0);
-        caught
-            .map(|each| Ok((signal(SignalKind::from_raw(each.as_raw()))?, each)))
-            .collect::<Result<_, _>>()
-            .map(Signals)
-    }
-
-    /// The next one that this program gets.
-    async fn next(&mut self) -> Signal {
-        poll_fn(|context| {
-            let mut all = self.0.iter_mut();
-            let got =
-                all.find_map(|(caught, signal)| caught.poll_recv(context).is_ready().then_some(*signal));
-            got.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
-    }
-}
-
-/// Suspends this program until it gets `SIGCONT`, as Ctrl-Z does without a handler.
-fn suspend() {
-    let _continued = kill_process(getpid(), Signal::STOP);
-}
-
-fn not_run(error: std::io::Error) -> Failure {
-    Failure::new(Exit::Usage, format!("can't run the command: {error}"))
-}
-
-/// Sends a signal to the command and all processes that it has started.
-fn send(child: &Child, signal: Signal) {
-    let id = child.id().and_then(|id| Pid::from_raw(id as i32));
-    let _may_have_ended = id.map(|id| kill_process_group(id, signal));
-}
-
-/// The exit code of a command, as a shell reports it.
-fn code(ended: ExitStatus) -> i32 {
-    ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1)
 }

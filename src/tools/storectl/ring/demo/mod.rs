@@ -4,6 +4,7 @@
 //! count what is missing.
 
 mod judge;
+mod workers;
 
 use crate::cli::options::seconds;
 use crate::cli::{self, Exit, Failure, notice};
@@ -14,6 +15,7 @@ use clap::Args;
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use judge::{Journal, Tally};
 use rustix::process::{Pid, Signal, kill_process};
+use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -45,6 +47,7 @@ const LAST_CHECK: Duration = Duration::from_secs(30);
 Examples:
   storectl demo              until you press Ctrl-C
   storectl demo --for 60s
+  storectl demo --group      with workers that divide work, and are killed, too
 
 It starts three nodes in memory, and writes all the time. Meanwhile it kills nodes, starts others, and lets some
 leave. At the end, it reads every key. The ring has a name of its own, and nothing to do with other rings: --peer and
@@ -56,6 +59,10 @@ pub(crate) struct Demo {
     /// End after this time
     #[arg(long = "for", value_name = "TIME", value_parser = seconds)]
     limit: Option<Duration>,
+
+    /// Also start workers that divide the shards of a group, and let them join, leave and be killed
+    #[arg(long)]
+    group: bool,
 }
 
 /// A running node. It is killed when this is dropped.
@@ -87,7 +94,7 @@ impl Demo {
         let mut caught = caught.map_err(|error| not_started(&error.to_string()))?;
         let (stage, mut ring, mut writers) = (Stage::new(), Ring::new(), JoinSet::new());
         let result = tokio::select! {
-            failed = perform(&mut ring, &stage, &mut writers) => failed,
+            failed = perform(&mut ring, &stage, &mut writers, self.group) => failed,
             () = stage.show() => Ok(()),
             () = stopped(&mut caught) => Ok(()),
             () = sleep(self.limit.unwrap_or(Duration::MAX)) => Ok(()),
@@ -122,8 +129,13 @@ async fn stopped(caught: &mut [tokio::signal::unix::Signal]) {
     futures_util::future::select_all(caught.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
 }
 
-/// Starts the ring and the writers. Then nodes come and go until this is dropped.
-async fn perform(ring: &mut Ring, stage: &Stage, writers: &mut JoinSet<()>) -> Result<(), Failure> {
+/// Starts the ring and the writers. Then nodes and workers come and go until this is dropped.
+async fn perform(
+    ring: &mut Ring,
+    stage: &Stage,
+    writers: &mut JoinSet<()>,
+    has_group: bool,
+) -> Result<(), Failure> {
     for _ in 0..3 {
         ring.start().await?;
     }
@@ -133,18 +145,28 @@ async fn perform(ring: &mut Ring, stage: &Stage, writers: &mut JoinSet<()>) -> R
     let seeds = ring.nodes.iter().map(|node| node.address.clone()).collect();
     let client = Arc::new(Client::connect(seeds, ClientConfig::default()).await?);
     writers.extend((0..WRITERS).map(|number| write(client.clone(), number, stage.clone())));
+    let first = ring.nodes[0].address.clone();
+    let Err(failure) = tokio::select! {
+        failed = change(ring, &client, stage) => failed,
+        failed = workers::perform(&client, &first, stage), if has_group => failed,
+    };
+    Err(failure)
+}
+
+/// Nodes come and go until this is dropped.
+async fn change(ring: &mut Ring, client: &Client, stage: &Stage) -> Result<Infallible, Failure> {
     loop {
-        ring.settle(&client).await;
+        ring.settle(client).await;
         let killed = ring.nodes.remove(1);
-        signal_to(&killed, Signal::KILL);
+        signal_to(&killed.process, Signal::KILL);
         stage.say(&format!("killed {} with all its keys: the others go on", killed.address));
         sleep(SCENE).await;
         stage.say(&format!("started {}: it takes over", ring.start().await?));
-        ring.settle(&client).await;
+        ring.settle(client).await;
         stage.say(&format!("started {}: it gets a share of the keys", ring.start().await?));
-        ring.settle(&client).await;
+        ring.settle(client).await;
         let mut leaving = ring.nodes.remove(1);
-        signal_to(&leaving, Signal::INT);
+        signal_to(&leaving.process, Signal::INT);
         let _ended = leaving.process.wait().await;
         stage.say(&format!("{} handed its keys to the others, and left", leaving.address));
     }
@@ -168,18 +190,7 @@ impl Ring {
             None => command.arg("--bootstrap"),
             Some(first) => command.args(["--peer", &first.address.to_string()]),
         };
-        for (name, _) in
-            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("THRIFTY_"))
-        {
-            command.env_remove(name);
-        }
-        // In a group of its own, so that Ctrl-C reaches only this program.
-        command
-            .process_group(0)
-            .kill_on_drop(true)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped());
+        set_apart(&mut command).stdin(Stdio::null()).stderr(Stdio::piped());
         let can_not = |error: std::io::Error| {
             let program = self.program.display();
             not_started(&format!("{program}: {error} (it belongs beside storectl, or on the PATH)"))
@@ -218,8 +229,17 @@ fn not_started(why: &str) -> Failure {
     Failure::new(Exit::Unavailable, format!("can't start a node: {why}"))
 }
 
-fn signal_to(node: &Node, signal: Signal) {
-    let id = node.process.id().and_then(|id| Pid::from_raw(id as i32));
+/// Keeps a command from the settings and the terminal of this program. It is killed when its process is dropped.
+fn set_apart(command: &mut Command) -> &mut Command {
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("THRIFTY_")) {
+        command.env_remove(name);
+    }
+    // In a group of its own, so that Ctrl-C reaches only this program.
+    command.process_group(0).kill_on_drop(true).stdout(Stdio::null())
+}
+
+fn signal_to(process: &Child, signal: Signal) {
+    let id = process.id().and_then(|id| Pid::from_raw(id as i32));
     let _may_have_ended = id.map(|id| kill_process(id, signal));
 }
 

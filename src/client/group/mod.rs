@@ -1,0 +1,251 @@
+//! Groups: workers divide the shards of a group, and each shard has at most one holder at a time.
+//!
+//! ```no_run
+//! use thrifty::client::{GroupOptions, Shard};
+//!
+//! async fn run(shard: Shard) -> Result<(), thrifty::TransactError> {
+//!     let state = shard.get("state").await?;
+//!     shard.ending().await; // work until then
+//!     shard.put("state", "saved").await?;
+//!     Ok(())
+//! }
+//!
+//! # async fn example(client: std::sync::Arc<thrifty::Client>) -> Result<(), Box<dyn std::error::Error>> {
+//! let group = client.group("billing", GroupOptions::new("pod-7").address("10.0.0.7:80").run(run)).await?;
+//! match group.hold("customer-42").await {
+//!     Ok(shard) => println!("mine, with the token {}", shard.token()),
+//!     Err(not_mine) => println!("{not_mine}"),
+//! }
+//! group.leave().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The nodes decide who holds what, and [`Worker`](crate::core::group::Worker) has the rules of a client.
+//!
+//! - `nodes`: which node to call
+//! - `table`, `router`: a group as others see it, once or all the time
+//! - `shard`: one shard while this worker holds it
+//! - `working`: the task that renews the lease, and starts and stops shards
+
+mod nodes;
+mod router;
+mod shard;
+mod table;
+mod working;
+
+pub use crate::core::group::State as WorkerState;
+pub use router::Router;
+pub use shard::{Hold, Shard};
+pub use table::{GroupSummary, GroupTable, Owner, Worker};
+
+use super::{Client, ClientError};
+use crate::core::group::{DEFAULT_LEASE, Invalid};
+use crate::wire::convert::Joining;
+use crate::wire::group::Join;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
+use std::fmt::{self, Debug, Display};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{OnceCell, oneshot};
+use tokio::task::JoinHandle;
+use working::Shared;
+
+/// The work on one shard.
+type Run = Arc<dyn Fn(Shard) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// What a worker says about itself, and what it does with its shards.
+#[derive(Clone)]
+#[must_use = "options do nothing until they are given to `Client::group`"]
+pub struct GroupOptions {
+    join: Join,
+    run: Option<Run>,
+}
+
+impl Debug for GroupOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupOptions").field("name", &self.join.name).finish_non_exhaustive()
+    }
+}
+
+/// Milliseconds. A time that doesn't fit is refused as too long.
+fn ms(time: Duration) -> u32 {
+    time.as_millis().try_into().unwrap_or(u32::MAX)
+}
+
+impl GroupOptions {
+    /// A worker of this name. Each worker of a group needs its own, such as the name of its host or pod.
+    pub fn new(name: impl Into<String>) -> Self {
+        GroupOptions {
+            join: Join { name: name.into(), lease_ms: ms(DEFAULT_LEASE), ..Join::default() },
+            run: None,
+        }
+    }
+
+    /// Where others reach this worker.
+    pub fn address(mut self, address: impl Into<String>) -> Self {
+        self.join.address = address.into();
+        self
+    }
+
+    /// Adds a label, for others to read.
+    pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.join.labels.insert(key.into(), value.into());
+        self
+    }
+
+    /// Its share of the shards, relative to the other workers; 1 by default.
+    pub fn weight(mut self, weight: u32) -> Self {
+        self.join.weight = Some(weight);
+        self
+    }
+
+    /// The number of the group's shards: a power of two up to 4096. The first worker decides it for good; 256 by default.
+    pub fn shards(mut self, shards: u32) -> Self {
+        self.join.shards = Some(shards);
+        self
+    }
+
+    /// How long others wait for its shards if it dies; 10 seconds by default.
+    pub fn lease(mut self, lease: Duration) -> Self {
+        self.join.lease_ms = ms(lease);
+        self
+    }
+
+    /// How long its shards wait for a worker of its name, after it has left or died. They have no holder meanwhile, so
+    /// the default is zero.
+    pub fn grace(mut self, grace: Duration) -> Self {
+        self.join.grace_ms = ms(grace);
+        self
+    }
+
+    /// How long it may take to give a shard away; 30 seconds by default. Then it loses its lease.
+    pub fn handover(mut self, handover: Duration) -> Self {
+        self.join.handover_ms = Some(ms(handover));
+        self
+    }
+
+    /// Runs this for each shard that the worker gets. It should clean up and return after [`Shard::ending`]. If the
+    /// shard is lost, its future is dropped. If it fails or panics, the shard is granted anew after a second.
+    pub fn run<F, E>(mut self, run: impl Fn(Shard) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display,
+    {
+        self.run = Some(Arc::new(move |shard| run(shard).map_err(|error| error.to_string()).boxed()));
+        self
+    }
+}
+
+/// This program as a worker of a group. If it loses its lease, it joins again by itself. Dropping it leaves the group in
+/// the background.
+pub struct Group {
+    shared: Arc<Shared>,
+    /// Knows the other workers. It begins when the first key is not this worker's.
+    router: OnceCell<Router>,
+    leave: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+}
+
+impl Debug for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Group").field("name", &self.shared.group).finish_non_exhaustive()
+    }
+}
+
+/// A key is not this worker's now.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub struct NotMine {
+    /// The worker that has it; `None` while its shard moves, or if no node answers.
+    pub owner: Option<Owner>,
+}
+
+impl Display for NotMine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.owner.as_ref().map(|owner| &owner.worker) {
+            Some(Worker { name, address, .. }) if address.is_empty() => {
+                write!(f, "the key belongs to {name}")
+            }
+            Some(Worker { name, address, .. }) => write!(f, "the key belongs to {name} at {address}"),
+            None => f.write_str("no worker has the key at the moment: try again"),
+        }
+    }
+}
+
+impl From<Invalid> for ClientError {
+    fn from(invalid: Invalid) -> Self {
+        ClientError::Invalid(invalid.to_string())
+    }
+}
+
+impl Client {
+    /// Joins a group as a worker. If an earlier worker of the same name was killed, this waits for the end of its lease.
+    pub async fn group(self: &Arc<Self>, group: &str, options: GroupOptions) -> Result<Group, ClientError> {
+        let GroupOptions { join, run } = options;
+        let join = Join { group: group.into(), id: rand::random(), ..join };
+        let (name, (leave, left)) = (Joining::try_from(join.clone())?.group, oneshot::channel());
+        let (shared, task) = working::start(self.clone(), name, join, run, left).await?;
+        Ok(Group { shared, router: OnceCell::new(), leave, task })
+    }
+
+    /// Takes part in an election, which is a group of one shard. [`GroupOptions::run`] runs while this worker leads.
+    pub async fn election(
+        self: &Arc<Self>,
+        election: &str,
+        options: GroupOptions,
+    ) -> Result<Group, ClientError> {
+        self.group(election, options.shards(1)).await
+    }
+
+    /// The leader of an election; `None` if it has none now.
+    pub async fn leader(&self, election: &str) -> Result<Option<Owner>, ClientError> {
+        Ok(self.group_table(election).await?.and_then(|table| table.holder(0)))
+    }
+
+    /// Announces this program as an instance of a service, until it leaves or dies. Others [discover](Client::discover) it.
+    pub async fn register(
+        self: &Arc<Self>,
+        service: &str,
+        options: GroupOptions,
+    ) -> Result<Group, ClientError> {
+        self.election(service, options).await
+    }
+
+    /// Follows the instances of a service, or the workers of any group: see [`Router::workers`].
+    pub async fn discover(self: &Arc<Self>, service: &str) -> Result<Router, ClientError> {
+        self.router(service).await
+    }
+}
+
+impl Group {
+    /// Keeps the shard of a key at this worker until the result is dropped, unless the worker loses its lease.
+    pub async fn hold(&self, key: impl AsRef<[u8]>) -> Result<Hold, NotMine> {
+        let held = || self.shared.shard_of(key.as_ref()).and_then(|shard| shard.hold());
+        if let Some(hold) = held() {
+            return Ok(hold);
+        }
+        let Shared { client, group, name, .. } = &*self.shared;
+        let router = self.router.get_or_try_init(|| Router::start(client.clone(), group.clone()));
+        let router = tokio::time::timeout(client.config.timeout, router).await.ok().and_then(Result::ok);
+        let owner = router.and_then(|router| router.owner(key.as_ref()));
+        held().ok_or(NotMine { owner: owner.filter(|owner| owner.worker.name != *name) })
+    }
+
+    /// The shards that this worker holds and keeps.
+    pub fn shards(&self) -> Vec<Shard> {
+        self.shared.shards()
+    }
+
+    /// The number of the group's shards.
+    pub fn shard_count(&self) -> u32 {
+        self.shared.count.get().map_or(0, |count| count.get() as u32)
+    }
+
+    /// Hands all shards over and leaves. If no node answers, it returns when the lease has ended.
+    pub async fn leave(self) {
+        drop(self.leave);
+        let _ended = self.task.await;
+    }
+}

@@ -1,0 +1,257 @@
+//! The task of a worker: it carries the messages of the [`Worker`], and starts and stops shards as that says.
+
+use super::nodes::{Nodes, is_final};
+use super::shard::Stage;
+use super::{Run, Shard};
+use crate::client::connection::wrong_answer;
+use crate::client::{Client, ClientError};
+use crate::core::group::{Assignment, Grant, GroupName, Order, Renewal, Worker};
+use crate::core::ring::node::Moment;
+use crate::core::ring::token::{Segment, SegmentCount, Token};
+use crate::wire::group::{self as pb, Join, WorkRequest, WorkResponse};
+use crate::wire::{convert, status};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
+use rustix::time::{ClockId, clock_gettime};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+use tokio::task::{JoinHandle, JoinSet};
+use tonic::Status;
+
+/// The longest sleep. Timers stand still while the machine is suspended, so the task looks at its clock this often.
+const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+
+/// A steady clock that goes on while the machine is suspended, in whole milliseconds as in the protocol.
+fn now() -> Moment {
+    #[cfg(target_os = "linux")]
+    let time = clock_gettime(ClockId::Boottime);
+    #[cfg(not(target_os = "linux"))]
+    let time = clock_gettime(ClockId::Monotonic);
+    Duration::from_millis(time.tv_sec as u64 * 1000 + time.tv_nsec as u64 / 1_000_000)
+}
+
+/// What the task shares with its group and its shards.
+pub(super) struct Shared {
+    pub(super) client: Arc<Client>,
+    pub(super) group: GroupName,
+    /// The worker's name.
+    pub(super) name: String,
+    pub(super) count: OnceLock<SegmentCount>,
+    /// [`Worker::until`], in milliseconds.
+    until_ms: AtomicU64,
+    shards: RwLock<BTreeMap<u32, Shard>>,
+}
+
+impl Shared {
+    pub(super) fn has_lease(&self) -> bool {
+        now() < Duration::from_millis(self.until_ms.load(Ordering::Acquire))
+    }
+
+    pub(super) fn shard_of(&self, key: &[u8]) -> Option<Shard> {
+        self.shard(self.count.get()?.segment(Token::of(key)))
+    }
+
+    pub(super) fn shards(&self) -> Vec<Shard> {
+        let all = self.shards.read().unwrap_or_else(PoisonError::into_inner);
+        all.values().filter(|shard| shard.is_kept()).cloned().collect()
+    }
+
+    fn shard(&self, number: Segment) -> Option<Shard> {
+        self.shards.read().unwrap_or_else(PoisonError::into_inner).get(&number.0.into()).cloned()
+    }
+}
+
+struct Working {
+    shared: Arc<Shared>,
+    join: Join,
+    run: Option<Run>,
+    worker: Worker,
+    orders: Vec<Order>,
+    nodes: Nodes,
+    /// The two directions of the current call.
+    renewals: watch::Sender<Renewal>,
+    responses: BoxStream<'static, Result<WorkResponse, Status>>,
+    /// [`WorkResponse::claims`].
+    claims: Arc<str>,
+    running: JoinSet<Shard>,
+    /// Gets the first lease, or the reason why there is none.
+    joined: Option<oneshot::Sender<Result<(), ClientError>>>,
+    /// Until when the worker tries to join a ring that is unavailable.
+    join_by: Moment,
+    /// Whether the log has said that no node renews the lease.
+    has_warned: bool,
+}
+
+/// Starts the task, and waits for the first lease. The worker leaves when `left` ends.
+pub(super) async fn start(
+    client: Arc<Client>,
+    group: GroupName,
+    join: Join,
+    run: Option<Run>,
+    left: oneshot::Receiver<()>,
+) -> Result<(Arc<Shared>, JoinHandle<()>), ClientError> {
+    let (nodes, (joined, has_joined)) = (Nodes::new(client.clone(), &group), oneshot::channel());
+    let (count, until_ms, shards) = Default::default();
+    let shared = Arc::new(Shared { client, group, name: join.name.clone(), count, until_ms, shards });
+    let working = Working {
+        shared: shared.clone(),
+        worker: Worker::new(Duration::from_millis(join.lease_ms.into())),
+        join,
+        run,
+        orders: Vec::new(),
+        nodes,
+        renewals: watch::Sender::default(),
+        responses: stream::pending().boxed(),
+        claims: Arc::default(),
+        running: JoinSet::new(),
+        joined: Some(joined),
+        join_by: now() + shared.client.config.timeout,
+        has_warned: false,
+    };
+    let task = tokio::spawn(working.run(left));
+    has_joined.await.unwrap_or_else(|_| Err(ClientError::Unavailable("the runtime is ending".into())))?;
+    Ok((shared, task))
+}
+
+impl Working {
+    async fn run(mut self, mut left: oneshot::Receiver<()>) {
+        let mut is_leaving = false;
+        self.call();
+        loop {
+            let due = self.advance();
+            if is_leaving && self.worker.is_idle() && !self.shared.has_lease() {
+                return;
+            }
+            tokio::select! {
+                _ = &mut left, if !is_leaving => {
+                    is_leaving = true;
+                    self.worker.leave(&mut self.orders);
+                }
+                Some(Ok(shard)) = self.running.join_next() => {
+                    self.finished(&shard);
+                    // Shards that end together are released together.
+                    tokio::task::yield_now().await;
+                    while let Some(Ok(shard)) = self.running.try_join_next() {
+                        self.finished(&shard);
+                    }
+                }
+                response = self.responses.next() => match response {
+                    None if is_leaving && self.worker.is_idle() => return,
+                    None => self.failed(status::unavailable("the node has ended the call")),
+                    Some(response) => response.and_then(|it| self.assigned(it)).unwrap_or_else(|why| self.failed(why)),
+                },
+                () = tokio::time::sleep(due.saturating_sub(now()).min(LONGEST_SLEEP)) => {}
+            }
+        }
+    }
+
+    /// Carries out all orders. Returns when the next ones are due.
+    fn advance(&mut self) -> Moment {
+        loop {
+            let due = self.worker.advance(now(), &mut self.orders);
+            if self.orders.is_empty() {
+                return due;
+            }
+            std::mem::take(&mut self.orders).into_iter().for_each(|order| self.carry_out(order));
+        }
+    }
+
+    fn carry_out(&mut self, order: Order) {
+        match order {
+            Order::Send(renewal) => _ = self.renewals.send_replace(renewal),
+            Order::Reconnect => {
+                let error = self.nodes.is_silent();
+                self.call_again(error);
+            }
+            Order::HandOver(number) => _ = self.shared.shard(number).map(|shard| shard.reach(Stage::Revoked)),
+            Order::Abandon(number) => _ = self.shared.shard(number).map(|shard| shard.reach(Stage::Gone)),
+            Order::Start(number, token) => {
+                let shard = Shard::new(self.shared.clone(), number.0.into(), token, self.claims.clone());
+                self.shared
+                    .shards
+                    .write()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .insert(shard.number(), shard.clone());
+                self.running.spawn(shard.work(self.run.clone()));
+            }
+        }
+    }
+
+    /// Calls the next node.
+    fn call(&mut self) {
+        self.renewals = watch::Sender::default();
+        let unsent = (self.renewals.subscribe(), Some(self.join.clone()));
+        let requests = stream::unfold(unsent, |(mut renewals, join)| async move {
+            renewals.changed().await.ok()?;
+            let request = request(&renewals.borrow_and_update(), join);
+            Some((request, (renewals, None)))
+        });
+        self.responses = self.nodes.call(|mut node| async move { node.work(requests).await }.boxed());
+        self.worker.connected(now());
+    }
+
+    fn failed(&mut self, status: Status) {
+        let error = self.nodes.failed(status);
+        self.call_again(error);
+    }
+
+    /// Reports why all nodes have failed, if they have, and calls the next one.
+    fn call_again(&mut self, error: Option<ClientError>) {
+        match (error, self.joined.take()) {
+            (Some(error), Some(joined)) if is_final(&error) || now() >= self.join_by => {
+                _ = joined.send(Err(error))
+            }
+            (Some(error), None) if !std::mem::replace(&mut self.has_warned, true) => {
+                tracing::warn!(group = %self.shared.group, %error, "no node renews this worker's lease");
+            }
+            (_, joined) => self.joined = joined,
+        }
+        self.call();
+    }
+
+    fn assigned(&mut self, response: WorkResponse) -> Result<(), Status> {
+        let grant = |it: &pb::Grant| {
+            Ok(Grant { shard: convert::segment(it.shard)?, token: it.token, is_revoked: it.revoked })
+        };
+        let assignment = Assignment {
+            answers: Duration::from_millis(response.answers_ms),
+            is_renewed: response.renewed,
+            revision: response.revision,
+            shards: SegmentCount::new(response.shards.into()).map_err(|_no_count| wrong_answer())?,
+            grants: response.grants.iter().map(grant).collect::<Result<_, Status>>()?,
+        };
+        self.nodes.answered();
+        self.claims = response.claims.into();
+        self.shared.count.get_or_init(|| assignment.shards);
+        self.worker.assigned(&assignment, now(), &mut self.orders);
+        // Shards that were lost are marked before the new lease counts, and new ones begin after that.
+        let (starts, others) =
+            self.orders.drain(..).partition::<Vec<_>, _>(|order| matches!(order, Order::Start(..)));
+        others.into_iter().for_each(|order| self.carry_out(order));
+        self.shared.until_ms.store(self.worker.until().as_millis() as u64, Ordering::Release);
+        starts.into_iter().for_each(|order| self.carry_out(order));
+        if self.shared.has_lease() {
+            self.has_warned = false;
+            self.joined.take().map(|joined| joined.send(Ok(())));
+        }
+        Ok(())
+    }
+
+    fn finished(&mut self, shard: &Shard) {
+        self.shared.shards.write().unwrap_or_else(PoisonError::into_inner).remove(&shard.number());
+        self.worker.finished(Segment(shard.number() as u16));
+    }
+}
+
+fn request(renewal: &Renewal, join: Option<Join>) -> WorkRequest {
+    WorkRequest {
+        join,
+        sent_ms: renewal.sent.as_millis() as u64,
+        revision: renewal.revision,
+        holding: renewal.holding.iter().map(|shard| shard.0.into()).collect(),
+        leaving: renewal.is_leaving,
+    }
+}

@@ -1,0 +1,35 @@
+//! Groups as JSON.
+
+use crate::client::{GroupSummary, GroupTable, Owner, Worker};
+use serde_json::{Value, json};
+
+/// The size of each group.
+pub fn list(groups: &[GroupSummary]) -> Value {
+    let group = |it: &GroupSummary| json!({ "name": it.name, "workers": it.workers, "shards": it.shards, "without_holder": it.without_holder });
+    json!({ "groups": groups.iter().map(group).collect::<Vec<_>>() })
+}
+
+/// A group with its workers, and the shards of each.
+pub fn table(table: &GroupTable) -> Value {
+    let shares = table.shares();
+    let with_shards = |it: &Worker| {
+        let mut object = worker(it);
+        object["shards"] = shares.get(it.name.as_str()).map_or(&[][..], Vec::as_slice).into();
+        object
+    };
+    let workers: Vec<_> = table.workers().map(with_shards).collect();
+    json!({ "revision": table.revision(), "shards": table.shards(), "workers": workers })
+}
+
+/// The worker that has a key.
+pub fn owner(owner: &Owner) -> Value {
+    let mut object = worker(&owner.worker);
+    (object["shard"], object["token"]) = (owner.shard.into(), owner.token.into());
+    object
+}
+
+fn worker(it: &Worker) -> Value {
+    json!({
+        "name": it.name, "address": it.address, "labels": it.labels, "weight": it.weight, "state": it.state.name(),
+    })
+}

@@ -1,0 +1,86 @@
+//! Workers, assignments and tables as protobuf messages.
+
+use crate::core::group::{Assignment, Entry, Grant, GroupName, MAX_SHARDS, Renewal, Shard, State, Table};
+use crate::store::error::StoreError;
+use crate::wire::convert;
+use crate::wire::group as pb;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub(crate) fn renewal(request: pb::WorkRequest) -> Result<Renewal, StoreError> {
+    if request.holding.len() > MAX_SHARDS {
+        return Err(StoreError::Invalid(format!("a worker holds at most {MAX_SHARDS} shards")));
+    }
+    Ok(Renewal {
+        sent: Duration::from_millis(request.sent_ms),
+        revision: request.revision,
+        holding: request.holding.into_iter().map(convert::segment).collect::<Result<_, _>>()?,
+        is_leaving: request.leaving,
+    })
+}
+
+pub(crate) fn assignment_to(group: &GroupName, assignment: Assignment) -> pb::WorkResponse {
+    let grant =
+        |Grant { shard, token, is_revoked }| pb::Grant { shard: shard.0.into(), token, revoked: is_revoked };
+    pb::WorkResponse {
+        answers_ms: assignment.answers.as_millis() as u64,
+        renewed: assignment.is_renewed,
+        revision: assignment.revision,
+        shards: assignment.shards.get() as u32,
+        grants: assignment.grants.into_iter().map(grant).collect(),
+        claims: group.claims(),
+    }
+}
+
+/// What has changed from one table to another.
+pub(crate) fn changes(before: &Table, table: &Table) -> pb::Group {
+    let (workers_before, workers) = (by_name(before), by_name(table));
+    let changed = workers.iter().filter(|(name, entry)| workers_before.get(*name) != Some(entry));
+    let gone = workers_before.keys().filter(|name| !workers.contains_key(*name));
+    let holder = |shard: Shard| {
+        let [before, now] =
+            [before, table].map(|table| table.holder(shard).map(|(it, token)| (&it.name, token)));
+        (now != before).then(|| {
+            let (worker, token) = now.map(|(name, token)| (name.clone(), token)).unwrap_or_default();
+            pb::Holder { shard: shard.0.into(), worker, token }
+        })
+    };
+    pb::Group {
+        revision: table.revision,
+        shards: table.claims.len() as u32,
+        workers: changed.map(|(_, entry)| worker_to(entry)).collect(),
+        gone: gone.map(|name| (*name).into()).collect(),
+        holders: table.shards().into_iter().flat_map(|shards| shards.all()).filter_map(holder).collect(),
+    }
+}
+
+fn by_name(table: &Table) -> BTreeMap<&str, &Entry> {
+    table.workers.values().map(|entry| (entry.profile.name.as_str(), entry)).collect()
+}
+
+fn worker_to(Entry { profile, state }: &Entry) -> pb::Worker {
+    let state = match state {
+        State::Active => pb::WorkerState::Active,
+        State::Drained => pb::WorkerState::Drained,
+        State::Leaving => pb::WorkerState::Leaving,
+        State::Evicted => pb::WorkerState::Evicted,
+        State::Away => pb::WorkerState::Away,
+    };
+    pb::Worker {
+        name: profile.name.clone(),
+        address: profile.address.clone(),
+        labels: profile.labels.clone().into_iter().collect(),
+        weight: profile.weight,
+        state: state.into(),
+    }
+}
+
+pub(super) fn summary(group: &GroupName, table: &Table) -> pb::GroupSummary {
+    let shards = table.shards().into_iter().flat_map(|shards| shards.all());
+    pb::GroupSummary {
+        name: group.to_string(),
+        workers: table.workers.values().filter(|entry| entry.state != State::Away).count() as u32,
+        shards: table.claims.len() as u32,
+        without_holder: shards.filter(|shard| table.holder(*shard).is_none()).count() as u32,
+    }
+}

@@ -1,0 +1,180 @@
+//! `storectl group run`: runs a command for the shards of a worker, and restarts it when they change.
+
+use crate::cli::text::counted;
+use crate::cli::{Exit, Failure, duration, notice};
+use crate::client::{Client, Group, GroupOptions, Hold};
+use crate::tools::storectl::TOOL;
+use crate::tools::storectl::shared::child::{Child, Signals, exit_as};
+use clap::Args;
+use futures_util::future::select_all;
+use rustix::process::Signal;
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// The command starts when no further shard has come for this long. They come from several workers, one after another.
+const SETTLED: Duration = Duration::from_millis(50);
+
+#[derive(Args)]
+#[command(after_help = "\
+Examples:
+  storectl group run billing --name \"$HOSTNAME\" -- ./worker.sh
+  storectl group run cron --shards 1 --name \"$HOSTNAME\" -- ./scheduler     only the leader runs it
+
+The command runs while the worker has shards, and finds them in its environment:
+  THRIFTY_SHARDS        their numbers, with spaces between them
+  THRIFTY_SHARD_TOKENS  the fencing token of each, in the same order
+  THRIFTY_SHARD_COUNT   the number of the group's shards, 2^k. The shard of a key is the first k bits of its MD5
+  THRIFTY_SHARD_CLAIMS  for `storectl transact`: the line `if value ${THRIFTY_SHARD_CLAIMS}NUMBER TOKEN` makes it
+                        fail unless this worker still holds that shard
+
+When the shards change, the command gets SIGTERM. They move after it has ended, and it starts again with the new
+ones. If the lease is lost, it is killed with all that it has started. If it ends by itself, or after a signal to
+`storectl`, the worker leaves, and `storectl` ends with its exit code.
+
+If `storectl` itself is killed with `kill -9` or is paused, the command goes on, although its shards move after
+--lease. If that would do harm, use the tokens.")]
+pub(crate) struct Run {
+    /// The name of the group
+    group: String,
+
+    /// The name of this worker. Each one needs its own
+    #[arg(long)]
+    name: String,
+
+    /// Where others reach this worker
+    #[arg(long, default_value = "", hide_default_value = true)]
+    address: String,
+
+    /// A label, for others to read; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
+    labels: Vec<(String, String)>,
+
+    /// Its share of the shards, relative to the other workers
+    #[arg(long, default_value_t = 1)]
+    weight: u32,
+
+    /// The number of the group's shards: a power of two up to 4096. The first worker decides it; 256 by default
+    #[arg(long, value_name = "NUMBER")]
+    shards: Option<u32>,
+
+    /// How long others wait for its shards if it dies
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = time)]
+    lease: Duration,
+
+    /// How long its shards wait for a worker of its name, after it has left or died
+    #[arg(long, value_name = "TIME", default_value = "0", value_parser = time)]
+    grace: Duration,
+
+    /// How long the command may take to end when a shard has to move. Then the worker loses its lease
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = time)]
+    handover: Duration,
+
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+fn label(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(key, value)| (key.into(), value.into())).ok_or("write KEY=VALUE")
+}
+
+fn time(text: &str) -> Result<Duration, String> {
+    duration::between(text, Duration::ZERO, Duration::from_secs(3600))
+}
+
+impl Run {
+    pub(super) async fn run(&self, client: &Arc<Client>) -> Result<(), Failure> {
+        let (mut signals, (gains, mut gained)) = (Signals::caught()?, watch::channel(()));
+        let options = self.options().run(move |_| {
+            gains.send_replace(());
+            ready(Ok::<_, Infallible>(()))
+        });
+        let group = signals.unless_stopped(client.group(&self.group, options)).await;
+        let group =
+            group.ok_or_else(|| Failure::new(Exit::Unavailable, "stopped before it had joined"))??;
+        let code = self.work(&group, &mut signals, &mut gained).await;
+        group.leave().await;
+        exit_as(code?)
+    }
+
+    fn options(&self) -> GroupOptions {
+        let options = GroupOptions::new(&self.name).address(&self.address).weight(self.weight);
+        let options = options.lease(self.lease).grace(self.grace).handover(self.handover);
+        let options = self.shards.into_iter().fold(options, GroupOptions::shards);
+        self.labels.iter().fold(options, |options, (key, value)| options.label(key, value))
+    }
+
+    /// Runs the command again and again. Returns its last exit code.
+    async fn work(
+        &self,
+        group: &Group,
+        signals: &mut Signals,
+        gained: &mut watch::Receiver<()>,
+    ) -> Result<i32, Failure> {
+        loop {
+            while let Ok(Ok(())) = timeout(SETTLED, gained.changed()).await {}
+            let holds: Vec<_> = group.shards().iter().filter_map(|shard| shard.hold()).collect();
+            notice(TOOL, &format!("{} holds {}", self.name, counted(holds.len() as u64, "shard")));
+            let Some(first) = holds.first() else {
+                match signals.unless_stopped(gained.changed()).await {
+                    Some(_gained) => continue,
+                    None => return Ok(0),
+                }
+            };
+            let each = |number: fn(&Hold) -> u64| {
+                holds.iter().map(|it| number(it).to_string()).collect::<Vec<_>>().join(" ")
+            };
+            let variables = [
+                ("THRIFTY_SHARDS", each(|it| it.number().into())),
+                ("THRIFTY_SHARD_TOKENS", each(|it| it.token())),
+                ("THRIFTY_SHARD_COUNT", group.shard_count().to_string()),
+                ("THRIFTY_SHARD_CLAIMS", first.claims().into()),
+            ];
+            if let Some(code) =
+                supervise(Child::start(&self.command, &variables)?, &holds, signals, gained).await?
+            {
+                return Ok(code);
+            }
+        }
+    }
+}
+
+/// Waits for the end of the command. Returns its exit code, unless it has to start again.
+async fn supervise(
+    mut child: Child,
+    holds: &[Hold],
+    signals: &mut Signals,
+    gained: &mut watch::Receiver<()>,
+) -> Result<Option<i32>, Failure> {
+    let mut revoked = select_all(holds.iter().map(|hold| Box::pin(hold.revoked())));
+    let mut lost = select_all(holds.iter().map(|hold| Box::pin(hold.lost())));
+    let (mut restarts, mut is_killed, mut stops) = (false, false, false);
+    loop {
+        let signal = tokio::select! {
+            biased;
+            _ = &mut lost, if !is_killed => {
+                notice(TOOL, "the lease is lost, so the command is killed");
+                (restarts, is_killed) = (true, true);
+                Signal::KILL
+            }
+            code = child.wait() => return Ok(Some(code?).filter(|_| stops || !restarts)),
+            signal = signals.next() => {
+                stops |= signal != Signal::TSTP;
+                signal
+            }
+            () = async { tokio::select! { _ = &mut revoked => {}, _ = gained.changed() => {} } }, if !restarts && !stops => {
+                restarts = true;
+                Signal::TERM
+            }
+        };
+        match signal {
+            Signal::TSTP => child.suspend(|| holds.iter().all(|hold| hold.is_held())),
+            signal => child.send(signal),
+        }
+    }
+}

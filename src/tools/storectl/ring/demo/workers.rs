@@ -1,0 +1,104 @@
+//! `storectl demo --group`: workers that divide the shards of a group, while they come, leave and are killed.
+
+use super::{SCENE, Stage, signal_to};
+use crate::cli::{Exit, Failure};
+use crate::client::{Client, GroupTable, Router};
+use crate::core::ring::node::Address;
+use rustix::process::Signal;
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::process::{Child, Command};
+use tokio::time::sleep;
+
+const GROUP: &str = "demo";
+
+const LEASE: &str = "3s";
+
+/// The running workers, the oldest first. They are killed when this is dropped.
+struct Workers<'a> {
+    peer: &'a Address,
+    stage: &'a Stage,
+    router: Router,
+    running: VecDeque<(String, Child)>,
+    started: u32,
+}
+
+/// Workers come and go until this is dropped.
+pub(super) async fn perform(
+    client: &Arc<Client>,
+    peer: &Address,
+    stage: &Stage,
+) -> Result<Infallible, Failure> {
+    let mut workers =
+        Workers { peer, stage, router: client.router(GROUP).await?, running: VecDeque::new(), started: 0 };
+    workers.start().await?;
+    workers.start().await?;
+    loop {
+        workers.start().await?;
+        workers.stop(Signal::KILL, &format!("was killed, and its lease of {LEASE} ran out")).await;
+        workers.start().await?;
+        workers.stop(Signal::TERM, "left").await;
+    }
+}
+
+impl Workers<'_> {
+    async fn start(&mut self) -> Result<(), Failure> {
+        self.started += 1;
+        let name = format!("worker-{}", self.started);
+        let mut command = Command::new(std::env::current_exe().unwrap_or_else(|_| "storectl".into()));
+        command.arg0("storectl").args([
+            "--peer",
+            self.peer.as_str(),
+            "group",
+            "run",
+            GROUP,
+            "--lease",
+            LEASE,
+        ]);
+        // `cat` ends when its input is closed, so it doesn't outlive a worker that is killed.
+        super::set_apart(command.args(["--name", &name, "--", "cat"]))
+            .stdin(Stdio::piped())
+            .stderr(Stdio::null());
+        let failed = |error| Failure::new(Exit::Unavailable, format!("can't start a worker: {error}"));
+        self.running.push_back((name.clone(), command.spawn().map_err(failed)?));
+        self.settle(&format!("{name} joined")).await;
+        Ok(())
+    }
+
+    async fn stop(&mut self, signal: Signal, what: &str) {
+        let Some((name, process)) = self.running.pop_front() else { return };
+        signal_to(&process, signal);
+        self.settle(&format!("{name} {what}")).await;
+    }
+
+    /// Waits until the running workers have equal shares, and says how they got there.
+    async fn settle(&mut self, why: &str) {
+        let (before, begun) = (self.router.table(), Instant::now());
+        let shares = |table: &GroupTable| {
+            let shares = table.shares();
+            self.running
+                .iter()
+                .map(|(name, _)| shares.get(name.as_str()).map_or(0, Vec::len))
+                .collect::<Vec<_>>()
+        };
+        let (table, shares) = loop {
+            let table = self.router.table();
+            let (shares, all) = (shares(&table), table.shards() as usize);
+            if all > 0
+                && shares.iter().sum::<usize>() == all
+                && shares.iter().all(|it| *it >= all / shares.len())
+            {
+                break (table, shares);
+            }
+            self.router.changed().await;
+        };
+        let moved = (0..table.shards()).filter(|shard| before.holder(*shard) != table.holder(*shard)).count();
+        let took = begun.elapsed().as_millis();
+        self.stage
+            .say(&format!("{why}: {moved} shards moved within {took} ms, and the shares are {shares:?}"));
+        sleep(SCENE).await;
+    }
+}

@@ -1,0 +1,121 @@
+//! A command that may only run while this program holds a lock or shards.
+
+use crate::cli::{Exit, Failure};
+use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group};
+use std::ffi::OsString;
+use std::future::poll_fn;
+use std::io::{ErrorKind, IsTerminal};
+use std::os::unix::process::ExitStatusExt;
+use std::process::Stdio;
+use std::task::Poll;
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// A running command. It is killed when this is dropped.
+pub(crate) struct Child(tokio::process::Child);
+
+impl Child {
+    /// Starts a program with its arguments, and these variables in its environment.
+    pub(crate) fn start(words: &[OsString], variables: &[(&str, String)]) -> Result<Self, Failure> {
+        let [program, arguments @ ..] = words else {
+            return Err(Failure::new(Exit::Usage, "give a command"));
+        };
+        let mut command = Command::new(program);
+        command.args(arguments).envs(variables.iter().cloned()).kill_on_drop(true);
+        // In a group of its own, it can be killed with all processes that it has started. But such a group would be
+        // suspended when it reads from the terminal.
+        command.process_group(0);
+        if std::io::stdin().is_terminal() {
+            command.stdin(Stdio::null());
+        }
+        command.spawn().map(Child).map_err(|error| match error.kind() {
+            ErrorKind::NotFound => Failure::new(
+                Exit::Usage,
+                format!("there is no program {}, so nothing was run", program.display()),
+            ),
+            _ => not_run(error),
+        })
+    }
+
+    /// Waits for its end. Returns its exit code, as a shell reports it.
+    pub(crate) async fn wait(&mut self) -> Result<i32, Failure> {
+        let ended = self.0.wait().await.map_err(not_run)?;
+        Ok(ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1))
+    }
+
+    /// Sends a signal to the command and all processes that it has started.
+    pub(crate) fn send(&self, signal: Signal) {
+        let id = self.0.id().and_then(|id| Pid::from_raw(id as i32));
+        let _may_have_ended = id.map(|id| kill_process_group(id, signal));
+    }
+
+    /// Suspends the command and this program, as Ctrl-Z would. What this program holds may expire meanwhile, so the
+    /// command goes on only if `is_held` says so afterwards.
+    pub(crate) fn suspend(&self, is_held: impl FnOnce() -> bool) {
+        self.send(Signal::STOP);
+        suspend();
+        if is_held() {
+            self.send(Signal::CONT);
+        }
+    }
+}
+
+/// Ends this program with the exit code of a command.
+pub(crate) fn exit_as(code: i32) -> Result<(), Failure> {
+    match code {
+        0 => Ok(()),
+        code => std::process::exit(code),
+    }
+}
+
+/// The signals that end or suspend a program. Uncaught, they would leave the command running without its right.
+pub(crate) struct Signals(Vec<(tokio::signal::unix::Signal, Signal)>);
+
+impl Signals {
+    /// Catches them from now on, except those that this program was started to ignore, as with `nohup`.
+    pub(crate) fn caught() -> Result<Self, Failure> {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
+        let all = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::TSTP].into_iter();
+        let caught = all.filter(|each| ignored >> (each.as_raw() - 1) & 1 == 0);
+        caught
+            .map(|each| Ok((signal(SignalKind::from_raw(each.as_raw())).map_err(not_run)?, each)))
+            .collect::<Result<_, _>>()
+            .map(Signals)
+    }
+
+    /// The next one that this program gets.
+    pub(crate) async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            let mut all = self.0.iter_mut();
+            let got =
+                all.find_map(|(caught, signal)| caught.poll_recv(context).is_ready().then_some(*signal));
+            got.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    /// Waits for something while no command runs; `None` if a signal ends this program first.
+    pub(crate) async fn unless_stopped<T>(&mut self, waiting: impl Future<Output = T>) -> Option<T> {
+        let mut waiting = std::pin::pin!(waiting);
+        loop {
+            tokio::select! {
+                result = &mut waiting => return Some(result),
+                signal = self.next() => match signal {
+                    Signal::TSTP => suspend(),
+                    _ => return None,
+                }
+            }
+        }
+    }
+}
+
+/// Suspends this program until it gets `SIGCONT`, as Ctrl-Z does without a handler.
+fn suspend() {
+    let _continued = kill_process(getpid(), Signal::STOP);
+}
+
+fn not_run(error: std::io::Error) -> Failure {
+    Failure::new(Exit::Usage, format!("can't run the command: {error}"))
+}
