@@ -18,7 +18,11 @@ stories:
 # Kill, pause and cut off real nodes under load, and check that no write is lost: `just torture 1000 1000000`.
 torture kills="1000" keys="1000000":
     THRIFTY_TORTURE_KILLS={{kills}} THRIFTY_TORTURE_KEYS={{keys}} \
-        cargo test --release --test it torture -- --nocapture
+        cargo test --release --test it torture::torture -- --nocapture
+
+# Kill, pause and cut off workers of a group and their nodes, and check that no shard has two holders.
+torture-group seconds="3600":
+    THRIFTY_TORTURE_SECONDS={{seconds}} cargo test --release --test it torture::group::no_shard -- --nocapture
 
 # Let nodes join and leave under load, and check that no write is lost and no read is wrong: `just changes 100`.
 changes count="100":
@@ -61,6 +65,11 @@ upgrade +commits="987de49 c5df7a2":
 simulate seeds="20000" first="0":
     THRIFTY_SIM_SEEDS={{seeds}} THRIFTY_SIM_FIRST_SEED={{first}} \
         cargo test --release --package thrifty-core --test sim -- --nocapture --skip mutant
+
+# The same for groups: `just simulate-groups 100000 0`.
+simulate-groups seeds="100000" first="0":
+    THRIFTY_SIM_SEEDS={{seeds}} THRIFTY_SIM_FIRST_SEED={{first}} \
+        cargo test --release --package thrifty-core --test groups -- --nocapture
 
 # Run complete servers on a simulated network: `just turmoil 5000 0`.
 turmoil seeds="5000" first="0":
@@ -113,6 +122,10 @@ peers seconds="5" rounds="5" *rows:
 # Measure transactions beside etcd, conditional writes and plain pipelines: `just transactions 5 3`.
 transactions seconds="5" rounds="3":
     bash benches/transactions.sh {{seconds}} {{rounds}}
+
+# Measure how fast and how many shards move in a group, and what its workers cost: `just groups 1000`.
+groups workers="1000":
+    THRIFTY_WORKERS={{workers}} cargo test --release --test it groups::measure -- --ignored --nocapture
 
 # Measure how soon watches report writes, beside etcd: `just watch 10`.
 watch seconds="10":

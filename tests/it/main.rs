@@ -34,6 +34,7 @@ mod expiry;
 mod forced_removal;
 mod forerunners;
 mod full_disk;
+mod groups;
 mod healing;
 mod http;
 mod in_trouble;

@@ -7,6 +7,7 @@
 //! here and for other checkers (`README.md`).
 
 mod bank;
+mod group;
 pub(crate) mod history;
 pub(crate) mod judge;
 mod through_redis;
@@ -76,6 +77,7 @@ fn torture_loses_no_acknowledged_write() {
     history.note(&format!("seed {seed}"));
 
     let mut torture = Torture::begin(&rig, network.as_ref(), history.clone(), seed);
+    let work = Work::start(&rig, &torture.addresses(), history);
     let bank = Bank::open(&rig, &torture.addresses());
     let mut deck = Vec::new();
     while torture.kills < kills {
@@ -84,19 +86,19 @@ fn torture_loses_no_acknowledged_write() {
             deck.pop().unwrap()
         });
         // Each kill gets an equal share of the writes, and strikes at a random point of its share.
-        let from = torture.work.acknowledged();
+        let from = work.acknowledged();
         let to = (keys * (torture.kills + 1) / kills).max(from + 10);
-        torture.work.wants(to);
-        torture.work.reaches(torture.rng.random_range(from..to));
+        work.wants(to);
+        work.reaches(torture.rng.random_range(from..to));
         torture.strike(fault);
-        torture.work.reaches(to);
+        work.reaches(to);
     }
-    torture.work.wants(keys);
-    torture.work.reaches(keys);
+    work.wants(keys);
+    work.reaches(keys);
     torture.settled();
     let places = torture.addresses();
     // The nodes must run until everything has been read.
-    let Torture { work, kills, done, members: _members, .. } = torture;
+    let Torture { kills, done, members: _members, .. } = torture;
     let acknowledged = work.acknowledged();
     let books = bank.close();
     let verdict = work.judged(&rig, &places);
@@ -128,7 +130,6 @@ struct Torture<'r> {
     names: usize,
     kills: u64,
     done: BTreeMap<Fault, u64>,
-    work: Work,
 }
 
 fn start<'r>(
@@ -152,7 +153,7 @@ fn start<'r>(
 }
 
 impl<'r> Torture<'r> {
-    /// Starts a ring and the load.
+    /// Starts a ring.
     fn begin(rig: &'r Rig, network: Option<&'r Network>, history: Arc<History>, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let count = rng.random_range(NODES);
@@ -162,8 +163,7 @@ impl<'r> Torture<'r> {
         members.extend((1..count).map(|at| start(rig, network, at, at, &["--peer", &peer])));
         let places: Vec<String> = members.iter().map(|member| member.node.address()).collect();
         rig.settled_at(&places);
-        let work = Work::start(rig, &places, history.clone());
-        Torture { rig, network, history, rng, members, names: count, kills: 0, done: BTreeMap::new(), work }
+        Torture { rig, network, history, rng, members, names: count, kills: 0, done: BTreeMap::new() }
     }
 
     fn shuffled_deck(&mut self) -> Vec<Fault> {

@@ -1,0 +1,115 @@
+//! `storectl group`, and groups over HTTP.
+
+use crate::rig::http::{ask, connect};
+
+use crate::rig::{Node, Rig, Signal, resumed, until};
+use serde_json::{Value, json};
+use std::io::{Read, Write};
+
+/// Writes the shards and its process id to a file of the worker's name, and waits.
+const SCRIPT: &str = r#"echo "$THRIFTY_SHARD_COUNT,$THRIFTY_SHARDS,$THRIFTY_SHARD_TOKENS,$THRIFTY_SHARD_CLAIMS" >"$0"
+trap 'rm "$0"; exit 7' TERM
+while kill -0 $PPID; do sleep 0.05; done"#;
+
+fn start<'r>(rig: &'r Rig, at: &str, name: &str) -> Node<'r> {
+    let options =
+        ["--name", name, "--address", "host:80", "--label", "zone=east", "--shards", "4", "--lease", "5s"];
+    rig.spawn(
+        "storectl",
+        &[&["--peer", at, "group", "run", "work"], &options[..], &["--", "sh", "-c", SCRIPT, name]].concat(),
+    )
+}
+
+/// Waits until the command of a worker runs with so many shards. Returns its variables.
+fn runs_with(rig: &Rig, name: &str, shards: usize) -> Vec<String> {
+    until(format_args!("{name} has {shards} shards"), || {
+        let text = std::fs::read_to_string(rig.folder().join(name)).ok()?;
+        let variables: Vec<_> = text.strip_suffix('\n')?.split(',').map(String::from).collect();
+        (variables[1].split(' ').count() == shards).then_some(variables)
+    })
+}
+
+#[test]
+fn any_program_can_be_a_worker() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let at = node.address();
+    let group = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &at, "group"], arguments].concat());
+    let get = |path: &str| ask(&at, &format!("GET {path}"), &[], b"").unwrap();
+    let json = |path: &str| serde_json::from_slice::<Value>(&get(path).body).unwrap();
+    group(&["show", "work"]).fails(1, &["no worker has ever joined", "group ls"]);
+    assert_eq!((get("/v1/groups/work").status, get("/v1/groups/a%20b").status), (404, 400));
+    let mut events = connect(&at).unwrap();
+    write!(events, "GET /v1/groups/work?watch HTTP/1.0\r\nHost: {at}\r\n\r\n").unwrap();
+
+    let mut a = start(&rig, &at, "a");
+    let variables = runs_with(&rig, "a", 4);
+    assert_eq!(variables[..2], ["4", "0 1 2 3"]);
+    let fenced = format!("if value {}0 {}\nput k v\n", variables[3], variables[2].split(' ').next().unwrap());
+    let transact = || rig.tool_fed("storectl", &["--peer", &at, "transact"], fenced.as_bytes());
+    transact().ok();
+    assert_eq!(group(&["owner", "work", "customer"]).silent(), "a\n");
+    assert_eq!(json("/v1/groups/work/owner?key=customer")["address"], "host:80");
+    assert_eq!(
+        json("/v1/groups/work/owner?key=customer"),
+        group(&["owner", "work", "customer", "--json"]).json()
+    );
+    let listed = json!({ "groups": [{ "name": "work", "workers": 1, "shards": 4, "without_holder": 0 }] });
+    assert_eq!((json("/v1/groups"), group(&["ls", "--json"]).json()), (listed.clone(), listed));
+    assert!(get("/metrics").text().contains("thrifty_group_workers{group=\"work\"} 1"));
+    until("the page has the group", || get("/").text().contains("href=\"v1/groups/work\"").then_some(()));
+    assert_eq!(rig.tool("storectl", &["--peer", &at, "ls"]).ok(), "k\n");
+    assert_eq!(redis::cmd("DBSIZE").query(&mut crate::rig::redis::connect(&node)), Ok(1));
+
+    let mut b = start(&rig, &at, "b");
+    let _each = (runs_with(&rig, "a", 2), runs_with(&rig, "b", 2));
+    let mut text = Vec::new();
+    while !String::from_utf8_lossy(&text).contains("\"name\":\"b\"") {
+        let mut part = [0; 4096];
+        let length = resumed(|| events.read(&mut part)).unwrap();
+        assert_ne!(length, 0, "{}", text.escape_ascii());
+        text.extend(&part[..length]);
+    }
+    assert!(String::from_utf8_lossy(&text).contains("event: table\ndata: {"));
+
+    group(&["drain", "work", "c"]).fails(1, &["no worker \"c\""]);
+    group(&["drain", "work", "a"]).silent();
+    assert!(!rig.folder().join("a").exists(), "its command has ended");
+    transact().fails(4, &["does not hold"]);
+    let shown = group(&["show", "work"]).silent();
+    let words = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(words.ends_with("a drained 0 1 host:80 zone=east b active 4 1 host:80 zone=east"), "{shown}");
+    group(&["drain", "work", "a", "--undo"]).silent();
+    runs_with(&rig, "a", 2);
+
+    b.kill();
+    runs_with(&rig, "a", 4);
+    a.signal(Signal::TERM);
+    assert_eq!(a.end(), Some(7));
+    group(&["owner", "work", "customer"]).fails(3, &["no worker has this key"]);
+    assert_eq!(get("/v1/groups/work/owner?key=customer").status, 503);
+}
+
+#[test]
+fn a_user_has_the_rights_for_a_group_that_it_has_for_its_keys() {
+    let rig = Rig::new();
+    let nodes = crate::tls::ring(&rig);
+    let at = nodes[0].address();
+    let tool = |user: &str, arguments: &[&str]| {
+        rig.tool("storectl", &[&["--peer", &at, "--tls", &format!("certs/{user}")], arguments].concat())
+    };
+    for (user, right) in [("writer", "write"), ("reader", "read")] {
+        let folder = format!("certs/{user}");
+        tool("admin", &["user", "add", user, "--right", right, "--prefix", "jobs/", "--save", &folder]).ok();
+    }
+    let run =
+        |user, group| tool(user, &["group", "run", group, "--name", "a", "--shards", "1", "--", "true"]);
+    until("all nodes know the users", || (tool("reader", &["group", "ls"]).code == Some(0)).then_some(()));
+    run("writer", "jobs").ok();
+    run("admin", "secret").ok();
+    run("writer", "secret").fails(4, &["secret/", "writer may not write"]);
+    run("reader", "jobs").fails(4, &["reader may not write"]);
+    tool("reader", &["group", "show", "jobs"]).ok();
+    tool("reader", &["group", "show", "secret"]).fails(4, &["reader may not read"]);
+    assert_eq!(tool("reader", &["group", "ls", "--json"]).json()["groups"].as_array().map(Vec::len), Some(1));
+}
