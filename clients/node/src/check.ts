@@ -28,6 +28,11 @@ export function options<T extends object>(value: T, known: (keyof T & string)[])
   return value;
 }
 
+export function object<T extends object>(name: string, value: T): T {
+  if (typeName(value) === "Object") return value;
+  throw invalid(name, "a plain object", value);
+}
+
 /** Returns a copy, so that the caller may reuse its buffer while the request waits. */
 export function bytes(name: string, value: unknown, least: number, most: number): Buffer {
   if (typeof value !== "string" && !types.isUint8Array(value)) {
@@ -47,6 +52,16 @@ export function key(value: unknown): Buffer {
 
 export function prefix(value: unknown): Buffer {
   return bytes("the prefix", value, 0, MAX_KEY_BYTES);
+}
+
+export function groupName(value: unknown): string {
+  if (typeof value === "string" && /^[A-Za-z\d][\w.:-]{0,127}$/.test(value)) return value;
+  throw invalid("the name of a group", "a letter or digit, and up to 127 ASCII letters, digits and -_.:", value);
+}
+
+/** A key of a group only selects a shard, so it may have any length. */
+export function groupKey(value: unknown): Buffer {
+  return bytes("the key", value, 0, Infinity);
 }
 
 export function integer(name: string, value: unknown, least: number, most: number): number {

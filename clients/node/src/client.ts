@@ -3,6 +3,10 @@ import { batch } from "./batch";
 import * as check from "./check";
 import { Contended } from "./contended";
 import { InvalidError } from "./errors";
+import { Groups } from "./group/groups";
+import * as profile from "./group/profile";
+import { Router } from "./group/router";
+import { Table } from "./group/table";
 import * as locks from "./lock";
 import { Locker } from "./locker";
 import * as requests from "./requests";
@@ -29,6 +33,7 @@ const MIN_TIMEOUT_MS = 100;
 export class Client {
   readonly #closing = new AbortController();
   readonly #contended = new Contended();
+  readonly #groups: Groups;
   readonly #locker: Locker;
   readonly #ring: Ring;
 
@@ -45,6 +50,7 @@ export class Client {
     };
     setMaxListeners(0, settings.closed);
     this.#ring = new Ring(settings, peers === undefined ? undefined : check.peers(peers), process.env.THRIFTY_RING);
+    this.#groups = new Groups(this.#ring);
     this.#locker = new Locker(this.#ring);
   }
 
@@ -138,9 +144,48 @@ export class Client {
     return locks.holder(this.#ring, check.key(key));
   }
 
-  /** Releases all locks, ends all watches, and disconnects. Writes that were already sent still get their answers. */
+  /**
+   * Joins a group as a worker, and waits for the first lease. If an earlier worker of the same name was killed, that
+   * takes until the end of its lease.
+   */
+  async group(group: string, options: api.GroupOptions): Promise<api.Group> {
+    return this.#groups.join(profile.ofWorker(group, options));
+  }
+
+  /** Follows a group, which need not exist yet. Resolves when it knows the current owners. */
+  async router(group: string): Promise<api.Router> {
+    return Router.start(this.#ring, check.groupName(group), this.#closing.signal);
+  }
+
+  /** Takes part in an election, which is a group of one shard. `run` runs while this worker leads. */
+  async election(election: string, options: api.ElectionOptions): Promise<api.Group> {
+    return this.#groups.join(profile.ofCandidate(election, options));
+  }
+
+  /** Returns the leader of an election; `undefined` if it has none now. */
+  async leader(election: string): Promise<api.Owner | undefined> {
+    return (await Table.read(this.#ring, check.groupName(election))).holder(0);
+  }
+
+  /** Announces this program as an instance of a service, until it leaves or dies. */
+  async register(service: string, options: api.ElectionOptions): Promise<api.Group> {
+    return this.election(service, options);
+  }
+
+  /** Follows the instances of a service, which are the `workers` of the result. */
+  async discover(service: string): Promise<api.Router> {
+    return this.router(service);
+  }
+
+  /**
+   * Leaves all groups, releases all locks, ends all watches and routers, and disconnects. Writes that were already sent
+   * still get their answers.
+   */
   async close(): Promise<void> {
     const reason = new InvalidError("the client is closed; nothing was done: make a new Client");
+    // The work on a shard may need the client, and its locks, to clean up.
+    const leaving = this.#groups.close(reason);
+    if (leaving.length > 0) await Promise.all(leaving);
     await this.#locker.close(reason);
     this.#closing.abort(reason);
   }

@@ -1,4 +1,4 @@
-import type { Version } from "./types";
+import type { Owner, Version } from "./types";
 
 /** Why a request failed. Nothing was done, unless it is an {@link OutcomeUnknownError}. */
 export class ThriftyError extends Error {
@@ -45,9 +45,22 @@ export class ConditionNotMetError extends ThriftyError {
   }
 }
 
-/** A write required a lock that this client no longer holds. Nothing was done, and trying again won't help. */
+/** A write required a lock or shard that is no longer held. Nothing was done, and trying again won't help. */
 export class LockLostError extends ThriftyError {
   override readonly name = "LockLostError";
+}
+
+/** A key of a group is not this worker's now. Nothing was done. Send the work to its owner, or try again. */
+export class NotMineError extends ThriftyError {
+  override readonly name = "NotMineError";
+  /** The worker that has the key; `undefined` while its shard moves, if no node answers, and after `leave`. */
+  readonly owner: Owner | undefined;
+
+  constructor(owner?: Owner) {
+    const at = owner?.address ? ` at ${owner.address}` : "";
+    super(owner ? `the key belongs to ${owner.name}${at}` : "no worker is known to have the key now: try again");
+    this.owner = owner;
+  }
 }
 
 /** This program has no right to do this. Nothing was done. */

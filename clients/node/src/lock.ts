@@ -60,6 +60,15 @@ interface Lease extends Claim {
   since: number;
 }
 
+/** A lock or a shard, which a transaction can require. */
+export interface Fence {
+  readonly condition: pb.KeyCondition;
+  /** Throws `LockLostError` if the client knows that the condition no longer holds. */
+  checkHeld(): void;
+  /** The ring has found that the condition no longer holds. */
+  lose(): void;
+}
+
 /** Takes a lock, unless it has another holder. */
 export async function take(ring: Ring, claim: Claim, isWaiting: boolean): Promise<Lock | undefined> {
   const { key, ttlMs, text } = claim;
@@ -114,19 +123,19 @@ export async function holder(ring: Ring, key: Buffer): Promise<LockHolder | unde
   return { text: /^[\da-f]{32} (.*)/s.exec(found.value.toString())?.[1] ?? "", expiresAtMs: found.expiresAtMs };
 }
 
-/** Sends a transaction that also requires these locks. Their conditions come first. */
+/** Sends a transaction that also requires these locks and shards. Their conditions come first. */
 export async function transactUnder(
   ring: Ring,
-  locks: HeldLock[],
+  fences: Fence[],
   conditions: pb.KeyCondition[],
   writes: pb.Operation[],
 ): Promise<pb.TransactResult[]> {
-  for (const lock of locks) lock.checkHeld();
-  const request = requests.transact([...locks.map((lock) => lock.condition), ...conditions], writes);
+  for (const fence of fences) fence.checkHeld();
+  const request = requests.transact([...fences.map((fence) => fence.condition), ...conditions], writes);
   try {
     return (await send(ring, request)).transact!.results;
   } catch (error) {
-    const lost = error instanceof UnmetError ? locks[error.position] : undefined;
+    const lost = error instanceof UnmetError ? fences[error.position] : undefined;
     lost?.lose();
     lost?.checkHeld();
     throw error;
@@ -141,7 +150,7 @@ async function read(ring: Ring, key: Buffer): Promise<Found | undefined> {
   return got(key, await send(ring, requests.get(key), { urgent: true }));
 }
 
-export class HeldLock implements Lock {
+export class HeldLock implements Lock, Fence {
   readonly #ending = new AbortController();
   readonly signal: AbortSignal = this.#ending.signal;
   readonly token: bigint;

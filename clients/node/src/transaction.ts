@@ -8,7 +8,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import * as check from "./check";
 import type { Contended } from "./contended";
 import * as errors from "./errors";
-import { HeldLock, transactUnder } from "./lock";
+import { HeldShard } from "./group/shard";
+import { type Fence, HeldLock, transactUnder } from "./lock";
 import * as requests from "./requests";
 import { got, Value } from "./results";
 import { send } from "./ring/attempts";
@@ -84,7 +85,7 @@ class Run implements api.Transaction {
   /** Both by `nameOf` the key. */
   readonly #reads = new Map<string, { condition: pb.KeyCondition; found: api.Found | undefined }>();
   readonly #writes = new Map<string, Write[]>();
-  readonly #locks: HeldLock[] = [];
+  readonly #fences: Fence[] = [];
   /** The requests that have brought the reads. */
   #moments = 0;
   #isOver = false;
@@ -112,9 +113,9 @@ class Run implements api.Transaction {
     }
     this.#isOver = true;
     const writes = [...this.#writes.values()].flat();
-    if (writes.length === 0 && this.#locks.length === 0 && this.#moments <= 1) return { result };
+    if (writes.length === 0 && this.#fences.length === 0 && this.#moments <= 1) return { result };
     if (writes.length > 0 && mustQueue?.()) return "deferred";
-    return (await this.#send(this.#locks, writes)) ?? { result };
+    return (await this.#send(this.#fences, writes)) ?? { result };
   }
 
   async get(key: api.Bytes): Promise<api.Value | undefined> {
@@ -157,7 +158,14 @@ class Run implements api.Transaction {
     this.#checkOpen();
     if (!(lock instanceof HeldLock)) throw check.invalid("the lock", "the result of `await client.lock(key)`", lock);
     lock.checkHeld();
-    this.#locks.push(lock);
+    this.#fences.push(lock);
+  }
+
+  requireShard(shard: api.Shard): void {
+    this.#checkOpen();
+    if (!(shard instanceof HeldShard)) throw check.invalid("the shard", "one that a group has passed", shard);
+    shard.checkHeld();
+    this.#fences.push(shard);
   }
 
   async #read(gets: pb.Request<"get">[]): Promise<void> {
@@ -180,13 +188,13 @@ class Run implements api.Transaction {
   }
 
   /** Returns the conflict if a read is stale. */
-  async #send(locks: HeldLock[], writes: Write[]): Promise<UnmetError | undefined> {
+  async #send(fences: Fence[], writes: Write[]): Promise<UnmetError | undefined> {
     const conditions = Array.from(this.#reads.values(), ({ condition }) => condition);
     try {
-      await transactUnder(this.#ring, locks, conditions, writes);
+      await transactUnder(this.#ring, fences, conditions, writes);
       return undefined;
     } catch (error) {
-      if (error instanceof UnmetError && error.position < locks.length + conditions.length) return error;
+      if (error instanceof UnmetError && error.position < fences.length + conditions.length) return error;
       throw error;
     }
   }

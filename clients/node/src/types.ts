@@ -171,6 +171,8 @@ export interface Transaction {
   touch(key: Bytes, options: Pick<TouchOptions, "ttlMs">): void;
   /** Lets the transaction take effect only while `lock` is held. Otherwise `transact` fails with `LockLostError`. */
   requireLock(lock: Lock): void;
+  /** The same for a shard: the transaction takes effect only while this worker holds it. */
+  requireShard(shard: Shard): void;
 }
 
 /** What the ring knows of the holder of a lock. */
@@ -197,4 +199,111 @@ export interface Lock {
   release(): Promise<void>;
   /** Releases the lock at the end of the scope of `await using`. */
   [Symbol.asyncDispose](): Promise<void>;
+}
+
+export type ShardFunction<T> = (shard: Shard) => T | PromiseLike<T>;
+
+/** What a worker says about itself, and what it does with its shards. */
+export interface GroupOptions extends ElectionOptions {
+  /** The number of shards: a power of two up to 4096. The first worker decides it for good. The default is 256. */
+  shards?: number | undefined;
+}
+
+export interface ElectionOptions {
+  /** The worker's own name in the group, such as the name of its host or pod. */
+  name: string;
+  /** Where others reach this worker. */
+  address?: string | undefined;
+  /** Up to 64 texts for others to read. They have at most 2048 bytes together with the name and the address. */
+  labels?: Readonly<Record<string, string>> | undefined;
+  /** Its share of the shards, relative to the other workers: 1 to 1,000,000. The default is 1. */
+  weight?: number | undefined;
+  /** How long others wait for its shards if it dies: a second to an hour. The default is 10,000. */
+  leaseMs?: number | undefined;
+  /** How long its shards wait for a worker of its name after it has left or died. The default is 0. */
+  graceMs?: number | undefined;
+  /** How long it may take to give a shard away. Then it loses its lease. The default is 30,000. */
+  handoverMs?: number | undefined;
+  /**
+   * Runs for each shard that the worker gets, and has to end after `shard.signal` aborts. If it returns earlier, the
+   * worker keeps the shard. If it fails, there is a warning, and the shard is granted anew after a second.
+   */
+  run?: ShardFunction<unknown> | undefined;
+}
+
+/** This program as a worker of a group. If it loses its lease, it joins again by itself. It keeps the process alive. */
+export interface Group {
+  /** The shards that this worker holds and doesn't have to give away, by number. */
+  readonly shards: Shard[];
+  /** The number of the group's shards. */
+  readonly shardCount: number;
+  /**
+   * Calls `body` with the shard of a key, and returns its result. A handover waits for it. Fails with `NotMineError` if
+   * this worker doesn't have the key now.
+   */
+  hold<T>(key: Bytes, body: ShardFunction<T>): Promise<T>;
+  /**
+   * Hands all shards over and leaves. This never fails: if no node answers or the work doesn't end, it resolves when
+   * the lease has ended. It waits for `run` and `hold`, so don't await it there.
+   */
+  leave(): Promise<void>;
+  /** Leaves at the end of the scope of `await using`. */
+  [Symbol.asyncDispose](): Promise<void>;
+}
+
+/** A shard that was granted to this worker, with one token. */
+export interface Shard {
+  /** Its number, from 0. */
+  readonly number: number;
+  /** The fencing token: each holder of a shard has a higher one than all before it. */
+  readonly token: bigint;
+  /** Aborts when the shard has to be handed over and its last `hold` has ended, or at once when it is lost. */
+  readonly signal: AbortSignal;
+  /** Whether this worker holds the shard, also during a handover. This is current even while the event loop is busy. */
+  readonly isHeld: boolean;
+  /** The key of the ring under which this shard keeps a key: `GROUP/NUMBER/KEY`. */
+  key(key: string): string;
+  key(key: Bytes): Bytes;
+  /** Reads a key of this shard; `undefined` if it has no value. */
+  get(key: Bytes): Promise<Found | undefined>;
+  /** Stores a value under a key of this shard, if this worker holds it. Otherwise it fails with `LockLostError`. */
+  put(key: Bytes, value: Bytes, options?: ValueOptions): Promise<Written>;
+  /** Deletes a key of this shard, if this worker holds it. Otherwise it fails with `LockLostError`. */
+  delete(key: Bytes): Promise<Written>;
+}
+
+/** A worker of a group, as others see it. */
+export interface GroupWorker {
+  readonly name: string;
+  /** Where others reach it; may be empty. */
+  readonly address: string;
+  readonly labels: Readonly<Record<string, string>>;
+  readonly weight: number;
+}
+
+/** The holder of a shard. */
+export interface Owner extends GroupWorker {
+  /** The number of the shard. */
+  readonly shard: number;
+  /** The worker's token for it. */
+  readonly token: bigint;
+}
+
+export type RouterWatchOptions = Pick<WatchOptions, "signal">;
+
+/**
+ * Knows the workers of a group, and who has which key. While no node answers, it keeps what it knew last. It keeps the
+ * process alive until it or its client is closed.
+ */
+export interface Router {
+  /** The active workers, by name. */
+  readonly workers: readonly GroupWorker[];
+  /** The worker that has a key; `undefined` while its shard has no holder. */
+  owner(key: Bytes): Owner | undefined;
+  /** Reports the active workers, and then the newest ones after each change. It ends when the router is closed. */
+  watch(options?: RouterWatchOptions): AsyncGenerator<readonly GroupWorker[], void>;
+  /** Stops following the group. */
+  close(): void;
+  /** Closes the router at the end of the scope of `using`. */
+  [Symbol.dispose](): void;
 }

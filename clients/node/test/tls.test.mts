@@ -20,6 +20,9 @@ test("with TLS, behind a port mapping", { concurrency: true }, async (t) => {
     const client = ring.client({ peers, tls });
     await assert.rejects(client.put("a", "apple"), DeniedError);
     await assert.rejects(collect(client.scan()), DeniedError);
+    await assert.rejects(client.group("other", { name: "a" }), DeniedError);
+    await assert.rejects(client.router("other"), DeniedError);
+    const group = await client.election("jobs", { name: "a", leaseMs: 600_000 });
     const watch = client.watch("jobs/n");
     await readTo(watch, "synced");
     for (const sum of [1n, 2n, 3n]) {
@@ -27,6 +30,8 @@ test("with TLS, behind a port mapping", { concurrency: true }, async (t) => {
       assert.equal(await client.increment("jobs/n"), sum);
     }
     await readTo(watch, "put jobs/n 3");
+    await group.hold("key", (shard) => shard.put("state", "saved"));
+    await group.leave();
     await user("rm", "jobs");
     await assert.rejects(client.increment("jobs/n"), DeniedError);
     await assert.rejects(collect(watch), DeniedError);

@@ -15,10 +15,16 @@ const MAX_PAUSE_MS = 150;
 /** The share of its timeout that a request must have left to be sent. */
 const LEAST_SHARE = 1 / 8;
 
+/** The longest wait for the connection to the best node, and the share of the timeout that it may take. */
+const BEST_NODE_MS = 500;
+const BEST_NODE_SHARE = 1 / 4;
+
 export interface AttemptOptions {
   timeoutMs?: number;
   urgent?: boolean;
   signal?: AbortSignal;
+  /** Whether to wait a moment for a better node than those that are connected. That pays for a stream that lasts. */
+  waitsForBest?: boolean;
 }
 
 /** Carries out a request. */
@@ -58,11 +64,12 @@ export class Attempts implements Schedule {
   readonly #ring: Ring;
   readonly #key: Uint8Array;
   readonly #signal: AbortSignal | undefined;
+  readonly #bestNodeMs: number;
   #tried: Node[] = [];
   #pauseMs = FIRST_PAUSE_MS;
   #error: Error | undefined;
 
-  constructor(ring: Ring, key: Uint8Array, { timeoutMs, urgent = false, signal }: AttemptOptions = {}) {
+  constructor(ring: Ring, key: Uint8Array, { timeoutMs, urgent = false, signal, waitsForBest }: AttemptOptions = {}) {
     this.#timeoutMs = timeoutMs ?? ring.settings.timeoutMs;
     this.deadline = clock.now() + this.#timeoutMs;
     this.leastMs = this.#timeoutMs * LEAST_SHARE;
@@ -70,6 +77,7 @@ export class Attempts implements Schedule {
     this.#ring = ring;
     this.#key = key;
     this.#signal = signal;
+    this.#bestNodeMs = waitsForBest ? Math.min(BEST_NODE_MS, this.#timeoutMs * BEST_NODE_SHARE) : 0;
   }
 
   /** Waits for the node to ask next. Throws the last error when the time is up. */
@@ -83,6 +91,7 @@ export class Attempts implements Schedule {
         if (why && this.#spareMs() <= 0) throw unavailable(why);
         continue;
       }
+      if (this.#bestNodeMs) await this.#ring.connectBest(this.#key, this.#tried, this.#bestNodeMs);
       const route = this.#ring.route(this.#key, this.#tried);
       if (route) {
         this.#tried.push(route.node);
@@ -103,6 +112,12 @@ export class Attempts implements Schedule {
   restart(): void {
     this.deadline = clock.now() + this.#timeoutMs;
     this.#pauseMs = FIRST_PAUSE_MS;
+  }
+
+  /** The last node has worked for a while. Starts the timeout again, and gives the nodes before it another chance. */
+  succeeded(): void {
+    this.restart();
+    this.#tried = this.#tried.slice(-1);
   }
 
   #spareMs(): number {

@@ -1,8 +1,9 @@
+import type { Readable } from "node:stream";
 import type { Connection, StreamMethod } from "../wire/connection";
 import { Pipeline } from "../wire/pipeline";
 import { Backoff } from "./backoff";
 
-/** The most scans and watches on one connection. A node takes 256 calls, but ended ones count for a moment. */
+/** The most streams on one connection. A node takes 256 calls, but ended ones count for a moment. */
 const MAX_STREAMS = 128;
 
 interface Shared {
@@ -18,7 +19,7 @@ export class Node {
     if (this.#isClosed) this.close();
   });
   readonly #open: () => Promise<Connection>;
-  /** The connections for scans and watches. A node closes one that is not read, which must not break writes. */
+  /** The connections for scans, watches and groups. A node closes one that is not read, which must not break writes. */
   readonly #shared = new Set<Shared>();
   #pipeline: Pipeline | undefined;
   #isClosed = false;
@@ -37,20 +38,34 @@ export class Node {
     return this.#pipeline?.connection.closed.aborted ?? false;
   }
 
-  async *stream<Q, A>(method: StreamMethod<Q, A>, request: Q, signal?: AbortSignal): AsyncGenerator<A> {
-    const shared = [...this.#shared].find(({ streams }) => streams < MAX_STREAMS) ?? this.#openShared();
-    shared.streams++;
-    try {
-      yield* (await shared.connection).stream(method, request, signal);
-    } finally {
-      shared.streams--;
-    }
+  /** Whether no attempt to connect has ended yet. */
+  get isNew(): boolean {
+    return !this.#pipeline && !this.connector.error;
+  }
+
+  stream<Q, A>(method: StreamMethod<Q, A>, request: Q, signal?: AbortSignal): AsyncGenerator<A> {
+    return this.#onShared((connection) => connection.stream(method, request, signal), signal);
+  }
+
+  duplex<Q, A>(method: StreamMethod<Q, A>, requests: Readable, signal: AbortSignal): AsyncGenerator<A> {
+    return this.#onShared((connection) => connection.duplex(method, requests, signal), signal);
   }
 
   close(): void {
     this.#isClosed = true;
     this.#pipeline?.connection.close();
     for (const { connection } of this.#shared) connection.then((open) => open.close()).catch(() => {});
+  }
+
+  async *#onShared<A>(call: (connection: Connection) => AsyncGenerator<A>, signal?: AbortSignal): AsyncGenerator<A> {
+    signal?.throwIfAborted();
+    const shared = [...this.#shared].find(({ streams }) => streams < MAX_STREAMS) ?? this.#openShared();
+    shared.streams++;
+    try {
+      yield* call(await unlessAborted(shared.connection, signal));
+    } finally {
+      shared.streams--;
+    }
   }
 
   #openShared(): Shared {
@@ -60,4 +75,13 @@ export class Node {
     this.#shared.add(shared);
     return shared;
   }
+}
+
+/** A worker can't wait until the attempt to connect to a hanging node has failed. */
+function unlessAborted<T>(promise: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(signal?.reason);
+    signal?.addEventListener("abort", abort);
+    void promise.then(resolve, reject).then(() => signal?.removeEventListener("abort", abort));
+  });
 }

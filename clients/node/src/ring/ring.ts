@@ -75,6 +75,14 @@ export class Ring {
     return undefined;
   }
 
+  /** Waits until the best node for a key, except those in `tried`, is connected. Nodes that have failed don't count. */
+  async connectBest(key: Uint8Array, tried: Node[], timeoutMs: number): Promise<void> {
+    const addresses = [...this.#candidates(this.#layout ? coordinators(this.#layout, key) : [])];
+    const nodes = addresses.map((address) => this.#nodes.get(address)!);
+    const best = nodes.find((node) => !tried.includes(node) && (node.pipeline || node.isNew));
+    if (best?.isNew) await Promise.race([best.connector.start(), sleep(timeoutMs, undefined, { ref: false })]);
+  }
+
   /**
    * Starts to connect to all nodes, and waits a moment for the first one. Returns the reason if there is none yet, and
    * throws if waiting would not help. All requests share this wait, so that many of them don't slow it down.

@@ -5,10 +5,11 @@
 
 import * as grpc from "@grpc/grpc-js";
 import { setMaxListeners } from "node:events";
+import type { Readable } from "node:stream";
 import { type ThriftyError, UnavailableError } from "../errors";
 import { probe } from "./probe";
 import * as pb from "./protocol";
-import { refusal } from "./status";
+import { CallError, type CallStatus, refusal } from "./status";
 import type { Identity, Tls } from "./tls";
 
 /** A node counts as hanging if it is silent for half of the request timeout, within these bounds. */
@@ -126,12 +127,43 @@ export class Connection {
 
   /** The messages of a scan or watch. The caller knows the last one, so the end of the stream is a failure. */
   async *stream<Q, A>(method: StreamMethod<Q, A>, request: Q, signal?: AbortSignal): AsyncGenerator<A, never> {
+    const { path, requestSerialize: encode, responseDeserialize: decode } = method;
+    const start = () => this.#grpc.makeServerStreamRequest(path, encode, decode, request, this.#metadata);
+    yield* this.#messages(start, signal, STREAM_TIMEOUT_MS);
+    throw new UnavailableError(`${this.address} ended the stream early`);
+  }
+
+  /** The responses to a stream of requests. The caller decides how long the node may take. */
+  duplex<Q, A>(method: StreamMethod<Q, A>, requests: Readable, signal: AbortSignal): AsyncGenerator<A, void> {
+    const { path, requestSerialize: encode, responseDeserialize: decode } = method;
+    const start = () => {
+      const call = this.#grpc.makeBidiStreamRequest(path, encode, decode, this.#metadata);
+      requests.on("data", (request: Q) => call.write(request));
+      return call;
+    };
+    return this.#messages(start, signal);
+  }
+
+  /** The error of a call that has changed nothing. If the token was replaced, this closes the connection. */
+  errorOf({ code, details }: CallStatus): ThriftyError {
+    if (code === grpc.status.UNAUTHENTICATED && !this.closed.aborted) {
+      if (this.settings.tls?.reload().token !== this.#token) this.close("the token was replaced");
+    }
+    if (this.closed.aborted) return this.closed.reason;
+    return refusal(code, details) ?? new CallError(this.address, { code, details });
+  }
+
+  /** Starts a call, and reads it. It fails after `timeoutMs` without a message, or with the reason of the signal. */
+  async *#messages<A>(
+    start: () => grpc.ClientReadableStream<A>,
+    signal: AbortSignal | undefined,
+    timeoutMs?: number,
+  ): AsyncGenerator<A, void> {
     const signals = signal ? [this.closed, signal] : [this.closed];
     for (const each of signals) each.throwIfAborted();
-    const { path, requestSerialize: encode, responseDeserialize: decode } = method;
-    const call = this.#grpc.makeServerStreamRequest(path, encode, decode, request, this.#metadata);
+    const call = start();
     this.#track(call, signals);
-    const startTimer = () => setTimeout(() => call.cancel(), STREAM_TIMEOUT_MS);
+    const startTimer = () => (timeoutMs ? setTimeout(() => call.cancel(), timeoutMs) : undefined);
     let timer = startTimer();
     try {
       for await (const message of call) {
@@ -141,21 +173,12 @@ export class Connection {
         timer = startTimer();
       }
     } catch (error) {
+      signal?.throwIfAborted();
       throw this.errorOf(error as grpc.ServiceError);
     } finally {
       clearTimeout(timer);
       call.cancel();
     }
-    throw new UnavailableError(`${this.address} ended the stream early`);
-  }
-
-  /** The error of a call that has changed nothing. If the token was replaced, this closes the connection. */
-  errorOf({ code, details }: { code: grpc.status; details: string }): ThriftyError {
-    if (code === grpc.status.UNAUTHENTICATED && !this.closed.aborted) {
-      if (this.settings.tls?.reload().token !== this.#token) this.close("the token was replaced");
-    }
-    if (this.closed.aborted) return this.closed.reason;
-    return refusal(code, details) ?? new UnavailableError(`${this.address}: ${details || grpc.status[code]}`);
   }
 
   /** Checks that the node is alive while a call lasts, and cancels the call when one of the signals aborts. */

@@ -3,12 +3,18 @@
 
 import { fromJSON } from "@grpc/proto-loader";
 import schema from "./generated/schema.json";
+import type { GroupServiceDefinition } from "./generated/thrifty/group/v1/GroupService";
 import type { LocationServiceDefinition } from "./generated/thrifty/location/v1/LocationService";
 import type { KeyCondition as AnyKeyCondition } from "./generated/thrifty/store/v1/KeyCondition";
 import type { PipelinedRequest } from "./generated/thrifty/store/v1/PipelinedRequest";
 import type { StoreServiceDefinition } from "./generated/thrifty/store/v1/StoreService";
 import type { Version__Output as Version } from "./generated/thrifty/store/v1/Version";
 
+export type { Group__Output as Group } from "./generated/thrifty/group/v1/Group";
+export type { Holder__Output as Holder } from "./generated/thrifty/group/v1/Holder";
+export type { Join } from "./generated/thrifty/group/v1/Join";
+export type { WorkRequest } from "./generated/thrifty/group/v1/WorkRequest";
+export type { WorkResponse__Output as WorkResponse } from "./generated/thrifty/group/v1/WorkResponse";
 export type { GetLayoutResponse__Output as View } from "./generated/thrifty/location/v1/GetLayoutResponse";
 export type { Layout__Output as Layout } from "./generated/thrifty/location/v1/Layout";
 export type { Table__Output as Table } from "./generated/thrifty/location/v1/Table";
@@ -58,6 +64,7 @@ const definitions: Record<string, unknown> = fromJSON(schema as object, {
   enums: String,
   defaults: true,
 });
+export const group = definitions["thrifty.group.v1.GroupService"] as GroupServiceDefinition;
 export const location = definitions["thrifty.location.v1.LocationService"] as LocationServiceDefinition;
 export const store = definitions["thrifty.store.v1.StoreService"] as StoreServiceDefinition;
 

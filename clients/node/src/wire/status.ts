@@ -21,6 +21,25 @@ export class UnmetError extends errors.ConditionNotMetError {
   }
 }
 
+/** A call has ended with a status that is no refusal. Some callers know what it means. */
+export class CallError extends errors.UnavailableError {
+  readonly #status: CallStatus;
+
+  constructor(address: string, { code, details }: CallStatus) {
+    super(`${address}: ${details || status[code]}`);
+    this.#status = { code, details };
+  }
+
+  get status(): CallStatus {
+    return this.#status;
+  }
+}
+
+export interface CallStatus {
+  code: status;
+  details: string;
+}
+
 /** The error for a node's answer to one request. */
 export function ofFailure(request: pb.Request, failure: pb.Failure): errors.ThriftyError {
   const { code, message, current } = failure;

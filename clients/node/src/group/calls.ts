@@ -1,0 +1,47 @@
+// Which node to call for a group. All clients begin with the same one, and go on to the next when a call fails.
+
+import { status } from "@grpc/grpc-js";
+import { setTimeout as sleep } from "node:timers/promises";
+import { RefusedError } from "../errors";
+import { Attempts } from "../ring/attempts";
+import type { Node } from "../ring/node";
+import type { Ring } from "../ring/ring";
+import { CallError } from "../wire/status";
+
+/** The pause after a final error, or a whole timeout without an answer. It is short beside the shortest lease. */
+const PAUSE_MS = 200;
+
+export interface Caller {
+  /** Ends the calls. */
+  signal: AbortSignal;
+  /** Makes one call, and throws why it has failed. It reports each message with `answered`. */
+  call(node: Node, answered: () => void): Promise<void>;
+  /** Gets the errors for which a request would give up. The calls go on, unless this aborts the signal. */
+  interrupted(error: Error): void;
+}
+
+/** Calls one node after the other, until the signal aborts. */
+export async function keepCalling(ring: Ring, group: string, { signal, call, interrupted }: Caller): Promise<void> {
+  const attempts = new Attempts(ring, Buffer.from(group), { signal, waitsForBest: true });
+  while (!signal.aborted) {
+    try {
+      const { node } = await attempts.next();
+      let hasAnswered = false;
+      await call(node, () => (hasAnswered = true)).catch((error) => {
+        if (hasAnswered) attempts.succeeded();
+        attempts.failed(explained(error));
+      });
+    } catch (error) {
+      if (!signal.aborted) interrupted(error as Error);
+      await sleep(PAUSE_MS, undefined, { signal }).catch(() => {});
+      attempts.restart();
+    }
+  }
+}
+
+/** Makes the error final if the ring has no groups. */
+export function explained(error: unknown): unknown {
+  if (!(error instanceof CallError) || error.status.code !== status.UNIMPLEMENTED) return error;
+  const advice = "upgrade all nodes, and then run `storectl finish-upgrade`";
+  return new RefusedError(error.status.details || `nothing was done, because a node is too old for groups: ${advice}`);
+}

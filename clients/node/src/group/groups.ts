@@ -1,0 +1,99 @@
+// The groups that one client works in. The nodes decide who holds what.
+//
+// - `worker`: the rules of a worker, and `working`: their driver
+// - `shard`: one shard while this worker holds it
+// - `table`, `router`: a group as others see it, once or all the time
+// - `calls`: which node to call
+
+import { setTimeout as sleep } from "node:timers/promises";
+import * as check from "../check";
+import { NotMineError } from "../errors";
+import { segmentOf } from "../ring/layout";
+import type { Ring } from "../ring/ring";
+import type * as api from "../types";
+import { Router } from "./router";
+import type { HeldShard } from "./shard";
+import { type Profile, Working } from "./working";
+
+export class Groups {
+  readonly #ring: Ring;
+  readonly #closing = new AbortController();
+  /** The workers that are joining or have joined. */
+  readonly #workers = new Set<Working>();
+
+  constructor(ring: Ring) {
+    this.#ring = ring;
+  }
+
+  async join(profile: Profile): Promise<api.Group> {
+    this.#closing.signal.throwIfAborted();
+    const working = new Working(this.#ring, profile);
+    this.#workers.add(working);
+    working.ended.addEventListener("abort", () => this.#workers.delete(working));
+    await working.joined;
+    return new Group(working);
+  }
+
+  /** Makes all workers leave, and returns a promise for each. Callers that join now or later fail with `reason`. */
+  close(reason: Error): Promise<void>[] {
+    this.#closing.abort(reason);
+    return [...this.#workers].map((working) => working.leave(reason));
+  }
+}
+
+class Group implements api.Group {
+  readonly #working: Working;
+  /** Knows the other workers. It starts when the first key is not this worker's. */
+  #router: Router | undefined;
+  /** The wait for the start of the router, which all callers share. */
+  #starting: Promise<unknown> | undefined;
+
+  constructor(working: Working) {
+    this.#working = working;
+  }
+
+  get shards(): api.Shard[] {
+    const shards = this.#working.hasLease() ? [...this.#working.shards.values()] : [];
+    return shards.filter((shard) => shard.isKept).sort((a, b) => a.number - b.number);
+  }
+
+  get shardCount(): number {
+    return this.#working.shardCount;
+  }
+
+  async hold<T>(key: api.Bytes, body: api.ShardFunction<T>): Promise<T> {
+    const bytes = check.groupKey(key);
+    if (typeof body !== "function") throw check.invalid("the work on a key", "a function", body);
+    let shard = this.#keptShard(bytes);
+    if (!shard && !this.#router) {
+      await this.#startRouter();
+      shard = this.#keptShard(bytes);
+    }
+    if (shard) return shard.hold(body);
+    const owner = this.#working.ended.aborted ? undefined : this.#router?.owner(bytes);
+    throw new NotMineError(owner?.name === this.#working.name ? undefined : owner);
+  }
+
+  leave(): Promise<void> {
+    return this.#working.leave();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.leave();
+  }
+
+  #keptShard(key: Buffer): HeldShard | undefined {
+    const shard = this.#working.shards.get(segmentOf(key, this.shardCount));
+    return shard?.isKept && this.#working.hasLease() ? shard : undefined;
+  }
+
+  /** Waits for at most the client's timeout. If the start fails, the next caller tries again. */
+  #startRouter(): Promise<unknown> {
+    const { ring, group, ended } = this.#working;
+    const start = async () => {
+      this.#router = await Router.start(ring, group, ended).catch(() => undefined);
+      this.#starting = undefined;
+    };
+    return (this.#starting ??= Promise.race([start(), sleep(ring.settings.timeoutMs, undefined, { ref: false })]));
+  }
+}

@@ -1,0 +1,151 @@
+// One shard while this worker holds it.
+
+import { setMaxListeners } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
+import * as check from "../check";
+import { LockLostError, ThriftyError } from "../errors";
+import { type Fence, transactUnder } from "../lock";
+import * as requests from "../requests";
+import { got, written } from "../results";
+import { send } from "../ring/attempts";
+import type { Ring } from "../ring/ring";
+import type * as api from "../types";
+import * as pb from "../wire/protocol";
+import { warn } from "./warn";
+
+/** How long a shard rests after its work has failed. */
+const RESTART_AFTER_MS = 1000;
+
+/** What a shard needs of its worker. */
+export interface Holder {
+  readonly ring: Ring;
+  readonly group: string;
+  hasLease(): boolean;
+}
+
+export class HeldShard implements api.Shard, Fence {
+  readonly #ending = new AbortController();
+  readonly signal: AbortSignal = this.#ending.signal;
+  readonly number: number;
+  readonly token: bigint;
+  readonly #holder: Holder;
+  readonly #claims: string;
+  #stage: "kept" | "revoked" | "lost" | "released" = "kept";
+  #holds = 0;
+  #setUnused!: () => void;
+  /** Resolves when the shard is no longer kept, and its last hold has ended. */
+  readonly #unused = new Promise<void>((resolve) => (this.#setUnused = resolve));
+
+  /** `claims` is what the key of its claim begins with. */
+  constructor(holder: Holder, number: number, token: number, claims: string) {
+    this.number = number;
+    this.token = BigInt(token);
+    this.#holder = holder;
+    this.#claims = claims;
+    setMaxListeners(0, this.signal); // All holds share it.
+  }
+
+  get isHeld(): boolean {
+    return (this.#stage === "kept" || this.#stage === "revoked") && this.#holder.hasLease();
+  }
+
+  /** Whether it doesn't have to be given away. That says nothing about the lease. */
+  get isKept(): boolean {
+    return this.#stage === "kept";
+  }
+
+  get condition(): pb.KeyCondition {
+    return { key: Buffer.from(`${this.#claims}${this.number}`), value: Buffer.from(String(this.token)) };
+  }
+
+  key(key: string): string;
+  key(key: api.Bytes): api.Bytes;
+  key(key: api.Bytes): api.Bytes {
+    const prefix = `${this.#holder.group}/${this.number}/`;
+    const bytes = check.bytes("the key", key, 0, pb.MAX_KEY_BYTES - prefix.length);
+    return typeof key === "string" ? prefix + key : Buffer.concat([Buffer.from(prefix), bytes]);
+  }
+
+  async get(key: api.Bytes): Promise<api.Found | undefined> {
+    const request = requests.get(this.key(key));
+    return got(request.key, await send(this.#holder.ring, request));
+  }
+
+  async put(key: api.Bytes, value: api.Bytes, options: api.ValueOptions = {}): Promise<api.Written> {
+    return this.#write(requests.put(this.key(key), value, check.options(options, ["ttlMs", "contentType"])));
+  }
+
+  async delete(key: api.Bytes): Promise<api.Written> {
+    return this.#write(requests.remove(this.key(key)));
+  }
+
+  checkHeld(): void {
+    if (!this.isHeld) throw new LockLostError(`this worker no longer holds ${this.#name}; nothing was done`);
+  }
+
+  /** Keeps the shard until `body` has ended. The caller has checked that it is kept. */
+  async hold<T>(body: api.ShardFunction<T>): Promise<T> {
+    this.#holds++;
+    try {
+      return await body(this);
+    } finally {
+      this.#holds--;
+      this.#notify();
+    }
+  }
+
+  /** Does the work on this shard, and resolves when it can be released. Never rejects. */
+  async work(run: api.ShardFunction<unknown> | undefined): Promise<void> {
+    try {
+      // The start of an earlier shard may have blocked the event loop until the end of the lease.
+      if (this.isHeld) await run?.(this);
+    } catch (error) {
+      if (!this.#isNormalEnd(error)) await this.#failed(error);
+    }
+    await this.#unused;
+    this.#stage = "released";
+  }
+
+  revoke(): void {
+    if (this.isKept) this.#reach("revoked");
+  }
+
+  lose(): void {
+    if (this.#stage !== "released") this.#reach("lost");
+  }
+
+  get #name(): string {
+    return `shard ${this.number} of the group "${this.#holder.group}"`;
+  }
+
+  async #write(write: pb.Operation): Promise<api.Written> {
+    return written((await transactUnder(this.#holder.ring, [this], [], [write]))[0]!);
+  }
+
+  #isNormalEnd(error: unknown): boolean {
+    if (error instanceof LockLostError && !this.isHeld) return true;
+    // Node's own functions reject with an AbortError, whose cause is the reason.
+    return this.signal.aborted && [error, (error as Error | undefined)?.cause].includes(this.signal.reason);
+  }
+
+  async #failed(error: unknown): Promise<void> {
+    warn(`the work on ${this.#name} has failed, so the worker releases it`, error);
+    if (!this.isKept) return;
+    this.revoke();
+    await sleep(RESTART_AFTER_MS);
+  }
+
+  #reach(stage: "revoked" | "lost"): void {
+    this.#stage = stage;
+    // The listeners of the signal must not run before the worker has marked its other shards.
+    queueMicrotask(() => this.#notify());
+  }
+
+  #notify(): void {
+    if (this.isKept) return;
+    if (!this.signal.aborted && (this.#stage === "lost" || this.#holds === 0)) {
+      this.#ending.abort(new ThriftyError(`${this.#name} is ${this.#stage === "lost" ? "lost" : "handed over"}`));
+    }
+    if (this.#holds === 0) this.#setUnused();
+  }
+}

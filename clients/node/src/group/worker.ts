@@ -1,0 +1,163 @@
+// A worker's side of a group: when it may work on which shard. These are the rules of crates/core/src/group/worker.rs.
+//
+// It is pure: the time is an argument, in milliseconds, and effects are appended to `out`.
+
+/**
+ * The renewals in one lease. If one has no answer when the next is due, the worker tries another node. So it can try
+ * three more nodes before its lease ends.
+ */
+const RENEWALS = 5;
+
+/** See `WorkRequest` in group.proto. */
+export interface Renewal {
+  sentMs: number;
+  revision: number;
+  holding: number[];
+  leaving: boolean;
+}
+
+/** See `WorkResponse` in group.proto. */
+export interface Assignment {
+  answersMs: number;
+  renewed: boolean;
+  revision: number;
+  grants: { shard: number; token: number; revoked: boolean }[];
+}
+
+/** What the driver has to do for a worker. */
+export type Order =
+  /** Send this to the node. */
+  | { type: "send"; renewal: Renewal }
+  /** Close the stream, open one to another node, and call `connected`. */
+  | { type: "reconnect" }
+  /** Begin to work on a shard. */
+  | { type: "start"; shard: number; token: number }
+  /** Begin no new work on a shard, finish what is running, and then call `finished`. */
+  | { type: "handOver"; shard: number }
+  /** Stop the work on a shard at once, and then call `finished`. It may have another holder already. */
+  | { type: "abandon"; shard: number };
+
+enum Stage {
+  Working,
+  HandingOver,
+  Abandoned,
+}
+
+export class Worker {
+  readonly #leaseMs: number;
+  #until = 0;
+  /** The revision of the last assignment that it has followed. It never begins a token that is not higher. */
+  #revision = 0;
+  readonly #shards = new Map<number, { token: number; stage: Stage }>();
+  #isLeaving = false;
+  /** Whether it has something to tell before the next renewal is due. */
+  #hasNews = false;
+  /** The last regular renewal; `undefined` while there is no stream. */
+  #asked: { at: number; isAnswered: boolean } | undefined;
+
+  constructor(leaseMs: number) {
+    this.#leaseMs = leaseMs;
+  }
+
+  /** When its lease ends, unless it is renewed. No work may begin from then on. */
+  get until(): number {
+    return this.#until;
+  }
+
+  /** Whether it works on no shard. */
+  get isIdle(): boolean {
+    return this.#shards.size === 0;
+  }
+
+  get isLeaving(): boolean {
+    return this.#isLeaving;
+  }
+
+  /** A stream was opened. */
+  connected(now: number): void {
+    this.#asked = { at: now, isAnswered: false };
+    this.#hasNews = true;
+  }
+
+  /** The stream has ended. */
+  disconnected(): void {
+    this.#asked = undefined;
+  }
+
+  /** The node has sent an assignment. */
+  assigned(assignment: Assignment, now: number, out: Order[]): void {
+    // What is lost stays lost, even if the lease is renewed now.
+    this.#checkLease(now, out);
+    if (assignment.revision < this.#revision) return;
+    if (this.#asked) this.#asked.isAnswered ||= assignment.answersMs >= this.#asked.at;
+    if (assignment.renewed) this.#until = Math.max(this.#until, assignment.answersMs + this.#leaseMs);
+    if (now >= this.#until) return;
+    const grants = new Map(assignment.grants.map((grant) => [grant.shard, grant]));
+    this.#stop(out, (shard, token) => {
+      const grant = grants.get(shard);
+      if (grant?.token !== token) return Stage.Abandoned;
+      return grant.revoked ? Stage.HandingOver : Stage.Working;
+    });
+    for (const { shard, token, revoked } of assignment.grants) {
+      if (token <= this.#revision || this.#shards.has(shard)) continue;
+      if (revoked || this.#isLeaving) {
+        this.#hasNews = true;
+      } else {
+        this.#shards.set(shard, { token, stage: Stage.Working });
+        out.push({ type: "start", shard, token });
+      }
+    }
+    this.#revision = assignment.revision;
+  }
+
+  /** All work on a shard has ended, as it was ordered or by itself. The shard is released. */
+  finished(shard: number): void {
+    this.#shards.delete(shard);
+    this.#hasNews = true;
+  }
+
+  /** Hands all shards over, and leaves the group. The node ends the stream when that is done. */
+  leave(out: Order[]): void {
+    this.#isLeaving = true;
+    this.#hasNews = true;
+    this.#stop(out, () => Stage.HandingOver);
+  }
+
+  /** Does what is due. To be called after anything has happened, and at the returned time. */
+  advance(now: number, out: Order[]): number {
+    this.#checkLease(now, out);
+    const leaseEnds = now < this.#until ? this.#until : Infinity;
+    // A new lease would keep shards from others for as long as their work hangs.
+    const isStuck = now >= this.#until && !this.isIdle;
+    if (!this.#asked || isStuck) return leaseEnds;
+    if (now >= this.#asked.at + this.#leaseMs / RENEWALS) {
+      if (!this.#asked.isAnswered) {
+        this.disconnected();
+        out.push({ type: "reconnect" });
+        return leaseEnds;
+      }
+      this.#asked = { at: now, isAnswered: false };
+      this.#hasNews = true;
+    }
+    if (this.#hasNews) {
+      this.#hasNews = false;
+      const holding = [...this.#shards.keys()];
+      out.push({ type: "send", renewal: { sentMs: now, revision: this.#revision, holding, leaving: this.#isLeaving } });
+    }
+    return Math.min(leaseEnds, this.#asked.at + this.#leaseMs / RENEWALS);
+  }
+
+  #checkLease(now: number, out: Order[]): void {
+    if (now >= this.#until) this.#stop(out, () => Stage.Abandoned);
+  }
+
+  /** Brings each shard to the stage that `least` gives for it and its token, unless it is further already. */
+  #stop(out: Order[], least: (shard: number, token: number) => Stage): void {
+    for (const [shard, held] of this.#shards) {
+      const stage = least(shard, held.token);
+      if (stage <= held.stage) continue;
+      held.stage = stage;
+      out.push({ type: stage === Stage.Abandoned ? "abandon" : "handOver", shard });
+    }
+  }
+}

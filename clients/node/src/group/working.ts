@@ -1,0 +1,193 @@
+// Drives a worker: carries its messages, and starts and stops shards as it orders.
+
+import { PassThrough } from "node:stream";
+import { clearTimeout, setImmediate, setTimeout } from "node:timers";
+import { UnavailableError } from "../errors";
+import type { Node } from "../ring/node";
+import type { Ring } from "../ring/ring";
+import type { ShardFunction } from "../types";
+import * as pb from "../wire/protocol";
+import { keepCalling } from "./calls";
+import * as clock from "./clock";
+import { HeldShard, type Holder } from "./shard";
+import { warn } from "./warn";
+import { type Order, type Renewal, Worker } from "./worker";
+
+/** Timers stand still while the machine is suspended, so the driver looks at its clock at least this often. */
+const LONGEST_SLEEP_MS = 1000;
+
+/** The checked settings of a worker. */
+export interface Profile {
+  readonly join: pb.Join & { group: string; name: string; leaseMs: number };
+  readonly run: ShardFunction<unknown> | undefined;
+}
+
+interface Call {
+  send(renewal: Renewal): void;
+  cancel(reason: Error): void;
+}
+
+export class Working implements Holder {
+  readonly #ending = new AbortController();
+  /** Aborts when the worker has left, or has failed to join. */
+  readonly ended: AbortSignal = this.#ending.signal;
+  /** Resolves with the first lease. */
+  readonly joined: Promise<void>;
+  readonly group: string;
+  readonly name: string;
+  /** The shards whose work has not ended, by number. */
+  readonly shards = new Map<number, HeldShard>();
+  shardCount = 0;
+  readonly #profile: Profile;
+  readonly #worker: Worker;
+  readonly #orders: Order[] = [];
+  readonly #left = new Promise<void>((resolve) => this.ended.addEventListener("abort", () => resolve()));
+  /** Settles `joined`; `undefined` after the first lease. */
+  #joining: { resolve(): void; reject(error: Error): void } | undefined;
+  #call: Call | undefined;
+  /** What the keys of the group's claims begin with. */
+  #claims = "";
+  /** It also keeps the process alive. */
+  #timer: NodeJS.Timeout | undefined;
+  #isAdvancingSoon = false;
+  /** Why the last call has failed, unless a node has answered since. */
+  #failure: Error | undefined;
+  #hasWarned = false;
+
+  constructor(
+    readonly ring: Ring,
+    profile: Profile,
+  ) {
+    this.group = profile.join.group;
+    this.name = profile.join.name;
+    this.#profile = profile;
+    this.#worker = new Worker(profile.join.leaseMs);
+    this.joined = new Promise((resolve, reject) => (this.#joining = { resolve, reject }));
+    void keepCalling(ring, this.group, {
+      signal: this.ended,
+      call: (node, answered) => this.#callNode(node, answered),
+      interrupted: (error) => (this.#joining ? this.#end(error) : this.#warnOnce(error.message)),
+    });
+  }
+
+  hasLease(): boolean {
+    return clock.now() < this.#worker.until;
+  }
+
+  /** Resolves when the node confirms it, or when the lease has ended. If it has not joined yet, that fails. */
+  leave(reason?: Error): Promise<void> {
+    if (this.#joining) {
+      this.#end(reason);
+    } else if (!this.#worker.isLeaving) {
+      this.#worker.leave(this.#orders);
+      this.#carryOutOrders();
+      this.#advanceSoon();
+    }
+    return this.#left;
+  }
+
+  async #callNode(node: Node, answered: () => void): Promise<void> {
+    this.ended.throwIfAborted();
+    const [requests, cancelling] = [new PassThrough({ objectMode: true }), new AbortController()];
+    let join: pb.Join | undefined = this.#profile.join;
+    this.#call = {
+      send(renewal) {
+        requests.write({ join, ...renewal } satisfies pb.WorkRequest);
+        join = undefined;
+      },
+      cancel: (reason) => cancelling.abort(reason),
+    };
+    this.#worker.connected(clock.now());
+    this.#advance();
+    try {
+      for await (const response of node.duplex(pb.group.Work, requests, cancelling.signal)) {
+        cancelling.signal.throwIfAborted();
+        answered();
+        this.#assigned(response);
+      }
+      if (!this.#worker.isLeaving || !this.#worker.isIdle) throw new UnavailableError("the node has ended the call");
+      this.#end();
+    } catch (error) {
+      this.#failure = error as Error;
+      throw error;
+    } finally {
+      this.#call = undefined;
+      this.#worker.disconnected();
+    }
+  }
+
+  #assigned({ answersMs, renewed, revision, shards, grants, claims }: pb.WorkResponse): void {
+    this.shardCount = shards;
+    this.#claims = claims;
+    this.#failure = undefined;
+    const assignment = {
+      answersMs: Number(answersMs),
+      renewed,
+      revision: Number(revision),
+      grants: grants.map((grant) => ({ ...grant, token: Number(grant.token) })),
+    };
+    this.#worker.assigned(assignment, clock.now(), this.#orders);
+    if (renewed && this.hasLease()) {
+      this.#hasWarned = false;
+      this.#joining?.resolve();
+      this.#joining = undefined;
+    }
+    this.#carryOutOrders();
+    this.#advance();
+  }
+
+  /** Lets the event loop read the responses that wait, and lets shards that end together be released together. */
+  #advanceSoon(): void {
+    if (this.#isAdvancingSoon) return;
+    this.#isAdvancingSoon = true;
+    setImmediate(() => {
+      this.#isAdvancingSoon = false;
+      this.#advance();
+    });
+  }
+
+  #advance(): void {
+    if (this.ended.aborted) return;
+    const due = this.#worker.advance(clock.now(), this.#orders);
+    this.#carryOutOrders();
+    if (!this.#joining && !this.hasLease()) {
+      // Work that ignores its signal can't be stopped, so a worker that leaves waits no longer for it.
+      if (this.#worker.isLeaving) return this.#end();
+      this.#warnOnce(this.#failure?.message ?? "it has ended, perhaps after a pause or a handover that took too long");
+    }
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#advanceSoon(), Math.max(0, Math.min(due - clock.now(), LONGEST_SLEEP_MS)));
+  }
+
+  /** A `run` that starts here may call `leave`, whose orders then join the same queue. */
+  #carryOutOrders(): void {
+    for (let order; (order = this.#orders.shift());) {
+      if (order.type === "send") this.#call?.send(order.renewal);
+      else if (order.type === "reconnect") this.#call?.cancel(new UnavailableError("the node did not answer in time"));
+      else if (order.type === "start") void this.#work(new HeldShard(this, order.shard, order.token, this.#claims));
+      else if (order.type === "handOver") this.shards.get(order.shard)?.revoke();
+      else this.shards.get(order.shard)?.lose();
+    }
+  }
+
+  async #work(shard: HeldShard): Promise<void> {
+    this.shards.set(shard.number, shard);
+    await shard.work(this.#profile.run);
+    this.shards.delete(shard.number);
+    this.#worker.finished(shard.number);
+    this.#advanceSoon();
+  }
+
+  #warnOnce(why: string): void {
+    if (!this.#hasWarned) warn(`no node renews the lease of "${this.name}" in the group "${this.group}": ${why}`);
+    this.#hasWarned = true;
+  }
+
+  #end(reason?: Error): void {
+    clearTimeout(this.#timer);
+    this.#ending.abort(reason);
+    this.#call?.cancel(this.ended.reason);
+    this.#joining?.reject(this.ended.reason);
+    for (const shard of this.shards.values()) shard.lose();
+  }
+}
