@@ -20,7 +20,7 @@ fi
 
 python -m grpc_tools.protoc -I "$root/proto" "$root"/proto/thrifty/*/v1/*.proto \
     --python_out=src --grpc_python_out=src --mypy_out=quiet:src --mypy_grpc_out=quiet:src
-touch src/thrifty/{location,store}/{,v1/}__init__.py
+touch src/thrifty/{group,location,store}/{,v1/}__init__.py
 
 # Generated modules refuse libraries that are older than their generator, although they use nothing new. Without these
 # checks, the versions in pyproject.toml apply. test.sh tries the oldest ones.

@@ -53,6 +53,19 @@ def test_user_has_its_rights_until_it_is_removed(ring: Ring, certs: Path) -> Non
         list(watch)
 
 
+def test_worker_needs_the_right_to_write_and_a_router_to_read(ring: Ring, certs: Path) -> None:
+    for right in "read", "write":
+        user(ring, certs, "add", right, "--right", right, "--prefix", "jobs/", "--save", certs / right)
+    reader, writer = ring.client(tls=certs / "read"), ring.client(tls=certs / "write")
+    with pytest.raises(DeniedError), reader.election("jobs", name="a"):
+        pass
+    with pytest.raises(DeniedError):
+        reader.router("other").workers()
+    with writer.election("jobs", name="a") as group, group.hold("key") as shard:
+        shard.put("state", "saved")
+        assert wait_until(lambda: reader.router("jobs").owner("key")) == reader.leader("jobs")
+
+
 def test_idle_client_follows_its_token(ring: Ring, certs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("thrifty._core.ring.REFRESH_INTERVAL", TIMEOUT)  # So the next request causes the next ping.
     user(ring, certs, "add", "jobs", "--right", "write", "--save", certs / "jobs")

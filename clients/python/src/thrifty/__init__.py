@@ -6,7 +6,8 @@
 b'apple'
 """
 
-from ._async import AsyncClient, AsyncLock, AsyncStream, AsyncTransaction
+from ._async import AsyncClient, AsyncGroup, AsyncLock, AsyncRouter, AsyncShard, AsyncStream, AsyncTransaction
+from ._base import Held
 from ._errors import (
     ConditionNotMetError,
     DeniedError,
@@ -14,6 +15,7 @@ from ._errors import (
     InvalidError,
     LockLostError,
     NoNodeError,
+    NotMine,
     OutcomeUnknownError,
     RefusedError,
     ThriftyError,
@@ -27,19 +29,24 @@ from ._results import (
     Found,
     InterruptedEvent,
     LockHolder,
+    Owner,
     PutEvent,
     ResetEvent,
     SyncedEvent,
     Value,
     Version,
+    Worker,
     Written,
 )
-from ._sync import Client, Lock, Stream, Transaction
+from ._sync import Client, Group, Lock, Router, Shard, Stream, Transaction
 from ._version import __version__
 
 __all__ = [
     "AsyncClient",
+    "AsyncGroup",
     "AsyncLock",
+    "AsyncRouter",
+    "AsyncShard",
     "AsyncStream",
     "AsyncTransaction",
     "Client",
@@ -52,17 +59,23 @@ __all__ = [
     "ExhaustedError",
     "Found",
     "Get",
+    "Group",
+    "Held",
     "InterruptedEvent",
     "InvalidError",
     "Lock",
     "LockHolder",
     "LockLostError",
     "NoNodeError",
+    "NotMine",
     "OutcomeUnknownError",
+    "Owner",
     "Put",
     "PutEvent",
     "RefusedError",
     "ResetEvent",
+    "Router",
+    "Shard",
     "Stream",
     "SyncedEvent",
     "ThriftyError",
@@ -71,6 +84,7 @@ __all__ = [
     "Value",
     "ValueLostError",
     "Version",
+    "Worker",
     "Written",
     "__version__",
 ]

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
 from typing import TypeAlias, TypeVar
 
-from ._base import BaseClient, BaseLock, BaseStream, BaseTransaction
+from ._base import BaseClient, BaseGroup, BaseLock, BaseRouter, BaseShard, BaseStream, BaseTransaction
 from ._core import calls, streams, thread, transaction
+from ._core.group import table
+from ._core.group.claim import Claim, Stage
+from ._core.group.working import Runner, Working
 from ._core.lease import DEFAULT_TTL, Lease, holder
 from ._core.transaction import DEFAULT_TIMEOUT, Run, Runs
-from ._errors import ThriftyError
+from ._errors import InvalidError, ThriftyError
 from ._requests import (
+    DEFAULT_HANDOVER,
+    DEFAULT_LEASE,
     Consistency,
     Data,
     Delete,
@@ -25,13 +31,16 @@ from ._requests import (
     Touch,
     batch_items,
     gets_of,
+    group_key,
+    join_request,
     scan_request,
     watch_request,
 )
-from ._results import Event, Found, LockHolder, Value, Written
+from ._results import Event, Found, LockHolder, Owner, Value, Worker, Written
 
 T = TypeVar("T")
 Function: TypeAlias = Callable[["AsyncTransaction"], Awaitable[T]]
+Work: TypeAlias = Callable[["AsyncShard"], Awaitable[object]]
 
 
 class AsyncClient(BaseClient):
@@ -145,9 +154,93 @@ class AsyncClient(BaseClient):
         """Returns the text and expiry of a lock, or None if it is free."""
         return await _run(holder(self._ring, key))
 
+    @asynccontextmanager
+    async def group(
+        self,
+        group: str,
+        *,
+        name: str,
+        address: str = "",
+        labels: Mapping[str, str] | None = None,
+        weight: int = 1,
+        shards: int | None = None,
+        lease: Duration = DEFAULT_LEASE,
+        grace: Duration = 0,
+        handover: Duration = DEFAULT_HANDOVER,
+        run: Work | None = None,
+    ) -> AsyncIterator[AsyncGroup]:
+        """Makes this program a worker of a group during an `async with` block. At its end, it hands all shards over.
+
+        name: its own in the group. If a worker of this name was killed, this waits for the end of that one's lease.
+        address, labels: for others to read.
+        weight: its share of the shards, relative to the other workers.
+        shards: a power of two up to 4096. The first worker decides it for good; 256 by default.
+        lease: how long others wait for its shards if it dies.
+        grace: how long its shards wait for a worker of its name, after it has left or died.
+        handover: how long it may take to give a shard away. Then it loses its lease.
+        run: runs as a task for each shard. The task is cancelled when the shard is handed over or lost.
+        """
+        join = join_request(group, name, address, labels, weight, shards, lease, grace, handover)
+        working = Working(self._groups, join, None if run is None else _runner(run))
+        try:
+            await _run(working.join())
+            yield AsyncGroup(working)
+        finally:
+            await _wait(thread.clean_up(working.leave))
+
+    def election(
+        self,
+        election: str,
+        *,
+        name: str,
+        address: str = "",
+        labels: Mapping[str, str] | None = None,
+        lease: Duration = DEFAULT_LEASE,
+        grace: Duration = 0,
+        handover: Duration = DEFAULT_HANDOVER,
+        run: Work | None = None,
+    ) -> AbstractAsyncContextManager[AsyncGroup]:
+        """Takes part in an election, which is a `group` of one shard. `run` runs while this worker leads."""
+        return self.group(
+            election,
+            name=name,
+            address=address,
+            labels=labels,
+            shards=1,
+            lease=lease,
+            grace=grace,
+            handover=handover,
+            run=run,
+        )
+
+    async def leader(self, election: str) -> Owner | None:
+        """Asks the ring who leads an election. Returns None if no worker does."""
+        return await _run(table.leader(self._ring, election))
+
+    def register(
+        self,
+        service: str,
+        *,
+        name: str,
+        address: str = "",
+        labels: Mapping[str, str] | None = None,
+        weight: int = 1,
+        lease: Duration = DEFAULT_LEASE,
+    ) -> AbstractAsyncContextManager[AsyncGroup]:
+        """Announces this program as an instance of a service during an `async with` block. Others `discover` it."""
+        return self.group(service, name=name, address=address, labels=labels, weight=weight, shards=1, lease=lease)
+
+    def router(self, group: str) -> AsyncRouter:
+        """Follows a group, which need not exist yet. This is cheap: all routers of a group share one table."""
+        return AsyncRouter(self, group)
+
+    def discover(self, service: str) -> AsyncRouter:
+        """Follows the instances of a service, or the workers of any group: see `workers` and `watch` of the result."""
+        return self.router(service)
+
     async def close(self) -> None:
-        """Releases all locks, and closes the client. Requests, scans and watches that are in progress fail."""
-        await _wait(thread.clean_up(self._leases.close))
+        """Leaves all groups, releases all locks, and closes the client. Requests and streams in progress fail."""
+        await _wait(thread.clean_up(partial(self._close, asyncio.current_task())))
         self._ring.is_closed = True  # Also if the background thread does not run.
 
     async def __aenter__(self) -> AsyncClient:
@@ -185,6 +278,75 @@ class AsyncLock(BaseLock):
         return await _run(self._lease.lost(timeout))
 
 
+class AsyncGroup(BaseGroup):
+    """This program as a worker of a group. If it loses its lease, it joins again by itself."""
+
+    @property
+    def shards(self) -> list[AsyncShard]:
+        """The shards that this worker holds and keeps, by number."""
+        return [AsyncShard(claim) for claim in self._working.kept()]
+
+    @asynccontextmanager
+    async def hold(self, key: Data) -> AsyncIterator[AsyncShard]:
+        """Keeps the shard of a key at this worker during an `async with` block, unless the worker loses its lease.
+
+        Raises `NotMine` if this worker does not hold the shard, or is handing it over.
+        """
+        thread.check_not_forked()
+        working, key, caller, known = self._working, group_key(key), asyncio.current_task(), None
+        if not (claim := working.hold(key, caller)):
+            with suppress(ThriftyError):
+                known = working.follower.table or await _run(working.follower.load())
+            if not (claim := working.hold(key, caller)):
+                raise working.not_mine(key, known)
+        try:
+            yield AsyncShard(claim)
+        finally:
+            claim.end_hold(caller)
+
+
+class AsyncShard(BaseShard):
+    """A shard that was granted to this worker, with one token."""
+
+    async def revoked(self, timeout: Duration | None = None) -> bool:
+        """Waits until the shard has to be handed over, or is lost. A long `hold` should end then."""
+        return await self._claim.reached(Stage.REVOKED, timeout)
+
+    async def get(self, key: Data) -> Found | None:
+        """Reads a `key` of this shard. Returns None if it has no value."""
+        return await _run(calls.call(self._claim.ring, Get(self.key(key))))
+
+    async def put(self, key: Data, value: Data, *, ttl: Duration | None = None, content_type: str = "") -> Written:
+        """Stores a value under a `key` of this shard only if it is held. Otherwise raises `LockLostError`."""
+        return await _run(self._claim.write(Put(self.key(key), value, ttl=ttl, content_type=content_type)))
+
+    async def delete(self, key: Data) -> Written:
+        """Deletes a `key` of this shard only if it is held. Otherwise raises `LockLostError`."""
+        return await _run(self._claim.write(Delete(self.key(key))))
+
+
+class AsyncRouter(BaseRouter):
+    """Knows the workers of a group, and who has which key. While no node answers, it keeps what it knew last.
+
+    Only the first call for a group waits for a node. Later ones answer from memory.
+    """
+
+    async def owner(self, key: Data) -> Owner | None:
+        """The worker that has a key. Returns None while its shard has no holder."""
+        return (await self._table()).owner(group_key(key))
+
+    async def workers(self) -> list[Worker]:
+        """The active workers, by name."""
+        return (await self._table()).active_workers()
+
+    def watch(self) -> AsyncStream[list[Worker]]:
+        """Reports the active workers now, and then whenever they change. Lists in between may be skipped."""
+        return AsyncStream(self._client, self._follower.watch())
+
+    async def _table(self) -> table.Table:
+        return self._follower.table or await _run(self._follower.load())
+
+
 class AsyncStream(BaseStream[T]):
     """A scan or a watch. It ends when it is closed or dropped."""
 
@@ -203,6 +365,52 @@ class AsyncStream(BaseStream[T]):
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
+
+
+def _runner(run: Work) -> Runner:
+    """Runs `run` in the caller's event loop."""
+    if not callable(run):
+        raise InvalidError(f"run must be an async function that takes a shard, not {type(run).__name__}")
+    loop = asyncio.get_running_loop()
+
+    async def runner(claim: Claim) -> BaseException | None:
+        if loop.is_closed():
+            return InvalidError("the event loop of this worker is closed: leave the group first")
+        supervised = asyncio.run_coroutine_threadsafe(_supervise(run, claim), loop)
+        await _wait(supervised)
+        if supervised.cancelled():  # The program has cancelled all its tasks before `run` began.
+            claim.reach(Stage.REVOKED)
+            return None
+        return supervised.result()
+
+    return runner
+
+
+async def _supervise(run: Work, claim: Claim) -> BaseException | None:
+    """Cancels `run` once when its shard is ending, and once when it is lost. Returns what `run` has raised."""
+
+    async def work() -> None:
+        if claim.stage == Stage.KEPT:  # The loop may have been blocked for long.
+            await run(AsyncShard(claim))
+
+    task, cancelled_for = asyncio.create_task(work(), name=f"{claim.group}/{claim.number}"), Stage.REVOKED
+    with claim.changes() as changed:
+        task.add_done_callback(lambda _: changed.set())
+        while not task.done():
+            if (stage := claim.stage) > cancelled_for:
+                cancelled_for = stage
+                task.cancel()
+            try:
+                await changed.wait()
+            except asyncio.CancelledError:
+                # The program cancels all its tasks, as `asyncio.run` does at its end. So `run` cleans up already.
+                cancelled_for = max(cancelled_for, Stage.ENDING)
+                claim.reach(Stage.REVOKED)
+            changed.clear()
+    try:
+        return task.exception()
+    except asyncio.CancelledError as error:
+        return None if cancelled_for >= Stage.ENDING else error
 
 
 async def _run(work: Coroutine[None, None, T]) -> T:

@@ -1,5 +1,7 @@
 """What `Client` and `AsyncClient` share. They differ only in how they wait for the background thread."""
 
+from __future__ import annotations
+
 import os
 import threading
 import weakref
@@ -10,6 +12,9 @@ from typing import Generic, TypeVar
 
 from ._core import thread
 from ._core.contended import Queues
+from ._core.group.claim import Claim, Stage
+from ._core.group.table import Follower
+from ._core.group.working import Groups, Working
 from ._core.lease import Lease, Leases
 from ._core.ring import Ring
 from ._core.transaction import Run
@@ -37,8 +42,15 @@ class BaseClient:
         """
         self._ring = Ring(Settings(peers, tls, timeout))
         self._leases = Leases(self._ring)
+        self._groups = Groups(self._ring)
         self._queues: Queues = {}
         weakref.finalize(self, thread.clean_up, self._ring.close).atexit = False
+
+    async def _close(self, caller: object) -> None:
+        # Workers leave first, because their cleanup may still need the ring, the locks and the routers.
+        await self._groups.leave(caller)
+        await self._leases.close()
+        await self._groups.close_followers()
 
 
 class BaseLock:
@@ -54,6 +66,74 @@ class BaseLock:
     def is_held(self) -> bool:
         """Whether this client still holds the lock, as far as it knows."""
         return self._lease.is_held
+
+
+class BaseGroup:
+    def __init__(self, working: Working) -> None:
+        self._working = working
+
+    @property
+    def shard_count(self) -> int:
+        """The number of the group's shards."""
+        return self._working.shard_count
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._working.group!r}, worker {self._working.name!r}>"
+
+
+class BaseShard:
+    def __init__(self, claim: Claim) -> None:
+        self._claim = claim
+
+    @property
+    def number(self) -> int:
+        """The number of this shard, from 0."""
+        return self._claim.number
+
+    @property
+    def token(self) -> int:
+        """The fencing token: each holder of a shard has a higher one than all before it."""
+        return self._claim.token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this worker still holds the shard, by its clock at this moment. Once false, it stays false."""
+        return self._claim.stage < Stage.GONE
+
+    @property
+    def held(self) -> Held:
+        """The condition that this worker still holds the shard, for `tx.require` in a transaction on any keys."""
+        return Held(self._claim)
+
+    def key(self, key: Data) -> bytes:
+        """The key of the ring under which this shard keeps a key: `GROUP/NUMBER/KEY`."""
+        return self._claim.key(key)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, BaseShard) and other._claim is self._claim
+
+    def __hash__(self) -> int:
+        return hash(self._claim)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.number} of {self._claim.group!r}, token {self.token}>"
+
+
+class Held:
+    """The condition that a worker holds a shard: see `Transaction.require`."""
+
+    def __init__(self, claim: Claim) -> None:
+        self._claim = claim
+
+    def __bool__(self) -> bool:
+        """The same as `is_held`. Otherwise `while shard.held:` would never end."""
+        return self._claim.stage < Stage.GONE
+
+
+class BaseRouter:
+    def __init__(self, client: BaseClient, group: str) -> None:
+        self._client = client  # A client closes itself when the last reference to it is gone.
+        self._follower: Follower = client._groups.follower(group)
 
 
 class BaseTransaction:
@@ -83,6 +163,12 @@ class BaseTransaction:
         if not isinstance(lock, BaseLock):
             raise InvalidError(f"lock must be the name after `with client.lock(...) as`, not {type(lock).__name__}")
         self._state.require(lock._lease)
+
+    def require(self, held: Held) -> None:
+        """Lets the transaction take effect only while `shard.held`. Otherwise `transact` raises `LockLostError`."""
+        if not isinstance(held, Held):
+            raise InvalidError(f"require takes `shard.held`, not {type(held).__name__}; for a lock, use require_lock")
+        self._state.require(held._claim)
 
 
 class BaseStream(Generic[T]):

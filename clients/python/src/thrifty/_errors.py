@@ -1,6 +1,6 @@
 """Why a request failed. Only after an `OutcomeUnknownError` may it have changed anything."""
 
-from ._results import Version
+from ._results import Owner, Version
 
 
 class ThriftyError(Exception):
@@ -41,7 +41,15 @@ class ConditionNotMetError(ThriftyError):
 
 
 class LockLostError(ThriftyError):
-    """This client no longer holds a lock. A write that required the lock was not done, and a retry won't help."""
+    """This client no longer holds a lock or a shard. A write that required it was not done, and a retry won't help."""
+
+
+class NotMine(ThriftyError):
+    """This worker does not hold the shard of a key now. `owner` does; it is None while the shard moves."""
+
+    def __init__(self, message: str, owner: Owner | None = None) -> None:
+        super().__init__(message)
+        self.owner = owner
 
 
 class DeniedError(ThriftyError):

@@ -1,14 +1,17 @@
 """Checks the caller's arguments, and turns them into messages."""
 
 import re
+import secrets
+import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from types import EllipsisType
 from typing import Generic, Literal, TypeAlias, TypeVar
 
 from ._errors import InvalidError
 from ._results import Found, Version, Written, found_of, version_of
+from .group.v1 import group_pb2
 from .store.v1 import store_pb2 as pb
 
 # The limits of a node.
@@ -21,6 +24,16 @@ MAX_MESSAGE_BYTES = 4 << 20
 MAX_TRANSACTION_BYTES = MAX_MESSAGE_BYTES - 1024
 # The value of a lock begins with an id of 32 bytes and a space.
 MAX_LOCK_TEXT_BYTES = MAX_VALUE_BYTES - 33
+
+# The defaults and limits of a worker in a group. Its texts are its name, address and labels.
+DEFAULT_LEASE = 10
+DEFAULT_HANDOVER = 30
+MIN_LEASE = 1
+MAX_WORKER_SECONDS = 3600
+MAX_WEIGHT = 1_000_000
+MAX_SHARDS = 4096
+MAX_LABELS = 64
+MAX_TEXT_BYTES = 2048
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
 Duration: TypeAlias = float | timedelta
@@ -193,6 +206,63 @@ def watch_request(key: Data | None, prefix: Data | None, keys_only: bool, marker
     raise InvalidError('a watch needs either a key or a prefix: call watch("a") or watch(prefix="a/")')
 
 
+def join_request(
+    group: str,
+    name: str,
+    address: str,
+    labels: Mapping[str, str] | None,
+    weight: int,
+    shards: int | None,
+    lease: Duration,
+    grace: Duration,
+    handover: Duration,
+) -> group_pb2.Join:
+    """Checks a worker as the nodes do, because its timers depend on these settings."""
+    labels = {} if labels is None else labels
+    _check_type("labels", labels, Mapping)
+    texts = [("name", name), ("address", address), *(("a label", text) for label in labels.items() for text in label)]
+    size = 0
+    for what, text in texts:
+        _check_type(what, text, str)
+        size += len(_bytes(what, text, 0, MAX_TEXT_BYTES))
+        if re.search(r"[\x00-\x1f\x7f-\x9f]", text):
+            raise InvalidError(f"{what} can't have control characters, such as line breaks: {text!r:.80}")
+    if not name:
+        raise InvalidError("a worker needs a name, such as the name of its host or pod")
+    if len(labels) > MAX_LABELS or size > MAX_TEXT_BYTES:
+        raise InvalidError(
+            f"a worker has at most {MAX_LABELS} labels, and {MAX_TEXT_BYTES} bytes with its name and address"
+        )
+    if shards is not None and _integer("shards", shards, 1, MAX_SHARDS).bit_count() != 1:
+        raise InvalidError(f"a group can't have {shards} shards: choose a power of two from 1 to {MAX_SHARDS}")
+    return group_pb2.Join(
+        group=group_name(group),
+        id=secrets.randbits(64),
+        name=name,
+        address=address,
+        labels=dict(labels),
+        weight=_integer("weight", weight, 1, MAX_WEIGHT),
+        shards=shards,
+        lease_ms=round(seconds_of("lease", lease, MIN_LEASE, MAX_WORKER_SECONDS) * 1000),
+        grace_ms=round(seconds_of("grace", grace, 0, MAX_WORKER_SECONDS) * 1000),
+        handover_ms=round(seconds_of("handover", handover, 0, MAX_WORKER_SECONDS) * 1000),
+    )
+
+
+def group_name(group: str) -> str:
+    if not isinstance(group, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,127}", group):
+        raise InvalidError(
+            "the name of a group has 1 to 128 ASCII letters, digits and the signs - _ . : "
+            f"and begins with a letter or a digit, unlike {group!r:.140}"
+        )
+    return group
+
+
+def group_key(key: Data) -> bytes:
+    """A key that a group divides. It is only hashed, so it may have any length."""
+    return _bytes("a key", key, 0, sys.maxsize)
+
+
 def key_of(key: Data) -> bytes:
     return _bytes("a key", key, 1, MAX_KEY_BYTES)
 
@@ -244,9 +314,9 @@ def _bytes(name: str, data: Data, least: int, most: int) -> bytes:
     return data
 
 
-def _integer(name: str, number: int, least: int) -> int:
-    if isinstance(number, bool) or not isinstance(number, int) or not least <= number < 2**63:
-        raise InvalidError(f"{name} must be an int from {least} to {2**63 - 1}, not {number!r}")
+def _integer(name: str, number: int, least: int, most: int = 2**63 - 1) -> int:
+    if isinstance(number, bool) or not isinstance(number, int) or not least <= number <= most:
+        raise InvalidError(f"{name} must be an int from {least} to {most}, not {number!r}")
     return number
 
 

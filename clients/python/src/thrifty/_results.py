@@ -1,5 +1,6 @@
 """What requests return."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Literal
@@ -65,6 +66,27 @@ class LockHolder:
 
     text: str
     expires_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class Worker:
+    """A worker of a group, or an instance of a service, as it has described itself."""
+
+    name: str
+    address: str
+    labels: Mapping[str, str] = field(hash=False)
+    weight: int
+
+
+@dataclass(frozen=True, slots=True)
+class Owner:
+    """The worker that holds a shard, the number of that shard, and the worker's token for it."""
+
+    name: str
+    address: str
+    labels: Mapping[str, str] = field(hash=False)
+    shard: int
+    token: int
 
 
 @dataclass(frozen=True, slots=True)

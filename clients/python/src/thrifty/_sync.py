@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from typing import TypeAlias, TypeVar
 
-from ._base import BaseClient, BaseLock, BaseStream, BaseTransaction
+from ._base import BaseClient, BaseGroup, BaseLock, BaseRouter, BaseShard, BaseStream, BaseTransaction
 from ._core import calls, streams, thread, transaction
+from ._core.group import table
+from ._core.group.claim import Claim, Stage
+from ._core.group.working import Runner, Working
 from ._core.lease import DEFAULT_TTL, Lease, holder
 from ._core.transaction import DEFAULT_TIMEOUT, Run, Runs
 from ._errors import InvalidError, ThriftyError
 from ._requests import (
+    DEFAULT_HANDOVER,
+    DEFAULT_LEASE,
     Consistency,
     Data,
     Delete,
@@ -25,13 +33,16 @@ from ._requests import (
     Touch,
     batch_items,
     gets_of,
+    group_key,
+    join_request,
     scan_request,
     watch_request,
 )
-from ._results import Event, Found, LockHolder, Value, Written
+from ._results import Event, Found, LockHolder, Owner, Value, Worker, Written
 
 T = TypeVar("T")
 Function: TypeAlias = Callable[["Transaction"], T]
+Work: TypeAlias = Callable[["Shard"], object]
 
 
 class Client(BaseClient):
@@ -148,9 +159,96 @@ class Client(BaseClient):
         """Returns the text and expiry of a lock, or None if it is free."""
         return _run(holder(self._ring, key))
 
+    @contextmanager
+    def group(
+        self,
+        group: str,
+        *,
+        name: str,
+        address: str = "",
+        labels: Mapping[str, str] | None = None,
+        weight: int = 1,
+        shards: int | None = None,
+        lease: Duration = DEFAULT_LEASE,
+        grace: Duration = 0,
+        handover: Duration = DEFAULT_HANDOVER,
+        run: Work | None = None,
+    ) -> Iterator[Group]:
+        """Makes this program a worker of a group during a `with` block. At its end, it hands all shards over.
+
+        name: its own in the group. If a worker of this name was killed, this waits for the end of that one's lease.
+        address, labels: for others to read.
+        weight: its share of the shards, relative to the other workers.
+        shards: a power of two up to 4096. The first worker decides it for good; 256 by default.
+        lease: how long others wait for its shards if it dies.
+        grace: how long its shards wait for a worker of its name, after it has left or died.
+        handover: how long it may take to give a shard away. Then it loses its lease.
+        run: runs in a thread for each shard. It has to clean up and return when `shard.wait` returns True.
+        """
+        join = join_request(group, name, address, labels, weight, shards, lease, grace, handover)
+        working = Working(self._groups, join, None if run is None else _runner(run))
+        try:
+            _run(working.join())
+            yield Group(working)
+        except KeyboardInterrupt:  # It may have struck between the start of a hold and its `try`.
+            working.end_holds(threading.current_thread())
+            raise
+        finally:
+            _wait(thread.clean_up(working.leave))
+
+    def election(
+        self,
+        election: str,
+        *,
+        name: str,
+        address: str = "",
+        labels: Mapping[str, str] | None = None,
+        lease: Duration = DEFAULT_LEASE,
+        grace: Duration = 0,
+        handover: Duration = DEFAULT_HANDOVER,
+        run: Work | None = None,
+    ) -> AbstractContextManager[Group]:
+        """Takes part in an election, which is a `group` of one shard. `run` runs while this worker leads."""
+        return self.group(
+            election,
+            name=name,
+            address=address,
+            labels=labels,
+            shards=1,
+            lease=lease,
+            grace=grace,
+            handover=handover,
+            run=run,
+        )
+
+    def leader(self, election: str) -> Owner | None:
+        """Asks the ring who leads an election. Returns None if no worker does."""
+        return _run(table.leader(self._ring, election))
+
+    def register(
+        self,
+        service: str,
+        *,
+        name: str,
+        address: str = "",
+        labels: Mapping[str, str] | None = None,
+        weight: int = 1,
+        lease: Duration = DEFAULT_LEASE,
+    ) -> AbstractContextManager[Group]:
+        """Announces this program as an instance of a service during a `with` block. Others `discover` it."""
+        return self.group(service, name=name, address=address, labels=labels, weight=weight, shards=1, lease=lease)
+
+    def router(self, group: str) -> Router:
+        """Follows a group, which need not exist yet. This is cheap: all routers of a group share one table."""
+        return Router(self, group)
+
+    def discover(self, service: str) -> Router:
+        """Follows the instances of a service, or the workers of any group: see `workers` and `watch` of the result."""
+        return self.router(service)
+
     def close(self) -> None:
-        """Releases all locks, and closes the client. Requests, scans and watches that are in progress fail."""
-        _wait(thread.clean_up(self._leases.close))
+        """Leaves all groups, releases all locks, and closes the client. Requests and streams in progress fail."""
+        _wait(thread.clean_up(partial(self._close, threading.current_thread())))
         self._ring.is_closed = True  # Also if the background thread does not run.
 
     def __enter__(self) -> Client:
@@ -188,6 +286,84 @@ class Lock(BaseLock):
         return _run(self._lease.lost(timeout))
 
 
+class Group(BaseGroup):
+    """This program as a worker of a group. If it loses its lease, it joins again by itself."""
+
+    @property
+    def shards(self) -> list[Shard]:
+        """The shards that this worker holds and keeps, by number."""
+        return [Shard(claim) for claim in self._working.kept()]
+
+    @contextmanager
+    def hold(self, key: Data) -> Iterator[Shard]:
+        """Keeps the shard of a key at this worker during a `with` block, unless the worker loses its lease.
+
+        Raises `NotMine` if this worker does not hold the shard, or is handing it over.
+        """
+        thread.check_not_forked()
+        working, key, caller, known = self._working, group_key(key), threading.current_thread(), None
+        if not (claim := working.hold(key, caller)):
+            with suppress(ThriftyError):
+                known = working.follower.table or _run(working.follower.load())
+            if not (claim := working.hold(key, caller)):
+                raise working.not_mine(key, known)
+        try:
+            yield Shard(claim)
+        finally:
+            claim.end_hold(caller)
+
+
+class Shard(BaseShard):
+    """A shard that was granted to this worker, with one token."""
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether `run` has to clean up and return: the shard is handed over and its holds are over, or it is lost."""
+        return self._claim.stage >= Stage.ENDING
+
+    def wait(self, timeout: Duration | None = None) -> bool:
+        """Waits until `is_ending`. Returns False after `timeout`. Inside a `hold`, use `revoked` instead."""
+        return self._claim.wait(Stage.ENDING, timeout)
+
+    def revoked(self, timeout: Duration | None = None) -> bool:
+        """Waits until the shard has to be handed over, or is lost. A long `hold` should end then."""
+        return self._claim.wait(Stage.REVOKED, timeout)
+
+    def get(self, key: Data) -> Found | None:
+        """Reads a `key` of this shard. Returns None if it has no value."""
+        return _run(calls.call(self._claim.ring, Get(self.key(key))))
+
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, content_type: str = "") -> Written:
+        """Stores a value under a `key` of this shard only if it is held. Otherwise raises `LockLostError`."""
+        return _run(self._claim.write(Put(self.key(key), value, ttl=ttl, content_type=content_type)))
+
+    def delete(self, key: Data) -> Written:
+        """Deletes a `key` of this shard only if it is held. Otherwise raises `LockLostError`."""
+        return _run(self._claim.write(Delete(self.key(key))))
+
+
+class Router(BaseRouter):
+    """Knows the workers of a group, and who has which key. While no node answers, it keeps what it knew last.
+
+    Only the first call for a group waits for a node. Later ones answer from memory.
+    """
+
+    def owner(self, key: Data) -> Owner | None:
+        """The worker that has a key. Returns None while its shard has no holder."""
+        return self._table().owner(group_key(key))
+
+    def workers(self) -> list[Worker]:
+        """The active workers, by name."""
+        return self._table().active_workers()
+
+    def watch(self) -> Stream[list[Worker]]:
+        """Reports the active workers now, and then whenever they change. Lists in between may be skipped."""
+        return Stream(self._client, self._follower.watch())
+
+    def _table(self) -> table.Table:
+        return self._follower.table or _run(self._follower.load())
+
+
 class Stream(BaseStream[T]):
     """A scan or a watch. It ends when it is closed or dropped."""
 
@@ -206,6 +382,37 @@ class Stream(BaseStream[T]):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _runner(run: Work) -> Runner:
+    """Runs `run` in a thread of its own. That is a daemon, so that a program can exit without leaving its groups."""
+    if not callable(run) or inspect.iscoroutinefunction(run):
+        raise InvalidError(f"run must be a function that takes a shard, not {run!r}; an async one needs AsyncClient")
+    starting = asyncio.Lock()
+
+    def work(claim: Claim, ended: Future[BaseException | None]) -> None:
+        try:
+            if claim.stage == Stage.KEPT and inspect.iscoroutine(result := run(Shard(claim))):
+                result.close()
+                raise InvalidError("the function `run` is async, so it did not run: use AsyncClient")
+        except BaseException as error:
+            ended.set_result(error)
+        else:
+            ended.set_result(None)
+
+    async def runner(claim: Claim) -> BaseException | None:
+        ended: Future[BaseException | None] = Future()
+        name = f"{claim.group}/{claim.number}"
+        # `start` blocks until the thread runs. Renewals have to go on between the starts of hundreds of threads.
+        async with starting:
+            await asyncio.sleep(0)
+            try:
+                threading.Thread(target=work, args=(claim, ended), name=name, daemon=True).start()
+            except RuntimeError as error:  # The system allows no more threads.
+                return error
+        return await asyncio.wrap_future(ended)
+
+    return runner
 
 
 def _run(work: Coroutine[None, None, T]) -> T:

@@ -17,6 +17,7 @@ from .._errors import (
 )
 from .._requests import MAX_MESSAGE_BYTES
 from .._settings import read_tls
+from ..group.v1.group_pb2_grpc import GroupServiceStub
 from ..location.v1 import location_pb2 as pb
 from ..location.v1.location_pb2_grpc import LocationServiceStub
 from ..store.v1.store_pb2_grpc import StoreServiceStub
@@ -59,11 +60,12 @@ class Connection:
             self._channel = grpc.aio.secure_channel(f"dns:///{address}", credentials, (*OPTIONS, name))
         else:
             self._channel = grpc.aio.insecure_channel(f"dns:///{address}", OPTIONS)
+        self.groups = GroupServiceStub(self._channel)
         self.location = LocationServiceStub(self._channel)
         self.store = StoreServiceStub(self._channel)
 
-    async def layout(self) -> pb.Layout:
-        return (await self._get_layout(0, CONNECT_TIMEOUT)).layout
+    async def layout(self, timeout: float = CONNECT_TIMEOUT) -> pb.Layout:
+        return (await self._get_layout(0, timeout)).layout
 
     async def ping(self) -> pb.GetLayoutResponse:
         """Asks which members have moved or don't answer. The highest epoch keeps the layout out of the response."""
@@ -78,6 +80,14 @@ class Connection:
         if "Connection refused" in str(error.details()):
             return NoNodeError(f"nothing listens at {self.address}")
         return REFUSALS.get(error.code(), UnavailableError)(f"{self.address}: {error.details()}")
+
+    def error_of_call(self, error: grpc.aio.AioRpcError) -> ThriftyError:
+        """The same for a call that follows `layout`, so the node has accepted this connection before."""
+        if error.code() == StatusCode.UNAUTHENTICATED:  # The folder may have a newer token by now.
+            return UnavailableError(error.details())
+        if error.code() == StatusCode.UNIMPLEMENTED and not error.details():
+            return RefusedError(f"{self.address} is too old for this call: upgrade all nodes")
+        return self.error_of_read(error)
 
     async def _get_layout(self, have_epoch: int, timeout: float) -> pb.GetLayoutResponse:
         try:

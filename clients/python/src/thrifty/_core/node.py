@@ -43,6 +43,11 @@ class Node:
         self._link: _Link | None = None
 
     @property
+    def connection(self) -> Connection:
+        assert self._link
+        return self._link.connection
+
+    @property
     def pipeline(self) -> Pipeline:
         assert self._link
         return self._link.pipeline

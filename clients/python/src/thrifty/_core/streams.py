@@ -36,7 +36,7 @@ async def scan(ring: Ring, request: pb.ScanRequest) -> AsyncGenerator[list[Found
     while True:
         node = await ring.choose(ring.view.owners(request.prefix), retries.tried, retries.deadline)
         try:
-            async with aclosing(_messages(ring, node.address, lambda at: at.store.Scan(request))) as pages:
+            async with aclosing(messages_of(ring, node.address, lambda at: at.store.Scan(request))) as pages:
                 async for page in pages:
                     yield [found_of(item.key, item) for item in page.items]
                     if not page.page_token or 0 < request.limit <= len(page.items):
@@ -60,7 +60,7 @@ async def watch(ring: Ring, request: pb.WatchRequest) -> AsyncGenerator[list[Eve
         node = None
         try:
             node = await ring.choose(ring.view.owners(request.key or request.prefix), retries.tried, retries.deadline)
-            async with aclosing(_messages(ring, node.address, lambda at: at.store.Watch(request))) as messages:
+            async with aclosing(messages_of(ring, node.address, lambda at: at.store.Watch(request))) as messages:
                 async for message in messages:
                     yield events_of(message, request.marker)
                     request.marker = message.marker
@@ -100,7 +100,7 @@ def events_of(message: pb.WatchResponse, old_marker: str) -> list[Event]:
     return events
 
 
-async def _messages(
+async def messages_of(
     ring: Ring, address: str, start: Callable[[Connection], grpc.aio.UnaryStreamCall[Any, T]]
 ) -> AsyncGenerator[T, None]:
     """Yields the messages of one call. It ends only with an error."""
@@ -112,9 +112,7 @@ async def _messages(
             while True:
                 yield await _next_message(ring, connection, messages)
         except grpc.aio.AioRpcError as error:
-            if error.code() == grpc.StatusCode.UNAUTHENTICATED:  # The folder may have a newer token by now.
-                raise UnavailableError(error.details()) from None
-            raise connection.error_of_read(error) from None
+            raise connection.error_of_call(error) from None
         finally:
             call.cancel()
 

@@ -1,6 +1,6 @@
 """The background thread, whose event loop does the work of all clients of this process.
 
-`AsyncClient` uses it too. So its locks are renewed while the caller's loop is blocked, and gRPC sees only one loop.
+`AsyncClient` uses it too. So its leases are renewed while the caller's loop is blocked, and gRPC sees only one loop.
 """
 
 import asyncio
@@ -22,13 +22,20 @@ _pid: int | None = None
 
 def submit(work: Coroutine[None, None, T]) -> Future[T]:
     """Runs a coroutine in the thread. The first call starts the thread."""
-    if _pid not in (None, os.getpid()):
+    try:
+        check_not_forked()
+    except InvalidError:
         work.close()
+        raise
+    return asyncio.run_coroutine_threadsafe(work, _loop or _start())
+
+
+def check_not_forked() -> None:
+    if _pid not in (None, os.getpid()):
         raise InvalidError(
             "this process was forked after its parent had used thrifty, and gRPC does not survive that: "
             'send the first request after the fork, or use multiprocessing.get_context("spawn")'
         )
-    return asyncio.run_coroutine_threadsafe(work, _loop or _start())
 
 
 def clean_up(work: Callable[[], Coroutine[None, None, None]]) -> Future[None]:

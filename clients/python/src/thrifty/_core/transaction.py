@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime, timedelta, timezone
 from time import monotonic
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
 from .._errors import (
     ConditionNotMetError,
@@ -30,7 +30,6 @@ from ..store.v1 import store_pb2 as pb
 from . import thread
 from .calls import call
 from .contended import Place, Queues
-from .lease import Lease
 from .pipeline import UnmetError
 from .ring import Ring
 
@@ -50,6 +49,22 @@ Write: TypeAlias = Put | Delete | Increment | Touch
 
 # Whether this thread or task is inside a call of `transact`.
 _is_inside = ContextVar("is_inside", default=False)
+
+
+class Guard(Protocol):
+    """A lock or a shard, which a write can require."""
+
+    ring: Ring
+
+    @property
+    def condition(self) -> pb.KeyCondition:
+        """Holds as long as the ring names this holder."""
+
+    def check_writable(self) -> None:
+        """Raises `LockLostError` if this client knows that it is no longer the holder."""
+
+    def lose(self) -> LockLostError:
+        """Notes that the condition has failed. Returns the error for the write."""
 
 
 class Runs:
@@ -121,17 +136,17 @@ class Run:
         self.reads: dict[bytes, Found | None] = {}
         self._moments = 0  # The requests that have brought these reads.
         self.writes: dict[bytes, list[Write]] = {}
-        self._leases: list[Lease] = []
+        self._guards: list[Guard] = []
         self.is_over = False
 
     def write(self, write: Write) -> None:
         self._check_open()
         self.writes.setdefault(write.key, []).append(write)
 
-    def require(self, lease: Lease) -> None:
+    def require(self, guard: Guard) -> None:
         self._check_open()
-        lease.check_writable()
-        self._leases.append(lease)
+        guard.check_writable()
+        self._guards.append(guard)
 
     async def read(self, gets: Sequence[Get]) -> list[Value | None]:
         self._check_open()
@@ -146,7 +161,7 @@ class Run:
     async def commit(self) -> UnmetError | None:
         """Sends the writes. Returns the conflict if a read is stale."""
         writes = [write for writes in self.writes.values() for write in writes]
-        return await self._send(self._leases, writes) if writes or self._leases or self._moments > 1 else None
+        return await self._send(self._guards, writes) if writes or self._guards or self._moments > 1 else None
 
     async def abort(self, error: Exception) -> UnmetError | None:
         """Drops the writes. Returns the conflict if reads from different moments may have caused the error."""
@@ -154,12 +169,12 @@ class Run:
             return None
         return await self._send([], [])
 
-    async def _send(self, leases: list[Lease], writes: list[Write]) -> UnmetError | None:
+    async def _send(self, guards: list[Guard], writes: list[Write]) -> UnmetError | None:
         conditions = [_unchanged(key, found) for key, found in self.reads.items()]
         try:
-            await _transact(self.ring, leases, conditions, writes)
+            await _transact(self.ring, guards, conditions, writes)
         except UnmetError as error:
-            if error.position < len(leases) + len(conditions):
+            if error.position < len(guards) + len(conditions):
                 return error
             raise ConditionNotMetError(str(error), error.version, error.key) from None
         return None
@@ -188,21 +203,21 @@ async def get_many(ring: Ring, gets: Sequence[Get]) -> list[Found | None]:
     return [get.result(result) for get, result in zip(gets, results, strict=True)]
 
 
-async def write_under(lease: Lease, write: Put | Delete) -> Written:
-    return write.result((await _transact(lease.ring, [lease], [], [write]))[0])
+async def write_under(guard: Guard, write: Put | Delete) -> Written:
+    return write.result((await _transact(guard.ring, [guard], [], [write]))[0])
 
 
 async def _transact(
-    ring: Ring, leases: list[Lease], conditions: list[pb.KeyCondition], writes: Iterable[Write]
+    ring: Ring, guards: list[Guard], conditions: list[pb.KeyCondition], writes: Iterable[Write]
 ) -> Sequence[pb.TransactResult]:
-    """Sends a transaction that also requires these locks. Their conditions come first."""
-    for lease in leases:
-        lease.check_writable()
+    """Sends a transaction that also requires these locks and shards. Their conditions come first."""
+    for guard in guards:
+        guard.check_writable()
     try:
-        return await call(ring, Transact([lease.condition for lease in leases] + conditions, writes))
+        return await call(ring, Transact([guard.condition for guard in guards] + conditions, writes))
     except UnmetError as error:
-        if error.position < len(leases):
-            raise leases[error.position].lose() from None
+        if error.position < len(guards):
+            raise guards[error.position].lose() from None
         raise
 
 

@@ -1,0 +1,13 @@
+"""Groups: workers divide the shards of a group, and each shard has at most one holder at a time.
+
+The nodes decide who holds what. Each module uses only those before it:
+
+- worker: the rules of a worker, as a pure state machine
+- nodes: which node to call
+- table: a group as others see it, once or all the time
+- claim: one shard while this worker holds it
+- working: the task that renews the lease, and starts and stops shards
+
+Unlike the rest of the core, a table and a claim are also used by the caller's threads. So a `hold` and the lookup of
+an owner don't wait for the background thread.
+"""

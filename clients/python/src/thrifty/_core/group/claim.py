@@ -1,0 +1,163 @@
+"""One shard while this worker holds it, with one token. Any thread and any event loop can use it."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from enum import IntEnum
+
+from ..._errors import LockLostError
+from ..._requests import Data, Delete, Duration, Put, group_key, key_of, seconds_of
+from ..._results import Written
+from ...store.v1 import store_pb2 as pb
+from ..ring import Ring
+from ..transaction import write_under
+
+
+class Stage(IntEnum):
+    """How far a shard is with its end. It never goes back."""
+
+    KEPT = 0
+    REVOKED = 1  # No new hold begins.
+    ENDING = 2  # The last hold has ended, so `run` has to clean up.
+    GONE = 3  # It is lost or released. Another worker may have it already.
+
+
+class Claim:
+    def __init__(
+        self, ring: Ring, group: str, number: int, token: int, claims: str, has_lease: Callable[[], bool]
+    ) -> None:
+        self.ring = ring
+        self.group = group
+        self.number = number
+        self.token = token
+        self._claims = claims  # What the key of the claim begins with.
+        self._has_lease = has_lease
+        self._stage = Stage.KEPT
+        self._holds: dict[object, int] = {}  # How many holds each thread or task has.
+        self._mutex = threading.Condition()
+        self._listeners: set[Callable[[], None]] = set()
+        self._interrupted: set[asyncio.Task[Written]] = set()
+
+    @property
+    def stage(self) -> Stage:
+        """Looks at the clock, because the background thread may not have run since the lease ended."""
+        if not self._has_lease():
+            self.reach(Stage.GONE)
+        return self._stage
+
+    @property
+    def has_holds(self) -> bool:
+        return bool(self._holds)
+
+    def reach(self, stage: Stage) -> bool:
+        """Returns whether the shard had not come so far yet."""
+        with self._mutex:
+            if stage <= self._stage:
+                return False
+            self._stage = stage
+            self._changed()
+            return True
+
+    def hold(self, caller: object) -> bool:
+        """Begins a hold, unless the shard is handed over or lost."""
+        with self._mutex:
+            if self.stage != Stage.KEPT:
+                return False
+            self._holds[caller] = self._holds.get(caller, 0) + 1
+            return True
+
+    def end_hold(self, caller: object) -> None:
+        with self._mutex:
+            if self._holds.get(caller, 0) > 1:
+                self._holds[caller] -= 1
+            else:
+                self.end_all_holds(caller)
+
+    def end_all_holds(self, caller: object) -> None:
+        with self._mutex:
+            self._holds.pop(caller, None)
+            if self._stage != Stage.KEPT and not self._holds:
+                self._changed()
+
+    def wait(self, stage: Stage, timeout: Duration | None) -> bool:
+        """Blocks this thread until the shard has reached a stage. Returns False after `timeout`."""
+        with self._mutex:
+            return self._mutex.wait_for(lambda: self.stage >= stage, _seconds(timeout))
+
+    async def reached(self, stage: Stage, timeout: Duration | None) -> bool:
+        """The same for a task."""
+        seconds, waiting = _seconds(timeout), asyncio.create_task(self.until(lambda: self.stage >= stage))
+        try:
+            await asyncio.wait([waiting], timeout=seconds)
+        finally:
+            waiting.cancel()
+        return self.stage >= stage
+
+    async def until(self, is_true: Callable[[], bool]) -> None:
+        with self.changes() as changed:
+            while not is_true():
+                await changed.wait()
+                changed.clear()
+
+    @contextmanager
+    def changes(self) -> Iterator[asyncio.Event]:
+        """An event of the running loop. It is set at each new stage, and when the holds of an ending shard end."""
+        loop, changed = asyncio.get_running_loop(), asyncio.Event()
+
+        def listener() -> None:
+            with suppress(RuntimeError):  # The loop has been closed.
+                loop.call_soon_threadsafe(changed.set)
+
+        self._listeners.add(listener)
+        try:
+            yield changed
+        finally:
+            self._listeners.discard(listener)
+
+    def key(self, key: Data) -> bytes:
+        return key_of(f"{self.group}/{self.number}/".encode() + group_key(key))
+
+    async def write(self, write: Put | Delete) -> Written:
+        """Waits for the writes whose callers were cancelled. Otherwise one could overwrite what `run` saves last."""
+        if self._interrupted:
+            await asyncio.wait(self._interrupted)
+        writing = asyncio.create_task(write_under(self, write))
+        try:
+            await asyncio.wait([writing])
+        except asyncio.CancelledError:
+            self._interrupted.add(writing)
+            writing.add_done_callback(self._forget)
+            raise
+        return writing.result()
+
+    @property
+    def condition(self) -> pb.KeyCondition:
+        return pb.KeyCondition(key=f"{self._claims}{self.number}".encode(), value=b"%d" % self.token)
+
+    def check_writable(self) -> None:
+        if self.stage == Stage.GONE:
+            raise self.lose()
+
+    def lose(self) -> LockLostError:
+        self.reach(Stage.GONE)
+        return LockLostError(
+            f"this worker no longer holds shard {self.number} of the group {self.group!r} with the token {self.token}, "
+            "so nothing was done: leave the work to the next holder"
+        )
+
+    def _changed(self) -> None:
+        if self._stage == Stage.REVOKED and not self._holds:
+            self._stage = Stage.ENDING
+        self._mutex.notify_all()
+        for listener in self._listeners.copy():
+            listener()
+
+    def _forget(self, writing: asyncio.Task[Written]) -> None:
+        self._interrupted.discard(writing)
+        if not writing.cancelled():
+            writing.exception()  # Otherwise asyncio would log it.
+
+
+def _seconds(timeout: Duration | None) -> float | None:
+    return None if timeout is None else seconds_of("timeout", timeout, least=0)

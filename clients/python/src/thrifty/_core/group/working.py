@@ -1,0 +1,312 @@
+"""The task of a worker: it carries the messages of its `Rules`, and starts and stops shards as those say."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from typing import TypeAlias
+
+import grpc
+
+from ..._errors import InvalidError, LockLostError, NotMine, ThriftyError, UnavailableError
+from ..._requests import group_name
+from ...group.v1 import group_pb2 as pb
+from ..calls import READ_SHARE
+from ..connection import CONNECT_TIMEOUT, Connection
+from ..node import Node
+from ..ring import Ring
+from ..view import segment_of
+from .claim import Claim, Stage
+from .nodes import Nodes
+from .table import Follower, Table
+from .worker import RENEWALS, Abandon, HandOver, Order, Reconnect, Rules, Send, Start
+
+# The longest sleep. Timers stand still while the machine is suspended, so the task looks at its clock this often.
+LONGEST_SLEEP = 1.0
+# How long a shard rests after its work has failed.
+RESTART_AFTER = 1.0
+# How long a worker that leaves still waits without a lease: for work that doesn't end, or for the answer to its join.
+LAST_WAIT_MS = 1000
+
+# On macOS, CLOCK_MONOTONIC goes on during suspension, although `time.monotonic` does not. Windows has neither.
+CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+
+# Runs the caller's `run` for a shard, in a thread or in the caller's event loop. Returns what that has raised.
+Runner: TypeAlias = Callable[[Claim], Awaitable[BaseException | None]]
+
+log = logging.getLogger("thrifty")
+
+
+def now_ms() -> int:
+    """A steady clock that goes on while the machine is suspended."""
+    return (time.monotonic_ns() if CLOCK is None else time.clock_gettime_ns(CLOCK)) // 1_000_000
+
+
+class Groups:
+    """The workers and the routers of one client."""
+
+    def __init__(self, ring: Ring) -> None:
+        self.ring = ring
+        self.workers: set[Working] = set()
+        self.is_closed = False
+        self._followers: dict[str, Follower] = {}
+
+    def follower(self, group: str) -> Follower:
+        """Any thread may call this."""
+        known = self._followers.get(group) if isinstance(group, str) else None
+        return known or self._followers.setdefault(group_name(group), Follower(self.ring, group))
+
+    async def leave(self, caller: object) -> None:
+        """Makes all workers leave. The holds of `caller` can't end while it waits for that, so they end now."""
+        self.is_closed = True
+        for working in self.workers:
+            working.end_holds(caller)
+        await asyncio.gather(*(working.leave() for working in self.workers))
+
+    async def close_followers(self) -> None:
+        await asyncio.gather(*(follower.close() for follower in self._followers.copy().values()))
+
+
+class Working:
+    """One worker. Its public methods that aren't coroutines are for any thread."""
+
+    def __init__(self, groups: Groups, join: pb.Join, runner: Runner | None) -> None:
+        self.group, self.name = join.group, join.name
+        self.shard_count = 0
+        self.follower = groups.follower(join.group)  # It begins when the first key is not this worker's.
+        self._groups = groups
+        self._ring = groups.ring
+        self._join = join
+        self._runner = runner
+        self._rules = Rules(join.lease_ms)
+        self._until = 0  # `Rules.until`, once the shards that were lost before are marked.
+        self._claims: dict[int, Claim] = {}
+        self._claims_prefix = ""
+        self._running: set[asyncio.Task[None]] = set()
+        self._nodes = Nodes(groups.ring, join.group)
+        self._call: _Call | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._wake = asyncio.Event()
+        self._has_joined = False
+        self._join_ended = asyncio.Event()
+        self._join_error: ThriftyError = InvalidError("the client is closed: make a new one")
+        self._leaves_since: int | None = None
+        self._has_warned = False
+
+    def kept(self) -> list[Claim]:
+        return [claim for _, claim in sorted(self._claims.copy().items()) if claim.stage == Stage.KEPT]
+
+    def hold(self, key: bytes, caller: object) -> Claim | None:
+        claim = self._claims.get(segment_of(key, self.shard_count))
+        return claim if claim and claim.hold(caller) else None
+
+    def not_mine(self, key: bytes, table: Table | None) -> NotMine:
+        owner = table.owner(key) if table else None
+        if not owner or owner.name == self.name:
+            return NotMine(f"no worker of the group {self.group!r} has the key at the moment: try again")
+        return NotMine(f"the key belongs to {owner.name}" + (f" at {owner.address}" if owner.address else ""), owner)
+
+    def end_holds(self, caller: object) -> None:
+        for claim in self._claims.copy().values():
+            claim.end_all_holds(caller)
+
+    async def join(self) -> None:
+        """Waits for the first lease. `leave` must follow, even if this fails or is cancelled."""
+        if not self._groups.is_closed and self._leaves_since is None:
+            self._groups.workers.add(self)
+            self._task = asyncio.create_task(self._drive())
+            await self._join_ended.wait()
+        if not self._has_joined:
+            raise self._join_error
+
+    async def leave(self) -> None:
+        """Hands all shards over and leaves. If no node answers, it returns when the lease has ended."""
+        if self._leaves_since is None:
+            self._leaves_since = now_ms()
+            self._carry_out(self._rules.leave())
+            self._wake.set()
+        if self._task:
+            await asyncio.wait([self._task])
+
+    def _has_lease(self) -> bool:
+        return now_ms() < self._until
+
+    async def _drive(self) -> None:
+        calling = asyncio.create_task(self._call_nodes())
+        calling.add_done_callback(lambda _: self._wake.set())
+        try:
+            while not calling.done() and now_ms() < self._gives_up_at():
+                orders, due = self._rules.advance(now_ms())
+                self._carry_out(orders)
+                self._warn_if_lease_has_ended()
+                sleep = min((min(due, self._gives_up_at()) - now_ms()) / 1000, LONGEST_SLEEP)
+                timer = asyncio.get_running_loop().call_later(sleep, self._wake.set)
+                await self._wake.wait()
+                self._wake.clear()
+                timer.cancel()
+        finally:
+            self._until = 0
+            for claim in self._claims.values():
+                claim.reach(Stage.GONE)
+            if self._claims:
+                log.warning("%s has left, but its work on the shards %s has not ended", self, sorted(self._claims))
+            calling.cancel()
+            await asyncio.wait([calling])
+            self._groups.workers.discard(self)
+            self._join_ended.set()
+
+    def _gives_up_at(self) -> float:
+        """When a worker that leaves stops waiting for the node to confirm that."""
+        if self._leaves_since is None:
+            return math.inf
+        is_done = self._has_joined and self._rules.is_idle
+        return max(self._until, self._leaves_since) + (0 if is_done else LAST_WAIT_MS)
+
+    def _carry_out(self, orders: list[Order]) -> None:
+        for order in orders:
+            match order:
+                case Send() if self._call:
+                    self._call.send(order)
+                case Reconnect() if self._call:
+                    self._call.cancel()
+                case HandOver(shard):
+                    self._claims[shard].reach(Stage.REVOKED)
+                case Abandon(shard):
+                    self._claims[shard].reach(Stage.GONE)
+                case Start(shard, token):
+                    claim = Claim(self._ring, self.group, shard, token, self._claims_prefix, self._has_lease)
+                    self._claims[shard] = claim
+                    task = asyncio.create_task(self._work(claim))
+                    self._running.add(task)
+                    task.add_done_callback(self._running.discard)
+
+    async def _work(self, claim: Claim) -> None:
+        """Runs the work on one shard, and then releases it."""
+        error = await self._runner(claim) if self._runner else None
+        # The cleanup of a lost shard can't write, which is no fault of `run`.
+        if error is not None and not (isinstance(error, LockLostError) and claim.stage == Stage.GONE):
+            log.warning("the work of %s on shard %d has failed", self, claim.number, exc_info=error)
+            if claim.reach(Stage.REVOKED):
+                await asyncio.sleep(RESTART_AFTER)
+        await claim.until(lambda: claim.stage >= Stage.REVOKED and not claim.has_holds)
+        claim.reach(Stage.GONE)
+        del self._claims[claim.number]
+        self._rules.finished(claim.number)
+        self._wake.set()
+
+    async def _call_nodes(self) -> None:
+        """Returns when the worker has left, or can't join."""
+        while not self._ring.is_closed:
+            try:
+                return await self._nodes.call(self._call_node)
+            except ThriftyError as error:
+                if not self._has_joined:
+                    self._join_error = error
+                    break
+                self._warn(error)
+            await self._nodes.pause()
+        return None
+
+    async def _call_node(self, node: Node) -> None:
+        """Returns if the worker has left. It has its own connection, so that no request can delay a renewal."""
+        timeout = self._join.lease_ms / RENEWALS / 1000 if self._has_lease() else self._ring.timeout * READ_SHARE
+        async with aclosing(Connection(node.address, self._ring.tls)) as connection:
+            self._ring.view.accept(node.address, await connection.layout(min(timeout, CONNECT_TIMEOUT)))
+            self._call = _Call(connection, self._join, self._assigned)
+            self._rules.connected(now_ms())
+            self._wake.set()
+            try:
+                await self._call.run(None if self._has_joined else self._nodes.deadline)
+            finally:
+                self._call = None
+                self._rules.disconnected()
+        if not (self._rules.is_leaving and self._rules.is_idle):
+            raise UnavailableError(f"{node.address} has ended the call")
+
+    def _assigned(self, response: pb.WorkResponse) -> None:
+        self._nodes.has_answered = True
+        self.shard_count, self._claims_prefix = self.shard_count or response.shards, response.claims
+        self._warn_if_lease_has_ended()
+        orders = self._rules.assigned(response, now_ms())
+        # Shards that were lost are marked before the new lease counts, and new ones begin after that.
+        self._carry_out([order for order in orders if not isinstance(order, Start)])
+        is_renewed, self._until = self._rules.until > self._until, self._rules.until
+        self._carry_out([order for order in orders if isinstance(order, Start)])
+        if is_renewed and self._has_lease():
+            self._has_joined, self._has_warned = True, False
+            self._join_ended.set()
+        self._wake.set()
+
+    def _warn_if_lease_has_ended(self) -> None:
+        if self._has_joined and not self._has_lease():
+            self._warn("it has ended, and the worker has stopped its shards")
+
+    def _warn(self, why: object) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("no node renews the lease of %s: %s", self, why)
+
+    def __str__(self) -> str:
+        return f"the worker {self.name!r} of the group {self.group!r}"
+
+
+class _Call:
+    """One call of Work."""
+
+    def __init__(self, connection: Connection, join: pb.Join, assigned: Callable[[pb.WorkResponse], None]) -> None:
+        self._connection = connection
+        self._call = connection.groups.Work()
+        self._unsent: asyncio.Queue[Send] = asyncio.Queue()
+        self._has_answered = False
+        self._writing = asyncio.create_task(self._write(join))
+        self._reading = asyncio.create_task(self._read(assigned))
+
+    def send(self, renewal: Send) -> None:
+        if not self._unsent.empty():
+            self._unsent.get_nowait()
+        self._unsent.put_nowait(renewal)
+
+    def cancel(self) -> None:
+        self._reading.cancel()
+
+    async def run(self, answer_by: float | None) -> None:
+        """Returns if the node ends the call with OK. Its first answer has to arrive before `answer_by`."""
+        try:
+            await asyncio.wait([self._reading], timeout=None if answer_by is None else answer_by - time.monotonic())
+            if self._has_answered:
+                await asyncio.wait([self._reading])
+            if not self._reading.done() or self._reading.cancelled():
+                raise UnavailableError(f"{self._connection.address} did not answer in time")
+            if error := self._reading.result():
+                raise error
+        finally:
+            self._reading.cancel()
+            self._writing.cancel()
+            self._call.cancel()
+
+    async def _write(self, join: pb.Join | None) -> None:
+        with suppress(grpc.RpcError, asyncio.InvalidStateError):  # The reader learns why the call has ended.
+            while True:
+                renewal = await self._unsent.get()
+                request = pb.WorkRequest(
+                    join=join,
+                    sent_ms=renewal.sent,
+                    revision=renewal.revision,
+                    holding=renewal.holding,
+                    leaving=renewal.is_leaving,
+                )
+                await self._call.write(request)
+                join = None
+
+    async def _read(self, assigned: Callable[[pb.WorkResponse], None]) -> ThriftyError | None:
+        try:
+            async for response in self._call:
+                self._has_answered = True
+                assigned(response)
+        except grpc.aio.AioRpcError as error:
+            return self._connection.error_of_call(error)
+        return None
