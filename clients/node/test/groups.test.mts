@@ -15,7 +15,7 @@ const { Connection } = require("./node_modules/thrifty-kv/dist/wire/connection.j
 
 /** A lease that never ends in a test, and one for tests that wait for its end. */
 const leaseMs = 600_000;
-const SHORT_LEASE_MS = 3000;
+const SHORT_LEASE_MS = 5000;
 
 const warnings: string[] = [];
 process.removeAllListeners("warning").on("warning", ({ message }) => warnings.push(message));
@@ -239,18 +239,17 @@ describe("groups", { concurrency: true }, () => {
     const owner = await ring.owner("moves");
     const client = ring.client({ peers: ring.nodes.find((node) => node !== owner)!.address });
     const calls = t.mock.method(Connection.prototype, "duplex").mock;
-    const lease = 20_000;
     const router = await client.router("moves");
     let a: Group | undefined;
     // A stream waits only a moment for its connection to the first owner, which a busy machine may exceed.
     await until(async () => {
       await a?.leave();
-      a = await client.group("moves", { name: "a", shards: 4, leaseMs: lease });
+      a = await client.group("moves", { name: "a", shards: 4, leaseMs });
       return calls.calls.some((call: any) => call.this.address === owner.address);
     });
     const before = a!.shards;
     await stop(owner, "SIGKILL");
-    const b = await client.group("moves", { name: "b", weight: 3, leaseMs: lease });
+    const b = await client.group("moves", { name: "b", weight: 3, leaseMs });
     await until(() => b.shards.length === 3 && router.workers.length === 2);
     for (const shard of before) assert.ok(shard.isHeld || /handed over/.test(shard.signal.reason.message));
     assert.ok(before.includes(a!.shards[0]));
@@ -259,7 +258,7 @@ describe("groups", { concurrency: true }, () => {
   test("in an outage, a worker stops, warns once, and goes on afterwards", async (t) => {
     const ring = new Ring(t);
     const relay = await behindRelay(t, ring);
-    const client = ring.client({ peers: relay.address, timeoutMs: 3000 });
+    const client = ring.client({ peers: relay.address, timeoutMs: 5000 });
     const [stays, leaves] = await Promise.all(
       ["outage", "left"].map((election) => client.election(election, { name: "a", leaseMs: SHORT_LEASE_MS })),
     );

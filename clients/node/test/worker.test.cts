@@ -41,9 +41,9 @@ test("a shard that is revoked is handed over, and one with another token is aban
 
 test("a late renewal doesn't bring a shard back, and no token begins twice", () => {
   const { worker, step } = holder();
-  assert.deepEqual([step(200), step(1000, { answersMs: 200 })], ["send", "abandon send"]);
+  assert.deepEqual([step(200), step(1000, { answersMs: 200 })], ["send", "abandon"]);
   worker.finished(0);
-  assert.equal(step(1010, { answersMs: 1000 }), "send");
+  assert.deepEqual([step(1010, { answersMs: 200 }), worker.until], ["send", 1200]);
 });
 
 test("a worker without a lease sends nothing until its work has ended", () => {

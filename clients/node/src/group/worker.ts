@@ -86,9 +86,8 @@ export class Worker {
 
   /** The node has sent an assignment. */
   assigned(assignment: Assignment, now: number, out: Order[]): void {
-    // What is lost stays lost, even if the lease is renewed now.
     this.#checkLease(now, out);
-    if (assignment.revision < this.#revision) return;
+    if (this.#isStuck(now) || assignment.revision < this.#revision) return;
     if (this.#asked) this.#asked.isAnswered ||= assignment.answersMs >= this.#asked.at;
     if (assignment.renewed) this.#until = Math.max(this.#until, assignment.answersMs + this.#leaseMs);
     if (now >= this.#until) return;
@@ -127,9 +126,7 @@ export class Worker {
   advance(now: number, out: Order[]): number {
     this.#checkLease(now, out);
     const leaseEnds = now < this.#until ? this.#until : Infinity;
-    // A new lease would keep shards from others for as long as their work hangs.
-    const isStuck = now >= this.#until && !this.isIdle;
-    if (!this.#asked || isStuck) return leaseEnds;
+    if (!this.#asked || this.#isStuck(now)) return leaseEnds;
     if (now >= this.#asked.at + this.#leaseMs / RENEWALS) {
       if (!this.#asked.isAnswered) {
         this.disconnected();
@@ -145,6 +142,11 @@ export class Worker {
       out.push({ type: "send", renewal: { sentMs: now, revision: this.#revision, holding, leaving: this.#isLeaving } });
     }
     return Math.min(leaseEnds, this.#asked.at + this.#leaseMs / RENEWALS);
+  }
+
+  /** Whether work has outlasted the lease. A new lease would keep its shards from others for as long as it hangs. */
+  #isStuck(now: number): boolean {
+    return now >= this.#until && !this.isIdle;
   }
 
   #checkLease(now: number, out: Order[]): void {

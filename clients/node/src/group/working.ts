@@ -1,6 +1,5 @@
 // Drives a worker: carries its messages, and starts and stops shards as it orders.
 
-import { PassThrough } from "node:stream";
 import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 import { UnavailableError } from "../errors";
 import type { Node } from "../ring/node";
@@ -23,7 +22,8 @@ export interface Profile {
 }
 
 interface Call {
-  send(renewal: Renewal): void;
+  /** Set when the connection is open. */
+  send?(renewal: Renewal): void;
   cancel(reason: Error): void;
 }
 
@@ -88,19 +88,20 @@ export class Working implements Holder {
 
   async #callNode(node: Node, answered: () => void): Promise<void> {
     this.ended.throwIfAborted();
-    const [requests, cancelling] = [new PassThrough({ objectMode: true }), new AbortController()];
-    let join: pb.Join | undefined = this.#profile.join;
-    this.#call = {
-      send(renewal) {
-        requests.write({ join, ...renewal } satisfies pb.WorkRequest);
+    const cancelling = new AbortController();
+    const call: Call = (this.#call = { cancel: (reason) => cancelling.abort(reason) });
+    const opened = (send: (request: pb.WorkRequest) => void) => {
+      let join: pb.Join | undefined = this.#profile.join;
+      call.send = (renewal) => {
+        send({ join, ...renewal });
         join = undefined;
-      },
-      cancel: (reason) => cancelling.abort(reason),
+      };
+      this.#connected();
     };
-    this.#worker.connected(clock.now());
-    this.#advance();
+    // A worker with a lease to lose waits no longer for the connection than for an answer.
+    if (this.hasLease()) this.#connected();
     try {
-      for await (const response of node.duplex(pb.group.Work, requests, cancelling.signal)) {
+      for await (const response of node.duplex(pb.group.Work, opened, cancelling.signal)) {
         cancelling.signal.throwIfAborted();
         answered();
         this.#assigned(response);
@@ -114,6 +115,11 @@ export class Working implements Holder {
       this.#call = undefined;
       this.#worker.disconnected();
     }
+  }
+
+  #connected(): void {
+    this.#worker.connected(clock.now());
+    this.#advanceSoon();
   }
 
   #assigned({ answersMs, renewed, revision, shards, grants, claims }: pb.WorkResponse): void {
@@ -162,7 +168,7 @@ export class Working implements Holder {
   /** A `run` that starts here may call `leave`, whose orders then join the same queue. */
   #carryOutOrders(): void {
     for (let order; (order = this.#orders.shift());) {
-      if (order.type === "send") this.#call?.send(order.renewal);
+      if (order.type === "send") this.#call?.send?.(order.renewal);
       else if (order.type === "reconnect") this.#call?.cancel(new UnavailableError("the node did not answer in time"));
       else if (order.type === "start") void this.#work(new HeldShard(this, order.shard, order.token, this.#claims));
       else if (order.type === "handOver") this.shards.get(order.shard)?.revoke();

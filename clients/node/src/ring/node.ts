@@ -1,5 +1,4 @@
-import type { Readable } from "node:stream";
-import type { Connection, StreamMethod } from "../wire/connection";
+import type { Connection, Opened, StreamMethod } from "../wire/connection";
 import { Pipeline } from "../wire/pipeline";
 import { Backoff } from "./backoff";
 
@@ -47,8 +46,8 @@ export class Node {
     return this.#onShared((connection) => connection.stream(method, request, signal), signal);
   }
 
-  duplex<Q, A>(method: StreamMethod<Q, A>, requests: Readable, signal: AbortSignal): AsyncGenerator<A> {
-    return this.#onShared((connection) => connection.duplex(method, requests, signal), signal);
+  duplex<Q, A>(method: StreamMethod<Q, A>, opened: Opened<Q>, signal: AbortSignal): AsyncGenerator<A> {
+    return this.#onShared((connection) => connection.duplex(method, opened, signal), signal);
   }
 
   close(): void {

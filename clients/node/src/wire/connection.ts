@@ -5,7 +5,6 @@
 
 import * as grpc from "@grpc/grpc-js";
 import { setMaxListeners } from "node:events";
-import type { Readable } from "node:stream";
 import { type ThriftyError, UnavailableError } from "../errors";
 import { probe } from "./probe";
 import * as pb from "./protocol";
@@ -134,11 +133,11 @@ export class Connection {
   }
 
   /** The responses to a stream of requests. The caller decides how long the node may take. */
-  duplex<Q, A>(method: StreamMethod<Q, A>, requests: Readable, signal: AbortSignal): AsyncGenerator<A, void> {
+  duplex<Q, A>(method: StreamMethod<Q, A>, opened: Opened<Q>, signal: AbortSignal): AsyncGenerator<A, void> {
     const { path, requestSerialize: encode, responseDeserialize: decode } = method;
     const start = () => {
       const call = this.#grpc.makeBidiStreamRequest(path, encode, decode, this.#metadata);
-      requests.on("data", (request: Q) => call.write(request));
+      opened((request) => call.write(request));
       return call;
     };
     return this.#messages(start, signal);
@@ -208,6 +207,9 @@ export class Connection {
   readonly #heard = () => void (this.#silentTicks = 0);
   readonly #closeWithClient = () => this.close();
 }
+
+/** Gets the function that sends a request, when the call begins. */
+export type Opened<Q> = (send: (request: Q) => void) => void;
 
 export type StreamMethod<Q, A> = Pick<grpc.MethodDefinition<Q, A>, "path" | "requestSerialize" | "responseDeserialize">;
 
