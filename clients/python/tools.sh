@@ -4,6 +4,8 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(cd "$here/../.." && pwd)
 work=$root/target/clients/python-package
 export PYTHONPYCACHEPREFIX=$work/pycache PIP_CACHE_DIR=$work/pip-cache PIP_DISABLE_PIP_VERSION_CHECK=1
+# Otherwise each process that a test starts would compile all its modules.
+unset PYTHONDONTWRITEBYTECODE
 
 # make_venv DIR PACKAGE...: makes a venv with these packages, unless it exists.
 make_venv() {

@@ -57,6 +57,7 @@ def test_worker_without_a_lease_is_silent_until_its_work_has_ended(rules: Rules)
 
 def test_late_renewal_does_not_bring_a_shard_back(rules: Rules) -> None:
     assert rules.assigned(response(900, 5, (7, 5, False)), 1100) == [Abandon(7)]
+    assert rules.until == 1100  # It is ignored while the work has not ended.
     rules.finished(7)
     assert rules.assigned(response(900, 6, (7, 5, False)), 1150) == []
     assert rules.assigned(response(900, 8, (7, 8, False)), 1200) == [Start(7, 8)]

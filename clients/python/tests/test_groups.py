@@ -329,7 +329,7 @@ def test_close_hands_over_and_ends_all_waits(shared: Ring, client: Client, key: 
     changes = client.router(key).watch()
     with ThreadPoolExecutor() as pool, client.election(key, name="a", lease=3600, handover=3600, run=run) as group:
         twin = client.election(key, name="a", lease=3600)
-        waits: list[Future[Any]] = [pool.submit(list, changes), pool.submit(twin.__enter__)]
+        waits: list[Future[Any]] = [pool.submit(lambda: list(changes)), pool.submit(twin.__enter__)]
         assert begun.wait(TIMEOUT)
         wait_until(lambda: len(client._groups.workers) == 2)
         with group.hold("customer") as shard:

@@ -86,9 +86,8 @@ class Rules:
         self._asked = None
 
     def assigned(self, response: pb.WorkResponse, now: int) -> list[Order]:
-        # What is lost stays lost, even if the lease is renewed now.
         orders = self._check_lease(now)
-        if response.revision < self._revision:
+        if self._is_stuck(now) or response.revision < self._revision:
             return orders
         if self._asked:
             at, is_answered = self._asked
@@ -124,9 +123,7 @@ class Rules:
         """Does what is due. To be called after anything has happened, and at the returned time."""
         orders = self._check_lease(now)
         lease_ends = self.until if now < self.until else math.inf
-        # A new lease would keep shards from others for as long as their work hangs.
-        is_stuck = now >= self.until and not self.is_idle
-        if not self._asked or is_stuck:
+        if not self._asked or self._is_stuck(now):
             return orders, lease_ends
         asked, is_answered = self._asked
         if now >= asked + self._lease // RENEWALS:
@@ -138,6 +135,10 @@ class Rules:
             self._has_news = False
             orders.append(Send(now, self._revision, tuple(self._shards), self.is_leaving))
         return orders, min(lease_ends, asked + self._lease // RENEWALS)
+
+    def _is_stuck(self, now: int) -> bool:
+        """Whether work has outlasted the lease. A new lease would keep its shards from others while it hangs."""
+        return now >= self.until and not self.is_idle
 
     def _check_lease(self, now: int) -> list[Order]:
         return self._stop(lambda *_: _Stage.ABANDONED) if now >= self.until else []
