@@ -23,7 +23,7 @@ def rules() -> Rules:
     """Has asked at 100, and works on shard 7 with token 5."""
     rules = Rules(LEASE)
     rules.connected(100)
-    assert rules.advance(100) == ([Send(100, 0, (), False)], 300)
+    assert rules.advance(100) == ([Send(100, 0, (), False)], 2100)
     assert rules.assigned(response(100, 5, (7, 5, False)), 150) == [Start(7, 5)]
     return rules
 
@@ -52,7 +52,8 @@ def test_worker_without_a_lease_is_silent_until_its_work_has_ended(rules: Rules)
     assert rules.advance(1100) == ([Abandon(7)], math.inf)
     assert rules.advance(1200) == ([], math.inf)
     rules.finished(7)
-    assert rules.advance(1300) == ([Send(1300, 5, (), False)], 1500)
+    assert rules.advance(1300) == ([Send(1300, 5, (), False)], 3300)
+    assert rules.advance(3300) == ([Reconnect()], math.inf)
 
 
 def test_late_renewal_does_not_bring_a_shard_back(rules: Rules) -> None:

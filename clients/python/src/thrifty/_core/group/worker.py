@@ -14,6 +14,8 @@ from ...group.v1 import group_pb2 as pb
 # The renewals in one lease. If one has no answer when the next is due, the worker tries another node. So it can try
 # three more nodes before its lease ends.
 RENEWALS = 5
+# How long a worker without a lease waits for an answer. It has nothing to lose, and a new node may be slow at first.
+JOIN_TIMEOUT_MS = 2000
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,15 +128,18 @@ class Rules:
         if not self._asked or self._is_stuck(now):
             return orders, lease_ends
         asked, is_answered = self._asked
-        if now >= asked + self._lease // RENEWALS:
+        interval = self._lease // RENEWALS
+        timeout = interval if now < self.until else JOIN_TIMEOUT_MS
+        due = asked + (interval if is_answered else timeout)
+        if now >= due:
             if not is_answered:
                 self.disconnected()
                 return [*orders, Reconnect()], lease_ends
-            asked, self._asked, self._has_news = now, (now, False), True
+            due, self._asked, self._has_news = now + timeout, (now, False), True
         if self._has_news:
             self._has_news = False
             orders.append(Send(now, self._revision, tuple(self._shards), self.is_leaving))
-        return orders, min(lease_ends, asked + self._lease // RENEWALS)
+        return orders, min(lease_ends, due)
 
     def _is_stuck(self, now: int) -> bool:
         """Whether work has outlasted the lease. A new lease would keep its shards from others while it hangs."""
