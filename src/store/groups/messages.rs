@@ -1,10 +1,12 @@
 //! Workers, assignments and tables as protobuf messages.
 
-use crate::core::group::{Assignment, Entry, Grant, GroupName, MAX_SHARDS, Renewal, Shard, State, Table};
+use crate::core::group::{
+    Assignment, Claim, Entry, Grant, GroupName, MAX_SHARDS, Renewal, Shard, State, Table, WorkerId,
+};
 use crate::store::error::StoreError;
 use crate::wire::convert;
 use crate::wire::group as pb;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub(crate) fn renewal(request: pb::WorkRequest) -> Result<Renewal, StoreError> {
@@ -32,11 +34,14 @@ pub(crate) fn assignment_to(group: &GroupName, assignment: Assignment) -> pb::Wo
     }
 }
 
-/// What has changed from one table to another.
+/// What has changed from one table to another. Each router needs this for each change, so it has to be cheap.
 pub(crate) fn changes(before: &Table, table: &Table) -> pb::Group {
-    let (workers_before, workers) = (by_name(before), by_name(table));
-    let changed = workers.iter().filter(|(name, entry)| workers_before.get(*name) != Some(entry));
-    let gone = workers_before.keys().filter(|name| !workers.contains_key(*name));
+    let (mut old, new) = (entries_beyond(before, table), entries_beyond(table, before));
+    let is_touched = |claim: Claim| old.contains_key(&claim.holder) || new.contains_key(&claim.holder);
+    let may_differ = |shard: &Shard| {
+        let claim = table.claims[shard.index()];
+        before.claims.get(shard.index()) != Some(&claim) || claim.is_some_and(is_touched)
+    };
     let holder = |shard: Shard| {
         let [before, now] =
             [before, table].map(|table| table.holder(shard).map(|(it, token)| (&it.name, token)));
@@ -45,17 +50,23 @@ pub(crate) fn changes(before: &Table, table: &Table) -> pb::Group {
             pb::Holder { shard: shard.0.into(), worker, token }
         })
     };
+    let shards = table.shards().into_iter().flat_map(|shards| shards.all());
+    let holders = shards.filter(may_differ).filter_map(holder).collect();
+    let names: BTreeSet<_> = new.values().map(|entry| &entry.profile.name).collect();
+    old.retain(|_, entry| !names.contains(&entry.profile.name));
     pb::Group {
         revision: table.revision,
         shards: table.claims.len() as u32,
-        workers: changed.map(|(_, entry)| worker_to(entry)).collect(),
-        gone: gone.map(|name| (*name).into()).collect(),
-        holders: table.shards().into_iter().flat_map(|shards| shards.all()).filter_map(holder).collect(),
+        workers: new.values().copied().map(worker_to).collect(),
+        gone: old.values().map(|entry| entry.profile.name.clone()).collect(),
+        holders,
     }
 }
 
-fn by_name(table: &Table) -> BTreeMap<&str, &Entry> {
-    table.workers.values().map(|entry| (entry.profile.name.as_str(), entry)).collect()
+/// The entries of a table that another one doesn't have.
+fn entries_beyond<'a>(table: &'a Table, other: &Table) -> BTreeMap<WorkerId, &'a Entry> {
+    let beyond = table.workers.iter().filter(|(id, entry)| other.workers.get(id) != Some(entry));
+    beyond.map(|(id, entry)| (*id, entry)).collect()
 }
 
 fn worker_to(Entry { profile, state }: &Entry) -> pb::Worker {

@@ -8,6 +8,9 @@
  */
 const RENEWALS = 5;
 
+/** How long a worker without a lease waits for an answer. It has nothing to lose, and a node may be slow at first. */
+const JOIN_TIMEOUT_MS = 2000;
+
 /** See `WorkRequest` in group.proto. */
 export interface Renewal {
   sentMs: number;
@@ -127,7 +130,9 @@ export class Worker {
     this.#checkLease(now, out);
     const leaseEnds = now < this.#until ? this.#until : Infinity;
     if (!this.#asked || this.#isStuck(now)) return leaseEnds;
-    if (now >= this.#asked.at + this.#leaseMs / RENEWALS) {
+    const hasLease = now < this.#until;
+    const wait = (isAnswered: boolean) => (isAnswered || hasLease ? this.#leaseMs / RENEWALS : JOIN_TIMEOUT_MS);
+    if (now >= this.#asked.at + wait(this.#asked.isAnswered)) {
       if (!this.#asked.isAnswered) {
         this.disconnected();
         out.push({ type: "reconnect" });
@@ -141,7 +146,7 @@ export class Worker {
       const holding = [...this.#shards.keys()];
       out.push({ type: "send", renewal: { sentMs: now, revision: this.#revision, holding, leaving: this.#isLeaving } });
     }
-    return Math.min(leaseEnds, this.#asked.at + this.#leaseMs / RENEWALS);
+    return Math.min(leaseEnds, this.#asked.at + wait(this.#asked.isAnswered));
   }
 
   /** Whether work has outlasted the lease. A new lease would keep its shards from others for as long as it hangs. */

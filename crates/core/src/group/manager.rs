@@ -15,6 +15,7 @@ use crate::ring::token::SegmentCount;
 use crate::transaction::Item;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,14 @@ const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// The pause after a write while other nodes have workers. Their writes need a read first, and would always be too late.
 const YIELD: Duration = Duration::from_millis(5);
+
+/// How many claims may change hands in one step. The limit begins low. It is halved after a slow step, and doubled
+/// after a quick one that has reached it.
+const MOVES: RangeInclusive<usize> = 8..=256;
+const FIRST_MOVES: usize = 64;
+
+/// A step is slow if it takes this part of the shortest lease. A renewal may have to wait for two steps.
+const SLOW: u32 = 25;
 
 /// The pause after a transaction has failed.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -101,6 +110,8 @@ pub struct Manager {
     paused_until: Moment,
     last_write: Moment,
     failures: u32,
+    /// See [`MOVES`].
+    most_moved: usize,
 }
 
 #[derive(Debug)]
@@ -113,9 +124,9 @@ struct Stream {
 }
 
 impl Stream {
-    /// Whether the worker asks for a lease, or was refused one and waits.
+    /// Whether the worker asks for a lease, or waits for one. One that still works may have stopped asking.
     fn wants_lease(&self) -> bool {
-        self.is_asking || matches!(self.answer, Some((_, false)))
+        self.is_asking || (matches!(self.answer, Some((_, false))) && self.worker.last.holding.is_empty())
     }
 }
 
@@ -137,6 +148,9 @@ struct Write {
     /// `None` if the table stays as it is.
     table: Option<Table>,
     leases: Leases,
+    /// The shards that change hands.
+    moved: Vec<Shard>,
+    began: Moment,
     answers: Vec<(StreamId, (Moment, bool))>,
     endings: Vec<(StreamId, Ending)>,
 }
@@ -160,6 +174,7 @@ impl Manager {
             paused_until: Moment::ZERO,
             last_write: Moment::ZERO,
             failures: 0,
+            most_moved: FIRST_MOVES,
         }
     }
 
@@ -240,6 +255,7 @@ impl Manager {
 
     /// The transaction has ended.
     pub fn done(&mut self, outcome: Outcome, now: Moment, out: &mut Vec<Action>) -> Result<(), Unreadable> {
+        self.adapt_moves(now);
         match (self.in_progress.take(), outcome) {
             (Some(InProgress::Read(read)), Outcome::Done(found)) => self.read(read, &found, now, out)?,
             (Some(InProgress::Write(write)), Outcome::Done(written)) => {
@@ -261,6 +277,19 @@ impl Manager {
         Ok(())
     }
 
+    /// Learns from the time that the step in progress has taken.
+    fn adapt_moves(&mut self, now: Moment) {
+        let Some(InProgress::Write(Write { table: Some(table), moved, began, .. })) = &self.in_progress
+        else {
+            return;
+        };
+        if table.workers.values().any(|entry| now - *began >= entry.profile.lease / SLOW) {
+            self.most_moved = (self.most_moved / 2).max(*MOVES.start());
+        } else if moved.len() == self.most_moved {
+            self.most_moved = (self.most_moved * 2).min(*MOVES.end());
+        }
+    }
+
     /// Computes the next state, and writes it unless nothing would change and nobody waits for an answer.
     fn step(&mut self, now: Moment, now_ms: u64, out: &mut Vec<Action>) {
         let mut step = Step::after(&self.table, &self.leases, now_ms);
@@ -273,7 +302,7 @@ impl Manager {
         }
         step.place(&self.table);
         let renewals = self.workers.values().map(|it| (it.worker.profile.id, &it.worker.last));
-        let moved = step.move_claims(&renewals.collect());
+        let moved = step.move_claims(&renewals.collect(), self.most_moved);
         step.dismiss();
 
         let mut answers = Vec::new();
@@ -292,8 +321,8 @@ impl Manager {
         }
         let table = is_changed.then_some(table);
         leases.revision = table.as_ref().map_or(leases.revision, |table| table.revision);
-        let write = Write { table, leases, answers, endings };
-        out.push(Action::Transact(self.items(&write, &moved)));
+        let write = Write { table, leases, moved, began: now, answers, endings };
+        out.push(Action::Transact(self.items(&write)));
         self.set_asking(&write, false);
         (self.in_progress, self.next_step) = (Some(InProgress::Write(write)), Moment::MAX);
     }
@@ -310,7 +339,7 @@ impl Manager {
         ends.min().unwrap_or(Moment::MAX)
     }
 
-    fn items(&self, Write { table, leases, .. }: &Write, moved: &[Shard]) -> Vec<(Bytes, Item)> {
+    fn items(&self, Write { table, leases, moved, .. }: &Write) -> Vec<(Bytes, Item)> {
         let put = |value| {
             Item::Change(Change {
                 condition: None,

@@ -14,9 +14,6 @@ use crate::ring::token::{Segment, SegmentCount};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The most claims that change hands in one step. Renewals wait for its transaction, so it has to be short.
-const MOST_MOVED: usize = 256;
-
 /// A worker that is connected to this manager.
 #[derive(Debug)]
 pub(super) struct Connected {
@@ -156,8 +153,8 @@ impl Step {
         }
     }
 
-    /// Revokes, frees and grants claims. Returns the shards that change hands.
-    pub(super) fn move_claims(&mut self, renewals: &BTreeMap<WorkerId, &Renewal>) -> Vec<Shard> {
+    /// Revokes, frees and grants claims. Returns the shards that change hands, at most `most`.
+    pub(super) fn move_claims(&mut self, renewals: &BTreeMap<WorkerId, &Renewal>, most: usize) -> Vec<Shard> {
         let Table { revision, workers, targets, claims } = &mut self.table;
         let is_active = |id: &WorkerId| workers.get(id).is_some_and(|entry| entry.state == State::Active);
         let mut moved = Vec::new();
@@ -168,7 +165,7 @@ impl Step {
                     || renewals.get(&claim.holder).is_some_and(|it| it.releases(shard, claim.token))
                     || (claim.is_revoked && planted(Mutant::ReleaseNotAwaited))
             };
-            if moved.len() < MOST_MOVED && claim.as_ref().map_or(target.is_some(), is_over) {
+            if moved.len() < most && claim.as_ref().map_or(target.is_some(), is_over) {
                 *claim = target.map(|holder| Claim { holder, token: *revision, is_revoked: false });
                 moved.push(shard);
             } else if let Some(claim) = claim {

@@ -12,6 +12,9 @@ use std::time::Duration;
 /// three more nodes before its lease ends.
 const RENEWALS: u32 = 5;
 
+/// How long a worker without a lease waits for an answer. It has nothing to lose, and a new node may be slow at first.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// What the driver has to do for a worker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Order {
@@ -72,11 +75,6 @@ impl Worker {
         (self.asked, self.has_news) = (Some((now, false)), true);
     }
 
-    /// The stream has ended.
-    pub fn disconnected(&mut self) {
-        self.asked = None;
-    }
-
     /// The node has sent an assignment.
     pub fn assigned(&mut self, assignment: &Assignment, now: Moment, out: &mut Vec<Order>) {
         self.check_lease(now, out);
@@ -128,16 +126,19 @@ impl Worker {
     pub fn advance(&mut self, now: Moment, out: &mut Vec<Order>) -> Moment {
         self.check_lease(now, out);
         let lease_ends = if now < self.until { self.until } else { Moment::MAX };
-        let Some((mut asked, is_answered)) = self.asked.filter(|_| !self.is_stuck(now)) else {
+        let Some((asked, is_answered)) = self.asked.filter(|_| !self.is_stuck(now)) else {
             return lease_ends;
         };
-        if now >= asked + self.lease / RENEWALS {
+        let has_lease = now < self.until;
+        let wait = |is_answered| if is_answered || has_lease { self.lease / RENEWALS } else { JOIN_TIMEOUT };
+        let mut due = asked + wait(is_answered);
+        if now >= due {
             if !is_answered {
-                self.disconnected();
+                self.asked = None;
                 out.push(Order::Reconnect);
                 return lease_ends;
             }
-            (asked, self.asked, self.has_news) = (now, Some((now, false)), true);
+            (due, self.asked, self.has_news) = (now + wait(false), Some((now, false)), true);
         }
         if std::mem::take(&mut self.has_news) {
             let holding = self.shards.keys().copied().collect();
@@ -148,7 +149,7 @@ impl Worker {
                 is_leaving: self.is_leaving,
             }));
         }
-        lease_ends.min(asked + self.lease / RENEWALS)
+        lease_ends.min(due)
     }
 
     /// Whether work has outlasted the lease. A new lease would keep its shards from others for as long as it hangs.

@@ -33,7 +33,11 @@ pub(crate) fn run(seed: u64) -> Result<(), String> {
     world.trouble = 0;
     start(&mut world, "last");
     // Workers that always take longer than their handover would evict each other for ever. Work that hangs stays so.
-    world.processes.iter_mut().filter_map(|it| it.cleanup.as_mut()).for_each(|time| *time = (*time).min(20 * MS));
+    world
+        .processes
+        .iter_mut()
+        .filter_map(|it| it.cleanup.as_mut())
+        .for_each(|time| *time = (*time).min(20 * MS));
     let end = world.now + TO_SETTLE;
     loop {
         world.run_for(SECOND)?;

@@ -123,6 +123,22 @@ fn without_a_quorum_workers_stop_and_go_on_afterwards() {
 }
 
 #[test]
+fn a_shard_whose_work_hangs_moves_after_the_handover_and_one_lease() {
+    let mut world = group_of(&["a", "b"].map(profile));
+    world.processes[0].cleanup = None;
+    world.drain("a", true);
+    assert_eq!([starts(&mut world, 37 * SECOND), starts(&mut world, 5 * SECOND)], [0, 128]);
+}
+
+#[test]
+fn a_slow_ring_grants_many_shards_without_letting_the_lease_end() {
+    let mut world = World::new(0);
+    world.item_time = 10 * MS;
+    world.start(&profile("a"), 4096);
+    assert_eq!((starts(&mut world, 60 * SECOND), shares(&world)), (4096, vec![4096]));
+}
+
+#[test]
 fn a_drained_worker_has_no_shards_until_that_is_undone() {
     let mut world = group_of(&["a", "b"].map(profile));
     for (drains, expected) in [(true, [0, 256]), (false, [128, 128])] {

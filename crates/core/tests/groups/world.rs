@@ -116,6 +116,8 @@ pub(crate) struct World {
     pub(crate) now: Time,
     /// Of a thousand messages and transactions, so many are late, lost or fail.
     pub(crate) trouble: u64,
+    /// The time that a transaction takes for each of its items.
+    pub(crate) item_time: Time,
     pub(crate) store: Store,
     pub(crate) nodes: Vec<Node>,
     pub(crate) processes: Vec<Process>,
@@ -130,8 +132,19 @@ impl World {
     pub(crate) fn new(seed: u64) -> Self {
         let (rng, store) = (Rng::new(seed), Store::new());
         let (nodes, processes, streams, events, begun) = Default::default();
-        let mut world =
-            World { rng, now: 0, trouble: 0, store, nodes, processes, streams, events, scheduled: 0, begun };
+        let mut world = World {
+            rng,
+            now: 0,
+            trouble: 0,
+            item_time: 0,
+            store,
+            nodes,
+            processes,
+            streams,
+            events,
+            scheduled: 0,
+            begun,
+        };
         world.nodes = (0..NODES).map(|_| world.new_node(0)).collect();
         world
     }
@@ -371,7 +384,7 @@ impl World {
         let (Node { life, cut_until, .. }, delay) = (&self.nodes[node], self.rng.below(SECOND));
         let (life, is_cut) = (*life, self.now < *cut_until);
         if !is_cut && !self.rng.chance(self.trouble) {
-            let delay = self.delay();
+            let delay = self.delay() + self.item_time * items.len() as Time;
             return self.after(delay, Event::Transact(items, Some((node, life))));
         }
         self.after(delay, Event::Node(node, life, AtNode::Done(Outcome::Failed)));
