@@ -35,13 +35,20 @@
 //!
 //! # Primaries
 //!
-//! The first owner of a segment is its primary. Primaries are chosen afterwards, and only the order of owners changes.
-//! This is a flow problem too: each segment gives one unit to one of its owners, starting from the old primaries.
+//! The first owner of a segment is its primary. In a ring that divides work, the primary does the work, so it should
+//! change as seldom as possible. Primaries are chosen after the owners, and only the order of owners changes. This is a
+//! minimum-cost flow problem too: each segment gives one unit to one of its owners, and a new primary costs one. So no
+//! other balanced choice among these owners keeps more primaries.
+//!
+//! The choice of owners prepares that, among tables with equally few copies. A member that has to give segments away
+//! keeps those of which it is the primary. It prefers to give away those whose primary has too many.
 //!
 //! # Limits
 //!
 //! - Each copy costs the same, whatever the size of the segment or the distance between the members.
 //! - The number of owners that a single segment replaces at once is kept low, but not minimised.
+//! - Owners and primaries are not optimised together. If members are the primary of only a few dozen segments each, a
+//!   leave may change a few more primaries than the leaving member had.
 //! - Zones are not nested.
 
 mod flow;
@@ -50,7 +57,10 @@ mod primaries;
 mod shares;
 
 use flow::Ring;
-use primaries::Primaries;
+use primaries::{Primaries, Surplus};
+
+/// Stands in an old table for an owner that has no seat any more.
+pub const GONE: u16 = u16::MAX;
 
 /// The zone and the weight of one member.
 #[derive(Clone, Debug)]
@@ -64,12 +74,14 @@ pub struct Seat {
 
 /// Computes the owners of every segment for the members `seats`.
 ///
-/// `old[s]` lists the remaining owners of segment `s` as indexes into `seats`, in preference order. `replicas` is the
-/// number of owners per segment; `None` means every member. Each segment gets exactly `min(replicas, seats.len())`
-/// distinct owners.
+/// `old[s]` lists the owners of segment `s` as indexes into `seats`, in preference order. An owner that is gone may be
+/// left out, but if it was the primary, [`GONE`] should stand in its place. `replicas` is the number of owners per
+/// segment; `None` means every member. Each segment gets exactly `min(replicas, seats.len())` distinct owners.
 pub fn place(old: &[Vec<u16>], seats: &[Seat], replicas: Option<u16>) -> Vec<Vec<u16>> {
     // Owners are u16 indexes, so further seats can't own anything.
-    let seats = &seats[..seats.len().min(usize::from(u16::MAX) + 1)];
+    let seats = &seats[..seats.len().min(usize::from(GONE))];
+    let primary = |owners: &Vec<u16>| owners.first().copied().filter(|&i| usize::from(i) < seats.len());
+    let primaries: Vec<Option<u16>> = old.iter().map(primary).collect();
     let old: Vec<Vec<u16>> = old.iter().map(|o| sane(o, seats.len())).collect();
     let n = replicas.map_or(seats.len(), |r| seats.len().min(usize::from(r)));
     let owners = if n == seats.len() {
@@ -77,13 +89,13 @@ pub fn place(old: &[Vec<u16>], seats: &[Seat], replicas: Option<u16>) -> Vec<Vec
         vec![all.map(|i| i as u16).collect(); old.len()]
     } else {
         let mut ring = Ring::new(&old, seats, n);
-        ring.keep();
+        ring.keep(Surplus::new(&primaries, seats, n));
         ring.settle();
         ring.owners
     };
     let mut table: Vec<Vec<u16>> =
         old.iter().zip(&owners).map(|(o, now)| in_old_order(o, now, seats.len())).collect();
-    Primaries::choose(&old, &mut table, seats);
+    Primaries::choose(&primaries, &mut table, seats);
     table
 }
 
@@ -107,7 +119,7 @@ pub fn moved(old: &[Vec<u16>], new: &[Vec<u16>]) -> usize {
     new.iter().enumerate().map(fresh).sum()
 }
 
-/// The list without invalid indexes and duplicates. Callers should not pass any, but the algorithm relies on that.
+/// The list without indexes that have no seat, and without duplicates. The algorithm relies on that.
 fn sane(list: &[u16], members: usize) -> Vec<u16> {
     // If every member owns every segment, lists are long, so the check for duplicates must not be quadratic.
     let mut seen = vec![false; if list.len() > 16 { members } else { 0 }];

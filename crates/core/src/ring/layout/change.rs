@@ -2,7 +2,7 @@
 
 use super::{Cell, Layout, MAX_MEMBERS, Member, Phase, Replicas, Standing, Table};
 use crate::ring::node::NodeId;
-use crate::ring::placement::{self, Seat};
+use crate::ring::placement::{self, GONE, Seat};
 use crate::ring::token::{Epoch, Segment};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -161,12 +161,13 @@ impl Next {
     ) -> Next {
         let seated: Vec<usize> =
             (0..members.len()).filter(|&i| members[i].standing != Standing::Leaving).collect();
-        let seat_of = |cell: &Cell| seated.binary_search(&usize::from(cell.member)).ok();
+        let seat_of =
+            |cell: &Cell| seated.binary_search(&usize::from(cell.member)).map_or(GONE, |seat| seat as u16);
         let seat = |&i: &usize| Seat { zone: members[i].zone.to_lowercase(), weight: members[i].weight };
         let seats: Vec<Seat> = seated.iter().map(seat).collect();
         let frozen: Vec<bool> = seated.iter().map(|&i| frozen.contains(&members[i].id)).collect();
-        let old = |row: &Vec<Cell>| row.iter().filter_map(seat_of).map(|seat| seat as u16).collect();
-        let old: Vec<Vec<u16>> = current.iter().map(old).collect();
+        let old: Vec<Vec<u16>> = current.iter().map(|row| row.iter().map(seat_of).collect()).collect();
+        let staying = |owners: &[u16]| owners.iter().filter(|seat| **seat != GONE).count();
         let count = match replicas {
             Replicas::All => None,
             Replicas::Count(count) => Some(count),
@@ -182,7 +183,7 @@ impl Next {
         });
         Next {
             rows: rows.collect(),
-            fills: placed.iter().zip(&old).any(|(owners, before)| owners.len() > before.len()),
+            fills: placed.iter().zip(&old).any(|(owners, before)| owners.len() > staying(before)),
             balances: !frozen.contains(&true) && placement::moved(&old, &placed) > 0,
         }
     }

@@ -4,6 +4,7 @@
 mod chains;
 
 use super::Seat;
+use super::primaries::Surplus;
 use super::shares::{Share, Zone, shares, weights, zones};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -153,7 +154,7 @@ impl<'a> Ring<'a> {
 
     /// Keeps the old owners as far as the zones allow, then takes segments from members that own too many. It prefers
     /// segments without gaps, so that no segment loses several owners while others lose none.
-    pub(super) fn keep(&mut self) {
+    pub(super) fn keep(&mut self, mut primaries: Surplus<'_>) {
         for s in 0..self.old.len() {
             let mut wish: Vec<usize> = self.old[s].iter().map(|&i| usize::from(i)).collect();
             if wish.len() > self.n {
@@ -168,28 +169,30 @@ impl<'a> Ring<'a> {
         }
         self.list_held();
         for i in 0..self.load.len() {
-            self.shed(i, self.shares[i].ceil());
+            self.shed(i, self.shares[i].ceil(), &mut primaries);
         }
         for i in 0..self.load.len() {
             if self.spare_used > self.spare {
-                self.shed(i, self.floor(i));
+                self.shed(i, self.floor(i), &mut primaries);
             }
         }
     }
 
     /// Takes segments from member `i` until it owns no more than `limit`.
-    fn shed(&mut self, i: usize, limit: i64) {
+    fn shed(&mut self, i: usize, limit: i64, primaries: &mut Surplus<'_>) {
         let surplus = usize::try_from(self.load[i] - limit).unwrap_or(0);
         if surplus == 0 {
             return;
         }
         let mut mine = self.held[i].clone();
         mine.retain(|&s| self.owns(s as usize, i));
-        mine.sort_by_cached_key(|&s| {
-            let missing = self.n - self.owners[s as usize].len();
-            (missing, scramble(i64::from(s), i))
-        });
-        for s in mine.into_iter().take(surplus) {
+        let missing = |s: u32| self.n - self.owners[s as usize].len();
+        mine.sort_by_cached_key(|&s| (missing(s), primaries.is_of(s as usize, i), scramble(i64::from(s), i)));
+        // The member that fills such a gap can become the primary there, in place of one that has too many.
+        let fewest = missing(mine[0]);
+        let offers = |s: &mut u32| missing(*s) == fewest && primaries.offer(*s as usize, i);
+        let offered: Vec<u32> = mine.extract_if(.., offers).take(surplus).collect();
+        for s in offered.into_iter().chain(mine).take(surplus) {
             self.remove(s as usize, i);
         }
     }

@@ -317,6 +317,78 @@ fn primaries_move_only_as_needed() {
     assert_eq!(firsts(&check(&empty(60), &weighted, Some(2)), 4), [30, 10, 10, 10]);
 }
 
+/// The table in which the member `gone` is [`GONE`]. The indexes of later members are lower by one.
+fn with_gone(table: &Table, gone: u16) -> Table {
+    let renumber = |&i: &u16| if i == gone { GONE } else { i - u16::from(i > gone) };
+    table.iter().map(|owners| owners.iter().map(renumber).collect()).collect()
+}
+
+fn new_primaries(old: &Table, new: &Table) -> usize {
+    old.iter().zip(new).filter(|(old, new)| old.first() != new.first()).count()
+}
+
+/// The tables of a ring with 1024 segments that grows from one member to `members`, one by one.
+fn grown(members: usize, replicas: Option<u16>) -> Vec<Table> {
+    let mut tables = vec![place(&empty(1024), &alike(1), replicas)];
+    for count in 2..=members {
+        tables.push(place(&tables[count - 2], &alike(count), replicas));
+    }
+    tables
+}
+
+#[test]
+fn a_sixth_member_changes_170_primaries() {
+    let tables = grown(6, Some(3));
+    assert_eq!((new_primaries(&tables[4], &tables[5]), moved(&tables[4], &tables[5])), (170, 512));
+}
+
+#[test]
+fn a_join_changes_only_the_primaries_that_the_new_member_gets() {
+    for replicas in [Some(1), Some(2), Some(3), Some(5), None] {
+        for (before, pair) in grown(40, replicas).windows(2).enumerate() {
+            let members = before + 2;
+            assert_eq!(new_primaries(&pair[0], &pair[1]), 1024 / members, "{replicas:?}, to {members}");
+            assert_within_one(&firsts(&pair[1], members));
+        }
+    }
+}
+
+#[test]
+fn a_leave_changes_only_the_primaries_of_the_member_that_leaves() {
+    for replicas in [Some(1), Some(3), Some(5), None] {
+        for (stay, table) in grown(12, replicas).iter().enumerate().skip(1) {
+            for gone in 0..=stay {
+                let old = with_gone(table, gone as u16);
+                let new = place(&old, &alike(stay), replicas);
+                let its = firsts(table, stay + 1)[gone];
+                assert_eq!(new_primaries(&old, &new), its, "{replicas:?}, {gone} leaves {stay} others");
+                assert_within_one(&firsts(&new, stay));
+            }
+        }
+    }
+}
+
+/// The least number of new primaries in any order of these owners in which the members' numbers of primaries are within
+/// one of each other, by trying all orders. `None` if there is no such order.
+fn least_new_primaries(old: &Table, owners: &Table, members: usize) -> Option<usize> {
+    let mut reached = BTreeMap::from([(vec![0usize; members], 0)]);
+    for (old, owners) in old.iter().zip(owners) {
+        let mut next = BTreeMap::new();
+        for (counts, cost) in &reached {
+            for first in owners {
+                let mut counts = counts.clone();
+                counts[usize::from(*first)] += 1;
+                let cost = cost + usize::from(old.first() != Some(first));
+                let best = next.entry(counts).or_insert(cost);
+                *best = cost.min(*best);
+            }
+        }
+        reached = next;
+    }
+    let fair = old.len() / members..=old.len().div_ceil(members);
+    reached.iter().filter(|(counts, _)| counts.iter().all(|c| fair.contains(c))).map(|(_, &cost)| cost).min()
+}
+
 fn any_seats(
     members: std::ops::Range<usize>,
     weights: std::ops::Range<u32>,
@@ -339,6 +411,30 @@ proptest! {
     ) {
         let old: Table = old.iter().map(|o| sane(o, seats.len())).collect();
         check_least(&old, &if plain { alike(seats.len()) } else { seats }, n);
+    }
+
+    #[test]
+    fn no_other_order_of_the_owners_keeps_more_primaries(
+        members in 2..7usize, old in any_table(11, 4, 7), n in 2..4u16,
+    ) {
+        let new = place(&old, &alike(members), Some(n));
+        if let Some(least) = least_new_primaries(&old, &new, members) {
+            assert_within_one(&firsts(&new, members));
+            assert_eq!(new_primaries(&old, &new), least, "{old:?} -> {new:?}");
+        }
+    }
+
+    #[test]
+    fn the_position_of_a_new_member_does_not_matter_for_primaries(
+        positions in prop::collection::vec(0..720u16, 5),
+    ) {
+        let mut table = place(&empty(1024), &alike(1), Some(3));
+        for (members, at) in (2..).zip(positions) {
+            table.iter_mut().flatten().for_each(|i| *i += u16::from(*i >= at % members));
+            let new = place(&table, &alike(members.into()), Some(3));
+            assert_eq!(new_primaries(&table, &new), 1024 / usize::from(members));
+            table = new;
+        }
     }
 
     #[test]
