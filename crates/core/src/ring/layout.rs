@@ -333,6 +333,12 @@ impl Layout {
         self.readable(segment).collect()
     }
 
+    /// The first of the owners that answer reads. In a change of the ring, the new primary takes over with the ReadNew:
+    /// it has gathered the segment by then, and the change can't be aborted any more.
+    pub fn primary(&self, segment: Segment) -> Option<NodeId> {
+        self.readable(segment).next()
+    }
+
     fn readable(&self, segment: Segment) -> impl Iterator<Item = NodeId> {
         let table = match self.phase {
             Phase::Dual if planted(Mutant::DualReadsNextOwners) => self.next.as_ref(),

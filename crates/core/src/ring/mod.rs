@@ -5,13 +5,18 @@
 //! layout by a [`ballot`], which [`membership`] drives. [`discovery`] decides how a new node gets in, and [`resume`]
 //! whether a member serves again after a restart. [`protocol`] and [`users`] are in the layout, too.
 //! [`readiness`] and [`obstacle`] say what the state of the ring means for health checks and for people.
+//!
+//! Programs that use the ring to divide work follow their [`ownership`], and find each other's services by their
+//! [`announcement`]s.
 
+pub mod announcement;
 pub mod ballot;
 pub mod discovery;
 pub mod layout;
 pub mod membership;
 pub mod node;
 pub mod obstacle;
+pub mod ownership;
 pub mod placement;
 pub mod protocol;
 pub mod readiness;
