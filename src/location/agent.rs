@@ -16,7 +16,7 @@ use super::peers::{Peers, Reply};
 use super::state::{self, NodeState};
 use super::{
     Clocks, Departure, HoldingsSource, Location, LocationConfig, LocationError, SegmentHost, Shared, Stage,
-    entry, resume,
+    announcements, entry, resume,
 };
 use crate::core::ring::layout::{Layout, Replicas};
 use crate::core::ring::membership::{Membership, Message, Output};
@@ -106,6 +106,9 @@ pub fn start(
         layout: Default::default(),
         layouts: watch::channel(None).0,
         members: Default::default(),
+        announcement: Default::default(),
+        announcements: Default::default(),
+        ended: Default::default(),
         stage: stage.into(),
         asked: Default::default(),
         elects: Default::default(),
@@ -125,20 +128,30 @@ pub fn start(
         let shared = Arc::downgrade(&location.shared);
         tls.follow(move || Some(Duration::from_millis(shared.upgrade()?.clocks.now_ms())));
     }
-    let agent = run(location.clone(), state, host, inbox);
+    let agent = run(Running(location.clone()), state, host, inbox);
     (location, agent)
 }
 
+/// Publishes the end of the agent, also if its future panics or is dropped.
+struct Running(Location);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.shared.ended.send_replace(true);
+    }
+}
+
 async fn run(
-    location: Location,
+    running: Running,
     state: NodeState,
     host: Arc<dyn SegmentHost>,
     inbox: mpsc::Receiver<Event>,
 ) -> Result<Departure, LocationError> {
+    let location = &running.0;
     let discover = location.shared.config.discover;
     // When it is dropped, it withdraws the announcement, also after an error.
-    let lan = discover.then(|| Lan::announce(&location)).transpose()?;
-    let part = take_part(&location, lan.as_ref(), state, host, inbox);
+    let lan = discover.then(|| Lan::announce(location)).transpose()?;
+    let part = take_part(location, lan.as_ref(), state, host, inbox);
     match &lan {
         None => part.await,
         Some(lan) => tokio::select! {
@@ -183,6 +196,7 @@ async fn take_part(
         let ended = tokio::select! {
             ended = agent.run(&mut inbox) => ended?,
             never = resume::find_members(location, lan) => match never {},
+            never = announcements::follow(location) => match never {},
         };
         match ended {
             End::Departed(departure) => return Ok(departure),

@@ -4,14 +4,17 @@
 //! sends the machine's messages over gRPC, makes its votes and layouts durable, and tells it which members gossip
 //! reports as down. It doesn't handle keys or values.
 //!
-//! A program that keeps data for segments implements [`SegmentHost`], which moves the data when segments change
-//! owner. A program that only needs to know the owners uses [`NoSegments`] and subscribes to [`Location::watch`].
-//! A ring of such programs gives the segments of a dead member to others within seconds.
+//! A program that divides work asks [`Location::owner`] or [`Location::is_mine`], and follows
+//! [`Location::ownership_changes`]. A ring of such programs gives the segments of a dead member to others within
+//! seconds. A program that keeps data for segments also implements [`SegmentHost`], which moves the data when segments
+//! change owner.
 //!
 //! One task, the [`agent`], owns all state on which decisions depend. [`Location`] is a cheap handle to it. Requests
 //! need the layout and the liveness of members, so the agent publishes both behind atomic pointers, which are read
 //! without a lock.
 //!
+//! - `ownership`: the owner of a key, and the segments that this node gains and loses
+//! - `announcements`: asks the members for the addresses of their own services, and their labels
 //! - [`agent`]: the event loop
 //! - [`discovery`]: finds a ring, or finds that there is none
 //! - [`lan`]: finds nodes by announcements on the local network (optional)
@@ -28,12 +31,14 @@
 pub mod access;
 pub mod agent;
 mod agreed;
+mod announcements;
 #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store gives stamps"))]
 mod clocks;
 pub mod discovery;
 mod entry;
 pub mod gossip;
 pub mod lan;
+mod ownership;
 pub mod peers;
 pub mod pulse;
 mod refusals;
@@ -41,11 +46,17 @@ mod resume;
 pub mod service;
 pub mod state;
 
+pub use crate::core::ring::announcement::{Announcement, BadAnnouncement};
+pub use crate::core::ring::layout::{Layout, Replicas};
+pub use crate::core::ring::node::{Address, Liveness, NodeId};
+pub use crate::core::ring::ownership::OwnershipChange;
+pub use crate::core::ring::token::{Epoch, Segment, SegmentCount};
+pub use ownership::{Owner, OwnershipChanges};
+
 use crate::core::record::clock::ACCEPT_AHEAD;
 use crate::core::replica::collection::Found;
-use crate::core::ring::layout::{Kind, Layout, Replicas};
-use crate::core::ring::node::{Address, Liveness, NodeId};
-use crate::core::ring::token::{Epoch, SegmentCount};
+use crate::core::ring::announcement::Announcements;
+use crate::core::ring::layout::Kind;
 use crate::core::ring::transition::{Patience, RingChange};
 use crate::storage::{Batches, StorageError};
 use crate::wire::convert::Malformed;
@@ -271,7 +282,8 @@ pub struct DiskState {
     pub scrubbed_segments: Option<u64>,
 }
 
-/// Keeps the data of this node's segments, and moves it when segments change owner.
+/// Keeps the data of this node's segments, and moves it when segments change owner. A node gets one with
+/// [`Extras::host`](crate::node::Extras::host). `examples/shared_words.rs` is a complete program.
 pub trait SegmentHost: Send + Sync + 'static {
     /// Switches to a layout, which is already durable. After this returns, the host must not serve anything at an
     /// older epoch. May block. An error stops the node.
@@ -282,17 +294,25 @@ pub trait SegmentHost: Send + Sync + 'static {
     /// The future is dropped when another layout is installed.
     fn gather(&self, location: Location, layout: Arc<Layout>, progress: Arc<Progress>) -> Boxed<bool>;
 
-    /// How much data this node holds, if it keeps any.
-    fn holdings(&self) -> Option<Holdings>;
+    /// How much data this node holds, for its status.
+    fn holdings(&self) -> Option<Holdings> {
+        None
+    }
 
     /// Counts and latencies of clients' requests, if it serves any.
-    fn requests(&self) -> Option<RequestCounts>;
+    fn requests(&self) -> Option<RequestCounts> {
+        None
+    }
 
     /// What this node found at this epoch of deleted or expired records that can be collected.
-    fn found(&self, epoch: Epoch) -> Found;
+    fn found(&self, _epoch: Epoch) -> Found {
+        Found::Nothing
+    }
 
     /// Whether it has no space left for more segments.
-    fn is_full(&self) -> bool;
+    fn is_full(&self) -> bool {
+        false
+    }
 
     /// Whether it keeps data for its segments, on disk or in memory. The answer must not change while the node runs.
     ///
@@ -335,22 +355,6 @@ impl SegmentHost for NoSegments {
         Box::pin(std::future::ready(true))
     }
 
-    fn holdings(&self) -> Option<Holdings> {
-        None
-    }
-
-    fn requests(&self) -> Option<RequestCounts> {
-        None
-    }
-
-    fn found(&self, _: Epoch) -> Found {
-        Found::Nothing
-    }
-
-    fn is_full(&self) -> bool {
-        false
-    }
-
     fn keeps_data(&self) -> bool {
         false
     }
@@ -385,6 +389,12 @@ struct Shared {
     layout: ArcSwapOption<Layout>,
     layouts: watch::Sender<Option<Arc<Layout>>>,
     members: ArcSwap<Members>,
+    /// What this node announces. It is set before the node serves, or never.
+    announcement: OnceLock<Arc<Announcement>>,
+    /// What the other members announce.
+    announcements: Mutex<Announcements>,
+    /// Whether the agent has ended. The node then owns nothing, whatever its last layout says.
+    ended: watch::Sender<bool>,
     stage: Mutex<Stage>,
     /// While it looks for a ring: the nodes that it asks, at the addresses that they give as their own.
     asked: Mutex<Vec<Address>>,

@@ -2,6 +2,7 @@
 
 use super::gossip::Packet;
 use super::wall_ms;
+use crate::core::ring::announcement::Announcement;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::membership::Message;
 use crate::core::ring::node::{Address, Generation, NodeId, RingId};
@@ -12,7 +13,7 @@ use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::location_peer_service_client::LocationPeerServiceClient;
 use crate::wire::location::location_service_client::LocationServiceClient;
 use crate::wire::location::{
-    AcceptRequest, GossipRequest, InstallRequest, JoinRequest, JoinResponse, PrepareRequest,
+    AcceptRequest, GossipRequest, InstallRequest, JoinRequest, JoinResponse, PrepareRequest, ProbeRequest,
     PullLayoutRequest, WatchRequest, WatchResponse,
 };
 use crate::wire::status;
@@ -208,6 +209,14 @@ impl Peers {
         let answer = within(CALL_TIMEOUT, client.gossip(request(gossip, CALL_TIMEOUT))).await?.into_inner();
         expect_from(packet.to, &answer.from)?;
         Ok(answer.epoch)
+    }
+
+    /// Asks a member what it announces. Older programs announce nothing.
+    pub(super) async fn announcement(&self, of: NodeId, address: &Address) -> Result<Announcement, Status> {
+        let probe = request(ProbeRequest::default(), CALL_TIMEOUT);
+        let answer = within(CALL_TIMEOUT, self.client(address).probe(probe)).await?.into_inner();
+        expect_from(of, &answer.node_id)?;
+        convert::announcement(answer.announcement.unwrap_or_default()).map_err(malformed)
     }
 
     /// Fetches the layout that a node has installed.

@@ -216,7 +216,8 @@ pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infa
                     helped = true;
                     let why = heard.refused.unwrap_or_else(|| {
                         "start the others again. If they have new addresses, start this node again with --peer \
-                         HOST:PORT of one of them. If their data is lost, `storectl remove --force` goes on without them"
+                         HOST:PORT of one of them. If they are gone for good, `storectl remove --force` goes on \
+                         without them"
                             .into()
                     });
                     let count = layout.members.len();

@@ -12,8 +12,9 @@ mod users;
 use super::Location;
 use super::agent::Event;
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::RingId;
+use crate::core::ring::node::{NodeId, RingId};
 use crate::wire::convert::{self, Malformed};
+use crate::wire::location as pb;
 use crate::wire::location::location_peer_service_server::LocationPeerServiceServer;
 use crate::wire::location::location_service_server::LocationServiceServer;
 use crate::wire::{MAX_MESSAGE_BYTES, status};
@@ -95,6 +96,11 @@ impl Service {
             true => Ok(layout),
             false => self.same_ring(ring_id),
         }
+    }
+
+    /// What a member announces, if that is known.
+    fn announced(&self, id: NodeId) -> Option<pb::Announcement> {
+        self.location.announcement_of(id).as_deref().map(convert::announcement_to)
     }
 
     /// Sends an event to the agent.

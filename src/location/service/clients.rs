@@ -65,10 +65,15 @@ impl LocationService for Service {
         convert::key(&key)?;
         let token = Token::of(&key);
         let segment = layout.segments.segment(token);
-        let owners = layout.read_owners(segment).into_iter().filter_map(|id| layout.member(id));
+        let owners = layout.read_owners(segment);
+        let owners = owners.iter().filter_map(|id| layout.member(*id));
         Ok(Response::new(pb::LocateResponse {
             token: id_bytes(token.0),
             segment: segment.0.into(),
+            announcements: owners
+                .clone()
+                .map(|member| self.announced(member.id).unwrap_or_default())
+                .collect(),
             owners: owners.map(|member| self.whereabouts(convert::member_to(member))).collect(),
             epoch: layout.epoch,
         }))
@@ -109,6 +114,7 @@ impl LocationService for Service {
                     node.cache_misses = answer.cache_misses;
                     node.requests = answer.requests;
                     node.health = answer.health;
+                    node.announcement = answer.announcement;
                     node.last_heard_ms = Some(0);
                 }
             }
@@ -270,6 +276,7 @@ impl Service {
             zone: member.zone.clone(),
             weight: member.weight,
             durable: member.durable,
+            announcement: self.announced(member.id),
             ..Default::default()
         };
         if member.id == shared.me {

@@ -77,6 +77,7 @@ impl LocationPeerService for Service {
             known_generation: asks.and_then(|id| members.seen.get(&id)).map_or(0, |seen| seen.generation),
             known_written: asks.and_then(|id| shared.written().get(&id).copied()).unwrap_or_default(),
             clock_ms: Some(wall_ms()),
+            announcement: self.announced(shared.me),
         }))
     }
 

@@ -2,18 +2,20 @@
 
 use super::{Malformed, id_bytes, node_id, ring_id, sixteen, users, users_to};
 use crate::core::replica::collection::Found;
+use crate::core::ring::announcement::Announcement;
 use crate::core::ring::ballot::{Ballot, Vote};
 use crate::core::ring::discovery::{Probed, Stage};
 use crate::core::ring::layout::{
     Cell, Kind, Layout, MAX_NAME_BYTES, MAX_WEIGHT, Member, Phase, Replicas, Standing, Table,
 };
-use crate::core::ring::node::Address;
+use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::token::SegmentCount;
 use crate::core::ring::transition::{KEEPS_NO_DATA, MAX_REMOVALS, Report};
 use crate::core::ring::users::Users;
 use crate::wire::location as pb;
 use prost::Message;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A ring's kind.
@@ -119,6 +121,29 @@ pub fn member_to(member: &Member) -> pb::Member {
         })
         .into(),
     }
+}
+
+/// What a member announces.
+pub fn announcement(announcement: pb::Announcement) -> Result<Announcement, Malformed> {
+    let pb::Announcement { service, labels } = announcement;
+    let labelled = labels
+        .into_iter()
+        .try_fold(Announcement::default(), |all, (name, value)| all.with_label(name, value));
+    labelled.and_then(|all| all.with_service(service)).map_err(|_error| Malformed::Range("an announcement"))
+}
+
+/// The protobuf form.
+pub fn announcement_to(announcement: &Announcement) -> pb::Announcement {
+    pb::Announcement {
+        service: announcement.service().unwrap_or_default().to_owned(),
+        labels: announcement.labels().clone().into_iter().collect(),
+    }
+}
+
+/// What the members in a status announce, as far as that is known.
+pub fn announcements(status: pb::StatusResponse) -> Result<BTreeMap<NodeId, Announcement>, Malformed> {
+    let known = status.nodes.into_iter().filter_map(|node| Some((node.id, node.announcement?)));
+    known.map(|(id, announced)| Ok((node_id(&id)?, announcement(announced)?))).collect()
 }
 
 /// The number of owners per segment; 0 = every member.

@@ -358,6 +358,7 @@ pub mod group_service_client {
         ///
         /// 1. It sends a request at the start of each call, every fifth of its lease, and whenever it has finished a shard. If
         ///   a regular request has no answer when the next one is due, or if the call fails, it calls another node.
+        ///   While it has no lease, it waits two seconds for that answer instead.
         /// 1. When its lease ends, it stops all work at once. Until that work has ended, it sends nothing, and it ignores
         ///   all responses.
         /// 1. When a response arrives, it first applies rule 2. It ignores the response if the `revision` is lower than its
@@ -521,6 +522,7 @@ pub mod group_service_server {
         ///
         /// 1. It sends a request at the start of each call, every fifth of its lease, and whenever it has finished a shard. If
         ///   a regular request has no answer when the next one is due, or if the call fails, it calls another node.
+        ///   While it has no lease, it waits two seconds for that answer instead.
         /// 1. When its lease ends, it stops all work at once. Until that work has ended, it sends nothing, and it ignores
         ///   all responses.
         /// 1. When a response arrives, it first applies rule 2. It ignores the response if the `revision` is lower than its

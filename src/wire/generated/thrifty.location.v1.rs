@@ -28,6 +28,20 @@ pub struct Member {
     #[prost(uint32, tag = "8")]
     pub newest_protocol: u32,
 }
+/// What a member tells the others about its own service. It is no part of the layout: each node asks each member for it,
+/// and again after that member has restarted. All texts together have at most 1024 bytes, and no control characters.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Announcement {
+    /// The address of the service in any form, such as host:port or a URL; empty if there is none.
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    /// At most 16 labels. A name has 1 to 64 ASCII letters, digits, hyphens, underscores, dots and slashes.
+    #[prost(map = "string, string", tag = "2")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
 /// A table from segments to owners. The owners of segment s are the entries s * stride to (s + 1) * stride - 1. An entry
 /// that equals the number of members is vacant; no owner follows it in that row.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -230,6 +244,10 @@ pub struct LocateResponse {
     /// The epoch for which this is valid.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
+    /// What each owner announces, in the order of `owners`. An entry is empty if that owner announces nothing, or has not
+    /// answered the called node yet. Nodes of version 0.2.0 and older send no entries.
+    #[prost(message, repeated, tag = "5")]
+    pub announcements: ::prost::alloc::vec::Vec<Announcement>,
 }
 /// See LocationService.Status.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -273,7 +291,7 @@ pub struct StatusResponse {
     pub moving_least: u64,
 }
 /// One node, as the called node sees it.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatus {
     /// The node's id: 16 bytes.
     #[prost(bytes = "bytes", tag = "1")]
@@ -339,6 +357,9 @@ pub struct NodeStatus {
     /// How many watches of keys it serves.
     #[prost(uint64, tag = "21")]
     pub watches: u64,
+    /// What it announces; absent if that is not known.
+    #[prost(message, optional, tag = "22")]
+    pub announcement: ::core::option::Option<Announcement>,
 }
 /// Facts about a node's process and its machine.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -475,7 +496,7 @@ pub struct ProbeRequest {
     pub member_id: ::prost::bytes::Bytes,
 }
 /// See LocationPeerService.Probe.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeResponse {
     /// The name of the ring that the node is in or looks for.
     #[prost(string, tag = "1")]
@@ -525,6 +546,9 @@ pub struct ProbeResponse {
     /// The node's wall clock, in milliseconds since 1970; absent if the node runs an older version.
     #[prost(uint64, optional, tag = "15")]
     pub clock_ms: ::core::option::Option<u64>,
+    /// What the node announces; absent if it runs an older version.
+    #[prost(message, optional, tag = "16")]
+    pub announcement: ::core::option::Option<Announcement>,
 }
 /// See LocationPeerService.Join.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,0 +1,62 @@
+//! Asks the other members what they announce. The core's [`Announcements`] decides whom to ask, and when.
+
+use super::{Announcement, Location, NodeId};
+use crate::core::ring::announcement::{Announcements, Inquiry};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use std::convert::Infallible;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior};
+
+/// How often a node looks whether a member has restarted: as often as gossip spreads such news.
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
+
+impl Location {
+    /// What a member announces. `None` if it has not answered this node yet.
+    pub fn announcement_of(&self, id: NodeId) -> Option<Arc<Announcement>> {
+        match id == self.me() {
+            true => Some(self.shared.announcement.get().cloned().unwrap_or_default()),
+            false => self.announcements().of(id),
+        }
+    }
+
+    /// Sets what this node announces. This has to happen before it serves, because the others ask only once.
+    pub(crate) fn announce(&self, announcement: Announcement) {
+        self.shared.announcement.get_or_init(|| Arc::new(announcement));
+    }
+
+    fn announcements(&self) -> MutexGuard<'_, Announcements> {
+        self.shared.announcements.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Keeps the announcements up to date while this is polled. It asks a new member as soon as that is in the layout, so
+/// the answer usually arrives before the member takes over its segments.
+pub(super) async fn follow(location: &Location) -> Infallible {
+    let (mut layouts, mut calls) = (location.watch(), FuturesUnordered::new());
+    let (started, mut tick) = (Instant::now(), tokio::time::interval(LOOK_AGAIN));
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // An earlier membership of this node has counted the time from another start.
+    *location.announcements() = Announcements::default();
+    loop {
+        tokio::select! {
+            Some(()) = calls.next() => continue,
+            _ = layouts.changed() => {}
+            _ = tick.tick() => {}
+        }
+        let Some(layout) = location.layout() else { continue };
+        let members = location.shared.members.load();
+        let gossip = |id| (members.liveness(id), members.seen.get(&id).map(|seen| seen.generation));
+        let due = location.announcements().due(&layout, location.me(), started.elapsed(), gossip);
+        calls.extend(due.into_iter().map(|inquiry| ask(location, inquiry)));
+    }
+}
+
+async fn ask(location: &Location, inquiry: Inquiry) {
+    let Some(address) = location.address_of(inquiry.member) else { return };
+    match location.peers().announcement(inquiry.member, &address).await {
+        Ok(announcement) => location.announcements().hear(inquiry, announcement),
+        Err(status) => tracing::debug!(%address, %status, "an announcement could not be fetched"),
+    }
+}
