@@ -1,7 +1,8 @@
 //! Runs one node: the location service and, on a store node, the store, behind one listener.
 //!
 //! [`run`] gets a bound listener and a finished configuration. It reads no arguments, so tests and other programs start
-//! nodes in the same way as the server programs.
+//! nodes in the same way as the server programs. [`start`] also returns the node's [`Location`], and [`start_with`]
+//! takes [`Extras`]. [`spawn`] is the short way for a program that uses the ring as a library.
 //!
 //! **Order.** The node starts to serve before it looks for a ring, so that nodes which start at the same time find each
 //! other. A node that leaves keeps serving until it is out of the ring. At the end, a node completes the requests that
@@ -28,6 +29,7 @@ mod delivery;
 pub mod gate;
 mod guard;
 mod health;
+mod library;
 mod protocols;
 #[cfg(feature = "store")]
 mod redis;
@@ -48,6 +50,7 @@ pub use connection_limits::Listener;
 use connection_limits::Silent;
 use guard::{Budgets, Limits};
 use health::Health;
+pub use library::{Extras, loopback_listener, spawn};
 use protocols::Protocols;
 use role::Extension;
 pub use role::Role;
@@ -138,10 +141,28 @@ pub fn start(
     node: Node,
     commands: mpsc::Receiver<Command>,
 ) -> (Location, impl Future<Output = Result<Departure, NodeError>>) {
+    start_with(listener, node, Extras::default(), commands)
+}
+
+/// Like [`start`], for a node that announces a service or keeps data of its own.
+///
+/// # Panics
+///
+/// If a node of the store gets a [host](Extras::host), because the store is the host of its segments.
+pub fn start_with(
+    listener: impl Listener,
+    node: Node,
+    extras: Extras,
+    commands: mpsc::Receiver<Command>,
+) -> (Location, impl Future<Output = Result<Departure, NodeError>>) {
+    let Extras { announcement, host } = extras;
+    assert!(host.is_none() || matches!(node.role, Role::Location), "a host needs the role `Role::Location`");
     let Node { address, state, durable, config, role, allow_hosts } = node;
     let config = LocationConfig { kind: role.kind(), ..config };
     let extension = role.open(&state);
-    let (location, agent) = agent::start(address, config, state, durable, extension.segments());
+    let host = host.unwrap_or_else(|| extension.segments());
+    let (location, agent) = agent::start(address, config, state, durable, host);
+    location.announce(announcement);
     extension.attach(&location);
     let serving = serve(listener, location.clone(), Box::pin(agent), extension, allow_hosts, commands);
     (location, serving)
