@@ -1,14 +1,20 @@
-//! The status and the layout of a ring as JSON. HTTP and `storectl --json` use the same format.
+//! The status and the layout of a ring, and the owners of a key, as JSON. HTTP and `storectl --json` use the same
+//! format.
 
 pub mod groups;
 
 use crate::core::request::quorum::{Consistency, all_meet};
+use crate::core::ring::announcement::Announcement;
 use crate::core::ring::layout::{Layout, Phase, Standing, Table};
-use crate::core::ring::node::NodeId;
+use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::protocol::TRANSACTIONS;
+use crate::core::ring::token::Token;
 use crate::wire::convert;
 use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// The state of a ring and of each of its nodes.
 pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
@@ -44,7 +50,7 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
 }
 
 /// The whole layout: the members, and for each segment its owners, as indexes into the members.
-pub fn ring(layout: &Layout) -> Value {
+pub fn ring(layout: &Layout, announcements: &BTreeMap<NodeId, Announcement>) -> Value {
     let (segments, primaries) = (layout.shares(), primaries(layout));
     let members: Vec<Value> = layout
         .members
@@ -60,6 +66,8 @@ pub fn ring(layout: &Layout) -> Value {
                 "standing": standing(m.standing),
                 "segments": segments[index],
                 "primaries": primaries[index],
+                "service": announcements.get(&m.id).and_then(Announcement::service),
+                "labels": labels(announcements.get(&m.id)),
             })
         })
         .collect();
@@ -77,6 +85,39 @@ pub fn ring(layout: &Layout) -> Value {
         object["next_rows"] = rows(next);
     }
     object
+}
+
+/// The owners of a key, the primary first. `address_of` gives the present address of a member.
+pub fn located(
+    key: &[u8],
+    layout: &Layout,
+    address_of: impl Fn(NodeId) -> Option<Address>,
+    announcements: &BTreeMap<NodeId, Announcement>,
+) -> Value {
+    let owner = |id: NodeId| {
+        json!({
+            "id": id.to_string(),
+            "address": address_of(id).as_ref().map(Address::as_str),
+            "service": announcements.get(&id).and_then(Announcement::service),
+            "labels": labels(announcements.get(&id)),
+        })
+    };
+    let (name, text) = match std::str::from_utf8(key) {
+        Ok(text) => ("key", text.to_owned()),
+        Err(_) => ("key_base64", STANDARD.encode(key)),
+    };
+    let segment = layout.segment(key);
+    json!({
+        name: text,
+        "token": format!("{:?}", Token::of(key)),
+        "segment": segment.index(),
+        "epoch": layout.epoch,
+        "owners": layout.read_owners(segment).into_iter().map(owner).collect::<Vec<_>>(),
+    })
+}
+
+fn labels(announcement: Option<&Announcement>) -> Value {
+    announcement.map_or(json!({}), |announcement| json!(announcement.labels()))
 }
 
 fn rows(table: &Table) -> Value {

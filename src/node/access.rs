@@ -81,7 +81,7 @@ const CALLS: [(&str, Needs); 37] = [
 ];
 
 /// The HTTP paths. Load balancers and service managers, which have no certificate, ask the first two.
-const PATHS: [(&str, Needs); 13] = [
+const PATHS: [(&str, Needs); 14] = [
     ("/livez", Needs::Nothing),
     ("/readyz", Needs::Nothing),
     ("/metrics", READ),
@@ -91,6 +91,7 @@ const PATHS: [(&str, Needs); 13] = [
     ("/page.css", READ),
     ("/v1/status", READ),
     ("/v1/ring", READ),
+    ("/v1/locate", READ),
     // The store checks each key.
     ("/v1/kv", READ),
     ("/v1/batch", READ),

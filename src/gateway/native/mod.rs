@@ -14,11 +14,12 @@
 //! | `GET /v1/groups`, `/v1/groups/GROUP` | 200 with all groups, or the workers of one; with `?watch` as events |
 //! | `GET /v1/groups/GROUP/owner?key=KEY` | 200 with the worker that has a key; 503 while none has it |
 //! | `GET /v1/status`, `/v1/ring` | 200 with the output of `storectl status --json` and `storectl ring --json` |
+//! | `GET /v1/locate/KEY` | 200 with the output of `storectl locate KEY --json` |
 //! | `GET /metrics` | 200 with the metrics for Prometheus |
 //! | `GET /` | a web page about the ring (see `page`) |
 //! | `GET /livez`, `/readyz` | 200; `/readyz` 503 unless the node is [ready](crate::core::ring::readiness) |
 //!
-//! Nodes of the location service serve only the last three rows.
+//! Nodes of the location service serve only the last five rows.
 //!
 //! The key is the rest of the path after `/v1/kv/`, percent-decoded: any 1 to 4096 bytes. `/`, `//`, `.`, `..` and `+`
 //! have no special meaning in it. But many clients shorten a path with `.` or `..` parts before they send it. So the
@@ -100,14 +101,20 @@ pub fn routes(location: &Location, store: Option<&Store>, hosts: &Hosts) -> Rout
     let health = Router::new()
         .route("/livez", get(|| async { "ok\n" }))
         .route("/readyz", get(about::ready))
+        .route("/v1/status", get(about::status))
+        .route("/v1/ring", get(about::ring))
+        .route("/v1/locate/{*key}", get(about::locate))
+        .route("/v1/locate/", get(about::locate))
+        .route("/v1/locate", get(about::locate))
         .with_state(location.clone())
         .route("/metrics", get(about::metrics))
         .with_state((location.clone(), store.cloned()))
         .merge(page::routes(location, store));
     let routes = store.into_iter().fold(health, |routes, store| routes.merge(of_store(store.clone())));
+    let hint = store.map_or("the owners of keys are under /v1/locate/", |_| "keys are under /v1/kv/");
     routes
         .method_not_allowed_fallback(not_allowed)
-        .fallback(nothing_there)
+        .fallback(move || nothing_there(hint))
         .layer(middleware::from_fn_with_state(hosts.clone(), only_local_pages))
 }
 
@@ -124,8 +131,6 @@ fn of_store(store: Store) -> Router {
         .route("/v1/groups", get(groups::list))
         .route("/v1/groups/{group}", get(groups::table))
         .route("/v1/groups/{group}/owner", get(groups::owner))
-        .route("/v1/status", get(about::status))
-        .route("/v1/ring", get(about::ring))
         .with_state(store)
 }
 
@@ -142,8 +147,8 @@ async fn read_or_list(
     }
 }
 
-async fn nothing_there() -> Failed {
-    let message = "nothing is served here over plain HTTP: keys are under /v1/kv/, and gRPC needs HTTP/2";
+async fn nothing_there(hint: &str) -> Failed {
+    let message = format!("nothing is served here over plain HTTP: {hint}, and gRPC needs HTTP/2");
     Failed::new(StatusCode::NOT_FOUND, message)
 }
 

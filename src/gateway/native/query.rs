@@ -9,8 +9,8 @@ use bytes::Bytes;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// The path before a key.
-const KEYS: &str = "/v1/kv/";
+/// The paths before a key.
+const KEYS: [&str; 2] = ["/v1/kv/", "/v1/locate/"];
 
 /// The most characters of a parameter's name that an error repeats.
 const SHOWN: usize = 40;
@@ -25,7 +25,7 @@ pub(super) fn has(uri: &Uri, name: &str) -> bool {
 
 /// The key of a request, from its path or the parameter `key`.
 pub(super) fn key(uri: &Uri, query: &Query) -> Result<Bytes, Failed> {
-    let raw = uri.path().strip_prefix(KEYS).unwrap_or_default();
+    let raw = KEYS.iter().find_map(|path| uri.path().strip_prefix(path)).unwrap_or_default();
     let key = match query.bytes("key") {
         None => decoded(raw.as_bytes(), "the key")?.into(),
         Some(key) if raw.is_empty() => Bytes::copy_from_slice(key),

@@ -380,9 +380,15 @@ fn node_without_a_ring_refuses_requests_with_503() {
     let rig = Rig::new();
     let silent = std::net::TcpListener::bind(rig.any_port()).unwrap();
     let waiting = rig.join("waiting", &silent.local_addr().unwrap().to_string());
-    for request in
-        ["GET /v1/kv/a", "PUT /v1/kv/a", "DELETE /v1/kv/a", "GET /v1/kv", "GET /v1/status", "GET /v1/ring"]
-    {
+    for request in [
+        "GET /v1/kv/a",
+        "PUT /v1/kv/a",
+        "DELETE /v1/kv/a",
+        "GET /v1/kv",
+        "GET /v1/status",
+        "GET /v1/ring",
+        "GET /v1/locate/a",
+    ] {
         let refused = ends(&waiting, request, &[], "", 503);
         assert_eq!(refused.header("retry-after"), Some("1"), "{request}");
         assert_eq!(refused.text(), "this node is not yet part of a ring\n", "{request}");

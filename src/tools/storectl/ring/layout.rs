@@ -1,14 +1,18 @@
-//! `storectl ring` and `storectl locate`: both show the layout that every client of the ring uses.
+//! `storectl ring` and `storectl locate`: both show the layout that every client of the ring uses, and what its members
+//! announce.
 
 use super::status::fresh_table;
 use crate::cli::key::Key;
 use crate::cli::{self, Failure, text};
+use crate::client::{Client, ClientError};
+use crate::core::ring::announcement::Announcement;
+use crate::core::ring::node::NodeId;
 use crate::core::ring::token::Token;
 use crate::gateway::json::{self as told, primaries, standing};
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::convert;
 use clap::Args;
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  storectl ring\n  storectl ring --json | jq '.rows[0]'")]
@@ -21,15 +25,18 @@ pub(crate) struct Ring {
 impl Ring {
     /// Prints the members and their shares, or the whole layout as JSON.
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
-        let layout = target.client().await?.layout();
+        let client = target.client().await?;
+        let (layout, announcements) = (client.layout(), announcements(&client).await?);
         if self.json {
-            return cli::print(told::ring(&layout));
+            return cli::print(told::ring(&layout, &announcements));
         }
         let (segments, primaries) = (layout.shares(), primaries(&layout));
-        let mut table =
-            fresh_table(&["node", "address", "zone", "weight", "segments", "primaries", "standing"]);
+        let mut header = vec!["node", "address", "zone", "weight", "segments", "primaries", "standing"];
+        let announces = announcements.values().any(|announcement| !described(announcement).is_empty());
+        header.extend(announces.then_some("announces"));
+        let mut table = fresh_table(&header);
         for (index, member) in layout.members.iter().enumerate() {
-            table.add_row([
+            let mut row = vec![
                 format!("{:.8}", member.id),
                 member.address.to_string(),
                 member.zone.clone(),
@@ -37,7 +44,9 @@ impl Ring {
                 segments[index].to_string(),
                 primaries[index].to_string(),
                 standing(member.standing).to_owned(),
-            ]);
+            ];
+            row.extend(announces.then(|| announcements.get(&member.id).map(described).unwrap_or_default()));
+            table.add_row(row);
         }
         let (name, phase, epoch, count) =
             (&layout.name, layout.phase.name(), layout.epoch, layout.segments.get());
@@ -69,29 +78,30 @@ impl Locate {
     /// Prints the owners of a key.
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let bytes = self.key.bytes()?;
-        let layout = target.client().await?.layout();
-        let (token, segment) = (Token::of(&bytes), layout.segment(&bytes));
-        let owners = layout.read_owners(segment);
-        let owners: Vec<_> = owners.iter().filter_map(|id| layout.member(*id)).collect();
+        let client = target.client().await?;
+        let (layout, announcements) = (client.layout(), announcements(&client).await?);
         if self.json {
-            let owners: Vec<Value> = owners
-                .iter()
-                .map(|m| json!({ "id": m.id.to_string(), "address": m.address.as_str() }))
-                .collect();
-            let (name, key) = match std::str::from_utf8(&bytes) {
-                Ok(key) => ("key", key.to_owned()),
-                Err(_) => ("key_base64", text::base64(&bytes)),
-            };
-            return cli::print(json!({
-                name: key,
-                "token": format!("{token:?}"),
-                "segment": segment.index(),
-                "epoch": layout.epoch,
-                "owners": owners,
-            }));
+            let address_of = |id| layout.member(id).map(|member| member.address.clone());
+            return cli::print(told::located(&bytes, &layout, address_of, &announcements));
         }
-        let owners: Vec<String> = owners.iter().map(|m| format!("{}  {:.8}", m.address, m.id)).collect();
+        let (token, segment) = (Token::of(&bytes), layout.segment(&bytes));
+        let line = |id: NodeId| {
+            let announced = announcements.get(&id).map(described).unwrap_or_default();
+            Some(format!("{}  {id:.8}  {announced}", layout.member(id)?.address).trim_end().to_owned())
+        };
+        let owners: Vec<String> = layout.read_owners(segment).into_iter().filter_map(line).collect();
         let (owners, count) = (owners.join("\n         "), layout.segments.get());
         cli::print(format!("token    {token:?}\nsegment  {segment} of {count}\nowners   {owners}"))
     }
+}
+
+async fn announcements(client: &Client) -> Result<BTreeMap<NodeId, Announcement>, ClientError> {
+    let announcements = convert::announcements(client.status().await?);
+    announcements.map_err(|error| ClientError::Refused(format!("the ring's status is malformed: {error}")))
+}
+
+/// The address of the service and the labels, in one line.
+fn described(announcement: &Announcement) -> String {
+    let labels = announcement.labels().iter().map(|(name, value)| format!("{name}={value}"));
+    announcement.service().map(str::to_owned).into_iter().chain(labels).collect::<Vec<_>>().join(" ")
 }
