@@ -16,7 +16,7 @@ use crate::core::ring::layout::Kind;
 use crate::gateway::pages::Hosts;
 use crate::location::state::{NodeState, removed_from, save_departure};
 use crate::location::{Departure, LocationConfig, LocationError};
-use crate::node::{self, Command, Node, NodeError, Role, StoreSettings};
+use crate::node::{self, Command, Extras, Node, NodeError, Role, StoreSettings};
 use crate::storage::data_dir::DataDir;
 use crate::storage::disk::DiskEngine;
 use crate::storage::vault::{MemoryVault, Vault};
@@ -166,11 +166,12 @@ async fn run_node(
     // must stay as it is.
     let role = open_role(kind, directory.as_ref(), options).await?;
     let state = NodeState::open(vault)?;
+    let kept = if kind == Kind::Store { "data" } else { "state" };
     match &directory {
         Some(directory) => {
-            news!("node {:.8} listens on {address}, data in {}", state.id, directory.path().display())
+            news!("node {:.8} listens on {address}, {kept} in {}", state.id, directory.path().display())
         }
-        None => news!("node {:.8} listens on {address}, data in memory only", state.id),
+        None => news!("node {:.8} listens on {address}, {kept} in memory only", state.id),
     }
     if options.tls.is_none() && !bound.ip().is_loopback() {
         news!("NOT ENCRYPTED: anyone who can reach {address} can read and change everything; see --tls");
@@ -191,7 +192,8 @@ async fn run_node(
     let node = Node { address, state, durable: directory.is_some(), config, role, allow_hosts };
     // Each node gets its own channel, since `inbox` has to last for the next node.
     let (commands, own) = mpsc::channel(4);
-    let (location, running) = node::start(listener, node, own);
+    let extras = Extras::default().announce(options.announcement.clone());
+    let (location, running) = node::start_with(listener, node, extras, own);
     location.set_scrub_every(options.scrub_every);
     if options.strict {
         location.always_strict();

@@ -14,8 +14,8 @@ use crate::core::ring::layout::{Kind, MAX_NAME_BYTES, MAX_WEIGHT, Replicas};
 use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::token::SegmentCount;
 use crate::core::ring::transition::Patience;
-use crate::location::LocationConfig;
 use crate::location::lan::own_address;
+use crate::location::{Announcement, LocationConfig};
 use crate::node::Command;
 use crate::wire::tls::{Holder, Tls};
 use clap::builder::TypedValueParser;
@@ -125,6 +125,15 @@ pub(crate) struct Options {
           value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_WEIGHT)))]
     weight: u32,
 
+    /// The address of your own service that runs beside this node, in any form, such as 10.0.0.7:8080 or a URL. Programs
+    /// that ask for the owners of a key get it.
+    #[arg(long, value_name = "ADDRESS", env = "THRIFTY_SERVICE", value_parser = name)]
+    service: Option<String>,
+
+    /// A label of this node. Programs that ask for the owners of a key get it. May be given several times.
+    #[arg(long, value_name = "NAME=VALUE", env = "THRIFTY_LABEL", value_delimiter = ',', value_parser = label)]
+    label: Vec<(String, String)>,
+
     /// Directory for this node's data. [default: a directory under ./thrifty-data, named by the port]
     #[arg(long, value_name = "DIR", env = "THRIFTY_DATA_DIR", conflicts_with = "memory", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
@@ -213,6 +222,11 @@ fn replicas(text: &str) -> Result<Replicas, String> {
     }
 }
 
+fn label(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE; a comma begins the next label")?;
+    Ok((name.trim().to_owned(), value.trim().to_owned()))
+}
+
 fn at_least<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     duration::between(text, Duration::from_secs(SECONDS), Ttl::MOST)
 }
@@ -254,12 +268,62 @@ Exit codes: 0 ok, 2 wrong usage, 3 unavailable (a port or directory in use, a di
 
 const LOCATION_EXAMPLES: &str = "\
 Examples:
-  location                           starts a node; run it again in another terminal to add a second one
-  location 9905                      on this port
-  location localhost:9900 9901       joins the ring of the node at localhost:9900, and listens on port 9901
+  location                       starts a node; run it again in another terminal to add a second one
+  location 9905                  on this port
+  location localhost:9900 9901   joins the ring of the node at localhost:9900, listens on port 9901
+  location --service http://127.0.0.1:8080 --label version=2
+                                 tells the ring where your own service listens
+  curl http://127.0.0.1:9900/v1/locate/billing
+                                 asks a node who owns the key `billing`
 
-Exit codes: 0 ok, 2 wrong usage, 3 unavailable (a port or directory in use, a disk that fails), 4 conflict
-(a directory or a ring of another name, kind or format).";
+Ctrl-C hands this node's segments to the others and leaves the ring.
+
+Exit codes: 0 ok, 2 wrong usage, 3 unavailable (a port or directory in use, a disk that fails),
+4 conflict (a directory or a ring of another name, kind or format).";
+
+/// The help of a location node for the options whose usual help is about stored keys.
+const LOCATION_HELP: [(&str, &str); 9] = [
+    (
+        "insecure",
+        "Allow addresses other than loopback without --tls. The traffic is not encrypted: anyone who can reach the \
+         port can join and change the ring",
+    ),
+    (
+        "replicas",
+        "Owners of each key, or `all` for every node. The first owner is the primary. Takes effect only when the \
+         ring is made [default: 3]",
+    ),
+    (
+        "zone",
+        "The zone of this node, for example its rack. The owners of a key are in distinct zones while there are enough",
+    ),
+    (
+        "data_dir",
+        "Directory for this node's id and the ring's layout, with which it is the same member after a restart \
+         [default: a directory under ./thrifty-data/location, named by the port]",
+    ),
+    ("memory", "Write nothing to disk. After a restart, the node joins as a new member"),
+    (
+        "leave_timeout",
+        "How long a leaving node waits for the others to take over its segments. This and the other times are \
+         seconds, or a number and a unit: 500ms, 30s, 5m, 2h, 7d",
+    ),
+    (
+        "remove_after",
+        "How long a member may be down before the others remove it and take over its segments: at least 5s, since a \
+         busy node may not answer for that long. Give all nodes the same value, since any of them may make the \
+         decision [default: 5s, or 5m if a member runs version 0.2.0 or older, or is a program with data of its own]",
+    ),
+    (
+        "pull_timeout",
+        "How long a change of the ring waits for a node that makes no progress. The change is tried again later",
+    ),
+    (
+        "on_term",
+        "What SIGTERM does: `leave` hands this node's segments to the others and leaves the ring. `stop` keeps it a \
+         member, for a service manager that starts the node again. Ctrl-C always leaves",
+    ),
+];
 
 /// Options that a location node ignores or refuses, because it stores no keys. Its `--help` hides them.
 const OF_THE_STORE: [&str; 10] = [
@@ -287,17 +351,17 @@ impl Options {
             }
         };
         let command = Options::command().name(name).about(about).after_help(examples);
-        match kind {
-            Kind::Store => command,
-            Kind::Location => OF_THE_STORE
-                .into_iter()
-                .fold(command, |command, option| command.mut_arg(option, |option| option.hide(true)))
-                .mut_arg("remove_after", |option| {
-                    let help = option.get_help().map(ToString::to_string).unwrap_or_default();
-                    let default = "5s, or 5m while a member may keep data";
-                    option.default_value(None).help(format!("{help} [default: {default}]"))
-                }),
+        if kind == Kind::Store {
+            return command;
         }
+        command.mut_args(|option| {
+            let id = option.get_id().clone();
+            let option = if id == "remove_after" { option.default_value(None) } else { option };
+            match LOCATION_HELP.into_iter().find(|(of, _)| id == *of) {
+                Some((_, help)) => option.help(help),
+                None => option.hide(OF_THE_STORE.contains(&id.as_str())),
+            }
+        })
     }
 
     /// Reads the command line, or ends the program with a message.
@@ -336,6 +400,7 @@ pub(crate) struct Parsed {
     pub(crate) peers: Vec<Address>,
     pub(crate) threads: Option<usize>,
     pub(crate) on_term: Command,
+    pub(crate) announcement: Announcement,
 }
 
 impl std::ops::Deref for Parsed {
@@ -376,6 +441,20 @@ fn reached_by(options: &Options, listen: Option<SocketAddr>) -> Result<Option<Ip
         ))),
         _ => Ok(None),
     }
+}
+
+/// What `--service` and `--label` say.
+fn announcement(options: &Options) -> Result<Announcement, Usage> {
+    let service = Announcement::default().with_service(options.service.as_deref().unwrap_or_default());
+    let mut announcement = service.map_err(|bad| Usage(format!("--service: {bad}")))?;
+    for (name, value) in &options.label {
+        if announcement.labels().contains_key(name) {
+            return Err(Usage(format!("the label {name} is given twice: leave one out")));
+        }
+        announcement =
+            announcement.with_label(name, value).map_err(|bad| Usage(format!("--label: {bad}")))?;
+    }
+    Ok(announcement)
 }
 
 impl Parsed {
@@ -449,7 +528,8 @@ impl Parsed {
             OnTerm::Leave => Command::Leave,
             OnTerm::Stop => Command::Stop,
         };
-        Ok(Parsed { listen, host, peers, threads, on_term, options })
+        let announcement = announcement(&options)?;
+        Ok(Parsed { listen, host, peers, threads, on_term, announcement, options })
     }
 
     /// `replaces` is the member whose place this node takes.
@@ -492,5 +572,14 @@ mod tests {
             assert!(store.contains(&option) && !location.contains(&option), "{option}");
         }
         assert!(location.contains("--peer <"));
+    }
+
+    #[test]
+    fn the_help_of_location_does_not_speak_of_stored_keys() {
+        let help = Options::command_of(Kind::Location).render_long_help().to_string().to_lowercase();
+        let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
+        for words in ["copies", "lost", "its keys", "node's keys", "node's data", "handoff"] {
+            assert!(!help.contains(words), "{words}: {help}");
+        }
     }
 }

@@ -95,19 +95,21 @@ pub(crate) enum PlaceError {
     },
 
     /// The directory is damaged or to be replaced, and its ring has no other member.
-    #[error(
-        "{why}; its node is the only one of its ring, so none can replace it: to go on with all that can still be \
-         read, start with --salvage"
-    )]
+    #[error("{why}; its node is the only one of its ring, so none can replace it: {}", match kind {
+        Kind::Store => "to go on with all that can still be read, start with --salvage",
+        Kind::Location => "to begin a new ring, start with --replace and --bootstrap",
+    })]
     Alone {
         /// The damage that was found.
         why: String,
+        /// The kind of the ring.
+        kind: Kind,
     },
 
     /// The node's state is damaged, and the other members lack a majority or some keys without it.
     #[error(
         "{why}, and the other members are too few to replace this node by themselves: start with --replace, and \
-         then run `storectl remove {id} --force`, which says what may be lost"
+         then run `storectl remove {id} --force`, which explains the risk"
     )]
     Needed {
         /// The damage that was found.
@@ -253,7 +255,9 @@ fn place(options: &Parsed, listener: TcpListener, directory: Option<DataDir>) ->
                 (Some(start_over(directory, Some(&damaged.last))?), Some(damaged.id))
             }
             Some(damaged) if damaged.is_alone() && options.salvage => (Some(directory), None),
-            Some(damaged) if damaged.is_alone() => return Err(PlaceError::Alone { why: damaged.why }.into()),
+            Some(damaged) if damaged.is_alone() => {
+                return Err(PlaceError::Alone { why: damaged.why, kind: damaged.last.kind }.into());
+            }
             Some(Damaged { why, id, .. }) => return Err(PlaceError::Needed { why, id }.into()),
             None => (Some(renewed(directory)?), None),
         },
@@ -320,12 +324,12 @@ fn replaced(
             Err(_) => true,
         };
     // A new node would wait for ever for the ring of which this one was the only member. It can only begin another one.
-    if damaged && last.as_ref().is_some_and(|last| last.ids().eq(here)) {
+    if let Some(last) = last.as_ref().filter(|last| damaged && last.ids().eq(here)) {
         return match bootstrap || !matches!(peeked, Ok((Memory::Member(_), _))) {
             true => Ok((start_over(directory, None)?, None)),
             false => {
-                Err(PlaceError::Alone { why: format!("{} is not replaced", directory.path().display()) }
-                    .into())
+                let why = format!("{} is not replaced", directory.path().display());
+                Err(PlaceError::Alone { why, kind: last.kind }.into())
             }
         };
     }

@@ -2,6 +2,7 @@
 
 use crate::cli::{self, Exit, Failure};
 use crate::client::{Client, ClientError};
+use crate::core::ring::layout::Kind;
 use crate::core::ring::node::Address;
 use crate::tools::storectl::shared::node_name::{self, NodeName};
 use crate::tools::storectl::shared::target::Target;
@@ -32,9 +33,11 @@ impl Leave {
         if self.json {
             return cli::print(json!({ "leaving": address.as_str() }));
         }
-        cli::print(format!(
-            "{address} is leaving: it exits when others hold all its keys; see `storectl status`"
-        ))
+        let when = match client.layout().kind {
+            Kind::Store => "hold all its keys",
+            Kind::Location => "own its segments",
+        };
+        cli::print(format!("{address} is leaving: it exits when others {when}; see `storectl status`"))
     }
 }
 
@@ -59,7 +62,8 @@ impl Shutdown {
         if self.json {
             return cli::print(json!({ "stopping": address.as_str() }));
         }
-        cli::print(format!("{address} is stopping: it stays a member and keeps its keys"))
+        let keeps = if client.layout().kind == Kind::Store { " and keeps its keys" } else { "" };
+        cli::print(format!("{address} is stopping: it stays a member{keeps}"))
     }
 }
 
