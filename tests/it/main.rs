@@ -40,6 +40,7 @@ mod http;
 mod in_trouble;
 mod killed;
 mod kubernetes;
+mod library;
 mod logs;
 mod metrics;
 mod multicall;

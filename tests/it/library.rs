@@ -1,0 +1,304 @@
+//! The ring as a library: owners of keys, what members announce, and programs with data of their own.
+
+use crate::rig::http::{ask, connect};
+use crate::rig::{LONGEST, Node, Rig, Signal, not_tested, until};
+use futures_util::FutureExt;
+use rustix::process::{Pid, kill_process};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::path::Path;
+use std::process::Child;
+use std::sync::mpsc;
+use thrifty::location::{Announcement, Departure, OwnershipChanges, Segment};
+use thrifty::node::{self, Extras, NodeError};
+use thrifty::wire::channel;
+use thrifty::wire::location::LocateRequest;
+use thrifty::wire::location::location_service_client::LocationServiceClient;
+use thrifty::{Location, LocationConfig};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+
+/// A node inside the test, with the segments that its changes add up to.
+struct Worker {
+    location: Location,
+    running: JoinHandle<Result<Departure, NodeError>>,
+    changes: OwnershipChanges,
+    owned: BTreeSet<Segment>,
+    lost: usize,
+}
+
+impl Worker {
+    /// Starts a node that announces its number as its service. Without others, it makes a ring.
+    fn start(rig: &Rig, others: &[Worker]) -> Worker {
+        let peers: Vec<_> = others.iter().map(|other| other.location.address().clone()).collect();
+        let (ring_name, bootstrap) = (rig.ring().to_owned(), peers.is_empty());
+        let config = LocationConfig { ring_name, bootstrap, peers, ..LocationConfig::default() };
+        let announcement = Announcement::default().with_service(others.len().to_string()).unwrap();
+        let (location, running) = rig.wait(async {
+            let listener = TcpListener::bind(rig.any_port()).await.unwrap();
+            node::spawn(listener, config, Extras::default().announce(announcement)).unwrap()
+        });
+        Worker { changes: location.ownership_changes(), location, running, owned: BTreeSet::new(), lost: 0 }
+    }
+
+    /// Applies the changes that are there, and returns whether more may come.
+    fn follow(&mut self) -> bool {
+        while let Some(change) = self.changes.next().now_or_never() {
+            let Some(change) = change else { return false };
+            assert!(change.gained.iter().all(|segment| self.owned.insert(*segment)));
+            assert!(change.lost.iter().all(|segment| self.owned.remove(segment)));
+            self.lost += change.lost.len();
+        }
+        true
+    }
+}
+
+/// Waits until the workers are a settled ring and agree on all owners. Returns how many segments they have lost since
+/// the last call.
+fn agree(rig: &Rig, workers: &mut [Worker]) -> usize {
+    rig.settled_at(&workers.iter().map(|worker| worker.location.address().to_string()).collect::<Vec<_>>());
+    assert!(workers.iter_mut().all(Worker::follow));
+    assert_eq!(workers.iter().map(|worker| worker.owned.len()).sum::<usize>(), 1024);
+    for key in (0..100).map(|n| format!("job {n}")) {
+        let segment = workers[0].location.segment(&key).unwrap();
+        let number = workers.iter().position(|worker| worker.owned.contains(&segment)).unwrap();
+        for (at, Worker { location, .. }) in workers.iter().enumerate() {
+            assert_eq!(location.is_mine(&key), at == number);
+            let owner = until("the owner's service is known", || {
+                location.owner(&key).filter(|owner| owner.announcement.service().is_some())
+            });
+            let expected = &workers[number].location;
+            assert_eq!((owner.id, &owner.address), (expected.me(), expected.address()));
+            assert_eq!(owner.announcement.service(), Some(&*number.to_string()));
+        }
+    }
+    workers.iter_mut().map(|worker| std::mem::take(&mut worker.lost)).sum()
+}
+
+#[test]
+fn workers_agree_on_owners_and_only_the_share_of_one_moves() {
+    let rig = Rig::new();
+    let mut workers = Vec::new();
+    for lost in [0, 512, 341, 256, 204, 170] {
+        workers.push(Worker::start(&rig, &workers));
+        assert_eq!(agree(&rig, &mut workers), lost);
+    }
+
+    let mut leaver = workers.pop().unwrap();
+    rig.wait(leaver.location.leave());
+    assert_eq!(rig.wait(&mut leaver.running).unwrap().unwrap(), Departure::Left);
+    assert_eq!((leaver.follow(), leaver.owned.len()), (false, 0));
+    assert_eq!(agree(&rig, &mut workers), 0);
+
+    // Its last layout still gives it segments.
+    let mut crashed = workers.pop().unwrap();
+    crashed.running.abort();
+    assert!(rig.wait(&mut crashed.running).is_err());
+    assert_eq!((crashed.follow(), crashed.owned.len()), (false, 0));
+    assert!((0..100).all(|n| !crashed.location.is_mine([n]) && crashed.location.owner([n]).is_none()));
+    assert_eq!(agree(&rig, &mut workers), 0);
+}
+
+/// Starts the program `location` with its state in a folder of this name.
+fn location<'r>(rig: &'r Rig, name: &str, listen: &str, options: &[&str]) -> Node<'r> {
+    let place = ["--listen", listen, "--ring", rig.ring(), "--data-dir", name, "--remove-after", "1h"];
+    rig.spawn("location", &[&place, options].concat())
+}
+
+fn get(address: &str, path: &str) -> Value {
+    serde_json::from_slice(&ask(address, &format!("GET {path}"), &[], b"").unwrap().body).unwrap()
+}
+
+/// Waits until a node says over HTTP that the owner at an address announces this.
+#[track_caller]
+fn knows(node: &Node<'_>, address: &str, service: &str, labels: &Value) {
+    until(format!("{} knows {service}", node.address()), || {
+        let located = get(&node.address(), "/v1/locate/a/b");
+        let owner = located["owners"].as_array().unwrap().iter().find(|owner| owner["address"] == address);
+        let is_known = owner.is_some_and(|owner| owner["service"] == service && owner["labels"] == *labels);
+        if is_known { Ok(()) } else { Err(located) }
+    });
+}
+
+#[test]
+fn announcements_are_shown_everywhere_and_follow_restarts() {
+    let rig = Rig::new();
+    let options = ["--bootstrap", "--segments", "64", "--service", "http://a:80", "--label", "v=1,rack=r=7"];
+    let first = location(&rig, "1", &rig.any_port(), &options);
+    let peer = first.address();
+    let mut nodes = [first, location(&rig, "2", &rig.any_port(), &["--peer", &peer])];
+    rig.settled(&nodes);
+    let other = nodes[1].address();
+    knows(&nodes[1], &peer, "http://a:80", &json!({ "v": "1", "rack": "r=7" }));
+
+    let storectl = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &other], arguments].concat());
+    for arguments in [&["locate", "a/b"][..], &["ring"]] {
+        let printed = storectl(arguments).silent();
+        assert_eq!(printed.matches("http://a:80 rack=r=7 v=1").count(), 1, "{printed}");
+    }
+    for (path, arguments) in [
+        ("/v1/locate/a/b", &["locate", "a/b", "--json"][..]),
+        ("/v1/locate?key=a%2Fb", &["locate", "a/b", "--json"]),
+        ("/v1/ring", &["ring", "--json"]),
+    ] {
+        until(path, || (get(&other, path) == storectl(arguments).json()).then_some(()));
+    }
+    for path in ["/v1/locate", "/v1/locate/", "/v1/locate/a?key=a", "/v1/locate/a?ttl=1", "/v1/locate/%"] {
+        assert_eq!(ask(&other, &format!("GET {path}"), &[], b"").unwrap().status, 400, "{path}");
+    }
+    let located = rig.wait(async {
+        let mut client = LocationServiceClient::new(channel::lazy(&other.parse().unwrap(), None));
+        client.locate(LocateRequest { key: "a/b".into() }).await.unwrap().into_inner()
+    });
+    let both = located.owners.iter().zip(&located.announcements);
+    let both: BTreeSet<_> =
+        both.map(|(owner, its)| (&*owner.address, &*its.service, its.labels.len())).collect();
+    assert_eq!(both, BTreeSet::from([(&*peer, "http://a:80", 2), (&*other, "", 0)]));
+
+    // No layout changes here: the member is the same.
+    nodes[0].kill();
+    nodes[0] = location(&rig, "1", &peer, &["--service", "b:81"]);
+    knows(&nodes[1], &peer, "b:81", &json!({}));
+    nodes[1].kill();
+    nodes[1] = location(&rig, "2", &other, &[]);
+    rig.settled(&nodes);
+    knows(&nodes[1], &peer, "b:81", &json!({}));
+}
+
+#[test]
+fn invalid_announcement_is_a_usage_error() {
+    let rig = Rig::new();
+    let (long, many) = ("x".repeat(1025), (0..17).map(|n| format!("{n}=,")).collect::<String>() + "a=b");
+    for (option, value, why) in [
+        ("--service", "a\nb", "control character"),
+        ("--service", &long, "1024 bytes"),
+        ("--label", "a", "NAME=VALUE"),
+        ("--label", "a b=c", "not the name of a label"),
+        ("--label", "a=b,a=c", "given twice"),
+        ("--label", &many, "16 labels"),
+    ] {
+        let ran = rig.tool("location", &["--print-config", option, value]);
+        assert!(ran.code == Some(2) && ran.stderr.contains(why), "{ran:?}");
+    }
+}
+
+/// The path of an example, if it was built.
+fn example(name: &str) -> Option<String> {
+    let path = Path::new(env!("CARGO_BIN_EXE_location")).with_file_name("examples").join(name);
+    if !path.exists() {
+        not_tested(&format!("the example {name}: `cargo build --examples` makes it"));
+        return None;
+    }
+    Some(path.to_str().unwrap().to_owned())
+}
+
+/// A process of the example `shard_work`, with the jobs that its output adds up to.
+struct ShardWork {
+    child: Child,
+    lines: mpsc::Receiver<String>,
+    jobs: BTreeSet<String>,
+}
+
+impl ShardWork {
+    fn start(rig: &Rig, path: &str) -> Self {
+        let (mut child, (sender, lines)) = (rig.tool_begun(path, &[]), mpsc::channel());
+        let output = BufReader::new(child.stdout.take().unwrap());
+        std::thread::spawn(move || {
+            output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        ShardWork { child, lines, jobs: BTreeSet::new() }
+    }
+
+    fn jobs(&mut self) -> usize {
+        for line in self.lines.try_iter() {
+            match line.split_once(' ') {
+                Some(("+", job)) => assert!(self.jobs.insert(job.to_owned())),
+                Some(("-", job)) => assert!(self.jobs.remove(job)),
+                _ => panic!("it printed {line:?}"),
+            }
+        }
+        self.jobs.len()
+    }
+}
+
+impl Drop for ShardWork {
+    fn drop(&mut self) {
+        let _gone_already = self.child.kill();
+        let _reaped = self.child.wait();
+    }
+}
+
+#[test]
+fn example_shard_work_divides_its_jobs() {
+    let Some(path) = example("shard_work") else { return };
+    let rig = Rig::without_flags();
+    let mut first = ShardWork::start(&rig, &path);
+    until("the first process has all jobs", || (first.jobs() == 8).then_some(()));
+    let mut second = ShardWork::start(&rig, &path);
+    until("both have jobs", || {
+        let counts = (first.jobs(), second.jobs());
+        (counts.1 > 0 && counts.0 + counts.1 == 8 && first.jobs.is_disjoint(&second.jobs)).then_some(())
+    });
+    kill_process(Pid::from_child(&first.child), Signal::INT).unwrap();
+    until("the second process has all jobs", || (second.jobs() == 8).then_some(()));
+    for job in &first.jobs {
+        assert_eq!(first.lines.recv_timeout(LONGEST).unwrap(), format!("- {job}"));
+    }
+    assert_eq!(first.lines.recv_timeout(LONGEST).unwrap(), "Left");
+    assert!(first.child.wait().unwrap().success());
+}
+
+/// Sends a line to the service of a process of the example `shared_words`, until it is available.
+fn tell(node: &Node<'_>, line: &str) -> String {
+    let log = node.stderr();
+    let service = log.split_once("its service on ").unwrap().1.lines().next().unwrap();
+    until(format!("an answer to `{line}`"), || {
+        let (mut stream, mut answer) = (connect(service).unwrap(), String::new());
+        writeln!(stream, "{line}").unwrap();
+        stream.read_to_string(&mut answer).unwrap();
+        (answer != "unavailable\n").then(|| answer.trim_end().to_owned())
+    })
+}
+
+#[test]
+fn example_shared_words_keeps_its_data_while_all_processes_are_replaced() {
+    let Some(path) = example("shared_words") else { return };
+    let rig = Rig::new();
+    let join = |peer: &Node<'_>| rig.spawn(&path, &[&rig.any_port(), &peer.address()]);
+    let mut words = 0;
+    let mut add = |node: &Node<'_>| {
+        (words..words + 50).for_each(|word| assert_eq!(tell(node, &format!("add {word}")), "added"));
+        words += 50;
+    };
+    let mut nodes = vec![rig.spawn(&path, &[&rig.any_port()])];
+    rig.settled(&nodes);
+    add(&nodes[0]);
+    nodes.extend([join(&nodes[0]), join(&nodes[0])]);
+    rig.settled(&nodes);
+
+    // An old owner dies when a new one begins to copy. The writes meanwhile wait for its removal.
+    nodes.push(join(&nodes[2]));
+    let (peer, newcomer) = (nodes[2].address(), nodes[3].address());
+    let has_begun =
+        || rig.layout(&peer)?.members.iter().any(|m| m.address.as_str() == newcomer).then_some(());
+    until("the join has begun", has_begun);
+    nodes.remove(0).kill();
+    add(&nodes[0]);
+    rig.settled(&nodes);
+
+    // With four members, segments have to be copied from the survivors.
+    nodes.push(join(&nodes[2]));
+    add(&nodes[0]);
+    rig.settled(&nodes);
+    nodes.remove(0).kill();
+    rig.settled(&nodes);
+
+    nodes[0].interrupt();
+    add(&nodes[1]);
+    nodes.remove(0).ends_well();
+    let status = rig.settled(&nodes);
+    assert!(status.nodes.iter().all(|node| node.keys == Some(200)), "{status:?}");
+    assert!((0..200).all(|word| tell(&nodes[word % 2], &format!("has {word}")) == "true"));
+    assert_eq!(tell(&nodes[0], "has 200"), "false");
+}
