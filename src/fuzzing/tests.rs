@@ -171,6 +171,7 @@ fn peer_seeds(ring: &Layout) -> Vec<Seed> {
         known_generation: 2,
         known_written: 9,
         clock_ms: Some(1),
+        announcement: None,
     };
     let all = [
         ("gossip", told(0, &gossip)),
