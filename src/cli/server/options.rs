@@ -125,8 +125,8 @@ pub(crate) struct Options {
           value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_WEIGHT)))]
     weight: u32,
 
-    /// The address of your own service that runs beside this node, in any form, such as 10.0.0.7:8080 or a URL. Programs
-    /// that ask for the owners of a key get it.
+    /// The address of your own service that runs beside this node, in any form, such as 10.0.0.7:8080 or a URL.
+    /// Programs that ask for the owners of a key get it.
     #[arg(long, value_name = "ADDRESS", env = "THRIFTY_SERVICE", value_parser = name)]
     service: Option<String>,
 

@@ -5,7 +5,7 @@
 //!
 //! A member's announcement is fixed while its process runs. Each node asks each member for it, and asks again when
 //! gossip reports another generation of that member, as it does after a restart. [`Announcements`] has the answers, and
-//! decides whom to ask. Nothing is saved, so a node that has restarted doesn't know what members announce that are down.
+//! decides whom to ask. Nothing is saved, so a restarted node doesn't know what members announce that are down.
 
 use super::layout::{Layout, MAX_NAME_BYTES};
 use super::node::{Generation, Liveness, Moment, NodeId};
