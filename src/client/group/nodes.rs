@@ -1,7 +1,7 @@
 //! Which node to call for a group. All clients begin with the same one, and go on to the next when a call fails.
 
 use crate::client::calls::explained;
-use crate::client::routes::Node;
+use crate::client::routes::{Node, Ring};
 use crate::client::{Client, ClientError};
 use crate::core::group::GroupName;
 use crate::core::ring::node::Address;
@@ -56,9 +56,10 @@ impl Nodes {
         Nodes { client, group, current, tried: Vec::new(), must_pause: false }
     }
 
-    /// Calls the next node.
+    /// Calls the next node, over a connection of this kind.
     pub(super) fn call<T, F>(
         &mut self,
+        connect: fn(&Ring, &Node) -> Arc<Channel>,
         call: impl FnOnce(Service) -> F,
     ) -> BoxStream<'static, Result<T, Status>>
     where
@@ -68,7 +69,7 @@ impl Nodes {
         let (ring, key) = (self.client.ring.clone(), self.group.as_bytes());
         self.current = ring.another(key, &self.tried).unwrap_or_else(|| ring.coordinator(key));
         let pause = std::mem::take(&mut self.must_pause).then(|| PAUSE.mul_f64(rand::random_range(0.5..1.5)));
-        let channel = ring.watch_channel(&self.current);
+        let channel = connect(&ring, &self.current);
         let called = call(service(Channel::clone(&channel)));
         let opened = async move {
             if let Some(pause) = pause {

@@ -2,6 +2,7 @@
 
 use super::nodes::Nodes;
 use super::{GroupTable, Owner, Worker, WorkerState};
+use crate::client::routes::Ring;
 use crate::client::{Client, ClientError};
 use crate::core::group::GroupName;
 use crate::wire::channel::within;
@@ -88,7 +89,9 @@ impl Calls {
     async fn open(&mut self) -> Result<(GroupTable, Messages), ClientError> {
         loop {
             let request = WatchGroupRequest { group: self.group.to_string() };
-            let mut messages = self.nodes.call(|mut node| async move { node.watch_group(request).await });
+            let mut messages = self
+                .nodes
+                .call(Ring::watch_channel, |mut node| async move { node.watch_group(request).await });
             match next(&mut messages, self.timeout).await {
                 Ok(first) => {
                     self.nodes.answered();

@@ -4,6 +4,7 @@ use super::nodes::{Nodes, is_final};
 use super::shard::Stage;
 use super::{Run, Shard};
 use crate::client::connection::wrong_answer;
+use crate::client::routes::Ring;
 use crate::client::{Client, ClientError};
 use crate::core::group::{Assignment, Grant, GroupName, Order, Renewal, Worker};
 use crate::core::ring::node::Moment;
@@ -189,7 +190,9 @@ impl Working {
             let request = request(&renewals.borrow_and_update(), join);
             Some((request, (renewals, None)))
         });
-        self.responses = self.nodes.call(|mut node| async move { node.work(requests).await }.boxed());
+        self.responses = self
+            .nodes
+            .call(Ring::worker_channel, |mut node| async move { node.work(requests).await }.boxed());
         self.worker.connected(now());
     }
 

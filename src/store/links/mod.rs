@@ -285,7 +285,7 @@ impl Links {
         let ask = |Peer { polls, address, ring, .. }: &mut Peer| {
             let open =
                 || self.open(to, *ring, channel::lazy_for_waiting(address, self.ring.location().tls()));
-            polls.ask(Asking::Other(Ask::Poll(poll), None), &open)
+            polls.ask(Asking::Other(Ask::Poll(poll), None), open)
         };
         let answer = (!self.is_down(to)).then(|| self.with(to, |peer, _| ask(peer)))??;
         if let Ok(answer::Answer::Hints(hints)) = answer.await { Some(hints) } else { None }

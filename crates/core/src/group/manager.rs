@@ -28,8 +28,8 @@ const READS_PER_LEASE: u32 = 20;
 /// It reads them at least this often, and so notices that it is cut off.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
-/// The pause after a write while other nodes have workers. Their writes need a read first, and would always be too late.
-const YIELD: Duration = Duration::from_millis(5);
+/// A manager without workers waits this long after another one has changed the table. That one has renewals to store.
+const YIELD: Duration = Duration::from_millis(100);
 
 /// How many claims may change hands in one step. The limit begins low. It is halved after a slow step, and doubled
 /// after a quick one that has reached it.
@@ -380,8 +380,9 @@ impl Manager {
             }
         };
         self.unchanged = unchanged(found.first());
+        let yields = table.is_some() && self.workers.is_empty() && self.drains.is_empty();
         self.stored(table, leases, now, out);
-        self.next_step = self.next_step.min(now);
+        self.next_step = if yields { now + YIELD } else { now };
         Ok(())
     }
 
@@ -405,8 +406,9 @@ impl Manager {
         // After a change, more claims may have to move.
         self.next_step = self.next_step.min(if has_changed { now } else { self.first_lease_ends() });
         (self.last_write, self.failures) = (now, 0);
-        if self.shortest_lease_elsewhere().is_some() {
-            self.paused_until = now + YIELD;
+        // Other managers have to read before they write. Without a pause here, they would always be too late.
+        if let Some(lease) = self.shortest_lease_elsewhere() {
+            self.paused_until = now + (now - write.began).min(lease / SLOW);
         }
     }
 

@@ -69,7 +69,7 @@ impl Process {
         if !env.plan.collects {
             return;
         }
-        if env.now >= self.collecting.frees_at {
+        if env.plan.frees && env.now >= self.collecting.frees_at {
             self.collecting.frees_at = env.now + env.plan.patience.collect_every.as_micros() as Micros;
             self.free_expired(env);
         }

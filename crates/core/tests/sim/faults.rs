@@ -167,6 +167,8 @@ pub(crate) struct Plan {
     pub(crate) conditional: u64,
     /// Whether tombstones and expired records are collected.
     pub(crate) collects: bool,
+    /// Whether owners that collect also free the space of expired values by themselves, as if they had no room.
+    pub(crate) frees: bool,
     /// The longest time until a node drops segments that others own; 0 for at once.
     pub(crate) tidies_within: Micros,
     /// Whether clients also send transactions.
@@ -273,6 +275,7 @@ impl Plan {
             scans: Rng::new(rng.clone().next() ^ 5).pick(&[0, 0, 0, 200, 800]),
             conditional: Rng::new(rng.clone().next() ^ 7).pick(&[0, 0, 300, 800]),
             collects: false,
+            frees: true,
             tidies_within: 0,
             transacts: false,
             clients: rng.range(2, 10) as usize,
@@ -397,6 +400,8 @@ impl Plan {
         self.conditional = if self.conditional == 800 { 800 } else { 0 };
         self.detect = 100 * MS;
         self.skew_ms = rng.pick(&[0, 20_000]);
+        // A value that one owner has freed may be collected, whatever the clocks of the others show.
+        self.frees = Rng::new(rng.clone().next()).chance(500);
         self.lost = rng.pick(&[0, 5]);
         self.lost_writes = rng.pick(&[0, 800, 800]);
         self.late = rng.pick(&[30, 100, 300]);

@@ -279,6 +279,7 @@ fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
         | Mutant::LeftoversTrusted
         | Mutant::LateAfterCollection
         | Mutant::LatePagesMerged
+        | Mutant::ExpiredByOneClock
         | Mutant::LockedCollected => Some(Theme::Collectors),
         Mutant::MissingDecisionTakenAsAbort => Some(Theme::Stragglers(Straggler::Commit)),
         Mutant::SweptByScanAlone => Some(Theme::Stragglers(Straggler::Replacement)),
