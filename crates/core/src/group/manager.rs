@@ -139,7 +139,7 @@ enum Read {
 #[derive(Debug)]
 enum InProgress {
     Read(Read),
-    Write(Write),
+    Write(Box<Write>),
 }
 
 /// A step, and what to tell the streams once it is stored.
@@ -260,7 +260,7 @@ impl Manager {
             (Some(InProgress::Read(read)), Outcome::Done(found)) => self.read(read, &found, now, out)?,
             (Some(InProgress::Write(write)), Outcome::Done(written)) => {
                 self.unchanged = unchanged(written.first());
-                self.written(write, now, out);
+                self.written(*write, now, out);
             }
             (in_progress, outcome) => {
                 match in_progress {
@@ -279,10 +279,8 @@ impl Manager {
 
     /// Learns from the time that the step in progress has taken.
     fn adapt_moves(&mut self, now: Moment) {
-        let Some(InProgress::Write(Write { table: Some(table), moved, began, .. })) = &self.in_progress
-        else {
-            return;
-        };
+        let Some(InProgress::Write(write)) = &self.in_progress else { return };
+        let Write { table: Some(table), moved, began, .. } = &**write else { return };
         if table.workers.values().any(|entry| now - *began >= entry.profile.lease / SLOW) {
             self.most_moved = (self.most_moved / 2).max(*MOVES.start());
         } else if moved.len() == self.most_moved {
@@ -321,7 +319,7 @@ impl Manager {
         }
         let table = is_changed.then_some(table);
         leases.revision = table.as_ref().map_or(leases.revision, |table| table.revision);
-        let write = Write { table, leases, moved, began: now, answers, endings };
+        let write = Box::new(Write { table, leases, moved, began: now, answers, endings });
         out.push(Action::Transact(self.items(&write)));
         self.set_asking(&write, false);
         (self.in_progress, self.next_step) = (Some(InProgress::Write(write)), Moment::MAX);
