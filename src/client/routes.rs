@@ -252,7 +252,8 @@ impl Ring {
         )
     }
 
-    /// A new connection for a worker of a group. Its renewals show that the connection works, so it needs no more pings.
+    /// A new connection for a worker of a group. Its renewals show that the connection works, so it needs no more
+    /// pings.
     pub(super) fn worker_channel(&self, node: &Node) -> Arc<Channel> {
         Arc::new(channel::lazy(&node.address, self.tls.as_ref()).for_ring(node.ring))
     }

@@ -101,7 +101,8 @@ impl GroupOptions {
         self
     }
 
-    /// The number of the group's shards: a power of two up to 4096. The first worker decides it for good; 256 by default.
+    /// The number of the group's shards: a power of two up to 4096. The first worker decides it for good; 256 by
+    /// default.
     pub fn shards(mut self, shards: u32) -> Self {
         self.join.shards = Some(shards);
         self
@@ -127,7 +128,7 @@ impl GroupOptions {
     }
 
     /// Runs this for each shard that the worker gets. It should clean up and return after [`Shard::ending`]. If the
-    /// shard is lost, its future is dropped. If it fails or panics, the shard is granted anew after a second.
+    /// shard is lost, its future is dropped. If it fails or panics, the shard is granted again after a second.
     pub fn run<F, E>(mut self, run: impl Fn(Shard) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
@@ -138,8 +139,8 @@ impl GroupOptions {
     }
 }
 
-/// This program as a worker of a group. If it loses its lease, it joins again by itself. Dropping it leaves the group in
-/// the background.
+/// This program as a worker of a group. If it loses its lease, it joins again by itself. Dropping it leaves the group
+/// in the background.
 pub struct Group {
     shared: Arc<Shared>,
     /// Knows the other workers. It begins when the first key is not this worker's.
@@ -181,7 +182,8 @@ impl From<Invalid> for ClientError {
 }
 
 impl Client {
-    /// Joins a group as a worker. If an earlier worker of the same name was killed, this waits for the end of its lease.
+    /// Joins a group as a worker. If an earlier worker of the same name was killed, this waits for the end of its
+    /// lease.
     pub async fn group(self: &Arc<Self>, group: &str, options: GroupOptions) -> Result<Group, ClientError> {
         let GroupOptions { join, run } = options;
         let join = Join { group: group.into(), id: rand::random(), ..join };
@@ -204,7 +206,8 @@ impl Client {
         Ok(self.group_table(election).await?.and_then(|table| table.holder(0)))
     }
 
-    /// Announces this program as an instance of a service, until it leaves or dies. Others [discover](Client::discover) it.
+    /// Announces this program as an instance of a service, until it leaves or dies. Others [discover](Client::discover)
+    /// it.
     pub async fn register(
         self: &Arc<Self>,
         service: &str,

@@ -94,7 +94,8 @@ impl Nodes {
         self.give_up(error(status, &self.current.address))
     }
 
-    /// The same if it has not answered. Requests don't avoid the node for that, since this process may have been paused.
+    /// The same if it has not answered. Requests don't avoid the node for that, since this process may have been
+    /// paused.
     pub(super) fn is_silent(&mut self) -> Option<ClientError> {
         self.give_up(ClientError::Unavailable(format!("{} did not answer in time", self.current.address)))
     }

@@ -20,7 +20,7 @@ const SILENCE: Duration = Duration::from_secs(15);
 
 type Messages = BoxStream<'static, Result<WatchGroupResponse, Status>>;
 
-/// Knows the workers of a group, and who has which key. While no node answers, it keeps what it knew last. Cheap to
+/// Knows the workers of a group, and the owner of each key. While no node answers, it keeps what it knew last. Cheap to
 /// clone; its task ends with the last clone.
 #[derive(Clone, Debug)]
 pub struct Router(watch::Receiver<GroupTable>);

@@ -79,7 +79,7 @@ impl Shard {
         self.0.usage.send_if_modified(|usage| {
             is_kept = usage.stage == Stage::Kept && self.0.worker.has_lease();
             usage.holds += usize::from(is_kept);
-            // Nobody waits for more holds.
+            // No task waits for more holds.
             false
         });
         is_kept.then(|| Hold(self.clone()))
@@ -166,7 +166,8 @@ impl Shard {
                 }
             };
             if let Err(error) = ran {
-                tracing::warn!(group = %self.0.worker.group, shard = self.0.number, error, "the work on a shard has failed");
+                let (group, shard) = (&self.0.worker.group, self.0.number);
+                tracing::warn!(%group, shard, error, "the work on a shard has failed");
                 if self.reach(Stage::Revoked) {
                     tokio::time::sleep(RESTART_AFTER).await;
                 }

@@ -5,7 +5,10 @@ use serde_json::{Value, json};
 
 /// The size of each group.
 pub fn list(groups: &[GroupSummary]) -> Value {
-    let group = |it: &GroupSummary| json!({ "name": it.name, "workers": it.workers, "shards": it.shards, "without_holder": it.without_holder });
+    let group = |it: &GroupSummary| {
+        let GroupSummary { name, workers, shards, without_holder } = it;
+        json!({ "name": name, "workers": workers, "shards": shards, "without_holder": without_holder })
+    };
     json!({ "groups": groups.iter().map(group).collect::<Vec<_>>() })
 }
 

@@ -1,4 +1,4 @@
-//! Groups: their workers, and who has which key.
+//! Groups: their workers, and the owner of each key.
 
 use super::super::failed::Failed;
 use super::super::json::groups as told;

@@ -110,7 +110,7 @@ impl Managed {
         self.fail(&mut self.state.lock(), &why);
     }
 
-    /// Runs the manager until nobody needs it any more.
+    /// Runs the manager until it has had no client for a while.
     async fn drive(self: &Arc<Self>, groups: &Arc<Groups>, group: &GroupName) -> Result<(), StoreError> {
         let (mut transaction, mut ended, mut table) = (Fuse::<Transacting>::terminated(), None, None);
         while !self.remove_if_unused(groups, group) {

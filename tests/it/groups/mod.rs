@@ -194,7 +194,7 @@ fn workers_keep_their_shards_when_a_node_dies_and_stop_without_a_quorum() {
     let first = layout.member(layout.coordinators(layout.segment(b"work"))[0]).unwrap().address.to_string();
     let mut used = nodes.remove(nodes.iter().position(|node| node.address() == first).unwrap());
     used.kill();
-    // Nobody renews the lease of this worker, so its end shows that more than a lease has passed.
+    // This worker dies at once, so the end of its lease shows that more than a lease has passed.
     let run = ["group", "run", "clock", "--name", "c", "--shards", "1", "--", "sh", "-c", "kill -9 $PPID"];
     let mut clock = rig.spawn("storectl", &[&["--peer", &nodes[0].address()], &run[..]].concat());
     assert_eq!(clock.end(), None);

@@ -42,7 +42,7 @@ const SLOW: u32 = 25;
 /// The pause after a transaction has failed.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-/// After so many failures in a row, clients should try another node.
+/// The number of failures in a row after which clients should try another node.
 const STALLED_AFTER: u32 = 2;
 
 /// The number of a client's stream at this manager.
@@ -102,7 +102,7 @@ pub struct Manager {
     /// The names of workers that operators want to drain, or to be active again.
     drains: BTreeMap<StreamId, (String, bool)>,
     in_progress: Option<InProgress>,
-    /// What has to be read before the next step.
+    /// The keys to read before the next step.
     stale: Option<Read>,
     next_step: Moment,
     next_read: Moment,
@@ -201,7 +201,8 @@ impl Manager {
         (worker.last, *is_asking) = (renewal, true);
     }
 
-    /// An operator wants a worker to give all its shards away, or to take shards again. The stream ends with the result.
+    /// An operator wants a worker to give all its shards away, or to take shards again. The stream ends with the
+    /// result.
     pub fn drain(&mut self, stream: StreamId, worker: String, drains: bool) {
         self.drains.insert(stream, (worker, drains));
         self.next_step = Moment::ZERO;
@@ -288,7 +289,7 @@ impl Manager {
         }
     }
 
-    /// Computes the next state, and writes it unless nothing would change and nobody waits for an answer.
+    /// Computes the next state, and writes it unless nothing would change and no client waits for an answer.
     fn step(&mut self, now: Moment, now_ms: u64, out: &mut Vec<Action>) {
         let mut step = Step::after(&self.table, &self.leases, now_ms);
         self.workers.values().filter(|it| it.is_asking).for_each(|it| step.renew(&it.worker));

@@ -11,7 +11,8 @@
 //!
 //! Each node that has clients of a group runs a [`Manager`] for it. There is no leader among them. A manager takes a
 //! *step*: it computes the next state from the one that it has read, and writes it in one transaction. The condition
-//! is that the leases still have the version that it has read. So the states form one sequence, whoever writes them.
+//! is that the leases still have the version that it has read. So the states form one sequence, with any number of
+//! managers.
 //!
 //! **The invariant**: while a worker works on a shard, the shard's claim names that worker. A claim is freed in two
 //! ways only:

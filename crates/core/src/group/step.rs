@@ -117,7 +117,8 @@ impl Step {
         Ok(())
     }
 
-    /// Takes all shards away from a worker, or lets it have shards again. To drain one that is away ends its grace time.
+    /// Takes all shards away from a worker, or lets it have shards again. To drain one that is away ends its grace
+    /// time.
     pub(super) fn drain(&mut self, name: &str, drains: bool) -> Ending {
         let Some(Entry { profile, state }) = self.table.named(name).cloned() else {
             return Ending::NoSuchWorker;

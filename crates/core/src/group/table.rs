@@ -5,7 +5,7 @@ use crate::ring::token::{Segment, SegmentCount, Token};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The workers of a group, and who holds each shard. The default is a group that no worker has joined yet.
+/// The workers of a group, and the holder of each shard. The default is a group that no worker has joined yet.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Table {
     /// Grows with each change. It is at least the ring's time in milliseconds, so that tokens also grow if a group

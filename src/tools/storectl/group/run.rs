@@ -6,7 +6,7 @@ use crate::client::{Client, Group, GroupOptions, Hold};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::child::{Child, Signals, exit_as};
 use clap::Args;
-use futures_util::future::select_all;
+use futures_util::future::{select, select_all};
 use rustix::process::Signal;
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -151,7 +151,8 @@ async fn supervise(
     signals: &mut Signals,
     gained: &mut watch::Receiver<()>,
 ) -> Result<Option<i32>, Failure> {
-    let mut revoked = select_all(holds.iter().map(|hold| Box::pin(hold.revoked())));
+    let revoked = select_all(holds.iter().map(|hold| Box::pin(hold.revoked())));
+    let mut changed = select(revoked, Box::pin(gained.changed()));
     let mut lost = select_all(holds.iter().map(|hold| Box::pin(hold.lost())));
     let (mut restarts, mut is_killed, mut stops) = (false, false, false);
     loop {
@@ -167,7 +168,7 @@ async fn supervise(
                 stops |= signal != Signal::TSTP;
                 signal
             }
-            () = async { tokio::select! { _ = &mut revoked => {}, _ = gained.changed() => {} } }, if !restarts && !stops => {
+            _ = &mut changed, if !restarts && !stops => {
                 restarts = true;
                 Signal::TERM
             }
