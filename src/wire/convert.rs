@@ -302,6 +302,13 @@ mod tests {
     }
 
     #[test]
+    fn a_page_may_have_a_key_that_is_only_locked() {
+        let records = vec![("locked".into(), Record::tombstone(Version::ABSENT))];
+        let sent = crate::core::request::question::ScanPage { records, last: true };
+        assert_eq!(page(page_to(sent.clone()), Stamp::MAX), Ok(sent));
+    }
+
+    #[test]
     fn lengths_are_checked() {
         let check = |len, good| assert_eq!(key(&Bytes::from(vec![0; len])).is_ok(), good, "{len}");
         check(0, false);

@@ -2,7 +2,7 @@
 
 use super::{Malformed, key, record, record_to, segment};
 use crate::core::record::clock::Stamp;
-use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
 use crate::core::request::question::{ScanPage, Stretch};
 use crate::core::ring::token::{Epoch, Segment, SegmentCount, Token};
 use crate::wire::store as sp;
@@ -48,7 +48,10 @@ pub fn stretch_to(epoch: Epoch, stretch: Stretch) -> sp::PageQuestion {
 pub fn page(page: sp::Page, latest: Stamp) -> Result<ScanPage, Malformed> {
     let keyed = |keyed: sp::KeyedRecord| -> Result<_, Malformed> {
         let found = keyed.record.ok_or(Malformed::Missing("a record"))?;
-        Ok((checked(keyed.key)?, record(found, latest)?))
+        // Pages have no locks. So of a key that is only locked, nothing is left but this.
+        let blank = Record::tombstone(Version::ABSENT);
+        let found = if found == record_to(blank.clone()) { blank } else { record(found, latest)? };
+        Ok((checked(keyed.key)?, found))
     };
     Ok(ScanPage { records: page.records.into_iter().map(keyed).collect::<Result<_, _>>()?, last: page.last })
 }
