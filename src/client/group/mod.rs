@@ -145,7 +145,8 @@ pub struct Group {
     shared: Arc<Shared>,
     /// Knows the other workers. It begins when the first key is not this worker's.
     router: OnceCell<Router>,
-    leave: oneshot::Sender<()>,
+    /// The worker leaves when this is dropped.
+    leave: Option<oneshot::Sender<()>>,
     task: JoinHandle<()>,
 }
 
@@ -189,7 +190,7 @@ impl Client {
         let join = Join { group: group.into(), id: rand::random(), ..join };
         let (name, (leave, left)) = (Joining::try_from(join.clone())?.group, oneshot::channel());
         let (shared, task) = working::start(self.clone(), name, join, run, left).await?;
-        Ok(Group { shared, router: OnceCell::new(), leave, task })
+        Ok(Group { shared, router: OnceCell::new(), leave: Some(leave), task })
     }
 
     /// Takes part in an election, which is a group of one shard. [`GroupOptions::run`] runs while this worker leads.
@@ -247,8 +248,13 @@ impl Group {
     }
 
     /// Hands all shards over and leaves. If no node answers, it returns when the lease has ended.
-    pub async fn leave(self) {
-        drop(self.leave);
+    pub async fn leave(mut self) {
+        self.begin_to_leave();
         let _ended = self.task.await;
+    }
+
+    /// From now on, the time for the handover counts.
+    pub(crate) fn begin_to_leave(&mut self) {
+        self.leave = None;
     }
 }

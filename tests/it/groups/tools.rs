@@ -90,6 +90,43 @@ fn any_program_can_be_a_worker() {
     assert_eq!(get("/v1/groups/work/owner?key=customer").status, 503);
 }
 
+/// Starts a candidate of an election, whose command is a shell with this script.
+fn candidate<'r>(rig: &'r Rig, at: &str, name: &str, options: &[&str], script: &str) -> Node<'r> {
+    let run = ["--peer", at, "group", "run", "election", "--shards", "1", "--name", name];
+    rig.spawn("storectl", &[&run, options, &["--", "sh", "-c", script]].concat())
+}
+
+fn exists(rig: &Rig, file: &str) {
+    until(format_args!("the file {file} exists"), || rig.folder().join(file).exists().then_some(()));
+}
+
+#[test]
+fn a_shard_moves_only_when_the_children_of_its_command_have_ended() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let at = nodes[0].address();
+    // The outer shell dies of SIGTERM at once. The inner one cleans up for a second.
+    let inner =
+        "trap 'sleep 1; touch saved; exit' TERM; touch began; while [ -e began ]; do sleep 0.05; done";
+    let _a = candidate(&rig, &at, "a", &[], &format!("sh -c \"{inner}\"; true"));
+    exists(&rig, "began");
+    let mut b = candidate(&rig, &at, "b", &[], "test -e saved");
+    b.says("b holds 0 shards");
+    rig.tool("storectl", &["--peer", &at, "group", "drain", "election", "a"]).ok();
+    b.ends_well();
+}
+
+#[test]
+fn a_command_that_ignores_the_signal_is_killed_after_the_handover() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let script = "trap '' TERM; touch began; while [ -e began ]; do sleep 0.05; done";
+    let mut a = candidate(&rig, &nodes[0].address(), "a", &["--lease", "4s", "--handover", "0"], script);
+    exists(&rig, "began");
+    a.signal(Signal::TERM);
+    assert_eq!(a.end(), Some(128 + Signal::KILL.as_raw()));
+}
+
 #[test]
 fn a_user_has_the_rights_for_a_group_that_it_has_for_its_keys() {
     let rig = Rig::new();

@@ -74,8 +74,7 @@ impl GroupCommand {
             }
             GroupCommand::Show { group, json: false } => show(group, &table(&client, group).await?),
             GroupCommand::Owner { group, key, json } => {
-                let moves =
-                    "no worker has this key at the moment: its shard moves, or the group has no worker";
+                let moves = "no worker has this key at the moment: its shard moves or waits for its worker, or no worker is active";
                 let owner = table(&client, group).await?.owner(key.bytes()?);
                 let owner = owner.ok_or_else(|| Failure::new(Exit::Unavailable, moves))?;
                 if *json { cli::print(told::owner(&owner)) } else { cli::print(owner.worker.name) }

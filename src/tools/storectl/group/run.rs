@@ -19,6 +19,9 @@ use tokio::time::timeout;
 /// The command starts when no further shard has come for this long. They come from several workers, one after another.
 const SETTLED: Duration = Duration::from_millis(50);
 
+const LOST: &str = "the lease is lost, so the command is killed: it took longer than --handover to end, or no node \
+                    could renew the lease (see `storectl status`)";
+
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -32,9 +35,10 @@ The command runs while the worker has shards, and finds them in its environment:
   THRIFTY_SHARD_CLAIMS  for `storectl transact`: the line `if value ${THRIFTY_SHARD_CLAIMS}NUMBER TOKEN` makes it
                         fail unless this worker still holds that shard
 
-When the shards change, the command gets SIGTERM. They move after it has ended, and it starts again with the new
-ones. If the lease is lost, it is killed with all that it has started. If it ends by itself, or after a signal to
-`storectl`, the worker leaves, and `storectl` ends with its exit code.
+When the shards change, the command and all that it has started get SIGTERM. The shards move when all of these have
+ended, and the command starts again with the new ones. If they end by themselves, or after a signal to `storectl`,
+the worker leaves, and `storectl` ends with the command's exit code. If the lease is lost, they are killed. That
+also happens one lease after --handover is over.
 
 If `storectl` itself is killed with `kill -9` or is paused, the command goes on, although its shards move after
 --lease. If that would do harm, use the tokens.")]
@@ -95,9 +99,9 @@ impl Run {
             ready(Ok::<_, Infallible>(()))
         });
         let group = signals.unless_stopped(client.group(&self.group, options)).await;
-        let group =
+        let mut group =
             group.ok_or_else(|| Failure::new(Exit::Unavailable, "stopped before it had joined"))??;
-        let code = self.work(&group, &mut signals, &mut gained).await;
+        let code = self.work(&mut group, &mut signals, &mut gained).await;
         group.leave().await;
         exit_as(code?)
     }
@@ -112,7 +116,7 @@ impl Run {
     /// Runs the command again and again. Returns its last exit code.
     async fn work(
         &self,
-        group: &Group,
+        group: &mut Group,
         signals: &mut Signals,
         gained: &mut watch::Receiver<()>,
     ) -> Result<i32, Failure> {
@@ -135,18 +139,18 @@ impl Run {
                 ("THRIFTY_SHARD_COUNT", group.shard_count().to_string()),
                 ("THRIFTY_SHARD_CLAIMS", first.claims().into()),
             ];
-            if let Some(code) =
-                supervise(Child::start(&self.command, &variables)?, &holds, signals, gained).await?
-            {
+            let child = Child::start(&self.command, &variables)?;
+            if let Some(code) = supervise(child, group, &holds, signals, gained).await? {
                 return Ok(code);
             }
         }
     }
 }
 
-/// Waits for the end of the command. Returns its exit code, unless it has to start again.
+/// Waits until the command and all that it has started have ended. Returns its exit code, unless it has to start again.
 async fn supervise(
     mut child: Child,
+    group: &mut Group,
     holds: &[Hold],
     signals: &mut Signals,
     gained: &mut watch::Receiver<()>,
@@ -154,28 +158,28 @@ async fn supervise(
     let revoked = select_all(holds.iter().map(|hold| Box::pin(hold.revoked())));
     let mut changed = select(revoked, Box::pin(gained.changed()));
     let mut lost = select_all(holds.iter().map(|hold| Box::pin(hold.lost())));
-    let (mut restarts, mut is_killed, mut stops) = (false, false, false);
+    let (mut restarts, mut stops) = (false, false);
     loop {
-        let signal = tokio::select! {
+        tokio::select! {
             biased;
-            _ = &mut lost, if !is_killed => {
-                notice(TOOL, "the lease is lost, so the command is killed");
-                (restarts, is_killed) = (true, true);
-                Signal::KILL
+            _ = &mut lost => {
+                notice(TOOL, LOST);
+                child.send(Signal::KILL);
+                return Ok(Some(child.wait().await?).filter(|_| stops));
             }
-            code = child.wait() => return Ok(Some(code?).filter(|_| stops || !restarts)),
-            signal = signals.next() => {
-                stops |= signal != Signal::TSTP;
-                signal
-            }
+            code = child.wait_for_all() => return Ok(Some(code?).filter(|_| stops || !restarts)),
+            signal = signals.next() => match signal {
+                Signal::TSTP => child.suspend(|| holds.iter().all(|hold| hold.is_held())),
+                signal => {
+                    stops = true;
+                    group.begin_to_leave();
+                    child.send(signal);
+                }
+            },
             _ = &mut changed, if !restarts && !stops => {
                 restarts = true;
-                Signal::TERM
+                child.send(Signal::TERM);
             }
-        };
-        match signal {
-            Signal::TSTP => child.suspend(|| holds.iter().all(|hold| hold.is_held())),
-            signal => child.send(signal),
         }
     }
 }

@@ -1,18 +1,28 @@
 //! A command that may only run while this program holds a lock or shards.
 
 use crate::cli::{Exit, Failure};
-use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, test_kill_process_group, waitpgid,
+};
 use std::ffi::OsString;
 use std::future::poll_fn;
 use std::io::{ErrorKind, IsTerminal};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 use std::task::Poll;
+use std::time::Duration;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
+/// How often this program looks whether a process group has ended. The system sends no signal for that.
+const LOOK_AGAIN: Duration = Duration::from_millis(10);
+
 /// A running command. It is killed when this is dropped.
-pub(crate) struct Child(tokio::process::Child);
+pub(crate) struct Child {
+    process: tokio::process::Child,
+    /// Its process group, which lasts as long as anything that it has started.
+    group: Option<Pid>,
+}
 
 impl Child {
     /// Starts a program with its arguments, and these variables in its environment.
@@ -28,25 +38,36 @@ impl Child {
         if std::io::stdin().is_terminal() {
             command.stdin(Stdio::null());
         }
-        command.spawn().map(Child).map_err(|error| match error.kind() {
+        let process = command.spawn().map_err(|error| match error.kind() {
             ErrorKind::NotFound => Failure::new(
                 Exit::Usage,
                 format!("there is no program {}, so nothing was run", program.display()),
             ),
             _ => not_run(error),
-        })
+        })?;
+        Ok(Child { group: process.id().and_then(|id| Pid::from_raw(id as i32)), process })
     }
 
     /// Waits for its end. Returns its exit code, as a shell reports it.
     pub(crate) async fn wait(&mut self) -> Result<i32, Failure> {
-        let ended = self.0.wait().await.map_err(not_run)?;
+        let ended = self.process.wait().await.map_err(not_run)?;
         Ok(ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1))
+    }
+
+    /// Waits for its end, and then for all processes that it has started.
+    pub(crate) async fn wait_for_all(&mut self) -> Result<i32, Failure> {
+        let code = self.wait().await?;
+        while let Some(group) = self.group.filter(|group| test_kill_process_group(*group).is_ok()) {
+            // As the first process of a container, this program inherits them, and has to collect their exit codes.
+            let _usually_not_ours = waitpgid(group, WaitOptions::NOHANG);
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+        Ok(code)
     }
 
     /// Sends a signal to the command and all processes that it has started.
     pub(crate) fn send(&self, signal: Signal) {
-        let id = self.0.id().and_then(|id| Pid::from_raw(id as i32));
-        let _may_have_ended = id.map(|id| kill_process_group(id, signal));
+        let _may_have_ended = self.group.map(|group| kill_process_group(group, signal));
     }
 
     /// Suspends the command and this program, as Ctrl-Z would. What this program holds may expire meanwhile, so the
