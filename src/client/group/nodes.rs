@@ -1,6 +1,6 @@
 //! Which node to call for a group. All clients begin with the same one, and go on to the next when a call fails.
 
-use crate::client::calls::explained;
+use crate::client::calls::{explained, made_here};
 use crate::client::routes::{Node, Ring};
 use crate::client::{Client, ClientError};
 use crate::core::group::GroupName;
@@ -46,6 +46,8 @@ pub(super) struct Nodes {
     current: Arc<Node>,
     /// Those that have failed since a call last worked, or since the last pause.
     tried: Vec<Address>,
+    /// The reason that one of them has given. It says more than a connection to another one that has failed.
+    reason: Option<ClientError>,
     must_pause: bool,
 }
 
@@ -53,7 +55,7 @@ impl Nodes {
     pub(super) fn new(client: Arc<Client>, group: &GroupName) -> Self {
         let group = group.to_string();
         let current = client.ring.coordinator(group.as_bytes());
-        Nodes { client, group, current, tried: Vec::new(), must_pause: false }
+        Nodes { client, group, current, tried: Vec::new(), reason: None, must_pause: false }
     }
 
     /// Calls the next node, over a connection of this kind.
@@ -86,11 +88,15 @@ impl Nodes {
     pub(super) fn answered(&mut self) {
         self.client.ring.answered(&self.current);
         self.tried.clear();
+        self.reason = None;
     }
 
     /// The current call has failed. Returns the error if no other node is worth a try before a pause.
     pub(super) fn failed(&mut self, status: Status) -> Option<ClientError> {
         self.client.ring.failed(&self.current, &status);
+        if !made_here(&status) {
+            self.reason = Some(error(status.clone(), &self.current.address));
+        }
         self.give_up(error(status, &self.current.address))
     }
 
@@ -107,7 +113,7 @@ impl Nodes {
         self.must_pause = is_final(&error) || ring.untried(&[], &self.tried).is_empty();
         self.must_pause.then(|| {
             self.tried.clear();
-            error
+            self.reason.take().filter(|_| !is_final(&error)).unwrap_or(error)
         })
     }
 }

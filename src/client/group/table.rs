@@ -2,6 +2,7 @@
 
 use super::WorkerState;
 use super::nodes::{Service, error, is_final, service};
+use crate::client::calls::made_here;
 use crate::client::{Client, ClientError, no_node};
 use crate::core::group::{GroupName, MAX_SHARDS};
 use crate::core::ring::token::{SegmentCount, Token};
@@ -180,22 +181,25 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let (mut tried, mut last) = (Vec::new(), no_node());
+        let (mut tried, mut last, mut reason) = (Vec::new(), no_node(), None);
         while let Some(node) = self.ring.another(group.as_bytes(), &tried) {
             let answer = async {
                 self.ring.must_answer(&node, self.config.timeout).await?;
                 within(self.config.timeout, ask(service(node.channel().for_ring(node.ring)))).await
             };
-            last = match answer.await {
+            let status = match answer.await {
                 Ok(response) => return Ok(Some(response.into_inner())),
                 Err(status) if status.code() == Code::NotFound => return Ok(None),
-                Err(status) => error(status, &node.address),
+                Err(status) => status,
             };
-            if is_final(&last) {
-                break;
+            // A node's own reason says more than a connection to another one that has failed.
+            match (made_here(&status), error(status, &node.address)) {
+                (_, error) if is_final(&error) => return Err(error),
+                (true, error) => last = error,
+                (false, error) => reason = Some(error),
             }
             tried.push(node.address.clone());
         }
-        Err(last)
+        Err(reason.unwrap_or(last))
     }
 }

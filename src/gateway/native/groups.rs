@@ -61,7 +61,7 @@ pub(super) async fn owner(
     let owner = shown(&store.groups.table(&group, &access).await?).owner(key);
     let moves = || {
         Failed::unavailable(
-            "no worker has this key at the moment: its shard moves, or the group has no worker",
+            "no worker has this key at the moment: its shard moves or waits for its worker, or no worker is active",
         )
     };
     answer(&holds, &told::owner(&owner.ok_or_else(moves)?))

@@ -39,7 +39,7 @@ const HEADERS: [(HeaderName, &str); 3] = [
     (HeaderName::from_static("x-accel-buffering"), "no"),
 ];
 
-/// What is sent while nothing changes.
+/// The comment that a stream sends while nothing changes.
 pub(super) const HEARTBEAT: &[u8] = b":\n";
 
 /// The text of a stream of events, in parts.

@@ -257,22 +257,20 @@ impl Manager {
     /// The transaction has ended.
     pub fn done(&mut self, outcome: Outcome, now: Moment, out: &mut Vec<Action>) -> Result<(), Unreadable> {
         self.adapt_moves(now);
-        match (self.in_progress.take(), outcome) {
-            (Some(InProgress::Read(read)), Outcome::Done(found)) => self.read(read, &found, now, out)?,
-            (Some(InProgress::Write(write)), Outcome::Done(written)) => {
+        let Some(in_progress) = self.in_progress.take() else { return Ok(()) };
+        if outcome == Outcome::Failed {
+            (self.failures, self.paused_until) = (self.failures + 1, now + BACKOFF);
+        }
+        match (in_progress, outcome) {
+            (InProgress::Read(read), Outcome::Done(found)) => self.read(read, &found, now, out)?,
+            (InProgress::Read(read), _) => self.stale = self.stale.max(Some(read)),
+            (InProgress::Write(write), Outcome::Done(written)) => {
                 self.unchanged = unchanged(written.first());
                 self.written(*write, now, out);
             }
-            (in_progress, outcome) => {
-                match in_progress {
-                    Some(InProgress::Write(write)) => self.set_asking(&write, true),
-                    Some(InProgress::Read(read)) => self.stale = self.stale.max(Some(read)),
-                    None => {}
-                }
+            (InProgress::Write(write), _) => {
+                self.set_asking(&write, true);
                 self.look_again();
-                if outcome == Outcome::Failed {
-                    (self.failures, self.paused_until) = (self.failures + 1, now + BACKOFF);
-                }
             }
         }
         Ok(())
@@ -332,7 +330,7 @@ impl Manager {
         }
     }
 
-    /// The other timers need not be exact. A step after each read is enough for them.
+    /// When the first lease ends. The other timers need not be exact. A step after each read is enough for them.
     fn first_lease_ends(&self) -> Moment {
         let ends = self.table.workers.values().filter_map(|entry| self.timers.lease_ends(&entry.profile));
         ends.min().unwrap_or(Moment::MAX)

@@ -20,7 +20,7 @@ use tonic::Request;
 /// How often the ring is looked at.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The groups are listed in one of so many looks, because that takes a scan.
+/// The number of looks from one listing of the groups to the next. A listing takes a scan.
 const LIST_GROUPS: u64 = 3;
 
 /// How many looks are remembered: five minutes.
