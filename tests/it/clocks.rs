@@ -98,7 +98,9 @@ fn node_ignores_a_jump_of_its_wall_clock() {
     let mut nodes = clocks.ring(&[0, 0, 0]);
     let client = rig.client(&addresses(&nodes));
     all_works(&rig, &client, "before");
-    for ahead in [150 * YEAR, 5 * 86_400, -150 * YEAR] {
+    // Linux sets no clock to a time before 1970, and lsm-tree can't write a table then.
+    let back_to_1970 = 86_400 - (now_ms() / 1_000) as i64;
+    for ahead in [150 * YEAR, 5 * 86_400, back_to_1970] {
         clocks.set("3", ahead);
         all_works(&rig, &client, "meanwhile");
         until("the status says so", || (ignored(&rig, &nodes[0]).len() == 1).then_some(()));

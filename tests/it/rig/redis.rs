@@ -1,13 +1,13 @@
 //! A connection for the crate `redis`. Its own one fails if a signal interrupts a read, see [`resumed`].
 
-use super::{Node, resumed};
+use super::{Node, resumed, until};
 use redis::{ConnectionLike, Parser, RedisResult, Value};
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// The longest wait for the next bytes of a reply.
-const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// After this time without a reply, [`until`] looks whether the nodes still work.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Connection {
     socket: Socket,
@@ -18,7 +18,10 @@ struct Socket(TcpStream);
 
 impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        resumed(|| self.0.read(buffer))
+        until("the next bytes of a reply", || match resumed(|| self.0.read(buffer)) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => None,
+            read => Some(read),
+        })
     }
 }
 
