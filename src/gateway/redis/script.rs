@@ -17,13 +17,11 @@ mod runner;
 pub(super) use cache::Scripts;
 pub(super) use runner::RUNNER;
 
-use super::action::Action;
-use super::call::Part;
-use super::commands::{Command, Gathered, Known, number, wrong_number};
-use super::contents::Contents;
-use super::resp::{DEEPEST, Reply, encode_command};
+use crate::core::redis::contents::Contents;
+use crate::core::redis::reply::{DEEPEST, Reply};
+use crate::core::redis::script::Script;
 use crate::wire::MAX_MESSAGE_BYTES;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use limits::{Limits, QUICK, Timer};
 use mlua::debug::DebugEvent;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState};
@@ -54,103 +52,69 @@ const NO_MEMORY: &str = "not enough memory";
 /// With this byte, compiled code begins. The interpreter does not check such code.
 const COMPILED: u8 = 0x1b;
 
-/// A script with its arguments.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Script {
-    source: Bytes,
-    pub(super) keys: Vec<Bytes>,
-    arguments: Vec<Bytes>,
-    pub(super) read_only: bool,
-}
-
 fn exceeds_limits(reply: &Result<Reply, String>) -> bool {
     reply.as_ref().is_err_and(|why| why == TOO_LONG || why == TOO_LARGE)
 }
 
-impl Script {
-    /// Reads the arguments of `EVAL` that follow the script.
-    pub(super) fn command(source: Bytes, arguments: &[Bytes], read_only: bool) -> Result<Command, String> {
-        let (count, arguments) = arguments.split_first().ok_or_else(|| wrong_number("eval"))?;
-        let split = usize::try_from(number(count)?).ok().and_then(|count| arguments.split_at_checked(count));
-        let Some((keys @ [key, ..], arguments)) = split else {
-            return Err(
-                "ERR a script needs at least one key, and as many as it says: EVAL script numkeys key..."
-                    .into(),
-            );
-        };
-        let action =
-            Action::Run(Script { source, keys: keys.to_vec(), arguments: arguments.to_vec(), read_only });
-        let first = Part { key: key.clone(), action, text: Bytes::new() };
-        Ok(Command { first, others: Vec::new(), reply: Gathered::Single })
-    }
+/// Runs a script on this thread. Returns `None` if it needs more than the limits of a first run.
+pub(super) fn run_quickly(script: &Script, contents: &mut Contents) -> Option<Result<Reply, String>> {
+    Some(run(script, contents, QUICK)).filter(|reply| !exceeds_limits(reply))
+}
 
-    /// Appends the command that runs it.
-    pub(super) fn encode(&self, out: &mut BytesMut) {
-        let name = if self.read_only { "EVAL_RO" } else { "EVAL" };
-        let (count, rest) = (self.keys.len().to_string(), [&self.keys[..], &self.arguments].concat());
-        encode_command(&[name.as_bytes(), &self.source, count.as_bytes()], &rest, out);
-    }
-
-    /// Runs the script on this thread. Returns `None` if it needs more than the limits of a first run.
-    pub(super) fn run_quickly(&self, contents: &mut Contents) -> Option<Result<Reply, String>> {
-        Some(self.run(contents, QUICK)).filter(|reply| !exceeds_limits(reply))
-    }
-
-    /// Runs the script on this thread. If it fails, the contents stay as they were.
-    fn run(&self, contents: &mut Contents, limits: Limits) -> Result<Reply, String> {
-        self.evaluate(contents, limits).map_err(|error| {
-            let text = error.to_string();
-            let first = text.lines().next().unwrap_or_default().trim_start_matches("runtime error: ");
-            // An error of a command that the script has not caught keeps its first word.
-            let is_of_command = first
-                .split(' ')
-                .next()
-                .is_some_and(|word| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_uppercase()));
-            match first {
-                _ if first.ends_with(NO_MEMORY) => TOO_LARGE.to_owned(),
-                _ if is_of_command => first.to_owned(),
-                _ => format!("ERR {first}"),
-            }
-        })
-    }
-
-    fn evaluate(&self, contents: &mut Contents, limits: Limits) -> mlua::Result<Reply> {
-        if self.source.first() == Some(&COMPILED) {
-            return Err(mlua::Error::runtime("ERR a script is text"));
+/// Runs a script on this thread. If it fails, the contents stay as they were.
+fn run(script: &Script, contents: &mut Contents, limits: Limits) -> Result<Reply, String> {
+    evaluate(script, contents, limits).map_err(|error| {
+        let text = error.to_string();
+        let first = text.lines().next().unwrap_or_default().trim_start_matches("runtime error: ");
+        // An error of a command that the script has not caught keeps its first word.
+        let is_of_command = first
+            .split(' ')
+            .next()
+            .is_some_and(|word| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_uppercase()));
+        match first {
+            _ if first.ends_with(NO_MEMORY) => TOO_LARGE.to_owned(),
+            _ if is_of_command => first.to_owned(),
+            _ => format!("ERR {first}"),
         }
-        let machine = MACHINE.take().map_or_else(Machine::new, Ok)?;
-        let Machine { lua, new_globals, compiled } = &machine;
-        lua.set_app_data(Run { contents: contents.part(&self.keys), read_only: self.read_only });
-        let (globals, of_strings): (Table, Table) = new_globals.call(())?;
-        lua.set_type_metatable::<LuaString>(Some(of_strings));
-        limit(lua, limits)?;
-        for (name, texts) in [("KEYS", &self.keys), ("ARGV", &self.arguments)] {
-            // One by one, because Rust can refer to only some thousand values of Lua at a time.
-            let table = lua.create_table()?;
-            texts.iter().try_for_each(|text| table.raw_push(lua.create_string(text)?))?;
-            globals.raw_set(name, table)?;
-        }
-        let source = lua.create_string(&self.source)?;
-        let script = match compiled.raw_get::<Option<Function>>(&source)? {
-            Some(script) => script,
-            None => {
-                // A script that is a single expression needs no `return`.
-                let script =
-                    compile(lua, b"return ", &self.source).or_else(|_| compile(lua, b"", &self.source))?;
-                compiled.raw_set(source, &script)?;
-                script
-            }
-        };
-        script.set_environment(globals)?;
-        let result = script.call(())?;
-        // Reading the result runs no code of the script, and its size is limited.
-        lua.remove_global_hook();
-        lua.set_memory_limit(0)?;
-        let reply = from_lua(result, 0, &mut 0)?;
-        lua.remove_app_data::<Run>().into_iter().for_each(|run| contents.merge(run.contents));
-        MACHINE.set((lua.used_memory() <= KEPT_BYTES).then_some(machine));
-        Ok(reply)
+    })
+}
+
+fn evaluate(script: &Script, contents: &mut Contents, limits: Limits) -> mlua::Result<Reply> {
+    if script.source.first() == Some(&COMPILED) {
+        return Err(mlua::Error::runtime("ERR a script is text"));
     }
+    let machine = MACHINE.take().map_or_else(Machine::new, Ok)?;
+    let Machine { lua, new_globals, compiled } = &machine;
+    lua.set_app_data(Run { contents: contents.part(&script.keys), script: script.clone() });
+    let (globals, of_strings): (Table, Table) = new_globals.call(())?;
+    lua.set_type_metatable::<LuaString>(Some(of_strings));
+    limit(lua, limits)?;
+    for (name, texts) in [("KEYS", &script.named_keys().collect()), ("ARGV", &script.arguments)] {
+        // One by one, because Rust can refer to only some thousand values of Lua at a time.
+        let table = lua.create_table()?;
+        texts.iter().try_for_each(|text| table.raw_push(lua.create_string(text)?))?;
+        globals.raw_set(name, table)?;
+    }
+    let source = lua.create_string(&script.source)?;
+    let function = match compiled.raw_get::<Option<Function>>(&source)? {
+        Some(function) => function,
+        None => {
+            // A script that is a single expression needs no `return`.
+            let function =
+                compile(lua, b"return ", &script.source).or_else(|_| compile(lua, b"", &script.source))?;
+            compiled.raw_set(source, &function)?;
+            function
+        }
+    };
+    function.set_environment(globals)?;
+    let result = function.call(())?;
+    // Reading the result runs no code of the script, and its size is limited.
+    lua.remove_global_hook();
+    lua.set_memory_limit(0)?;
+    let reply = from_lua(result, 0, &mut 0)?;
+    lua.remove_app_data::<Run>().into_iter().for_each(|run| contents.merge(run.contents));
+    MACHINE.set((lua.used_memory() <= KEPT_BYTES).then_some(machine));
+    Ok(reply)
 }
 
 thread_local! {
@@ -169,7 +133,7 @@ struct Machine {
 /// What the commands of the running script work on.
 struct Run {
     contents: Contents,
-    read_only: bool,
+    script: Script,
 }
 
 impl Machine {
@@ -234,16 +198,8 @@ fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, String> {
         return Err("ERR the arguments of redis.call are too many or too large".into());
     }
     let arguments = arguments.iter().map(text).collect::<Result<Vec<_>, _>>()?;
-    let (name, arguments) = arguments.split_first().ok_or("ERR redis.call needs a command")?;
-    let known = Known::named(name).ok_or("ERR a script can only use commands for its keys")?;
-    if run.read_only && known.writes {
-        return Err("ERR a read-only script can't change its keys: use EVAL".into());
-    }
-    let command = known.command(arguments, Bytes::new())?;
-    // A command that fails must change nothing, also if the script goes on.
-    command.parts().try_for_each(|part| run.contents.act(&part.key, &Action::Exists).map(drop))?;
-    let replies = command.parts().map(|part| Ok((run.contents.act(&part.key, &part.action)?, false)));
-    Ok(command.reply.gather(replies.collect::<Result<Vec<_>, String>>()?.into_iter()))
+    let Run { contents, script } = &mut *run;
+    script.call(contents, &arguments).map(Reply::in_version_two)
 }
 
 fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
@@ -262,7 +218,7 @@ fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
             let all = all.into_iter().map(|one| to_lua(lua, one)).collect::<mlua::Result<Vec<_>>>()?;
             Ok(Value::Table(lua.create_sequence_from(all)?))
         }
-        Reply::Map(_) | Reply::ListOf(_) => Ok(Value::Nil),
+        _ => Ok(Value::Nil),
     }
 }
 

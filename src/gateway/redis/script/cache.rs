@@ -1,8 +1,9 @@
 //! The scripts that a node remembers, so that clients can name them by their hashes.
 
-use super::Script;
-use crate::gateway::redis::commands::{Command, wrong_number};
-use crate::gateway::redis::resp::Reply;
+use crate::core::record::database::Database;
+use crate::core::redis::commands::{Command, wrong_number};
+use crate::core::redis::reply::Reply;
+use crate::core::redis::script::Script;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use bytes::Bytes;
 use std::collections::HashMap;
@@ -45,6 +46,7 @@ impl Scripts {
     pub(in crate::gateway::redis) fn command(
         &self,
         name: &str,
+        database: Database,
         arguments: &[Bytes],
     ) -> Result<Command, String> {
         let [script, _, ..] = arguments else { return Err(wrong_number(name)) };
@@ -55,7 +57,7 @@ impl Scripts {
                 script.clone()
             }
         };
-        Script::command(source, &arguments[1..], name.ends_with("_ro"))
+        Script::command(source, database, &arguments[1..], name.ends_with("_ro"))
     }
 
     /// Carries out `SCRIPT`.

@@ -5,11 +5,12 @@ use crate::core::record::{Record, Version};
 /// Runs a script on a key with this value. Returns its reply, and the value afterwards.
 fn run(source: &str, arguments: &[&str], value: Option<&str>) -> (Result<Reply, String>, Option<Bytes>) {
     let record = value.map(|value| Record::value(Version { hlc: 1, node: 1 }, value.to_owned()));
-    let mut contents = Contents::new([("k".into(), record)], Time { now_ms: 1_000, latest_ms: 1_000 });
+    let mut contents =
+        Contents::new([("k".into(), record)], Time { now_ms: 1_000, latest_ms: 1_000 }, Default::default());
     let arguments = arguments.iter().map(|text| Bytes::from((*text).to_owned())).collect();
     let script =
-        Script { source: source.to_owned().into(), arguments, keys: vec!["k".into()], read_only: false };
-    let reply = script.run(&mut contents, limits::FULL);
+        Script { source: source.to_owned().into(), arguments, keys: vec!["k".into()], ..Script::default() };
+    let reply = super::run(&script, &mut contents, limits::FULL);
     (reply, contents.value("k"))
 }
 
@@ -161,10 +162,15 @@ fn large_numbers_of_values_do_not_end_the_node() {
     let run = |source: &str, arguments: usize| {
         let time = std::time::Duration::from_secs(600);
         let arguments = vec!["x".into(); arguments];
-        let script =
-            Script { source: source.to_owned().into(), arguments, keys: vec!["k".into()], read_only: false };
-        let mut contents = Contents::new([("k".into(), None)], Time { now_ms: 1_000, latest_ms: 1_000 });
-        script.run(&mut contents, Limits { time, time_with_calls: time, ..limits::FULL })
+        let script = Script {
+            source: source.to_owned().into(),
+            arguments,
+            keys: vec!["k".into()],
+            ..Script::default()
+        };
+        let mut contents =
+            Contents::new([("k".into(), None)], Time { now_ms: 1_000, latest_ms: 1_000 }, Default::default());
+        super::run(&script, &mut contents, Limits { time, time_with_calls: time, ..limits::FULL })
     };
     let fails = |source: &str, why: &str| {
         let reply = run(source, 0);
