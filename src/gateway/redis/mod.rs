@@ -562,7 +562,8 @@ mod tests {
 
     #[tokio::test]
     async fn scripts_see_the_commands_around_them() {
-        let (adds, fails) = ("EVAL redis.call('incr',KEYS[1]) 1 n", "EVAL redis.call('incr',KEYS[1])+{} 1 n");
+        let (adds, fails) =
+            ("EVAL return(redis.call('incr',KEYS[1])) 1 n", "EVAL return(redis.call('incr',KEYS[1])+{}) 1 n");
         let all = replies(1 << 20, &["SET n 1", adds, fails, "INCR n", adds, "GET n", "QUIT"]).await;
         assert!(
             all.starts_with("+OK\r\n:2\r\n-ERR ") && all.ends_with(":3\r\n:4\r\n$1\r\n4\r\n+OK\r\n"),
