@@ -6,6 +6,7 @@
 //! - Invalid arguments are refused even where Redis doesn't look at them, because the key is missing or has another type.
 //! - The members of a set, and keys, come in another order.
 //! - A score has as few digits as possible, as since Redis 7.2.
+//! - If a script returns a number of 2^63 or more, it becomes the highest integer. In Redis, that depends on the processor.
 //! - Commands beyond the [limits](LIMITS) are refused, so they are not sent.
 //! - The generator leaves out `INCR` of a value like `007`, sums of decimal numbers that Redis rounds, cursors other than
 //!   0, and `SELECT` of a database that doesn't exist.
@@ -107,6 +108,7 @@ fn agree(command: &[String], ours: &Value, theirs: &Value) -> bool {
     let unit = if name.starts_with('P') { 1_000 } else { 1 };
     let (our_text, their_text) = (comparable(name, ours), comparable(name, theirs));
     match (ours, theirs) {
+        (Value::Int(i64::MAX), Value::Int(i64::MIN)) => command[0] == "EVAL",
         // A time to live begins when its command arrives.
         (Value::Int(ours), Value::Int(theirs @ 0..))
             if name.ends_with("TTL") || name.ends_with("EXPIRETIME") =>
