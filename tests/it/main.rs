@@ -50,6 +50,7 @@ mod partition;
 mod pauses;
 mod pipeline;
 mod redis;
+mod redis_transactions;
 mod released;
 mod removal;
 mod scan;
