@@ -53,8 +53,10 @@ impl<'r> Clocks<'r> {
         self.set(name, ahead);
         let (library, file, data) = (self.library.clone(), self.file(name), self.rig.data(name));
         let variables = [("LD_PRELOAD", library.to_str().unwrap()), ("FAKE_CLOCK", file.to_str().unwrap())];
-        let place = ["--listen", listen, "--ring", self.rig.ring(), "--data-dir", data.to_str().unwrap()];
-        self.rig.spawn_with(&variables, "storeserver", &[&place, arguments].concat())
+        let place = ["--listen", listen, "--ring", self.rig.ring()];
+        let disk = ["--data-dir", data.to_str().unwrap()];
+        let disk = if arguments.contains(&"--memory") { &[][..] } else { &disk };
+        self.rig.spawn_with(&variables, "storeserver", &[&place, disk, arguments].concat())
     }
 
     /// A settled ring of nodes named "1" and so on, whose clocks are this many seconds ahead.
@@ -110,6 +112,21 @@ fn node_ignores_a_jump_of_its_wall_clock() {
     }
     nodes[2].says("wall clock is wrong and is ignored");
     nodes[2].says("wall clock is plausible again");
+}
+
+#[test]
+fn node_in_memory_ignores_a_wall_clock_before_1970() {
+    let rig = Rig::new();
+    let Some(clocks) = Clocks::new(&rig) else { return };
+    let mut node = clocks.node("1", &rig.any_port(), 0, &["--bootstrap", "--memory"]);
+    let client = rig.client(&[node.address()]);
+    all_works(&rig, &client, "before");
+    clocks.set("1", -150 * YEAR);
+    all_works(&rig, &client, "meanwhile");
+    node.says("wall clock is wrong and is ignored");
+    clocks.set("1", 0);
+    node.says("wall clock is plausible again");
+    all_works(&rig, &client, "afterwards");
 }
 
 #[test]
