@@ -295,7 +295,9 @@ pub enum Mutant {
     NameTakenOver,
     /// A worker keeps its lease although it never releases a revoked shard.
     HandoverUnlimited,
-    /// The lease of such a worker is ended, and not waited out.
+    /// A shard that a worker gives back is not revoked, so its handover has no limit.
+    ReturnUnlimited,
+    /// The lease of a worker that exceeds its handover is ended, and not waited out.
     EvictedAtOnce,
     /// A worker counts its lease from when the answer arrives.
     LeaseFromAnswer,
@@ -442,7 +444,7 @@ impl Mutant {
     ];
 
     /// The bugs of groups.
-    pub const GROUPS: [Mutant; 14] = [
+    pub const GROUPS: [Mutant; 15] = [
         Mutant::StepUnconditional,
         Mutant::RenewalOverlooked,
         Mutant::DriftIgnored,
@@ -451,6 +453,7 @@ impl Mutant {
         Mutant::FreedClaimKept,
         Mutant::NameTakenOver,
         Mutant::HandoverUnlimited,
+        Mutant::ReturnUnlimited,
         Mutant::EvictedAtOnce,
         Mutant::LeaseFromAnswer,
         Mutant::RefusalTakenAsRenewal,

@@ -202,9 +202,15 @@ impl Client {
         self.group(election, options.shards(1)).await
     }
 
-    /// The leader of an election; `None` if it has none now.
+    /// The leader of an election; `None` if it has none now. A group of several shards is refused.
     pub async fn leader(&self, election: &str) -> Result<Option<Owner>, ClientError> {
-        Ok(self.group_table(election).await?.and_then(|table| table.holder(0)))
+        match self.group_table(election).await? {
+            Some(table) if table.shards() > 1 => Err(ClientError::Invalid(format!(
+                "the group \"{election}\" has {} shards, so it is no election: ask for the owner of a key instead",
+                table.shards()
+            ))),
+            table => Ok(table.and_then(|table| table.holder(0))),
+        }
     }
 
     /// Announces this program as an instance of a service, until it leaves or dies. Others [discover](Client::discover)

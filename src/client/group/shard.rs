@@ -146,6 +146,10 @@ impl Shard {
         self.0.usage.borrow().stage == Stage::Kept && self.0.worker.has_lease()
     }
 
+    pub(super) fn has_holds(&self) -> bool {
+        self.0.usage.borrow().holds > 0
+    }
+
     /// Returns whether the shard had not come so far yet.
     pub(super) fn reach(&self, stage: Stage) -> bool {
         self.0.usage.send_if_modified(|usage| {
@@ -155,7 +159,7 @@ impl Shard {
         })
     }
 
-    /// Runs the work on this shard. Returns when it can be released.
+    /// Runs the work on this shard. Returns when it can be released, or when it has rested after a failure.
     pub(super) async fn work(self, run: Option<Run>) -> Self {
         if let Some(run) = run {
             let ran = tokio::select! {
@@ -170,11 +174,11 @@ impl Shard {
                 tracing::warn!(%group, shard, error, "the work on a shard has failed");
                 if self.reach(Stage::Revoked) {
                     tokio::time::sleep(RESTART_AFTER).await;
+                    return self;
                 }
             }
         }
         self.until(|usage| usage.stage >= Stage::Revoked && usage.holds == 0).await;
-        self.reach(Stage::Gone);
         self
     }
 }

@@ -132,11 +132,11 @@ impl Working {
                     self.worker.leave(&mut self.orders);
                 }
                 Some(Ok(shard)) = self.running.join_next() => {
-                    self.finished(&shard);
+                    self.ended(shard);
                     // Shards that end together are released together.
                     tokio::task::yield_now().await;
                     while let Some(Ok(shard)) = self.running.try_join_next() {
-                        self.finished(&shard);
+                        self.ended(shard);
                     }
                 }
                 response = self.responses.next() => match response {
@@ -244,9 +244,17 @@ impl Working {
         Ok(())
     }
 
-    fn finished(&mut self, shard: &Shard) {
-        self.shared.shards.write().unwrap_or_else(PoisonError::into_inner).remove(&shard.number());
-        self.worker.finished(Segment(shard.number() as u16));
+    /// [`Shard::work`] has returned.
+    fn ended(&mut self, shard: Shard) {
+        let number = Segment(shard.number() as u16);
+        if shard.has_holds() {
+            self.worker.give_back(number);
+            self.running.spawn(shard.work(None));
+        } else {
+            shard.reach(Stage::Gone);
+            self.shared.shards.write().unwrap_or_else(PoisonError::into_inner).remove(&shard.number());
+            self.worker.finished(number);
+        }
     }
 }
 
@@ -256,6 +264,7 @@ fn request(renewal: &Renewal, join: Option<Join>) -> WorkRequest {
         sent_ms: renewal.sent.as_millis() as u64,
         revision: renewal.revision,
         holding: renewal.holding.iter().map(|shard| shard.0.into()).collect(),
+        returning: renewal.returning.iter().map(|shard| shard.0.into()).collect(),
         leaving: renewal.is_leaving,
     }
 }

@@ -4,8 +4,10 @@ use super::Groups;
 use crate::core::coordinator::Reply;
 use crate::core::group::{Action, Assignment, Ending, GroupName, Manager, Outcome, StreamId, Table};
 use crate::core::ring::node::Moment;
+use crate::core::transaction::Item;
 use crate::store::calls::Stage;
 use crate::store::error::StoreError;
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, Fuse};
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
@@ -22,8 +24,10 @@ const WATCH_AGAIN: Duration = Duration::from_secs(1);
 /// The last thing that a client has to hear, once there is one. An error ends its stream.
 type Latest<T> = Option<Result<T, StoreError>>;
 
-/// A transaction in progress.
-type Transacting = BoxFuture<'static, Result<Vec<Option<Reply>>, StoreError>>;
+/// A transaction, its result, and one in progress.
+type Items = Vec<(Bytes, Item)>;
+type Transacted = Result<Vec<Option<Reply>>, StoreError>;
+type Transacting = BoxFuture<'static, Transacted>;
 
 /// What the manager tells a worker or an operator.
 #[derive(Clone)]
@@ -46,6 +50,14 @@ struct State {
     last_stream: StreamId,
     /// When it last had a client.
     used: Moment,
+    /// The last table that the manager has published.
+    table: Option<Arc<Table>>,
+}
+
+impl State {
+    fn tell(&self, stream: StreamId, told: Told) {
+        self.clients.get(&stream).map(|client| client.send_replace(Some(Ok(told))));
+    }
 }
 
 /// The stream of a worker or an operator. Dropping it disconnects that client.
@@ -62,7 +74,8 @@ pub(super) fn stopping() -> StoreError {
 impl Managed {
     pub(super) fn start(groups: Arc<Groups>, group: GroupName) -> Arc<Self> {
         let manager = Manager::new(group.clone());
-        let state = State { manager, clients: HashMap::new(), last_stream: 0, used: groups.ring.now() };
+        let state =
+            State { manager, clients: HashMap::new(), last_stream: 0, used: groups.ring.now(), table: None };
         let managed = Arc::new(Managed {
             state: Mutex::new(state),
             wake: Notify::new(),
@@ -112,42 +125,13 @@ impl Managed {
 
     /// Runs the manager until it has had no client for a while.
     async fn drive(self: &Arc<Self>, groups: &Arc<Groups>, group: &GroupName) -> Result<(), StoreError> {
-        let (mut transaction, mut ended, mut table) = (Fuse::<Transacting>::terminated(), None, None);
+        let (mut transaction, mut ended) = (Fuse::<Transacting>::terminated(), None);
         while !self.remove_if_unused(groups, group) {
-            let due = {
-                let (now, state, mut actions) = (groups.ring.now(), &mut *self.state.lock(), Vec::new());
-                let error =
-                    ended.as_ref().and_then(|ended: &Result<_, StoreError>| ended.as_ref().err().cloned());
-                if let Some(ended) = ended.take() {
-                    state.manager.done(outcome(ended), now, &mut actions)?;
-                }
-                let due = state.manager.advance(now, groups.ring.location().ring_time().now_ms, &mut actions);
-                let mut is_new = false;
-                for action in actions {
-                    let (stream, told) = match action {
-                        Action::Assign(stream, assignment) => (stream, Told::Assignment(assignment)),
-                        Action::End(stream, ending) => (stream, Told::Ending(ending)),
-                        Action::Publish(published) => {
-                            (table, is_new) = (Some(published), true);
-                            continue;
-                        }
-                        Action::Transact(items) => {
-                            let requests = groups.requests.clone();
-                            transaction = async move { requests.transact(items).await }.boxed().fuse();
-                            continue;
-                        }
-                    };
-                    state.clients.get(&stream).map(|client| client.send_replace(Some(Ok(told))));
-                }
-                match (state.manager.has_stalled(), error) {
-                    (true, Some(error)) => self.fail(state, &stalled(group, &error)),
-                    (false, _) if is_new || matches!(*self.tables.borrow(), Some(Err(_))) => {
-                        self.tables.send_replace(table.clone().map(Ok));
-                    }
-                    _ => {}
-                }
-                due
-            };
+            let (due, items) = self.advance(groups, group, ended.take())?;
+            if let Some(items) = items {
+                let requests = groups.requests.clone();
+                transaction = async move { requests.transact(items).await }.boxed().fuse();
+            }
             tokio::select! {
                 result = &mut transaction => ended = Some(result),
                 () = self.wake.notified() => {}
@@ -155,6 +139,38 @@ impl Managed {
             }
         }
         Ok(())
+    }
+
+    /// Lets the manager act, and tells its clients. Returns when it is due again, and the transaction to begin.
+    fn advance(
+        &self,
+        groups: &Groups,
+        group: &GroupName,
+        ended: Option<Transacted>,
+    ) -> Result<(Option<Moment>, Option<Items>), StoreError> {
+        let (now, state, mut actions) = (groups.ring.now(), &mut *self.state.lock(), Vec::new());
+        let error = ended.as_ref().and_then(|ended| ended.as_ref().err().cloned());
+        if let Some(ended) = ended {
+            state.manager.done(outcome(ended), now, &mut actions)?;
+        }
+        let due = state.manager.advance(now, groups.ring.location().ring_time().now_ms, &mut actions);
+        let (mut items, mut is_new) = (None, false);
+        for action in actions {
+            match action {
+                Action::Assign(stream, assignment) => state.tell(stream, Told::Assignment(assignment)),
+                Action::End(stream, ending) => state.tell(stream, Told::Ending(ending)),
+                Action::Publish(table) => (state.table, is_new) = (Some(table), true),
+                Action::Transact(next) => items = Some(next),
+            }
+        }
+        match (state.manager.has_stalled(), error) {
+            (true, Some(error)) => self.fail(state, &stalled(group, &error)),
+            (false, _) if is_new || matches!(*self.tables.borrow(), Some(Err(_))) => {
+                self.tables.send_replace(state.table.clone().map(Ok));
+            }
+            _ => {}
+        }
+        Ok((due, items))
     }
 
     fn remove_if_unused(self: &Arc<Self>, groups: &Groups, group: &GroupName) -> bool {
@@ -193,7 +209,7 @@ impl Managed {
     }
 }
 
-fn outcome(ended: Result<Vec<Option<Reply>>, StoreError>) -> Outcome {
+fn outcome(ended: Transacted) -> Outcome {
     match ended {
         Ok(replies) => {
             Outcome::Done(replies.into_iter().map(|it| it.map(|it| (it.version, it.value))).collect())
@@ -210,8 +226,13 @@ fn stalled(group: &GroupName, error: &StoreError) -> StoreError {
 impl Client {
     /// Gives the manager an input for this stream.
     pub(super) fn tell(&self, input: impl FnOnce(&mut Manager, StreamId)) {
-        input(&mut self.managed.state.lock().manager, self.stream);
-        self.managed.wake.notify_one();
+        let manager = &mut self.managed.state.lock().manager;
+        let before = manager.next_step();
+        input(manager, self.stream);
+        // Most renewals only join a step that is planned already.
+        if manager.next_step() < before {
+            self.managed.wake.notify_one();
+        }
     }
 
     /// The next thing to tell the client. It skips assignments that have been replaced.

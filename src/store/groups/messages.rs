@@ -10,13 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub(crate) fn renewal(request: pb::WorkRequest) -> Result<Renewal, StoreError> {
-    if request.holding.len() > MAX_SHARDS {
+    if request.holding.len().max(request.returning.len()) > MAX_SHARDS {
         return Err(StoreError::Invalid(format!("a worker holds at most {MAX_SHARDS} shards")));
     }
     Ok(Renewal {
         sent: Duration::from_millis(request.sent_ms),
         revision: request.revision,
         holding: request.holding.into_iter().map(convert::segment).collect::<Result<_, _>>()?,
+        returning: request.returning.into_iter().map(convert::segment).collect::<Result<_, _>>()?,
         is_leaving: request.leaving,
     })
 }

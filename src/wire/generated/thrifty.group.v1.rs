@@ -17,6 +17,10 @@ pub struct WorkRequest {
     /// The worker leaves: it finishes its shards, and never begins one again.
     #[prost(bool, tag = "5")]
     pub leaving: bool,
+    /// The shards in `holding` that it gives back unasked, because their work has failed. The node revokes them, so
+    /// `handover_ms` also limits how long the rest of that work may take.
+    #[prost(uint32, repeated, tag = "6")]
+    pub returning: ::prost::alloc::vec::Vec<u32>,
 }
 /// What a worker says about itself. Its name, address and labels have at most 2048 bytes, and no control characters.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -166,6 +166,8 @@ async fn wrong_workers_are_refused(client: &Arc<Client>) {
     assert!(refusal("state", worker("a").shards(100)).await.contains("a power of two"));
     assert!(refusal("state", worker("a\n")).await.contains("control characters"));
     assert!(refusal("state", worker("a").lease(Duration::ZERO)).await.contains("a lease lasts"));
+    assert!(refusal("state", worker("a").label("", "east")).await.contains("a label needs a key"));
+    assert!(client.leader("state").await.unwrap_err().to_string().contains("it is no election"));
 }
 
 async fn the_keys_of_groups_stay_hidden(client: &Arc<Client>) {
@@ -226,5 +228,24 @@ fn a_worker_that_does_not_hand_over_in_time_loses_its_lease() {
         assert!(!holds.is_held() && holds.put("state", "late").await.is_err());
         drop(holds);
         has(&a, 2).await;
+    });
+}
+
+#[test]
+fn a_hold_that_outlasts_failed_work_has_the_limit_of_a_handover() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let client = client(&rig, &[node.address()]);
+    let (held, mut holds) = mpsc::unbounded_channel();
+    let fails = worker("a").lease(Duration::from_secs(3)).handover(Duration::ZERO).run(move |shard| {
+        held.send(shard.hold()).unwrap();
+        std::future::ready(Err("a mistake"))
+    });
+    rig.wait(async {
+        let _a = client.election("work", fails).await.unwrap();
+        let hold = holds.recv().await.unwrap().unwrap();
+        let b = client.election("work", worker("b")).await.unwrap();
+        tokio::time::timeout(crate::rig::LONGEST, has(&b, 1)).await.unwrap();
+        assert!(!hold.is_held());
     });
 }

@@ -219,6 +219,11 @@ impl Manager {
         self.stale = self.stale.max(Some(Read::Leases));
     }
 
+    /// When the next step is due. If an input of a stream leaves this as it is, [`Manager::advance`] need not be called.
+    pub fn next_step(&self) -> Moment {
+        self.next_step
+    }
+
     /// Whether this node can't read or write the group now.
     pub fn has_stalled(&self) -> bool {
         self.failures >= STALLED_AFTER

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The shortest lease. It has to outlast a few slow writes.
-const LEAST_LEASE: Duration = Duration::from_secs(1);
+pub const LEAST_LEASE: Duration = Duration::from_secs(1);
 
 /// The longest lease, grace time and handover.
-const LONGEST: Duration = Duration::from_secs(3600);
+pub const LONGEST_TIME: Duration = Duration::from_secs(3600);
 
 /// The highest weight.
 const MAX_WEIGHT: u32 = 1_000_000;
@@ -71,14 +71,17 @@ pub enum Invalid {
     /// One of the worker's texts would break lines in tables and logs.
     #[error("the name, address and labels of a worker can't have control characters, such as line breaks")]
     Control,
+    /// A label has no key.
+    #[error("a label needs a key")]
+    NoKey,
     /// The weight.
     #[error("the weight of a worker is from 1 to {MAX_WEIGHT}, not {0}")]
     Weight(u32),
     /// The lease.
-    #[error("a lease lasts from {LEAST_LEASE:?} to {LONGEST:?}, not {0:?}")]
+    #[error("a lease lasts from {LEAST_LEASE:?} to {LONGEST_TIME:?}, not {0:?}")]
     Lease(Duration),
     /// The grace time or the time for a handover.
-    #[error("the grace time and the time for a handover are at most {LONGEST:?}, not {0:?}")]
+    #[error("the grace time and the time for a handover are at most {LONGEST_TIME:?}, not {0:?}")]
     Time(Duration),
 }
 
@@ -94,13 +97,16 @@ impl Profile {
         if self.texts().any(|text| text.contains(char::is_control)) {
             return Err(Invalid::Control);
         }
+        if self.labels.contains_key("") {
+            return Err(Invalid::NoKey);
+        }
         if !(1..=MAX_WEIGHT).contains(&self.weight) {
             return Err(Invalid::Weight(self.weight));
         }
-        if !(LEAST_LEASE..=LONGEST).contains(&self.lease) {
+        if !(LEAST_LEASE..=LONGEST_TIME).contains(&self.lease) {
             return Err(Invalid::Lease(self.lease));
         }
-        if self.grace.max(self.handover) > LONGEST {
+        if self.grace.max(self.handover) > LONGEST_TIME {
             return Err(Invalid::Time(self.grace.max(self.handover)));
         }
         let count = |shards: u32| {
@@ -127,6 +133,8 @@ pub struct Renewal {
     pub revision: u64,
     /// The shards on which it works, also those that it is giving away.
     pub holding: BTreeSet<Shard>,
+    /// The shards among these that it gives back unasked.
+    pub returning: BTreeSet<Shard>,
     /// It leaves the group, and will never begin a shard again.
     pub is_leaving: bool,
 }
@@ -136,6 +144,11 @@ impl Renewal {
     pub(super) fn releases(&self, shard: Shard, token: u64) -> bool {
         let is_past = token <= self.revision || self.is_leaving || planted(Mutant::UnseenClaimReleased);
         is_past && !self.holding.contains(&shard)
+    }
+
+    /// Whether the worker wants the claim with this token to be revoked.
+    pub(super) fn returns(&self, shard: Shard, token: u64) -> bool {
+        token <= self.revision && self.returning.contains(&shard) && !planted(Mutant::ReturnUnlimited)
     }
 }
 

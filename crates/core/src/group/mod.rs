@@ -45,7 +45,7 @@ mod worker;
 
 pub use codec::Unreadable;
 pub use manager::{Action, Ending, Manager, Outcome, StreamId};
-pub use messages::{Assignment, Grant, Invalid, Profile, Renewal, WorkerId};
+pub use messages::{Assignment, Grant, Invalid, LEAST_LEASE, LONGEST_TIME, Profile, Renewal, WorkerId};
 pub use table::{Claim, Entry, State, Table};
 pub use worker::{Order, Worker};
 

@@ -170,7 +170,9 @@ impl Step {
                 *claim = target.map(|holder| Claim { holder, token: *revision, is_revoked: false });
                 moved.push(shard);
             } else if let Some(claim) = claim {
-                claim.is_revoked |= target != Some(claim.holder);
+                let is_returned =
+                    renewals.get(&claim.holder).is_some_and(|it| it.returns(shard, claim.token));
+                claim.is_revoked |= is_returned || target != Some(claim.holder);
             }
         }
         moved

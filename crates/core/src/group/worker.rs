@@ -49,6 +49,8 @@ pub struct Worker {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Stage {
     Working,
+    /// It is handed over, but the node has not revoked it yet.
+    Returning,
     HandingOver,
     Abandoned,
 }
@@ -116,6 +118,12 @@ impl Worker {
         self.has_news = true;
     }
 
+    /// The work on a shard has failed, but some of it still runs. The node revokes the shard, and so limits that time.
+    pub fn give_back(&mut self, shard: Shard) {
+        self.shards.entry(shard).and_modify(|(_, stage)| *stage = Stage::Returning.max(*stage));
+        self.has_news = true;
+    }
+
     /// Hands all shards over, and leaves the group. The node ends the stream when that is done.
     pub fn leave(&mut self, out: &mut Vec<Order>) {
         (self.is_leaving, self.has_news) = (true, true);
@@ -141,11 +149,12 @@ impl Worker {
             (due, self.asked, self.has_news) = (now + wait(false), Some((now, false)), true);
         }
         if std::mem::take(&mut self.has_news) {
-            let holding = self.shards.keys().copied().collect();
+            let returning = self.shards.iter().filter(|(_, (_, stage))| *stage == Stage::Returning);
             out.push(Order::Send(Renewal {
                 sent: now,
                 revision: self.revision,
-                holding,
+                holding: self.shards.keys().copied().collect(),
+                returning: returning.map(|(shard, _)| *shard).collect(),
                 is_leaving: self.is_leaving,
             }));
         }

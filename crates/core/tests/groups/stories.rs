@@ -131,6 +131,14 @@ fn a_shard_whose_work_hangs_moves_after_the_handover_and_one_lease() {
 }
 
 #[test]
+fn failed_work_whose_rest_hangs_has_the_same_limit() {
+    let mut world = group_of(&["a", "b"].map(profile));
+    world.processes[0].cleanup = None;
+    world.fail_work(0);
+    assert_eq!([starts(&mut world, 37 * SECOND), starts(&mut world, 5 * SECOND)], [0, 128]);
+}
+
+#[test]
 fn a_slow_ring_grants_many_shards_without_letting_the_lease_end() {
     let mut world = World::new(0);
     world.item_time = 10 * MS;

@@ -107,6 +107,7 @@ enum AtProcess {
     Timer,
     Assignment(StreamId, Assignment),
     Ended(StreamId, Option<Ending>),
+    Fail,
     Finished(Shard, u64),
     Leave,
 }
@@ -188,12 +189,9 @@ impl World {
         self.close(process);
     }
 
-    /// The work on one of a worker's shards ends by itself.
+    /// The work on one of a worker's shards fails. The rest of it takes as long to stop as any work of this worker.
     pub(crate) fn fail_work(&mut self, process: usize) {
-        let kept = self.processes[process].work.iter().find(|(_, work)| !work.is_stopping);
-        if let Some((shard, work)) = kept {
-            self.after(0, Event::Process(process, AtProcess::Finished(*shard, work.token)));
-        }
+        self.after(0, Event::Process(process, AtProcess::Fail));
     }
 
     pub(crate) fn drain(&mut self, name: &str, drains: bool) {
@@ -413,6 +411,12 @@ impl World {
                 if it.work.get(&shard).is_some_and(|work| work.token == token) {
                     it.work.remove(&shard);
                     it.worker.finished(shard);
+                }
+            }
+            AtProcess::Fail => {
+                if let Some((&shard, _)) = it.work.iter().find(|(_, work)| !work.is_stopping) {
+                    it.worker.give_back(shard);
+                    orders.push(Order::HandOver(shard));
                 }
             }
             AtProcess::Leave => {
