@@ -18,15 +18,17 @@ impl Drop for Demo {
     }
 }
 
-/// Starts the demonstration, and returns the address of its first node.
-fn start() -> (Demo, String) {
+/// Starts the demonstration, and waits until it has said `awaited`. Returns the address of its first node.
+fn start(options: &[&str], awaited: Option<&str>) -> (Demo, String) {
     let mut demo = Command::new(program("storectl"));
-    demo.arg("demo").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut demo = demo.spawn().unwrap();
-    let mut said = BufReader::new(demo.stderr.take().unwrap()).lines().map_while(Result::ok);
+    demo.arg("demo").args(options).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut demo = Demo(demo.spawn().unwrap());
+    let mut said = BufReader::new(demo.0.stderr.take().unwrap()).lines().map_while(Result::ok);
     let page = said.find_map(|line| Some(line.split_once("watch it at http://")?.1.to_owned())).unwrap();
+    // It prints its tally every five seconds, so this limits the time.
+    assert!(awaited.is_none_or(|awaited| said.by_ref().take(100).any(|line| line.contains(awaited))));
     std::thread::spawn(move || said.for_each(drop));
-    (Demo(demo), page.trim_end_matches('/').to_owned())
+    (demo, page.trim_end_matches('/').to_owned())
 }
 
 /// Sends a signal, and returns the exit code and the result.
@@ -40,7 +42,7 @@ fn end(mut demo: Demo, signal: Signal) -> (Option<i32>, String) {
 #[test]
 fn demo_shows_writes_that_are_lost_and_stops_its_nodes() {
     let rig = Rig::new();
-    let (demo, address) = start();
+    let (demo, address) = start(&[], None);
     until("there are keys", || {
         let keys = rig.tool("storectl", &["--peer", &address, "ls"]).ok().lines().count();
         (keys > 500).then_some(())
@@ -50,7 +52,7 @@ fn demo_shows_writes_that_are_lost_and_stops_its_nodes() {
     assert!(connect(&address).is_err(), "a node still runs");
 
     // Another program deletes keys, as if the ring had lost them.
-    let (demo, address) = start();
+    let (demo, address) = start(&[], None);
     until("a lost write", || {
         let keys = rig.tool("storectl", &["--peer", &address, "ls"]).ok();
         let few = keys.lines().take(20).map(|key| rig.tool("storectl", &["--peer", &address, "del", key]));
@@ -59,4 +61,11 @@ fn demo_shows_writes_that_are_lost_and_stops_its_nodes() {
     let (code, result) = end(demo, Signal::TERM);
     assert!(code == Some(4) && !result.contains(", 0 lost"), "{result}");
     assert!(connect(&address).is_err(), "a node still runs");
+}
+
+#[test]
+fn demo_shows_workers_that_divide_a_group() {
+    let (demo, _) = start(&["--group"], Some("worker-2 joined: "));
+    let (code, result) = end(demo, Signal::INT);
+    assert_eq!(code, Some(0), "{result}");
 }

@@ -37,6 +37,12 @@ fn any_program_can_be_a_worker() {
     let group = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &at, "group"], arguments].concat());
     let get = |path: &str| ask(&at, &format!("GET {path}"), &[], b"").unwrap();
     let json = |path: &str| serde_json::from_slice::<Value>(&get(path).body).unwrap();
+    group(&["run", "work", "--name", "a", "--", "no-such-program"]).fails(2, &["there is no program"]);
+    assert!(
+        group(&["run", "work", "--name", "a", "--lease", "0.5", "--", "true"])
+            .stderr
+            .contains("from 1 to 3600")
+    );
     group(&["show", "work"]).fails(1, &["no worker has ever joined", "group ls"]);
     assert_eq!((get("/v1/groups/work").status, get("/v1/groups/a%20b").status), (404, 400));
     let mut events = connect(&at).unwrap();
@@ -88,6 +94,15 @@ fn any_program_can_be_a_worker() {
     assert_eq!(a.end(), Some(7));
     group(&["owner", "work", "customer"]).fails(3, &["no worker has this key"]);
     assert_eq!(get("/v1/groups/work/owner?key=customer").status, 503);
+}
+
+#[test]
+fn the_first_command_of_a_new_group_starts_with_all_shards() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let run = ["group", "run", "new", "--name", "a", "--", "sh", "-c", "echo $THRIFTY_SHARDS"];
+    let printed = rig.tool("storectl", &[&["--peer", &nodes[0].address()], &run[..]].concat()).ok();
+    assert_eq!(printed.split_whitespace().count(), 256);
 }
 
 /// Starts a candidate of an election, whose command is a shell with this script.

@@ -2,12 +2,13 @@
 
 mod run;
 
+use super::TOOL;
 use super::shared::target::Target;
 use crate::cli::key::Key;
 use crate::cli::options::must_store;
 use crate::cli::text::counted;
-use crate::cli::{self, Exit, Failure};
-use crate::client::{Client, GroupTable};
+use crate::cli::{self, Exit, Failure, notice};
+use crate::client::{Client, GroupTable, WorkerState};
 use crate::gateway::json::groups as told;
 use clap::Subcommand;
 use comfy_table::{Table, presets};
@@ -134,6 +135,12 @@ async fn drain(client: &Arc<Client>, group: &str, worker: &str, drains: bool) ->
         return Err(Failure::new(Exit::NotFound, missing));
     }
     let mut router = client.router(group).await?;
+    if drains && !router.table().workers().any(|it| it.state == WorkerState::Active) {
+        notice(
+            TOOL,
+            "no worker of this group is active now, so no shard has a holder: start one, or use --undo",
+        );
+    }
     while drains && router.table().shares().contains_key(worker) {
         router.changed().await;
     }

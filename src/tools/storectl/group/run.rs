@@ -2,7 +2,8 @@
 
 use crate::cli::text::counted;
 use crate::cli::{Exit, Failure, duration, notice};
-use crate::client::{Client, Group, GroupOptions, Hold};
+use crate::client::{Client, Group, GroupOptions, GroupTable, Hold, WorkerState};
+use crate::core::group::{LEAST_LEASE, LONGEST_TIME};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::child::{Child, Signals, exit_as};
 use clap::Args;
@@ -67,7 +68,7 @@ pub(crate) struct Run {
     shards: Option<u32>,
 
     /// How long others wait for its shards if it dies
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = time)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = lease)]
     lease: Duration,
 
     /// How long its shards wait for a worker of its name, after it has left or died
@@ -88,11 +89,18 @@ fn label(text: &str) -> Result<(String, String), &'static str> {
 }
 
 fn time(text: &str) -> Result<Duration, String> {
-    duration::between(text, Duration::ZERO, Duration::from_secs(3600))
+    duration::between(text, Duration::ZERO, LONGEST_TIME)
+}
+
+fn lease(text: &str) -> Result<Duration, String> {
+    let advice = "write from 1 to 3600 seconds, or a number and a unit: for example 2.5, 10s or 5m";
+    duration::between(text, LEAST_LEASE, LONGEST_TIME).map_err(|_with_shorter_examples| advice.into())
 }
 
 impl Run {
     pub(super) async fn run(&self, client: &Arc<Client>) -> Result<(), Failure> {
+        // The first worker makes a group for good.
+        Child::check(&self.command)?;
         let (mut signals, (gains, mut gained)) = (Signals::caught()?, watch::channel(()));
         let options = self.options().run(move |_| {
             gains.send_replace(());
@@ -101,7 +109,7 @@ impl Run {
         let group = signals.unless_stopped(client.group(&self.group, options)).await;
         let mut group =
             group.ok_or_else(|| Failure::new(Exit::Unavailable, "stopped before it had joined"))??;
-        let code = self.work(&mut group, &mut signals, &mut gained).await;
+        let code = self.work(client, &mut group, &mut signals, &mut gained).await;
         group.leave().await;
         exit_as(code?)
     }
@@ -113,15 +121,30 @@ impl Run {
         self.labels.iter().fold(options, |options, (key, value)| options.label(key, value))
     }
 
+    /// Waits while further shards are likely to come.
+    async fn settle(&self, client: &Client, gained: &mut watch::Receiver<()>) {
+        loop {
+            let table = timeout(LEAST_LEASE, client.group_table(&self.group)).await;
+            let is_granting = matches!(table, Ok(Ok(Some(table))) if is_granting(&table));
+            let has_gained = matches!(timeout(SETTLED, gained.changed()).await, Ok(Ok(())));
+            if !is_granting && !has_gained {
+                return;
+            }
+        }
+    }
+
     /// Runs the command again and again. Returns its last exit code.
     async fn work(
         &self,
+        client: &Client,
         group: &mut Group,
         signals: &mut Signals,
         gained: &mut watch::Receiver<()>,
     ) -> Result<i32, Failure> {
         loop {
-            while let Ok(Ok(())) = timeout(SETTLED, gained.changed()).await {}
+            if signals.unless_stopped(self.settle(client, gained)).await.is_none() {
+                return Ok(0);
+            }
             let holds: Vec<_> = group.shards().iter().filter_map(|shard| shard.hold()).collect();
             notice(TOOL, &format!("{} holds {}", self.name, counted(holds.len() as u64, "shard")));
             let Some(first) = holds.first() else {
@@ -145,6 +168,14 @@ impl Run {
             }
         }
     }
+}
+
+/// Whether some shards have no holder only because one step grants a limited number, as in a new group.
+fn is_granting(table: &GroupTable) -> bool {
+    let has = |state| table.workers().any(|worker| worker.state == state);
+    has(WorkerState::Active)
+        && !has(WorkerState::Away)
+        && (0..table.shards()).any(|shard| table.holder(shard).is_none())
 }
 
 /// Waits until the command and all that it has started have ended. Returns its exit code, unless it has to start again.

@@ -1,6 +1,7 @@
 //! A command that may only run while this program holds a lock or shards.
 
 use crate::cli::{Exit, Failure};
+use rustix::fs::{Access, access};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, test_kill_process_group, waitpgid,
 };
@@ -8,6 +9,7 @@ use std::ffi::OsString;
 use std::future::poll_fn;
 use std::io::{ErrorKind, IsTerminal};
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::Stdio;
 use std::task::Poll;
 use std::time::Duration;
@@ -25,11 +27,22 @@ pub(crate) struct Child {
 }
 
 impl Child {
+    /// Fails if there is no such program, so that a caller can find that out before it changes anything.
+    pub(crate) fn check(words: &[OsString]) -> Result<(), Failure> {
+        let (program, path) = (split(words)?.0, std::env::var_os("PATH"));
+        let runs = |file: &Path| file.is_file() && access(file, Access::EXEC_OK).is_ok();
+        let is_found = match path {
+            _ if program.as_encoded_bytes().contains(&b'/') => runs(program.as_ref()),
+            Some(path) => std::env::split_paths(&path).any(|folder| runs(&folder.join(program))),
+            // The system has a default.
+            None => true,
+        };
+        if is_found { Ok(()) } else { Err(no_program(program)) }
+    }
+
     /// Starts a program with its arguments, and these variables in its environment.
     pub(crate) fn start(words: &[OsString], variables: &[(&str, String)]) -> Result<Self, Failure> {
-        let [program, arguments @ ..] = words else {
-            return Err(Failure::new(Exit::Usage, "give a command"));
-        };
+        let (program, arguments) = split(words)?;
         let mut command = Command::new(program);
         command.args(arguments).envs(variables.iter().cloned()).kill_on_drop(true);
         // In a group of its own, it can be killed with all processes that it has started. But such a group would be
@@ -39,10 +52,7 @@ impl Child {
             command.stdin(Stdio::null());
         }
         let process = command.spawn().map_err(|error| match error.kind() {
-            ErrorKind::NotFound => Failure::new(
-                Exit::Usage,
-                format!("there is no program {}, so nothing was run", program.display()),
-            ),
+            ErrorKind::NotFound => no_program(program),
             _ => not_run(error),
         })?;
         Ok(Child { group: process.id().and_then(|id| Pid::from_raw(id as i32)), process })
@@ -135,6 +145,22 @@ impl Signals {
 /// Suspends this program until it gets `SIGCONT`, as Ctrl-Z does without a handler.
 fn suspend() {
     let _continued = kill_process(getpid(), Signal::STOP);
+}
+
+/// The program and its arguments.
+fn split(words: &[OsString]) -> Result<(&OsString, &[OsString]), Failure> {
+    words.split_first().ok_or_else(|| Failure::new(Exit::Usage, "give a command"))
+}
+
+fn no_program(program: &OsString) -> Failure {
+    let name = program.display();
+    let why = match Path::new(program).is_file() {
+        true => format!(
+            "nothing was run: make {name} executable with `chmod +x`, and give its path, as in ./worker.sh"
+        ),
+        false => format!("there is no program {name}, so nothing was run"),
+    };
+    Failure::new(Exit::Usage, why)
 }
 
 fn not_run(error: std::io::Error) -> Failure {
