@@ -77,6 +77,14 @@ def test_revoked_shard_is_released_when_it_is_finished(rules: Rules) -> None:
     assert rules.advance(180) == ([Send(180, 6, (), False)], 300)
 
 
+def test_shard_is_listed_as_returning_until_it_is_revoked(rules: Rules) -> None:
+    rules.give_back(7)
+    assert rules.assigned(response(100, 5, (7, 5, False)), 160) == []
+    assert rules.advance(160) == ([Send(160, 5, (7,), False, returning=(7,))], 300)
+    assert rules.assigned(response(160, 6, (7, 5, True)), 170) == [HandOver(7)]
+    assert rules.advance(300) == ([Send(300, 6, (7,), False)], 500)
+
+
 @pytest.mark.parametrize("grants", [[], [(7, 6, False)]])
 def test_shard_whose_token_is_not_granted_is_abandoned(rules: Rules, grants: list[tuple[int, int, bool]]) -> None:
     assert rules.assigned(response(100, 6, *grants), 160) == [Abandon(7)]

@@ -225,6 +225,23 @@ def test_failing_run_is_logged_and_gets_the_shard_anew(
     assert caplog.text.count("ValueError: broken") == 1
 
 
+def test_handover_limits_a_hold_after_run_has_failed(client: Client, key: str) -> None:
+    may_fail = threading.Event()
+
+    def run(_: Shard) -> None:
+        may_fail.wait()
+        raise ValueError("broken")
+
+    with (
+        client.election(key, name="a", lease=5, handover=0.1, run=run) as a,
+        client.election(key, name="b") as b,
+        a.hold("customer") as shard,
+    ):
+        may_fail.set()
+        assert wait_until(lambda: b.shards)[0].token > shard.token
+        assert not shard.is_held
+
+
 def test_suspension_ends_the_lease_at_once_and_the_worker_joins_again(
     shared: Ring, key: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

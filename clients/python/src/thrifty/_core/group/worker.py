@@ -26,6 +26,7 @@ class Send:
     revision: int
     holding: tuple[int, ...]
     is_leaving: bool
+    returning: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +61,9 @@ Order: TypeAlias = Send | Reconnect | Start | HandOver | Abandon
 
 class _Stage(IntEnum):
     WORKING = 0
-    HANDING_OVER = 1
-    ABANDONED = 2
+    RETURNING = 1  # It is handed over, but the node has not revoked it yet.
+    HANDING_OVER = 2
+    ABANDONED = 3
 
 
 class Rules:
@@ -116,6 +118,12 @@ class Rules:
         self._shards.pop(shard, None)
         self._has_news = True
 
+    def give_back(self, shard: int) -> None:
+        """The work on a shard has failed, but some of it still runs. The node revokes it, and so limits that time."""
+        token, stage = self._shards[shard]
+        self._shards[shard] = token, max(stage, _Stage.RETURNING)
+        self._has_news = True
+
     def leave(self) -> list[Order]:
         """Hands all shards over, and leaves the group. The node ends the stream when that is done."""
         self.is_leaving = self._has_news = True
@@ -138,7 +146,8 @@ class Rules:
             due, self._asked, self._has_news = now + timeout, (now, False), True
         if self._has_news:
             self._has_news = False
-            orders.append(Send(now, self._revision, tuple(self._shards), self.is_leaving))
+            returning = tuple(shard for shard, (_, stage) in self._shards.items() if stage == _Stage.RETURNING)
+            orders.append(Send(now, self._revision, tuple(self._shards), self.is_leaving, returning))
         return orders, min(lease_ends, due)
 
     def _is_stuck(self, now: int) -> bool:

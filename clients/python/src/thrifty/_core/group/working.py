@@ -192,6 +192,9 @@ class Working:
             log.warning("the work of %s on shard %d has failed", self, claim.number, exc_info=error)
             if claim.reach(Stage.REVOKED):
                 await asyncio.sleep(RESTART_AFTER)
+                if claim.has_holds:
+                    self._rules.give_back(claim.number)
+                    self._wake.set()
         await claim.until(lambda: claim.stage >= Stage.REVOKED and not claim.has_holds)
         claim.reach(Stage.GONE)
         del self._claims[claim.number]
@@ -298,6 +301,7 @@ class _Call:
                     revision=renewal.revision,
                     holding=renewal.holding,
                     leaving=renewal.is_leaving,
+                    returning=renewal.returning,
                 )
                 await self._call.write(request)
                 join = None
