@@ -226,7 +226,7 @@ export interface ElectionOptions {
   handoverMs?: number | undefined;
   /**
    * Runs for each shard that the worker gets, and has to end after `shard.signal` aborts. If it returns earlier, the
-   * worker keeps the shard. If it fails, there is a warning, and the shard is granted again after a second.
+   * worker keeps the shard. If it fails, there is a warning, and the worker hands the shard back after a second.
    */
   run?: ShardFunction<unknown> | undefined;
 }

@@ -143,6 +143,17 @@ describe("groups", { concurrency: true }, () => {
       assert.match(warningsOf("failing").join("\n"), /^the work on shard 0 .* has failed.*$/);
     });
 
+    it("the time for a handover limits a hold after its run has failed", async () => {
+      const [failure, hold] = [gate(), gate()];
+      const run = () => failure.opened.then(() => assert.fail("broken"));
+      const a = await client.election("returning", { name: "a", leaseMs: SHORT_LEASE_MS, handoverMs: 100, run });
+      const b = await client.election("returning", { name: "b", leaseMs });
+      const holding = a.hold("key", (shard) => hold.opened.then(() => shard.isHeld));
+      failure.open();
+      await firstShard(b).finally(hold.open);
+      assert.equal(await holding, false);
+    });
+
     it("work that ignores its signal loses the shard, and doesn't block leaving", async () => {
       const { open, opened } = gate();
       const options = { leaseMs: SHORT_LEASE_MS, handoverMs: 100, run: () => opened };

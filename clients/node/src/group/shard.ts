@@ -21,6 +21,8 @@ export interface Holder {
   readonly ring: Ring;
   readonly group: string;
   hasLease(): boolean;
+  /** Asks the node to revoke a shard, so that the time for a handover limits its holds. */
+  giveBack(shard: number): void;
 }
 
 export class HeldShard implements api.Shard, Fence {
@@ -133,6 +135,7 @@ export class HeldShard implements api.Shard, Fence {
     if (!this.isKept) return;
     this.revoke();
     await sleep(RESTART_AFTER_MS);
+    if (this.#holds > 0) this.#holder.giveBack(this.number);
   }
 
   #reach(stage: "revoked" | "lost"): void {

@@ -17,6 +17,7 @@ export interface Renewal {
   revision: number;
   holding: number[];
   leaving: boolean;
+  returning: number[];
 }
 
 /** See `WorkResponse` in group.proto. */
@@ -42,6 +43,8 @@ export type Order =
 
 enum Stage {
   Working,
+  /** It is handed over, but the node has not revoked it yet. */
+  Returning,
   HandingOver,
   Abandoned,
 }
@@ -118,6 +121,13 @@ export class Worker {
     this.#hasNews = true;
   }
 
+  /** The work on a shard has failed, but some of it still runs. The node revokes the shard, and so limits that time. */
+  giveBack(shard: number): void {
+    const held = this.#shards.get(shard);
+    if (held?.stage === Stage.Working) held.stage = Stage.Returning;
+    this.#hasNews = true;
+  }
+
   /** Hands all shards over, and leaves the group. The node ends the stream when that is done. */
   leave(out: Order[]): void {
     this.#isLeaving = true;
@@ -144,7 +154,9 @@ export class Worker {
     if (this.#hasNews) {
       this.#hasNews = false;
       const holding = [...this.#shards.keys()];
-      out.push({ type: "send", renewal: { sentMs: now, revision: this.#revision, holding, leaving: this.#isLeaving } });
+      const returning = holding.filter((shard) => this.#shards.get(shard)?.stage === Stage.Returning);
+      const renewal = { sentMs: now, revision: this.#revision, holding, leaving: this.#isLeaving, returning };
+      out.push({ type: "send", renewal });
     }
     return Math.min(leaseEnds, this.#asked.at + wait(this.#asked.isAnswered));
   }

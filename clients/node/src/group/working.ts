@@ -74,6 +74,11 @@ export class Working implements Holder {
     return clock.now() < this.#worker.until;
   }
 
+  giveBack(shard: number): void {
+    this.#worker.giveBack(shard);
+    this.#advanceSoon();
+  }
+
   /** Resolves when the node confirms it, or when the lease has ended. If it has not joined yet, that fails. */
   leave(reason?: Error): Promise<void> {
     if (this.#joining) {
