@@ -14,7 +14,7 @@ from typing import TypeAlias
 import pytest
 from rings import TIMEOUT, Ring, value, wait_until
 
-from thrifty import Client, NoNodeError, UnavailableError
+from thrifty import Client, InvalidError, NoNodeError, UnavailableError
 from thrifty._core.group.working import now_ms
 from thrifty._requests import DEFAULT_LEASE
 
@@ -148,8 +148,10 @@ def test_no_shard_is_lost_when_a_node_fails(three: Ring, failure: str) -> None:
         failed_at = now_ms()
         wait_until(lambda: group._working._until > failed_at + DEFAULT_LEASE * 1000)
         assert group.shards == shards
-        assert (leader := client.leader("jobs"))
-        assert leader.token == shards[0].token
+        with pytest.raises(InvalidError, match="has 4 shards"):  # Another node has answered.
+            client.leader("jobs")
+        assert (owner := router.owner("any"))
+        assert owner.token == shards[owner.shard].token
         with client.group("jobs", name="b"):
             wait_until(lambda: len(router.workers()) == 2)
 

@@ -122,6 +122,7 @@ async def async_run(_: object) -> None:
         *({"group": group} for group in ("", "a/b", "-a", "ä", "a\n", "a" * 129, None)),
         *({"name": name} for name in ("", "a\nb", "a" * 2049, 7)),
         *({"labels": labels} for labels in ({"a": 1}, ["a"], {str(n): "" for n in range(65)}, {"a": "b" * 2047})),
+        {"labels": {"": "a"}},
         *({"weight": weight} for weight in (0, 1_000_001, 1.5)),
         *({"shards": shards} for shards in (0, 3, 8192)),
         *({"lease": lease} for lease in (0, 0.999, 3601, math.nan, "10")),

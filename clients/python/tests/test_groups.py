@@ -307,6 +307,17 @@ def test_election_has_one_leader(shared: Ring, key: str) -> None:
     with_asyncio(shared, main)
 
 
+def test_group_of_several_shards_has_no_leader(client: Client, key: str) -> None:
+    with client.group(key, name="a", shards=2), pytest.raises(InvalidError, match="2 shards, so it is no election"):
+        client.leader(key)
+
+
+def test_empty_key_has_an_owner(client: Client, key: str) -> None:
+    with client.group(key, name="a", shards=4) as group, group.hold("") as shard:
+        assert shard.number == 3  # Its MD5 begins with d4.
+        assert client.router(key).owner("") == Owner("a", "", {}, 3, shard.token)
+
+
 def test_discovery_reports_each_change(client: Client, key: str) -> None:
     a, b = Worker("a", "a:80", {"zone": "x"}, 2), Worker("b", "", {}, 1)
     with client.discover(key).watch() as changes:

@@ -214,7 +214,7 @@ class AsyncClient(BaseClient):
         )
 
     async def leader(self, election: str) -> Owner | None:
-        """Asks the ring who leads an election. Returns None if no worker does."""
+        """Asks the ring who leads an election. Returns None if no worker does. Refuses a group of several shards."""
         return await _run(table.leader(self._ring, election))
 
     def register(

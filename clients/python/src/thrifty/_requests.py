@@ -229,6 +229,8 @@ def join_request(
             raise InvalidError(f"{what} can't have control characters, such as line breaks: {text!r:.80}")
     if not name:
         raise InvalidError("a worker needs a name, such as the name of its host or pod")
+    if "" in labels:
+        raise InvalidError("a label needs a key")
     if len(labels) > MAX_LABELS or size > MAX_TEXT_BYTES:
         raise InvalidError(
             f"a worker has at most {MAX_LABELS} labels, and {MAX_TEXT_BYTES} bytes with its name and address"

@@ -222,7 +222,7 @@ class Client(BaseClient):
         )
 
     def leader(self, election: str) -> Owner | None:
-        """Asks the ring who leads an election. Returns None if no worker does."""
+        """Asks the ring who leads an election. Returns None if no worker does. Refuses a group of several shards."""
         return _run(table.leader(self._ring, election))
 
     def register(

@@ -11,7 +11,7 @@ from time import monotonic
 
 import grpc
 
-from ..._errors import ThriftyError, UnavailableError
+from ..._errors import InvalidError, ThriftyError, UnavailableError
 from ..._requests import group_name
 from ..._results import Owner, Worker
 from ...group.v1 import group_pb2 as pb
@@ -168,6 +168,10 @@ async def leader(ring: Ring, election: str) -> Owner | None:
             raise connection.error_of_call(error) from None
         finally:
             asking.cancel()
+        if (shards := len(table.holders)) > 1:
+            raise InvalidError(
+                f"the group {election!r} has {shards} shards, so it is no election: ask for the owner of a key instead"
+            )
         return table.holder(0) if table.holders else None
 
     return await nodes.call(ask)
