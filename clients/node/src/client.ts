@@ -162,9 +162,9 @@ export class Client {
     return this.#groups.join(profile.ofCandidate(election, options));
   }
 
-  /** Returns the leader of an election; `undefined` if it has none now. */
+  /** Returns the leader of an election; `undefined` if it has none now. A group of several shards is refused. */
   async leader(election: string): Promise<api.Owner | undefined> {
-    return (await Table.read(this.#ring, check.groupName(election))).holder(0);
+    return (await Table.read(this.#ring, check.groupName(election))).leader(election);
   }
 
   /** Announces this program as an instance of a service, until it leaves or dies. */

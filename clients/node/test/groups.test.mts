@@ -214,11 +214,20 @@ describe("groups", { concurrency: true }, () => {
       await check({ shards: 3 }, /power of two/);
       await check({ labels: new Map() }, /plain object/);
       await check({ labels: { port: 80 } }, /label "port"/);
+      await check({ labels: { "": "a" } }, /^a label needs a key$/);
       await check({ address: "a".repeat(2048) }, /2048 bytes/);
       await check({ address: "a\n" }, /control/);
       await check({ run: "run" }, /function/);
       await client.group("settings", { name: "a", shards: 2, leaseMs });
       await assert.rejects(client.election("settings", { name: "b" }), RefusedError);
+      await assert.rejects(client.leader("settings"), { name: "InvalidError", message: /2 shards, so it is no/ });
+    });
+
+    it("an empty key has an owner", async () => {
+      await using group = await client.group("empty", { name: "a", shards: 4, leaseMs });
+      using router = await client.router("empty");
+      // Its MD5 begins with d4.
+      assert.deepEqual([await group.hold("", (shard) => shard.number), router.owner("")?.shard], [3, 3]);
     });
 
     it("a killed worker's successor waits for the end of its lease", async (t) => {

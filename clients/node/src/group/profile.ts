@@ -52,6 +52,7 @@ function texts({ name, address = "", labels = {} }: GroupOptions) {
   if (!name) throw check.invalid("name", "this worker's own, such as the name of its host or pod", name);
   const entries = Object.entries(check.object("labels", labels));
   if (entries.length > MAX_LABELS) throw check.invalid("labels", `at most ${MAX_LABELS}`, entries.length);
+  if (entries.some(([key]) => !key)) throw new InvalidError("a label needs a key");
   for (const [key, value] of entries) check.string(`the label "${key}"`, value);
   const all = [check.string("name", name), check.string("address", address), ...entries.flat()].join("");
   check.bytes("the text of name, address and labels", all, 1, MAX_TEXT_BYTES);

@@ -1,7 +1,7 @@
 // A group as others see it: its workers, and the holder of each shard.
 
 import { status } from "@grpc/grpc-js";
-import { UnavailableError } from "../errors";
+import { InvalidError, UnavailableError } from "../errors";
 import { Attempts } from "../ring/attempts";
 import { segmentOf } from "../ring/layout";
 import type { Ring } from "../ring/ring";
@@ -54,10 +54,18 @@ export class Table {
   }
 
   owner(key: Buffer): Owner | undefined {
-    return this.holder(segmentOf(key, this.#shards));
+    return this.#holder(segmentOf(key, this.#shards));
   }
 
-  holder(shard: number): Owner | undefined {
+  /** `election` is the name of this group. */
+  leader(election: string): Owner | undefined {
+    if (this.#shards <= 1) return this.#holder(0);
+    throw new InvalidError(
+      `the group "${election}" has ${this.#shards} shards, so it is no election: ask for the owner of a key instead`,
+    );
+  }
+
+  #holder(shard: number): Owner | undefined {
     const holder = this.#holders.get(shard);
     const worker = holder && this.#workers.get(holder.worker)?.worker;
     return worker && { ...worker, shard, token: BigInt(holder.token) };
