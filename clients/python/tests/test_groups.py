@@ -225,6 +225,25 @@ def test_failing_run_is_logged_and_gets_the_shard_anew(
     assert caplog.text.count("ValueError: broken") == 1
 
 
+def test_async_client_explains_a_run_that_is_not_async(
+    shared: Ring, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def plain(_: AsyncShard) -> Any:
+        pass
+
+    async def main(client: AsyncClient) -> None:
+        with pytest.raises(InvalidError, match="use `async def`"):
+            async with client.election(key, name="a", run=plain):
+                pass
+        async with client.election(key, name="a", run=lambda shard: plain(shard)):
+            await asyncio.to_thread(wait_until, lambda: "use `async def`" in caplog.text)
+        async with client.election(key, name="a", run=lambda shard: shard.put("state", "ran")) as group:
+            while not await group.shards[0].get("state"):
+                pass
+
+    with_asyncio(shared, main)
+
+
 def test_handover_limits_a_hold_after_run_has_failed(client: Client, key: str) -> None:
     may_fail = threading.Event()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -178,7 +179,7 @@ class AsyncClient(BaseClient):
         lease: how long others wait for its shards if it dies.
         grace: how long its shards wait for a worker of its name, after it has left or died.
         handover: how long it may take to give a shard away. Then it loses its lease.
-        run: runs as a task for each shard. The task is cancelled when the shard is handed over or lost.
+        run: an async function that runs as a task for each shard. It is cancelled when that is handed over or lost.
         """
         join = join_request(group, name, address, labels, weight, shards, lease, grace, handover)
         working = Working(self._groups, join, None if run is None else _runner(run))
@@ -369,8 +370,8 @@ class AsyncStream(BaseStream[T]):
 
 def _runner(run: Work) -> Runner:
     """Runs `run` in the caller's event loop."""
-    if not callable(run):
-        raise InvalidError(f"run must be an async function that takes a shard, not {type(run).__name__}")
+    if not callable(run) or _is_plain_function(run):
+        raise _not_async(run)
     loop = asyncio.get_running_loop()
 
     async def runner(claim: Claim) -> BaseException | None:
@@ -386,12 +387,24 @@ def _runner(run: Work) -> Runner:
     return runner
 
 
+def _is_plain_function(run: Work) -> bool:
+    """Such a `run` might block the event loop for good. A lambda or a decorator may well return a coroutine."""
+    is_async = inspect.iscoroutinefunction(run) or inspect.iscoroutinefunction(inspect.unwrap(run))
+    return inspect.isroutine(run) and not is_async and run.__name__ != "<lambda>"
+
+
+def _not_async(run: object) -> InvalidError:
+    return InvalidError(f"run must be an async function that takes a shard, not {run!r}: use `async def`, or Client")
+
+
 async def _supervise(run: Work, claim: Claim) -> BaseException | None:
     """Cancels `run` once when its shard is ending, and once when it is lost. Returns what `run` has raised."""
 
     async def work() -> None:
         if claim.stage == Stage.KEPT:  # The loop may have been blocked for long.
-            await run(AsyncShard(claim))
+            if not inspect.isawaitable(running := run(AsyncShard(claim))):
+                raise _not_async(run)
+            await running
 
     task, cancelled_for = asyncio.create_task(work(), name=f"{claim.group}/{claim.number}"), Stage.REVOKED
     with claim.changes() as changed:
