@@ -65,6 +65,7 @@ def test_five_workers_of_the_readme_agree(start: Start, client: Client) -> None:
         wait_until(partial(is_right, name))
     first = wait_until(lambda: router.owner("ann"))
     workers[first.name].send_signal(signal.SIGINT)
+    assert workers[first.name].wait(TIMEOUT) == 0
     second = wait_until(lambda: owner if (owner := router.owner("ann")) and owner.name != first.name else None)
     wait_until(lambda: is_right(second.name))
 
