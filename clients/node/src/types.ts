@@ -259,6 +259,8 @@ export interface Shard {
   readonly token: bigint;
   /** Aborts when the shard has to be handed over and its last `hold` has ended, or at once when it is lost. */
   readonly signal: AbortSignal;
+  /** Aborts as soon as the shard has to be handed over, or is lost. A long `hold` should end then. */
+  readonly revoked: AbortSignal;
   /** Whether this worker holds the shard, also during a handover. This is current even while the event loop is busy. */
   readonly isHeld: boolean;
   /** The key of the ring under which this shard keeps a key: `GROUP/NUMBER/KEY`. */

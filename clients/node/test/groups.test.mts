@@ -95,6 +95,19 @@ describe("groups", { concurrency: true }, () => {
       await assert.rejects(shard.delete("last"), LockLostError);
     });
 
+    it("a long hold learns of a handover, and can still write", async () => {
+      const revoked = (shard: Shard) => sleep(leaseMs, undefined, { signal: shard.revoked });
+      const group = await client.election("revoked", { name: "a", leaseMs, run: revoked });
+      const holding = group.hold("key", async (shard) => {
+        assert.equal(shard.revoked.aborted, false);
+        await assert.rejects(revoked(shard), { name: "AbortError" });
+        await shard.put("last", "a");
+        assert.deepEqual([shard.isHeld, shard.signal.aborted], [true, false]);
+      });
+      await Promise.all([holding, ring.storectl("group", "drain", "revoked", "a")]);
+      assert.deepEqual(warningsOf("revoked"), []);
+    });
+
     it("the ring refuses the writes of a worker that hasn't noticed its loss", async (t) => {
       const group = await client.election("fence", { name: "a", leaseMs });
       const [shard] = group.shards;
@@ -292,7 +305,7 @@ describe("groups", { concurrency: true }, () => {
       assert.rejects(client.router("late"), UnavailableError),
       assert.rejects(client.leader("late"), UnavailableError),
     ]);
-    assert.match(shard.signal.reason.message, /is lost/);
+    for (const { reason } of [shard.signal, shard.revoked]) assert.match(reason.message, /is lost/);
     relay.target = ring.address;
     relay.cut();
     assert.ok((await firstShard(stays)).token > shard.token);

@@ -28,6 +28,8 @@ export interface Holder {
 export class HeldShard implements api.Shard, Fence {
   readonly #ending = new AbortController();
   readonly signal: AbortSignal = this.#ending.signal;
+  readonly #revoking = new AbortController();
+  readonly revoked: AbortSignal = this.#revoking.signal;
   readonly number: number;
   readonly token: bigint;
   readonly #holder: Holder;
@@ -44,7 +46,7 @@ export class HeldShard implements api.Shard, Fence {
     this.token = BigInt(token);
     this.#holder = holder;
     this.#claims = claims;
-    setMaxListeners(0, this.signal); // All holds share it.
+    setMaxListeners(0, this.signal, this.revoked); // All holds share them.
   }
 
   get isHeld(): boolean {
@@ -127,7 +129,8 @@ export class HeldShard implements api.Shard, Fence {
   #isNormalEnd(error: unknown): boolean {
     if (error instanceof LockLostError && !this.isHeld) return true;
     // Node's own functions reject with an AbortError, whose cause is the reason.
-    return this.signal.aborted && [error, (error as Error | undefined)?.cause].includes(this.signal.reason);
+    const reasons = [error, (error as Error | undefined)?.cause];
+    return [this.signal, this.revoked].some((signal) => signal.aborted && reasons.includes(signal.reason));
   }
 
   async #failed(error: unknown): Promise<void> {
@@ -140,15 +143,15 @@ export class HeldShard implements api.Shard, Fence {
 
   #reach(stage: "revoked" | "lost"): void {
     this.#stage = stage;
-    // The listeners of the signal must not run before the worker has marked its other shards.
+    // The listeners of the signals must not run before the worker has marked its other shards.
     queueMicrotask(() => this.#notify());
   }
 
   #notify(): void {
     if (this.isKept) return;
-    if (!this.signal.aborted && (this.#stage === "lost" || this.#holds === 0)) {
-      this.#ending.abort(new ThriftyError(`${this.#name} is ${this.#stage === "lost" ? "lost" : "handed over"}`));
-    }
+    const reason = () => new ThriftyError(`${this.#name} is ${this.#stage === "lost" ? "lost" : "handed over"}`);
+    if (!this.revoked.aborted) this.#revoking.abort(reason());
+    if (!this.signal.aborted && (this.#stage === "lost" || this.#holds === 0)) this.#ending.abort(reason());
     if (this.#holds === 0) this.#setUnused();
   }
 }
