@@ -15,7 +15,7 @@ import pytest
 from rings import TIMEOUT, Ring, value, wait_until
 
 from thrifty import Client, InvalidError, NoNodeError, UnavailableError
-from thrifty._core.group.working import now_ms
+from thrifty._core.group.working import Working, now_ms
 from thrifty._requests import DEFAULT_LEASE
 
 Start: TypeAlias = Callable[..., subprocess.Popen[str]]
@@ -174,6 +174,32 @@ def test_worker_stops_during_an_outage_and_goes_on_after_it(
         wait_until(lambda: (owner := client.router("jobs").owner("any")) and owner.token >= second.token)
         node.kill()  # So the block ends with the lease.
     assert not second.is_held
+
+
+def test_warnings_have_the_reason_of_a_node(three: Ring, caplog: pytest.LogCaptureFixture) -> None:
+    def explained() -> list[str]:
+        return sorted(text[:10] for text in caplog.messages if 'can\'t read or write the group "jobs"' in text)
+
+    client = three.client()
+    with client.election("jobs", name="a", lease=3):
+        client.router("jobs").workers()
+        client._ring.timeout = 1  # So the first warnings come before the node knows why.
+        for node in three.owners("jobs")[:2]:
+            node.kill()
+        wait_until(lambda: explained() == ["no node re", "the router"])
+
+
+def test_error_keeps_the_reason_of_a_node(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = iter([UnavailableError("db1: no quorum; nothing was done")])
+
+    async def fail(*_: object) -> None:
+        raise next(errors, UnavailableError("db2 does not answer"))
+
+    client.get("connected")
+    client._ring.timeout = 2
+    monkeypatch.setattr(Working, "_call_node", fail)
+    with pytest.raises(UnavailableError, match=r"db1: no quorum"), client.group("jobs", name="a"):
+        pass
 
 
 def test_unavailable_ring_is_reported_after_the_timeout(ring: Ring, silent: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -21,12 +20,10 @@ from ..node import Node
 from ..ring import Ring
 from ..streams import messages_of
 from ..view import segment_of
-from .nodes import Nodes
+from .nodes import Nodes, Outage
 
 # A caller waits for the first table this much longer than the client's timeout, so that it gets the nodes' error.
 MARGIN = 0.25
-
-log = logging.getLogger("thrifty")
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +72,8 @@ class Follower:
         self._table: Table | None = None
         self._task: asyncio.Task[ThriftyError] | None = None
         self._changed = asyncio.Event()
-        self._has_warned = False
+        self._nodes = Nodes(ring, group)
+        self._outage = Outage()
 
     @property
     def table(self) -> Table | None:
@@ -100,7 +98,8 @@ class Follower:
             return table
         if task.done():
             raise task.result()
-        raise UnavailableError(f"no node has sent the group {self._group!r} in time: try again later")
+        late = UnavailableError(f"no node has sent the group {self._group!r} in time: try again later")
+        raise self._nodes.explained(late)
 
     async def watch(self) -> AsyncGenerator[list[list[Worker]], None]:
         """Yields the active workers, and then again whenever they differ."""
@@ -120,27 +119,25 @@ class Follower:
 
     async def _follow(self) -> ThriftyError:
         """Returns why there is no first table. After that, only closing the client ends it."""
-        nodes = Nodes(self._ring, self._group)
         while True:
             try:
-                await nodes.call(lambda node: self._read(nodes, node))
+                await self._nodes.call(self._read)
             except ThriftyError as error:
                 if not self._table or self._ring.is_closed:
                     return error
-                if not self._has_warned:
-                    log.warning("the router of the group %r keeps its last table: %s", self._group, error)
-                    self._has_warned = True
-            await nodes.pause()
+                message = f"the router of the group {self._group!r} keeps its last table: {error}"
+                self._outage.warn(message, has_reason=bool(self._nodes.reason))
+            await self._nodes.pause()
 
-    async def _read(self, nodes: Nodes, node: Node) -> None:
+    async def _read(self, node: Node) -> None:
         request, table = pb.WatchGroupRequest(group=self._group), Table.empty()
         messages = messages_of(self._ring, node.address, lambda at: at.groups.WatchGroup(request))
         async with aclosing(messages):
             async for message in messages:
-                if not nodes.has_answered or message.HasField("changes"):
+                if not self._nodes.has_answered or message.HasField("changes"):
                     self._table = table = table.after(message.changes)
                     self._wake()
-                nodes.has_answered, self._has_warned = True, False
+                self._nodes.has_answered, self._outage = True, Outage()
 
     def _wake(self, *_: object) -> None:
         self._changed.set()

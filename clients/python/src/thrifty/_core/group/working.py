@@ -21,7 +21,7 @@ from ..node import Node
 from ..ring import Ring
 from ..view import segment_of
 from .claim import Claim, Stage
-from .nodes import Nodes
+from .nodes import Nodes, Outage
 from .table import Follower, Table
 from .worker import RENEWALS, Abandon, HandOver, Order, Reconnect, Rules, Send, Start
 
@@ -95,7 +95,7 @@ class Working:
         self._join_ended = asyncio.Event()
         self._join_error: ThriftyError = InvalidError("the client is closed: make a new one")
         self._leaves_since: int | None = None
-        self._has_warned = False
+        self._outage = Outage()
 
     def kept(self) -> list[Claim]:
         return [claim for _, claim in sorted(self._claims.copy().items()) if claim.stage == Stage.KEPT]
@@ -210,7 +210,7 @@ class Working:
                 if not self._has_joined:
                     self._join_error = error
                     break
-                self._warn(error)
+                self._warn(error, has_reason=bool(self._nodes.reason))
             await self._nodes.pause()
         return None
 
@@ -240,7 +240,7 @@ class Working:
         is_renewed, self._until = self._rules.until > self._until, self._rules.until
         self._carry_out([order for order in orders if isinstance(order, Start)])
         if is_renewed and self._has_lease():
-            self._has_joined, self._has_warned = True, False
+            self._has_joined, self._outage = True, Outage()
             self._join_ended.set()
         self._wake.set()
 
@@ -248,10 +248,8 @@ class Working:
         if self._has_joined and not self._has_lease():
             self._warn("it has ended, and the worker has stopped its shards")
 
-    def _warn(self, why: object) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning("no node renews the lease of %s: %s", self, why)
+    def _warn(self, why: object, has_reason: bool = False) -> None:
+        self._outage.warn(f"no node renews the lease of {self}: {why}", has_reason)
 
     def __str__(self) -> str:
         return f"the worker {self.name!r} of the group {self.group!r}"
