@@ -288,6 +288,18 @@ describe("groups", { concurrency: true }, () => {
     assert.ok(before.includes(a!.shards[0]));
   });
 
+  test("without a quorum, the warnings have the reason of a node", async (t) => {
+    const ring = await Ring.of(t, 3);
+    // With this timeout, the first warnings come before the node knows why.
+    const client = ring.client({ timeoutMs: 2000 });
+    await client.election("quorum", { name: "a", leaseMs: SHORT_LEASE_MS });
+    await client.router("quorum");
+    await Promise.all(ring.nodes.slice(1).map((node) => stop(node, "SIGKILL")));
+    const explained = () => warningsOf("quorum").filter((message) => message.includes("can't read or write"));
+    await until(() => explained().length === 2);
+    assert.match(explained().sort().join("\n"), /^a router .*\nno node renews /);
+  });
+
   test("in an outage, a worker stops, warns once, and goes on afterwards", async (t) => {
     const ring = new Ring(t);
     const relay = await behindRelay(t, ring);
@@ -311,6 +323,19 @@ describe("groups", { concurrency: true }, () => {
     assert.ok((await firstShard(stays)).token > shard.token);
     assert.equal(warningsOf("outage").length, 1);
   });
+});
+
+test("an error keeps the reason of a node after later calls have failed without one", async (t) => {
+  const client = (await Ring.of(t, 1)).client({ timeoutMs: 2000 });
+  await client.get("connected");
+  for (const call of [() => client.leader("reason"), () => client.router("reason")]) {
+    const details = ["no quorum; nothing was done"];
+    const { mock } = t.mock.method(Connection.prototype, "stream", function (this: any) {
+      throw this.errorOf({ code: 14, details: details.pop() ?? "Connection dropped" });
+    });
+    await assert.rejects(call, { name: "UnavailableError", message: /Connection dropped.*no quorum/ });
+    mock.restore();
+  }
 });
 
 // This moves the clock of all workers in the process, so it runs last.

@@ -2,7 +2,7 @@
 
 import { status } from "@grpc/grpc-js";
 import { setTimeout as sleep } from "node:timers/promises";
-import { RefusedError } from "../errors";
+import { RefusedError, UnavailableError } from "../errors";
 import { Attempts } from "../ring/attempts";
 import type { Node } from "../ring/node";
 import type { Ring } from "../ring/ring";
@@ -11,32 +11,49 @@ import { CallError } from "../wire/status";
 /** The pause after a final error, or a whole timeout without an answer. It is short beside the shortest lease. */
 const PAUSE_MS = 200;
 
+/** A node ends its reason with this. The errors that gRPC makes itself have the same code, but not these words. */
+const NOTHING_DONE = "; nothing was done";
+
 export interface Caller {
   /** Ends the calls. */
   signal: AbortSignal;
   /** Makes one call, and throws why it has failed. It reports each message with `answered`. */
   call(node: Node, answered: () => void): Promise<void>;
   /** Gets the errors for which a request would give up. The calls go on, unless this aborts the signal. */
-  interrupted(error: Error): void;
+  interrupted(error: Error, hasReason: boolean): void;
 }
 
 /** Calls one node after the other, until the signal aborts. */
 export async function keepCalling(ring: Ring, group: string, { signal, call, interrupted }: Caller): Promise<void> {
   const attempts = new Attempts(ring, Buffer.from(group), { signal, waitsForBest: true });
+  let reason: string | undefined;
   while (!signal.aborted) {
     try {
       const { node } = await attempts.next();
       let hasAnswered = false;
       await call(node, () => (hasAnswered = true)).catch((error) => {
         if (hasAnswered) attempts.succeeded();
+        reason = reasonOf(error) ?? (hasAnswered ? undefined : reason);
         attempts.failed(explained(error));
       });
     } catch (error) {
-      if (!signal.aborted) interrupted(error as Error);
+      if (!signal.aborted) interrupted(withReason(error as Error, reason), reason !== undefined);
       await sleep(PAUSE_MS, undefined, { signal }).catch(() => {});
       attempts.restart();
     }
   }
+}
+
+/** Why a node has ended a call, if it has said so. That says more than a later timeout or a failed connection. */
+export function reasonOf(error: unknown): string | undefined {
+  const isReason = error instanceof CallError && error.message.endsWith(NOTHING_DONE);
+  return isReason ? error.message.slice(0, -NOTHING_DONE.length) : undefined;
+}
+
+/** Adds the reason of a node to an error that lacks it. */
+export function withReason(error: Error, reason: string | undefined): Error {
+  if (!reason || !(error instanceof UnavailableError) || error.message.includes(reason)) return error;
+  return new UnavailableError(`${error.message} (the last answer was from ${reason})`);
 }
 
 /** Makes the error final if the ring has no groups. */

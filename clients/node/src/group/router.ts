@@ -10,7 +10,7 @@ import type * as api from "../types";
 import * as pb from "../wire/protocol";
 import { keepCalling } from "./calls";
 import { Table } from "./table";
-import { warn } from "./warn";
+import { Outage } from "./warn";
 
 export class Router implements api.Router {
   readonly #closing = new AbortController();
@@ -21,7 +21,7 @@ export class Router implements api.Router {
   #workers: readonly api.GroupWorker[] = Object.freeze([]);
   /** Settles the start; `undefined` after the first table. */
   #starting: { resolve(router: Router): void; reject(error: Error): void } | undefined;
-  #hasWarned = false;
+  #outage = new Outage();
 
   /** Resolves when the router knows the current table. The router is closed when `ended` aborts. */
   static start(ring: Ring, group: string, ended: AbortSignal): Promise<Router> {
@@ -34,7 +34,7 @@ export class Router implements api.Router {
       void keepCalling(ring, group, {
         signal,
         call: (node, answered) => router.#follow(node, answered),
-        interrupted: (error) => router.#interrupted(error),
+        interrupted: (error, hasReason) => router.#interrupted(error, hasReason),
       });
     });
   }
@@ -79,7 +79,7 @@ export class Router implements api.Router {
       this.#table = table ??= new Table();
       if (changes) table.apply(changes);
       if (isFirst || changes?.workers.length || changes?.gone.length) this.#setWorkers(table.active());
-      this.#hasWarned = false;
+      this.#outage = new Outage();
       this.#starting?.resolve(this);
       this.#starting = undefined;
     }
@@ -91,10 +91,9 @@ export class Router implements api.Router {
     this.#events.emit("change");
   }
 
-  #interrupted(error: Error): void {
+  #interrupted(error: Error, hasReason: boolean): void {
     if (this.#starting) return this.#end(error);
-    if (!this.#hasWarned) warn(`a router of the group "${this.#group}" keeps its last table: ${error.message}`);
-    this.#hasWarned = true;
+    this.#outage.warn(`a router of the group "${this.#group}" keeps its last table: ${error.message}`, hasReason);
   }
 
   #end(reason: Error): void {

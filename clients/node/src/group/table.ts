@@ -9,7 +9,7 @@ import type { GroupWorker, Owner } from "../types";
 import * as clock from "../wire/clock";
 import * as pb from "../wire/protocol";
 import { CallError } from "../wire/status";
-import { explained } from "./calls";
+import { explained, reasonOf, withReason } from "./calls";
 
 export class Table {
   /** 0 until the first worker has joined. */
@@ -20,13 +20,15 @@ export class Table {
   /** Reads a group as it is now. */
   static async read(ring: Ring, group: string): Promise<Table> {
     const attempts = new Attempts(ring, Buffer.from(group));
+    let reason: string | undefined;
     for (;;) {
-      const { node } = await attempts.next();
+      const { node } = await attempts.next().catch((error) => Promise.reject(withReason(error, reason)));
       const signal = AbortSignal.timeout(Math.ceil(Math.max(attempts.deadline - clock.now(), attempts.leastMs)));
       try {
         for await (const found of node.stream(pb.group.GetGroup, { group }, signal)) return new Table(found.group);
       } catch (error) {
         if (error instanceof CallError && error.status.code === status.NOT_FOUND) return new Table();
+        reason = reasonOf(error) ?? reason;
         attempts.failed(signal.aborted ? new UnavailableError("the node did not answer in time") : explained(error));
       }
     }

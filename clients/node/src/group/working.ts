@@ -9,7 +9,7 @@ import * as pb from "../wire/protocol";
 import { keepCalling } from "./calls";
 import * as clock from "./clock";
 import { HeldShard, type Holder } from "./shard";
-import { warn } from "./warn";
+import { Outage } from "./warn";
 import { type Order, type Renewal, Worker } from "./worker";
 
 /** Timers stand still while the machine is suspended, so the driver looks at its clock at least this often. */
@@ -52,7 +52,7 @@ export class Working implements Holder {
   #isAdvancingSoon = false;
   /** Why the last call has failed, unless a node has answered since. */
   #failure: Error | undefined;
-  #hasWarned = false;
+  #outage = new Outage();
 
   constructor(
     readonly ring: Ring,
@@ -66,7 +66,7 @@ export class Working implements Holder {
     void keepCalling(ring, this.group, {
       signal: this.ended,
       call: (node, answered) => this.#callNode(node, answered),
-      interrupted: (error) => (this.#joining ? this.#end(error) : this.#warnOnce(error.message)),
+      interrupted: (error, hasReason) => (this.#joining ? this.#end(error) : this.#warn(error.message, hasReason)),
     });
   }
 
@@ -139,7 +139,7 @@ export class Working implements Holder {
     };
     this.#worker.assigned(assignment, clock.now(), this.#orders);
     if (renewed && this.hasLease()) {
-      this.#hasWarned = false;
+      this.#outage = new Outage();
       this.#joining?.resolve();
       this.#joining = undefined;
     }
@@ -164,7 +164,7 @@ export class Working implements Holder {
     if (!this.#joining && !this.hasLease()) {
       // Work that ignores its signal can't be stopped, so a worker that leaves waits no longer for it.
       if (this.#worker.isLeaving) return this.#end();
-      this.#warnOnce(this.#failure?.message ?? "it has ended, perhaps after a pause or a handover that took too long");
+      this.#warn(this.#failure?.message ?? "it has ended, perhaps after a pause or a handover that took too long");
     }
     clearTimeout(this.#timer);
     this.#timer = setTimeout(() => this.#advanceSoon(), Math.max(0, Math.min(due - clock.now(), LONGEST_SLEEP_MS)));
@@ -189,9 +189,8 @@ export class Working implements Holder {
     this.#advanceSoon();
   }
 
-  #warnOnce(why: string): void {
-    if (!this.#hasWarned) warn(`no node renews the lease of "${this.name}" in the group "${this.group}": ${why}`);
-    this.#hasWarned = true;
+  #warn(why: string, hasReason = false): void {
+    this.#outage.warn(`no node renews the lease of "${this.name}" in the group "${this.group}": ${why}`, hasReason);
   }
 
   #end(reason?: Error): void {
