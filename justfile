@@ -24,6 +24,11 @@ torture kills="1000" keys="1000000":
 torture-group seconds="3600":
     THRIFTY_TORTURE_SECONDS={{seconds}} cargo test --release --test it torture::group::no_shard -- --nocapture
 
+# Send generated commands to a ring and to redis-server, and compare the replies: `just compare-redis 10000 0`.
+compare-redis seeds="2000" first="0":
+    THRIFTY_REDIS_SEEDS={{seeds}} THRIFTY_REDIS_FIRST_SEED={{first}} \
+        cargo test --release --test it redis::compared -- --nocapture
+
 # Let nodes join and leave under load, and check that no write is lost and no read is wrong: `just changes 100`.
 changes count="100":
     THRIFTY_CHANGES={{count}} cargo test --release --test it changes:: -- --nocapture

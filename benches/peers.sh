@@ -26,6 +26,9 @@ row set '≥ 1.0' 'resp disk set 64 16' 'resp replicas set 64 16 1' \
 row set-few '≥ 0.8' 'resp disk set 4 16' 'resp replicas set 4 16 1' 'the same with 4 clients'
 row set-large '≥ 0.4' 'resp large set 64 16' 'resp large_replicas set 64 16 1' \
   'the same with 64 clients and 2,000,000 keys'
+row hset '' 'hashes disk 64 16' 'hashes replicas 64 16 1' \
+  '`HSET` on 100,000 hashes of ten fields, on disk, three nodes, 64 clients, pipelines of 16 / Redis as for `SET`'
+row hset-set '≥ 0.33' 'hashes disk 64 16' 'resp disk set 64 16' 'the same / our own `SET`'
 row get '≥ 0.5' 'resp disk get 64 16' 'resp replicas get 64 16' \
   '`GET` on disk, three nodes, 64 clients, pipelines of 16 / Redis, which asks one node'
 row memory-set '≥ 0.7' 'redis_benchmark one set' 'redis_benchmark redis set' \
@@ -135,12 +138,16 @@ prepare() { # FUNCTION SERVERS
   local name=$2 kind=rust
   [ "$1" != constant ] || return 0
   [ -e "$work/$name.pids" ] || start "$name"
-  case $1 in resp | redis_benchmark | alone_resp) kind=resp ;; hot | etcd_bench) return ;; esac
+  case $1 in
+    resp | redis_benchmark | alone_resp) kind=fill ;;
+    hashes) kind=fill-hashes ;;
+    hot | etcd_bench) return ;;
+  esac
   [ "$name" != null ] && [ -z "${prepared[$name $kind]:-}" ] || return 0
   prepared[$name $kind]=yes
   echo "storing $(keys "$name") keys in $name" >&2
-  if [ $kind = resp ]; then
-    "$work/pipelines" fill "127.0.0.1:${port[$name]}" 1800 "$(keys "$name")" 64 16 >/dev/null
+  if [ $kind != rust ]; then
+    "$work/pipelines" $kind "127.0.0.1:${port[$name]}" 1800 "$(keys "$name")" 64 16 >/dev/null
   else
     seconds=1 storebench "$name" get --preload --warmup 0 >/dev/null
   fi
@@ -208,6 +215,7 @@ pipelines() { # SERVERS LOAD KEYS CLIENTS PIPELINE [WAIT]
   echo "${results% *}"
 }
 resp() { pipelines "$1" "$2" "$(keys "$1")" "${@:3}" | cut -d' ' -f1; }
+hashes() { resp "$1" hset "${@:2}"; }
 hot() { pipelines "$1" "$2" 1 200 1 | cut -d' ' -f1; }
 # The median time, in microseconds.
 alone_resp() { pipelines "$1" "$2" "$(keys "$1")" 1 1 | cut -d' ' -f2; }

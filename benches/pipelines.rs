@@ -9,6 +9,8 @@
 //! | `set`, `get` | writes or reads a random key, with a value of 100 bytes |
 //! | `multi` | like `set`, and each pipeline is one transaction |
 //! | `fill` | writes the next key, until all are there; `SECONDS` is the limit |
+//! | `hset` | writes a random one of the ten fields of a hash, with a value of 10 bytes |
+//! | `fill-hashes` | like `fill`, for those hashes |
 //! | `incr` | increments a counter |
 //! | `limiter`, `script` | increments a counter and sets its expiry, in a transaction or in a script |
 //!
@@ -24,6 +26,8 @@ use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 const VALUE: [u8; 100] = [b'x'; 100];
+
+const FIELDS: [&[u8]; 10] = [b"f0", b"f1", b"f2", b"f3", b"f4", b"f5", b"f6", b"f7", b"f8", b"f9"];
 
 /// The usual rate limiter as a script.
 const SCRIPT: &[u8] =
@@ -53,10 +57,17 @@ struct Results {
 impl Load<'_> {
     /// Adds a request to a pipeline, and returns the number of its commands.
     fn request(&self, pipeline: &mut Vec<u8>, number: usize) -> usize {
-        let (key, counter) = (&key(b"key:", number), &key(b"sum:", number));
+        let (field, value) = (FIELDS[number / self.keys % FIELDS.len()], &VALUE[..10]);
+        let [key, counter, hash] = &[b"key:", b"sum:", b"map:"].map(|prefix| key(prefix, number % self.keys));
         let commands: &[&[&[u8]]] = match self.name {
             "set" | "fill" | "multi" => &[&[b"SET", key, &VALUE]],
             "get" => &[&[b"GET", key]],
+            "hset" => &[&[b"HSET", hash, field, value]],
+            "fill-hashes" => &[&[[b"HSET", &hash[..]]]
+                .into_iter()
+                .chain(FIELDS.map(|it| [it, value]))
+                .flatten()
+                .collect::<Vec<_>>()],
             "incr" => &[&[b"INCR", counter]],
             "limiter" => &[&[b"MULTI"], &[b"INCR", counter], &[b"EXPIRE", counter, b"60"], &[b"EXEC"]],
             "script" => &[&[b"EVAL", SCRIPT, b"1", counter]],
@@ -74,7 +85,7 @@ impl Load<'_> {
         stream.set_nodelay(true).unwrap();
         stream.set_read_timeout(Some(STUCK)).unwrap();
         let mut replies = Replies { reader: BufReader::new(stream), line: Vec::new() };
-        let (fills, mut filled) = (self.name == "fill", client * self.pipeline);
+        let (fills, mut filled) = (self.name.starts_with("fill"), client * self.pipeline);
         let mut random = RandomState::new().hash_one(client) | 1;
         let (begun, mut results, mut pipeline) = (Instant::now(), Results::default(), Vec::new());
         while !fills || filled < self.keys {
@@ -89,7 +100,7 @@ impl Load<'_> {
             }
             for at in 0..self.pipeline {
                 let number = if fills { filled + at } else { xorshift(&mut random) };
-                commands = self.request(&mut pipeline, number % self.keys);
+                commands = self.request(&mut pipeline, number);
             }
             if is_transaction {
                 command(&mut pipeline, &[b"EXEC"]);

@@ -17,6 +17,7 @@ pub use users::{users, users_to};
 
 use super::store as sp;
 use crate::core::record::clock::{Stamp, wall_ms};
+use crate::core::record::structure::{Kind, Structure};
 use crate::core::record::ttl::Ttl;
 use crate::core::record::{
     MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, MAX_VALUE_BYTES, RESERVED_CONTENT_TYPE, Record,
@@ -123,10 +124,12 @@ pub fn key(key: &Bytes) -> Result<(), Malformed> {
 
 /// Checks the value and the content type that a client wants to store.
 pub fn value(value: &Bytes, content_type: &str) -> Result<(), Malformed> {
-    if content_type.starts_with(RESERVED_CONTENT_TYPE) {
+    lengths(value, MAX_VALUE_BYTES, content_type)?;
+    let is_structure = || Kind::of(content_type).is_some_and(|kind| Structure::is_valid(kind, value));
+    if content_type.starts_with(RESERVED_CONTENT_TYPE) && !is_structure() {
         return Err(Malformed::ReservedContentType);
     }
-    lengths(value, MAX_VALUE_BYTES, content_type)
+    Ok(())
 }
 
 fn lengths(value: &Bytes, most_bytes: usize, content_type: &str) -> Result<(), Malformed> {

@@ -50,7 +50,6 @@ mod partition;
 mod pauses;
 mod pipeline;
 mod redis;
-mod redis_transactions;
 mod released;
 mod removal;
 mod scan;

@@ -17,6 +17,7 @@
 //! | [`coordinator`] | where and when a client's request runs, and what the client is told |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //! | [`group`] | which worker holds which shard, and when a lease has ended |
+//! | `redis` | what the commands of Redis do with keys |
 //!
 //! Cargo and Clippy enforce the rules above: the crate depends on nothing that does I/O, and `clippy.toml` lists the
 //! disallowed methods and types, which only this crate denies.
@@ -26,6 +27,9 @@ pub mod coordinator;
 pub mod group;
 pub mod mutants;
 pub mod record;
+#[cfg(feature = "redis")]
+#[doc(hidden)]
+pub mod redis;
 pub mod replica;
 pub mod request;
 pub mod ring;

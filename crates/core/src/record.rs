@@ -8,7 +8,9 @@
 //! still hides older values, and a good copy of the same version replaces it.
 
 pub mod clock;
+pub mod database;
 pub mod intent;
+pub mod structure;
 pub mod ttl;
 pub mod wall;
 
@@ -28,8 +30,8 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 /// The longest value that a replica stores, in bytes. An [intent] has two values.
 pub const MAX_STORED_BYTES: usize = 2 * MAX_VALUE_BYTES + 1024;
 
-/// Keys that begin with this are thrifty's own, and clients can't read, write or list them. It is random, so that no
-/// key of an earlier version has it.
+/// Keys that begin with this are [thrifty's own](database::is_internal), or belong to another [database] than 0. Scans
+/// and watches of other prefixes don't show them. It is random, so that no key of an earlier version has it.
 pub const RESERVED_KEY: &str = "~thrifty-6f99afde733d20c3ac091cb9/";
 
 /// Whether a key begins with [`RESERVED_KEY`].
@@ -40,8 +42,8 @@ pub fn is_reserved(key: &[u8]) -> bool {
 /// The longest content type, in bytes.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
 
-/// Content types that begin with this are thrifty's own, and clients can't write them. It is random, so that no value
-/// of an earlier version has it.
+/// Content types that begin with this are thrifty's own. Clients can write only those of valid [structure]s. It is
+/// random, so that no value of an earlier version has it.
 pub const RESERVED_CONTENT_TYPE: &str = "x-thrifty-e6015909b65650bfe1dc58a7/";
 
 /// The content type of a [lost](Record::lost) value.

@@ -1,15 +1,18 @@
 //! Translates commands into a request for the store, always at `QUORUM`, and its result into their replies.
 
-use super::action::{Action, NOT_AN_INTEGER, Says, Watched};
 use super::program;
-use super::resp::Reply;
 use crate::core::coordinator::{Operation, Reply as Stored, Request, RequestKind};
 use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::record::wall::Time;
+use crate::core::redis::action::{Action, Says, WRONG_TYPE, Watched};
+use crate::core::redis::commands::Part;
+use crate::core::redis::number::{NOT_AN_INTEGER, OVERFLOW};
+use crate::core::redis::reply::Reply;
 use crate::core::request::judge::MOST_SENT;
-use crate::core::transaction::{Item, Transaction, Usage};
+use crate::core::transaction::{Item, Transaction};
 use crate::store::calls::checked_transaction;
 use crate::store::error::StoreError;
+use crate::store::requests::failures::{IS_STRUCTURE, SUM_OUT_OF_RANGE};
 use bytes::Bytes;
 
 /// The most commands of a pipeline that share a request.
@@ -20,34 +23,6 @@ const VALUES_PER_PROGRAM: usize = MOST_SENT / MAX_VALUE_BYTES;
 
 /// The most values that are taken from one read. Each becomes a copy when it is sent.
 const VALUES_PER_READ: usize = 16;
-
-/// What a command does with one of its keys, or with several that depend on each other.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Part {
-    /// The first key, if it has several.
-    pub(super) key: Bytes,
-    pub(super) action: Action,
-    /// The command as the client has sent it. Empty for scripts, and for commands that can have several parts.
-    pub(super) text: Bytes,
-}
-
-impl Part {
-    /// Whether only a transaction can carry it out.
-    pub(super) fn needs_transaction(&self) -> bool {
-        matches!(&self.action, Action::Across(_))
-            || matches!(&self.action, Action::Run(it) if it.keys.len() > 1)
-    }
-
-    /// Its keys, and what it may do with each.
-    pub(super) fn keys(&self) -> Vec<(Bytes, Usage)> {
-        let usage = Usage { writes: !self.action.only_reads(), needs_value: self.action.needs_value() };
-        match &self.action {
-            Action::Across(across) => across.keys(),
-            Action::Run(script) => script.keys.iter().map(|key| (key.clone(), usage)).collect(),
-            _ => vec![(self.key.clone(), usage)],
-        }
-    }
-}
 
 /// The sum of the parts that share a request.
 #[derive(Clone, Copy, Default)]
@@ -65,10 +40,8 @@ impl Group {
     pub(super) fn with(self, Part { key, action, text }: &Part) -> Group {
         let (values, bytes) = match action {
             Action::Run(_) => (MOST_SENT.div_ceil(MAX_VALUE_BYTES), 0),
-            Action::Get | Action::Part(..) | Action::GetAndExpire(_) => (1, 0),
-            Action::Set { value, says, .. } => (usize::from(*says == Says::OldValue), value.len()),
-            Action::Delete { says, .. } => (usize::from(*says == Says::OldValue), 0),
-            _ => (0, 0),
+            Action::Set { value, .. } => (action.returns_value().into(), value.len()),
+            _ => (action.returns_value().into(), 0),
         };
         Group {
             count: self.count + 1,
@@ -151,7 +124,11 @@ pub(super) fn changed(action: &Action, result: &Result<Stored, StoreError>) -> R
         Ok(_) => says.reply(true, None),
         Err(StoreError::ConditionNotMet(_)) => says.reply(false, None),
         Err(StoreError::Impossible(why)) if matches!(action, Action::Increment(_)) => {
-            Reply::Error(format!("{NOT_AN_INTEGER}: {why}"))
+            Reply::Error(match &why[..] {
+                IS_STRUCTURE => WRONG_TYPE.into(),
+                SUM_OUT_OF_RANGE => OVERFLOW.into(),
+                _ => NOT_AN_INTEGER.into(),
+            })
         }
         Err(why) => error(why, false),
     }

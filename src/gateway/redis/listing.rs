@@ -1,248 +1,305 @@
-//! Commands that list the keys of the ring, in the order of its segments.
+//! Commands that concern all keys of a database. They read the ring in the order of its segments.
 //!
-//! The cursor of `SCAN` is a number: a segment, and the number of a key in it that this node remembers. A node that
-//! does not know it begins again with that segment. So a client may get some keys twice, but misses none.
+//! The cursor of `SCAN` is a [position](Position) on the ring, so any node can continue it, and none remembers
+//! anything. A call returns whole segments. If a segment is too large for one reply, its keys are divided by their
+//! hashes.
 
 use super::Client;
-use super::commands::number;
-use super::pattern::Pattern;
-use super::resp::Reply;
+use super::info::Info;
 use crate::core::coordinator::Operation;
+use crate::core::record::MAX_KEY_BYTES;
+use crate::core::record::database::{Database, OTHER_DATABASES};
+use crate::core::redis::action::type_name;
+use crate::core::redis::commands::{Arguments, SYNTAX};
+use crate::core::redis::pattern::Pattern;
+use crate::core::redis::reply::Reply;
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
-use crate::core::ring::token::Segment;
+use crate::core::ring::token::{Segment, Token};
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::checked;
 use crate::store::error::StoreError;
-use crate::store::requests::scan::{ScanRequest, Scanning};
-use crate::wire::convert::{self, Cursor};
+use crate::store::requests::scan::Scanning;
+use crate::wire::convert;
 use bytes::Bytes;
-use futures_util::StreamExt;
-use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use futures_util::{StreamExt, TryStreamExt};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// The longest pattern: the longest key, with each byte escaped.
+pub(super) const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_BYTES;
 
 /// How long a listing may take.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many keys `SCAN` returns at least if the client does not say it.
+/// At how many keys `SCAN` looks at least if the client does not say it.
 const COUNT: u64 = 10;
 
-/// The most bytes of keys in one reply.
+/// The most memory for the reply to `KEYS`.
 const MAX_BYTES: usize = 16 << 20;
 
-/// The beginning of the ring.
-const START: Cursor = Cursor { segment: Segment(0), after: Bytes::new() };
+/// The same for `SCAN`.
+const PAGE_BYTES: usize = 2 << 20;
 
 /// How many keys `FLUSHDB` deletes at the same time.
 const DELETES: usize = 64;
 
 /// See the module's documentation.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Listing {
-    Scan { from: u64, pattern: Pattern, count: u64, no_strings: bool },
-    Keys(Pattern),
-    RandomKey,
-    Count,
-    Flush,
+    Scan(Scan),
+    Keys(Database, Pattern),
+    RandomKey(Database),
+    Count(Database),
+    /// One database, or all.
+    Flush(Option<Database>),
+    Info(Info),
+}
+
+/// The arguments of `SCAN`.
+#[derive(Clone, Debug)]
+pub(super) struct Scan {
+    database: Database,
+    from: Position,
+    pattern: Pattern,
+    count: u64,
+    only_type: Option<Bytes>,
 }
 
 impl Listing {
     /// Reads a command; `None` if it is another one.
-    pub(super) fn read(name: &str, arguments: &[Bytes]) -> Option<Result<Self, String>> {
-        Some(Ok(match (name, arguments) {
-            ("scan", [cursor, options @ ..]) => return Some(scan(cursor, options)),
-            ("keys", [pattern]) => Listing::Keys(Pattern::new(pattern)),
-            ("randomkey", []) => Listing::RandomKey,
-            ("dbsize", []) => Listing::Count,
-            ("flushdb" | "flushall", []) => Listing::Flush,
-            ("flushdb" | "flushall", [how])
-                if [&b"async"[..], b"sync"].contains(&&*how.to_ascii_lowercase()) =>
-            {
-                Listing::Flush
+    pub(super) fn read(name: &str, database: Database, arguments: &[Bytes]) -> Option<Result<Self, String>> {
+        let is_mode = |how: &Bytes| how.eq_ignore_ascii_case(b"async") || how.eq_ignore_ascii_case(b"sync");
+        Some(match (name, arguments) {
+            ("scan", _) => Scan::read(database, Arguments::new(name, database, arguments, Bytes::new()))
+                .map(Listing::Scan),
+            ("keys", [pattern]) => {
+                Pattern::new(pattern.clone(), MAX_PATTERN_BYTES).map(|it| Listing::Keys(database, it))
             }
+            ("randomkey", _) => Ok(Listing::RandomKey(database)),
+            ("dbsize", _) => Ok(Listing::Count(database)),
+            ("flushdb" | "flushall", _) if arguments.len() > 1 || !arguments.iter().all(is_mode) => {
+                Err(SYNTAX.into())
+            }
+            ("flushdb", _) => Ok(Listing::Flush(Some(database))),
+            ("flushall", _) => Ok(Listing::Flush(None)),
             _ => return None,
-        }))
+        })
     }
 
     pub(super) async fn carry_out(self, client: &Client, access: &Access) -> Reply {
-        let (store, reads) = (&client.store, self != Listing::Flush);
+        let (lister, reads) = (Lister { store: &client.store, access }, !matches!(self, Listing::Flush(_)));
         let listed = match self {
-            Listing::Scan { no_strings: true, .. } => Ok(page(0, Vec::new())),
-            Listing::Scan { from, pattern, count, .. } => some(client, access, from, &pattern, count).await,
-            Listing::Keys(pattern) => all(store, access, &pattern).await,
-            Listing::RandomKey => any(store, access).await,
-            Listing::Count => count(store, access).await,
-            Listing::Flush => flush(store, access).await,
+            Listing::Scan(scan) => lister.page(scan).await,
+            Listing::Keys(database, pattern) => lister.all(database, &pattern).await,
+            Listing::RandomKey(database) => lister.any(database).await,
+            Listing::Count(database) => {
+                lister.count(database).await.map(|count| Reply::Integer(count as i64))
+            }
+            Listing::Flush(Some(database)) => lister.flush(&[&database.prefix()]).await,
+            Listing::Flush(None) => lister.flush(&["", OTHER_DATABASES]).await,
+            Listing::Info(info) => Ok(info.with_keys(client, access).await),
         };
         listed.unwrap_or_else(|error| super::call::error(&error, reads))
     }
 }
 
-fn scan(cursor: &[u8], mut options: &[Bytes]) -> Result<Listing, String> {
-    let from = std::str::from_utf8(cursor).ok().and_then(|cursor| cursor.parse().ok());
-    let from = from.ok_or("ERR invalid cursor")?;
-    let (mut pattern, mut count, mut no_strings) = (Pattern::new(b"*"), COUNT, false);
-    while let [option, value, rest @ ..] = options {
-        match option.to_ascii_lowercase().as_slice() {
-            b"match" => pattern = Pattern::new(value),
-            b"count" => {
-                count = u64::try_from(number(value)?).ok().filter(|n| *n > 0).ok_or("ERR syntax error")?
+impl Scan {
+    fn read(database: Database, mut arguments: Arguments<'_>) -> Result<Self, String> {
+        let from = Position::of_cursor(arguments.cursor()?);
+        let mut scan = Scan { database, from, pattern: Pattern::ANY, count: COUNT, only_type: None };
+        while let Some(option) = arguments.option() {
+            match &*option {
+                "MATCH" => scan.pattern = Pattern::new(arguments.text()?, MAX_PATTERN_BYTES)?,
+                "COUNT" => {
+                    scan.count = u64::try_from(arguments.number()?).ok().filter(|it| *it > 0).ok_or(SYNTAX)?
+                }
+                "TYPE" => scan.only_type = Some(arguments.text()?),
+                _ => return Err(SYNTAX.into()),
             }
-            b"type" => no_strings = !value.eq_ignore_ascii_case(b"string"),
-            _ => return Err("ERR syntax error".into()),
         }
-        options = rest;
-    }
-    if options.is_empty() {
-        Ok(Listing::Scan { from, pattern, count, no_strings })
-    } else {
-        Err("ERR syntax error".into())
+        Ok(scan)
     }
 }
 
-/// The most keys at which scans continue that a node remembers.
-const PLACES: usize = 4096;
+/// The place of a key in the order of `SCAN`: its segment, and 32 other bits of its token.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Position(Segment, u32);
 
-/// The keys at which scans continue, with the number of the first one.
+/// Is set in a cursor inside a segment. Nodes of version 0.2.0 and before have other numbers beside the segment, but
+/// not this bit. JavaScript knows whole numbers of 53 bits, so a cursor has fewer.
+const INSIDE: u64 = 1 << 48;
+
+impl Position {
+    fn of_key(key: &[u8], layout: &Layout) -> Self {
+        Position(layout.segment(key), Token::of(key).0 as u32)
+    }
+
+    fn of_cursor(cursor: u64) -> Self {
+        Position(Segment(cursor as u16), if cursor & INSIDE == 0 { 0 } else { (cursor >> 16) as u32 })
+    }
+
+    fn cursor(self) -> u64 {
+        u64::from(self.0.0) | if self.1 == 0 { 0 } else { INSIDE | u64::from(self.1) << 16 }
+    }
+}
+
+/// The first keys in the order of `SCAN`, as many as fit into a reply.
 #[derive(Default)]
-pub(super) struct Places(Mutex<(u64, VecDeque<Bytes>)>);
+struct Page {
+    keys: BTreeSet<(Position, Bytes)>,
+    bytes: usize,
+    /// The first position whose keys don't fit.
+    end: Option<Position>,
+}
 
-impl Places {
-    /// The cursor for a position. JavaScript knows whole numbers of 53 bits, so this one has fewer.
-    fn cursor(&self, Cursor { segment, after }: Cursor) -> u64 {
-        let number = if after.is_empty() { 0 } else { self.add(after) };
-        (number & 0xffff_ffff) << 16 | u64::from(segment.0)
-    }
-
-    fn add(&self, key: Bytes) -> u64 {
-        let (first, keys) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if keys.is_empty() {
-            // The numbers of an earlier process must not look valid.
-            *first = rand::random_range(1..1 << 31);
-        } else if keys.len() >= PLACES {
-            keys.pop_front();
-            *first += 1;
+impl Page {
+    fn add(&mut self, position: Position, key: Bytes) {
+        self.bytes += reply_bytes(&key);
+        self.keys.insert((position, key));
+        while let Some((last, key)) = self.keys.last()
+            && (self.bytes > PAGE_BYTES || self.end.is_some_and(|end| *last >= end))
+        {
+            self.bytes -= reply_bytes(key);
+            self.end = Some(self.end.map_or(*last, |end| end.min(*last)));
+            self.keys.pop_last();
         }
-        keys.push_back(Bytes::copy_from_slice(&key));
-        *first + keys.len() as u64 - 1
-    }
-
-    fn position(&self, cursor: u64, layout: &Layout) -> Cursor {
-        let (first, keys) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = (cursor >> 16).checked_sub(*first).and_then(|at| usize::try_from(at).ok());
-        let segment = Segment(cursor as u16);
-        // Another node may have given this number to another key.
-        let after = at.and_then(|at| keys.get(at)).filter(|key| layout.segment(key) == segment);
-        Cursor { segment, after: after.cloned().unwrap_or_default() }
     }
 }
 
-fn page(next: u64, keys: Vec<Bytes>) -> Reply {
-    let keys = keys.into_iter().map(Reply::Text).collect();
-    Reply::List(vec![Reply::text(next.to_string()), Reply::List(keys)])
+fn reply_bytes(key: &[u8]) -> usize {
+    key.len() + size_of::<Reply>()
 }
 
-fn keys_from(
-    store: &Store,
-    access: &Access,
-    from: &Cursor,
-    prefix: Bytes,
-    limit: u64,
-) -> Result<Scanning, StoreError> {
-    let is_start = from.segment == Segment(0) && from.after.is_empty();
-    let request = ScanRequest {
-        prefix,
-        page_token: if is_start { Bytes::new() } else { convert::page_token_to(from) },
-        limit,
-        keys_only: true,
-        include_lost: false,
-        local: false,
-        consistency: Consistency::Quorum,
-        fallback_to_one: false,
-    };
-    store.requests.scan(request, Some(Instant::now() + TIMEOUT), None, access)
+/// A stored key as clients know it. It is a copy, so that it doesn't keep a whole page in memory.
+fn named(stored: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(Database::of(stored).1)
 }
 
-/// The next keys. Those that don't match count as well, so that the call ends soon.
-async fn some(
-    client: &Client,
-    access: &Access,
-    from: u64,
-    pattern: &Pattern,
-    count: u64,
-) -> Result<Reply, StoreError> {
-    let layout = client.store.ring.layout()?;
-    let from = client.memory.places.position(from, &layout);
-    let (mut parts, mut keys) =
-        (keys_from(&client.store, access, &from, pattern.prefix(), count)?, Vec::new());
-    let mut next = Bytes::new();
-    while let Some(part) = parts.next().await {
-        let part = part?;
-        keys.extend(part.items.into_iter().map(|(key, _)| key).filter(|key| pattern.matches(key)));
-        next = part.next;
+/// Carries out listings for a user.
+struct Lister<'a> {
+    store: &'a Store,
+    access: &'a Access,
+}
+
+impl Lister<'_> {
+    async fn keys(&self, prefix: Bytes, from: Segment, at_least: u64) -> Result<Scanning, StoreError> {
+        self.store.requests.scan_keys(prefix, from, at_least, Instant::now() + TIMEOUT, self.access).await
     }
-    let next = if next.is_empty() {
-        0
-    } else {
-        client.memory.places.cursor(convert::page_token(&next, layout.segments)?)
-    };
-    Ok(page(next, keys))
-}
 
-async fn all(store: &Store, access: &Access, pattern: &Pattern) -> Result<Reply, StoreError> {
-    let (mut parts, mut keys, mut bytes) =
-        (keys_from(store, access, &START, pattern.prefix(), 0)?, Vec::new(), 0);
-    while let Some(part) = parts.next().await {
-        for (key, _) in part?.items {
-            if pattern.matches(&key) {
-                bytes += key.len() + size_of::<Reply>();
+    /// The next keys. Those that don't match count as well, so that the call ends soon.
+    async fn page(
+        &self,
+        Scan { database, from, pattern, count, only_type }: Scan,
+    ) -> Result<Reply, StoreError> {
+        let (layout, mut page, mut next) = (self.store.ring.layout()?, Page::default(), 0);
+        let mut parts = self.keys(database.stored(pattern.prefix()), from.0, count).await?;
+        while page.end.is_none_or(|end| next <= u64::from(end.0.0))
+            && let Some(part) = parts.try_next().await?
+        {
+            for (key, record) in part.items {
+                let has_type = |name: &Bytes| name.eq_ignore_ascii_case(type_name(&record).as_bytes());
+                let position = Position::of_key(&key, &layout);
+                if position >= from
+                    && pattern.matches(Database::of(&key).1)
+                    && only_type.as_ref().is_none_or(has_type)
+                {
+                    page.add(position, named(&key));
+                }
+            }
+            next = match part.next.is_empty() {
+                true => 0,
+                false => convert::page_token(&part.next, layout.segments)?.segment.0.into(),
+            };
+        }
+        let keys = page.keys.into_iter().map(|(_, key)| Reply::Text(key)).collect();
+        Ok(Reply::List(vec![
+            Reply::text(page.end.map_or(next, Position::cursor).to_string()),
+            Reply::List(keys),
+        ]))
+    }
+
+    async fn all(&self, database: Database, pattern: &Pattern) -> Result<Reply, StoreError> {
+        let mut parts = self.keys(database.stored(pattern.prefix()), Segment(0), u64::MAX).await?;
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        while let Some(part) = parts.try_next().await? {
+            for key in part.items.iter().map(|(key, _)| named(key)).filter(|key| pattern.matches(key)) {
+                bytes += reply_bytes(&key);
                 keys.push(Reply::Text(key));
             }
-        }
-        if bytes > MAX_BYTES {
-            return Err(StoreError::TooLarge("there are too many keys for one reply: use SCAN".into()));
-        }
-    }
-    Ok(Reply::List(keys))
-}
-
-/// The first key after a random place.
-async fn any(store: &Store, access: &Access) -> Result<Reply, StoreError> {
-    let segments = store.ring.layout()?.segments.get();
-    for segment in [rand::random_range(0..segments) as u16, 0] {
-        let from = Cursor { segment: Segment(segment), after: Bytes::new() };
-        let mut parts = keys_from(store, access, &from, Bytes::new(), 1)?;
-        while let Some(part) = parts.next().await {
-            if let Some((key, _)) = part?.items.into_iter().next() {
-                return Ok(Reply::Text(key));
+            if bytes > MAX_BYTES {
+                return Err(StoreError::TooLarge("the reply to KEYS has at most 16 MiB: use SCAN".into()));
             }
         }
+        Ok(Reply::List(keys))
     }
-    Ok(Reply::Null)
-}
 
-async fn count(store: &Store, access: &Access) -> Result<Reply, StoreError> {
-    Ok(Reply::Integer(store.requests.count(Instant::now() + TIMEOUT, access).await? as i64))
-}
+    /// A key of the first segment that has any, after a random place.
+    async fn any(&self, database: Database) -> Result<Reply, StoreError> {
+        let segments = self.store.ring.layout()?.segments.get();
+        for segment in [rand::random_range(0..segments) as u16, 0] {
+            let mut parts = self.keys(database.prefix().into(), Segment(segment), 1).await?;
+            while let Some(part) = parts.try_next().await? {
+                if !part.items.is_empty() {
+                    return Ok(Reply::Text(named(&part.items[rand::random_range(0..part.items.len())].0)));
+                }
+            }
+        }
+        Ok(Reply::Null)
+    }
 
-/// Deletes the keys that are there.
-async fn flush(store: &Store, access: &Access) -> Result<Reply, StoreError> {
-    let mut parts = keys_from(store, access, &START, Bytes::new(), 0)?;
-    while let Some(part) = parts.next().await {
+    async fn count(&self, database: Database) -> Result<u64, StoreError> {
+        if database == Database::default() {
+            return self.store.requests.count(Instant::now() + TIMEOUT, self.access).await;
+        }
+        let parts = self.keys(database.prefix().into(), Segment(0), u64::MAX).await?;
+        parts.try_fold(0, async |count, part| Ok(count + part.items.len() as u64)).await
+    }
+
+    /// Deletes the keys that are there with these prefixes.
+    async fn flush(&self, prefixes: &[&str]) -> Result<Reply, StoreError> {
         let delete = |(key, _)| async {
             let change = Change { condition: None, edit: Edit::Delete };
             let request = checked(key, Operation::Change(change), Consistency::Quorum)?;
-            store.requests.carry_out(request, TIMEOUT, access).await
+            self.store.requests.carry_out(request, TIMEOUT, self.access).await
         };
-        let mut deleted =
-            futures_util::stream::iter(part?.items.into_iter().map(delete)).buffer_unordered(DELETES);
-        while let Some(deleted) = deleted.next().await {
-            deleted?;
+        for prefix in prefixes {
+            let mut parts = self.keys(prefix.to_string().into(), Segment(0), u64::MAX).await?;
+            while let Some(part) = parts.try_next().await? {
+                let mut deleted =
+                    futures_util::stream::iter(part.items.into_iter().map(delete)).buffer_unordered(DELETES);
+                while deleted.try_next().await?.is_some() {}
+            }
         }
+        Ok(Reply::OK)
     }
-    Ok(Reply::OK)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_segment_that_exceeds_a_reply_is_divided_without_gaps_or_repeats() {
+        // Three keys share each position, and they arrive in another order.
+        let key =
+            |number: u32| (Position(Segment(7), number * 919 % 500), Bytes::from(format!("{number:4000}")));
+        let (mut from, mut listed) = (Some(Position(Segment(7), 0)), Vec::new());
+        while let Some(position) = from {
+            let mut page = Page::default();
+            (0..1_500).map(key).filter(|(at, _)| *at >= position).for_each(|(at, key)| page.add(at, key));
+            assert!(!page.keys.is_empty() && page.bytes <= PAGE_BYTES);
+            from = page.end.map(|end| Position::of_cursor(end.cursor()));
+            listed.extend(page.keys);
+        }
+        assert!(listed.into_iter().eq((0..1_500).map(key).collect::<BTreeSet<_>>()));
+    }
+
+    #[test]
+    fn the_cursor_of_an_earlier_version_begins_its_segment_again() {
+        assert_eq!(Position::of_cursor(0xffff_ffff << 16 | 7), Position(Segment(7), 0));
+    }
 }

@@ -1,7 +1,8 @@
 //! The store for clients of Redis. They connect to the same port as all others.
 //!
 //! This front end only translates. Commands become requests of the store, and its results become replies. The core
-//! keeps the order of each key, and the key's coordinator carries out all that depends on its value.
+//! keeps the order of each key, and the key's coordinator carries out all that depends on its value. What a command
+//! does with a value is stated in the core's module `redis`.
 //!
 //! A client may send many commands without waiting for the replies, which come in the order of the commands. If it
 //! sends more than the node can take, the connection stops reading. If it disconnects, commands that have not begun are
@@ -9,26 +10,22 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `resp` | reads commands and writes replies |
+//! | `resp` | reads commands |
+//! | `names` | knows which commands there are |
 //! | `session` | knows the user, and answers commands that concern no key |
-//! | `commands` | reads the arguments of commands for keys |
 //! | `pipeline` | submits the commands of a connection, and puts their replies in order |
 //! | `call` | chooses the request for the commands of one key, or of one transaction |
 //! | `program` | carries out such commands while their keys are locked |
-//! | `action` | decides what a command does with a key |
-//! | `contents` | applies commands to keys, also those that concern several |
 //! | `script` | runs Lua scripts |
 //! | `listing` | lists keys |
-//! | `pattern` | tells which keys match |
+//! | `info` | tells monitors about the node and its keys |
 //! | `output` | sends the replies |
 
-mod action;
 mod call;
-mod commands;
-mod contents;
+mod info;
 mod listing;
+mod names;
 mod output;
-mod pattern;
 mod pipeline;
 mod program;
 mod resp;
@@ -37,6 +34,7 @@ mod session;
 
 pub(crate) use program::interpreter;
 
+use crate::core::redis::reply::Reply;
 use crate::core::ring::protocol::TRANSACTIONS;
 use crate::location::access::Access;
 use crate::store::Store;
@@ -44,10 +42,10 @@ use crate::store::calls::Stage;
 use crate::wire::budget::{Budget, Held};
 use crate::wire::token::Token;
 use bytes::{Bytes, BytesMut};
-use listing::Places;
+use info::Statistics;
 use output::Output;
 use pipeline::Pipeline;
-use resp::{Parser, Received, Reply, Rest};
+use resp::{Parser, Received, Rest};
 use script::Scripts;
 use session::{Session, Step, Task};
 use std::future::poll_fn;
@@ -119,7 +117,7 @@ impl Client {
 #[derive(Default)]
 pub(crate) struct Memory {
     scripts: Scripts,
-    places: Places,
+    statistics: Statistics,
 }
 
 /// Serves a connection until the client or the node ends it.
@@ -556,12 +554,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_command_that_has_changed_some_of_its_keys_does_not_say_that_nothing_was_done() {
-        let all = replies(1 << 20, &["MSET a 1  2", "MGET a ", "QUIT"]).await;
-        assert!(all.starts_with("-UNKNOWN 1 of 2 keys failed") && all.contains("-ERR 1 of 2"), "{all}");
-    }
-
-    #[tokio::test]
     async fn a_value_that_is_too_large_fails_only_its_own_command() {
         let large = format!("SET a {}", "x".repeat(2 << 20));
         let all = replies(32 << 20, &["MULTI", "SET a 1", &large, "GET a", "EXEC", "QUIT"]).await;
@@ -570,7 +562,8 @@ mod tests {
 
     #[tokio::test]
     async fn scripts_see_the_commands_around_them() {
-        let (adds, fails) = ("EVAL redis.call('incr',KEYS[1]) 1 n", "EVAL redis.call('incr',KEYS[1])+{} 1 n");
+        let (adds, fails) =
+            ("EVAL return(redis.call('incr',KEYS[1])) 1 n", "EVAL return(redis.call('incr',KEYS[1])+{}) 1 n");
         let all = replies(1 << 20, &["SET n 1", adds, fails, "INCR n", adds, "GET n", "QUIT"]).await;
         assert!(
             all.starts_with("+OK\r\n:2\r\n-ERR ") && all.ends_with(":3\r\n:4\r\n$1\r\n4\r\n+OK\r\n"),

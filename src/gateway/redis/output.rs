@@ -5,7 +5,7 @@
 //! still reads nothing, further commands are refused. Otherwise both ends would wait for each other.
 
 use super::DELIVERY;
-use super::resp::{Reply, Version};
+use crate::core::redis::reply::{Reply, Version};
 use crate::wire::budget::Held;
 use bytes::{Buf, BytesMut};
 use std::io::{self, ErrorKind};

@@ -9,15 +9,18 @@
 //! Requests wait here only for the limits of the connection, and for commands that concern all keys.
 
 use super::Client;
-use super::action::{Action, Watched};
-use super::call::{self, Group, Part, Way};
-use super::commands::{Command, Gathered};
+use super::call::{self, Group, Way};
 use super::listing::Listing;
 use super::output::Output;
 use super::program;
-use super::resp::{Reply, Version};
 use super::session::Task;
 use crate::core::coordinator::{Limit, Reply as Stored};
+use crate::core::record::Record;
+use crate::core::record::wall::Time;
+use crate::core::redis::action::{Action, Watched};
+use crate::core::redis::commands::{Command, Gathered, Part};
+use crate::core::redis::number::Random;
+use crate::core::redis::reply::{Reply, Version};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
@@ -322,7 +325,7 @@ impl Pipeline {
         while let Some(job) = self.jobs.pop_front() {
             match job {
                 Job::Request(number) if self.admits(number, &mut may_wait) => match self.call(number) {
-                    Ok(call) => calls.push(call),
+                    Ok(call) => calls.extend(call),
                     Err(why) => self.recipient.receive(number, Err(why)),
                 },
                 Job::List(number, listing) if self.running == 0 => {
@@ -384,11 +387,19 @@ impl Pipeline {
         true
     }
 
-    fn call(&mut self, number: u64) -> Result<Call, StoreError> {
+    /// The call for a request. Scripts without keys need none, and begin here.
+    fn call(&mut self, number: u64) -> Result<Option<Call>, StoreError> {
         let slot = |number: u64| &self.slots[(number - self.first) as usize];
         let slots = std::iter::successors(Some(slot(number)), |before| before.next.map(slot));
         let parts = slots.filter_map(|slot| slot.part.as_ref());
+        let has_keys = parts.clone().any(|part| !part.key.is_empty());
         let (request, way) = match &slot(number).transaction {
+            it if !has_keys && it.as_ref().is_none_or(|it| it.watched.is_empty()) => {
+                let (text, time) =
+                    (program::write(parts, Some(self.id))?, self.client.store.ring.location().ring_time());
+                self.run_here(number, text, None, time, String::new());
+                return Ok(None);
+            }
             Some(it) => (call::transaction(slot(number).group, parts, self.id, &it.watched)?, Way::Program),
             None => {
                 let key = parts.clone().next().map(|part| part.key.clone()).unwrap_or_default();
@@ -402,7 +413,19 @@ impl Pipeline {
             }
         };
         self.slot(number).way = way;
-        Ok(Call { number, request, sequence: Some(self.sequence), limit: Limit::Patient(TIMEOUT) })
+        Ok(Some(Call { number, request, sequence: Some(self.sequence), limit: Limit::Patient(TIMEOUT) }))
+    }
+
+    /// Runs the program of a request on this node. If it changes the record, its commands get the error `denied`.
+    fn run_here(&mut self, number: u64, text: Bytes, there: Option<Record>, time: Time, denied: String) {
+        let key = self.slot(number).part.as_ref().map(|part| part.key.clone()).unwrap_or_default();
+        let ran = async move {
+            match program::run(&text, &key, there.as_ref(), time).await {
+                (output, None) => (number, program::replies(&output)),
+                (_, Some(_)) => (number, vec![Reply::Error(denied)]),
+            }
+        };
+        self.local.push_back(ran.boxed());
     }
 
     /// Takes in the results that have arrived. Is ready if there were any.
@@ -446,23 +469,17 @@ impl Pipeline {
             }
             (Way::Program, Ok(ran)) => self.fill_from(number, program::replies(&ran.value)),
             (Way::Read, read @ (Ok(_) | Err(StoreError::NotFound))) => {
-                let there = read.ok().map(Stored::into_record);
-                self.fill(number, |part| match part.map(|it| it.action.judge(there.as_ref(), time)) {
-                    Some(Ok((reply, _))) => reply,
-                    Some(Err(why)) => Reply::Error(why),
-                    None => Reply::Null,
+                let (there, mut random) = (read.ok().map(Stored::into_record), Random(rand::random()));
+                self.fill(number, |part| {
+                    match part.map(|it| it.action.judge(there.as_ref(), time, &mut random)) {
+                        Some(Ok((reply, _))) => reply,
+                        Some(Err(why)) => Reply::Error(why),
+                        None => Reply::Null,
+                    }
                 });
             }
             (Way::ReadOnly(text, denied), read @ (Ok(_) | Err(StoreError::NotFound))) => {
-                let key = self.slot(number).part.as_ref().map(|part| part.key.clone()).unwrap_or_default();
-                let there = read.ok().map(Stored::into_record);
-                let ran = async move {
-                    match program::run(&text, &key, there.as_ref(), time).await {
-                        (output, None) => (number, program::replies(&output)),
-                        (_, Some(_)) => (number, vec![Reply::Error(denied)]),
-                    }
-                };
-                self.local.push_back(ran.boxed());
+                self.run_here(number, text, read.ok().map(Stored::into_record), time, denied);
             }
             // The commands of a program take effect together, so they all get the same error.
             (way, Err(why)) => self.fill_from(number, vec![call::error(&why, !matches!(way, Way::Program))]),

@@ -3,22 +3,26 @@
 //!
 //! **Format.** Nodes of other versions read it, so it must not change. A program is its commands in RESP, as a client
 //! sends them, with the source of each script instead of its hash. A program with scripts begins with `CLIENT id`,
-//! which names the connection. The output is the replies in RESP 2. If the program fails as a whole, the output is one
-//! error, and nothing changes.
+//! which names the connection. `SELECT` chooses the database of the next commands, and has no reply. The output is the
+//! replies in their [internal form](Version::Internal). If the program fails as a whole, the output is one error, and
+//! nothing changes.
 //!
 //! **Time.** The first program of a judging always runs, and its scripts may use the full limits. The others get
 //! [`OTHERS`] together, because other nodes take over a lock after 100 ms. Those that don't end by then, or exceed the
 //! limits of a quick script, change nothing and wait for the next round.
 
-use super::action::Action;
-use super::call::Part;
-use super::commands::Known;
-use super::contents::Contents;
 use super::pipeline::TIMEOUT;
-use super::resp::{Parser, Received, Reply, Version, encode_command};
-use super::script::{RUNNER, Script};
+use super::resp::{Parser, Received};
+use super::script::{RUNNER, run_quickly};
 use crate::core::record::Record;
+use crate::core::record::database::Database;
 use crate::core::record::wall::Time;
+use crate::core::redis::action::Action;
+use crate::core::redis::commands::{Known, Part};
+use crate::core::redis::contents::Contents;
+use crate::core::redis::number::{Random, integer};
+use crate::core::redis::reply::{Reply, Version, encode_command};
+use crate::core::redis::script::Script;
 use crate::core::request::judge::{Judged, Judging, Ran};
 use crate::core::transaction::{self, Program};
 use crate::store::calls::Interpreter;
@@ -33,8 +37,11 @@ use std::time::{Duration, Instant};
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
 
-/// The most commands that a program runs before it lets other tasks run. Each of them may copy a whole value.
-const COMMANDS_AT_ONCE: usize = 128;
+/// A program lets other tasks run before its commands have worked on so many bytes of values.
+const BYTES_AT_ONCE: usize = 128 << 10;
+
+/// What a command counts besides its values.
+const COMMAND_BYTES: usize = 1 << 10;
 
 /// How a program with scripts begins.
 const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
@@ -61,7 +68,8 @@ impl Interpreter for Programs {
 
     fn run(&self, Program { text, keys, time }: Program) -> BoxFuture<'static, transaction::Ran> {
         async move {
-            let (output, contents) = run_on(&text, Contents::new(keys.iter().cloned(), time)).await;
+            let (output, contents) =
+                run_on(&text, Contents::new(keys.iter().cloned(), time, Random(rand::random()))).await;
             (output, keys.iter().map(|(key, _)| contents.as_ref()?.edit(key)).collect())
         }
         .boxed()
@@ -86,7 +94,11 @@ async fn judge(judging: Arc<Judging>) -> Judged {
 
 /// Runs a program on a key with this record.
 pub(super) async fn run(program: &Bytes, key: &Bytes, there: Option<&Record>, time: Time) -> Ran {
-    of_key(run_on(program, Contents::new([(key.clone(), there.cloned())], time)).await, key)
+    of_key(run_on(program, contents_of(key, there, time)).await, key)
+}
+
+fn contents_of(key: &Bytes, there: Option<&Record>, time: Time) -> Contents {
+    Contents::new([(key.clone(), there.cloned())], time, Random(rand::random()))
 }
 
 /// The output of a program, and what its keys have afterwards unless it has failed as a whole.
@@ -105,23 +117,24 @@ async fn run_on(program: &Bytes, contents: Contents) -> Ended {
             Some(client) => Some(RUNNER.wait_for_others_of(&client).await),
             None => None,
         };
-        let mut count = 0;
-        while let Some(Part { key, action, .. }) = running.next()? {
+        let mut work = 0;
+        while let Some(part) = running.next()? {
             if Instant::now() >= until {
                 return Err(LATE.to_owned());
             }
-            if count > 0 && count % COMMANDS_AT_ONCE == 0 {
+            work += COMMAND_BYTES + running.contents.value_bytes(&part.key) + part.text.len();
+            if work > BYTES_AT_ONCE || matches!(&part.action, Action::Across(_)) {
                 tokio::task::yield_now().await;
+                work = 0;
             }
-            let reply = match (action, &mut turn) {
+            let reply = match (part.action, &mut turn) {
                 (Action::Run(script), Some(client)) => {
                     RUNNER.run(&script, &mut running.contents, client).await
                 }
                 (Action::Run(_), None) => return Err(UNKNOWN_COMMAND.to_owned()),
-                (action, _) => running.contents.act(&key, &action),
+                (action, _) => running.contents.act(&part.key, &action),
             };
             running.reply(reply)?;
-            count += 1;
         }
         Ok(running.end())
     };
@@ -130,13 +143,13 @@ async fn run_on(program: &Bytes, contents: Contents) -> Ended {
 
 /// Runs a program on this thread. Returns `None` if it needs more time or memory.
 fn run_until(program: &Bytes, judging: &Judging, there: Option<&Record>, until: Instant) -> Option<Ran> {
-    let contents = Contents::new([(judging.key.clone(), there.cloned())], judging.time);
+    let contents = contents_of(&judging.key, there, judging.time);
     let (mut running, ran) = (Running::new(program, contents), |ended| Some(of_key(ended, &judging.key)));
     running.client();
     while Instant::now() < until {
         let reply = match running.next() {
             Ok(Some(Part { action: Action::Run(script), .. })) => {
-                script.run_quickly(&mut running.contents)?
+                run_quickly(&script, &mut running.contents)?
             }
             Ok(Some(Part { key, action, .. })) => running.contents.act(&key, &action),
             Ok(None) => return ran(running.end()),
@@ -151,13 +164,14 @@ fn run_until(program: &Bytes, judging: &Judging, there: Option<&Record>, until: 
 
 fn failed(why: String) -> Ended {
     let mut output = BytesMut::new();
-    Reply::Error(why).encode(Version::Two, &mut output);
+    Reply::Error(why).encode(Version::Internal, &mut output);
     (output.freeze(), None)
 }
 
 /// A program in progress. It comes from another node, so it may be anything.
 struct Running {
     has_scripts: bool,
+    database: Database,
     parser: Parser,
     rest: BytesMut,
     arguments: Vec<Bytes>,
@@ -169,6 +183,7 @@ impl Running {
     fn new(program: &[u8], contents: Contents) -> Self {
         Running {
             has_scripts: program.starts_with(WITH_SCRIPTS),
+            database: Database::default(),
             parser: Parser::default(),
             rest: program.into(),
             arguments: Vec::new(),
@@ -184,27 +199,32 @@ impl Running {
     }
 
     fn next(&mut self) -> Result<Option<Part>, String> {
-        if self.rest.is_empty() {
-            return Ok(None);
+        while !self.rest.is_empty() {
+            let Ok(Received::Command(text)) = self.parser.command(&mut self.rest, &mut self.arguments) else {
+                return Err(UNKNOWN_COMMAND.into());
+            };
+            let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
+            let command = match (Known::named(name), &name[..], arguments) {
+                (Some(known), ..) => known.command(self.database, arguments, text),
+                (None, b"EVAL" | b"EVAL_RO", [source, rest @ ..]) if self.has_scripts => {
+                    Script::command(source.clone(), self.database, rest, name == "EVAL_RO")
+                }
+                (None, b"SELECT", [number]) => {
+                    self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?;
+                    continue;
+                }
+                _ => Err(String::new()),
+            };
+            let has_key = |key: &Bytes| key.is_empty() || self.contents.has(key);
+            let command = command.ok().filter(|it| has_key(&it.first.key) && it.others.is_empty());
+            return Ok(Some(command.ok_or(UNKNOWN_COMMAND)?.first));
         }
-        let Ok(Received::Command(text)) = self.parser.command(&mut self.rest, &mut self.arguments) else {
-            return Err(UNKNOWN_COMMAND.into());
-        };
-        let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
-        let command = match (Known::named(name), &name[..], arguments) {
-            (Some(known), ..) => known.command(arguments, text),
-            (None, b"EVAL" | b"EVAL_RO", [source, rest @ ..]) if self.has_scripts => {
-                Script::command(source.clone(), rest, name == "EVAL_RO")
-            }
-            _ => Err(String::new()),
-        };
-        let command = command.ok().filter(|it| self.contents.has(&it.first.key) && it.others.is_empty());
-        Ok(Some(command.ok_or(UNKNOWN_COMMAND)?.first))
+        Ok(None)
     }
 
     /// A command that fails changes nothing, and the others still count.
     fn reply(&mut self, reply: Result<Reply, String>) -> Result<(), String> {
-        reply.unwrap_or_else(Reply::Error).encode(Version::Two, &mut self.output);
+        reply.unwrap_or_else(Reply::Error).encode(Version::Internal, &mut self.output);
         if self.output.len() > MAX_CONNECTION_BYTES { Err(TOO_LARGE.into()) } else { Ok(()) }
     }
 
@@ -222,11 +242,16 @@ pub(super) fn write<'a>(
     if let Some(client) = client {
         encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
     }
+    let mut selected = Database::default();
     for Part { key, action, text } in parts {
+        let (database, key) = Database::of(key);
+        if std::mem::replace(&mut selected, database) != database {
+            encode_command(&[b"SELECT", database.to_string().as_bytes()], &[], &mut program);
+        }
         match action {
             _ if !text.is_empty() => program.extend_from_slice(text),
             Action::Run(script) => script.encode(&mut program),
-            Action::Get => encode_command(&[b"GET", key], &[], &mut program),
+            Action::GetIfString => encode_command(&[b"MGET", key], &[], &mut program),
             Action::Exists => encode_command(&[b"EXISTS", key], &[], &mut program),
             Action::Delete { .. } => encode_command(&[b"DEL", key], &[], &mut program),
             Action::Set { value, .. } => encode_command(&[b"SET", key, value], &[], &mut program),
@@ -288,7 +313,7 @@ mod tests {
     fn commands_without_scripts_are_judged_at_once_and_fail_by_themselves() {
         let commands = program(&["INCR k", "EXPIRE k 5", "APPEND k x", "INCR k", "PTTL k", "GET k"]);
         let (replies, value) = judged("1", &[commands]).now_or_never().unwrap();
-        let error = Reply::Error(super::super::action::NOT_AN_INTEGER.into());
+        let error = Reply::Error(crate::core::redis::number::NOT_AN_INTEGER.into());
         let [two, one, left] = [2, 1, 5_000].map(Reply::Integer);
         assert_eq!(replies, [[two.clone(), one, two, error, left, Reply::text("2x")]]);
         assert_eq!(value, Some("2x".into()));

@@ -1,27 +1,14 @@
-//! The syntax of the Redis protocol, RESP. A command is a list of byte strings. The versions 2 and 3 of the protocol
-//! differ only in their replies.
+//! Reads commands in the Redis protocol, RESP. A command is a list of byte strings.
 //!
 //! Libraries for RESP read any kind of message, nested to any depth, and check its size when it is there. This module
-//! reads only commands and the replies of programs, and refuses a command that is too large before it arrives.
+//! reads only commands, and refuses a command that is too large before it arrives.
 
 use crate::wire::MAX_MESSAGE_BYTES;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use std::borrow::Cow;
-use std::fmt::Write;
+use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
 
 /// The longest line with a number: a sign and 20 digits are enough for each.
 const MAX_NUMBER_BYTES: usize = 22;
-
-/// The version of the protocol that a client has chosen.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Version {
-    /// What all clients understand.
-    #[default]
-    Two,
-    /// It has maps, and a null of its own.
-    Three,
-}
 
 /// The largest argument that Redis accepts. A client that announces a larger one is not understood.
 const MAX_ARGUMENT_BYTES: usize = 512 << 20;
@@ -29,9 +16,6 @@ const MAX_ARGUMENT_BYTES: usize = 512 << 20;
 /// The most arguments of a command. Each takes some hundred bytes of memory while the command runs, however short it
 /// is.
 const MAX_ARGUMENTS: usize = 1 << 17;
-
-/// Replies have lists in lists up to this depth.
-pub(crate) const DEEPEST: usize = 8;
 
 /// The client does not speak RESP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -145,125 +129,6 @@ fn number(received: &[u8], at: &mut usize, sign: u8) -> Result<Option<usize>, Ma
     Ok(Some(usize::try_from(number.ok_or(Malformed)?).unwrap_or(0)))
 }
 
-/// The reply to a command.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Reply {
-    /// A word, such as `OK`.
-    Word(Cow<'static, str>),
-    /// It begins with a word in capitals, which tells clients what kind of error it is.
-    Error(String),
-    Integer(i64),
-    Text(Bytes),
-    Null,
-    /// The reply to an `EXEC` whose watched keys have changed.
-    NullList,
-    List(Vec<Reply>),
-    /// The beginning of a list. So many of the next replies are its items.
-    ListOf(usize),
-    /// In version 2, a list with the keys and values.
-    Map(Vec<(Reply, Reply)>),
-}
-
-impl Reply {
-    pub(crate) const OK: Reply = Reply::Word(Cow::Borrowed("OK"));
-
-    /// A text of this program.
-    pub(crate) fn text(text: impl Into<String>) -> Self {
-        Reply::Text(text.into().into())
-    }
-
-    /// The memory that it takes until it is sent.
-    pub(crate) fn bytes(&self) -> usize {
-        let inside = match self {
-            Reply::Text(text) => text.len(),
-            Reply::Error(text) => text.len(),
-            Reply::List(all) => all.iter().map(Reply::bytes).sum(),
-            Reply::Map(all) => all.iter().map(|(key, value)| key.bytes() + value.bytes()).sum(),
-            Reply::Word(text) => text.len(),
-            Reply::Integer(_) | Reply::Null | Reply::NullList | Reply::ListOf(_) => 0,
-        };
-        size_of::<Reply>() + inside
-    }
-
-    /// Appends its encoded form.
-    pub(crate) fn encode(&self, version: Version, out: &mut BytesMut) {
-        let mut line = |sign, number| encode_number(sign, number, out);
-        match self {
-            Reply::Integer(number) => line(':', *number),
-            Reply::Word(text) => encode_line(b'+', text, out),
-            Reply::Error(text) => encode_line(b'-', text, out),
-            Reply::Text(text) => encode_text(text, out),
-            Reply::Null if version == Version::Two => line('$', -1),
-            Reply::NullList if version == Version::Two => line('*', -1),
-            Reply::Null | Reply::NullList => out.extend_from_slice(b"_\r\n"),
-            Reply::ListOf(count) => line('*', *count as i64),
-            Reply::List(all) => {
-                line('*', all.len() as i64);
-                all.iter().for_each(|reply| reply.encode(version, out));
-            }
-            Reply::Map(all) => {
-                match version {
-                    Version::Two => line('*', 2 * all.len() as i64),
-                    Version::Three => line('%', all.len() as i64),
-                }
-                for (key, value) in all {
-                    key.encode(version, out);
-                    value.encode(version, out);
-                }
-            }
-        }
-    }
-
-    /// Reads a reply of version 2 at this position, inside so many lists. Returns `None` if there is none.
-    pub(crate) fn decode(all: &Bytes, at: &mut usize, depth: usize) -> Option<Reply> {
-        let (sign, rest) = all.get(*at..)?.split_first()?;
-        let line = std::str::from_utf8(&rest[..rest.iter().position(|byte| *byte == b'\r')?]).ok()?;
-        *at += 1 + line.len() + 2;
-        Some(match sign {
-            b'+' if line == "OK" => Reply::OK,
-            b'+' => Reply::Word(line.to_owned().into()),
-            b'-' => Reply::Error(line.into()),
-            b':' => Reply::Integer(line.parse().ok()?),
-            b'$' if line == "-1" => Reply::Null,
-            b'$' => {
-                let text = all.get(*at..)?.get(..line.parse().ok()?)?;
-                *at += text.len() + 2;
-                Reply::Text(all.slice_ref(text))
-            }
-            b'*' if depth < DEEPEST => {
-                let items = (0..line.parse::<usize>().ok()?).map(|_| Reply::decode(all, at, depth + 1));
-                Reply::List(items.collect::<Option<_>>()?)
-            }
-            _ => return None,
-        })
-    }
-}
-
-/// Appends a command with these arguments, and then those.
-pub(crate) fn encode_command(first: &[&[u8]], others: &[Bytes], out: &mut BytesMut) {
-    encode_number('*', (first.len() + others.len()) as i64, out);
-    first.iter().copied().chain(others.iter().map(|it| &it[..])).for_each(|it| encode_text(it, out));
-}
-
-fn encode_number(sign: char, number: i64, out: &mut BytesMut) {
-    // Writing to memory can't fail.
-    let _written = write!(out, "{sign}{number}\r\n");
-}
-
-fn encode_text(text: &[u8], out: &mut BytesMut) {
-    encode_number('$', text.len() as i64, out);
-    out.reserve(text.len() + 2);
-    out.extend_from_slice(text);
-    out.extend_from_slice(b"\r\n");
-}
-
-/// Appends a text that is a line. The end of another line in it would begin another reply.
-fn encode_line(sign: u8, text: &str, out: &mut BytesMut) {
-    out.put_u8(sign);
-    out.extend(text.bytes().map(|byte| if byte.is_ascii_control() { b' ' } else { byte }));
-    out.extend_from_slice(b"\r\n");
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -334,34 +199,5 @@ mod tests {
             assert_eq!(rest.discard(&mut received), Ok(true));
             assert_eq!(all(received), (Ok(vec![vec!["PING".into()]]), 0));
         }
-    }
-
-    #[test]
-    fn replies_are_read_back_unless_they_are_cut_or_too_deep() {
-        let decode = |text: &[u8]| Reply::decode(&Bytes::copy_from_slice(text), &mut 0, 0);
-        let items = [Reply::OK, Reply::Null, Reply::Integer(-3), Reply::text("\r\n"), Reply::text("")];
-        let reply = Reply::List(vec![Reply::List(items.into()), Reply::Error("ERR a".into())]);
-        let mut out = BytesMut::new();
-        reply.encode(Version::Two, &mut out);
-        assert_eq!(decode(&out), Some(reply));
-        (0..out.len() - 1).for_each(|cut| assert_eq!(decode(&out[..cut]), None, "{cut}"));
-        assert_eq!(decode(format!("{}:1\r\n", "*1\r\n".repeat(DEEPEST + 1)).as_bytes()), None);
-        assert_eq!(decode(b"*18446744073709551615\r\n$18446744073709551615\r\n"), None);
-    }
-
-    #[test]
-    fn replies_have_the_form_of_the_version() {
-        let check = |reply: Reply, two: &str, three: &str| {
-            for (version, expected) in [(Version::Two, two), (Version::Three, three)] {
-                let mut out = BytesMut::new();
-                reply.encode(version, &mut out);
-                assert_eq!(out, expected);
-            }
-        };
-        check(Reply::OK, "+OK\r\n", "+OK\r\n");
-        check(Reply::Null, "$-1\r\n", "_\r\n");
-        let map = vec![(Reply::text("a"), Reply::Integer(-1))];
-        check(Reply::Map(map), "*2\r\n$1\r\na\r\n:-1\r\n", "%1\r\n$1\r\na\r\n:-1\r\n");
-        check(Reply::Error("ERR a\r\n+OK\r\n".into()), "-ERR a  +OK  \r\n", "-ERR a  +OK  \r\n");
     }
 }

@@ -1,22 +1,22 @@
-//! What a connection is like: its user, the version of the protocol, and an open transaction. It carries out the
-//! commands that concern only the connection or this node.
+//! What a connection is like: its user, its database, the version of the protocol, and an open transaction. It carries
+//! out the commands that concern only the connection or this node.
 
-use super::action::Watched;
-use super::commands::{COMMANDS, Command, Known, number, wrong_number};
+use super::info::{self, Info, LIKE_REDIS};
 use super::listing::Listing;
-use super::pattern::Pattern;
-use super::resp::{Reply, Version};
+use super::names;
 use super::{Client, Login};
+use crate::core::record::database::Database;
+use crate::core::redis::action::Watched;
+use crate::core::redis::commands::{Command, Known, wrong_number};
+use crate::core::redis::number::integer;
+use crate::core::redis::reply::{Reply, Version};
 use crate::core::request::quorum::majority;
 use crate::core::ring::token::Segment;
 use crate::location::access::Access;
 use crate::store::requests::failures::NO_TRANSACTIONS;
 use crate::wire::token::Token;
 use bytes::Bytes;
-use std::sync::atomic::{AtomicI64, Ordering};
-
-/// The version of Redis whose commands these are. Some clients only work with a recent one.
-const LIKE_REDIS: &str = "7.2.0";
+use std::sync::atomic::Ordering;
 
 /// The longest name of a connection.
 const MAX_NAME_BYTES: usize = 256;
@@ -26,9 +26,6 @@ const MAX_COMMAND_NAME_BYTES: usize = 64;
 
 const TOO_LARGE: &str = "the commands of a MULTI have at most 32 MiB, and each counts 1 KiB more than its size: send \
     fewer at once, or a pipeline without MULTI; nothing was done";
-
-/// The id of the next connection.
-static NEXT_ID: AtomicI64 = AtomicI64::new(1);
 
 /// What follows from a command.
 pub(super) enum Step {
@@ -64,8 +61,9 @@ pub(super) struct Session {
     pub(super) new_access: Option<Access>,
     /// Whether this node was seen in a ring.
     has_ring: bool,
-    /// Whether the client has asked for another database than 0. Then it must not use the keys of that one.
-    is_elsewhere: bool,
+    /// `None` after the client has asked for one that doesn't exist. Some clients ignore that error, and must not use
+    /// the keys of another database then.
+    database: Option<Database>,
     /// Whether a `WATCH` was refused that would apply to the next transaction. Some clients ignore that error.
     watch_refused: bool,
     /// The keys for which the next transaction has conditions, and the memory for them.
@@ -76,7 +74,7 @@ pub(super) struct Session {
 /// The commands since `MULTI`.
 #[derive(Default)]
 struct Transaction {
-    tasks: Vec<(Task, usize)>,
+    commands: Vec<Queued>,
     /// The memory for them.
     bytes: usize,
     /// Whether one was invalid. Then none is carried out.
@@ -88,23 +86,43 @@ struct Transaction {
     watched: Vec<(Bytes, Watched)>,
 }
 
+/// A command after `MULTI`. It is read at `EXEC`, because those before it may select a database or load a script.
+struct Queued {
+    name: String,
+    arguments: Vec<Bytes>,
+    text: Bytes,
+    bytes: usize,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.client.memory.statistics.closed.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 impl Session {
     pub(super) fn new(client: Client) -> Self {
         let access = without_token(client.login.as_ref());
-        let (id, version) = (NEXT_ID.fetch_add(1, Ordering::Relaxed), Version::default());
         Session {
+            id: client.memory.statistics.opened.fetch_add(1, Ordering::Relaxed) as i64 + 1,
             client,
-            id,
             name: Bytes::new(),
-            version,
+            version: Version::default(),
             new_access: access.clone(),
             access,
             has_ring: false,
-            is_elsewhere: false,
+            database: Some(Database::default()),
             watch_refused: false,
             watched: Default::default(),
             transaction: None,
         }
+    }
+
+    fn reset(&mut self) {
+        self.access = without_token(self.client.login.as_ref());
+        self.new_access.clone_from(&self.access);
+        self.database = Some(Database::default());
+        (self.name, self.version, self.watch_refused, self.watched, self.transaction) = Default::default();
     }
 
     /// Whether the client has said who it is, or need not.
@@ -112,8 +130,8 @@ impl Session {
         self.access.is_some()
     }
 
-    /// Refuses the next command, which is too large or for which there is no memory. A transaction without it must not
-    /// be carried out, so its memory is free again. Otherwise even `EXEC` and `QUIT` might find none.
+    /// Refuses the next command. A transaction without it must not be carried out, so its memory is free again.
+    /// Otherwise even `EXEC` and `QUIT` might find none.
     pub(super) fn refuse(&mut self, name: &[u8], why: String) -> Step {
         self.watch_refused |= name.eq_ignore_ascii_case(b"watch") && self.transaction.is_none();
         // For the client, the transaction ends here whatever the reply is.
@@ -147,77 +165,87 @@ impl Session {
         let lower = &mut lower[..name.len().min(MAX_COMMAND_NAME_BYTES)];
         lower.iter_mut().zip(name).for_each(|(to, from)| *to = from.to_ascii_lowercase());
         let name = &*String::from_utf8_lossy(lower);
-        match (name, self.transaction.take()) {
-            ("quit", _) => return Step::Last(Reply::OK),
-            // Not null, which means that a key has changed: clients would try again for ever.
-            ("exec", Some(Transaction { is_watched: true, .. })) => {
-                return Step::reply(Reply::Error(WATCHED.into()));
+        self.client.memory.statistics.commands.fetch_add(1, Ordering::Relaxed);
+        if let Err(why) = self.check(name, arguments) {
+            return self.refuse(name.as_bytes(), why);
+        }
+        let error = |why: &str| Step::reply(Reply::Error(why.into()));
+        match (name, &mut self.transaction) {
+            ("quit", _) => Step::Last(Reply::OK),
+            ("reset", _) => {
+                self.reset();
+                Step::reply(Reply::Word("RESET".into()))
             }
-            ("exec", Some(Transaction { is_too_large: true, .. })) => {
-                return Step::reply(Reply::Error(format!("EXECABORT {TOO_LARGE}")));
+            ("multi", None) => {
+                // As in Redis, the watch ends with this transaction, and an `UNWATCH` inside it comes too late.
+                let is_watched = std::mem::take(&mut self.watch_refused);
+                let (watched, bytes) = std::mem::take(&mut self.watched);
+                self.transaction = Some(Transaction { is_watched, watched, bytes, ..Transaction::default() });
+                Step::reply(Reply::OK)
             }
-            ("exec", Some(Transaction { is_broken: true, .. })) => {
-                let why = "EXECABORT Transaction discarded because of previous errors; nothing was done";
-                return Step::reply(Reply::Error(why.into()));
+            ("multi", Some(_)) => error("ERR MULTI calls can not be nested"),
+            ("exec", transaction) => {
+                transaction.take().map_or_else(|| error("ERR EXEC without MULTI"), |it| self.execute(it))
             }
-            ("exec", Some(Transaction { tasks, watched, .. })) => {
-                if !watched.is_empty() && tasks.iter().any(|(task, _)| matches!(task, Task::List(_))) {
-                    return Step::reply(Reply::Error(WATCHED_LISTING.into()));
-                }
-                return Step::All(tasks, watched);
-            }
-            ("discard", Some(_)) => return Step::reply(Reply::OK),
-            ("exec" | "discard", None) => {
-                let why = format!("ERR {} without MULTI", name.to_ascii_uppercase());
-                return Step::reply(Reply::Error(why));
-            }
-            ("multi", Some(transaction)) => {
-                self.transaction = Some(transaction);
-                return Step::reply(Reply::Error("ERR MULTI calls can not be nested".into()));
-            }
-            ("watch", Some(transaction)) => {
-                self.transaction = Some(transaction);
-                return Step::reply(Reply::Error("ERR WATCH inside MULTI is not allowed".into()));
-            }
+            ("discard", transaction) => transaction
+                .take()
+                .map_or_else(|| error("ERR DISCARD without MULTI"), |_| Step::reply(Reply::OK)),
             ("watch", None) => {
                 let watch = self.watch(arguments, bytes);
-                self.watch_refused |= watch.is_err() && !arguments.is_empty();
-                return Step::One(watch.map_or_else(|why| Task::Done(Reply::Error(why)), Task::Command));
+                self.watch_refused |= watch.is_err();
+                watch.map_or_else(|why| error(&why), |command| Step::One(Task::Command(command)))
             }
-            (_, transaction) => self.transaction = transaction,
-        }
-        // Only a command that doesn't exist or can't have these arguments breaks a transaction.
-        let count = arguments.len();
-        let is_known = || Known::named(name.as_bytes()).is_some_and(|known| known.takes(count));
-        let task = match self.task(name, arguments, text) {
-            Err(why) if self.transaction.is_some() && is_known() && self.check_keys().is_ok() => {
-                Ok(Task::Done(Reply::Error(why)))
-            }
-            task => task,
-        };
-        match (task, &mut self.transaction) {
+            ("watch", Some(_)) => error("ERR WATCH inside MULTI is not allowed"),
             // phpredis raises this error, but it takes one of `EXEC` for a list, and waits for its items.
-            (Ok(_), Some(Transaction { is_watched: true, .. })) if name != "multi" => {
-                Step::reply(Reply::Error(WATCHED.into()))
-            }
-            (Ok(task), Some(transaction)) if name != "multi" => {
+            (_, Some(Transaction { is_watched: true, .. })) => error(WATCHED),
+            (_, Some(transaction)) => {
                 if !transaction.is_broken {
-                    transaction.tasks.push((task, bytes));
+                    transaction.commands.push(Queued {
+                        name: name.into(),
+                        arguments: arguments.into(),
+                        text,
+                        bytes,
+                    });
                     transaction.bytes += bytes;
                 }
                 Step::reply(Reply::Word("QUEUED".into()))
             }
-            (Ok(task), _) => Step::One(task),
-            (Err(why), transaction) => {
-                transaction.iter_mut().for_each(|transaction| transaction.is_broken = true);
-                Step::reply(Reply::Error(why))
+            ("info", None) if Info::new(arguments).has("keyspace") => {
+                Step::One(Task::List(Listing::Info(Info::new(arguments))))
             }
+            (_, None) => Step::One(self.task(name, arguments, text)),
         }
     }
 
+    /// Checks that a command exists, can have these arguments, and may be used. If not, it breaks a transaction.
+    fn check(&self, name: &str, arguments: &[Bytes]) -> Result<(), String> {
+        if !self.is_known() && !["hello", "auth", "reset", "quit"].contains(&name) {
+            return Err(NO_AUTH.into());
+        }
+        names::check(name, arguments)
+    }
+
+    fn execute(&mut self, transaction: Transaction) -> Step {
+        let Transaction { commands, watched, is_watched, is_too_large, is_broken, .. } = transaction;
+        let lists = |it: &Queued| Listing::read(&it.name, Database::default(), &it.arguments).is_some();
+        let why = if is_watched {
+            // Not null, which means that a key has changed: clients would try again for ever.
+            WATCHED.into()
+        } else if is_too_large {
+            format!("EXECABORT {TOO_LARGE}")
+        } else if is_broken {
+            BROKEN.into()
+        } else if !watched.is_empty() && commands.iter().any(lists) {
+            WATCHED_LISTING.into()
+        } else {
+            let task = |it: Queued| (self.task(&it.name, &it.arguments, it.text), it.bytes);
+            return Step::All(commands.into_iter().map(task).collect(), watched);
+        };
+        Step::reply(Reply::Error(why))
+    }
+
     fn watch(&mut self, keys: &[Bytes], bytes: usize) -> Result<Command, String> {
-        self.check_keys()?;
-        let (command, mut watched) = Command::watch(keys)?;
+        let (command, mut watched) = Command::watch(self.database()?, keys)?;
         if !self.client.has_transactions() {
             return Err(format!("ERR {NO_TRANSACTIONS}"));
         }
@@ -227,62 +255,42 @@ impl Session {
     }
 
     /// What a command asks for. Those that concern only the connection are carried out at once.
-    fn task(&mut self, name: &str, arguments: &[Bytes], text: Bytes) -> Result<Task, String> {
-        if let Some(known) = Known::named(name.as_bytes()) {
-            self.check_keys()?;
-            return known.command(arguments, text).map(Task::Command);
-        }
-        if ["eval", "evalsha", "eval_ro", "evalsha_ro"].contains(&name) {
-            self.check_keys()?;
-            return self.client.memory.scripts.command(name, arguments).map(Task::Command);
-        }
-        match Listing::read(name, arguments) {
-            Some(listing) => self.check_keys().and(listing).map(Task::List),
-            None => self.reply(name, arguments).map(Task::Done),
-        }
+    fn task(&mut self, name: &str, arguments: &[Bytes], text: Bytes) -> Task {
+        let database = self.database();
+        let task = if let Some(known) = Known::named(name.as_bytes()) {
+            database.and_then(|database| known.command(database, arguments, text)).map(Task::Command)
+        } else if name.starts_with("eval") {
+            database.and_then(|it| self.client.memory.scripts.command(name, it, arguments)).map(Task::Command)
+        } else if let Some(listing) = Listing::read(name, self.database.unwrap_or_default(), arguments) {
+            database.and(listing).map(Task::List)
+        } else {
+            self.reply(name, arguments).map(Task::Done)
+        };
+        task.unwrap_or_else(|why| Task::Done(Reply::Error(why)))
     }
 
-    /// Fails if this connection can't use any keys now.
-    fn check_keys(&mut self) -> Result<(), String> {
-        if !self.is_known() {
-            return Err(NO_AUTH.into());
-        }
-        if self.is_elsewhere {
-            return Err("ERR there is only database 0: SELECT 0 to use it; nothing was done".into());
-        }
+    /// The selected database. Fails if this connection can't use any keys now.
+    fn database(&mut self) -> Result<Database, String> {
         self.has_ring = self.has_ring || self.client.store.ring.location().layout().is_some();
-        // Clients wait a little after this word.
-        let loading = "LOADING this node is not yet part of a ring; nothing was done";
-        if self.has_ring { Ok(()) } else { Err(loading.into()) }
+        if !self.has_ring {
+            // Clients wait a little after this word.
+            return Err("LOADING this node is not yet part of a ring; nothing was done".into());
+        }
+        self.database.ok_or_else(|| {
+            "ERR the last SELECT has failed: choose a database from 0 to 15; nothing was done".into()
+        })
     }
 
     fn reply(&mut self, name: &str, arguments: &[Bytes]) -> Result<Reply, String> {
-        if !self.is_known() && !["hello", "auth", "reset"].contains(&name) {
-            return Err(NO_AUTH.into());
-        }
         Ok(match (name, arguments) {
             ("ping", []) => Reply::Word("PONG".into()),
             ("ping" | "echo", [text]) => Reply::Text(text.clone()),
             ("hello", arguments) => self.hello(arguments)?,
             ("auth", [token]) => self.log_in(b"", token)?,
             ("auth", [user, token]) => self.log_in(user, token)?,
-            ("reset", []) => {
-                let id = self.id;
-                *self = Session { id, ..Session::new(self.client.clone()) };
-                Reply::Word("RESET".into())
-            }
             ("select", [index]) => {
-                self.is_elsewhere = number(index)? != 0;
-                if self.is_elsewhere {
-                    return Err("ERR DB index is out of range: there is only database 0".into());
-                }
-                Reply::OK
-            }
-            ("multi", []) => {
-                // As in Redis, the watch ends with this transaction, and an `UNWATCH` inside it comes too late.
-                let is_watched = std::mem::take(&mut self.watch_refused);
-                let (watched, bytes) = std::mem::take(&mut self.watched);
-                self.transaction = Some(Transaction { is_watched, watched, bytes, ..Transaction::default() });
+                self.database = Database::new(integer(index)?);
+                self.database.ok_or("ERR DB index is out of range: there are 0 to 15")?;
                 Reply::OK
             }
             ("unwatch", []) => {
@@ -290,23 +298,14 @@ impl Session {
                 Reply::OK
             }
             ("client", [command, arguments @ ..]) => self.client_command(command, arguments)?,
-            ("command", arguments) => about_commands(arguments)?,
+            ("command", arguments) => names::about(arguments)?,
             ("script", arguments) => self.client.memory.scripts.manage(arguments)?,
-            ("config", [get, names @ ..]) if get.eq_ignore_ascii_case(b"get") => settings(names),
+            ("config", [get, names @ ..]) if get.eq_ignore_ascii_case(b"get") => info::settings(names)?,
             ("config", _) => return Err("ERR there are no settings to change here".into()),
-            ("info", _) => Reply::text(info(self.client.store.ring.location().layout().is_none())),
-            ("time", []) => {
-                let now_ms = self.client.store.ring.location().ring_time().now_ms;
-                let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
-                Reply::List(parts.map(|part| Reply::text(part.to_string())).into())
-            }
+            ("info", sections) => Info::new(sections).reply(&self.client, None),
+            ("time", []) => Reply::time(self.client.store.ring.location().ring_time().now_ms),
             ("wait", [_, _]) => Reply::Integer(self.copies_beside_the_first()),
-            (known, _) if CONNECTION_COMMANDS.contains(&known) => return Err(wrong_number(known)),
-            (unknown, _) => {
-                return Err(format!(
-                    "ERR unknown command '{unknown}': docs/redis.md lists those for strings, numbers, expiry, scripts and transactions"
-                ));
-            }
+            _ => return Err(wrong_number(name)),
         })
     }
 
@@ -382,8 +381,9 @@ impl Session {
             (b"setname", [name]) => self.set_name(name)?,
             (b"info", []) => {
                 let (name, resp) = (String::from_utf8_lossy(&self.name), self.version as u8 + 2);
+                let db = self.database.unwrap_or_default();
                 Reply::text(format!(
-                    "id={} name={name} idle=0 db=0 sub=0 psub=0 multi=-1 omem=0 cmd=client|info resp={resp}\n",
+                    "id={} name={name} idle=0 db={db} sub=0 psub=0 multi=-1 omem=0 cmd=client|info resp={resp}\n",
                     self.id
                 ))
             }
@@ -408,27 +408,6 @@ impl Session {
     }
 }
 
-/// The commands that were not recognized because of their arguments.
-const CONNECTION_COMMANDS: [&str; 17] = [
-    "ping",
-    "echo",
-    "auth",
-    "reset",
-    "select",
-    "multi",
-    "watch",
-    "unwatch",
-    "client",
-    "time",
-    "wait",
-    "scan",
-    "keys",
-    "randomkey",
-    "dbsize",
-    "flushdb",
-    "flushall",
-];
-
 /// The access of a client that has sent no token, if it needs none.
 fn without_token(login: Option<&Login>) -> Option<Access> {
     login.map_or(Some(Access::FULL), |login| login(None).ok())
@@ -442,66 +421,4 @@ const WATCHED: &str =
 const WATCHED_LISTING: &str = "EXECABORT Transaction discarded because it follows a WATCH and has a command \
     for all keys; nothing was done";
 
-fn about_commands(arguments: &[Bytes]) -> Result<Reply, String> {
-    let about = |known: &Known| {
-        let (first, last, step) = known.keys;
-        let flag = Reply::Word(if known.writes { "write" } else { "readonly" }.into());
-        Reply::List(vec![
-            Reply::text(known.name),
-            Reply::Integer(known.arguments),
-            Reply::List(vec![flag]),
-            Reply::Integer(first),
-            Reply::Integer(last),
-            Reply::Integer(step),
-            // Categories, tips, rules for keys, and subcommands.
-            Reply::List(Vec::new()),
-            Reply::List(Vec::new()),
-            Reply::List(Vec::new()),
-            Reply::List(Vec::new()),
-        ])
-    };
-    let all = || Reply::List(COMMANDS.iter().map(about).collect());
-    let Some((which, names)) = arguments.split_first() else { return Ok(all()) };
-    Ok(match which.to_ascii_lowercase().as_slice() {
-        b"count" => Reply::Integer(COMMANDS.len() as i64),
-        b"info" if names.is_empty() => all(),
-        b"info" => {
-            Reply::List(names.iter().map(|name| Known::named(name).map_or(Reply::Null, about)).collect())
-        }
-        b"docs" => Reply::Map(Vec::new()),
-        _ => return Err("ERR unknown subcommand of 'command'".into()),
-    })
-}
-
-/// The settings for which clients ask when they start.
-fn settings(names: &[Bytes]) -> Reply {
-    let patterns: Vec<Pattern> = names.iter().map(|name| Pattern::new(&name.to_ascii_lowercase())).collect();
-    let known = [
-        ("appendonly", "yes"),
-        ("databases", "1"),
-        ("maxmemory", "0"),
-        ("maxmemory-policy", "noeviction"),
-        ("save", ""),
-    ];
-    let wanted =
-        known.into_iter().filter(|(name, _)| patterns.iter().any(|pattern| pattern.matches(name.as_bytes())));
-    Reply::Map(wanted.map(|(name, value)| (Reply::text(name), Reply::text(value))).collect())
-}
-
-/// The lines for which clients look when they connect.
-fn info(is_loading: bool) -> String {
-    let lines = [
-        "# Server",
-        &format!("redis_version:{LIKE_REDIS}"),
-        "redis_mode:standalone",
-        concat!("thrifty_version:", env!("CARGO_PKG_VERSION")),
-        "# Memory",
-        "maxmemory_policy:noeviction",
-        "# Persistence",
-        if is_loading { "loading:1" } else { "loading:0" },
-        "# Replication",
-        "role:master",
-        "",
-    ];
-    lines.join("\r\n")
-}
+const BROKEN: &str = "EXECABORT Transaction discarded because of previous errors; nothing was done";

@@ -2,8 +2,8 @@
 
 use super::Requests;
 use crate::core::coordinator::{Excess, Failure, Operation, Request, RequestKind};
+use crate::core::record::database::is_internal;
 use crate::core::record::intent::is_decision;
-use crate::core::record::is_reserved;
 use crate::core::request::change::Unmet;
 use crate::core::request::machine::Outcome;
 use crate::core::request::quorum::{Consistency, everyone};
@@ -40,6 +40,14 @@ fn too_large(excess: Excess) -> StoreError {
     StoreError::TooLarge(format!("{limit}: use fewer keys at once; nothing was done"))
 }
 
+const NOT_A_NUMBER: &str =
+    "the value is not a whole number from -2^63 to 2^63-1, so it can't be incremented; nothing was done";
+
+// Only the text of an error passes between nodes, so the front end for Redis recognizes these two by it.
+pub(crate) const IS_STRUCTURE: &str =
+    "the value is a hash, a set or a sorted set, so it can't be incremented; nothing was done";
+pub(crate) const SUM_OUT_OF_RANGE: &str = "the sum would be above 2^63-1 or below -2^63; nothing was done";
+
 impl Requests {
     /// The error of a request that has failed at this layout.
     pub(super) fn explain(&self, failure: Failure, request: &Request, layout: &Layout) -> StoreError {
@@ -54,20 +62,17 @@ impl Requests {
         };
         match failure {
             Failure::NotFound => StoreError::NotFound,
-            Failure::ValueLost => {
-                StoreError::ValueLost(status::lost_value(&request.key, request.operation == Operation::GetLocal))
-            }
+            Failure::ValueLost => StoreError::ValueLost(status::lost_value(
+                &request.key,
+                request.operation == Operation::GetLocal,
+            )),
             Failure::PerhapsNotFound => StoreError::unavailable(
                 "too few owners are up: the one that answered has no value, and the others may have one",
             ),
             Failure::Unmet(Unmet::Condition, current) => StoreError::ConditionNotMet(current),
-            Failure::Unmet(Unmet::NotANumber, _) => StoreError::Impossible(
-                "the value is not a whole number from -2^63 to 2^63-1, so it can't be incremented; nothing was done"
-                    .into(),
-            ),
-            Failure::Unmet(Unmet::Overflow, _) => {
-                StoreError::Impossible("the sum would be above 2^63-1 or below -2^63; nothing was done".into())
-            }
+            Failure::Unmet(Unmet::NotANumber, _) => StoreError::Impossible(NOT_A_NUMBER.into()),
+            Failure::Unmet(Unmet::Structure, _) => StoreError::Impossible(IS_STRUCTURE.into()),
+            Failure::Unmet(Unmet::Overflow, _) => StoreError::Impossible(SUM_OUT_OF_RANGE.into()),
             Failure::UnmetAt(position, why, current) => {
                 let Operation::Transact(it) = &request.operation else { unreachable!("only it has items") };
                 let key = it.keys()[it.items()[position].0].key.clone();
@@ -101,10 +106,12 @@ impl Requests {
             Failure::KeyBusy => nothing_done("timed out while waiting for other requests for this key"),
             Failure::Late => nothing_done("the deadline passed before this node could begin the request"),
             Failure::TooOld => StoreError::Unavailable(status::too_old(layout)),
-            Failure::NoOwnerUp => nothing_done(&format!("no owner of segment {segment} is up at epoch {epoch}")),
-            Failure::NoOwnerReached | Failure::Unsent => {
-                nothing_done(&format!("no owner of segment {segment} could be reached in time at epoch {epoch}"))
+            Failure::NoOwnerUp => {
+                nothing_done(&format!("no owner of segment {segment} is up at epoch {epoch}"))
             }
+            Failure::NoOwnerReached | Failure::Unsent => nothing_done(&format!(
+                "no owner of segment {segment} could be reached in time at epoch {epoch}"
+            )),
             Failure::NoStamps => nothing_done("this node's clock has no stamps left"),
             Failure::Owners(Outcome::TimedOut, _) if request.operation == Operation::GetLocal => {
                 StoreError::unavailable("this node's disk did not answer in time")
@@ -115,7 +122,8 @@ impl Requests {
                 let (consistency, owners) = (request.consistency.name(), self.describe_owners(segment));
                 let whom = format!("segment {segment} at epoch {epoch}, {consistency} of {owners}");
                 let is_up = |id: &NodeId| self.ring.location().liveness(*id) == Liveness::Up;
-                if outcome == Outcome::Unavailable && everyone(&layout.owner_sets(segment)).iter().all(is_up) {
+                if outcome == Outcome::Unavailable && everyone(&layout.owner_sets(segment)).iter().all(is_up)
+                {
                     return nothing_done(&format!("too few owners answered in time ({whom})"));
                 }
                 let is_step = request.kind() == RequestKind::Step && !full.is_empty();
@@ -138,7 +146,7 @@ impl Requests {
 
     /// The error of a request that this node has made for another one, and a text for it that names its key.
     fn of_key(&self, key: Bytes, why: Failure, layout: &Layout) -> (StoreError, String) {
-        let name = match is_reserved(&key) {
+        let name = match is_internal(&key) {
             true if is_decision(&key) => "the decision of a transaction".into(),
             true => "the state of a group".into(),
             false => status::quoted(&key),

@@ -21,7 +21,8 @@ use super::ring::Ring;
 use crate::cache::Cache;
 use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Submitted};
 use crate::core::group::GroupName;
-use crate::core::record::{RESERVED_KEY, is_reserved};
+use crate::core::record::RESERVED_KEY;
+use crate::core::record::database::is_internal;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
 use crate::core::transaction::Item;
@@ -80,11 +81,11 @@ async fn only(mut results: Results) -> Result<Reply, StoreError> {
     results.recv().await.ok_or_else(stopped)?.1
 }
 
-/// Fails for a key or a prefix that is reserved.
+/// Fails for a key or a prefix that is thrifty's own.
 pub(super) fn check_unreserved(key: &[u8]) -> Result<(), StoreError> {
     let why =
         || format!("keys that begin with {RESERVED_KEY} are reserved: choose another one; nothing was done");
-    if is_reserved(key) { Err(StoreError::Invalid(why())) } else { Ok(()) }
+    if is_internal(key) { Err(StoreError::Invalid(why())) } else { Ok(()) }
 }
 
 /// Checks that a client may use the keys of a request in this way. Of the reserved keys, it may only compare claims.

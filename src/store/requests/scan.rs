@@ -114,6 +114,8 @@ struct Wanted {
     prefix: Bytes,
     keys_only: bool,
     include_lost: bool,
+    /// Whether the scan goes on after its limit, to the end of that segment.
+    whole_segments: bool,
     local: bool,
     consistency: Consistency,
     fallback_to_one: bool,
@@ -121,6 +123,20 @@ struct Wanted {
 }
 
 impl Wanted {
+    /// The keys with a prefix, from a quorum.
+    fn keys(prefix: Bytes, deadline: Instant) -> Self {
+        Wanted {
+            prefix,
+            keys_only: true,
+            include_lost: false,
+            whole_segments: false,
+            local: false,
+            consistency: Consistency::Quorum,
+            fallback_to_one: false,
+            deadline: Some(deadline),
+        }
+    }
+
     fn step(
         &self,
         segment: Segment,
@@ -174,7 +190,7 @@ impl Message {
     fn add(&mut self, key: Bytes, record: Record) -> bool {
         self.bytes += key.len() + record.value.as_ref().map_or(0, Bytes::len);
         self.items.push((key, record));
-        self.left -= 1;
+        self.left = self.left.saturating_sub(1);
         self.left > 0
     }
 
@@ -209,6 +225,10 @@ struct Scanned {
     now_ms: Option<u64>,
 }
 
+fn too_many_scans() -> StoreError {
+    StoreError::Exhausted(format!("this node is already running {MAX_SCANS} scans; nothing was done"))
+}
+
 impl Requests {
     /// Starts a scan, which runs as fast as the caller takes its results. `deadline` is for the whole scan, and `held`
     /// is the call's share of the memory budget.
@@ -221,6 +241,24 @@ impl Requests {
     ) -> Result<Scanning, StoreError> {
         check_unreserved(&request.prefix)?;
         self.scan_any(request, deadline, held, access)
+    }
+
+    /// Starts a scan of the keys of whole segments, which ends after the segment with the key number `at_least`. If too
+    /// many scans are running, it waits for its turn.
+    pub(crate) async fn scan_keys(
+        self: &Arc<Self>,
+        prefix: Bytes,
+        from: Segment,
+        at_least: u64,
+        deadline: Instant,
+        access: &Access,
+    ) -> Result<Scanning, StoreError> {
+        check_unreserved(&prefix)?;
+        access.check_scan(&prefix)?;
+        let wanted = Wanted { whole_segments: true, ..Wanted::keys(convert::prefix(prefix)?, deadline) };
+        let (from, permit) =
+            (Cursor { segment: from, after: Bytes::new() }, self.turn_to_scan(deadline).await?);
+        self.spawn_scan(wanted, from, at_least, access, (permit, None))
     }
 
     /// Starts a scan of reserved keys, for this node itself.
@@ -254,6 +292,7 @@ impl Requests {
             prefix: convert::prefix(request.prefix)?,
             keys_only: request.keys_only,
             include_lost: request.include_lost,
+            whole_segments: false,
             local: request.local,
             consistency: request.consistency,
             fallback_to_one: request.fallback_to_one,
@@ -265,9 +304,21 @@ impl Requests {
             false => convert::page_token(&request.page_token, segments)?,
         };
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
-        let (requests, access) = (self.clone(), access.clone());
-        let permit = self.scan_permit()?;
+        let permit = self.scans.clone().try_acquire_owned().map_err(|_none_left| too_many_scans())?;
         held.as_ref().map_or(Ok(()), |held| held.grow(HELD_BYTES))?;
+        self.spawn_scan(wanted, from, limit, access, (permit, held))
+    }
+
+    /// Starts a scan, which keeps its permit and its memory until it ends.
+    fn spawn_scan(
+        self: &Arc<Self>,
+        wanted: Wanted,
+        from: Cursor,
+        limit: u64,
+        access: &Access,
+        kept: (OwnedSemaphorePermit, Option<Arc<Held>>),
+    ) -> Result<Scanning, StoreError> {
+        let (requests, access, segments) = (self.clone(), access.clone(), self.ring.layout()?.segments);
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             let mut message = Message::new(sender, access, wanted.prefix.clone(), limit);
@@ -275,15 +326,15 @@ impl Requests {
             if let Err(Some(error)) = ended {
                 let _caller_gone = message.sender.send_timeout(Err(error), TAKE_TIMEOUT).await;
             }
-            drop((held, permit));
+            drop(kept);
         });
         Ok(ReceiverStream::new(receiver))
     }
 
-    pub(super) fn scan_permit(&self) -> Result<OwnedSemaphorePermit, StoreError> {
-        self.scans.clone().try_acquire_owned().map_err(|_none_left| {
-            StoreError::Exhausted(format!("this node is already running {MAX_SCANS} scans; nothing was done"))
-        })
+    /// Waits until fewer than [`MAX_SCANS`] are running.
+    pub(super) async fn turn_to_scan(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, StoreError> {
+        let permit = tokio::time::timeout_at(deadline, self.scans.clone().acquire_owned()).await;
+        permit.ok().and_then(Result::ok).ok_or_else(too_many_scans)
     }
 
     /// The number of keys in a segment that have a value at this time.
@@ -293,15 +344,7 @@ impl Requests {
         now_ms: u64,
         deadline: Instant,
     ) -> Result<u64, StoreError> {
-        let wanted = Wanted {
-            prefix: Bytes::new(),
-            keys_only: true,
-            include_lost: false,
-            local: false,
-            consistency: Consistency::Quorum,
-            fallback_to_one: false,
-            deadline: Some(deadline),
-        };
+        let wanted = Wanted::keys(Bytes::new(), deadline);
         let (mut keys, mut after) = (0, Bytes::new());
         loop {
             let page = self.stretch(&wanted, segment, after, Vec::new(), None, &BTreeSet::new()).await?.page;
@@ -373,7 +416,7 @@ impl Requests {
                         return Err(Some(StoreError::ValueLost(status::lost_value(&key, wanted.local))));
                     }
                     let after = key.clone();
-                    if !message.add(key, record) {
+                    if !message.add(key, record) && !wanted.whole_segments {
                         message.send(Some(&Cursor { segment, after })).await?;
                         return Err(None);
                     }
@@ -383,8 +426,12 @@ impl Requests {
                     (true, false) => Cursor { segment: Segment(segment.0 + 1), after: Bytes::new() },
                     (false, _) => cursor,
                 };
-                if message.is_due() {
+                let has_enough = page.last && message.left == 0;
+                if has_enough || message.is_due() {
                     message.send(Some(&next)).await?;
+                }
+                if has_enough {
+                    return Err(None);
                 }
                 if page.last {
                     break;

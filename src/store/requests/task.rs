@@ -8,7 +8,7 @@ use super::Requests;
 use crate::core::coordinator::{
     Coordinator, Ended, Failure, Frame, Input, Need, Note, Now, Operation, Outputs, RequestKind,
 };
-use crate::core::record::is_reserved;
+use crate::core::record::database::is_internal;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Epoch;
@@ -202,7 +202,7 @@ impl Task<'_> {
         let mut result = result.map_err(|failure| requests.explain(failure, &request, &self.layout));
         let is_own = matches!(request.operation, Operation::GetLocal | Operation::Unlock)
             || request.kind() == RequestKind::Step
-            || request.keys().all(|(key, ..)| is_reserved(key));
+            || request.keys().all(|(key, ..)| is_internal(key));
         if let Some(took) = took.filter(|_| !is_own) {
             requests.counters.ended(request.kind(), request.consistency, Ending::of(&request, &result), took);
             if let Some(trace) = request.trace.map(Trace::from) {

@@ -1,9 +1,11 @@
-//! A connection for the crate `redis`. Its own one fails if a signal interrupts a read, see [`resumed`].
+//! A connection for the crate `redis`, and a real Redis. The crate's own connection fails if a signal interrupts a read,
+//! see [`resumed`].
 
-use super::{Node, resumed, until};
+use super::{Node, Rig, not_tested, resumed, until};
 use redis::{ConnectionLike, Parser, RedisResult, Value};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::process::Command;
 use std::time::Duration;
 
 /// After this time without a reply, [`until`] looks whether the nodes still work.
@@ -25,8 +27,30 @@ impl Read for Socket {
     }
 }
 
+impl Rig {
+    /// Starts Redis itself, and returns it with its address. Prints a note and returns `None` if it is not installed.
+    pub(crate) fn redis_server(&self) -> Option<(Node<'_>, String)> {
+        if let Err(why) = Command::new("redis-server").arg("--version").output() {
+            not_tested(&format!("what needs redis-server: {why}"));
+            return None;
+        }
+        let mut command = Command::new("redis-server");
+        command.current_dir(self.folder());
+        // For Redis, port 0 means no port at all.
+        let (ip, address) = (self.ip.to_string(), self.at(6380));
+        let arguments = ["--bind", &ip, "--port", "6380", "--save", "", "--protected-mode", "no"];
+        let server = self.spawn_as(command, "redis-server", &arguments);
+        until("Redis listens", || TcpStream::connect(&address));
+        Some((server, address))
+    }
+}
+
 pub(crate) fn connect(node: &Node<'_>) -> Connection {
-    let stream = TcpStream::connect(node.address()).unwrap();
+    connect_to(&node.address())
+}
+
+pub(crate) fn connect_to(address: &str) -> Connection {
+    let stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
     Connection { socket: Socket(stream), parser: Parser::new() }
 }

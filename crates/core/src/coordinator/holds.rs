@@ -17,8 +17,9 @@ use super::{
     Asker, Coordinator, Excess, Failure, Now, Operation, Reply, Request, RequestId, RequestKind, Waiter,
 };
 use crate::mutants::{Mutant, planted};
+use crate::record::database::is_internal;
 use crate::record::intent::{AttemptId, Intent};
-use crate::record::{Record, Version, is_reserved};
+use crate::record::{Record, Version};
 use crate::request::change::renewed;
 use crate::request::judge::Judging;
 use crate::request::machine::Terms;
@@ -231,7 +232,7 @@ impl<W: Waiter> Coordinator<W> {
         let is_large = writing == Writing::Intent && record.value_bytes() > SMALL_INTENT_BYTES;
         let adds_value = is_large
             || (matches!(&**step, Step::Propose(new) | Step::Commit(new) if new.value.is_some())
-                && !is_reserved(key));
+                && !is_internal(key));
         self.holds.renew(attempt, now.moment);
         self.write_held(token, record, (writing, adds_value), Some(id), now);
     }

@@ -10,8 +10,9 @@ use super::{
     Asker, Coordinator, Due, Failure, Need, Note, Now, Operation, Pending, Place, Reply, Request, RequestId,
     RoundId, Scanning, Ticket, TraceId, Waiter,
 };
+use crate::record::Version;
+use crate::record::database::is_internal;
 use crate::record::intent::is_decision;
-use crate::record::{Version, is_reserved};
 use crate::request::change::Edit;
 use crate::request::judge::{Judged, Judging};
 use crate::request::machine::{Action, Machine, Terms};
@@ -169,7 +170,7 @@ impl<W: Waiter> Coordinator<W> {
         // A request that waits for its key takes no permit, so it doesn't hold up those for other keys.
         let is_free = self.turns.is_free_for(pending.request.token, pending.turn());
         // Rounds that have permits may wait for a decision. And leases must be renewed on a busy ring, too.
-        if is_free && !is_reserved(&pending.request.key) && !self.admission.permits(id, self.rounds.len()) {
+        if is_free && !is_internal(&pending.request.key) && !self.admission.permits(id, self.rounds.len()) {
             pending.place = Place::Permit(now.moment + pending.deadline.saturating_sub(now.moment) / 2);
             return;
         }

@@ -4,7 +4,7 @@
 //! each of these owners has every acknowledged write. Otherwise the segment has to be scanned.
 //!
 //! An engine counts its values as it stores them, but it doesn't know the time. So the replica remembers when the first
-//! value of each slot expires, and reads the slot only after that. The few reserved keys are subtracted. An
+//! value of each slot expires, and reads the slot only after that. Reserved keys are read and subtracted. An
 //! [intent](crate::record::intent) counts as expiring at once, because only a scan can tell whether its key has a
 //! value.
 

@@ -1,6 +1,7 @@
 //! What a conditional write does with a key: its condition, and its edit. Both only depend on the record that the key
 //! has. [`Update`](super::update::Update) finds that record and writes the new one.
 
+use crate::record::structure::Kind;
 use crate::record::ttl::Ttl;
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
@@ -60,6 +61,8 @@ pub enum Unmet {
     Condition,
     /// The value to increment is not a number.
     NotANumber,
+    /// The value to increment is a [structure](crate::record::structure).
+    Structure,
     /// The sum is out of range.
     Overflow,
 }
@@ -130,6 +133,9 @@ pub fn number(record: &Record) -> Option<i64> {
 /// The value of a counter after this number was added.
 fn sum(there: Option<&Record>, by: i64) -> Result<i64, Unmet> {
     let Some(there) = there else { return Ok(by) };
+    if Kind::of(&there.content_type).is_some() {
+        return Err(Unmet::Structure);
+    }
     number(there).ok_or(Unmet::NotANumber)?.checked_add(by).ok_or(Unmet::Overflow)
 }
 

@@ -29,7 +29,7 @@ impl Scope {
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Scope::Key(only) => only == key,
-            Scope::Prefix(prefix) => key.starts_with(prefix) && !is_reserved(key),
+            Scope::Prefix(prefix) => key.starts_with(prefix) && is_reserved(key) == is_reserved(prefix),
         }
     }
 

@@ -1,12 +1,16 @@
 //! The scripts that a node remembers, so that clients can name them by their hashes.
 
-use super::Script;
-use crate::gateway::redis::commands::{Command, wrong_number};
-use crate::gateway::redis::resp::Reply;
-use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use super::limits::processor_time;
+use super::shebang::{self, Flags};
+use super::{check, sha1_hex};
+use crate::core::record::database::Database;
+use crate::core::redis::commands::{Command, wrong_number};
+use crate::core::redis::reply::Reply;
+use crate::core::redis::script::Script;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 /// The most bytes of scripts that a node remembers. Then it forgets all, and clients send theirs again.
 const REMEMBERED_BYTES: usize = 4 << 20;
@@ -14,17 +18,26 @@ const REMEMBERED_BYTES: usize = 4 << 20;
 /// The same for the number of scripts.
 const REMEMBERED: usize = 1000;
 
-/// The scripts that clients have sent to this node, by their hashes.
+/// `SCRIPT LOAD` compiles on the task of its connection, and one of this many parts of the time may go to that.
+const COMPILING_SHARE: u32 = 20;
+
+/// How far it may be ahead of that share. So a burst compiles for 50 ms.
+const COMPILING_AHEAD: Duration = Duration::from_secs(1);
+
+/// The scripts that clients have sent to this node.
 #[derive(Default)]
-pub(in crate::gateway::redis) struct Scripts(Mutex<HashMap<String, Bytes>>);
+pub(in crate::gateway::redis) struct Scripts {
+    /// By their hashes.
+    sources: Mutex<HashMap<String, Bytes>>,
+    /// When the time that `SCRIPT LOAD` has compiled for is within its share again.
+    compiling: Mutex<Option<Instant>>,
+}
 
 impl Scripts {
     /// Remembers a script, and returns its hash.
     fn add(&self, source: &Bytes) -> String {
-        let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, source);
-        let digits = hash.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
-        let name: String = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let name = sha1_hex(source);
+        let mut all = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
         if !all.contains_key(&name) {
             if all.len() >= REMEMBERED
                 || all.values().map(Bytes::len).sum::<usize>() + source.len() > REMEMBERED_BYTES
@@ -36,39 +49,64 @@ impl Scripts {
         name
     }
 
+    /// Carries out `SCRIPT LOAD`. If there is no time to compile a script, its errors show when it runs.
+    fn load(&self, source: &Bytes) -> Result<String, String> {
+        shebang::flags(source)?;
+        let (now, compiling) =
+            (Instant::now(), || self.compiling.lock().unwrap_or_else(PoisonError::into_inner));
+        if compiling().is_none_or(|until| until < now + COMPILING_AHEAD) {
+            let (began, checked) = (processor_time(), check(source));
+            let mut until = compiling();
+            *until = Some(
+                until.unwrap_or(now).max(now) + processor_time().saturating_sub(began) * COMPILING_SHARE,
+            );
+            checked?;
+        }
+        Ok(self.add(source))
+    }
+
     fn named(&self, name: &[u8]) -> Option<Bytes> {
         let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&name).cloned()
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner).get(&name).cloned()
     }
 
     /// Reads the arguments of `EVAL` or `EVALSHA`.
     pub(in crate::gateway::redis) fn command(
         &self,
         name: &str,
+        database: Database,
         arguments: &[Bytes],
     ) -> Result<Command, String> {
         let [script, _, ..] = arguments else { return Err(wrong_number(name)) };
-        let source = match name.starts_with("evalsha") {
+        let is_hash = name.starts_with("evalsha");
+        let source = match is_hash {
             true => self.named(script).ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
-            false => {
-                self.add(script);
-                script.clone()
-            }
+            false => script.clone(),
         };
-        Script::command(source, &arguments[1..], name.ends_with("_ro"))
+        let read_only = match (shebang::flags(&source)?, name.ends_with("_ro")) {
+            (Some(Flags { no_writes: false }), true) => {
+                return Err("ERR Can not execute a script with write flag using *_ro command.".into());
+            }
+            (Some(Flags { no_writes }), _) => no_writes,
+            (None, read_only) => read_only,
+        };
+        if !is_hash {
+            self.add(&source);
+        }
+        Script::command(source, database, &arguments[1..], read_only)
     }
 
     /// Carries out `SCRIPT`.
     pub(in crate::gateway::redis) fn manage(&self, arguments: &[Bytes]) -> Result<Reply, String> {
         let Some((what, rest)) = arguments.split_first() else { return Err(wrong_number("script")) };
         Ok(match (what.to_ascii_lowercase().as_slice(), rest) {
-            (b"load", [source]) => Reply::text(self.add(source)),
+            (b"load", [source]) => Reply::text(self.load(source)?),
             (b"exists", [_, ..]) => {
                 let exists = |name: &Bytes| Reply::Integer(self.named(name).is_some().into());
                 Reply::List(rest.iter().map(exists).collect())
             }
             (b"flush", [] | [_]) => {
-                self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+                self.sources.lock().unwrap_or_else(PoisonError::into_inner).clear();
                 Reply::OK
             }
             _ => return Err("ERR unknown subcommand or wrong number of arguments for 'script'".into()),

@@ -4,9 +4,12 @@
 //! limits, which are enough for nearly all. One that exceeds them begins again with the full limits, in another queue.
 //! So slow scripts wait for each other, and hardly delay the quick ones.
 
+use super::failure::Failure;
+use mlua::Lua;
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
 use std::num::NonZero;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -78,20 +81,27 @@ impl Queue {
     }
 }
 
-/// Measures the processor time of one run. So a script doesn't fail because other threads had the processor.
-pub(super) struct Timer {
+/// What one run has left. It counts processor time, so a script doesn't fail because other threads had the processor.
+pub(super) struct Budget {
     limits: Limits,
     /// The processor time of the thread when the run began.
     began: Duration,
     calls: Cell<u32>,
     /// The time can't be over before this. Reading this clock is much faster than reading the processor time.
-    safe_until: Cell<Instant>,
+    /// `None` once it is over: later calls don't bring it back.
+    safe_until: Cell<Option<Instant>>,
 }
 
-impl Timer {
+impl Budget {
     pub(super) fn start(limits: Limits) -> Self {
-        let safe_until = Cell::new(Instant::now() + limits.time);
-        Timer { limits, began: processor_time(), calls: Cell::new(0), safe_until }
+        let safe_until = Cell::new(Some(Instant::now() + limits.time));
+        Budget { limits, began: processor_time(), calls: Cell::new(0), safe_until }
+    }
+
+    /// That of the script which runs in this interpreter.
+    pub(super) fn of(lua: &Lua) -> mlua::Result<Rc<Self>> {
+        let budget = lua.app_data_ref::<Rc<Self>>();
+        budget.as_deref().cloned().ok_or_else(|| mlua::Error::runtime("no script is running"))
     }
 
     /// Counts the call of a function.
@@ -99,20 +109,26 @@ impl Timer {
         self.calls.set(self.calls.get().saturating_add(1));
     }
 
-    /// Whether the script has used up its time.
-    pub(super) fn is_over(&self) -> bool {
+    /// Fails if the script has used up its time.
+    pub(super) fn check_time(&self) -> mlua::Result<()> {
         let now = Instant::now();
-        if now < self.safe_until.get() {
-            return false;
+        if self.safe_until.get().is_some_and(|until| until <= now) {
+            let allowed =
+                (self.limits.time + TIME_PER_CALL * self.calls.get()).min(self.limits.time_with_calls);
+            let left = allowed.checked_sub(processor_time().saturating_sub(self.began));
+            self.safe_until.set(left.map(|left| now + left));
         }
-        let allowed = (self.limits.time + TIME_PER_CALL * self.calls.get()).min(self.limits.time_with_calls);
-        let left = allowed.saturating_sub(processor_time().saturating_sub(self.began));
-        self.safe_until.set(now + left);
-        left.is_zero()
+        self.safe_until.get().map(drop).ok_or_else(|| Failure::TooLong.into())
+    }
+
+    /// Fails if a string of this size can't fit into the script's memory. The interpreter counts it only after Rust
+    /// has built it.
+    pub(super) fn check_size(&self, bytes: usize) -> mlua::Result<()> {
+        if bytes > self.limits.memory { Err(Failure::TooLarge.into()) } else { Ok(()) }
     }
 }
 
 /// The processor time that this thread has used.
-fn processor_time() -> Duration {
+pub(super) fn processor_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

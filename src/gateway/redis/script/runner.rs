@@ -1,9 +1,10 @@
 //! Runs scripts on other threads, and shares these among the connections.
 
 use super::limits::Queues;
-use super::{Script, exceeds_limits};
-use crate::gateway::redis::contents::Contents;
-use crate::gateway::redis::resp::Reply;
+use super::{exceeds_limits, run};
+use crate::core::redis::contents::Contents;
+use crate::core::redis::reply::Reply;
+use crate::core::redis::script::Script;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
@@ -58,7 +59,7 @@ impl Runner {
         let _turn = if author.has_exceeded { Some(self.exceeding.lock().await) } else { None };
         let job = || {
             let (script, mut changed) = (script.clone(), contents.part(&script.keys));
-            move |limits| (script.run(&mut changed, limits), changed)
+            move |limits| (run(&script, &mut changed, limits), changed)
         };
         let mut ended = self.queues.quick.run(job()).await;
         if ended.as_ref().is_some_and(|(reply, _)| exceeds_limits(reply)) {
@@ -70,7 +71,7 @@ impl Runner {
         reply
     }
 
-    /// Does work that calls [`Script::run_quickly`]. Returns `None` if the node stops first.
+    /// Does work that calls [`run_quickly`](super::run_quickly). Returns `None` if the node stops first.
     pub(in crate::gateway::redis) async fn quickly<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -90,13 +91,12 @@ mod tests {
     async fn a_quick_script_does_not_wait_for_slow_ones() {
         let runner = Runner::default();
         let run = async |source: &'static str| {
-            let script = Script {
-                source: source.into(),
-                arguments: Vec::new(),
-                keys: vec!["k".into()],
-                read_only: false,
-            };
-            let mut contents = Contents::new([("k".into(), None)], Time { now_ms: 1_000, latest_ms: 1_000 });
+            let script = Script { source: source.into(), keys: vec!["k".into()], ..Script::default() };
+            let mut contents = Contents::new(
+                [("k".into(), None)],
+                Time { now_ms: 1_000, latest_ms: 1_000 },
+                Default::default(),
+            );
             (runner.run(&script, &mut contents, &mut Author::default()).await, contents.value("k"))
         };
         let threads = &runner.queues.slow.threads;
@@ -114,15 +114,13 @@ mod tests {
     #[tokio::test]
     async fn connections_with_endless_scripts_have_one_place_in_the_queue_together() {
         let (runner, runs) = (Runner::default(), Cell::new(0));
-        let script = Script {
-            source: "while true do end".into(),
-            arguments: Vec::new(),
-            keys: vec!["k".into()],
-            read_only: false,
-        };
+        let script =
+            Script { source: "while true do end".into(), keys: vec!["k".into()], ..Script::default() };
         let run = async |has_exceeded| {
-            let (mut contents, mut author) =
-                (Contents::new([("k".into(), None)], Time::default()), Author { has_exceeded });
+            let (mut contents, mut author) = (
+                Contents::new([("k".into(), None)], Time::default(), Default::default()),
+                Author { has_exceeded },
+            );
             runner.run(&script, &mut contents, &mut author).await.unwrap_err();
             assert!(author.has_exceeded);
             runs.replace(runs.get() + 1)

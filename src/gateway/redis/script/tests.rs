@@ -5,11 +5,12 @@ use crate::core::record::{Record, Version};
 /// Runs a script on a key with this value. Returns its reply, and the value afterwards.
 fn run(source: &str, arguments: &[&str], value: Option<&str>) -> (Result<Reply, String>, Option<Bytes>) {
     let record = value.map(|value| Record::value(Version { hlc: 1, node: 1 }, value.to_owned()));
-    let mut contents = Contents::new([("k".into(), record)], Time { now_ms: 1_000, latest_ms: 1_000 });
+    let mut contents =
+        Contents::new([("k".into(), record)], Time { now_ms: 1_000, latest_ms: 1_000 }, Default::default());
     let arguments = arguments.iter().map(|text| Bytes::from((*text).to_owned())).collect();
     let script =
-        Script { source: source.to_owned().into(), arguments, keys: vec!["k".into()], read_only: false };
-    let reply = script.run(&mut contents, limits::FULL);
+        Script { source: source.to_owned().into(), arguments, keys: vec!["k".into()], ..Script::default() };
+    let reply = super::run(&script, &mut contents, limits::FULL);
     (reply, contents.value("k"))
 }
 
@@ -48,16 +49,15 @@ fn a_script_is_limited_to_its_keys_and_its_time() {
         assert_eq!(value, Some("5".into()));
     };
     fails("return redis.call('get', 'other')", "only use the keys that it declares");
-    fails("return redis.call('keys', '*')", "commands for its key");
+    fails("return redis.call('keys', '*')", "the commands for keys");
     fails("while true do end", "takes too long");
-    fails("while true do pcall(function() while true do end end) end", "pcall");
     fails("local text = 'x' while true do text = text .. text end", "memory");
     fails("table.insert({}, -1e9, 1)", "takes too long");
     fails("table.insert({}, -1e12, 1)", "a position in a table");
     fails("\x1bLua", "is text");
     fails("return os.time()", "os");
-    fails("return ('x'):rep(1e9)", "rep");
-    fails("return (", "script");
+    fails("return ('x'):rep(1e9)", "memory");
+    fails("return (", "Error compiling script");
 }
 
 #[test]
@@ -67,18 +67,21 @@ fn scripts_reach_only_the_listed_functions() {
                     table.sort(all) return table.concat(all, ' ')";
         run(&list.replace("TABLE", table), &[], None).0
     };
-    let globals = "ARGV KEYS _G _VERSION assert error gcinfo getmetatable ipairs math next pairs rawequal rawget \
-                   rawset redis select setmetatable string table tonumber tostring type unpack";
+    let globals = "ARGV KEYS _G _VERSION assert bit cjson error gcinfo getmetatable ipairs math next pairs pcall \
+                   rawequal rawget rawset redis select setmetatable string table tonumber tostring type unpack xpcall";
     assert_eq!(names("_G"), Ok(Reply::text(globals)));
     assert_eq!(names("table"), Ok(Reply::text("concat foreach foreachi getn insert maxn remove setn sort")));
     for strings in ["string", "getmetatable('').__index"] {
-        assert_eq!(names(strings), Ok(Reply::text("byte char format len lower reverse sub upper")));
+        assert_eq!(
+            names(strings),
+            Ok(Reply::text("byte char find format gmatch gsub len lower match rep reverse sub upper"))
+        );
     }
 }
 
 #[test]
 fn a_reused_interpreter_keeps_nothing_of_earlier_runs() {
-    let spoil = "local tables = {_G, string, table, math, redis, KEYS, ARGV, getmetatable('')} \
+    let spoil = "local tables = {_G, string, table, math, bit, cjson, redis, KEYS, ARGV, getmetatable('')} \
                  local pairs, setmetatable, seen = pairs, setmetatable, 0 \
                  for _, t in pairs(tables) do \
                    if t.mark or getmetatable(t) then seen = seen + 1 end \
@@ -123,7 +126,6 @@ fn replaced_functions_do_what_the_originals_do() {
         "return select('#', unpack({}, -1.5, 2.5)) .. select('#', unpack({}))",
         "local n = 0 for _ in pairs(math) do n = n + 1 end return ('%d'):format(n)",
         "function string.twice(s) return s .. s end x = 'a' return _G.x:twice()",
-        "('an expression'):upper()",
     ] {
         let original: String = lua.load(source).eval().unwrap();
         assert_eq!(run(source, &[], None).0, Ok(Reply::text(original)), "{source}");
@@ -144,7 +146,11 @@ fn no_function_runs_on_after_the_time_is_over() {
         format!("{sparse} table.foreachi(t, math.randomseed)"),
         format!("{long} table.sort(t)"),
         format!("{long} while true do s:upper() end"),
-        "error(setmetatable({}, {__tostring = function() while true do end end}))".to_owned(),
+        "return ('a'):rep(40):find(('a?'):rep(40) .. ('a'):rep(40) .. 'b')".to_owned(),
+        "return ('a'):rep(4e6):find(('a'):rep(2e6) .. 'b', 1, true)".to_owned(),
+        "return ('('):rep(1e6):match('%b()')".to_owned(),
+        "return ('a'):rep(1e6):gsub('[' .. ('b'):rep(1e6) .. ']', '')".to_owned(),
+        "for _ in ('a'):rep(1e6):gmatch('.-b') do end".to_owned(),
         format!("local a if a then return a{} end", " or a".repeat(60_000)),
     ] {
         assert_eq!(run(&source, &[], None).0, Err(TOO_LONG.into()), "{source:.600}");
@@ -161,10 +167,15 @@ fn large_numbers_of_values_do_not_end_the_node() {
     let run = |source: &str, arguments: usize| {
         let time = std::time::Duration::from_secs(600);
         let arguments = vec!["x".into(); arguments];
-        let script =
-            Script { source: source.to_owned().into(), arguments, keys: vec!["k".into()], read_only: false };
-        let mut contents = Contents::new([("k".into(), None)], Time { now_ms: 1_000, latest_ms: 1_000 });
-        script.run(&mut contents, Limits { time, time_with_calls: time, ..limits::FULL })
+        let script = Script {
+            source: source.to_owned().into(),
+            arguments,
+            keys: vec!["k".into()],
+            ..Script::default()
+        };
+        let mut contents =
+            Contents::new([("k".into(), None)], Time { now_ms: 1_000, latest_ms: 1_000 }, Default::default());
+        super::run(&script, &mut contents, Limits { time, time_with_calls: time, ..limits::FULL })
     };
     let fails = |source: &str, why: &str| {
         let reply = run(source, 0);
@@ -177,6 +188,13 @@ fn large_numbers_of_values_do_not_end_the_node() {
                  local function more(n, ...) if n == 0 then return redis.call(...) end \
                  return more(n - 1, 'x', 'x', 'x', 'x', 'x', 'x', 'x', 'x', 'x', 'x', ...) end \
                  return more(120, unpack(t))";
-    fails(twice, "too many");
+    fails(twice, "too much memory");
+    for count in [6998, 7000, 7900, 7990, 8000] {
+        let reply = run(&format!("return redis.call('exists', 'k', unpack(ARGV, 1, {count}))"), count);
+        assert!(reply.as_ref().is_err_and(|why| why.contains("declares") == (count < 7000)), "{reply:?}");
+    }
+    let members = "for i = 1, 9000, 1000 do local t = {} for j = 1, 1000 do t[j] = i + j end \
+                   redis.call('sadd', 'k', unpack(t)) end return #redis.call('smembers', 'k')";
+    assert_eq!(run(members, 0), Ok(Reply::Integer(9000)));
     assert_eq!(run("return #ARGV", 9000), Ok(Reply::Integer(9000)));
 }

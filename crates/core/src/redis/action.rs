@@ -1,27 +1,26 @@
 //! What a command does with one key. This only depends on the record that the key has.
 
 use super::contents::Across;
-use super::resp::Reply;
+use super::number::{NOT_AN_INTEGER, OVERFLOW, Random, decimal_sum};
+use super::reply::Reply;
 use super::script::Script;
-use crate::core::record::ttl::Ttl;
-use crate::core::record::wall::Time;
-use crate::core::record::{MAX_VALUE_BYTES, Record};
-use crate::core::request::change::{Change, Condition, Edit, number};
+use super::structures::{self, Read, Write};
+use crate::record::structure::Kind;
+use crate::record::ttl::Ttl;
+use crate::record::wall::Time;
+use crate::record::{MAX_VALUE_BYTES, Record};
+use crate::request::change::{Change, Condition, Edit, number};
 use bytes::{Bytes, BytesMut};
-use rust_decimal::Decimal;
 use std::sync::{Arc, OnceLock};
 
-pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
-pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
-
-const OVERFLOW: &str = "ERR increment or decrement would overflow";
-
-const LOST: &str = "LOST the key's value was damaged on a disk, and no owner that is up has a good copy";
+pub(super) const LOST: &str =
+    "LOST the key's value was damaged on a disk, and no owner that is up has a good copy";
 
 /// When a value expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Expiry {
+pub enum Expiry {
     Never,
     /// Like the value that it replaces.
     Keep,
@@ -32,26 +31,37 @@ pub(super) enum Expiry {
 
 /// The condition of a `SET`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum If {
+pub enum If {
     Absent,
     Present,
     Value(Bytes),
 }
 
-/// The condition of an `EXPIRE`: when the value would have expired before.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum IfExpiry {
-    Never,
-    Set,
-    /// Before the new time.
-    Earlier,
-    /// After the new time, or never.
-    Later,
+/// The conditions of an `EXPIRE`, for the expiry that the value has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct IfExpiry {
+    pub has_none: bool,
+    pub has_one: bool,
+    /// Than the new one.
+    pub is_earlier: bool,
+    /// Than the new one. This is true for a value that never expires.
+    pub is_later: bool,
+}
+
+impl IfExpiry {
+    pub(super) const HAS_ONE: Self =
+        IfExpiry { has_none: false, has_one: true, is_earlier: false, is_later: false };
+
+    fn holds(self, old_ms: Option<u64>, new_ms: Option<u64>) -> bool {
+        let order = old_ms.unwrap_or(u64::MAX).cmp(&new_ms.unwrap_or(u64::MAX));
+        let is_refused = if old_ms.is_some() { self.has_none } else { self.has_one };
+        !is_refused && (!self.is_earlier || order.is_lt()) && (!self.is_later || order.is_gt())
+    }
 }
 
 /// How a command says whether it has changed the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Says {
+pub enum Says {
     /// `OK`, or null.
     Status,
     /// 1 or 0.
@@ -61,7 +71,7 @@ pub(super) enum Says {
 }
 
 impl Says {
-    pub(super) fn reply(self, changed: bool, old: Option<&Record>) -> Reply {
+    pub fn reply(self, changed: bool, old: Option<&Record>) -> Reply {
         match self {
             Says::Status if changed => Reply::OK,
             Says::Status => Reply::Null,
@@ -72,9 +82,11 @@ impl Says {
 }
 
 /// See the module's documentation.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Action {
+#[derive(Clone, PartialEq, Debug)]
+pub enum Action {
     Get,
+    /// The same, but a structure counts as no value.
+    GetIfString,
     Length,
     /// The part of the value between two positions, both included. Negative ones count from its end.
     Part(i64, i64),
@@ -99,10 +111,12 @@ pub(super) enum Action {
     },
     Increment(i64),
     /// The value is a number that may have a point.
-    IncrementDecimal(Decimal),
+    IncrementDecimal(Bytes),
     /// Changes when the value expires, and returns the value.
     GetAndExpire(Expiry),
-    Expire(Expiry, Option<IfExpiry>),
+    Expire(Expiry, IfExpiry),
+    Read(Kind, Box<Read>),
+    Write(Kind, Box<Write>),
     /// Notes the key's version for the next transaction.
     Watch(Watched),
     Run(Script),
@@ -110,7 +124,12 @@ pub(super) enum Action {
 }
 
 /// Gets the condition that a key stays as a `WATCH` has found it. It stays empty if the key can't be read.
-pub(super) type Watched = Arc<OnceLock<Condition>>;
+pub type Watched = Arc<OnceLock<Condition>>;
+
+/// What `TYPE` calls a value.
+pub fn type_name(record: &Record) -> &'static str {
+    Kind::of(&record.content_type).map_or("string", Kind::name)
+}
 
 fn value(there: Option<&Record>) -> Reply {
     there.and_then(|record| record.value.clone()).map_or(Reply::Null, Reply::Text)
@@ -131,7 +150,7 @@ impl Expiry {
     fn of(self, old: Option<&Record>, now_ms: u64) -> Option<Ttl> {
         match self {
             Expiry::Never => None,
-            Expiry::Keep => old.and_then(|old| old.expires_at_ms).map(|at_ms| until(at_ms, now_ms)),
+            Expiry::Keep => keeping_expiry(old, now_ms),
             Expiry::After(ttl) => Some(ttl),
             Expiry::At(at_ms) => Some(until(at_ms, now_ms)),
         }
@@ -139,12 +158,17 @@ impl Expiry {
 }
 
 /// The time until a moment. One that has passed is as good as now.
-pub(super) fn until(at_ms: u64, now_ms: u64) -> Ttl {
+fn until(at_ms: u64, now_ms: u64) -> Ttl {
     let left = at_ms.saturating_sub(now_ms).clamp(1, Ttl::MOST.as_millis() as u64);
     match Ttl::from_ms(left) {
         Ok(ttl) => ttl.ending_at(Some(at_ms)),
         Err(_) => unreachable!("it is between a millisecond and the longest time"),
     }
+}
+
+/// The time to live of a new value that expires like the old one.
+pub(super) fn keeping_expiry(old: Option<&Record>, now_ms: u64) -> Option<Ttl> {
+    old.and_then(|old| old.expires_at_ms).map(|at_ms| until(at_ms, now_ms))
 }
 
 pub(super) fn too_large() -> String {
@@ -157,12 +181,12 @@ fn changed(old: Option<&Record>, value: Bytes, now_ms: u64) -> Result<Edit, Stri
         return Err(too_large());
     }
     let content_type = old.map(|old| old.content_type.clone()).unwrap_or_default();
-    Ok(Edit::Put { value, content_type, ttl: Expiry::Keep.of(old, now_ms) })
+    Ok(Edit::Put { value, content_type, ttl: keeping_expiry(old, now_ms) })
 }
 
 impl Action {
     /// The change of the core that does the same, if there is one.
-    pub(super) fn change(&self) -> Option<Change> {
+    pub fn change(&self) -> Option<Change> {
         let (condition, edit) = match self {
             Action::Set { value, expiry, only, says: Says::Status | Says::Number } => {
                 let condition = match only {
@@ -179,7 +203,9 @@ impl Action {
                 (condition, Edit::Put { value: value.clone(), content_type: String::new(), ttl })
             }
             Action::Delete { only: None, says: Says::Number } => (Some(Condition::Present), Edit::Delete),
-            Action::Expire(Expiry::After(ttl), None) => (None, Edit::Touch(Some(*ttl))),
+            Action::Expire(Expiry::After(ttl), only) if *only == IfExpiry::default() => {
+                (None, Edit::Touch(Some(*ttl)))
+            }
             Action::Increment(by) => (None, Edit::Increment { by: *by, ttl: None }),
             _ => return None,
         };
@@ -187,10 +213,15 @@ impl Action {
     }
 
     /// Whether it changes nothing.
-    pub(super) fn only_reads(&self) -> bool {
+    pub fn only_reads(&self) -> bool {
+        if let Action::Across(across) = self {
+            return across.only_reads();
+        }
         matches!(
             self,
             Action::Get
+                | Action::GetIfString
+                | Action::Read(..)
                 | Action::Length
                 | Action::Part(..)
                 | Action::Exists
@@ -204,7 +235,7 @@ impl Action {
     }
 
     /// Whether it looks at the value that the key has.
-    pub(super) fn needs_value(&self) -> bool {
+    pub fn needs_value(&self) -> bool {
         match self {
             Action::Set { only, says, .. } => matches!(only, Some(If::Value(_))) || *says == Says::OldValue,
             Action::Delete { only, says } => only.is_some() || *says == Says::OldValue,
@@ -213,25 +244,55 @@ impl Action {
         }
     }
 
+    /// Whether its reply may be as large as a value.
+    pub fn returns_value(&self) -> bool {
+        match self {
+            Action::Get | Action::GetIfString | Action::Part(..) | Action::GetAndExpire(_) => true,
+            Action::Set { says, .. } | Action::Delete { says, .. } => *says == Says::OldValue,
+            Action::Read(_, read) => read.returns_value(),
+            Action::Write(_, write) => write.returns_value(),
+            Action::Across(across) => across.only_reads(),
+            _ => false,
+        }
+    }
+
+    /// Whether it fails for a structure.
+    fn needs_string(&self) -> bool {
+        use Action::{Expire, GetIfString, Read, Watch, Write};
+        self.needs_value() && !matches!(self, GetIfString | Expire(..) | Watch(_) | Read(..) | Write(..))
+    }
+
     /// The reply for a key with this record, which has not expired, and the change to make, if any.
-    pub(super) fn judge(&self, there: Option<&Record>, time: Time) -> Result<(Reply, Option<Edit>), String> {
+    pub fn judge(
+        &self,
+        there: Option<&Record>,
+        time: Time,
+        random: &mut Random,
+    ) -> Result<(Reply, Option<Edit>), String> {
         if there.is_some_and(Record::is_lost) && self.needs_value() {
             return Err(LOST.into());
         }
-        let now_ms = time.now_ms;
+        let (now_ms, kind) = (time.now_ms, there.and_then(|record| Kind::of(&record.content_type)));
+        if kind.is_some() && self.needs_string() {
+            return Err(WRONG_TYPE.into());
+        }
         let bytes = || there.and_then(|record| record.value.clone()).unwrap_or_default();
         let only_reply = |reply| Ok((reply, None));
         match self {
-            Action::Get => only_reply(value(there)),
+            Action::Get | Action::GetIfString => only_reply(value(there.filter(|_| kind.is_none()))),
+            Action::Read(kind, read) => only_reply(structures::read(*kind, read, there, random)?),
+            Action::Write(kind, write) => structures::write(*kind, write, there, now_ms, random),
             Action::Length => only_reply(Reply::Integer(bytes().len() as i64)),
             Action::Part(first, last) => only_reply(Reply::Text(part(&bytes(), *first, *last))),
             Action::Exists => only_reply(Reply::Integer(there.is_some().into())),
-            Action::Type => only_reply(Reply::Word(if there.is_some() { "string" } else { "none" }.into())),
+            Action::Type => only_reply(Reply::Word(there.map_or("none", type_name).into())),
             Action::TimeLeft(unit) => {
                 let left = |at_ms: u64| (at_ms.saturating_sub(now_ms) + unit / 2) / unit;
                 only_reply(time_of(there, left))
             }
-            Action::ExpiresAt(unit) => only_reply(time_of(there, |at_ms| at_ms / unit)),
+            Action::ExpiresAt(unit) => {
+                only_reply(time_of(there, |at_ms| at_ms.saturating_add(unit / 2) / unit))
+            }
             Action::Set { value, .. } if value.len() > MAX_VALUE_BYTES => Err(too_large()),
             Action::Set { value, expiry, only, says } => {
                 let holds = match only {
@@ -270,10 +331,8 @@ impl Action {
                 Ok((Reply::Integer(sum), Some(Edit::Increment { by: *by, ttl: None })))
             }
             Action::IncrementDecimal(by) => {
-                let before = there.map_or(Some(Decimal::ZERO), |_| decimal(&bytes())).ok_or(NOT_A_FLOAT)?;
-                let sum = before.checked_add(*by).ok_or(OVERFLOW)?.normalize().to_string();
-                let edit = changed(there, sum.clone().into(), now_ms)?;
-                Ok((Reply::text(sum), Some(edit)))
+                let sum = decimal_sum(&there.map_or_else(|| "0".into(), |_| bytes()), by)?;
+                Ok((Reply::Text(sum.clone()), Some(changed(there, sum, now_ms)?)))
             }
             Action::GetAndExpire(expiry) => {
                 let changes = there.is_some() && *expiry != Expiry::Keep;
@@ -282,15 +341,7 @@ impl Action {
             Action::Expire(expiry, only) => {
                 let old = there.and_then(|record| record.expires_at_ms);
                 let new = expiry.of(there, now_ms).map(|ttl| ttl.expires_at_ms(time));
-                let holds = match only {
-                    // `PERSIST` has nothing to do if the value never expires.
-                    None => *expiry != Expiry::Never || old.is_some(),
-                    Some(IfExpiry::Never) => old.is_none(),
-                    Some(IfExpiry::Set) => old.is_some(),
-                    Some(IfExpiry::Earlier) => old.is_some_and(|old| new.is_some_and(|new| new > old)),
-                    Some(IfExpiry::Later) => old.is_none_or(|old| new.is_some_and(|new| new < old)),
-                };
-                let changes = there.is_some() && holds;
+                let changes = there.is_some() && only.holds(old, new);
                 let edit = changes.then(|| expires(*expiry, there, now_ms));
                 Ok((Reply::Integer(changes.into()), edit))
             }
@@ -303,12 +354,6 @@ impl Action {
             Action::Run(_) | Action::Across(_) => unreachable!("these may concern several keys"),
         }
     }
-}
-
-/// A decimal number, as in `10.5` or `5.0e3`. It is exact, so that 0.1 and 0.2 make 0.3.
-pub(super) fn decimal(text: &[u8]) -> Option<Decimal> {
-    let text = std::str::from_utf8(text).ok()?;
-    text.parse().ok().or_else(|| Decimal::from_scientific(text).ok())
 }
 
 /// The change of a key's expiry. A value that has expired already is deleted.
@@ -337,7 +382,8 @@ fn time_of(there: Option<&Record>, time: impl Fn(u64) -> u64) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::record::Version;
+    use crate::record::Version;
+    use crate::redis::number::NOT_A_FLOAT;
 
     const NOW: Time = Time { now_ms: 10_000, latest_ms: 10_100 };
 
@@ -356,7 +402,7 @@ mod tests {
 
     /// The reply to an action, and the value and its expiry afterwards.
     fn after(action: &Action, there: Option<&Record>) -> (Reply, Option<(Bytes, Option<u64>)>) {
-        let (reply, edit) = action.judge(there, NOW).unwrap();
+        let (reply, edit) = action.judge(there, NOW, &mut Random(0)).unwrap();
         let next = match edit {
             None => there.cloned(),
             Some(edit) => {
@@ -413,7 +459,7 @@ mod tests {
             set("new", Some(If::Absent), Says::Number),
             set("new", Some(If::Present), Says::Status),
             Action::Delete { only: None, says: Says::Number },
-            Action::Expire(Expiry::After(ttl), None),
+            Action::Expire(Expiry::After(ttl), IfExpiry::default()),
         ];
         for there in [None, Some(record("old", None)), Some(record("old", Some(20_000)))] {
             for action in &actions {
@@ -434,37 +480,47 @@ mod tests {
         let left = |value: &str| Some((value.to_owned().into(), Some(20_000)));
         assert_eq!(after(&Action::Append("0".into()), Some(&there)), (Reply::Integer(3), left("100")));
         assert_eq!(after(&Action::Increment(-4), Some(&there)), (Reply::Integer(6), left("6")));
-        let more = |by: &str| Action::IncrementDecimal(decimal(by.as_bytes()).unwrap());
+        let more = |by: &str| Action::IncrementDecimal(by.to_owned().into());
         assert_eq!(after(&more("0.10"), Some(&there)), (Reply::text("10.1"), left("10.1")));
         assert_eq!(after(&more("-2.0e2"), None), (Reply::text("-200"), Some(("-200".into(), None))));
-        assert_eq!(more("1").judge(Some(&record("x", None)), NOW), Err(NOT_A_FLOAT.into()));
+        assert_eq!(more("1").judge(Some(&record("x", None)), NOW, &mut Random(0)), Err(NOT_A_FLOAT.into()));
         let written = after(&Action::Overwrite(3, "x".into()), Some(&there));
         assert_eq!(written, (Reply::Integer(4), left("10\0x")));
         assert_eq!(after(&Action::Overwrite(3, "".into()), None), (Reply::Integer(0), None));
-        let too_long = Action::Overwrite(MAX_VALUE_BYTES, "x".into()).judge(None, NOW);
-        assert!(too_long.is_err() && Action::Overwrite(usize::MAX, "x".into()).judge(None, NOW).is_err());
-        assert_eq!(Action::Increment(1).judge(Some(&record("x", None)), NOW), Err(NOT_AN_INTEGER.into()));
-        assert_eq!(Action::Increment(i64::MIN).judge(Some(&record("-1", None)), NOW), Err(OVERFLOW.into()));
+        let too_long = Action::Overwrite(MAX_VALUE_BYTES, "x".into()).judge(None, NOW, &mut Random(0));
+        assert!(
+            too_long.is_err()
+                && Action::Overwrite(usize::MAX, "x".into()).judge(None, NOW, &mut Random(0)).is_err()
+        );
+        assert_eq!(
+            Action::Increment(1).judge(Some(&record("x", None)), NOW, &mut Random(0)),
+            Err(NOT_AN_INTEGER.into())
+        );
+        assert_eq!(
+            Action::Increment(i64::MIN).judge(Some(&record("-1", None)), NOW, &mut Random(0)),
+            Err(OVERFLOW.into())
+        );
     }
 
     #[test]
     fn an_expiry_can_depend_on_the_last_one() {
         let (never, soon) = (record("x", None), record("x", Some(20_000)));
-        let check = |at_ms: u64, only: Option<IfExpiry>, there: &Record, changed: bool| {
+        let check = |at_ms: u64, only: IfExpiry, there: &Record, changed: bool| {
             let (reply, next) = after(&Action::Expire(Expiry::At(at_ms), only), Some(there));
             let expected = if changed { Some(at_ms) } else { there.expires_at_ms };
             assert_eq!((reply, next.unwrap().1), (Reply::Integer(changed.into()), expected), "{only:?}");
         };
-        check(15_000, None, &never, true);
-        check(15_000, Some(IfExpiry::Never), &soon, false);
-        check(15_000, Some(IfExpiry::Set), &never, false);
-        check(15_000, Some(IfExpiry::Earlier), &soon, false);
-        check(25_000, Some(IfExpiry::Earlier), &soon, true);
-        check(25_000, Some(IfExpiry::Earlier), &never, false);
-        check(15_000, Some(IfExpiry::Later), &never, true);
-        let past = after(&Action::Expire(Expiry::At(9_000), None), Some(&soon));
+        let any = IfExpiry::default();
+        check(15_000, any, &never, true);
+        check(15_000, IfExpiry { has_none: true, ..any }, &soon, false);
+        check(15_000, IfExpiry { has_one: true, ..any }, &never, false);
+        check(15_000, IfExpiry { is_earlier: true, ..any }, &soon, false);
+        check(25_000, IfExpiry { is_earlier: true, ..any }, &soon, true);
+        check(25_000, IfExpiry { is_earlier: true, ..any }, &never, false);
+        check(15_000, IfExpiry { is_later: true, ..any }, &never, true);
+        let past = after(&Action::Expire(Expiry::At(9_000), any), Some(&soon));
         assert_eq!(past, (Reply::Integer(1), None), "it has expired already");
-        let persist = Action::Expire(Expiry::Never, None);
+        let persist = Action::Expire(Expiry::Never, IfExpiry::HAS_ONE);
         assert_eq!(after(&persist, Some(&soon)).1, Some(("x".into(), None)));
         assert_eq!(after(&persist, Some(&never)).0, Reply::Integer(0));
         let left = |there| after(&Action::TimeLeft(1_000), there).0;

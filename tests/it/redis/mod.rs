@@ -1,5 +1,11 @@
 //! Clients of Redis, as their users write programs with them.
 
+mod compared;
+mod connections;
+mod generated;
+mod keyspace;
+mod transactions;
+
 use crate::rig::http::ask;
 use crate::rig::redis::{Connection, connect};
 use crate::rig::{Node, Rig, until};
@@ -113,7 +119,7 @@ fn pipelined_commands_keep_their_order_for_each_key() {
     let found: Vec<String> = redis.scan_match("k*").unwrap().collect::<RedisResult<_>>().unwrap();
     assert_eq!(found.len(), 50);
     assert_eq!(redis.keys::<_, Vec<String>>("k1?").unwrap().len(), 10);
-    redis::cmd("SELECT").arg(1).exec(&mut redis).unwrap_err();
+    redis::cmd("SELECT").arg(16).exec(&mut redis).unwrap_err();
     redis::cmd("FLUSHDB").exec(&mut redis).unwrap_err();
     redis::cmd("SELECT").arg(0).exec(&mut redis).unwrap();
     assert_eq!(redis.exists("k1"), Ok(true), "another database was not this one");
@@ -184,6 +190,8 @@ fn with_tls_a_user_may_use_its_keys() {
     assert_eq!(code(redis.set::<_, _, ()>("a", "apple").unwrap_err()).as_deref(), Some("NOPERM"));
     assert_eq!(code(redis.keys::<_, Vec<String>>("*").unwrap_err()).as_deref(), Some("NOPERM"));
     assert_eq!(redis.keys("jobs/*"), Ok(vec!["jobs/1".to_owned()]));
+    redis::cmd("SELECT").arg(1).exec(&mut redis).unwrap();
+    assert_eq!(code(redis.get::<_, String>("jobs/1").unwrap_err()).as_deref(), Some("NOPERM"));
     // A user who may only read can run scripts that change nothing.
     let add = ["--peer", &at, "--tls", "certs/admin", "user", "add", "reader", "--right", "read"];
     rig.tool("storectl", &[&add[..], &["--save", "certs/reader"]].concat()).ok();
@@ -217,10 +225,16 @@ fn a_client_that_sends_too_much_or_nonsense_learns_why() {
         "-ERR a command has at most 4 MiB and 131072 arguments; nothing was done\r\n+OK\r\n"
     );
     assert!(told(b"*1\r\n$4\r\nPING\r\n*1\r\nx\r\n").starts_with("+PONG\r\n-ERR Protocol error"));
-    assert!(told(b"PING\r\n").starts_with("HTTP/1.1 400"), "a web page must not be able to send commands");
+    assert!(
+        told(b"GET / HTTP/1.1\r\nSET a b\r\n\r\n").starts_with("HTTP/1.1 400"),
+        "no web page can send commands"
+    );
     let mut redis = connect(&node);
     let error = redis.lpush::<_, _, i64>("list", "x").unwrap_err();
-    assert!(error.to_string().contains("unknown command 'lpush'"), "{error}");
+    assert!(
+        error.to_string().contains("unknown command 'lpush': thrifty keeps state, and is no queue"),
+        "{error}"
+    );
     assert_eq!(redis.ping(), Ok("PONG".to_owned()), "the connection still works");
 }
 

@@ -1,0 +1,193 @@
+//! Structures: the hashes, sets and sorted sets of Redis.
+//!
+//! A structure is one value with a [reserved content type](super::RESERVED_CONTENT_TYPE). So it has a value's
+//! guarantees, expiry, handoff and watches. No string has such a content type, so none is ever taken for a structure.
+//!
+//! **Format.** The byte 1, and then at least one entry. Each entry begins with its name. In a hash, the value follows.
+//! In a sorted set, the score follows as a big-endian IEEE 754 double. Names and values begin with their length in
+//! LEB128. No two entries have the same name, and they are [in order](Structure::sort).
+
+use bytes::Bytes;
+use std::cmp::Ordering;
+
+/// The first byte. It is no digit, so no structure is a number.
+const FORMAT: u8 = 1;
+
+/// The type of a structure.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    /// Fields with values.
+    Hash,
+    /// Members.
+    Set,
+    /// Members with scores.
+    SortedSet,
+}
+
+impl Kind {
+    /// All of them.
+    pub const ALL: [Kind; 3] = [Kind::Hash, Kind::Set, Kind::SortedSet];
+
+    /// The kind of a value with this content type; `None` for a string.
+    pub fn of(content_type: &str) -> Option<Kind> {
+        Kind::ALL.into_iter().find(|kind| kind.content_type() == content_type)
+    }
+
+    /// The content type of its values.
+    pub fn content_type(self) -> &'static str {
+        match self {
+            Kind::Hash => "x-thrifty-e6015909b65650bfe1dc58a7/hash",
+            Kind::Set => "x-thrifty-e6015909b65650bfe1dc58a7/set",
+            Kind::SortedSet => "x-thrifty-e6015909b65650bfe1dc58a7/zset",
+        }
+    }
+
+    /// Its name in Redis.
+    pub fn name(self) -> &'static str {
+        &self.content_type()[super::RESERVED_CONTENT_TYPE.len()..]
+    }
+}
+
+/// A field of a hash, or a member of a set.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Entry<'a> {
+    /// The field or the member.
+    pub name: &'a [u8],
+    /// Empty, except in a hash.
+    pub value: &'a [u8],
+    /// 1, except in a sorted set. It is never NaN.
+    pub score: f64,
+}
+
+impl<'a> Entry<'a> {
+    /// A member of a set.
+    pub fn named(name: &'a [u8]) -> Self {
+        Entry { name, value: &[], score: 1.0 }
+    }
+}
+
+/// See the module's documentation.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Structure<'a> {
+    /// Its type.
+    pub kind: Kind,
+    /// Its entries.
+    pub entries: Vec<Entry<'a>>,
+}
+
+impl<'a> Structure<'a> {
+    /// Reads a value; `None` if it doesn't have the format. This doesn't check the order, or that the names differ.
+    pub fn decode(kind: Kind, value: &'a [u8]) -> Option<Self> {
+        let (mut rest, mut entries) = (value.strip_prefix(&[FORMAT])?, Vec::new());
+        while !rest.is_empty() {
+            let mut entry = Entry::named(take_text(&mut rest)?);
+            match kind {
+                Kind::Hash => entry.value = take_text(&mut rest)?,
+                Kind::Set => {}
+                Kind::SortedSet => {
+                    let (score, after) = rest.split_first_chunk()?;
+                    (entry.score, rest) =
+                        (Some(f64::from_be_bytes(*score)).filter(|it| !it.is_nan())?, after);
+                }
+            }
+            entries.push(entry);
+        }
+        Some(Structure { kind, entries })
+    }
+
+    /// Whether a value keeps all rules of the format.
+    pub fn is_valid(kind: Kind, value: &[u8]) -> bool {
+        Structure::decode(kind, value).is_some_and(|Structure { mut entries, .. }| {
+            let is_sorted = entries.is_sorted_by(|a, b| order(kind, a, b).is_le());
+            entries.sort_unstable_by_key(|entry| entry.name);
+            is_sorted && !entries.is_empty() && entries.windows(2).all(|two| two[0].name != two[1].name)
+        })
+    }
+
+    /// Puts the entries in order. A hash keeps the order in which its fields were added. A set has shorter members
+    /// first, so that numbers ascend. A sorted set is ordered by scores, and then by members.
+    pub fn sort(&mut self) {
+        let kind = self.kind;
+        self.entries.sort_by(|a, b| order(kind, a, b));
+    }
+
+    /// Its value, with the entries in order. Their names have to differ.
+    pub fn encode(mut self) -> Bytes {
+        self.sort();
+        let mut out = vec![FORMAT];
+        for entry in &self.entries {
+            put_text(entry.name, &mut out);
+            match self.kind {
+                Kind::Hash => put_text(entry.value, &mut out),
+                Kind::Set => {}
+                Kind::SortedSet => out.extend(entry.score.to_be_bytes()),
+            }
+        }
+        out.into_boxed_slice().into()
+    }
+}
+
+fn order(kind: Kind, a: &Entry<'_>, b: &Entry<'_>) -> Ordering {
+    match kind {
+        Kind::Hash => Ordering::Equal,
+        Kind::Set => (a.name.len(), a.name).cmp(&(b.name.len(), b.name)),
+        // Adding 0 turns -0 into 0.
+        Kind::SortedSet => (a.score + 0.0).total_cmp(&(b.score + 0.0)).then_with(|| a.name.cmp(b.name)),
+    }
+}
+
+fn put_text(text: &[u8], out: &mut Vec<u8>) {
+    let mut length = text.len();
+    while length >= 0x80 {
+        out.push(length as u8 | 0x80);
+        length >>= 7;
+    }
+    out.push(length as u8);
+    out.extend_from_slice(text);
+}
+
+fn take_text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    // Four bytes are enough for 256 MiB.
+    let last = rest.iter().take(4).position(|byte| *byte < 0x80)?;
+    let length = rest[..=last].iter().rfold(0, |length, byte| length << 7 | usize::from(byte & 0x7f));
+    let text;
+    (text, *rest) = rest[last + 1..].split_at_checked(length)?;
+    Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn stored_structures_keep_their_format() {
+        let entries = vec![Entry { name: b"bb", value: b"x", score: 2.0 }, Entry::named(b"c")];
+        let encode = |kind| Structure { kind, entries: entries.clone() }.encode();
+        assert_eq!(encode(Kind::Hash), &b"\x01\x02bb\x01x\x01c\x00"[..]);
+        assert_eq!(encode(Kind::Set), &b"\x01\x01c\x02bb"[..]);
+        assert_eq!(encode(Kind::SortedSet), &b"\x01\x01c\x3f\xf0\0\0\0\0\0\0\x02bb\x40\0\0\0\0\0\0\0"[..]);
+        let long = Structure { kind: Kind::Set, entries: vec![Entry::named(&[0; 300])] }.encode();
+        assert_eq!(long[..3], [1, 0xac, 2]);
+        assert_eq!(Kind::ALL.map(Kind::name), ["hash", "set", "zset"]);
+    }
+
+    #[test]
+    fn values_that_break_a_rule_are_invalid() {
+        assert!(Structure::is_valid(Kind::Set, b"\x01\x01a\x01b"));
+        for value in [&b""[..], b"\x01", b"\x02\x01a", b"\x01\x02a", b"\x01\x01b\x01a", b"\x01\x01a\x01a"] {
+            assert!(!Structure::is_valid(Kind::Set, value), "{value:?}");
+        }
+        assert!(!Structure::is_valid(Kind::SortedSet, b"\x01\x01a\x7f\xf8\0\0\0\0\0\0"), "NaN");
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_refused_or_read_back(kind in 0..3_usize, rest in prop::collection::vec(0..4_u8, 0..30)) {
+            let (kind, value) = (Kind::ALL[kind], [&[FORMAT], &rest[..]].concat());
+            if Structure::is_valid(kind, &value) {
+                prop_assert_eq!(Structure::decode(kind, &value).unwrap().encode(), value);
+            }
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! What keys have while several commands work on them as one change, and the commands whose keys depend on each other.
+
+use super::action::{Action, keeping_expiry};
+use super::number::Random;
+use super::reply::Reply;
+use super::structures::{self, Combination, Output, Range, Read, Shown, Write};
+use crate::record::structure::{Kind, Structure};
+use crate::record::wall::Time;
+use crate::record::{Record, Version};
+use crate::request::change::{Change, Edit};
+use crate::transaction::Usage;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+const UNDECLARED: &str = "ERR a script can only use the keys that it declares: EVAL script numkeys key...";
+
+/// A command for which the change of one key depends on another key.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Across {
+    /// `MSETNX`.
+    SetAllIfAbsent(Vec<(Bytes, Bytes)>),
+    Rename {
+        from: Bytes,
+        to: Bytes,
+        replaces: bool,
+    },
+    Copy {
+        from: Bytes,
+        to: Bytes,
+        replaces: bool,
+    },
+    /// To another database.
+    Move {
+        from: Bytes,
+        to: Bytes,
+    },
+    MoveMember {
+        from: Bytes,
+        to: Bytes,
+        member: Bytes,
+    },
+    StoreRange {
+        from: Bytes,
+        to: Bytes,
+        range: Range,
+    },
+    Combine(Combination),
+}
+
+impl Across {
+    /// Its keys, and what it may do with each.
+    pub fn keys(&self) -> Vec<(Bytes, Usage)> {
+        let target = |key: &Bytes| (key.clone(), Usage { writes: true, needs_value: false });
+        let source = |key: &Bytes, writes| (key.clone(), Usage { writes, needs_value: true });
+        match self {
+            Across::SetAllIfAbsent(pairs) => pairs.iter().map(|(key, _)| target(key)).collect(),
+            Across::Rename { from, to, .. } | Across::Move { from, to } => {
+                vec![source(from, true), target(to)]
+            }
+            Across::Copy { from, to, .. } | Across::StoreRange { from, to, .. } => {
+                vec![source(from, false), target(to)]
+            }
+            Across::MoveMember { from, to, .. } => vec![source(from, true), source(to, true)],
+            Across::Combine(Combination { sources, output, .. }) => {
+                let stored = if let Output::Store(key) = output { Some(target(key)) } else { None };
+                sources.iter().map(|(key, _)| source(key, false)).chain(stored).collect()
+            }
+        }
+    }
+
+    pub(super) fn only_reads(&self) -> bool {
+        matches!(self, Across::Combine(it) if !matches!(it.output, Output::Store(_)))
+    }
+}
+
+/// See the module's documentation.
+#[derive(Clone)]
+pub struct Contents {
+    keys: BTreeMap<Bytes, Content>,
+    time: Time,
+    random: Random,
+}
+
+#[derive(Clone)]
+struct Content {
+    /// `None` if the key has no value.
+    record: Option<Record>,
+    has_changed: bool,
+}
+
+impl Contents {
+    /// These keys, each with its record if it has a value.
+    pub fn new(keys: impl IntoIterator<Item = (Bytes, Option<Record>)>, time: Time, random: Random) -> Self {
+        let keys = keys.into_iter().map(|(key, record)| (key, Content { record, has_changed: false }));
+        Contents { keys: keys.collect(), time, random }
+    }
+
+    pub fn has(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    /// A copy of some keys, for a script that may fail.
+    pub fn part(&self, keys: &[Bytes]) -> Self {
+        let keys = keys.iter().filter_map(|key| Some((key.clone(), self.keys.get(key)?.clone())));
+        Contents { keys: keys.collect(), ..*self }
+    }
+
+    /// Takes back a [part](Contents::part).
+    pub fn merge(&mut self, part: Contents) {
+        self.keys.extend(part.keys);
+        self.random = part.random;
+    }
+
+    /// The size of the value of a key.
+    pub fn value_bytes(&self, key: &[u8]) -> usize {
+        self.there(key).ok().flatten().map_or(0, Record::value_bytes)
+    }
+
+    /// The time at which the commands take effect.
+    pub fn time(&self) -> Time {
+        self.time
+    }
+
+    /// Carries out an action other than a script. If it fails, nothing changes.
+    pub fn act(&mut self, key: &[u8], action: &Action) -> Result<Reply, String> {
+        if let Action::Across(across) = action {
+            return self.across(across);
+        }
+        let (reply, edit) = self.judge(key, action)?;
+        self.apply(key, edit)?;
+        Ok(reply)
+    }
+
+    fn judge(&mut self, key: &[u8], action: &Action) -> Result<(Reply, Option<Edit>), String> {
+        let content = self.keys.get(key).ok_or(UNDECLARED)?;
+        action.judge(content.record.as_ref(), self.time, &mut self.random)
+    }
+
+    fn apply(&mut self, key: &[u8], edit: Option<Edit>) -> Result<(), String> {
+        if let Some(edit) = edit {
+            let next = Change { condition: None, edit }.apply(self.there(key)?, Version::ABSENT, self.time);
+            let next = next.map_err(|why| format!("ERR an internal error on this node: {why:?}"))?;
+            self.set(key, next.visible(self.time.now_ms).is_some().then_some(next));
+        }
+        Ok(())
+    }
+
+    fn across(&mut self, across: &Across) -> Result<Reply, String> {
+        across.keys().iter().try_for_each(|(key, _)| self.there(key).map(drop))?;
+        let as_number = |is_done: bool| Reply::Integer(is_done.into());
+        match across {
+            Across::SetAllIfAbsent(pairs) => {
+                let are_absent = pairs.iter().all(|(key, _)| self.there(key) == Ok(None));
+                for (key, value) in pairs.iter().filter(|_| are_absent) {
+                    self.set(key, Some(Record::value(Version::ABSENT, value.clone())));
+                }
+                Ok(as_number(are_absent))
+            }
+            Across::Rename { from, .. } if self.there(from)?.is_none() => Err("ERR no such key".into()),
+            Across::Rename { from, to, replaces: true } => self.rename(from, to, true).map(|_| Reply::OK),
+            Across::Move { from, to } | Across::Copy { from, to, .. } if from == to => {
+                Err("ERR source and destination objects are the same".into())
+            }
+            Across::Rename { from, to, .. } | Across::Move { from, to } => {
+                self.rename(from, to, false).map(as_number)
+            }
+            Across::Copy { from, to, replaces } => self.copy(from, to, *replaces).map(as_number),
+            Across::MoveMember { from, to, member } => self.move_member(from, to, member),
+            Across::StoreRange { from, to, range } => {
+                let entries =
+                    range.select(&structures::structure(Kind::SortedSet, self.there(from)?)?.entries);
+                let count = entries.len();
+                let edit = structures::edit(Structure { kind: Kind::SortedSet, entries }, None, 0)?;
+                self.apply(to, Some(edit)).map(|()| Reply::count(count))
+            }
+            Across::Combine(combination) => {
+                let sources = combination.sources.iter().map(|(key, _)| self.there(key));
+                let (reply, edit) = combination.judge(&sources.collect::<Result<Vec<_>, _>>()?)?;
+                if let Output::Store(key) = &combination.output {
+                    self.apply(key, edit)?;
+                }
+                Ok(reply)
+            }
+        }
+    }
+
+    /// Returns whether the value was copied.
+    fn copy(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, String> {
+        // This fails for a lost value.
+        self.judge(from, &Action::GetIfString)?;
+        let source = self.there(from)?.cloned();
+        let is_done = source.is_some() && from != to && (replaces || self.there(to)?.is_none());
+        if is_done {
+            self.set(to, source);
+        }
+        Ok(is_done)
+    }
+
+    fn rename(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, String> {
+        let is_done = self.copy(from, to, replaces)?;
+        if is_done {
+            self.set(from, None);
+        }
+        Ok(is_done)
+    }
+
+    fn move_member(&mut self, from: &[u8], to: &[u8], member: &Bytes) -> Result<Reply, String> {
+        let has_it = Action::Read(Kind::Set, Box::new(Read::One(member.clone(), Shown::Presence)));
+        let (reply, _) = self.judge(from, &has_it)?;
+        if self.there(from)?.is_some() {
+            self.judge(to, &has_it)?;
+        }
+        if reply == Reply::Integer(1) && from != to {
+            // Adding comes first, because only that can fail.
+            let add =
+                Write::Put { entries: vec![(member.clone(), Bytes::new())], replaces: false, says_ok: false };
+            self.act(to, &Action::Write(Kind::Set, Box::new(add)))?;
+            self.act(from, &Action::Write(Kind::Set, Box::new(Write::Remove(vec![member.clone()]))))?;
+        }
+        Ok(reply)
+    }
+
+    fn there(&self, key: &[u8]) -> Result<Option<&Record>, String> {
+        Ok(self.keys.get(key).ok_or(UNDECLARED)?.record.as_ref())
+    }
+
+    fn set(&mut self, key: &[u8], record: Option<Record>) {
+        if let Some(content) = self.keys.get_mut(key) {
+            *content = Content { record, has_changed: true };
+        }
+    }
+
+    /// The change of a key that has the same result, if there was any.
+    pub fn edit(&self, key: &[u8]) -> Option<Edit> {
+        let record = self.keys.get(key).filter(|content| content.has_changed)?.record.clone();
+        let ttl = keeping_expiry(record.as_ref(), self.time.now_ms);
+        Some(match record {
+            Some(Record { value: Some(value), content_type, .. }) => Edit::Put { value, content_type, ttl },
+            _ => Edit::Delete,
+        })
+    }
+
+    #[cfg(feature = "testing")]
+    pub fn value(&self, key: &str) -> Option<Bytes> {
+        self.there(key.as_bytes()).ok()??.value.clone()
+    }
+}

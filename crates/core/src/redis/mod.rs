@@ -1,0 +1,26 @@
+//! What the commands of Redis do with keys.
+//!
+//! A node's front end for Redis reads the protocol, and runs Lua. All that depends on a value is stated here, once.
+//! It runs on the records that a read has returned, or on the coordinator while the keys are locked.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | [`commands`] | lists the commands, and reads their arguments |
+//! | [`action`] | decides what a command does with a string, or with a key of any type |
+//! | [`structures`] | the same for hashes, sets and sorted sets |
+//! | [`contents`] | applies commands to keys, also those that concern several |
+//! | [`script`] | says which keys a script has, and carries out its commands |
+//! | [`number`] | reads and writes numbers |
+//! | [`pattern`] | tells which keys match |
+//! | [`reply`] | has the replies, and their form in the protocol |
+//!
+//! An error is the text that the client gets. This module is public only for the crate `thrifty`, and may change.
+
+pub mod action;
+pub mod commands;
+pub mod contents;
+pub mod number;
+pub mod pattern;
+pub mod reply;
+pub mod script;
+pub mod structures;

@@ -1,0 +1,74 @@
+//! A Lua script as a command, and the commands that it calls. The node runs the Lua itself.
+
+use super::action::Action;
+use super::commands::{Command, Known, Part, stored_key, wrong_number};
+use super::contents::Contents;
+use super::number::integer;
+use super::reply::{Reply, encode_command};
+use crate::record::database::Database;
+use bytes::{Bytes, BytesMut};
+
+/// A script with its arguments.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Script {
+    pub source: Bytes,
+    pub database: Database,
+    /// As they are stored.
+    pub keys: Vec<Bytes>,
+    pub arguments: Vec<Bytes>,
+    pub read_only: bool,
+}
+
+impl Script {
+    /// Reads the arguments of `EVAL` that follow the script. The part of a script without keys has an empty key.
+    pub fn command(
+        source: Bytes,
+        database: Database,
+        arguments: &[Bytes],
+        read_only: bool,
+    ) -> Result<Command, String> {
+        let (count, arguments) = arguments.split_first().ok_or_else(|| wrong_number("eval"))?;
+        let count =
+            usize::try_from(integer(count)?).map_err(|_negative| "ERR Number of keys can't be negative")?;
+        let (keys, arguments) = arguments
+            .split_at_checked(count)
+            .ok_or("ERR Number of keys can't be greater than number of args")?;
+        let keys: Vec<_> = keys.iter().map(|key| stored_key(database, key)).collect::<Result<_, _>>()?;
+        let key = keys.first().cloned().unwrap_or_default();
+        let script = Script { source, database, keys, arguments: arguments.to_vec(), read_only };
+        Ok(Command::single(Part { key, action: Action::Run(script), text: Bytes::new() }))
+    }
+
+    /// Its keys as the client has named them.
+    pub fn named_keys(&self) -> impl Iterator<Item = Bytes> {
+        self.keys.iter().map(|key| key.slice_ref(Database::of(key).1))
+    }
+
+    /// Appends the command that runs it.
+    pub fn encode(&self, out: &mut BytesMut) {
+        let name = if self.read_only { "EVAL_RO" } else { "EVAL" };
+        let rest: Vec<_> = self.named_keys().chain(self.arguments.iter().cloned()).collect();
+        encode_command(&[name.as_bytes(), &self.source, self.keys.len().to_string().as_bytes()], &rest, out);
+    }
+
+    /// Carries out a command that the script calls. If it fails, nothing changes.
+    pub fn call(&self, contents: &mut Contents, command: &[Bytes]) -> Result<Reply, String> {
+        let (name, arguments) = command.split_first().ok_or("ERR redis.call needs a command")?;
+        let Some(known) = Known::named(name) else {
+            return match (name.to_ascii_lowercase().as_slice(), arguments) {
+                (b"time", []) => Ok(Reply::time(contents.time().now_ms)),
+                (b"ping", []) => Ok(Reply::Word("PONG".into())),
+                (b"ping" | b"echo", [text]) => Ok(Reply::Text(text.clone())),
+                _ => Err("ERR Unknown Redis command called from script: it can use the commands for keys, and TIME"
+                    .into()),
+            };
+        };
+        if self.read_only && known.writes {
+            return Err("ERR a read-only script can't change its keys: use EVAL".into());
+        }
+        let command = known.command(self.database, arguments, Bytes::new())?;
+        command.parts().try_for_each(|part| contents.act(&part.key, &Action::Exists).map(drop))?;
+        let replies = command.parts().map(|part| Ok((contents.act(&part.key, &part.action)?, false)));
+        Ok(command.reply.gather(replies.collect::<Result<Vec<_>, String>>()?.into_iter()))
+    }
+}

@@ -1,0 +1,82 @@
+//! What `tests/it/redis/compared.rs` can't compare with Redis: limits, random replies, and damage.
+
+use crate::record::database::Database;
+use crate::record::wall::Time;
+use crate::record::{MAX_VALUE_BYTES, Record, Version};
+use crate::redis::commands::Known;
+use crate::redis::contents::Contents;
+use crate::redis::number::Random;
+use crate::redis::reply::Reply;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+
+/// The keys `a` and `b`, of which the first has this record.
+fn contents(record: Option<Record>) -> Contents {
+    Contents::new([("a".into(), record), ("b".into(), None)], Time::default(), Random(1))
+}
+
+/// Carries out a command, of which each word is an argument.
+fn run(contents: &mut Contents, command: &str) -> Result<Reply, String> {
+    let words: Vec<Bytes> = command.split(' ').map(|word| word.to_owned().into()).collect();
+    let part =
+        Known::named(&words[0]).unwrap().command(Database::default(), &words[1..], Bytes::new())?.first;
+    contents.act(&part.key, &part.action)
+}
+
+fn names(reply: Result<Reply, String>) -> Vec<Bytes> {
+    let Reply::List(all) = reply.unwrap().in_version_two() else { panic!("no list") };
+    all.into_iter().map(|one| if let Reply::Text(name) = one { name } else { panic!("{one:?}") }).collect()
+}
+
+#[test]
+fn a_structure_never_grows_beyond_a_value() {
+    let (mut contents, half) = (contents(None), "x".repeat(MAX_VALUE_BYTES / 2));
+    assert_eq!(run(&mut contents, &format!("HSET a 1 {half}")), Ok(Reply::Integer(1)));
+    let refused = run(&mut contents, &format!("HSET a 2 small 3 {half}")).unwrap_err();
+    assert!(refused.contains("a hash has at most 1048576 bytes"), "{refused}");
+    assert_eq!(run(&mut contents, "HLEN a"), Ok(Reply::Integer(1)));
+}
+
+#[test]
+fn a_short_command_can_not_ask_for_endless_work() {
+    let (mut contents, half) = (contents(None), "x".repeat(MAX_VALUE_BYTES / 2));
+    run(&mut contents, &format!("HSET a 1 {half}")).unwrap();
+    run(&mut contents, &format!("SADD b {half}")).unwrap();
+    for command in [
+        format!("HMGET a{}", " 1".repeat(100)),
+        "HRANDFIELD a -100 WITHVALUES".into(),
+        "SRANDMEMBER b -9223372036854775807".into(),
+        format!("SUNION{}", " b".repeat(100)),
+        format!("SSCAN b 0 MATCH *{}y", "x".repeat(1_000)),
+    ] {
+        assert!(run(&mut contents, &command).unwrap_err().contains("at most"), "{command:.30}");
+    }
+}
+
+#[test]
+fn random_commands_reach_each_member_and_pop_each_once() {
+    let mut contents = contents(None);
+    run(&mut contents, "SADD a 1 2 3 4 5").unwrap();
+    let different = |names: &[Bytes]| names.iter().collect::<BTreeSet<_>>().len();
+    let repeated = names(run(&mut contents, "SRANDMEMBER a -100"));
+    assert_eq!((repeated.len(), different(&repeated)), (100, 5));
+    assert_eq!(different(&names(run(&mut contents, "SRANDMEMBER a 4"))), 4);
+    let popped = [names(run(&mut contents, "SPOP a 2")), names(run(&mut contents, "SPOP a 9"))].concat();
+    assert_eq!((popped.len(), different(&popped)), (5, 5));
+    assert_eq!(run(&mut contents, "EXISTS a"), Ok(Reply::Integer(0)));
+}
+
+#[test]
+fn a_string_with_the_bytes_of_a_structure_stays_a_string() {
+    let mut contents = contents(Some(Record::value(Version::ABSENT, &b"\x01\x01x"[..])));
+    assert!(run(&mut contents, "SMEMBERS a").unwrap_err().starts_with("WRONGTYPE"));
+    assert_eq!(run(&mut contents, "TYPE a"), Ok(Reply::Word("string".into())));
+}
+
+#[test]
+fn a_lost_structure_is_not_taken_for_an_empty_one() {
+    let mut contents = contents(Some(Record::value(Version::ABSENT, "").lost()));
+    for command in ["HSET a 1 2", "SCARD a", "ZUNIONSTORE b 1 a", "SMOVE a b x"] {
+        assert!(run(&mut contents, command).unwrap_err().starts_with("LOST"), "{command}");
+    }
+}

@@ -1,0 +1,147 @@
+//! Sends the same [generated](super::generated) commands to a ring and to Redis, and compares the replies.
+//!
+//! This is what differs on purpose, as in `docs/redis.md`:
+//!
+//! - An error has the same first word, but may explain more.
+//! - Invalid arguments are refused even where Redis doesn't look at them, because the key is missing or has another type.
+//! - The members of a set, and keys, come in another order.
+//! - A score has as few digits as possible, as since Redis 7.2.
+//! - If a script returns a number of 2^63 or more, it becomes the highest integer. In Redis, that depends on the processor.
+//! - Commands beyond the [limits](LIMITS) are refused, so they are not sent.
+//! - The generator leaves out `INCR` of a value like `007`, sums of decimal numbers that Redis rounds, cursors other than
+//!   0, and `SELECT` of a database that doesn't exist.
+
+use super::generated::{ABSOLUTE_FROM, Command, Generator, unwrapped};
+use crate::rig::redis::{Connection, connect, connect_to};
+use crate::rig::{Rig, setting};
+use bytes::Bytes;
+use redis::{Value, pipe};
+use thrifty::core::record::database::Database;
+use thrifty::core::redis::commands::Known;
+
+/// The steps of one seed.
+const STEPS: usize = 300;
+
+/// Parts of the errors for limits that Redis doesn't have.
+const LIMITS: [&str; 2] = ["has 1 to 4096 bytes", "at most 100 years"];
+
+/// The commands whose replies have no order.
+const UNORDERED: [&str; 10] = [
+    "KEYS",
+    "SMEMBERS",
+    "SINTER",
+    "SUNION",
+    "SDIFF",
+    "SSCAN",
+    "SPOP",
+    "SRANDMEMBER",
+    "HRANDFIELD",
+    "ZRANDMEMBER",
+];
+
+#[test]
+fn generated_commands_get_the_same_replies_as_from_redis() {
+    let rig = Rig::new();
+    let Some((_redis, address)) = rig.redis_server() else { return };
+    let nodes = rig.ring_in_memory(&[]);
+    let first = setting("REDIS_FIRST_SEED").unwrap_or(0);
+    let seeds = first..first + setting("REDIS_SEEDS").unwrap_or(20);
+    let differences = seeds.filter_map(|seed| {
+        let (ours, theirs) = (connect(&nodes[seed as usize % 3]), connect_to(&address));
+        compare(seed, ours, theirs).map(|difference| format!("seed {seed}: {difference}"))
+    });
+    let differences: Vec<_> = differences.take(10).collect();
+    assert!(differences.is_empty(), "{}", differences.join("\n\n"));
+}
+
+/// The first difference. Odd seeds use version 3 of the protocol.
+fn compare(seed: u64, ours: Connection, theirs: Connection) -> Option<String> {
+    let mut generator = Generator::new(seed);
+    let commands = (0..STEPS).flat_map(|_| generator.step());
+    let is_beyond_limits =
+        |it: &Command| refusal(it).is_some_and(|why| LIMITS.iter().any(|limit| why.contains(limit)));
+    let commands: Vec<_> = commands.filter(|command| !is_beyond_limits(command)).collect();
+    let [ours, theirs] = [ours, theirs].map(|server| replies(server, 2 + seed % 2, &commands));
+    let mut queued = Vec::new();
+    for (number, (command, replies)) in commands.iter().zip(ours.into_iter().zip(theirs)).enumerate() {
+        let compared = match replies {
+            (Value::Array(ours), Value::Array(theirs))
+                if command[0] == "EXEC" && ours.len() == theirs.len() =>
+            {
+                queued.drain(..).zip(ours.into_iter().zip(theirs)).collect()
+            }
+            replies => vec![(command, replies)],
+        };
+        if command[0] == "MULTI" {
+            queued.clear()
+        } else {
+            queued.push(command)
+        }
+        if let Some((command, (ours, theirs))) =
+            compared.into_iter().find(|(it, (ours, theirs))| !agree(it, ours, theirs))
+        {
+            return Some(format!(
+                "command {number}, {command:?}\n  thrifty: {ours:?}\n  Redis:   {theirs:?}"
+            ));
+        }
+    }
+    None
+}
+
+/// Empties a server, and sends it the commands as one pipeline.
+fn replies(mut server: Connection, version: u64, commands: &[Command]) -> Vec<Value> {
+    pipe().cmd("HELLO").arg(version).cmd("FLUSHALL").exec(&mut server).unwrap();
+    let mut all = pipe();
+    commands.iter().for_each(|command| _ = all.cmd(&command[0]).arg(&command[1..]));
+    server.send_packed_command(&all.get_packed_pipeline()).unwrap();
+    commands.iter().map(|_| server.recv_response().unwrap()).collect()
+}
+
+/// Why thrifty refuses the arguments of a command, whatever its keys have.
+fn refusal(command: &[String]) -> Option<String> {
+    let words: Vec<Bytes> = unwrapped(command).iter().cloned().map(Bytes::from).collect();
+    Known::named(&words[0])?.command(Database::default(), &words[1..], Bytes::new()).err()
+}
+
+fn agree(command: &[String], ours: &Value, theirs: &Value) -> bool {
+    let name = unwrapped(command)[0].as_str();
+    let unit = if name.starts_with('P') { 1_000 } else { 1 };
+    let (our_text, their_text) = (comparable(name, ours), comparable(name, theirs));
+    match (ours, theirs) {
+        (Value::Int(i64::MAX), Value::Int(i64::MIN)) => command[0] == "EVAL",
+        // A time to live begins when its command arrives.
+        (Value::Int(ours), Value::Int(theirs @ 0..))
+            if name.ends_with("TTL") || name.ends_with("EXPIRETIME") =>
+        {
+            let is_exact = name.ends_with("EXPIRETIME") && theirs / unit >= ABSOLUTE_FROM;
+            (ours - theirs).abs() <= if is_exact { 0 } else { 600 * unit }
+        }
+        _ if our_text == "ERR" && refusal(command).is_some() => {
+            ["ERR", "WRONGTYPE", "nil", "[\"0\", []]"].contains(&&*their_text)
+        }
+        _ => our_text == their_text,
+    }
+}
+
+/// A reply as text, without what differs on purpose.
+fn comparable(name: &str, reply: &Value) -> String {
+    let list = |all: &[Value]| {
+        let mut all: Vec<_> = all.iter().map(|one| comparable(name, one)).collect();
+        if UNORDERED.contains(&name) {
+            all.sort();
+        }
+        format!("[{}]", all.join(", "))
+    };
+    match reply {
+        Value::ServerError(error) => error.code().into(),
+        Value::Array(all) => list(all),
+        Value::Set(all) => format!("set {}", list(all)),
+        Value::Double(score) => format!("score {}", score + 0.0),
+        Value::BulkString(text) => {
+            let text = String::from_utf8_lossy(text);
+            let score = text.parse::<f64>().ok().filter(|_| name.starts_with('Z'));
+            format!("{:?}", score.map_or(text, |score| (score + 0.0).to_string().into()))
+        }
+        other => format!("{other:?}"),
+    }
+}
