@@ -10,6 +10,9 @@ use crate::wire::convert::Malformed;
 use crate::wire::status;
 use bytes::Bytes;
 
+/// Other nodes tell this from a full disk by its text, so that must not change.
+pub(super) const OVERLOADED: &str = "this node is overloaded; nothing was done";
+
 /// See the module's documentation. The texts are for users.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreError {

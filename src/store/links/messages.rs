@@ -7,7 +7,7 @@ use crate::core::record::clock::Stamp;
 use crate::core::request::change::Unmet;
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
-use crate::store::error::StoreError;
+use crate::store::error::{OVERLOADED, StoreError};
 use crate::store::messages::request_to;
 use crate::wire::convert;
 use crate::wire::pipe::Unanswered;
@@ -147,6 +147,8 @@ fn reported(
         Failure::NotFound
     } else if code == Code::DataLoss as i32 {
         Failure::ValueLost
+    } else if message == OVERLOADED {
+        Failure::CoordinatorOverloaded
     } else {
         Failure::Reported { code, message, is_unknown: outcome_unknown }
     }

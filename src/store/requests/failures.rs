@@ -13,7 +13,7 @@ use crate::core::ring::token::Segment;
 use crate::core::transaction::{
     MAX_HELD_BYTES, MAX_KEYS, MAX_READ_BYTES, MAX_RETURNED_BYTES, MAX_USED_BYTES,
 };
-use crate::store::error::StoreError;
+use crate::store::error::{OVERLOADED, StoreError};
 use crate::wire::{status, store as pb};
 use bytes::Bytes;
 
@@ -101,7 +101,10 @@ impl Requests {
                  client's requests"
             )),
             Failure::NoTransactions => StoreError::Unsupported(NO_TRANSACTIONS.into()),
-            Failure::Overloaded => StoreError::exhausted("this node is overloaded; nothing was done"),
+            Failure::Overloaded => StoreError::exhausted(OVERLOADED),
+            Failure::CoordinatorOverloaded => {
+                StoreError::exhausted("the key's coordinator is overloaded; nothing was done")
+            }
             Failure::Crowded => nothing_done("too many requests for this key are waiting"),
             Failure::KeyBusy => nothing_done("timed out while waiting for other requests for this key"),
             Failure::Late => nothing_done("the deadline passed before this node could begin the request"),

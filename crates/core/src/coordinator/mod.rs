@@ -380,7 +380,15 @@ impl<W: Waiter> Coordinator<W> {
             self.turns.leave(token, id);
             self.due.push_back(Due::Key(token));
         }
-        if let (Err(Failure::PutOff), Limit::Patient(timeout)) = (&result, self.requests[id].limit) {
+        let has_only_waited = match &result {
+            Err(Failure::PutOff) => true,
+            // The lead of a transaction decides itself whether that begins again.
+            Err(Failure::Overloaded | Failure::CoordinatorOverloaded) => {
+                !matches!(self.requests[id].request.operation, Operation::Transact(_))
+            }
+            _ => false,
+        };
+        if let (true, Limit::Patient(timeout)) = (has_only_waited, self.requests[id].limit) {
             let pending = &mut self.requests[id];
             (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
             if planted(Mutant::PutOffLosesItsPlace) {

@@ -1,7 +1,7 @@
 //! Pacing: when a node accepts [patient](super::Limit::Patient) requests.
 //!
-//! They are never refused for load. They wait here, and their time doesn't run meanwhile. Their connections limit the
-//! memory that they take.
+//! They are never refused for load. They wait here, and their time doesn't run meanwhile. One that then waits in vain for a
+//! permit, here or at its coordinator, begins again. Their connections limit the memory that they take.
 //!
 //! The node accepts about as many at a time as have ended in the last [`WINDOW`]. So each takes about that long, even
 //! if it is another node that is slow. The sequences take turns. One that has no request in progress needn't wait for

@@ -310,6 +310,8 @@ pub enum Failure {
     NoTransactions,
     /// The node has too many requests.
     Overloaded,
+    /// The key's coordinator has reported that of itself.
+    CoordinatorOverloaded,
     /// Too many requests wait for the key.
     Crowded,
     /// The deadline passed while other requests for the key ran.

@@ -131,6 +131,33 @@ fn on_a_slow_node_a_request_waits_for_a_permit_for_half_of_its_time() {
 }
 
 #[test]
+fn a_patient_request_begins_again_if_its_coordinator_is_overloaded() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.submit_as([put("x")], patient);
+    rig.submit([put("y")]);
+    (0..2).for_each(|_| rig.reply(A, Err(Failure::CoordinatorOverloaded)));
+    assert_eq!(
+        (&rig.results[0], rig.failure(1), rig.away()),
+        (&None, Failure::CoordinatorOverloaded, vec![A])
+    );
+}
+
+#[test]
+fn a_patient_request_waits_for_a_permit_as_long_as_it_takes() {
+    let mut rig = Rig::at(A);
+    rig.slow = vec![B, C];
+    rig.submit_as([get("k")], |it| it.limit = until(100));
+    rig.pass(100);
+    rig.submit(gets(300));
+    rig.submit_as([put("x")], patient);
+    rig.pass(30);
+    rig.pass(30);
+    rig.slow.clear();
+    rig.settle();
+    assert_eq!(rig.ok(301).kind, RequestKind::Put);
+}
+
+#[test]
 fn after_a_suspension_a_write_begins_only_if_its_client_still_waits() {
     for is_gone in [false, true] {
         let mut rig = Rig::at(A);
