@@ -58,6 +58,7 @@ use std::sync::Arc;
 use std::time::Duration;
 #[cfg(feature = "store")]
 pub use store::{StoreSettings, open_engine};
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::service::Routes;
@@ -155,7 +156,7 @@ pub fn start_with(
     extras: Extras,
     commands: mpsc::Receiver<Command>,
 ) -> (Location, impl Future<Output = Result<Departure, NodeError>>) {
-    let Extras { announcement, host } = extras;
+    let Extras { announcement, host, redis_gates } = extras;
     assert!(host.is_none() || matches!(node.role, Role::Location), "a host needs the role `Role::Location`");
     let Node { address, state, durable, config, role, allow_hosts } = node;
     let config = LocationConfig { kind: role.kind(), ..config };
@@ -164,12 +165,13 @@ pub fn start_with(
     let (location, agent) = agent::start(address, config, state, durable, host);
     location.announce(announcement);
     extension.attach(&location);
-    let serving = serve(listener, location.clone(), Box::pin(agent), extension, allow_hosts, commands);
+    let serving =
+        serve((listener, redis_gates), location.clone(), Box::pin(agent), extension, allow_hosts, commands);
     (location, serving)
 }
 
 async fn serve(
-    listener: impl Listener,
+    listeners: (impl Listener, Vec<Arc<TcpListener>>),
     location: Location,
     mut agent: Boxed<Result<Departure, LocationError>>,
     extension: Box<dyn Extension>,
@@ -186,7 +188,7 @@ async fn serve(
     let budgets = Budgets::new(extension.budget());
     let most = open_files::for_connections();
     let incoming = connection_limits::incoming(
-        listener,
+        listeners,
         location.tls().cloned(),
         budgets.clone(),
         most,

@@ -5,13 +5,16 @@
 //!
 //! - At the limit, a new connection replaces the one that has been idle longest, if that was at least a minute.
 //!   Otherwise the new one is closed at once. With TLS, the oldest one without a certificate of the ring goes first.
-//! - A new connection has to send its first bytes in time.
+//! - A new connection may be silent like any idle one, because pools open theirs early. Once it has begun, its first
+//!   bytes have to arrive in time. So does the handshake of TLS.
 //! - A client has to read its answers in time.
 
 use super::guard::Budgets;
 use super::secured::{Caller, Secured};
-use crate::wire::tls::Tls;
+use crate::wire::tls::{Holder, Tls};
+use bytes::Bytes;
 use futures_util::Stream;
+use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -26,8 +29,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
 use tonic::transport::server::Connected;
 
-/// How long a new connection may take to send its first bytes.
-const GREETING: Duration = Duration::from_secs(10);
+/// How long the first bytes of a connection may take, from the very first one on.
+pub(super) const GREETING: Duration = Duration::from_secs(10);
 
 /// The length of the HTTP/2 preface, with which each HTTP/2 connection begins. So many bytes are enough to recognise
 /// the protocol.
@@ -66,15 +69,18 @@ impl Listener for TcpListener {
     type Stream = TcpStream;
 
     async fn accept(&self) -> io::Result<TcpStream> {
-        let (stream, _) = TcpListener::accept(self).await?;
-        // Otherwise small answers would be delayed. This only fails if the connection is already broken.
-        let _broken_already = stream.set_nodelay(true);
-        Ok(stream)
+        Ok(without_delay(TcpListener::accept(self).await?.0))
     }
 
     fn origin(stream: &TcpStream) -> Option<SocketAddr> {
         stream.peer_addr().ok()
     }
+}
+
+/// Otherwise small answers would be delayed.
+fn without_delay(stream: TcpStream) -> TcpStream {
+    let _broken_already = stream.set_nodelay(true);
+    stream
 }
 
 /// Tracks the accepted connections that have not sent their first bytes yet.
@@ -89,24 +95,40 @@ impl Silent {
     }
 }
 
-/// The connections of a listener, at most `most` at a time. Each gets its share of the budgets, and is counted in
-/// `silent` until it has sent its first bytes.
+/// The connections of a listener and of the gates for Redis, at most `most` at a time. Each gets its share of the
+/// budgets, and is counted in `silent` until it has sent its first bytes.
 pub(super) fn incoming<L: Listener>(
-    listener: L,
+    (listener, gates): (L, Vec<Arc<TcpListener>>),
     tls: Option<Tls>,
     budgets: Arc<Budgets>,
     most: usize,
     silent: Silent,
 ) -> impl Stream<Item = io::Result<Connection<L::Stream>>> {
-    let acceptor = Acceptor { silent, tls, ..Acceptor::new(listener, budgets, most, GREETING) };
+    let acceptor = Acceptor { gates, silent, tls, ..Acceptor::new(listener, budgets, most, GREETING) };
     futures_util::stream::unfold(acceptor, |mut acceptor| async move {
         let connection = acceptor.next().await;
         Some((Ok(connection), acceptor))
     })
 }
 
+/// A new connection.
+enum Arrived<S> {
+    AtPort(S),
+    AtGate(TcpStream),
+}
+
+/// Waits for a connection to any of these gates.
+async fn accept_any(gates: &[Arc<TcpListener>]) -> io::Result<TcpStream> {
+    let (stream, _) = poll_fn(|context| {
+        gates.iter().map(|gate| gate.poll_accept(context)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+    })
+    .await?;
+    Ok(without_delay(stream))
+}
+
 struct Acceptor<L> {
     listener: L,
+    gates: Vec<Arc<TcpListener>>,
     tls: Option<Tls>,
     budgets: Arc<Budgets>,
     slots: Arc<Semaphore>,
@@ -144,6 +166,7 @@ impl<L: Listener> Acceptor<L> {
         look_for_stalled.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Acceptor {
             listener,
+            gates: Vec::new(),
             tls: None,
             budgets,
             slots,
@@ -161,7 +184,8 @@ impl<L: Listener> Acceptor<L> {
     async fn next(&mut self) -> Connection<L::Stream> {
         loop {
             let accepted = tokio::select! {
-                accepted = self.listener.accept() => accepted,
+                accepted = self.listener.accept() => accepted.map(Arrived::AtPort),
+                accepted = accept_any(&self.gates) => accepted.map(Arrived::AtGate),
                 _ = self.look_for_stalled.tick() => {
                     self.close_stalled();
                     continue;
@@ -211,26 +235,38 @@ impl<L: Listener> Acceptor<L> {
         slot.ok()?.ok()
     }
 
-    fn admit(&mut self, stream: L::Stream, slot: OwnedSemaphorePermit) -> Connection<L::Stream> {
+    fn admit(&mut self, stream: Arrived<L::Stream>, slot: OwnedSemaphorePermit) -> Connection<L::Stream> {
         if self.connections.len() > self.most * 2 {
             self.forget_ended();
         }
         let (budgets, (close, close_requested)) =
             (self.budgets.share(self.tls.is_some()), oneshot::channel());
-        let origin = L::origin(&stream);
-        let (stream, caller) = match self.tls.clone() {
-            Some(tls) => {
+        let (origin, is_of_gate) = match &stream {
+            Arrived::AtPort(stream) => (L::origin(stream), false),
+            Arrived::AtGate(stream) => (TcpListener::origin(stream), true),
+        };
+        let (stream, caller) = match (stream, self.tls.clone()) {
+            (Arrived::AtPort(stream), Some(tls)) => {
                 let (stream, caller) = Secured::accept(tls, stream, origin);
                 (stream, Some(caller))
             }
-            None => (Secured::Plain(stream), None),
+            (Arrived::AtPort(stream), None) => (Secured::Plain(stream), None),
+            // A gate has no encryption, and its clients may use all keys.
+            (Arrived::AtGate(stream), tls) => {
+                (Secured::Open(Box::new(stream)), tls.map(|_| Caller::of(Some(Holder::Admin))))
+            }
         };
         self.connections.push(Tracked { budgets: Arc::downgrade(&budgets), caller: caller.clone(), close });
-        let end = Box::pin(tokio::time::sleep(self.greeting));
-        let first_bytes = FirstBytes { received: 0, end, _tracked: self.silent.0.subscribe() };
+        let first_bytes = FirstBytes {
+            received: 0,
+            timeout: self.greeting,
+            end: None,
+            _tracked: self.silent.0.subscribe(),
+        };
         Connection {
             stream,
-            first: None,
+            peeked: Bytes::new(),
+            is_of_gate,
             accepted: Accepted { budgets, caller, origin },
             first_bytes: Some(first_bytes),
             close_requested,
@@ -256,8 +292,10 @@ impl<L: Listener> Acceptor<L> {
 /// An accepted connection. Dropping it frees its slot.
 pub(super) struct Connection<S> {
     stream: Secured<S>,
-    /// A byte that was received and is read next.
-    first: Option<u8>,
+    /// What was received and is read next.
+    peeked: Bytes,
+    #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has gates"))]
+    is_of_gate: bool,
     accepted: Accepted,
     /// Set until the client has sent its first bytes.
     first_bytes: Option<FirstBytes>,
@@ -282,10 +320,18 @@ pub(super) struct Accepted {
 struct FirstBytes {
     /// Bytes received so far.
     received: usize,
-    /// The timeout.
-    end: Pin<Box<Sleep>>,
+    timeout: Duration,
+    /// The timer, once a byte has arrived.
+    end: Option<Pin<Box<Sleep>>>,
     /// Counts it in [`Silent`].
     _tracked: watch::Receiver<()>,
+}
+
+impl FirstBytes {
+    fn is_late(&mut self, context: &mut Context<'_>) -> bool {
+        let start = || Box::pin(tokio::time::sleep(self.timeout));
+        self.received > 0 && self.end.get_or_insert_with(start).as_mut().poll(context).is_ready()
+    }
 }
 
 impl<S> Connected for Connection<S> {
@@ -315,12 +361,29 @@ impl<S> Connection<S> {
 
 #[cfg(feature = "store")]
 impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection<S> {
-    /// Waits for the first byte, which stays there. `None` if the client sends nothing.
-    pub(super) async fn first_byte(&mut self) -> io::Result<Option<u8>> {
-        let mut first = [0];
-        let read = self.read(&mut first).await?;
-        self.first = (read > 0).then_some(first[0]);
-        Ok(self.first)
+    /// Reads until the first bytes tell `judge` enough. They stay there for the next read.
+    pub(super) async fn peek<T>(&mut self, judge: impl Fn(&[u8]) -> Option<T>) -> io::Result<T> {
+        let mut first = Vec::new();
+        self.read_buf(&mut first).await?;
+        let enough = async {
+            loop {
+                match judge(&first) {
+                    Some(verdict) => return io::Result::Ok(verdict),
+                    None if self.read_buf(&mut first).await? == 0 => {
+                        return Err(ErrorKind::UnexpectedEof.into());
+                    }
+                    None => {}
+                }
+            }
+        };
+        let verdict = tokio::time::timeout(GREETING, enough).await??;
+        self.peeked = first.into();
+        Ok(verdict)
+    }
+
+    /// Whether it came to a gate for Redis.
+    pub(super) fn is_of_gate(&self) -> bool {
+        self.is_of_gate
     }
 
     pub(super) fn accepted(&self) -> &Accepted {
@@ -335,8 +398,9 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> AsyncRead for Connectio
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check_open(context)?;
-        if let Some(first) = self.first.take_if(|_| buffer.remaining() > 0) {
-            buffer.put_slice(&[first]);
+        if !self.peeked.is_empty() {
+            let length = self.peeked.len().min(buffer.remaining());
+            buffer.put_slice(&self.peeked.split_to(length));
             return Poll::Ready(Ok(()));
         }
         let Connection { stream, first_bytes, .. } = &mut *self;
@@ -346,7 +410,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> AsyncRead for Connectio
             waiting.received += buffer.filled().len() - before;
             if waiting.received >= PREFACE_BYTES {
                 *first_bytes = None;
-            } else if read.is_pending() && waiting.end.as_mut().poll(context).is_ready() {
+            } else if read.is_pending() && waiting.is_late(context) {
                 return Poll::Ready(Err(ErrorKind::TimedOut.into()));
             }
         }
@@ -484,6 +548,15 @@ mod tests {
             other.write_u8(1).await.unwrap();
             drop(held);
         });
+    }
+
+    #[tokio::test]
+    async fn a_new_connection_may_be_silent() {
+        let (mut acceptor, address) = acceptor(1, GREETING).await;
+        let _outside = TcpStream::connect(address).await.unwrap();
+        let mut connection = acceptor.next().await;
+        tokio::time::pause();
+        assert!(tokio::time::timeout(100 * GREETING, connection.read_u8()).await.is_err());
     }
 
     #[test]

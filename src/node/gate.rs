@@ -60,7 +60,8 @@ pub async fn serve(
     let (silent, all_accepted) = (Silent::default(), Arc::new(Notify::new()));
     let state = Mutex::new(State { open: Some(listener), last: VecDeque::new() });
     let listener = Closing { stop: stop.clone(), state, all_accepted: all_accepted.clone() };
-    let incoming = connection_limits::incoming(listener, None, budgets.clone(), most, silent.clone());
+    let incoming =
+        connection_limits::incoming((listener, Vec::new()), None, budgets.clone(), most, silent.clone());
     // Set when all waiting connections are accepted. Before that, no connection is closed.
     let closing = Arc::new(AtomicBool::new(false));
     let set_closing = closing.clone();

@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 pub struct Extras {
     pub(super) announcement: Announcement,
     pub(super) host: Option<Arc<dyn SegmentHost>>,
+    pub(super) redis_gates: Vec<Arc<TcpListener>>,
 }
 
 impl Extras {
@@ -30,6 +31,12 @@ impl Extras {
     /// node gains.
     pub fn host(self, host: Arc<dyn SegmentHost>) -> Self {
         Extras { host: Some(host), ..self }
+    }
+
+    /// Lets a node of the store also serve clients of Redis at these listeners. They may use all keys.
+    #[cfg(feature = "bin")]
+    pub(crate) fn redis_gates(self, listeners: Vec<TcpListener>) -> Self {
+        Extras { redis_gates: listeners.into_iter().map(Arc::new).collect(), ..self }
     }
 }
 

@@ -1,12 +1,10 @@
-//! Tells clients of Redis from all others, by the first byte that they send.
-//!
-//! Each of their commands begins with `*`, and no request of HTTP does. So a web page can't send any: its browser would
-//! have to send HTTP first.
+//! Tells clients of Redis from all others, by the first line that they send.
 
 use super::access::Gatekeeper;
 use super::connection_limits::{Accepted, Connection};
-use crate::gateway::redis::{Client, Login, Memory, serve};
+use crate::gateway::redis::{Client, Login, Memory, is_redis, serve};
 use crate::store::Store;
+use crate::store::calls::Stage;
 use futures_util::future::Either;
 use futures_util::{Stream, StreamExt};
 use std::io;
@@ -14,7 +12,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Serves the clients of Redis among these connections, and returns the others. At most `most` connections come at the
-/// same time. Without a store, all are returned.
+/// same time. Without a store, none is served. Those of a gate are never returned, because they may do everything.
 pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     incoming: impl Stream<Item = io::Result<Connection<S>>>,
     store: Option<Store>,
@@ -25,24 +23,31 @@ pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     let sorted = move |connection: io::Result<Connection<S>>| match (connection, &store) {
         (Ok(connection), Some(store)) => {
             let (store, gatekeeper, memory) = (store.clone(), gatekeeper.clone(), memory.clone());
-            // A task of its own, because with TLS the first byte comes after the handshake, which is much work.
+            // A task of its own, because with TLS the first line comes after the handshake, which is much work.
             let sorted = tokio::spawn(other_than_redis(connection, store, gatekeeper, memory));
             Either::Left(async { sorted.await.ok().flatten().map(Ok) })
         }
         (connection, _) => Either::Right(std::future::ready(Some(connection))),
     };
+    let is_returned = |other: &io::Result<Connection<S>>| !other.as_ref().is_ok_and(Connection::is_of_gate);
     // One more than the limit, so that `incoming` is still polled at the limit, and rejects or replaces connections.
-    incoming.map(sorted).buffer_unordered(most + 1).filter_map(std::future::ready)
+    let others = incoming.map(sorted).buffer_unordered(most + 1);
+    others.filter_map(move |other| std::future::ready(other.filter(is_returned)))
 }
 
-/// Serves a client of Redis until it is gone. Returns any other connection as soon as it has sent something.
+/// Serves a client of Redis until it is gone. Returns any other connection as soon as it has shown what it is.
 async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     mut connection: Connection<S>,
     store: Store,
     gatekeeper: Arc<Gatekeeper>,
     memory: Arc<Memory>,
 ) -> Option<Connection<S>> {
-    if connection.first_byte().await.ok()?? != b'*' {
+    let mut stage = store.stage.subscribe();
+    let is_redis = tokio::select! {
+        is_redis = connection.peek(is_redis) => is_redis.ok()?,
+        _ = stage.wait_for(|stage| *stage == Stage::Ended) => return None,
+    };
+    if !is_redis {
         return Some(connection);
     }
     connection.end_greeting();

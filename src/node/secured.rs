@@ -1,8 +1,8 @@
 //! The node's end of a connection, with or without TLS.
 //!
-//! The handshake begins when the server first reads from the connection. So it doesn't delay other connections, and the
-//! deadline for a connection's first bytes applies to it.
+//! The handshake begins when the server first reads from the connection. So it doesn't delay other connections.
 
+use super::connection_limits::GREETING;
 use crate::wire::channel;
 use crate::wire::tls::{Holder, Tls};
 use std::io::{self, ErrorKind, IoSlice};
@@ -41,7 +41,7 @@ impl Caller {
         self.0.is_user.store(true, Ordering::Relaxed);
     }
 
-    #[cfg(test)]
+    /// A client that counts as having this certificate.
     pub(super) fn of(holder: Option<Holder>) -> Self {
         Caller(Arc::new(Known { holder: holder.into(), ..Known::default() }))
     }
@@ -65,7 +65,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Secured<S> {
         let caller = Caller::default();
         let known = caller.clone();
         let handshake = async move {
-            let (stream, holder) = tls.accept(stream, origin).await?;
+            let (stream, holder) = tokio::time::timeout(GREETING, tls.accept(stream, origin)).await??;
             let _only_once = known.0.holder.set(holder);
             Ok(Box::new(stream) as Box<dyn channel::Stream>)
         };

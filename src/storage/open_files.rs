@@ -5,7 +5,7 @@
 //! | 3/4 | connections of others |
 //! | 1/16 | tables that stay open |
 //! | 1/32 | files of the journal that stay open |
-//! | 1/32 | each gate beside a node |
+//! | 1/32 | each HTTP gate beside a node |
 //! | the rest | connections to other nodes, and files that are being written or compacted |
 
 /// How many files this process may open; `None` if there is no limit.

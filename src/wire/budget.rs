@@ -100,9 +100,10 @@ impl Budget {
         let held = self.held.fetch_add(bytes, Ordering::AcqRel);
         if before.saturating_add(bytes) > self.most.saturating_sub(held) {
             self.held.fetch_sub(bytes, Ordering::AcqRel);
-            return Err(status::exhausted(
-                "the requests on this node use all the memory that they may; nothing was done",
-            ));
+            return Err(status::exhausted(format!(
+                "the requests on this node use all the memory that they may ({} MiB); nothing was done",
+                self.most >> 20
+            )));
         }
         Ok(())
     }

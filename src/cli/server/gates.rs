@@ -1,8 +1,6 @@
 //! The gates of `storeserver --gate`: frontends in the node's process. They speak plain HTTP, like those of
 //! `storegate`, or the protocol of Redis.
 
-mod redis;
-
 use super::place::PlaceError;
 use crate::cache::CacheConfig;
 use crate::cli::listen;
@@ -42,7 +40,10 @@ pub(crate) fn asked(text: &str) -> Result<Asked, String> {
 }
 
 /// Gates whose ports are bound and that don't serve yet.
-pub(crate) struct Gates(Vec<(Option<Dialect>, TcpListener)>);
+pub(crate) struct Gates {
+    http: Vec<(Dialect, TcpListener)>,
+    redis: Vec<TcpListener>,
+}
 
 /// Gates that serve.
 pub(crate) struct Open {
@@ -54,15 +55,26 @@ pub(crate) struct Open {
 impl Gates {
     /// Binds the ports.
     pub(crate) fn bind(asked: &[Asked]) -> Result<Self, PlaceError> {
-        let mut bound = Vec::new();
+        let (mut http, mut redis) = (Vec::new(), Vec::new());
         for &(dialect, address) in asked {
             let listener = socket::listen(address).map_err(|source| match source.kind() {
                 ErrorKind::AddrInUse => PlaceError::GateInUse(address),
                 _ => PlaceError::Unbound { address, source },
             })?;
-            bound.push((dialect, listener));
+            match dialect {
+                Some(dialect) => http.push((dialect, listener)),
+                None => redis.push(listener),
+            }
         }
-        Ok(Gates(bound))
+        Ok(Gates { http, redis })
+    }
+
+    /// Takes out the listeners for Redis, because the node serves them itself.
+    pub(crate) fn take_redis(&mut self) -> std::io::Result<Vec<TcpListener>> {
+        for listener in &self.redis {
+            news!("redis gate listens on {}", listener.local_addr()?);
+        }
+        Ok(std::mem::take(&mut self.redis))
     }
 
     /// Starts to serve the keys of the ring with this name, through the node that listens at `node`.
@@ -74,21 +86,14 @@ impl Gates {
         cache: CacheConfig,
         hosts: Hosts,
     ) -> std::io::Result<Option<Open>> {
-        if self.0.is_empty() {
+        if self.http.is_empty() {
             return Ok(None);
         }
         let timeout = ClientConfig::default().timeout;
         let (peers, ring) = (vec![own(node).into()], Some(ring.to_owned()));
-        let gate = Gate::new(Wanted { peers, ring, tls: tls.clone(), timeout, cache });
+        let gate = Gate::new(Wanted { peers, ring, tls, timeout, cache });
         let (mut end, mut serving) = (Vec::new(), Vec::new());
-        for (dialect, listener) in self.0 {
-            let Some(dialect) = dialect else {
-                news!("redis gate listens on {}", listener.local_addr()?);
-                let (tls, (tell, told)) = (tls.clone(), oneshot::channel());
-                serving.push(tokio::spawn(redis::serve(listener, own(node), tls, told)));
-                end.push(tell);
-                continue;
-            };
+        for (dialect, listener) in self.http {
             news!("{dialect} gate listens on {}", listener.local_addr()?);
             let (routes, (tell, told)) = (dialect.routes(gate.clone(), hosts.clone()), oneshot::channel());
             serving.push(tokio::spawn(async move {

@@ -148,7 +148,7 @@ async fn run_node(
     manager: &Manager,
 ) -> anyhow::Result<Run> {
     // The gates bind first, so that a start that fails because of a gate changes nothing.
-    let gates = Gates::bind(&options.gate)?;
+    let mut gates = Gates::bind(&options.gate)?;
     let Place { listener, address, directory, replaces, known } = place::choose(kind, options, again)?;
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let vault: Arc<dyn Vault> = match &directory {
@@ -179,6 +179,7 @@ async fn run_node(
     // Other nodes send requests to the host of this address.
     let mut allow_hosts = options.allow_hosts.names();
     allow_hosts.push(address.host().to_owned());
+    let redis_gates = gates.take_redis().context("a gate could not be opened")?;
     let gates = gates
         .open(
             bound,
@@ -192,7 +193,7 @@ async fn run_node(
     let node = Node { address, state, durable: directory.is_some(), config, role, allow_hosts };
     // Each node gets its own channel, since `inbox` has to last for the next node.
     let (commands, own) = mpsc::channel(4);
-    let extras = Extras::default().announce(options.announcement.clone());
+    let extras = Extras::default().announce(options.announcement.clone()).redis_gates(redis_gates);
     let (location, running) = node::start_with(listener, node, extras, own);
     location.set_scrub_every(options.scrub_every);
     if options.strict {

@@ -1,6 +1,6 @@
-//! The commands that this node knows, and those that it leaves out on purpose.
+//! The commands that this node knows.
 
-use crate::core::redis::commands::{COMMANDS, Known, check_count};
+use crate::core::redis::commands::{COMMANDS, Known, check_count, left_out};
 use crate::core::redis::reply::Reply;
 use bytes::Bytes;
 
@@ -37,26 +37,15 @@ const OTHERS: &[(&str, i64)] = &[
     ("watch", -2),
 ];
 
-/// The commands of queues and message buses.
-const LEFT_OUT: [(&str, &str); 4] = [
-    (
-        "lists",
-        "lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop rpoplpush rpush rpushx",
-    ),
-    (
-        "streams",
-        "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim",
-    ),
-    ("blocking commands", "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin"),
-    (
-        "pub/sub",
-        "psubscribe publish pubsub punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe",
-    ),
-];
-
 /// Checks that there is a command of this name, in lower case, and that it can have so many arguments.
 pub(super) fn check(name: &str, arguments: &[Bytes]) -> Result<(), String> {
     check_count(name, expected_arguments(name).ok_or_else(|| unknown(name))?, arguments)
+}
+
+/// Whether this is the name of a command, in any case. One that is left out on purpose counts, so that it gets its error.
+pub(super) fn is_known(name: &[u8]) -> bool {
+    let name = String::from_utf8_lossy(name).to_ascii_lowercase();
+    expected_arguments(&name).is_some() || left_out(&name).is_some()
 }
 
 fn expected_arguments(name: &str) -> Option<i64> {
@@ -65,12 +54,8 @@ fn expected_arguments(name: &str) -> Option<i64> {
 }
 
 fn unknown(name: &str) -> String {
-    match LEFT_OUT.iter().find(|(_, names)| names.split(' ').any(|one| one == name)) {
-        Some((what, _)) => format!(
-            "ERR unknown command '{name}': thrifty keeps state, and is no queue or message bus, so it has no {what}"
-        ),
-        None => format!("ERR unknown command '{name}': docs/redis.md lists those that thrifty has"),
-    }
+    let why = left_out(name).unwrap_or_else(|| "docs/redis.md lists those that thrifty has".into());
+    format!("ERR unknown command '{name}': {why}")
 }
 
 /// The reply to `COMMAND`.

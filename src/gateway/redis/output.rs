@@ -4,7 +4,6 @@
 //! while replies wait here. They count against its memory. When that is full, and the client sends more and
 //! still reads nothing, further commands are refused. Otherwise both ends would wait for each other.
 
-use super::DELIVERY;
 use crate::core::redis::reply::{Reply, Version};
 use crate::wire::budget::Held;
 use bytes::{Buf, BytesMut};
@@ -12,6 +11,9 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
+
+/// How long the client may take to read the replies that are ready.
+pub(super) const DELIVERY: Duration = Duration::from_secs(30);
 
 /// After this time without any progress, the client doesn't seem to read its replies yet.
 const STUCK: Duration = Duration::from_secs(1);

@@ -479,6 +479,8 @@ impl Pipeline {
                 });
             }
             (Way::ReadOnly(text, denied), read @ (Ok(_) | Err(StoreError::NotFound))) => {
+                // A script may ask for the time even if its key has no value.
+                let time = if read.is_ok() { time } else { self.client.store.ring.location().ring_time() };
                 self.run_here(number, text, read.ok().map(Stored::into_record), time, denied);
             }
             // The commands of a program take effect together, so they all get the same error.

@@ -1,8 +1,10 @@
-//! Reads commands in the Redis protocol, RESP. A command is a list of byte strings.
+//! Reads commands in the Redis protocol, RESP. A command is a list of byte strings, or an [inline](super::inline) one.
 //!
 //! Libraries for RESP read any kind of message, nested to any depth, and check its size when it is there. This module
 //! reads only commands, and refuses a command that is too large before it arrives.
 
+use super::inline;
+use crate::core::redis::reply::encode_command;
 use crate::wire::MAX_MESSAGE_BYTES;
 use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
@@ -17,10 +19,19 @@ const MAX_ARGUMENT_BYTES: usize = 512 << 20;
 /// is.
 const MAX_ARGUMENTS: usize = 1 << 17;
 
+/// The longest inline command, as in Redis.
+const MAX_LINE_BYTES: usize = 64 << 10;
+
 /// The client does not speak RESP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("ERR Protocol error: a command is an array of bulk strings")]
-pub(crate) struct Malformed;
+pub(crate) enum Malformed {
+    #[error("ERR Protocol error: a command is an array of bulk strings")]
+    Array,
+    #[error("ERR Protocol error: unbalanced quotes in request")]
+    Quotes,
+    #[error("ERR Protocol error: too big inline request: it has at most 64 KiB")]
+    LongLine,
+}
 
 /// What was received.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -68,6 +79,8 @@ pub(crate) struct Parser {
     count: usize,
     /// Those that have arrived.
     arguments: Vec<Range<u32>>,
+    /// So many bytes of an inline command have arrived, without its end.
+    inline: usize,
 }
 
 impl Parser {
@@ -81,6 +94,9 @@ impl Parser {
         if self.at == 0 {
             // Some programs send an empty line between two commands.
             received.advance(received.iter().take_while(|byte| b"\r\n".contains(byte)).count());
+            if received.first().is_some_and(|first| *first != b'*') {
+                return self.inline(received, into);
+            }
             let Some(count) = number(received, &mut self.at, b'*')? else { return Ok(Received::Part) };
             self.count = count;
         }
@@ -95,7 +111,7 @@ impl Parser {
             }
             match received.get(end..end + 2) {
                 Some(b"\r\n") => self.arguments.push(at as u32..end as u32),
-                Some(_) => return Err(Malformed),
+                Some(_) => return Err(Malformed::Array),
                 None => return Ok(Received::Part),
             }
             self.at = end + 2;
@@ -104,12 +120,25 @@ impl Parser {
         into.extend(self.arguments.drain(..).map(|at| whole.slice(at.start as usize..at.end as usize)));
         Ok(Received::Command(whole))
     }
+
+    /// Takes an inline command. From here on it has the text that a library would have sent.
+    fn inline(&mut self, received: &mut BytesMut, into: &mut Vec<Bytes>) -> Result<Received, Malformed> {
+        let (from, to) = (std::mem::take(&mut self.inline), received.len().min(MAX_LINE_BYTES));
+        let Some(end) = received[from..to].iter().position(|byte| *byte == b'\n') else {
+            self.inline = to;
+            return if to == MAX_LINE_BYTES { Err(Malformed::LongLine) } else { Ok(Received::Part) };
+        };
+        let words = inline::words(&received.split_to(from + end + 1)).ok_or(Malformed::Quotes)?;
+        let mut text = BytesMut::new();
+        encode_command(&words.iter().map(Vec::as_slice).collect::<Vec<_>>(), &[], &mut text);
+        self.command(&mut text, into)
+    }
 }
 
 /// Reads the length of an argument.
 fn argument(received: &[u8], at: &mut usize) -> Result<Option<usize>, Malformed> {
     let length = number(received, at, b'$')?;
-    if length.is_some_and(|length| length > MAX_ARGUMENT_BYTES) { Err(Malformed) } else { Ok(length) }
+    if length.is_some_and(|length| length > MAX_ARGUMENT_BYTES) { Err(Malformed::Array) } else { Ok(length) }
 }
 
 /// Reads a line with a number, which begins with this sign. A negative number counts as 0.
@@ -117,16 +146,16 @@ fn number(received: &[u8], at: &mut usize, sign: u8) -> Result<Option<usize>, Ma
     let rest = &received[*at..];
     match rest.first() {
         None => return Ok(None),
-        Some(first) if *first != sign => return Err(Malformed),
+        Some(first) if *first != sign => return Err(Malformed::Array),
         Some(_) => {}
     }
     let line = &rest[1..rest.len().min(1 + MAX_NUMBER_BYTES)];
     let Some(end) = line.windows(2).position(|two| two == b"\r\n") else {
-        return if line.len() == MAX_NUMBER_BYTES { Err(Malformed) } else { Ok(None) };
+        return if line.len() == MAX_NUMBER_BYTES { Err(Malformed::Array) } else { Ok(None) };
     };
     let number = std::str::from_utf8(&line[..end]).ok().and_then(|digits| digits.parse::<i64>().ok());
     *at += 1 + end + 2;
-    Ok(Some(usize::try_from(number.ok_or(Malformed)?).unwrap_or(0)))
+    Ok(Some(usize::try_from(number.ok_or(Malformed::Array)?).unwrap_or(0)))
 }
 
 #[cfg(test)]
@@ -151,9 +180,13 @@ mod tests {
 
     #[test]
     fn commands_are_read_wherever_the_network_cuts_them() {
-        let sent = b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n*3\r\n$3\r\nSET\r\n$0\r\n\r\n$4\r\n\r\n\0*\r\n*0\r\n";
-        let expected: Vec<Vec<Bytes>> =
-            vec![vec!["GET".into(), "a".into()], vec!["SET".into(), "".into(), "\r\n\0*".into()], vec![]];
+        let sent = b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n*3\r\n$3\r\nSET\r\n$0\r\n\r\n$4\r\n\r\n\0*\r\n*0\r\nGET 'a b'\r\n";
+        let expected: Vec<Vec<Bytes>> = vec![
+            vec!["GET".into(), "a".into()],
+            vec!["SET".into(), "".into(), "\r\n\0*".into()],
+            vec![],
+            vec!["GET".into(), "a b".into()],
+        ];
         assert_eq!(all(BytesMut::from(&sent[..])), (Ok(expected.clone()), 0));
         assert_eq!(all(BytesMut::from(&b"\r\n*1\r\n$1\r\na\r\n\r\n"[..])), (Ok(vec![vec!["a".into()]]), 0));
         for cut in 0..sent.len() {
@@ -170,7 +203,6 @@ mod tests {
     fn what_is_no_command_is_refused_at_once() {
         let refused = |sent: &str| all(BytesMut::from(sent)).0.unwrap_err();
         for sent in [
-            "GET a\r\n",
             "*1\r\n+GET\r\n",
             "*1\r\n*1\r\n",
             "*x\r\n",
@@ -178,8 +210,10 @@ mod tests {
             "*99999999999999999999999999",
             "*1\r\n$9223372036854775807\r\n",
         ] {
-            assert_eq!(refused(sent), Malformed, "{sent}");
+            assert_eq!(refused(sent), Malformed::Array, "{sent}");
         }
+        assert_eq!(refused("GET 'a\r\n"), Malformed::Quotes);
+        assert_eq!(refused(&"a".repeat(MAX_LINE_BYTES)), Malformed::LongLine);
         assert_eq!(all(BytesMut::from("*9223372036854775807\r\n")).0, Ok(vec![]), "it may still arrive");
     }
 

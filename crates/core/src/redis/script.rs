@@ -1,7 +1,7 @@
 //! A Lua script as a command, and the commands that it calls. The node runs the Lua itself.
 
 use super::action::Action;
-use super::commands::{Command, Known, Part, stored_key, wrong_number};
+use super::commands::{Command, Known, Part, left_out, stored_key, wrong_number};
 use super::contents::Contents;
 use super::number::integer;
 use super::reply::{Reply, encode_command};
@@ -59,8 +59,12 @@ impl Script {
                 (b"time", []) => Ok(Reply::time(contents.time().now_ms)),
                 (b"ping", []) => Ok(Reply::Word("PONG".into())),
                 (b"ping" | b"echo", [text]) => Ok(Reply::Text(text.clone())),
-                _ => Err("ERR Unknown Redis command called from script: it can use the commands for keys, and TIME"
-                    .into()),
+                (name, _) => {
+                    let name = String::from_utf8_lossy(&name[..name.len().min(64)]);
+                    let why = left_out(&name)
+                        .unwrap_or_else(|| "it can use the commands for keys, and TIME".into());
+                    Err(format!("ERR Unknown Redis command '{name}' called from script: {why}"))
+                }
             };
         };
         if self.read_only && known.writes {

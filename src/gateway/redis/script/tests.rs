@@ -1,6 +1,7 @@
 use super::*;
 use crate::core::record::wall::Time;
 use crate::core::record::{Record, Version};
+use rand::RngExt;
 
 /// Runs a script on a key with this value. Returns its reply, and the value afterwards.
 fn run(source: &str, arguments: &[&str], value: Option<&str>) -> (Result<Reply, String>, Option<Bytes>) {
@@ -50,6 +51,7 @@ fn a_script_is_limited_to_its_keys_and_its_time() {
     };
     fails("return redis.call('get', 'other')", "only use the keys that it declares");
     fails("return redis.call('keys', '*')", "the commands for keys");
+    fails("return redis.call('LPUSH', 'k', 1)", "it has no lists");
     fails("while true do end", "takes too long");
     fails("local text = 'x' while true do text = text .. text end", "memory");
     fails("table.insert({}, -1e9, 1)", "takes too long");
@@ -132,6 +134,74 @@ fn replaced_functions_do_what_the_originals_do() {
     }
 }
 
+#[test]
+fn generated_patterns_match_as_in_lua() {
+    let compare = r#"
+        local function show(has_ended, ...)
+            local all = {...}
+            for at = 1, select('#', ...) do all[at] = tostring(all[at]) end
+            return has_ended and table.concat(all, ',') or 'error'
+        end
+        local function each(text, pattern)
+            local all = {}
+            for first, second in text:gmatch(pattern) do all[#all + 1] = first .. ':' .. (second or '') end
+            return unpack(all)
+        end
+        local text, pattern = unpack(ARGV)
+        return show(pcall(string.find, text, pattern, -5)) .. ' ' .. show(pcall(string.match, text, pattern)) .. ' '
+            .. show(pcall(string.gsub, text, pattern, '<%1>')) .. ' ' .. show(pcall(each, text, pattern))"#;
+    let pieces: Vec<_> =
+        r"a b 1 . %a %d %W %z %. [ab] [^a] [a-c%d] * + - ? ^ $ ( ) () (a*) (.-) %1 %b() %f[%w] [ %"
+            .split(' ')
+            .chain(["\0"])
+            .collect();
+    let (lua, mut random) = (Lua::new(), <rand::rngs::StdRng as rand::SeedableRng>::seed_from_u64(0));
+    let mut join = |pieces: &[&str], most: usize| -> String {
+        let count = random.random_range(0..=most);
+        (0..count).map(|_| pieces[random.random_range(..pieces.len())]).collect()
+    };
+    for _ in 0..3000 {
+        let (text, pattern) = (join(&["a", "a", "b", "1", "(", ")", ".", " ", "\0"], 8), join(&pieces, 5));
+        lua.globals().set("ARGV", [&*text, &*pattern]).unwrap();
+        let original: String = lua.load(compare).eval().unwrap();
+        let ours = run(compare, &[&text, &pattern], None).0;
+        // Lua misses an unfinished capture that is never used.
+        let is_unfinished =
+            pattern.replace("%b()", "").split('(').count() > pattern.replace("%b()", "").split(')').count();
+        assert!(
+            ours == Ok(Reply::text(original.clone())) || is_unfinished,
+            "{text:?} {pattern:?}: {ours:?} {original:?}"
+        );
+    }
+}
+
+#[test]
+fn libraries_answer_as_in_redis() {
+    for (source, expected) in [
+        (r#"cjson.encode({1, 'a"/', {b = false}, cjson.null, 1.5})"#, r#"[1,"a\"\/",{"b":false},null,1.5]"#),
+        (r#"cjson.decode('{"a":[1,"\\u00e4"]}').a[2]"#, "ä"),
+        ("cjson.encode({})", "{}"),
+        ("pcall(cjson.decode, '{')", "false"),
+        ("bit.tohex(bit.bxor(bit.lshift(1, 31), bit.band(255, 15)))", "8000000f"),
+        ("bit.arshift(-8, 1) .. bit.rshift(-1, 28) .. bit.bnot(0)", "-415-1"),
+        ("redis.sha1hex('')", "da39a3ee5e6b4b0d3255bfef95601890afd80709"),
+        ("redis.call('time')[1]", "1"),
+        ("redis.replicate_commands()", "true"),
+        ("select(2, pcall(function() error({code = 7}) end)).code", "7"),
+        (
+            "select(2, xpcall(function() redis.call('hget', 'k', 'f') end, function(e) return e.err:sub(1, 9) end))",
+            "WRONGTYPE",
+        ),
+    ] {
+        assert_eq!(
+            run(&format!("return tostring(({source}))"), &[], Some("5")).0,
+            Ok(Reply::text(expected)),
+            "{source}"
+        );
+    }
+    assert_eq!(run("#!lua flags=no-writes\nlocal unused", &[], None).0, Ok(Reply::Null));
+}
+
 /// Without a check of the clock, most of these take minutes.
 #[test]
 fn no_function_runs_on_after_the_time_is_over() {
@@ -193,6 +263,9 @@ fn large_numbers_of_values_do_not_end_the_node() {
         let reply = run(&format!("return redis.call('exists', 'k', unpack(ARGV, 1, {count}))"), count);
         assert!(reply.as_ref().is_err_and(|why| why.contains("declares") == (count < 7000)), "{reply:?}");
     }
+    assert_eq!(run("return unpack(ARGV)", 100), Ok(Reply::text("x")));
+    assert_eq!(run("return select('#', pcall(unpack, ARGV))", 100), Ok(Reply::Integer(101)));
+    assert_eq!(run("local function f() return pcall(f) end return (f())", 0), Ok(Reply::Integer(1)));
     let members = "for i = 1, 9000, 1000 do local t = {} for j = 1, 1000 do t[j] = i + j end \
                    redis.call('sadd', 'k', unpack(t)) end return #redis.call('smembers', 'k')";
     assert_eq!(run(members, 0), Ok(Reply::Integer(9000)));

@@ -1,11 +1,13 @@
 //! The commands for keys: their arguments, and what they do with which keys.
 
 mod arguments;
+mod left_out;
 mod strings;
 mod structures;
 mod table;
 
 pub use arguments::{Arguments, SYNTAX};
+pub use left_out::left_out;
 pub use table::{COMMANDS, Known, check_count};
 
 use super::action::{Action, Watched};

@@ -26,10 +26,15 @@ allowed.bit, allowed.cjson, allowed.redis = native.bit, native.cjson, native.red
 -- This raises the end of the script's time or memory again, and returns other errors as the script should see them.
 local caught = native.caught
 
--- The results of a protected call, with its error as `handler` returns it.
-local function handled(handler, has_ended, ...)
-    if has_ended then return true, ... end
-    return false, (handler(caught((...))))
+local function packed(...) return {count = select("#", ...), ...} end
+local function apply(work, ...) return packed(work(...)) end
+
+-- A protected call, with its error as `handler` returns it. Lua's own functions add their status to the results without
+-- a check of the stack, so they get only one.
+local function protected(handler, ...)
+    local has_ended, result = pcall(apply, ...)
+    if has_ended then return true, unpack(result, 1, result.count) end
+    return false, (handler(caught(result)))
 end
 
 -- As in Redis 7, `pcall` returns the error of a command as a string, and `xpcall` hands it over as a table.
@@ -38,16 +43,16 @@ local function text_of(why)
 end
 
 function allowed.pcall(...)
-    return handled(text_of, pcall(...))
+    return protected(text_of, ...)
 end
 
 -- Lua's own `xpcall` would run the handler inside the check of the clock, where nothing can stop it.
 function allowed.xpcall(work, handler)
-    return handled(function(why)
-        local has_ended, result = handled(text_of, pcall(handler, why))
+    return protected(function(why)
+        local has_ended, result = protected(text_of, handler, why)
         if has_ended then return result end
         return "error in error handling"
-    end, pcall(work))
+    end, work)
 end
 
 local search, expand, sub = native.search, native.expand, string.sub
@@ -177,10 +182,12 @@ return function(script, source)
     for name, new in pairs(optional) do
         if needs_all or string.find(source, name, 1, true) then needed[name] = new end
     end
+    local function first_result() return (script()) end
     return function()
         local globals = copied(allowed)
         for name, new in next, needed do globals[name] = new() end
         globals._G = globals
-        return setfenv(script, globals), globals, { __index = globals.string }
+        setfenv(script, globals)
+        return first_result, globals, { __index = globals.string }
     end
 end

@@ -4,7 +4,7 @@ use super::super::limits::Budget;
 use super::pattern::{Capture, Found, Search};
 use mlua::{Lua, LuaString, MultiValue, Table, Value, Variadic};
 
-/// A pattern without these characters is a plain text.
+/// A pattern without these characters before its first zero is a plain text.
 const SPECIAL: &[u8] = b"^$*+?.([%-";
 
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
@@ -23,7 +23,8 @@ fn find(
 ) -> mlua::Result<MultiValue> {
     let (text, pattern, budget) = (text.as_bytes(), pattern.as_bytes(), Budget::of(lua)?);
     let (search, from) = (Search::new(&text, &pattern, &budget), offset(from, text.len()));
-    let is_plain = is_plain || !pattern.iter().any(|byte| SPECIAL.contains(byte));
+    let is_plain =
+        is_plain || !pattern.iter().take_while(|byte| **byte != 0).any(|byte| SPECIAL.contains(byte));
     match if is_plain { search.plain(from)? } else { search.first(from)? } {
         Some(found) => ends(&found).chain(captures(lua, &text, &found.captures)).collect(),
         None => Ok(nothing()),

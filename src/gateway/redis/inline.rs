@@ -1,0 +1,117 @@
+//! Inline commands: a line of words, as people type it and as health checks send it.
+//!
+//! `GET /a HTTP/1.1` is such a line, too. A web page can make a browser send a request with any method and any body to
+//! a local port. So a connection belongs to Redis only if its first line is a known command, and no request line of
+//! HTTP.
+
+use super::names;
+
+/// The longest first line. HTTP refuses a longer one, too.
+const MAX_FIRST_LINE_BYTES: usize = 16 << 10;
+
+/// Whether a connection that begins with these bytes speaks the protocol of Redis; `None` until that is clear.
+pub(crate) fn is_redis(first: &[u8]) -> Option<bool> {
+    let text = first.trim_ascii_start();
+    let name = text.split(u8::is_ascii_whitespace).next().unwrap_or_default();
+    let is_other = || name.len() < text.len() && !names::is_known(name);
+    match text.iter().position(|byte| *byte == b'\n') {
+        _ if text.starts_with(b"*") => Some(true),
+        _ if is_other() || !name.iter().all(u8::is_ascii_graphic) => Some(false),
+        Some(end) => Some(!is_request_line(&text[..end])),
+        None => (first.len() > MAX_FIRST_LINE_BYTES).then_some(false),
+    }
+}
+
+fn is_request_line(line: &[u8]) -> bool {
+    line.trim_ascii_end()
+        .rsplit(u8::is_ascii_whitespace)
+        .next()
+        .is_some_and(|last| last.starts_with(b"HTTP/"))
+}
+
+/// The words of a line. Quotes work as in `redis-cli`; `None` if one is not closed, or if a word goes on after that.
+pub(super) fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let (mut rest, mut words) = (line.trim_ascii_start(), Vec::new());
+    while !rest.is_empty() {
+        let plain =
+            rest.iter().take_while(|byte| !byte.is_ascii_whitespace() && !b"\"'".contains(byte)).count();
+        let mut word = rest[..plain].to_vec();
+        rest = match &rest[plain..] {
+            [quote @ (b'"' | b'\''), quoted @ ..] => unquote(quoted, *quote, &mut word)?,
+            after => after,
+        };
+        if !rest.first().is_none_or(u8::is_ascii_whitespace) {
+            return None;
+        }
+        words.push(word);
+        rest = rest.trim_ascii_start();
+    }
+    Some(words)
+}
+
+/// Adds the text up to the closing quote to a word. Returns what follows the quote.
+fn unquote<'a>(mut text: &'a [u8], quote: u8, word: &mut Vec<u8>) -> Option<&'a [u8]> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
+    loop {
+        let (byte, rest) = match (quote, text) {
+            (b'"', [b'\\', b'x', high, low, rest @ ..]) if digit(high).and(digit(low)).is_some() => {
+                (digit(high)? << 4 | digit(low)?, rest)
+            }
+            (b'"', [b'\\', letter, rest @ ..]) => {
+                let control =
+                    b"nrtba".iter().position(|known| known == letter).map(|at| b"\n\r\t\x08\x07"[at]);
+                (control.unwrap_or(*letter), rest)
+            }
+            (b'\'', [b'\\', b'\'', rest @ ..]) => (b'\'', rest),
+            (_, [byte, rest @ ..]) if *byte == quote => return Some(rest),
+            (_, [byte, rest @ ..]) => (*byte, rest),
+            (_, []) => return None,
+        };
+        word.push(byte);
+        text = rest;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_known_command_that_is_no_request_line_begins_a_connection() {
+        for redis in
+            ["*", "\r\n*2", "PING\r\n", "ping\n", "GET /a\r\n", "lpush a b\r\n", "get 'a HTTP/1.1 b'\n"]
+        {
+            assert_eq!(is_redis(redis.as_bytes()), Some(true), "{redis:?}");
+        }
+        let long = format!("GET /{}", "a".repeat(MAX_FIRST_LINE_BYTES));
+        for other in [
+            "PRI ",
+            "POST /",
+            "GET / HTTP/1.1\r\n",
+            "SET /a HTTP/1.1\r\n",
+            "\r\nGET / HTTP/1.0\n",
+            "\x16\x03",
+            &long,
+        ] {
+            assert_eq!(is_redis(other.as_bytes()), Some(false), "{other:.40?}");
+        }
+        for unclear in ["", "\r\n", "P", "PING", "GET / HTT", "GET / HTTP/1.1\r"] {
+            assert_eq!(is_redis(unclear.as_bytes()), None, "{unclear:?}");
+        }
+    }
+
+    #[test]
+    fn quotes_keep_spaces_and_any_bytes_in_a_word() {
+        let check = |line: &str, expected: Option<&[&[u8]]>| {
+            let expected = expected.map(|all| all.iter().map(|word| word.to_vec()).collect());
+            assert_eq!(words(line.as_bytes()), expected, "{line}");
+        };
+        check("  SET\ta  b\r", Some(&[b"SET", b"a", b"b"]));
+        check(r#"a"b c" "" 'd\'\n'"#, Some(&[b"ab c", b"", b"d'\\n"]));
+        check(r#""\xff\n\"\xz""#, Some(&[b"\xff\n\"xz"]));
+        check(" ", Some(&[]));
+        for unbalanced in [r#""a"#, "'a", r#""a"b"#, r#""a\""#] {
+            check(unbalanced, None);
+        }
+    }
+}
