@@ -7,6 +7,7 @@ use crate::client::{Client, Found, PutOptions};
 use crate::core::record::ttl::Ttl;
 use crate::core::record::{MAX_VALUE_BYTES, Version};
 use crate::core::request::change::Condition;
+use crate::gateway::json::structures::readable;
 use crate::wire::convert;
 use clap::Args;
 use serde_json::{Value, json};
@@ -31,7 +32,7 @@ pub struct Get {
 }
 
 impl Get {
-    /// Prints the value under a key, byte for byte.
+    /// Prints the value under a key, byte for byte. A structure of Redis becomes JSON.
     pub async fn run(
         &self,
         tool: &str,
@@ -53,7 +54,7 @@ impl Get {
         if self.json {
             return super::print(as_json(&found));
         }
-        write_out(&found.value)?;
+        write_out(&readable(&found.value, &found.content_type))?;
         if std::io::stdout().is_terminal() {
             write_out(b"\n")?;
         }
@@ -64,7 +65,7 @@ impl Get {
 /// A value with its version and what else is known of it.
 pub(crate) fn as_json(found: &Found) -> Value {
     let mut object = json!({ "version": found.version.to_string(), "consistency": found.consistency.name() });
-    text::insert(&mut object, "value", &found.value);
+    text::insert(&mut object, "value", &readable(&found.value, &found.content_type));
     if let Some(at) = found.expires_at_ms {
         object["expires_at_ms"] = at.into();
     }

@@ -77,6 +77,7 @@ pub struct Scan<'a> {
     received: u64,
     ended: bool,
     include_lost: bool,
+    all_databases: bool,
 }
 
 impl std::fmt::Debug for Scan<'_> {
@@ -91,8 +92,20 @@ impl Client {
     pub fn scan(&self, options: ScanOptions) -> Scan<'_> {
         let after_items = options.page_token.clone();
         let (stream, items, last, achieved, ended) = (None, VecDeque::new(), None, None, false);
-        let (client, received, include_lost) = (self, 0, false);
-        Scan { client, options, stream, items, after_items, last, achieved, received, ended, include_lost }
+        let (client, received, include_lost, all_databases) = (self, 0, false, false);
+        Scan {
+            client,
+            options,
+            stream,
+            items,
+            after_items,
+            last,
+            achieved,
+            received,
+            ended,
+            include_lost,
+            all_databases,
+        }
     }
 }
 
@@ -101,6 +114,13 @@ impl Scan<'_> {
     #[must_use]
     pub fn include_lost(self) -> Self {
         Scan { include_lost: true, ..self }
+    }
+
+    /// Also returns the keys of Redis's databases 1 to 15, under the names that the ring stores. Only for a scan without
+    /// a prefix.
+    #[must_use]
+    pub fn all_databases(self) -> Self {
+        Scan { all_databases: true, ..self }
     }
 
     /// The next key; `None` at the end. After a failure the scan retries with other nodes. It returns an error if
@@ -220,6 +240,7 @@ impl Scan<'_> {
             limit: self.options.limit.saturating_sub(self.received),
             keys_only: self.options.keys_only,
             include_lost: self.include_lost,
+            all_databases: self.all_databases,
             local: self.options.local.is_some(),
             options: self.client.options(),
         };

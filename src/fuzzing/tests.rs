@@ -313,6 +313,7 @@ fn store_seeds() -> Vec<Seed> {
     let page_token = convert::page_token_to(&cursor);
     let scan = sp::ScanRequest {
         include_lost: false,
+        all_databases: false,
         prefix: key(),
         page_token: page_token.clone(),
         limit: 7,

@@ -2,6 +2,7 @@
 //! format.
 
 pub mod groups;
+pub mod structures;
 
 use crate::core::request::quorum::{Consistency, all_meet};
 use crate::core::ring::announcement::Announcement;

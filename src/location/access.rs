@@ -5,6 +5,7 @@
 //! change of the users also applies to streams that are open already.
 
 use super::Location;
+use crate::core::record::database::OTHER_DATABASES;
 use crate::core::ring::users::{CERTIFIED, Level, TokenHash};
 use crate::wire::status;
 use crate::wire::token::Token;
@@ -120,6 +121,9 @@ impl Access {
             (Level::Admin, _) => "do this, which is for administrators".into(),
             (level, Keys::One(_)) => format!("{} this key", level.name()),
             (level, Keys::With(b"")) => format!("{} all keys: give a prefix", level.name()),
+            (level, Keys::With(prefix)) if prefix == OTHER_DATABASES.as_bytes() => {
+                format!("{} all keys of all databases: give a database or a prefix", level.name())
+            }
             (level, Keys::With(_)) => format!("{} all keys with this prefix", level.name()),
             (level, Keys::Some) => format!("{} any key", level.name()),
         };

@@ -3,7 +3,7 @@
 use super::super::body::{BODY_TIMEOUT, body};
 use super::super::failed::Failed;
 use super::conditions::{of_item, of_write};
-use super::text::{given, told};
+use super::text::{given, told_value};
 use super::{Holds, hold};
 use crate::core::coordinator::{Reply, RequestKind};
 use crate::core::record::Version;
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeOwned, Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
+use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 use tonic::Status;
@@ -216,7 +217,7 @@ pub(super) struct Told<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<&'a str>,
+    value: Option<Cow<'a, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -238,7 +239,8 @@ impl<'a> Told<'a> {
             }
         };
         let found = reply.kind == RequestKind::Get;
-        let (value, value_base64) = if found { told(&reply.value) } else { (None, None) };
+        let (value, value_base64) =
+            if found { told_value(&reply.value, &reply.content_type) } else { (None, None) };
         let sum = (reply.kind == RequestKind::Increment).then_some(reply.sum);
         let status = if found || sum.is_some() { StatusCode::OK } else { StatusCode::NO_CONTENT };
         Told {

@@ -5,10 +5,12 @@ use super::super::failed::Failed;
 use super::query::{Query, has, key};
 use super::{CONSISTENCY, Holds, TIMEOUT, achieved, conditions, held, hold, watch};
 use crate::core::coordinator::{Operation, Reply, Request as StoreRequest, RequestKind};
+use crate::core::record::structure::Kind;
 use crate::core::record::{MAX_VALUE_BYTES, Version};
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
 use crate::core::watch::hint::Scope;
+use crate::gateway::json::structures::readable;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::checked;
@@ -104,12 +106,14 @@ fn asked(
 
 /// The response with a value.
 pub(crate) fn found(found: Reply) -> Response {
+    let value = readable(&found.value, &found.content_type);
+    let kind = Kind::of(&found.content_type).map_or(found.content_type, |_| "application/json".into());
     // A client of gRPC may have stored a content type that is not valid in an HTTP header.
-    let kind = HeaderValue::try_from(found.content_type).ok().filter(|kind| !kind.is_empty());
+    let kind = HeaderValue::try_from(kind).ok().filter(|kind| !kind.is_empty());
     let kind = kind.unwrap_or(HeaderValue::from_static("application/octet-stream"));
     let about = [(header::CONTENT_TYPE, kind), (CONSISTENCY, achieved(found.consistency))];
     let etag = [(header::ETAG, etag(found.version))];
-    let mut response = (ALWAYS, about, etag, found.value).into_response();
+    let mut response = (ALWAYS, about, etag, value).into_response();
     if let Some(at) = found.expires_at_ms {
         response.headers_mut().insert(EXPIRES_AT_MS, at.into());
     }

@@ -32,6 +32,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::Serialize;
+use std::borrow::Cow;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_stream::StreamExt;
@@ -62,7 +63,7 @@ pub(super) struct Listed<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<&'a str>,
+    value: Option<Cow<'a, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -72,7 +73,7 @@ pub(super) struct Listed<'a> {
 pub(super) fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Listed<'a> {
     let (key, key_base64) = text::told(key);
     let (value, value_base64) = match &record.value {
-        Some(value) if values => text::told(value),
+        Some(value) if values => text::told_value(value, &record.content_type),
         _ => (None, None),
     };
     let is_forgotten = record.value.is_none() && record.version == Version::ABSENT;
@@ -145,6 +146,7 @@ fn asked(query: &Query) -> Result<ScanRequest, Failed> {
         limit: query.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT),
         keys_only: !query.flag("values")?,
         include_lost: false,
+        all_databases: false,
         local: query.flag("local")?,
         consistency,
         fallback_to_one,

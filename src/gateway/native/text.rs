@@ -1,8 +1,11 @@
 //! Bytes in JSON: a string if they are UTF-8, otherwise base64 in a field with another name.
 
+use crate::core::record::structure::Kind;
+use crate::gateway::json::structures::readable;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use std::borrow::Cow;
 
 /// Returns bytes as text if they are UTF-8, and otherwise as base64 (RFC 4648 section 4, with padding).
 pub(super) fn told(bytes: &[u8]) -> (Option<&str>, Option<String>) {
@@ -10,6 +13,15 @@ pub(super) fn told(bytes: &[u8]) -> (Option<&str>, Option<String>) {
         Ok(text) => (Some(text), None),
         Err(_) => (None, Some(STANDARD.encode(bytes))),
     }
+}
+
+/// Like [`told`], for a value. A structure of Redis becomes a text in JSON.
+pub(super) fn told_value<'a>(value: &'a Bytes, content_type: &str) -> (Option<Cow<'a, str>>, Option<String>) {
+    if Kind::of(content_type).is_some() {
+        return (Some(String::from_utf8_lossy(&readable(value, content_type)).into_owned().into()), None);
+    }
+    let (text, base64) = told(value);
+    (text.map(Cow::from), base64)
 }
 
 /// Reverses [`told`]. `name` is the name of the field in errors.

@@ -10,6 +10,7 @@
 use super::{Requests, check_unreserved};
 use crate::core::coordinator::{self, Operation, Request};
 use crate::core::record::Record;
+use crate::core::record::database::OTHER_DATABASES;
 use crate::core::request::machine::{Action, Terms};
 use crate::core::request::question::{Ask, ScanPage, Stretch};
 use crate::core::request::quorum::Consistency;
@@ -84,6 +85,8 @@ pub(crate) struct ScanRequest {
     pub(crate) keys_only: bool,
     /// Whether to return [lost](Record::lost) values, too. Otherwise the scan fails at the first one.
     pub(crate) include_lost: bool,
+    /// Whether a scan without a prefix returns the keys of the databases 1 to 15, too.
+    pub(crate) all_databases: bool,
     /// Only the records of this node.
     pub(crate) local: bool,
     /// How many owners must answer.
@@ -114,6 +117,7 @@ struct Wanted {
     prefix: Bytes,
     keys_only: bool,
     include_lost: bool,
+    all_databases: bool,
     /// Whether the scan goes on after its limit, to the end of that segment.
     whole_segments: bool,
     local: bool,
@@ -129,6 +133,7 @@ impl Wanted {
             prefix,
             keys_only: true,
             include_lost: false,
+            all_databases: false,
             whole_segments: false,
             local: false,
             consistency: Consistency::Quorum,
@@ -149,6 +154,7 @@ impl Wanted {
         coordinator::Scanning {
             stretch,
             is_local: self.local,
+            all_databases: self.all_databases,
             pages,
             silent: silent.iter().copied().collect(),
         }
@@ -240,6 +246,12 @@ impl Requests {
         access: &Access,
     ) -> Result<Scanning, StoreError> {
         check_unreserved(&request.prefix)?;
+        if request.all_databases && !request.prefix.is_empty() {
+            return Err(StoreError::Invalid("a scan of all databases can't have a prefix".into()));
+        }
+        if request.all_databases {
+            access.check_scan(OTHER_DATABASES.as_bytes())?;
+        }
         self.scan_any(request, deadline, held, access)
     }
 
@@ -273,6 +285,7 @@ impl Requests {
             limit: 0,
             keys_only: false,
             include_lost: false,
+            all_databases: false,
             local: false,
             consistency: Consistency::Quorum,
             fallback_to_one: false,
@@ -292,6 +305,7 @@ impl Requests {
             prefix: convert::prefix(request.prefix)?,
             keys_only: request.keys_only,
             include_lost: request.include_lost,
+            all_databases: request.all_databases,
             whole_segments: false,
             local: request.local,
             consistency: request.consistency,

@@ -524,6 +524,9 @@ pub struct ScanRequest {
     /// Returns keys whose values are lost, too, with `lost` set. Otherwise the scan ends with DATA_LOSS at such a key.
     #[prost(bool, tag = "7")]
     pub include_lost: bool,
+    /// Returns the keys of Redis's databases 1 to 15, too, under the names that the ring stores. Only without a prefix.
+    #[prost(bool, tag = "8")]
+    pub all_databases: bool,
 }
 /// A part of the result of a scan.
 #[derive(Clone, PartialEq, ::prost::Message)]

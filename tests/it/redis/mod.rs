@@ -4,6 +4,7 @@ mod compared;
 mod connections;
 mod generated;
 mod keyspace;
+mod moving;
 mod transactions;
 
 use crate::rig::http::ask;
@@ -192,6 +193,12 @@ fn with_tls_a_user_may_use_its_keys() {
     assert_eq!(redis.keys("jobs/*"), Ok(vec!["jobs/1".to_owned()]));
     redis::cmd("SELECT").arg(1).exec(&mut redis).unwrap();
     assert_eq!(code(redis.get::<_, String>("jobs/1").unwrap_err()).as_deref(), Some("NOPERM"));
+    let cache =
+        ["--peer", &at, "--tls", "certs/admin", "user", "add", "jobs", "--right", "write", "--database", "1"];
+    rig.tool("storectl", &cache).ok();
+    until("the node knows the right", || redis.set::<_, _, ()>("page", "cached"));
+    redis::cmd("FLUSHDB").exec(&mut redis).unwrap();
+    assert_eq!(code(redis::cmd("FLUSHALL").exec(&mut redis).unwrap_err()).as_deref(), Some("NOPERM"));
     // A user who may only read can run scripts that change nothing.
     let add = ["--peer", &at, "--tls", "certs/admin", "user", "add", "reader", "--right", "read"];
     rig.tool("storectl", &[&add[..], &["--save", "certs/reader"]].concat()).ok();

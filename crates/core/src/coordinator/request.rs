@@ -2,7 +2,9 @@
 //!
 //! A request has this form from the moment at which a node has checked it, whatever protocol brought it.
 
+use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
+use crate::record::is_reserved;
 use crate::record::{Record, Version};
 use crate::request::change::{Change, Edit, Unmet};
 use crate::request::judge::{MOST_SENT, Mutation};
@@ -54,6 +56,20 @@ pub struct Scanning {
     pub pages: Vec<(NodeId, Epoch, ScanPage)>,
     /// The owners that did not answer lately. They are asked last.
     pub silent: Vec<NodeId>,
+    /// Whether a scan of database 0 also shows the keys of the [others](crate::record::database).
+    pub all_databases: bool,
+}
+
+impl Scanning {
+    /// Asks the owners for a stretch.
+    pub fn of(stretch: Stretch) -> Self {
+        Scanning { stretch, is_local: false, pages: Vec::new(), silent: Vec::new(), all_databases: false }
+    }
+
+    /// Whether the scan shows this key of its stretch.
+    pub(super) fn shows(&self, key: &[u8]) -> bool {
+        !is_reserved(key) || is_reserved(&self.stretch.prefix) || (self.all_databases && !is_internal(key))
+    }
 }
 
 /// The kind of a request, for answers, counters and logs.

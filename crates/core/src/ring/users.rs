@@ -3,6 +3,8 @@
 //! A user identifies itself by a secret token. The ring knows only the hashes of tokens. The table of all users is part
 //! of each [layout](Layout::users). So every node has it, and the members agree on changes by vote.
 
+use crate::record::database::Database;
+use crate::record::is_reserved;
 use crate::ring::layout::Layout;
 use crate::ring::protocol::USERS;
 use bytes::Bytes;
@@ -68,12 +70,49 @@ pub struct Right {
     pub prefix: Bytes,
 }
 
+/// The prefix of a right for all keys of database 0. The empty prefix is for those of all databases.
+const ONLY_DATABASE_0: &str = "~thrifty-6f99afde733d20c3ac091cb9/db/0/";
+
+impl Right {
+    /// The right for the keys with a prefix in one [`Database`].
+    pub fn in_database(level: Level, database: Database, prefix: Bytes) -> Self {
+        let stored = database.stored(prefix);
+        Right { level, prefix: if stored.is_empty() { ONLY_DATABASE_0.into() } else { stored } }
+    }
+
+    /// Its database, unless it is for all of them, and its prefix there.
+    pub fn place(&self) -> (Option<Database>, &[u8]) {
+        match Database::of(&self.prefix) {
+            (database, prefix) if prefix == ONLY_DATABASE_0.as_bytes() => (Some(database), &[]),
+            (database, prefix) => (Some(database).filter(|_| !self.prefix.is_empty()), prefix),
+        }
+    }
+
+    /// Whether it is for this stored key, or for all keys of a scan with this prefix.
+    fn covers(&self, key: &[u8]) -> bool {
+        match self.place() {
+            (None, _) => true,
+            (Some(database), prefix) if database.number() == 0 => {
+                key.starts_with(prefix) && !is_reserved(key)
+            }
+            (Some(_), _) => key.starts_with(&self.prefix),
+        }
+    }
+}
+
 impl fmt::Display for Right {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.level, &self.prefix[..]) {
-            (Level::Admin, _) => f.write_str("do everything"),
-            (level, b"") => write!(f, "{} all keys", level.name()),
-            (level, prefix) => write!(f, "{} {}...", level.name(), prefix.escape_ascii()),
+        let level = self.level.name();
+        match self.place() {
+            _ if self.level == Level::Admin => f.write_str("do everything"),
+            (None, _) => write!(f, "{level} all keys"),
+            (Some(database), b"") => write!(f, "{level} all keys of database {database}"),
+            (Some(database), prefix) if database.number() == 0 => {
+                write!(f, "{level} {}...", prefix.escape_ascii())
+            }
+            (Some(database), prefix) => {
+                write!(f, "{level} {}... in database {database}", prefix.escape_ascii())
+            }
         }
     }
 }
@@ -90,7 +129,7 @@ pub struct User {
 impl User {
     /// Whether the user may do this with a key, or with all keys that have this prefix.
     pub fn may(&self, level: Level, key: &[u8]) -> bool {
-        self.rights.iter().any(|right| right.level >= level && key.starts_with(&right.prefix))
+        self.rights.iter().any(|right| right.level >= level && right.covers(key))
     }
 
     /// Whether the user may do this with any key.
@@ -217,5 +256,19 @@ mod tests {
         assert!(ring.understands(older) && !raised.understands(older));
         let next = raised.with_users(&users);
         assert_eq!((next.epoch, &next.users), (ring.epoch + 2, &users));
+    }
+
+    #[test]
+    fn a_right_is_for_one_database_unless_it_is_for_all_keys() {
+        let databases = [0, 1, 10].map(|number| Database::new(number).unwrap());
+        let covered = |right: Right| databases.map(|database| right.covers(&database.stored("~a".into())));
+        assert_eq!(covered(Right { level: Level::Read, prefix: "".into() }), [true; 3]);
+        for (database, prefix) in databases.into_iter().flat_map(|database| [(database, ""), (database, "~")])
+        {
+            let right = Right::in_database(Level::Read, database, prefix.into());
+            assert_eq!(right.place(), (Some(database), prefix.as_bytes()));
+            assert!(!right.covers(crate::record::database::OTHER_DATABASES.as_bytes()));
+            assert_eq!(covered(right), databases.map(|other| other == database));
+        }
     }
 }

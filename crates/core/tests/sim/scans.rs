@@ -48,7 +48,7 @@ impl Process {
         let Scan { command, segment, deadline, .. } = *scan;
         let (prefix, max_bytes) = (Bytes::new(), env.plan.page_bytes);
         let stretch = Stretch { segment, prefix, after, keys_only: false, max_bytes };
-        let scanning = Scanning { stretch, is_local: false, pages: Vec::new(), silent: Vec::new() };
+        let scanning = Scanning::of(stretch);
         let request = Request::new(Bytes::new(), Operation::Scan(Box::new(scanning)), command.consistency);
         let request = Request { fallback_to_one: command.fallback, ..request };
         self.requests.submit(Caller::Scan(scan).submits(request, deadline));

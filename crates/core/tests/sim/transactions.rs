@@ -295,7 +295,7 @@ fn scan(at: usize, env: &mut Env) -> (Request, Asked, Values, Values) {
     let layout = env.checker.newest().expect("there is a ring").clone();
     let (segment, (prefix, after)) = (layout.segment(&account(at)), Default::default());
     let stretch = Stretch { segment, prefix, after, keys_only: env.rng.chance(300), max_bytes: 1 << 20 };
-    let scanning = Scanning { stretch, is_local: false, pages: Vec::new(), silent: Vec::new() };
+    let scanning = Scanning::of(stretch);
     let consistency = env.rng.pick(&[Consistency::One, Consistency::Quorum, Consistency::Quorum]);
     let here =
         (0..KEYS).filter(|at| consistency != Consistency::One && layout.segment(&account(*at)) == segment);

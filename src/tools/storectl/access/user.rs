@@ -4,10 +4,12 @@ use super::tls::{AUTHORITY_KEY, write};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice, text};
 use crate::client::{Client, ClientError};
+use crate::core::record::database::Database;
 use crate::core::ring::users::{self, CERTIFIED, MAX_RIGHTS, MAX_TOKENS, User, Users};
 use crate::location::access::hash;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::ring::status::fresh_table;
+use crate::tools::storectl::shared::database;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::convert;
 use crate::wire::location::location_service_client::LocationServiceClient;
@@ -69,6 +71,9 @@ named `client` a right.")]
         /// The prefix of the right to remove
         #[arg(long, requires = "right", value_parser = NonEmptyStringValueParser::new())]
         prefix: Option<String>,
+        /// The database of the right to remove
+        #[arg(long, requires = "right", value_name = "NUMBER", value_parser = database)]
+        database: Option<Database>,
     },
     /// Give a user a new token. The last one stays valid until the next new one
     #[command(
@@ -97,6 +102,10 @@ pub(crate) struct RightArgs {
     /// Only with keys that begin with this. May be given several times
     #[arg(long, value_name = "PREFIX", value_parser = NonEmptyStringValueParser::new())]
     prefix: Vec<String>,
+
+    /// Only in this database of Redis. Without it, a prefix is for database 0, and no prefix is for all databases
+    #[arg(long, value_name = "NUMBER", value_parser = database)]
+    database: Option<Database>,
 }
 
 #[derive(Args)]
@@ -157,8 +166,9 @@ impl UserCommand {
                     }
                 }
             }
-            UserCommand::Rm { name, right, prefix } => {
-                let right = right.map(|level| right_of(level, prefix.as_deref().unwrap_or_default()));
+            UserCommand::Rm { name, right, prefix, database } => {
+                let right =
+                    right.map(|level| right_of(level, *database, prefix.as_deref().unwrap_or_default()));
                 // On a retry, the first try may have succeeded.
                 let mut tried = false;
                 change(&client, |users| {
@@ -248,8 +258,12 @@ fn no_user(name: &str) -> Failure {
     Failure::new(Exit::NotFound, format!("there is no user {name}: see `storectl user ls`"))
 }
 
-fn right_of(level: Level, prefix: &str) -> users::Right {
-    users::Right { level: level.into(), prefix: prefix.as_bytes().to_vec().into() }
+fn right_of(level: Level, database: Option<Database>, prefix: &str) -> users::Right {
+    let (level, prefix) = (level.into(), prefix.to_owned().into());
+    match database {
+        Some(database) => users::Right::in_database(level, database, prefix),
+        None => users::Right { level, prefix },
+    }
 }
 
 /// Adds rights to a user. Makes the user with this token if there is none. Returns whether the user has this token.
@@ -259,13 +273,15 @@ fn add(users: &mut Users, name: &str, right: &RightArgs, token: Option<&str>) ->
     let user = user.or_insert_with(|| User { tokens: tokens.clone(), ..User::default() });
     let is_new = user.tokens == tokens;
     if right.prefix.is_empty() {
-        user.rights.insert(right_of(right.right, ""));
+        user.rights.insert(right_of(right.right, right.database, ""));
     }
-    user.rights.extend(right.prefix.iter().map(|prefix| right_of(right.right, prefix)));
+    user.rights.extend(right.prefix.iter().map(|prefix| right_of(right.right, right.database, prefix)));
     let refuse = |why: &str| Err(Failure::new(Exit::Usage, why));
     match () {
-        () if right.right == Level::Admin && !right.prefix.is_empty() => {
-            refuse("an administrator can change its own rights, so --prefix would not limit it: leave it out")
+        () if right.right == Level::Admin && (!right.prefix.is_empty() || right.database.is_some()) => {
+            refuse(
+                "an administrator can change its own rights, so --prefix and --database would not limit it",
+            )
         }
         () if user.rights.len() > MAX_RIGHTS => refuse("a user can have at most 16 rights"),
         () if !users.is_valid() => refuse("a prefix is longer than 256 bytes, or there are too many users"),
@@ -344,7 +360,11 @@ fn list(users: &Users, json: bool) -> Result<(), Failure> {
     if json {
         let right = |right: &users::Right| {
             let mut told = json!({ "right": right.level.name() });
-            text::insert(&mut told, "prefix", &right.prefix);
+            let (database, prefix) = right.place();
+            text::insert(&mut told, "prefix", prefix);
+            if let Some(database) = database.filter(|_| prefix != right.prefix) {
+                told["database"] = database.number().into();
+            }
             told
         };
         let user = |(name, user): (&String, &User)| {
@@ -378,6 +398,7 @@ mod tests {
         let (mut users, token) = (Users::default(), Token::generate("a", "jobs"));
         let args = |right, prefix: &[&str]| RightArgs {
             right,
+            database: None,
             prefix: prefix.iter().map(|p| (*p).into()).collect(),
         };
         let exit = |result: Result<bool, Failure>| result.map_err(|failure| failure.exit);
@@ -388,8 +409,8 @@ mod tests {
         let mut removed = |name: &str, right: Option<&users::Right>| {
             remove(&mut users, name, right).map_err(|failure| failure.exit)
         };
-        assert_eq!(removed("jobs", Some(&right_of(Level::Write, "a/"))), Ok(()));
-        assert_eq!(removed("jobs", Some(&right_of(Level::Write, "a/"))), Err(Exit::NotFound));
+        assert_eq!(removed("jobs", Some(&right_of(Level::Write, None, "a/"))), Ok(()));
+        assert_eq!(removed("jobs", Some(&right_of(Level::Write, None, "a/"))), Err(Exit::NotFound));
         assert_eq!((removed("jobs", None), removed("jobs", None)), (Ok(()), Err(Exit::NotFound)));
     }
 }

@@ -369,7 +369,10 @@ impl Backup {
             let end = (first..changed.len()).find(|number| !changed[*number]).unwrap_or(changed.len());
             let segment = Segment((first * index.segments / index.parts.len()) as u16);
             let page_token = convert::page_token_to(&Cursor { segment, after: Bytes::new() });
-            let mut scan = client.scan(ScanOptions { page_token, ..ScanOptions::default() }).include_lost();
+            let mut scan = client
+                .scan(ScanOptions { page_token, ..ScanOptions::default() })
+                .include_lost()
+                .all_databases();
             let begin = |number: usize| {
                 Writing::begin(folder, number, digests.get(number).and_then(Option::as_deref))
             };

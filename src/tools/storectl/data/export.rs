@@ -11,8 +11,10 @@ use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, Lines, text};
 use crate::client::{Client, ClientError, Scan, ScanOptions, Scanned};
+use crate::core::record::database::Database;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
+use crate::tools::storectl::shared::database;
 use crate::tools::storectl::shared::progress::Progress;
 use crate::tools::storectl::shared::target::Target;
 use bytes::Bytes;
@@ -38,7 +40,8 @@ const NOTES: &str = r#"Examples:
   storectl export | gzip > all.jsonl.gz
 
 Each line is a JSON object with key and value, or key_base64 and value_base64 if they are not UTF-8. Some
-have content_type and expires_at_ms (milliseconds since 1970), and with --versions all have version. A key
+have content_type and expires_at_ms (milliseconds since 1970), and with --versions all have version. Keys of
+Redis's databases 1 to 15 have database. Its hashes and sets keep their stored form and content_type. A key
 that exists during the whole export appears once; one that is added or deleted meanwhile may be missing.
 Each value is at least as new as when the export began. FILE appears when the export is complete, and then
 replaces an existing one. Until then, FILE.part and FILE.resume hold what is done so far. If too few
@@ -62,6 +65,10 @@ pub(crate) struct Export {
     #[arg(long)]
     escaped: bool,
 
+    /// Export only this database of Redis. Without it, a PREFIX is for database 0
+    #[arg(long, value_name = "NUMBER", value_parser = database)]
+    database: Option<Database>,
+
     /// The file to write. Without it, the lines go to stdout
     #[arg(short, long, value_name = "FILE", value_parser = path())]
     output: Option<PathBuf>,
@@ -84,6 +91,8 @@ pub(crate) struct Export {
 struct Note {
     ring: String,
     prefix_base64: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    database: Option<u8>,
     versions: bool,
     page_token_base64: String,
     /// The length of the durable, complete lines in `FILE.part`.
@@ -99,7 +108,7 @@ struct Note {
 impl Export {
     /// Runs the export. If it goes to a file, prints the number of keys on stdout.
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
-        let prefix = typed(&self.prefix, self.escaped)?;
+        let prefix = self.database.unwrap_or_default().stored(typed(&self.prefix, self.escaped)?);
         let care = self.care.strictly();
         let client = target.store(&care).await?;
         let retry_for = target.connect.asked_timeout.unwrap_or(RETRY_FOR);
@@ -113,8 +122,7 @@ impl Export {
         let page_token = text::from_base64(&part.note.page_token_base64);
         let page_token = page_token.map_err(|error| Failure::new(Exit::Conflict, error))?;
         let earlier = part.keys;
-        let mut scan =
-            client.scan(ScanOptions { prefix, page_token, ..ScanOptions::default() }).include_lost();
+        let mut scan = self.scan(&client, prefix, page_token);
         self.to_file(&client, &mut scan, &mut part, retry_for).await?;
         let (keys, lost) = (text::counted(part.keys, "key"), part.note.lost.unwrap_or(0));
         part.finish(path).map_err(|error| unwritable(path, &error))?;
@@ -123,8 +131,14 @@ impl Export {
         lost::check(lost, "exported")
     }
 
+    fn scan<'a>(&self, client: &'a Client, prefix: Bytes, page_token: Bytes) -> Scan<'a> {
+        let wants_all = self.database.is_none() && prefix.is_empty();
+        let scan = client.scan(ScanOptions { prefix, page_token, ..ScanOptions::default() }).include_lost();
+        if wants_all { scan.all_databases() } else { scan }
+    }
+
     async fn to_stdout(&self, client: &Client, prefix: Bytes, retry_for: Duration) -> Result<(), Failure> {
-        let mut scan = client.scan(ScanOptions { prefix, ..ScanOptions::default() }).include_lost();
+        let mut scan = self.scan(client, prefix, Bytes::new());
         let (mut lines, mut keys, mut lost) = (Lines::default(), 0, 0);
         let mut progress = Progress::new("export", !io::stdout().is_terminal());
         while let Some(found) = next(&mut scan, retry_for, |why| progress.at(keys, None, Some(why))).await {
@@ -180,6 +194,7 @@ impl Export {
         Note {
             ring: client.layout().ring.to_string(),
             prefix_base64: text::base64(prefix),
+            database: self.database.map(Database::number),
             versions: self.versions,
             page_token_base64: String::new(),
             bytes: 0,
@@ -348,6 +363,7 @@ impl Note {
         match () {
             () if !of_ring => Err(format!("it belongs to another ring, {:.8}", self.ring)),
             () if self.prefix_base64 != wanted.prefix_base64 => Err("it has another PREFIX".into()),
+            () if self.database != wanted.database => Err("it has another --database".into()),
             () if self.versions && !wanted.versions => Err("it was started with --versions".into()),
             () if !self.versions && wanted.versions => Err("it was started without --versions".into()),
             () if !care.accepts(self.consistency.into()) => {

@@ -1,17 +1,21 @@
-//! `storectl import`: stores keys and values from lines of JSON, as `storectl export` writes them.
+//! `storectl import`: stores keys and values from lines of JSON, as `storectl export` writes them, or
+//! [`from`] other stores.
 //!
 //! A thread reads the lines into chunks, and several chunks are sent to the ring at once. If two lines have the same
 //! key, the later one must win. So all keys of a chunk differ, and no two chunks that are being sent share a key.
 //!
 //! Progress counts chunks in their order: it is the line up to which everything is stored.
 
-mod foreign;
+mod advice;
+mod chunks;
+mod from;
 mod lines;
 mod sending;
 
 use super::note::{self, START_AGAIN};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
+use crate::cli::text::counted;
 use crate::cli::{self, Exit, Failure};
 use crate::client::Client;
 use crate::core::request::quorum::Consistency;
@@ -20,10 +24,11 @@ use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::progress::Progress;
 use crate::tools::storectl::shared::target::Target;
 use bytes::Bytes;
+use chunks::{Chunk, Chunks, LinePosition};
 use clap::Args;
+use from::Origin;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
-use lines::{Chunk, LinePosition};
 use sending::{Replaces, Sent, Tally, Trouble};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -47,7 +52,10 @@ const NOTES: &str = r#"Examples:
   storectl import --keep-going all.jsonl                skips broken lines, and counts them
   storectl import --only-newer all.jsonl                keeps values that were written since the export
   echo '{"key":"a","value":"apple"}' | storectl import
-  consul kv export | jq -c '.[] | {key, value_base64: .value}' | storectl import
+  storectl import --from redis://127.0.0.1:6379         all databases; a URL that ends in /1 reads only that one
+  etcdctl get "" --prefix -w json | storectl import --from etcd
+  consul kv export | storectl import --from consul
+  storectl import --from csv table.csv                  the first row names the columns `key` and `value`
 
 `storectl export --help` describes the format of the lines. Empty lines are skipped. Values keep the rest
 of their time to live; values that have expired are left out and counted. Each value is stored as a new
@@ -58,8 +66,11 @@ the ring. It still restores keys that were deleted since the export, and overwri
 written between its read and its write. The import stops at a broken line: all lines before it are stored,
 and none after it. Until the import is complete, FILE.imported holds its progress.
 
-Exit codes: 0 all stored, 2 wrong usage or a broken line, 3 unavailable, 4 broken lines were left out
-(--keep-going), or FILE has changed since the interrupted import, 5 outcome unknown. If the import fails,
+From Redis come strings, hashes, sets and sorted sets, with their expiry. Keys of Redis, etcd and Consul that
+the ring can't store are left out and counted, such as lists, or values of more than 1 MiB.
+
+Exit codes: 0 all stored, 2 wrong usage or a broken line, 3 unavailable, 4 keys or broken lines were left
+out, or FILE has changed since the interrupted import, 5 outcome unknown. If the import fails,
 a message says up to which line everything is stored."#;
 
 /// The options of `storectl import`.
@@ -69,6 +80,10 @@ pub(crate) struct Import {
     /// The file to read. Without it, or with `-`, the lines come from stdin
     #[arg(default_value = "-", hide_default_value = true, value_parser = path())]
     file: PathBuf,
+
+    /// Read from a running Redis (redis://HOST:PORT), or a FILE in the format `etcd`, `consul` or `csv`
+    #[arg(long, value_name = "SOURCE", value_parser = Origin::parse, conflicts_with_all = ["resume", "only_newer"])]
+    from: Option<Origin>,
 
     /// Continue an interrupted import of FILE
     #[arg(long)]
@@ -136,6 +151,9 @@ impl Import {
             let message = "--resume needs a FILE: with stdin, send only the lines that are not stored yet";
             return Err(Failure::new(Exit::Usage, message));
         }
+        if !stdin && matches!(self.from, Some(Origin::Redis(_))) {
+            return Err(Failure::new(Exit::Usage, "an import from Redis reads no FILE: leave it out"));
+        }
         if self.file.is_dir() {
             let folder = self.file.display();
             let message =
@@ -143,8 +161,9 @@ impl Import {
             return Err(Failure::new(Exit::Usage, message));
         }
         let mut file = if stdin { None } else { Some(self.open()?) };
-        // A pipe can be read only once.
-        let pipe = file.take_if(|file| !file.metadata().is_ok_and(|file| file.is_file()));
+        // A pipe can be read only once, and so can the files of other programs.
+        let pipe =
+            file.take_if(|file| self.from.is_some() || !file.metadata().is_ok_and(|file| file.is_file()));
         if pipe.is_some() && self.resume {
             let message = format!("--resume needs a file, and {} is none", self.file.display());
             return Err(Failure::new(Exit::Usage, message));
@@ -182,7 +201,36 @@ impl Import {
     pub(crate) fn of_backup(exactly: bool) -> Self {
         let care = Care { consistency: Level::Quorum, strict: true };
         let (resume, keep_going, only_newer, json) = (false, false, !exactly, false);
-        Import { file: PathBuf::new(), resume, keep_going, only_newer, exactly, concurrency: 4, care, json }
+        Import {
+            file: PathBuf::new(),
+            from: None,
+            resume,
+            keep_going,
+            only_newer,
+            exactly,
+            concurrency: 4,
+            care,
+            json,
+        }
+    }
+
+    /// What messages call an entry of the input.
+    fn unit(&self) -> &'static str {
+        self.from.as_ref().map_or("line", Origin::unit)
+    }
+
+    /// Reads the input after this place in a thread.
+    fn read(&self, input: Box<dyn Read + Send>, place: LinePosition) -> mpsc::Receiver<Chunk> {
+        let ((sender, receiver), from, versions) = (mpsc::channel(1), self.from.clone(), self.only_newer);
+        let keep_going = self.keep_going || from.as_ref().is_some_and(Origin::is_store);
+        let chunks = Chunks::new(sender, place, self.unit(), keep_going);
+        std::thread::spawn(move || {
+            chunks.fill(|chunks| match from {
+                Some(from) => from.read(input, chunks),
+                None => lines::read(input, versions, chunks),
+            })
+        });
+        receiver
     }
 
     fn replaces(&self) -> Replaces {
@@ -243,9 +291,7 @@ impl Import {
         source: Option<&Source>,
         length: Option<u64>,
     ) {
-        let (sender, mut chunks) = mpsc::channel::<Chunk>(1);
-        let (place, keep_going, only_newer) = (state.place, self.keep_going, self.only_newer);
-        std::thread::spawn(move || lines::read(input, place, keep_going, only_newer, &sender));
+        let mut chunks = self.read(input, state.place);
         let part = |place: LinePosition| length.map(|length| place.bytes as f64 / length.max(1) as f64);
         let (mut progress, trouble) = (Progress::new("import", length.is_some()), Trouble::default());
         let (before, begun, mut noted) = (state.tally.stored, state.place, None);
@@ -257,7 +303,7 @@ impl Import {
             let room = under_way.len() < usize::from(self.concurrency);
             if let Some(chunk) = waiting.take_if(|chunk| room && (under_way.is_empty() || apart(chunk))) {
                 keys.extend(chunk.lines.iter().map(|(_, line)| line.key.clone()));
-                under_way.push_back(sending::send(client, chunk, self.replaces(), &trouble));
+                under_way.push_back(sending::send(client, (chunk, self.unit()), self.replaces(), &trouble));
             }
             if under_way.is_empty() && waiting.is_none() && (ended || state.stopped.is_some()) {
                 return;
@@ -292,6 +338,13 @@ impl Import {
         }
         let State { place, tally, .. } = state;
         if let Some(Failure { exit, message }) = &state.stopped {
+            if self.from.is_some() {
+                let again =
+                    if *exit == Exit::Conflict { "" } else { ", and it does no harm to import them again" };
+                let so_far =
+                    if tally.stored == 0 { "nothing was stored".into() } else { format!("{tally}{again}") };
+                return Err(Failure::new(*exit, format!("{message}; {so_far}")));
+            }
             let lines = place.lines;
             let how = match source {
                 Some(source) if source.note_down(&state) => "continue with --resume",
@@ -312,6 +365,9 @@ impl Import {
         }
         match tally.broken {
             0 => Ok(()),
+            left_out if self.from.is_some() => {
+                Err(Failure::new(Exit::Conflict, format!("left out {}", counted(left_out, self.unit()))))
+            }
             1 => Err(Failure::new(Exit::Conflict, "one line was broken and left out")),
             broken => Err(Failure::new(Exit::Conflict, format!("{broken} lines were broken and left out"))),
         }

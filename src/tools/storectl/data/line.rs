@@ -3,6 +3,7 @@
 use crate::cli::text;
 use crate::client::{Found, Scanned};
 use crate::core::record::Version;
+use crate::core::record::database::Database;
 use crate::wire::convert;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,8 @@ use std::borrow::Cow;
 #[derive(Serialize, Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 struct Fields<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    database: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<Cow<'a, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -32,7 +35,7 @@ struct Fields<'a> {
 /// The content of a line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Line {
-    /// A valid key.
+    /// A valid key, as the ring stores it.
     pub(crate) key: Bytes,
     /// A value of a valid length.
     pub(crate) value: Bytes,
@@ -45,6 +48,17 @@ pub(crate) struct Line {
 }
 
 impl Line {
+    /// A value that doesn't expire. The error says why the ring can't store it.
+    pub(crate) fn new(database: u64, key: Bytes, value: Bytes, content_type: &str) -> Result<Self, String> {
+        let database = Database::new(database).ok_or("there are only the databases 0 to 15")?;
+        let stored = database.stored(key.clone());
+        convert::key(&key)
+            .and_then(|()| convert::key(&stored))
+            .and_then(|()| convert::value(&value, content_type))
+            .map_err(|error| error.to_string())?;
+        Ok(Line { key: stored, value, content_type: content_type.into(), expires_at_ms: None, version: None })
+    }
+
     /// Whether a value in the ring is this one.
     pub(crate) fn is(&self, found: &Found) -> bool {
         (&self.value, &self.content_type, self.expires_at_ms)
@@ -58,8 +72,10 @@ pub(crate) fn write(found: &Scanned, versions: bool) -> Result<String, serde_jso
         Ok(text) => (Some(Cow::Borrowed(text)), None),
         Err(base64) => (None, Some(base64)),
     };
-    let ((key, key_base64), (value, value_base64)) = (either(&found.key), either(&found.value));
+    let (database, key) = Database::of(&found.key);
+    let ((key, key_base64), (value, value_base64)) = (either(key), either(&found.value));
     serde_json::to_string(&Fields {
+        database: Some(database.number().into()).filter(|number| *number > 0),
         key,
         key_base64,
         value,
@@ -83,13 +99,10 @@ pub(crate) fn read(line: &[u8]) -> Result<Line, String> {
     })?;
     let key = one("key", fields.key, fields.key_base64)?;
     let value = one("value", fields.value, fields.value_base64)?;
-    let content_type = fields.content_type.into_owned();
-    convert::key(&key)
-        .and_then(|()| convert::value(&value, &content_type))
-        .map_err(|error| error.to_string())?;
+    let line = Line::new(fields.database.unwrap_or(0), key, value, &fields.content_type)?;
     let version = fields.version.as_deref().map(version).transpose()?;
     let expires_at_ms = fields.expires_at_ms.as_ref().map(milliseconds).transpose()?;
-    Ok(Line { key, value, content_type, expires_at_ms, version })
+    Ok(Line { expires_at_ms, version, ..line })
 }
 
 /// Reads a time. Some programs write whole numbers with a point. Fails for a time that is most likely in another unit:
@@ -134,9 +147,10 @@ mod tests {
             (b"\"q\"\n\\", "Ä\0\u{2028}".as_bytes(), Some(1_800_000_000_000)),
             (b"\xff\xfe", b"\x80", None),
             (b"k", b"", None),
+            (&Database::new(7).unwrap().stored("k".into()).to_vec(), b"", None),
         ] {
             let (version, content_type) = (Version { hlc: 0xabc, node: 0xf00 }, "text/plain".to_owned());
-            let (key, value) = (Bytes::from(key), Bytes::from(value));
+            let (key, value) = (Bytes::copy_from_slice(key), Bytes::from(value));
             let found = Scanned { key, value, version, content_type, expires_at_ms };
             for versions in [false, true] {
                 let text = write(&found, versions).unwrap();

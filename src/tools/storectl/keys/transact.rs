@@ -6,6 +6,7 @@ pub(super) mod words;
 use crate::cli::options::must_store;
 use crate::cli::{Exit, Failure, Lines, text};
 use crate::client::{OperationResult, TransactError};
+use crate::gateway::json::structures::readable;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::{MAX_MESSAGE_BYTES, status};
 use clap::Args;
@@ -91,7 +92,9 @@ fn read(file: &Path) -> Result<Vec<u8>, String> {
 
 fn as_text(key: &[u8], result: OperationResult) -> Option<String> {
     match result {
-        OperationResult::Got(Some(found)) => Some(format!("{} {}", quoted(key), quoted(&found.value))),
+        OperationResult::Got(Some(found)) => {
+            Some(format!("{} {}", quoted(key), quoted(&readable(&found.value, &found.content_type))))
+        }
         OperationResult::Got(None) => Some(quoted(key)),
         OperationResult::Incremented(sum, _) => Some(format!("{} {sum}", quoted(key))),
         OperationResult::Written(_) => None,

@@ -210,7 +210,7 @@ impl<W: Waiter> Coordinator<W> {
             return self.end(id, Ok(reply), now);
         };
         let needs_values = !scan.stretch.keys_only;
-        match page::hide(&mut reply, &scan.stretch.prefix) {
+        match page::hide(&mut reply, scan) {
             intents if intents.is_empty() => self.end(id, Ok(reply), now),
             intents => self.begin_lead(id, Box::new(Page::start(reply, intents, needs_values)), (0, 0)),
         }

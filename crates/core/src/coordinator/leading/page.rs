@@ -5,11 +5,11 @@
 //! one, the intent shows its new content, and the scan doesn't wait for a large transaction to clean up. A missing
 //! decision may have been deleted, so the key is then read again.
 
-use super::super::{Failure, Operation, Reply};
+use super::super::{Failure, Operation, Reply, Scanning};
 use super::plan::{Next, Part, Plan, Times, Window};
 use crate::mutants::{Mutant, planted};
 use crate::record::intent::AttemptId;
-use crate::record::{Record, Version, is_reserved};
+use crate::record::{Record, Version};
 use crate::request::quorum::Consistency;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -21,13 +21,13 @@ fn records(reply: &mut Reply) -> &mut [(Bytes, Record)] {
     reply.page.as_mut().map_or(&mut [], |page| &mut page.records)
 }
 
-/// Hides what it can in the reply to a scan of this prefix. Returns the intents that are left.
-pub(super) fn hide(reply: &mut Reply, prefix: &[u8]) -> Intents {
+/// Hides what it can in the reply to a scan. Returns the intents that are left.
+pub(super) fn hide(reply: &mut Reply, scan: &Scanning) -> Intents {
     let may_be_stale = reply.consistency == Consistency::One || planted(Mutant::IntentScannedAsOld);
     let mut intents = Intents::new();
     for (at, (key, record)) in records(reply).iter_mut().enumerate() {
         match record.intent() {
-            _ if is_reserved(key) && !is_reserved(prefix) => *record = Record::tombstone(record.version),
+            _ if !scan.shows(key) => *record = Record::tombstone(record.version),
             Some(intent) if may_be_stale => *record = intent.old,
             Some(intent) => intents.entry(intent.attempt).or_default().push(at),
             None => {}

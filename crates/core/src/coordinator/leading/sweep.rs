@@ -113,7 +113,7 @@ impl Plan for Sweep {
             (Stage::Scan(after), Some(first)) => {
                 let (segment, prefix, after) = (self.segment(*first), Bytes::new(), after.clone());
                 let stretch = Stretch { segment, prefix, after, keys_only: true, max_bytes: PAGE_BYTES };
-                let scanning = Scanning { stretch, is_local: false, pages: Vec::new(), silent: Vec::new() };
+                let scanning = Scanning::of(stretch);
                 out.push(Next::ask(0, Bytes::new(), Operation::Scan(Box::new(scanning)), deadline));
             }
             _ => out.push(delete(self.decision.clone(), now)),

@@ -26,7 +26,7 @@ impl Rig {
     fn scanned(&mut self, keys_only: bool) -> Record {
         let (prefix, after) = Default::default();
         let stretch = Stretch { segment: Segment(0), prefix, after, keys_only, max_bytes: 100 };
-        let scanning = Scanning { stretch, is_local: false, pages: Vec::new(), silent: Vec::new() };
+        let scanning = Scanning::of(stretch);
         let reply = self.run(Request { operation: Operation::Scan(Box::new(scanning)), ..get("") });
         reply.unwrap().page.unwrap().records.remove(0).1
     }

@@ -298,7 +298,7 @@ fn a_read_and_a_scan_do_not_wait_until_a_large_transaction_has_cleaned_up() {
     until_ended(&mut rig, 0);
     let (prefix, after) = Default::default();
     let stretch = Stretch { segment: Segment(0), prefix, after, keys_only: false, max_bytes: 1 << 20 };
-    let scanning = Scanning { stretch, is_local: false, pages: Vec::new(), silent: Vec::new() };
+    let scanning = Scanning::of(stretch);
     let scan = Request { operation: Operation::Scan(Box::new(scanning)), ..get("") };
     rig.submit([get(&(KEYS - 1).to_string()), scan]);
     (1..=2).for_each(|request| until_ended(&mut rig, request));

@@ -124,7 +124,7 @@ impl Restore {
         if named.is_some() || ids.any(|id| index.ring_ids.contains(&id)) {
             return Ok(());
         }
-        let mut scan = client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() });
+        let mut scan = client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() }).all_databases();
         match next(&mut scan, RETRY_FOR, |_| {}).await {
             None => Ok(()),
             Some(Err(error)) => Err(error.into()),
@@ -146,7 +146,7 @@ impl Restore {
         let again = |failure: Failure| {
             Failure::new(failure.exit, format!("{}; run the same command again to continue", failure.message))
         };
-        let mut scan = client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() });
+        let mut scan = client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() }).all_databases();
         // The ring lists its keys by segments. So only the parts with the keys of one segment are needed at a time.
         let (mut parts, mut at) = (BTreeMap::<usize, HashSet<Bytes>>::new(), None);
         let (mut progress, mut deleted) = (Progress::new("delete", false), 0);

@@ -1,113 +1,34 @@
-//! Reads the lines of an import in chunks.
+//! Reads lines of JSON, as `storectl export` writes them.
 
-use super::foreign;
-use crate::cli::{Exit, Failure, notice};
-use crate::tools::storectl::TOOL;
+use super::advice;
+use super::chunks::{CHUNK_BYTES, Chunks};
+use crate::cli::{Exit, Failure};
 use crate::tools::storectl::data::line::{self, Line};
-use serde::{Deserialize, Serialize};
-use std::collections::HashSet;
 use std::io::{self, BufRead, BufReader, Read};
-use tokio::sync::mpsc::Sender;
 
 /// The longest line, in bytes: enough for a value of 1 MiB in which every byte is escaped, and a key.
-const MAX_LINE_BYTES: u64 = 8 << 20;
+pub(super) const MAX_LINE_BYTES: u64 = 8 << 20;
 
-/// The most lines in a chunk.
-const CHUNK_LINES: usize = 1000;
+/// Some editors begin a file with this.
+pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// A chunk ends with the line in which it reaches this length.
-const CHUNK_BYTES: u64 = 1 << 20;
-
-/// The most broken lines that are reported one by one.
-const TOLD: u64 = 20;
-
-/// A position between two lines.
-#[derive(Serialize, Deserialize, Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(super) struct LinePosition {
-    /// The number of lines before it.
-    pub(super) lines: u64,
-    /// The number of bytes before it.
-    pub(super) bytes: u64,
-}
-
-/// Lines whose keys all differ.
-#[derive(Default)]
-pub(super) struct Chunk {
-    /// The lines with their numbers, which start at 1.
-    pub(super) lines: Vec<(u64, Line)>,
-    /// The position after the last line.
-    pub(super) end: LinePosition,
-    /// The number of broken lines that were left out.
-    pub(super) broken: u64,
-    /// Why reading stopped before the end of the input.
-    pub(super) stop: Option<Failure>,
-}
-
-/// Reads lines from `from` on and sends them to `chunks`. Stops at the end of the input, at a broken line unless
-/// `keep_going` is set, or when the receiver is gone.
-pub(super) fn read(
-    input: impl Read,
-    from: LinePosition,
-    keep_going: bool,
-    versions: bool,
-    chunks: &Sender<Chunk>,
-) {
-    let mut input = BufReader::with_capacity(CHUNK_BYTES as usize, input);
-    let (mut chunk, mut keys) = (Chunk { end: from, ..Chunk::default() }, HashSet::new());
-    let (mut at, mut begun, mut told, mut text) = (from, from, 0, Vec::new());
+/// Adds all lines of an input. `versions` says whether each needs a version.
+pub(super) fn read(input: impl Read, versions: bool, chunks: &mut Chunks) -> Result<(), Failure> {
+    let (mut input, mut text) = (BufReader::with_capacity(CHUNK_BYTES as usize, input), Vec::new());
     loop {
         // The input may be a slow pipe: when its buffer is empty, send the lines that are there before reading on.
-        let idle = input.buffer().is_empty();
-        let full = chunk.lines.len() >= CHUNK_LINES || at.bytes - begun.bytes >= CHUNK_BYTES;
-        if (idle || full) && at != begun {
-            if chunks.blocking_send(std::mem::take(&mut chunk)).is_err() {
-                return;
-            }
-            (chunk.end, begun) = (at, at);
-            keys.clear();
+        if input.buffer().is_empty() {
+            chunks.send()?;
         }
-        let count = match next(&mut input, &mut text) {
-            Ok(0) => break,
-            Ok(count) => count,
-            Err(error) => {
-                chunk.stop =
-                    Some(Failure::new(Exit::Usage, format!("can't read line {}: {error}", at.lines + 1)));
-                break;
-            }
-        };
-        let number = at.lines + 1;
-        // Some editors begin a file with a byte order mark.
-        let text = text.strip_prefix(b"\xef\xbb\xbf").filter(|_| number == 1).unwrap_or(&text);
-        match parsed(text, count, versions) {
-            Ok(Some(line)) => {
-                if !keys.insert(line.key.clone()) {
-                    if chunks.blocking_send(std::mem::take(&mut chunk)).is_err() {
-                        return;
-                    }
-                    begun = at;
-                    keys = HashSet::from([line.key.clone()]);
-                }
-                chunk.lines.push((number, line));
-            }
-            Ok(None) => {}
-            Err(why) if keep_going => {
-                chunk.broken += 1;
-                told += 1;
-                match told {
-                    ..=TOLD => notice(TOOL, &format!("line {number} is left out: {why}")),
-                    _ if told == TOLD + 1 => notice(TOOL, "further broken lines are only counted"),
-                    _ => {}
-                }
-            }
-            Err(why) => {
-                chunk.stop = Some(Failure::new(Exit::Usage, format!("line {number}: {why}")));
-                break;
-            }
+        let number = chunks.end().lines + 1;
+        let unreadable = |error| Failure::new(Exit::Usage, format!("can't read line {number}: {error}"));
+        let bytes = next(&mut input, &mut text).map_err(unreadable)?;
+        if bytes == 0 {
+            return Ok(());
         }
-        at = LinePosition { lines: number, bytes: at.bytes + count };
-        chunk.end = at;
+        let text = text.strip_prefix(BYTE_ORDER_MARK).filter(|_| number == 1).unwrap_or(&text);
+        chunks.add(parsed(text, bytes, versions), bytes)?;
     }
-    let _nobody_waits = chunks.blocking_send(chunk);
 }
 
 /// Reads the next line and returns its length. Of a line that is too long, `text` gets only the beginning.
@@ -129,7 +50,7 @@ fn parsed(text: &[u8], bytes: u64, versions: bool) -> Result<Option<Line>, Strin
     if text.is_empty() {
         return Ok(None);
     }
-    match line::read(text).map_err(|why| foreign::advice(text).unwrap_or(why))? {
+    match line::read(text).map_err(|why| advice::for_line(text).map_or(why, String::from))? {
         Line { version: None, .. } if versions => Err("it has no `version`, which --only-newer needs".into()),
         line => Ok(Some(line)),
     }
@@ -138,14 +59,12 @@ fn parsed(text: &[u8], bytes: u64, versions: bool) -> Result<Option<Line>, Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::sync::mpsc;
+    use crate::tools::storectl::data::import::chunks::tests::collect;
+    use crate::tools::storectl::data::import::chunks::{Chunk, LinePosition};
 
     /// The chunks of this text.
     fn chunks(text: &[u8], from: LinePosition, keep_going: bool) -> Vec<Chunk> {
-        let (sender, mut receiver) = mpsc::channel(1000);
-        read(text, from, keep_going, false, &sender);
-        drop(sender);
-        std::iter::from_fn(|| receiver.blocking_recv()).collect()
+        collect((from, "line", keep_going), |chunks| read(text, false, chunks))
     }
 
     fn numbers(chunk: &Chunk) -> Vec<u64> {

@@ -1,6 +1,6 @@
 //! Sends the lines of an import to the ring, one chunk at a time.
 
-use super::lines::{Chunk, LinePosition};
+use super::chunks::{Chunk, LinePosition};
 use crate::cli::Failure;
 use crate::cli::text::{counted, now_ms};
 use crate::client::{Client, ClientError, Done, Item, PutOptions, ScanOptions};
@@ -84,6 +84,9 @@ pub(super) enum Replaces {
 /// The error because of which lines are being retried, if any are.
 pub(super) type Trouble = RefCell<Option<String>>;
 
+/// An error, with the number of its line.
+type OnLine = (u64, ClientError);
+
 /// The result of sending a chunk.
 pub(super) struct Sent {
     /// The keys of its lines.
@@ -100,13 +103,21 @@ pub(super) struct Sent {
 }
 
 /// Stores a chunk, with retries.
-pub(super) async fn send(client: &Client, chunk: Chunk, replaces: Replaces, trouble: &Trouble) -> Sent {
+pub(super) async fn send(
+    client: &Client,
+    (chunk, unit): (Chunk, &str),
+    replaces: Replaces,
+    trouble: &Trouble,
+) -> Sent {
     let Chunk { lines, end, broken, stop } = chunk;
     let keys = lines.iter().map(|(_, line)| line.key.clone()).collect();
     let mut tally = Tally { broken, ..Tally::default() };
     let (achieved, failed) = match store(client, lines, replaces, &mut tally, trouble).await {
         Ok(achieved) => (achieved, None),
-        Err(failure) => (None, Some(failure)),
+        Err((number, error)) => {
+            let message = format!("{unit} {number}: {error}");
+            (None, Some(Failure::new(Failure::from(error).exit, message)))
+        }
     };
     Sent { keys, end, tally, achieved, failed: failed.is_some(), failure: failed.or(stop) }
 }
@@ -126,15 +137,14 @@ async fn store(
     replaces: Replaces,
     tally: &mut Tally,
     trouble: &Trouble,
-) -> Result<Option<Consistency>, Failure> {
+) -> Result<Option<Consistency>, OnLine> {
     let mut puts = Vec::new();
     if replaces != Replaces::All {
         let gets = lines.iter().map(|(number, line)| (*number, Item::Get(line.key.clone()))).collect();
         for ((number, line), found) in lines.iter().zip(carried_out(client, gets, trouble).await?) {
             let found = match found {
                 Ended::Lost if replaces == Replaces::Older => {
-                    let condition =
-                        lost_version(client, line).await.map_err(|error| on_line(*number, error))?;
+                    let condition = lost_version(client, line).await.map_err(|error| (*number, error))?;
                     puts.push((*number, put(line, Some(condition))));
                     continue;
                 }
@@ -203,11 +213,6 @@ async fn lost_version(client: &Client, line: &Line) -> Result<Condition, ClientE
     Ok(Condition::Version(version))
 }
 
-fn on_line(number: u64, error: ClientError) -> Failure {
-    let message = format!("line {number}: {error}");
-    Failure::new(Failure::from(error).exit, message)
-}
-
 /// The request that stores a line if this condition holds; `None` if its value has expired.
 fn put(line: &Line, condition: Option<Condition>) -> Option<Item> {
     let ttl = match line.expires_at_ms {
@@ -229,7 +234,7 @@ async fn carried_out(
     client: &Client,
     items: Vec<(u64, Item)>,
     trouble: &Trouble,
-) -> Result<Vec<Ended>, Failure> {
+) -> Result<Vec<Ended>, OnLine> {
     let mut ended: Vec<Option<Ended>> = items.iter().map(|_| None).collect();
     let mut pause = FIRST_PAUSE;
     for tries in 1.. {
@@ -249,7 +254,7 @@ async fn carried_out(
                 Err(error) if error.is_value_lost() && matches!(items[at].1, Item::Get(_)) => {
                     ended[at] = Some(Ended::Lost);
                 }
-                Err(error) if tries == TRIES || is_final(&error) => return Err(on_line(items[at].0, error)),
+                Err(error) if tries == TRIES || is_final(&error) => return Err((items[at].0, error)),
                 Err(passes) => drop(trouble.replace(Some(passes.to_string()))),
             }
         }

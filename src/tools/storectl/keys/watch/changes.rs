@@ -4,6 +4,7 @@
 use crate::cli::{Exit, Failure, notice};
 use crate::client::{Event, Found, Watch};
 use crate::core::record::Version;
+use crate::gateway::json::structures::readable;
 use crate::tools::storectl::TOOL;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -96,7 +97,10 @@ impl Changes {
 
     async fn receive(&mut self) -> Result<(), Failure> {
         match self.watch.next().await? {
-            Event::Put(key, found) => self.add(key, Change::Put(found)),
+            Event::Put(key, mut found) => {
+                found.value = readable(&found.value, &found.content_type);
+                self.add(key, Change::Put(found));
+            }
             Event::Delete { key, expired_at_ms: None, .. } => self.add(key, Change::Delete),
             Event::Delete { key, .. } => self.add(key, Change::Expire),
             Event::Reset => self.unlisted = self.versions.keys().cloned().collect(),

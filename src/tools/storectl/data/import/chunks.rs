@@ -1,0 +1,149 @@
+//! Collects the entries of an input into chunks, for the task that sends them.
+
+use crate::cli::{Exit, Failure, notice};
+use crate::tools::storectl::TOOL;
+use crate::tools::storectl::data::line::Line;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
+use tokio::sync::mpsc::Sender;
+
+/// The most lines in a chunk.
+const CHUNK_LINES: usize = 1000;
+
+/// A chunk ends with the line in which it reaches this length.
+pub(super) const CHUNK_BYTES: u64 = 1 << 20;
+
+/// The most broken entries that are reported one by one.
+const TOLD: u64 = 20;
+
+/// A position between two lines, or other entries of an input.
+#[derive(Serialize, Deserialize, Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(super) struct LinePosition {
+    /// The number of lines before it.
+    pub(super) lines: u64,
+    /// The number of bytes before it.
+    pub(super) bytes: u64,
+}
+
+/// Lines whose keys all differ.
+#[derive(Default)]
+pub(super) struct Chunk {
+    /// The lines with their numbers, which start at 1.
+    pub(super) lines: Vec<(u64, Line)>,
+    /// The position after the last line.
+    pub(super) end: LinePosition,
+    /// The number of broken lines that were left out.
+    pub(super) broken: u64,
+    /// Why reading stopped before the end of the input.
+    pub(super) stop: Option<Failure>,
+}
+
+/// See the module's documentation.
+pub(super) struct Chunks {
+    sender: Sender<Chunk>,
+    /// What messages call an entry, such as "line".
+    unit: &'static str,
+    /// Whether broken entries are left out. Otherwise the first one ends the import.
+    keep_going: bool,
+    chunk: Chunk,
+    keys: HashSet<Bytes>,
+    /// Where the chunk begins.
+    begun: LinePosition,
+    broken: u64,
+}
+
+impl Chunks {
+    /// Chunks of the entries after `from`.
+    pub(super) fn new(
+        sender: Sender<Chunk>,
+        from: LinePosition,
+        unit: &'static str,
+        keep_going: bool,
+    ) -> Self {
+        let chunk = Chunk { end: from, ..Chunk::default() };
+        Chunks { sender, unit, keep_going, chunk, keys: HashSet::new(), begun: from, broken: 0 }
+    }
+
+    /// Lets `read` add the entries of an input. Its failure ends the import after the entries before it.
+    pub(super) fn fill(mut self, read: impl FnOnce(&mut Self) -> Result<(), Failure>) {
+        self.chunk.stop = read(&mut self).err();
+        let _nobody_waits = self.sender.blocking_send(self.chunk);
+    }
+
+    /// The position after the last entry.
+    pub(super) fn end(&self) -> LinePosition {
+        self.chunk.end
+    }
+
+    /// Adds the next entry, which had so many bytes in the input. It is a line, empty, or broken.
+    pub(super) fn add(&mut self, entry: Result<Option<Line>, String>, bytes: u64) -> Result<(), Failure> {
+        let (number, unit) = (self.end().lines + 1, self.unit);
+        match entry {
+            Ok(Some(line)) => {
+                if self.keys.contains(&line.key) {
+                    self.send()?;
+                }
+                self.keys.insert(line.key.clone());
+                self.chunk.lines.push((number, line));
+            }
+            Ok(None) => {}
+            Err(why) if self.keep_going => {
+                (self.chunk.broken, self.broken) = (self.chunk.broken + 1, self.broken + 1);
+                match self.broken {
+                    ..=TOLD => notice(TOOL, &format!("{unit} {number} is left out: {why}")),
+                    next if next == TOLD + 1 => {
+                        notice(TOOL, &format!("further such {unit}s are only counted"))
+                    }
+                    _ => {}
+                }
+            }
+            Err(why) => return Err(Failure::new(Exit::Usage, format!("{unit} {number}: {why}"))),
+        }
+        self.chunk.end = LinePosition { lines: number, bytes: self.end().bytes + bytes };
+        let is_full =
+            self.chunk.lines.len() >= CHUNK_LINES || self.end().bytes - self.begun.bytes >= CHUNK_BYTES;
+        if is_full { self.send() } else { Ok(()) }
+    }
+
+    /// Sends the entries that were added so far.
+    pub(super) fn send(&mut self) -> Result<(), Failure> {
+        let end = self.end();
+        if std::mem::replace(&mut self.begun, end) == end {
+            return Ok(());
+        }
+        self.keys.clear();
+        let chunk = std::mem::replace(&mut self.chunk, Chunk { end, ..Chunk::default() });
+        self.sender
+            .blocking_send(chunk)
+            .map_err(|_gone| Failure::new(Exit::Unavailable, "the import has ended"))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::super::from::Origin;
+    use super::*;
+
+    /// All chunks of an input.
+    pub(in super::super) fn collect(
+        (from, unit, keep_going): (LinePosition, &'static str, bool),
+        read: impl FnOnce(&mut Chunks) -> Result<(), Failure>,
+    ) -> Vec<Chunk> {
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(1000);
+        Chunks::new(sender, from, unit, keep_going).fill(read);
+        std::iter::from_fn(|| receiver.blocking_recv()).collect()
+    }
+
+    /// The entries of a file as `KEY=VALUE`, or the message with which it fails.
+    pub(in super::super) fn read(origin: Origin, input: &[u8]) -> Result<String, String> {
+        let mut all =
+            collect((LinePosition::default(), origin.unit(), false), |chunks| origin.read(input, chunks));
+        if let Some(stop) = all.last_mut().and_then(|last| last.stop.take()) {
+            return Err(stop.message);
+        }
+        let lines = all.iter().flat_map(|chunk| &chunk.lines);
+        let lines: Vec<_> = lines.map(|(_, line)| [&line.key[..], b"=", &line.value].concat()).collect();
+        Ok(String::from_utf8(lines.join(&b' ')).unwrap())
+    }
+}
