@@ -3,8 +3,8 @@
 #
 #   test.sh [DIRECTORY OF storeserver]      default: target/debug of this repository
 #
-# It writes only to target/clients. If Python, Node, a C++ compiler or gRPC for C++ is missing, it installs
-# them with apt-get.
+# It writes only to target/clients and target/libraries. If Python, Node, a C++ compiler, gRPC for C++, curl or
+# redis_exporter is missing, it installs them with apt-get.
 set -euo pipefail
 
 passed=0 failed=0 pids=()
@@ -50,6 +50,7 @@ python3 -c 'import ensurepip, venv' 2>/dev/null || apt_install python3 python3-v
     pkg-config --exists grpc++ protobuf libcrypto; } >/dev/null ||
     apt_install g++ make pkg-config protobuf-compiler protobuf-compiler-grpc libprotobuf-dev libgrpc++-dev \
         libssl-dev
+{ command -v curl && command -v prometheus-redis-exporter; } >/dev/null || apt_install curl prometheus-redis-exporter
 
 # Compile the C++ client while the packages of the others are downloaded.
 make --silent -j 2 -C "$here/cpp" OUT="$work/cpp" 2>"$work/logs/make" &
@@ -209,6 +210,7 @@ check 'the routing test in C++' 0 '' "$work/cpp/test_routing" "$root/testdata/ri
 
 check 'redis-py' 0 '' "$python" "$root/tests/clients_of_redis/check.py" "$at"
 check 'node-redis' 0 '' node "$work/redis/check.mjs" "$at"
+check 'libraries for Redis, while a node is killed' 0 '' bash "$root/tests/clients_of_redis/libraries.sh" "$binaries"
 
 # ---- Recipes --------------------------------------------------------------------------------
 
