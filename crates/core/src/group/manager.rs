@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A renewal that changes no claim waits for others until this part of its lease has passed since the last write.
-const BATCH: u32 = 40;
+const BATCH: u32 = 25;
 
 /// A manager reads the leases this often in the lease of a worker at another node. It ends such a lease that much late.
 const READS_PER_LEASE: u32 = 20;
