@@ -380,14 +380,9 @@ impl<W: Waiter> Coordinator<W> {
             self.turns.leave(token, id);
             self.due.push_back(Due::Key(token));
         }
-        let has_only_waited = match &result {
-            Err(Failure::PutOff) => true,
-            // The lead of a transaction decides itself whether that begins again.
-            Err(Failure::Overloaded | Failure::CoordinatorOverloaded) => {
-                !matches!(self.requests[id].request.operation, Operation::Transact(_))
-            }
-            _ => false,
-        };
+        // The lead of a transaction decides itself whether that begins again.
+        let has_only_waited = result.as_ref().is_err_and(Failure::has_only_waited)
+            && !matches!(self.requests[id].request.operation, Operation::Transact(_));
         if let (true, Limit::Patient(timeout)) = (has_only_waited, self.requests[id].limit) {
             let pending = &mut self.requests[id];
             (pending.since, pending.deadline) = (now.moment, now.moment + timeout);

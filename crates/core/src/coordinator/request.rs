@@ -385,6 +385,11 @@ pub enum Excess {
 }
 
 impl Failure {
+    /// Whether the request has only waited for others, so that a patient one can begin again.
+    pub(super) fn has_only_waited(&self) -> bool {
+        matches!(self, Failure::PutOff | Failure::Overloaded | Failure::CoordinatorOverloaded)
+    }
+
     /// Whether a write may have been done.
     pub fn is_unknown(&self) -> bool {
         matches!(

@@ -243,9 +243,10 @@ impl<W: Waiter> Coordinator<W> {
         result: Result<Reply, Failure>,
         now: &Now<'_>,
     ) {
-        let is_progress = matches!(result, Ok(_) | Err(Failure::PutOff));
-        let extended = is_progress.then(|| self.extend_deadline(id, now)).flatten();
-        if let (Err(Failure::PutOff), Some(deadline)) = (&result, extended) {
+        // A later step has to go to the node that holds its key.
+        let may_repeat = result.as_ref().is_err_and(Failure::has_only_waited) && !request.continues();
+        let extended = (result.is_ok() || may_repeat).then(|| self.extend_deadline(id, now)).flatten();
+        if let (true, Some(deadline)) = (may_repeat, extended) {
             return self.ask(request, Asker::Lead(id, number), None, deadline);
         }
         let result = result.map_err(|why| if why == Failure::PutOff { Failure::KeyBusy } else { why });

@@ -255,6 +255,17 @@ fn a_patient_transaction_begins_again_with_a_new_timeout() {
 }
 
 #[test]
+fn a_patient_transaction_asks_again_for_a_key_whose_coordinator_is_overloaded() {
+    let mut rig = Rig::transacting(OUTSIDER);
+    let patient = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
+    rig.submit_as([transfer()], |submitted| submitted.limit = patient);
+    let asked = rig.forwards.len();
+    rig.reply(rig.away()[0], Err(Failure::CoordinatorOverloaded));
+    assert_eq!((&rig.results[0], rig.forwards.len()), (&None, asked));
+    assert!(rig.forwards.iter().all(|(.., request)| request.lock().is_some()));
+}
+
+#[test]
 fn a_leader_that_was_silent_for_a_while_hears_which_keys_it_has_lost() {
     let mut rig = Rig::transacting(A);
     rig.lock_for_other();
