@@ -15,7 +15,13 @@ pub fn readable(value: &Bytes, content_type: &str) -> Bytes {
     };
     let entries = entries.iter();
     let shown: Value = match kind {
-        Kind::Hash => entries.map(|entry| (field(entry.name), text(entry.value))).collect(),
+        Kind::Hash if entries.clone().all(|entry| str::from_utf8(entry.name).is_ok()) => {
+            entries.map(|entry| (String::from_utf8_lossy(entry.name), text(entry.value))).collect()
+        }
+        // JSON has only texts as names. If all are escaped, no two become the same.
+        Kind::Hash => {
+            entries.map(|entry| (entry.name.escape_ascii().to_string(), text(entry.value))).collect()
+        }
         Kind::Set => entries.map(|entry| text(entry.name)).collect(),
         Kind::SortedSet => entries.map(scored).collect(),
     };
@@ -24,11 +30,6 @@ pub fn readable(value: &Bytes, content_type: &str) -> Bytes {
 
 fn text(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| json!({ "base64": STANDARD.encode(bytes) }), Value::from)
-}
-
-/// JSON has only texts as names, so other bytes are escaped.
-fn field(name: &[u8]) -> String {
-    str::from_utf8(name).map_or_else(|_| name.escape_ascii().to_string(), String::from)
 }
 
 /// JSON has no infinite numbers, so those are texts.

@@ -54,7 +54,8 @@ fn expected_arguments(name: &str) -> Option<i64> {
 }
 
 fn unknown(name: &str) -> String {
-    let why = left_out(name).unwrap_or_else(|| "docs/redis.md lists those that thrifty has".into());
+    let why = left_out(name)
+        .unwrap_or_else(|| "thrifty's manual lists those that it has, on the page for Redis".into());
     format!("ERR unknown command '{name}': {why}")
 }
 

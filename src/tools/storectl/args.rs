@@ -72,7 +72,7 @@ pub(crate) enum Command {
     Watch(Watch),
     /// Write keys and values as lines of JSON
     Export(Export),
-    /// Store keys and values from lines of JSON, as `export` writes them
+    /// Store the keys of an export, or those of Redis, etcd, Consul or a table
     Import(Import),
     /// Save all keys in a folder. The next time, only what has changed since then
     Backup(Backup),

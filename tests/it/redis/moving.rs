@@ -65,8 +65,10 @@ fn an_import_from_redis_keeps_all_that_fits_and_counts_the_rest() {
     let ended = import(&format!("redis://{address}"));
     assert_eq!((ended.code, &ended.stdout[..]), (Some(4), &b"stored 21 keys\n"[..]));
     assert!(words.iter().all(|word| ended.stderr.contains(word)), "{ended:?}");
+    import(&format!("redis://{address}?db=1")).fails(2, &["PORT/DATABASE"]);
     cmd("CONFIG").arg(&["SET", "requirepass", "secret"]).exec(&mut theirs).unwrap();
-    import(&format!("redis://:wrong@{address}")).fails(2, &["Redis refuses this user", "nothing was stored"]);
+    import(&format!("redis://{address}")).fails(2, &["NOAUTH", "redis://USER:PASSWORD@HOST"]);
+    import(&format!("redis://:wrong@{address}")).fails(2, &["it refuses this user", "nothing was stored"]);
 }
 
 #[test]

@@ -24,7 +24,7 @@ use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::progress::Progress;
 use crate::tools::storectl::shared::target::Target;
 use bytes::Bytes;
-use chunks::{Chunk, Chunks, LinePosition};
+use chunks::{Chunk, Chunks, LinePosition, Unit};
 use clap::Args;
 use from::Origin;
 use futures_util::StreamExt;
@@ -214,16 +214,14 @@ impl Import {
         }
     }
 
-    /// What messages call an entry of the input.
-    fn unit(&self) -> &'static str {
-        self.from.as_ref().map_or("line", Origin::unit)
+    fn unit(&self) -> Unit {
+        self.from.as_ref().map_or(Some("line"), Origin::unit)
     }
 
     /// Reads the input after this place in a thread.
     fn read(&self, input: Box<dyn Read + Send>, place: LinePosition) -> mpsc::Receiver<Chunk> {
         let ((sender, receiver), from, versions) = (mpsc::channel(1), self.from.clone(), self.only_newer);
-        let keep_going = self.keep_going || from.as_ref().is_some_and(Origin::is_store);
-        let chunks = Chunks::new(sender, place, self.unit(), keep_going);
+        let chunks = Chunks::new(sender, place, self.unit(), self.keep_going);
         std::thread::spawn(move || {
             chunks.fill(|chunks| match from {
                 Some(from) => from.read(input, chunks),
@@ -340,7 +338,7 @@ impl Import {
         if let Some(Failure { exit, message }) = &state.stopped {
             if self.from.is_some() {
                 let again =
-                    if *exit == Exit::Conflict { "" } else { ", and it does no harm to import them again" };
+                    if *exit == Exit::Conflict { "" } else { ", and it does no harm to repeat the import" };
                 let so_far =
                     if tally.stored == 0 { "nothing was stored".into() } else { format!("{tally}{again}") };
                 return Err(Failure::new(*exit, format!("{message}; {so_far}")));
@@ -365,9 +363,10 @@ impl Import {
         }
         match tally.broken {
             0 => Ok(()),
-            left_out if self.from.is_some() => {
-                Err(Failure::new(Exit::Conflict, format!("left out {}", counted(left_out, self.unit()))))
-            }
+            left_out if self.from.is_some() => Err(Failure::new(
+                Exit::Conflict,
+                format!("left out {}", counted(left_out, self.unit().unwrap_or("key"))),
+            )),
             1 => Err(Failure::new(Exit::Conflict, "one line was broken and left out")),
             broken => Err(Failure::new(Exit::Conflict, format!("{broken} lines were broken and left out"))),
         }

@@ -2,8 +2,8 @@
 
 use crate::cli::text;
 use crate::client::{Found, Scanned};
-use crate::core::record::Version;
 use crate::core::record::database::Database;
+use crate::core::record::{MAX_KEY_BYTES, Version};
 use crate::wire::convert;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -47,13 +47,26 @@ pub(crate) struct Line {
     pub(crate) version: Option<Version>,
 }
 
+/// A key for a message, with its database unless that is 0.
+pub(crate) fn named(database: u64, key: &[u8]) -> String {
+    /// So much of a key is enough to find it.
+    const SHOWN_BYTES: usize = 200;
+    let (shown, rest) = key.split_at(key.len().min(SHOWN_BYTES));
+    let rest = if rest.is_empty() { "" } else { "..." };
+    let place = if database == 0 { String::new() } else { format!(" of database {database}") };
+    format!("the key \"{}{rest}\"{place}", text::escape(shown))
+}
+
 impl Line {
     /// A value that doesn't expire. The error says why the ring can't store it.
     pub(crate) fn new(database: u64, key: Bytes, value: Bytes, content_type: &str) -> Result<Self, String> {
         let database = Database::new(database).ok_or("there are only the databases 0 to 15")?;
         let stored = database.stored(key.clone());
+        if database != Database::default() && stored.len() > MAX_KEY_BYTES {
+            let (most, length) = (MAX_KEY_BYTES - database.prefix().len(), key.len());
+            return Err(format!("a key of this database has at most {most} bytes, this one has {length}"));
+        }
         convert::key(&key)
-            .and_then(|()| convert::key(&stored))
             .and_then(|()| convert::value(&value, content_type))
             .map_err(|error| error.to_string())?;
         Ok(Line { key: stored, value, content_type: content_type.into(), expires_at_ms: None, version: None })

@@ -39,12 +39,15 @@ pub(super) struct Chunk {
     pub(super) stop: Option<Failure>,
 }
 
+/// What messages call the numbered entries of a file, such as "line". Those of another store are named by their keys.
+pub(super) type Unit = Option<&'static str>;
+
 /// See the module's documentation.
 pub(super) struct Chunks {
     sender: Sender<Chunk>,
-    /// What messages call an entry, such as "line".
-    unit: &'static str,
-    /// Whether broken entries are left out. Otherwise the first one ends the import.
+    unit: Unit,
+    /// Whether broken entries of a file are left out. Otherwise the first one ends the import. People can't simply mend
+    /// those of another store, so these are always left out.
     keep_going: bool,
     chunk: Chunk,
     keys: HashSet<Bytes>,
@@ -55,12 +58,7 @@ pub(super) struct Chunks {
 
 impl Chunks {
     /// Chunks of the entries after `from`.
-    pub(super) fn new(
-        sender: Sender<Chunk>,
-        from: LinePosition,
-        unit: &'static str,
-        keep_going: bool,
-    ) -> Self {
+    pub(super) fn new(sender: Sender<Chunk>, from: LinePosition, unit: Unit, keep_going: bool) -> Self {
         let chunk = Chunk { end: from, ..Chunk::default() };
         Chunks { sender, unit, keep_going, chunk, keys: HashSet::new(), begun: from, broken: 0 }
     }
@@ -78,7 +76,7 @@ impl Chunks {
 
     /// Adds the next entry, which had so many bytes in the input. It is a line, empty, or broken.
     pub(super) fn add(&mut self, entry: Result<Option<Line>, String>, bytes: u64) -> Result<(), Failure> {
-        let (number, unit) = (self.end().lines + 1, self.unit);
+        let number = self.end().lines + 1;
         match entry {
             Ok(Some(line)) => {
                 if self.keys.contains(&line.key) {
@@ -88,22 +86,28 @@ impl Chunks {
                 self.chunk.lines.push((number, line));
             }
             Ok(None) => {}
-            Err(why) if self.keep_going => {
-                (self.chunk.broken, self.broken) = (self.chunk.broken + 1, self.broken + 1);
-                match self.broken {
-                    ..=TOLD => notice(TOOL, &format!("{unit} {number} is left out: {why}")),
-                    next if next == TOLD + 1 => {
-                        notice(TOOL, &format!("further such {unit}s are only counted"))
-                    }
-                    _ => {}
-                }
-            }
-            Err(why) => return Err(Failure::new(Exit::Usage, format!("{unit} {number}: {why}"))),
+            Err(why) => self.leave_out(number, &why)?,
         }
         self.chunk.end = LinePosition { lines: number, bytes: self.end().bytes + bytes };
         let is_full =
             self.chunk.lines.len() >= CHUNK_LINES || self.end().bytes - self.begun.bytes >= CHUNK_BYTES;
         if is_full { self.send() } else { Ok(()) }
+    }
+
+    /// Counts a broken entry, or fails with it.
+    fn leave_out(&mut self, number: u64, why: &str) -> Result<(), Failure> {
+        let said = match self.unit {
+            Some(unit) if self.keep_going => format!("{unit} {number} is left out: {why}"),
+            Some(unit) => return Err(Failure::new(Exit::Usage, format!("{unit} {number}: {why}"))),
+            None => format!("left out {why}"),
+        };
+        (self.chunk.broken, self.broken) = (self.chunk.broken + 1, self.broken + 1);
+        match self.broken {
+            ..=TOLD => notice(TOOL, &said),
+            next if next == TOLD + 1 => notice(TOOL, "further ones are only counted"),
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Sends the entries that were added so far.
@@ -127,7 +131,7 @@ pub(super) mod tests {
 
     /// All chunks of an input.
     pub(in super::super) fn collect(
-        (from, unit, keep_going): (LinePosition, &'static str, bool),
+        (from, unit, keep_going): (LinePosition, Unit, bool),
         read: impl FnOnce(&mut Chunks) -> Result<(), Failure>,
     ) -> Vec<Chunk> {
         let (sender, mut receiver) = tokio::sync::mpsc::channel(1000);

@@ -64,7 +64,7 @@ mod tests {
 
     /// The chunks of this text.
     fn chunks(text: &[u8], from: LinePosition, keep_going: bool) -> Vec<Chunk> {
-        collect((from, "line", keep_going), |chunks| read(text, false, chunks))
+        collect((from, Some("line"), keep_going), |chunks| read(text, false, chunks))
     }
 
     fn numbers(chunk: &Chunk) -> Vec<u64> {

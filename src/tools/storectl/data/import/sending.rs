@@ -1,13 +1,14 @@
 //! Sends the lines of an import to the ring, one chunk at a time.
 
-use super::chunks::{Chunk, LinePosition};
+use super::chunks::{Chunk, LinePosition, Unit};
 use crate::cli::Failure;
 use crate::cli::text::{counted, now_ms};
 use crate::client::{Client, ClientError, Done, Item, PutOptions, ScanOptions};
+use crate::core::record::database::Database;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
 use crate::core::request::quorum::Consistency;
-use crate::tools::storectl::data::line::Line;
+use crate::tools::storectl::data::line::{Line, named};
 use crate::tools::storectl::data::lost;
 use crate::wire::convert::{self, Cursor};
 use bytes::Bytes;
@@ -105,17 +106,21 @@ pub(super) struct Sent {
 /// Stores a chunk, with retries.
 pub(super) async fn send(
     client: &Client,
-    (chunk, unit): (Chunk, &str),
+    (chunk, unit): (Chunk, Unit),
     replaces: Replaces,
     trouble: &Trouble,
 ) -> Sent {
     let Chunk { lines, end, broken, stop } = chunk;
     let keys = lines.iter().map(|(_, line)| line.key.clone()).collect();
     let mut tally = Tally { broken, ..Tally::default() };
-    let (achieved, failed) = match store(client, lines, replaces, &mut tally, trouble).await {
+    let (achieved, failed) = match store(client, &lines, replaces, &mut tally, trouble).await {
         Ok(achieved) => (achieved, None),
         Err((number, error)) => {
-            let message = format!("{unit} {number}: {error}");
+            let line = lines.iter().find(|(other, _)| *other == number);
+            let message = match (unit, line.map(|(_, line)| Database::of(&line.key))) {
+                (None, Some((database, key))) => format!("{}: {error}", named(database.number().into(), key)),
+                _ => format!("{} {number}: {error}", unit.unwrap_or("key")),
+            };
             (None, Some(Failure::new(Failure::from(error).exit, message)))
         }
     };
@@ -133,7 +138,7 @@ enum Ended {
 
 async fn store(
     client: &Client,
-    lines: Vec<(u64, Line)>,
+    lines: &[(u64, Line)],
     replaces: Replaces,
     tally: &mut Tally,
     trouble: &Trouble,

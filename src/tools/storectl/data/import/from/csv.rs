@@ -32,7 +32,7 @@ pub(super) fn read(mut input: impl Read, chunks: &mut Chunks) -> Result<(), Fail
     let (mut row, mut columns) = (ByteRecord::new(), None::<Vec<String>>);
     while table.read_byte_record(&mut row).map_err(|error| unreadable(error.into()))? {
         if row.as_slice() == &LAST_ROW[1..] {
-            return Ok(());
+            return columns.map(drop).ok_or_else(|| wrong("the table is empty: it lacks even its first row"));
         }
         if table.get_ref().limit() == 0 || row.as_slice().ends_with(LAST_ROW) {
             break;
@@ -67,16 +67,22 @@ fn names(row: &ByteRecord) -> Result<Vec<String>, String> {
         |field: &str| names.iter().filter(|name| name.trim_end_matches("_base64") == field).count() == 1;
     let is_known = |name: &str| name.is_empty() || TEXTS.contains(&name) || NUMBERS.contains(&name);
     match names.iter().find(|name| !is_known(name)) {
-        _ if !has("key") || !has("value") => Err("it has to name one column `key`, and one `value`".into()),
+        _ if !has("key") || !has("value") => Err(format!(
+            "it has to name one column `key`, and one `value`, but has {:.100}",
+            names.join(", ").escape_debug().to_string()
+        )),
         Some(other) => {
             Err(format!("the column {other:.64?} would be lost: delete it, or merge it into `value`"))
+        }
+        None if row.iter().any(|cell| cell.starts_with(b" ")) => {
+            Err("it has spaces after its separators, which would be a part of each cell: remove them".into())
         }
         None => Ok(names),
     }
 }
 
 fn entry(columns: &[String], row: &ByteRecord) -> Result<Option<Line>, String> {
-    if row.as_slice().is_empty() {
+    if row.as_slice().trim_ascii().is_empty() {
         return Ok(None);
     }
     let mut fields = Map::new();
@@ -110,7 +116,7 @@ mod tests {
         for table in [
             "key,value\na,\"x,;\r\n\"\"y\"\nb,\n",
             "\u{feff}Key;Value\r\na;\"x,;\r\n\"\"y\"\r\n;\r\nb;",
-            "sep=|\r\n\"Value\"| KEY |\r\n\"x,;\r\n\"\"y\"|a|\r\n|b|\r\n\r\n",
+            "sep=|\r\n\"Value\"|KEY |\r\n\"x,;\r\n\"\"y\"|a|\r\n|b|\r\n\r\n",
             "key\tvalue\tcontent_type\ra\t\"x,;\r\n\"\"y\"\t\rb\t\t\r",
         ] {
             assert_eq!(read(Origin::Csv, table.as_bytes()), Ok("a=x,;\r\n\"y b=".into()), "{table:?}");
@@ -122,6 +128,8 @@ mod tests {
         let endless = format!("key,value\na,\"{}", "x".repeat(9 << 20));
         for (table, words) in [
             (&b"a,apple\nb,banana\n"[..], "one column `key`"),
+            (b"", "the table is empty"),
+            (b"key, value\na, 1\n", "spaces after its separators"),
             (b"key,value,value\n", "one `value`"),
             (b"key,value,note\n", "\"note\" would be lost"),
             (b"key,value\na,1,5\n", "row 2: it has more cells"),

@@ -31,12 +31,14 @@ struct Entries<'a> {
     key: fn(&str) -> Result<Bytes, String>,
     /// How many have a lease or flags, which the ring can't keep.
     with_more: u64,
+    /// Whether any has a value that is not empty.
+    has_values: bool,
     /// Why it has stopped, if that is no fault of the JSON.
     stop: Option<Failure>,
 }
 
 pub(super) fn etcd(input: impl Read, chunks: &mut Chunks) -> Result<(), Failure> {
-    let mut entries = Entries { chunks, key: from_base64, with_more: 0, stop: None };
+    let mut entries = Entries { chunks, key: from_base64, with_more: 0, has_values: false, stop: None };
     let read = document(input, |json| json.deserialize_map(Answer(&mut entries)));
     let lost = "a lease, whose time is not in the export: such keys stay until they are deleted";
     if entries.end(read, "etcdctl get \"\" --prefix -w json", lost)? {
@@ -49,7 +51,8 @@ pub(super) fn etcd(input: impl Read, chunks: &mut Chunks) -> Result<(), Failure>
 }
 
 pub(super) fn consul(input: impl Read, chunks: &mut Chunks) -> Result<(), Failure> {
-    let mut entries = Entries { chunks, key: |key| Ok(key.to_owned().into()), with_more: 0, stop: None };
+    let mut entries =
+        Entries { chunks, key: |key| Ok(key.to_owned().into()), with_more: 0, has_values: false, stop: None };
     let read = document(input, |json| json.deserialize_seq(&mut entries));
     entries.end(read, "consul kv export", "flags, which thrifty doesn't keep")
 }
@@ -69,16 +72,20 @@ fn document<R: Read, T>(
 
 impl Entries<'_> {
     fn add(&mut self, Entry { key, value, lease, flags }: Entry) -> Result<(), Failure> {
+        self.has_values |= value.as_ref().is_some_and(|value| !value.is_empty());
         self.with_more += u64::from(lease.unwrap_or(0) != 0 || flags.unwrap_or(0) != 0);
         let key =
             (self.key)(&key).map_err(|why| wrong(format!("a key of etcd has to be in base64: {why}")))?;
         let line =
             from_base64(&value.unwrap_or_default()).and_then(|value| Line::new(0, key.clone(), value, ""));
-        add(self.chunks, &key, line)
+        add(self.chunks, (0, &key), line)
     }
 
     /// Reports what the ring doesn't keep, and explains an error.
     fn end<T>(self, read: serde_json::Result<T>, command: &str, lost: &str) -> Result<T, Failure> {
+        if !self.has_values && self.chunks.end().lines > 0 {
+            notice(TOOL, &format!("all values are empty: if that is wrong, import what `{command}` prints"));
+        }
         if self.with_more > 0 {
             notice(TOOL, &format!("{} had {lost}", counted(self.with_more, "key")));
         }

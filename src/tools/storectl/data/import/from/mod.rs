@@ -4,9 +4,9 @@ mod csv;
 mod exports;
 mod redis;
 
-use super::chunks::Chunks;
-use crate::cli::{Exit, Failure, text};
-use crate::tools::storectl::data::line::Line;
+use super::chunks::{Chunks, Unit};
+use crate::cli::{Exit, Failure};
+use crate::tools::storectl::data::line::{Line, named};
 use std::io::Read;
 
 /// Where the keys come from, if not from lines of JSON.
@@ -31,14 +31,8 @@ impl Origin {
         })
     }
 
-    /// What messages call one of its entries.
-    pub(super) fn unit(&self) -> &'static str {
-        if matches!(self, Origin::Csv) { "row" } else { "key" }
-    }
-
-    /// Whether people can't simply mend an entry, so that the import should go on without it.
-    pub(super) fn is_store(&self) -> bool {
-        !matches!(self, Origin::Csv)
+    pub(super) fn unit(&self) -> Unit {
+        matches!(self, Origin::Csv).then_some("row")
     }
 
     /// Adds all its entries. Redis needs no input.
@@ -53,12 +47,13 @@ impl Origin {
 }
 
 /// Adds a key of another store, or says why the ring can't have it.
-fn add(chunks: &mut Chunks, key: &[u8], line: Result<Line, String>) -> Result<(), Failure> {
-    /// So much of a key is enough to find it.
-    const SHOWN_BYTES: usize = 200;
+fn add(
+    chunks: &mut Chunks,
+    (database, key): (u64, &[u8]),
+    line: Result<Line, String>,
+) -> Result<(), Failure> {
     let bytes = key.len() + line.as_ref().map_or(0, |line| line.value.len());
-    let named = |why| format!("\"{}\": {why}", text::escape(&key[..key.len().min(SHOWN_BYTES)]));
-    chunks.add(line.map(Some).map_err(named), bytes as u64)
+    chunks.add(line.map(Some).map_err(|why| format!("{}: {why}", named(database, key))), bytes as u64)
 }
 
 fn wrong(why: impl Into<String>) -> Failure {

@@ -26,6 +26,9 @@ const MISSING: i64 = -2;
 
 const TOO_LARGE: &str = "it has more than 1 MiB";
 
+const INVALID: &str = "--from needs a URL like redis://HOST:PORT, or redis://USER:PASSWORD@HOST:PORT/DATABASE. In a \
+                       password, write %2F for /, %3F for ?, %23 for # and %25 for %";
+
 const CLUSTER: &str =
     "this server is a part of a cluster, and has only some of its keys: import from each other master, too";
 
@@ -34,19 +37,34 @@ type Content = Result<(Bytes, &'static str), String>;
 
 impl From<RedisError> for Failure {
     fn from(error: RedisError) -> Self {
-        match (error.kind(), error.code()) {
-            (ErrorKind::AuthenticationFailed, _) | (_, Some("NOAUTH" | "NOPERM")) => {
-                wrong(format!("Redis refuses this user ({error}): write redis://USER:PASSWORD@HOST"))
+        let text = error.to_string();
+        let told = error.clone().into_server_errors().and_then(|all| Some(all.first()?.1.clone()));
+        let (exit, why) = match (error.kind(), told) {
+            (ErrorKind::AuthenticationFailed, _) => (Exit::Usage, "it refuses this user or password".into()),
+            (_, Some(told)) => {
+                let (code, details) = (told.code(), told.details().unwrap_or_default());
+                let advice = if code == "NOAUTH" { " Write redis://USER:PASSWORD@HOST" } else { "" };
+                let exit = if ["NOAUTH", "NOPERM"].contains(&code) { Exit::Usage } else { Exit::Unavailable };
+                (exit, format!("it answers \"{code} {details}\".{advice}"))
             }
-            _ => Failure::new(Exit::Unavailable, format!("can't read from Redis: {error}")),
-        }
+            (ErrorKind::Parse, _) => (Exit::Usage, "this port is not that of a Redis".into()),
+            _ if error.is_timeout() => {
+                (Exit::Unavailable, "it doesn't answer. Only with TLS is it rediss://".into())
+            }
+            _ if text.contains("certificate") => {
+                (Exit::Usage, format!("{text}. $SSL_CERT_FILE can name its authority"))
+            }
+            _ => (Exit::Unavailable, text),
+        };
+        Failure::new(exit, format!("can't read from Redis: {}", why.trim_end_matches('.')))
     }
 }
 
 /// Reads all databases, or the one that the URL names.
 pub(super) fn read(url: &str, chunks: &mut Chunks) -> Result<(), Failure> {
-    let invalid = |error| wrong(format!("--from needs a URL like redis://:PASSWORD@HOST:6379 ({error})"));
-    let client = redis::Client::open(url).map_err(invalid)?;
+    // Other programs take a database from the query, which this library would ignore.
+    let client = redis::Client::open(url).ok().filter(|_| !url.contains("?db=") && !url.contains("&db="));
+    let client = client.ok_or_else(|| wrong(INVALID))?;
     let mut server = client.get_connection_with_timeout(TIMEOUT)?;
     server.set_read_timeout(Some(TIMEOUT))?;
     let first = client.get_connection_info().redis_settings().db().unsigned_abs();
@@ -101,7 +119,7 @@ fn read_keys(
         let expires_at_ms = u64::try_from(left_ms).ok().map(|left_ms| began_ms.saturating_add(left_ms));
         let line = content.and_then(|(value, kind)| Line::new(database, key.clone().into(), value, kind));
         let line = line.map(|line| Line { expires_at_ms, ..line });
-        add(chunks, key, line.map_err(|why| format!("{why} (database {database})")))?;
+        add(chunks, (database, key), line)?;
     }
     Ok(())
 }
