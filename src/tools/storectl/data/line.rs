@@ -160,7 +160,7 @@ mod tests {
             (b"\"q\"\n\\", "Ä\0\u{2028}".as_bytes(), Some(1_800_000_000_000)),
             (b"\xff\xfe", b"\x80", None),
             (b"k", b"", None),
-            (&Database::new(7).unwrap().stored("k".into()).to_vec(), b"", None),
+            (&Database::new(7).unwrap().stored("k".into())[..], b"", None),
         ] {
             let (version, content_type) = (Version { hlc: 0xabc, node: 0xf00 }, "text/plain".to_owned());
             let (key, value) = (Bytes::copy_from_slice(key), Bytes::from(value));
