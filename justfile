@@ -116,7 +116,7 @@ bench:
 release:
     packaging/release.sh
 
-# Publish the files of a release. See docs/releasing.md.
+# Publish the files of a release. See docs/internals/releasing.md.
 publish *parts:
     packaging/publish.sh {{parts}}
 

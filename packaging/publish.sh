@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Publishes the files that release.sh has built: `packaging/publish.sh [PART...]`. See docs/releasing.md.
+# Publishes the files that release.sh has built: `packaging/publish.sh [PART...]`. See docs/internals/releasing.md.
 set -euo pipefail
 source "$(dirname "$0")/common.sh"
 files=$PWD/target/release-files commit=$(git rev-parse HEAD)
@@ -21,9 +21,11 @@ publish() {
   esac
 }
 
-[ -n "$repository" ] || fail "Cargo.toml names no repository: see docs/releasing.md"
-[[ $image != localhost/* ]] || fail "deploy/helm/values.yaml names no registry for the image: see docs/releasing.md"
-grep -qE "^## $version, [0-9]{4}-" CHANGELOG.md || fail "CHANGELOG.md has no date for $version: see docs/releasing.md"
+[ -n "$repository" ] || fail "Cargo.toml names no repository: see docs/internals/releasing.md"
+[[ $image != localhost/* ]] ||
+  fail "deploy/helm/values.yaml names no registry for the image: see docs/internals/releasing.md"
+grep -qE "^## $version, [0-9]{4}-" CHANGELOG.md ||
+  fail "CHANGELOG.md has no date for $version: see docs/internals/releasing.md"
 require_clean_checkout
 grep -qs "$commit" "$files/NOTES.md" || fail "target/release-files was not built from this commit: run 'just release'"
 (cd "$files" && sha256sum --check --quiet SHA256SUMS)

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Builds all files of a release into target/release-files, and tests them. It publishes nothing: see docs/releasing.md.
+# Builds all files of a release into target/release-files, and tests them. It publishes nothing:
+# see docs/internals/releasing.md.
 set -euo pipefail
 source "$(dirname "$0")/common.sh"
 require_clean_checkout

@@ -77,10 +77,18 @@ mod layers;
 /// Compiles the programs in the documents.
 #[cfg(all(doctest, feature = "store"))]
 mod documents {
-    #[doc = include_str!("../docs/clients.md")]
-    mod clients {}
-    #[doc = include_str!("../docs/groups.md")]
+    #[doc = include_str!("../docs/reference/rust.md")]
+    mod rust {}
+    #[doc = include_str!("../docs/use/caching.md")]
+    mod caching {}
+    #[doc = include_str!("../docs/use/groups.md")]
     mod groups {}
-    #[doc = include_str!("../docs/watch.md")]
+    #[doc = include_str!("../docs/use/keys.md")]
+    mod keys {}
+    #[doc = include_str!("../docs/use/library.md")]
+    mod library {}
+    #[doc = include_str!("../docs/use/locks.md")]
+    mod locks {}
+    #[doc = include_str!("../docs/use/watch.md")]
     mod watch {}
 }

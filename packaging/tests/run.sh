@@ -25,7 +25,7 @@ documents() {
     ls "$share"/man/man[18]/"$program".[18].gz "$share/bash-completion/completions/$program" >/dev/null
     [ "$("$work/archive/bin/$program" --version)" = "$program $version" ] || fail "$program is another program"
   done
-  links_work "$share"/doc/thrifty/{.,docs}/*.md
+  links_work "$share"/doc/thrifty/{.,docs,docs/*}/*.md
   for component in tokio fjall lua musl; do
     grep -qx "$component" "$share/doc/thrifty/THIRD-PARTY-LICENSES" || fail "the licence of $component is missing"
     grep -q "\"name\": \"$component\"" "$files"/*.cdx.json || fail "the SBOM leaves out $component"

@@ -49,7 +49,7 @@ parallel pods goes from the last pod to the first without looking at the lower o
         {{- $down = $podName }}
       {{- else if and $down (or $restarts (eq $number $nodes)) }}
         {{- $state := cat $down "is not ready, and this upgrade would stop" $podName "too:" }}
-        {{- fail (cat $state "repair that pod first, or see \"Upgrade\" in docs/kubernetes.md") }}
+        {{- fail (cat $state "repair that pod first, or see \"Upgrade\" in docs/operate/kubernetes.md") }}
       {{- end }}
     {{- end }}
   {{- end }}

@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn the_manual_names_each_command() {
-        let manual = include_str!("../../../docs/redis.md");
+        let manual = include_str!("../../../docs/reference/redis.md");
         for name in COMMANDS.iter().map(|known| known.name).chain(OTHERS.iter().map(|(name, _)| *name)) {
             let name = name.to_ascii_uppercase();
             assert!(["`", " "].iter().any(|end| manual.contains(&format!("`{name}{end}"))), "{name}");

@@ -1,4 +1,5 @@
-//! The benchmark of groups, `just groups`: three nodes on disk. It prints a table for docs/performance.md.
+//! The benchmark of groups, `just groups`: three nodes on disk. It prints a table for
+//! docs/reference/performance.md.
 
 use super::{client, table_with};
 use crate::rig::{Node, Rig, Signal, addresses, files, setting};

@@ -1,6 +1,6 @@
 //! Sends the same [generated](super::generated) commands to a ring and to Redis, and compares the replies.
 //!
-//! This is what differs on purpose, as in `docs/redis.md`:
+//! This is what differs on purpose, as in `docs/reference/redis.md`:
 //!
 //! - An error has the same first word, but may explain more.
 //! - Invalid arguments are refused even where Redis doesn't look at them, because the key is missing or has another type.
