@@ -20,7 +20,7 @@ run_tests() {
 pytest=(pytest==9.2.0 pytest-timeout==2.4.0)
 venv=$work/test-venv
 make_venv "$venv" "${pytest[@]}" grpcio==1.86.1 protobuf==7.37.1 pytest-xdist==3.9.0 ruff==0.17.8 \
-    mypy==2.5.0 types-grpcio==1.85.0.20261028 types-protobuf==7.37.0.20261218
+    mypy==2.5.0 types-grpcio==1.85.0.20261028 types-protobuf==7.37.0.20261218 gevent==26.9.0 eventlet==0.41.4
 "$venv/bin/ruff" format --no-cache --check src tests
 "$venv/bin/ruff" check --no-cache src tests
 

@@ -15,6 +15,10 @@ from .._errors import InvalidError
 
 T = TypeVar("T")
 
+# gRPC's fork handlers don't work with its asyncio API. They crash even children that never use gRPC. It reads this
+# variable once, at the first channel of the process, and that may belong to another library.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
 _mutex = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
 _pid: int | None = None
@@ -24,6 +28,7 @@ def submit(work: Coroutine[None, None, T]) -> Future[T]:
     """Runs a coroutine in the thread. The first call starts the thread."""
     try:
         check_not_forked()
+        _check_not_patched()
     except InvalidError:
         work.close()
         raise
@@ -39,20 +44,35 @@ def check_not_forked() -> None:
 
 
 def clean_up(work: Callable[[], Coroutine[None, None, None]]) -> Future[None]:
-    """Like `submit`, but does nothing if the thread does not run: before its start, after a fork, and at exit."""
-    if _loop and _pid == os.getpid() and not sys.is_finalizing():
+    """Like `submit`, but does nothing before the thread's start, after a fork, among greenlets, and at exit."""
+    if _loop and _pid == os.getpid() and not sys.is_finalizing() and not _patcher():
         return submit(work())
     skipped: Future[None] = Future()
     skipped.set_result(None)
     return skipped
 
 
+def _check_not_patched() -> None:
+    if patcher := _patcher():
+        raise InvalidError(
+            f"nothing was done, because {patcher} has patched this process, and gRPC would block it for ever: "
+            "use real threads (gunicorn -k gthread) or asyncio, or connect with redis-py to the same address"
+        )
+
+
+def _patcher() -> str | None:
+    """The library that has replaced threads or selectors with its greenlets. gRPC's poller never yields to those."""
+    if (gevent := sys.modules.get("gevent.monkey")) and any(map(gevent.is_module_patched, ("threading", "selectors"))):
+        return "gevent"
+    if (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
+        return "eventlet"
+    return None
+
+
 def _start() -> asyncio.AbstractEventLoop:
     global _loop, _pid
     with _mutex:
         if not _loop:
-            # gRPC's fork handlers don't work with its asyncio API. They crash even children that never use gRPC.
-            os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
             loop = asyncio.new_event_loop()
             threading.Thread(target=loop.run_forever, name="thrifty", daemon=True).start()
             _pid, _loop = os.getpid(), loop
