@@ -11,6 +11,14 @@ rm -rf "$work/dist"
 bash "$here/build.sh" "$work/dist"
 cd "$here"
 
+# The tests need nginx. Its package is only unpacked, because an installation would start a server.
+PATH=$PATH:/usr/sbin:$work/nginx/usr/sbin
+if ! command -v nginx >/dev/null; then
+    mkdir -p "$work/nginx"
+    apt-get -qq update || true # Without root, the present lists have to do.
+    (cd "$work/nginx" && apt-get -qq download nginx && dpkg -x nginx_*.deb .)
+fi
+
 # run_tests VENV PYTEST_OPTION...
 run_tests() {
     "$1/bin/pip" install --quiet --no-compile --no-deps --force-reinstall "$work"/dist/*.whl

@@ -102,18 +102,19 @@ class Node:
         # The stream begins first. If the node is replaced after it has sent its layout, the stream breaks.
         pipeline = Pipeline(connection)
         try:
-            self._view.accept(self.address, await connection.layout())
+            layout = await connection.layout()
+            self._view.accept(self.address, layout)
         except BaseException:
             await connection.aclose()
             raise
         pipeline.answered_at = monotonic()
         self._link = _Link(connection, pipeline)
-        self._spawn(self._serve(connection, pipeline))
+        self._spawn(self._serve(connection, pipeline, layout.ring_id))
 
-    async def _serve(self, connection: Connection, pipeline: Pipeline) -> None:
+    async def _serve(self, connection: Connection, pipeline: Pipeline, ring_id: bytes) -> None:
         async with aclosing(connection):
             layouts = self._spawn(self._follow_layouts(connection))
-            await pipeline.run()
+            await pipeline.run(ring_id)
             layouts.cancel()
 
     async def _follow_layouts(self, connection: Connection) -> None:

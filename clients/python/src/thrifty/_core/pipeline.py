@@ -4,11 +4,15 @@ A request waits in a queue until the node has accepted the stream, and is then w
 nothing was done. After that, only the node's answer can say so. A call for each request would not show this difference,
 because gRPC reports a refused connection and a broken one alike. gRPC would also reconnect by itself, perhaps to a node
 of another ring.
+
+nginx counts a whole stream as one request body, and cuts it at its limit. So behind nginx, the pipeline ends each
+stream before that limit, and goes on with a new one. The old stream still delivers its answers.
 """
 
 import asyncio
 import itertools
 import math
+import re
 from collections import OrderedDict
 from contextlib import suppress
 from dataclasses import dataclass
@@ -36,6 +40,12 @@ MAX_SENT_BYTES = 16 << 20
 MIN_REQUEST_BYTES = 32 << 10
 # The most bytes of a frame with several requests. A larger transaction gets a frame of its own.
 FRAME_BYTES = 2 << 20
+# The most bytes of a stream with several requests behind nginx, whose `client_max_body_size` is 1 MiB by default.
+NGINX_STREAM_BYTES = 1_000_000
+# What a request adds to a stream besides its own size, at most: its times, and the headers of its frame.
+OVERHEAD_BYTES = 32
+# How nginx names itself in the header `server`. A node sends no such header.
+NGINX = re.compile("nginx|openresty")
 # A request may wait in the queue for this share of its time. With less time left, its outcome would often be unknown.
 QUEUE_SHARE = 0.5
 # The node's steady clock is assumed to run at least at this rate.
@@ -60,12 +70,23 @@ class UnmetError(ConditionNotMetError):
 
 
 @dataclass(slots=True)
+class _Stream:
+    call: "grpc.aio.StreamStreamCall[pb.PipelineRequest, pb.PipelineResponse]"
+    # Its age by the node's clock in microseconds, and when that reading arrived. None until the node accepts it.
+    age: tuple[int, float] | None = None
+    written_bytes: int = 0
+    max_bytes: float = math.inf
+    is_full: bool = False
+
+
+@dataclass(slots=True)
 class _Pending:
     request: pb.PipelinedRequest
     send_by: float
     deadline: float
     response: asyncio.Future[pb.PipelinedResponse | None]
     memory: int = 0
+    stream: _Stream | None = None  # Set when it is sent.
 
     def finish(self, response: pb.PipelinedResponse | None = None) -> None:
         if not self.response.done():
@@ -77,7 +98,10 @@ class Pipeline:
         self.is_open = True
         self.answered_at = -math.inf
         self._address = connection.address
-        self._call = connection.store.Pipeline()
+        self._store = connection.store
+        self._stream = _Stream(self._store.Pipeline())
+        self._was_accepted = False
+        self._readers: set[asyncio.Task[None]] = set()
         self._numbers = itertools.count()
         # Each entry belongs to a caller that waits in `send`, and leaves with it.
         self._queued: OrderedDict[int, _Pending] = OrderedDict()
@@ -85,8 +109,6 @@ class Pipeline:
         self._sent_bytes = 0
         # The expected size of a value. It grows at once and shrinks slowly.
         self._value_bytes = MAX_VALUE_BYTES
-        # The stream's age by the node's clock in microseconds, and when that reading arrived.
-        self._age: tuple[int, float] | None = None
         self._changed = asyncio.Event()
 
     async def send(self, message: pb.PipelinedRequest, coordinate_here: bool, deadline: float) -> pb.PipelinedResponse:
@@ -109,7 +131,7 @@ class Pipeline:
             was_sent = self._sent.pop(request.number, None)
             self._sent_bytes -= pending.memory
             self._changed.set()
-        if not was_sent and self.is_open and not self._age:
+        if not was_sent and self.is_open and not self._was_accepted:
             self.answered_at = -math.inf
             raise UnavailableError(f"the request was not sent, because {self._address} does not answer: try again")
         if not was_sent and self.is_open:
@@ -118,22 +140,22 @@ class Pipeline:
             raise UnavailableError(f"the request was not sent, because {self._address} has disconnected: try again")
         if response is None:
             self.answered_at = -math.inf
-            why = "the connection ended" if self._call.done() else "the timeout"
+            why = "the connection ended" if pending.stream and pending.stream.call.done() else "the timeout"
             raise _in_doubt(request, f"{self._address} did not answer before {why}")
         if response.HasField("failure") and (error := error_of(request, response.failure)):
             raise error
         return response
 
-    async def run(self) -> None:
-        """Carries requests until the stream breaks, or until the pipeline is retired and no caller waits."""
-        tasks = [asyncio.create_task(self._write()), asyncio.create_task(self._read())]
+    async def run(self, ring_id: bytes) -> None:
+        """Carries requests until the pipeline is retired and no caller waits. A broken stream retires it."""
+        self._start_reader()
         try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            await self._write(ring_id)
         finally:
             self.retire()
-            self._call.cancel()
-            for task in tasks:
-                task.cancel()
+            self._stream.call.cancel()
+            for reader in self._readers:
+                reader.cancel()
             for pending in self._sent.values():
                 pending.finish()
 
@@ -144,48 +166,79 @@ class Pipeline:
             pending.finish()
         self._changed.set()
 
-    async def _write(self) -> None:
+    async def _write(self, ring_id: bytes) -> None:
         while self.is_open or self._sent:
-            if self._call.done():
+            if self._stream.call.done():
                 self.retire()
-            if requests := self._next_frame():
-                try:
-                    await self._call.write(pb.PipelineRequest(requests=requests))
-                except (grpc.RpcError, asyncio.InvalidStateError):
-                    self.retire()
-            else:
-                self._changed.clear()
-                await self._changed.wait()
+            try:
+                if requests := self._next_frame():
+                    await self._stream.call.write(pb.PipelineRequest(requests=requests))
+                elif self._stream.is_full and self.is_open:
+                    await self._replace_stream(ring_id)
+                else:
+                    self._changed.clear()
+                    await self._changed.wait()
+            except (grpc.RpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
+                self.retire()
+
+    async def _replace_stream(self, ring_id: bytes) -> None:
+        """The new stream may reach another node. With the ring's id, a node of another ring refuses it."""
+        full, self._stream = self._stream, _Stream(self._store.Pipeline(metadata=[("thrifty-ring-id", ring_id.hex())]))
+        self._start_reader()
+        with suppress(grpc.aio.InternalError):  # It has broken, which its reader handles.
+            await full.call.done_writing()
 
     def _next_frame(self) -> list[pb.PipelinedRequest]:
-        requests, frame_bytes = [], 0
-        while self._age and self._queued and self._sent_bytes < MAX_SENT_BYTES:
+        stream, requests, frame_bytes = self._stream, [], 0
+        while stream.age and self._queued and self._sent_bytes < MAX_SENT_BYTES:
             number, pending = next(iter(self._queued.items()))
             request, size, now = pending.request, pending.request.ByteSize(), monotonic()
             if frame_bytes and frame_bytes + size > FRAME_BYTES:
+                break
+            if stream.written_bytes and stream.written_bytes + size + OVERHEAD_BYTES > stream.max_bytes:
+                stream.is_full = True
                 break
             del self._queued[number]
             if pending.response.done() or now >= pending.send_by:
                 pending.finish()
                 continue
             request.timeout_ms = math.ceil((pending.deadline - now) * 1000)
-            age_us, heard_at = self._age
+            age_us, heard_at = stream.age
             request.deadline_us = age_us + math.ceil((pending.deadline - heard_at) * CLOCK_RATE * 1e6)
             pending.memory = max(size, MIN_REQUEST_BYTES, min(_gets(request) * self._value_bytes, MAX_MESSAGE_BYTES))
+            pending.stream = stream
+            stream.written_bytes += size + OVERHEAD_BYTES
             self._sent[number] = pending
             self._sent_bytes += pending.memory
             requests.append(request)
             frame_bytes += size
         return requests
 
-    async def _read(self) -> None:
+    def _start_reader(self) -> None:
+        stream = self._stream
+
+        def ended(reader: asyncio.Task[None]) -> None:
+            self._readers.discard(reader)
+            stream.call.cancel()
+            if stream is self._stream:
+                self.retire()
+            for pending in self._sent.values():
+                if pending.stream is stream:
+                    pending.finish()
+
+        reader = asyncio.create_task(self._read(stream))
+        reader.add_done_callback(ended)
+        self._readers.add(reader)
+
+    async def _read(self, stream: _Stream) -> None:
         with suppress(grpc.RpcError):
-            await self._call.initial_metadata()
-            self._age = 0, monotonic()
+            if NGINX.search(str((await stream.call.initial_metadata()).get("server"))):
+                stream.max_bytes = NGINX_STREAM_BYTES
+            stream.age, self._was_accepted = (0, monotonic()), True
             self._changed.set()
-            async for frame in self._call:
+            async for frame in stream.call:
                 self.answered_at = monotonic()
-                self._age = frame.age_us, self.answered_at
+                stream.age = frame.age_us, self.answered_at
                 for response in frame.responses:
                     if pending := self._sent.get(response.number):
                         pending.finish(response)
