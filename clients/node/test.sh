@@ -11,6 +11,14 @@ rm -rf "$work/test"
 bash "$package/build.sh" "$work/test"
 PATH=$programs:$work/build/node_modules/.bin:$PATH
 
+# The tests need nginx. Its package is only unpacked, because an installation would start a server.
+PATH=$PATH:/usr/sbin:$work/nginx/usr/sbin
+if ! command -v nginx >/dev/null; then
+  mkdir -p "$work/nginx"
+  apt-get -qq update || true # Without root, the present lists have to do.
+  (cd "$work/nginx" && apt-get -qq download nginx && dpkg -x nginx_*.deb .)
+fi
+
 cd "$package"
 prettier --check .
 if grep -rnE '.{121}' src test ./*.sh README.md; then

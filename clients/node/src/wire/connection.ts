@@ -50,6 +50,7 @@ export class Connection {
   readonly #grpc: grpc.Client;
   readonly #metadata = new grpc.Metadata();
   readonly #token: string | undefined;
+  #ringId = "";
   #calls = 0;
   #silentTicks = 0;
   #ticker: NodeJS.Timeout | undefined;
@@ -61,7 +62,9 @@ export class Connection {
     settings.closed.throwIfAborted();
     const connection = new Connection(address, settings, target, identity);
     try {
-      accept(await connection.view(0n));
+      const view = await connection.view(0n);
+      accept(view);
+      connection.#ringId = view.layout!.ringId.toString("hex");
       const channel = connection.#grpc.getChannel();
       const { READY } = grpc.connectivityState;
       const broke = () => connection.close(`the connection to ${address} broke`);
@@ -119,7 +122,10 @@ export class Connection {
   /** Starts a pipeline. The caller has to end it after the connection has closed. */
   pipeline(): grpc.ClientDuplexStream<pb.PipelineRequest, pb.PipelineResponse> {
     const { path, requestSerialize: encode, responseDeserialize: decode } = pb.store.Pipeline;
-    const call = this.#grpc.makeBidiStreamRequest(path, encode, decode, this.#metadata);
+    // Behind a proxy, each stream may reach another node. With the ring's id, a node of another ring refuses it.
+    const metadata = this.#metadata.clone();
+    metadata.set("thrifty-ring-id", this.#ringId);
+    const call = this.#grpc.makeBidiStreamRequest(path, encode, decode, metadata);
     this.#track(call, []);
     return call.on("data", this.#heard);
   }

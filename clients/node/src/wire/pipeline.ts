@@ -3,6 +3,9 @@
 // A request is first queued and then sent. If it fails while it is queued, nothing was done. Once it is sent, only the
 // node's answer to this very request can say so. Requests stay queued until the node has accepted the stream, which
 // shows that it is alive, and until they fit into the memory that the node grants to a connection.
+//
+// nginx counts a whole stream as one request body, and cuts it at its limit. So behind nginx, the pipeline goes on with
+// a new stream before that limit. The old stream stays open until its requests have ended.
 
 import { status, type StatusObject } from "@grpc/grpc-js";
 import { ExhaustedError, type ThriftyError, UnavailableError } from "../errors";
@@ -22,6 +25,15 @@ const REQUEST_BYTES = 32 << 10;
 
 /** The most bytes of a message with several requests. A larger transaction gets a message of its own. */
 const MESSAGE_BYTES = 2 << 20;
+
+/** The most bytes of a stream with several requests behind nginx, whose `client_max_body_size` is 1 MiB by default. */
+const NGINX_STREAM_BYTES = 1_000_000;
+
+/** What a request adds to a stream besides its own size, at most: its number, times, framing and cancellation. */
+const OVERHEAD_BYTES = 64;
+
+/** How nginx names itself in the header `server`. A node sends no such header. */
+const NGINX = /nginx|openresty/;
 
 /** The least size that is expected of a value that is read, since large ones can follow small ones at any time. */
 const MIN_READ_BYTES = 96 << 10;
@@ -58,15 +70,25 @@ interface Age {
   heardAt: number;
 }
 
+interface Stream {
+  readonly call: ReturnType<Connection["pipeline"]>;
+  /** Its age by the node's clock, and when that reading arrived. Set once the node has accepted the stream. */
+  age?: Age;
+  /** Counted only behind nginx. */
+  writtenBytes?: number;
+  /** How many of its requests wait for their answers. */
+  waiting: number;
+}
+
 interface Sent extends Queued {
+  stream: Stream;
   bytes: number;
   expiresAt: number;
 }
 
 export class Pipeline {
-  #stream: ReturnType<Connection["pipeline"]> | undefined;
-  /** The stream's age by the node's clock, and when that reading arrived. Set once the node has accepted the stream. */
-  #age: Age | undefined;
+  /** The stream for new requests. */
+  #stream: Stream | undefined;
   #queued: Queued[] = [];
   readonly #sent = new Map<number, Sent>();
   #sentBytes = 0;
@@ -97,58 +119,72 @@ export class Pipeline {
   }
 
   #open(): void {
-    const stream = (this.#stream = this.connection.pipeline());
-    stream.on("metadata", () => {
-      if (this.#stream === stream) this.#age = { us: 0, heardAt: performance.now() };
+    this.#retire();
+    const stream: Stream = (this.#stream = { call: this.connection.pipeline(), waiting: 0 });
+    stream.call.on("metadata", (metadata) => {
+      stream.age = { us: 0, heardAt: performance.now() };
+      if (NGINX.test(String(metadata.get("server")))) stream.writtenBytes = 0;
       this.#flushSoon();
     });
-    stream.on("data", ({ responses, ageUs }: pb.PipelineResponse) => {
-      if (this.#stream === stream) this.#age = { us: Number(ageUs), heardAt: performance.now() };
+    stream.call.on("data", ({ responses, ageUs }: pb.PipelineResponse) => {
+      stream.age = { us: Number(ageUs), heardAt: performance.now() };
       responses.forEach((response) => this.#receive(response));
     });
-    stream.on("status", (ended: StatusObject) => {
-      if (this.#stream === stream) this.#fail(this.connection.errorOf(ended));
+    stream.call.on("status", (ended: StatusObject) => {
+      if (this.#stream === stream || stream.waiting > 0) this.#fail(stream, this.connection.errorOf(ended));
     });
     // `setImmediate` lets the event loop read the answers that have arrived while it was busy.
-    this.#sweeper = setInterval(() => setImmediate(() => this.#sweep()), SWEEP_MS);
+    this.#sweeper ??= setInterval(() => setImmediate(() => this.#sweep()), SWEEP_MS);
+  }
+
+  /** Sends no more requests on the present stream. It ends with the last one that it carries. */
+  #retire(): void {
+    if (this.#stream?.waiting === 0) this.#stream.call.cancel();
+    this.#stream = undefined;
   }
 
   #end(): void {
     clearInterval(this.#sweeper);
-    this.#stream?.cancel();
-    this.#stream = undefined;
-    this.#age = undefined;
+    this.#sweeper = undefined;
+    this.#retire();
   }
 
   /** Requests of the same turn of the event loop share a message. */
   #flushSoon(): void {
     this.#flushing ??= setImmediate(() => {
       this.#flushing = undefined;
-      while (this.#age && this.#queued.length > 0 && this.#sentBytes < MAX_SENT_BYTES) this.#sendMessage(this.#age);
+      while (this.#stream?.age && this.#queued.length > 0 && this.#sentBytes < MAX_SENT_BYTES) {
+        this.#sendMessage(this.#stream, this.#stream.age);
+      }
     });
   }
 
-  #sendMessage(age: Age): void {
+  #sendMessage(stream: Stream, age: Age): void {
     const now = clock.now();
     const limit = this.#sentBytes + MESSAGE_BYTES;
     const requests: pb.PipelinedRequest[] = [];
     let taken = 0;
+    let isFull = false;
     for (const queued of this.#queued) {
       const bytes = REQUEST_BYTES + this.#valueBytes(queued.request);
       if (this.#sentBytes >= MAX_SENT_BYTES || (requests.length > 0 && this.#sentBytes + bytes > limit)) break;
+      isFull = !reserve(stream, queued.request);
+      if (isFull) break;
       taken++;
       if (this.#rejectIfLate(queued, now)) continue;
       const { request, schedule } = queued;
       schedule.deadline = this.#deadline(queued);
       const timeoutMs = Math.floor((schedule.deadline - now) * (pb.isRead(request) ? READ_SHARE : 1));
       const number = this.#nextNumber++;
-      this.#sent.set(number, { ...queued, bytes, expiresAt: now + timeoutMs });
+      this.#sent.set(number, { ...queued, stream, bytes, expiresAt: now + timeoutMs });
+      stream.waiting++;
       this.#sentBytes += bytes;
       const deadlineUs = age.us + Math.floor((performance.now() - age.heardAt + timeoutMs) * CLOCK_RATE * 1000);
       requests.push({ number, timeoutMs, deadlineUs, [request.kind]: request });
     }
     this.#queued.splice(0, taken);
-    this.#stream?.write({ requests });
+    if (requests.length > 0) stream.call.write({ requests });
+    if (isFull) this.#open();
   }
 
   #valueBytes(request: pb.Request): number {
@@ -193,20 +229,19 @@ export class Pipeline {
     const sent = this.#sent.get(number);
     this.#sent.delete(number);
     this.#sentBytes -= sent?.bytes ?? 0;
+    if (sent && --sent.stream.waiting === 0 && sent.stream !== this.#stream) sent.stream.call.cancel();
     this.#flushSoon();
     return sent;
   }
 
   #sweep(): void {
     const now = clock.now();
-    const cancelled = [];
-    for (const [number, { request, expiresAt }] of this.#sent) {
+    for (const [number, { request, stream, expiresAt }] of this.#sent) {
       if (now < expiresAt) continue;
+      // After a pause, the node must not begin a write that the client has given up.
+      stream.call.write({ cancelled: [number] });
       this.#take(number)?.reject(unanswered(request, `${this.connection.address} did not answer in time`));
-      cancelled.push(number);
     }
-    // After a pause, the node must not begin a write that the client has given up.
-    if (cancelled.length > 0) this.#stream?.write({ cancelled });
     this.#queued = this.#queued.filter((queued) => !this.#rejectIfLate(queued, now));
     if (this.#queued.length + this.#sent.size === 0 && now - this.#progressAt >= SWEEP_MS) this.#end();
   }
@@ -221,9 +256,22 @@ export class Pipeline {
     if (this.#sent.size === 0) this.#end();
   }
 
-  /** Fails all requests, because the stream has ended. Its status says nothing about the writes that were sent. */
-  #fail(error: ThriftyError): void {
-    for (const [number, { request }] of this.#sent) this.#take(number)?.reject(unanswered(request, error.message));
+  /** Fails the requests of a stream that has ended. Its status says nothing about the writes that were sent. */
+  #fail(stream: Stream, error: ThriftyError): void {
+    for (const [number, sent] of this.#sent) {
+      if (sent.stream === stream) this.#take(number)?.reject(unanswered(sent.request, error.message));
+    }
+    if (this.#stream !== stream) return;
+    this.#retire();
     this.#drain(error);
   }
+}
+
+/** Counts a request towards the limit of a stream, unless it would pass it. The first request always fits. */
+function reserve(stream: Stream, request: pb.Request): boolean {
+  if (stream.writtenBytes === undefined) return true;
+  const size = pb.store.Pipeline.requestSerialize({ requests: [{ [request.kind]: request }] }).length + OVERHEAD_BYTES;
+  if (stream.writtenBytes > 0 && stream.writtenBytes + size > NGINX_STREAM_BYTES) return false;
+  stream.writtenBytes += size;
+  return true;
 }
