@@ -60,16 +60,22 @@ pids+=("$making")
 python=$work/python/bin/python
 bash "$here/python/setup.sh" "$work/python"
 
+# The recipes and watches use our packages. Python imports straight from the wheel.
+rm -rf "$work/packages"
+bash "$root/clients/python/build.sh" "$work/packages"
+bash "$root/clients/node/build.sh" "$work/packages"
+python_with_package=(env "PYTHONPATH=$(echo "$work"/packages/*.whl)" "$python")
+
 # Clients of Redis, which need no code of their own.
 "$python" -m pip install --quiet --disable-pip-version-check 'redis>=5'
 
 # Node looks for modules beside the script, so the script is copied to them. The copy is as many folders deep as the
 # original, so that it finds proto/ in the same way.
-cp "$here/node/package.json" "$here/node/client.mjs" "$here/node/follow.mjs" "$work/node/"
+cp "$here"/node/{package.json,*.mjs} "$work/node/"
 mkdir -p "$work/redis"
 cp "$root/tests/clients_of_redis/check.mjs" "$work/redis/"
 npm_install() { npm install --silent --ignore-scripts --no-package-lock --no-audit --no-fund --no-update-notifier "$@"; }
-(cd "$work/node" && npm_install)
+(cd "$work/node" && npm_install --no-save "$work"/packages/*.tgz)
 (cd "$work/redis" && npm_install --prefix . redis@5)
 
 wait "$making" || { cat "$work/logs/make" >&2; exit 1; }
@@ -77,7 +83,6 @@ wait "$making" || { cat "$work/logs/make" >&2; exit 1; }
 # ---- Helpers --------------------------------------------------------------------------------
 
 python_client() { "$python" "$here/python/client.py" "$@"; }
-python_routing_client() { "$python" "$here/python/routing.py" "$@"; }
 node_client() { node "$work/node/client.mjs" "$@"; }
 cpp_client() { "$work/cpp/client" "$@"; }
 cpp_routing_client() { "$work/cpp/routing" "$@"; }
@@ -102,9 +107,6 @@ fed() { printf "$1" | "${@:2}"; }
 
 # sorted COMMAND...: sorts the command's output.
 sorted() { "$@" | LC_ALL=C sort; }
-
-# count COMMAND...: counts the lines of the command's output.
-count() { "$@" | wc -l | tr -d '\n'; }
 
 # codes COMMAND...: prints the first word of each line of the command's output.
 codes() { "$@" | cut -d ' ' -f 1 | tr '\n' ' '; }
@@ -158,7 +160,7 @@ while [ "$SECONDS" -lt "$until_ready" ]; do
 done
 [ "$code" -eq 1 ] || { cat "$work/logs/stderr" >&2; exit 1; }
 
-for client in python python_routing node cpp cpp_routing; do
+for client in python node cpp cpp_routing; do
     run=${client}_client
     check "$client: get of what is missing" 1 '' "$run" "$at" get "$client key"
     check "$client: put" 0 '' "$run" "$at" put "$client key" 'a value: Größe 5'
@@ -177,6 +179,11 @@ for client in python python_routing node cpp cpp_routing; do
     check "$client: get after it" 1 '' "$run" "$at" get brief
     check "$client: put for no time" 2 '' "$run" "$at" put --ttl-ms 0 brief value
     check "$client: put for no number" 2 '' "$run" "$at" put --ttl-ms -1 brief value
+    check "$client: no node" 3 '' "$run" 127.9.8.7:1 get key
+done
+
+for client in cpp cpp_routing; do
+    run=${client}_client
     check "$client: batch of writes" 0 $'0 done\n0 done\n0 done\n' \
         fed "put $client/1 one\nput $client/2 Größe 5\nput $client/3 " "$run" "$at" batch
     check "$client: batch" 1 $'0 Größe 5\n0 \n1 NOT_FOUND: no such key\n0 done\n' \
@@ -184,28 +191,19 @@ for client in python python_routing node cpp cpp_routing; do
     check "$client: batch with one that is refused" 2 '' fed "del $client/2\nget $client/2 3\n" "$run" "$at" batch
     check "$client: ls" 0 "$client/2"$'\n'"$client/3"$'\n' sorted "$run" "$at" ls "$client/"
     check "$client: ls of nothing" 0 '' "$run" "$at" ls "$client//"
-    check "$client: no node" 3 '' "$run" 127.9.8.7:1 get key
 done
-
-check 'python: pipe' 1 $'0: 0 done\n1: 0 done\n2: 1 NOT_FOUND: no such key\n3: 0 done\n' \
-    fed 'put pipe/1 one\nput pipe/2 Größe 5\nget pipe/3\ndel pipe/4' sorted python_client "$at" pipe
-seq 3000 | sed 's/.*/put pipe\/& &/' >"$work/many"
-check 'python: pipe of many' 0 '3000' count python_client "$at" pipe <"$work/many"
-check 'get of what a pipe put' 0 2999 python_client "$at" get pipe/2999
-check 'python: pipe with one that is refused' 2 '' fed "get\n" python_client "$at" pipe
 
 check 'put by Python' 0 '' python_client "$at" put 'ключ/1' 'by Python 鍵'
 check 'get by Node' 0 'by Python 鍵' node_client "$at" get 'ключ/1'
 check 'put by Node' 0 '' node_client "$at" put 'ключ/1' 'by Node 鍵'
 check 'get by Python' 0 'by Node 鍵' python_client "$at" get 'ключ/1'
-check 'get by the owner' 0 'by Node 鍵' python_routing_client "$at" get 'ключ/1'
+check 'get by the owner' 0 'by Node 鍵' cpp_routing_client "$at" get 'ключ/1'
 check 'put by C++' 0 '' cpp_routing_client "$at" put 'ключ/1' 'by C++ 鍵'
 check 'get by Node of what C++ put' 0 'by C++ 鍵' node_client "$at" get 'ключ/1'
 check 'get by C++' 0 'by C++ 鍵' cpp_client "$at" get 'ключ/1'
 check 'del by Node' 0 '' node_client "$at" del 'ключ/1'
 check 'get of what Node deleted' 1 '' python_client "$at" get 'ключ/1'
 
-check 'the routing test in Python' 0 '' "$python" "$here/python/test_routing.py" "$at"
 check 'the routing test in C++' 0 '' "$work/cpp/test_routing" "$root/testdata/ring_vectors.json" "$at"
 
 check 'redis-py' 0 '' "$python" "$root/tests/clients_of_redis/check.py" "$at"
@@ -214,8 +212,8 @@ check 'libraries for Redis, while a node is killed' 0 '' bash "$root/tests/clien
 
 # ---- Recipes --------------------------------------------------------------------------------
 
-python_recipes=("$python" "$here/python/recipes.py" "$at")
-node_recipes=(node "$here/node/recipes.mjs" "$at")
+python_recipes=("${python_with_package[@]}" "$here/python/recipes.py" "$at")
+node_recipes=(node "$work/node/recipes.mjs" "$at")
 rust_recipes=("$binaries/examples/recipes" "$at")
 
 # says COUNT PATTERN LOG...: waits until these logs together have this many lines with the pattern, and prints the last word
@@ -285,13 +283,13 @@ unset -n run others
 # ---- Watches --------------------------------------------------------------------------------
 
 python_client "$at" put config/a 1
-"$python" "$here/python/follow.py" config/ "$at" >"$work/logs/follow-python" 2>&1 &
+"${python_with_package[@]}" "$here/python/follow.py" config/ "$at" >"$work/logs/follow-python" 2>&1 &
 pids+=("$!")
 node "$work/node/follow.mjs" config/ "$at" >"$work/logs/follow-node" 2>&1 &
 pids+=("$!")
 logs=("$work"/logs/follow-{python,node})
 check 'watches begin with the current values' 0 $'config/a=1\nconfig/a=1\n' says 2 '^has' "${logs[@]}"
-fed 'del config/a\nput config/b 2\nput config/c 3\n' python_client "$at" batch >/dev/null
+fed 'del config/a\nput config/b 2\nput config/c 3\n' cpp_client "$at" batch >/dev/null
 check 'watches report changes' 0 $'config/c=3\nconfig/c=3\n' says 2 '^has config.b=2' "${logs[@]}"
 
 # ---- Failures -------------------------------------------------------------------------------
@@ -313,18 +311,19 @@ for client in python node cpp; do
     for case in UNAVAILABLE:3 DEADLINE_EXCEEDED:3 NOT_FOUND:1; do
         check "$client: get ${case%:*}" "${case#*:}" '' "$run" "$faulty_at" get "${case%:*}"
     done
-    for case in UNAVAILABLE+RetryInfo:3 UNAVAILABLE:5 DEADLINE_EXCEEDED:5 INVALID_ARGUMENT:2; do
-        check "$client: batch ${case%:*}" "${case#*:}" '' fed "del ${case%:*}\nget a\n" "$run" "$faulty_at" batch
-    done
-    check "$client: batch of gets" 3 '' fed 'get UNAVAILABLE\nget a\n' "$run" "$faulty_at" batch
-    check "$client: batch without results" 5 '' fed 'get few\nput a b\n' "$run" "$faulty_at" batch
-    check "$client: batch of which items fail" 5 '5 3 1 5 3 2 3 ' codes \
-        fed 'put each a\nget ABORTED?\nget NOT_FOUND\ndel ABORTED?\nput UNAVAILABLE a\ndel INVALID_ARGUMENT\nget OUT_OF_RANGE' "$run" "$faulty_at" batch
-    check "$client: batch of which gets fail" 3 '3 3 ' codes fed 'get each\nget ABORTED?\n' "$run" "$faulty_at" batch
-    check "$client: ls of a stream that breaks" 0 '0 1 2 3 4 5 6 7 8 9 the ' codes "$run" "$faulty_at" ls broken
-    for case in UNAVAILABLE:3 INVALID_ARGUMENT:2; do
-        check "$client: ls ${case%:*}" "${case#*:}" '' "$run" "$faulty_at" ls "${case%:*}"
-    done
+done
+
+for case in UNAVAILABLE+RetryInfo:3 UNAVAILABLE:5 DEADLINE_EXCEEDED:5 INVALID_ARGUMENT:2; do
+    check "cpp: batch ${case%:*}" "${case#*:}" '' fed "del ${case%:*}\nget a\n" cpp_client "$faulty_at" batch
+done
+check "cpp: batch of gets" 3 '' fed 'get UNAVAILABLE\nget a\n' cpp_client "$faulty_at" batch
+check "cpp: batch without results" 5 '' fed 'get few\nput a b\n' cpp_client "$faulty_at" batch
+check "cpp: batch of which items fail" 5 '5 3 1 5 3 2 3 ' codes \
+    fed 'put each a\nget ABORTED?\nget NOT_FOUND\ndel ABORTED?\nput UNAVAILABLE a\ndel INVALID_ARGUMENT\nget OUT_OF_RANGE' cpp_client "$faulty_at" batch
+check "cpp: batch of which gets fail" 3 '3 3 ' codes fed 'get each\nget ABORTED?\n' cpp_client "$faulty_at" batch
+check "cpp: ls of a stream that breaks" 0 '0 1 2 3 4 5 6 7 8 9 the ' codes cpp_client "$faulty_at" ls broken
+for case in UNAVAILABLE:3 INVALID_ARGUMENT:2; do
+    check "cpp: ls ${case%:*}" "${case#*:}" '' cpp_client "$faulty_at" ls "${case%:*}"
 done
 
 # ---- Shutdown -------------------------------------------------------------------------------

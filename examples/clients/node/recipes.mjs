@@ -1,5 +1,4 @@
-// Four common uses of shared state: a job lock, a rate limiter, sessions, and a leader election. This program uses plain
-// HTTP, so it needs no packages.
+// Four common uses of shared state: a job lock, a rate limiter, sessions, and a leader election.
 //
 //     node recipes.mjs [HOST:PORT] job NAME SECONDS       runs a job, unless another process runs it
 //     node recipes.mjs [HOST:PORT] allow CLIENT LIMIT     allows this many requests of a client in a minute
@@ -10,130 +9,82 @@
 // examples/recipes.rs and python/recipes.py do the same. All of them work together.
 
 import { randomUUID } from 'node:crypto';
+import { once } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { Client, ConditionNotMetError } from 'thrifty-kv';
 
 const LEASE_MS = 5000; // if the holder of a lock dies, others can take it after this time
-const WINDOW = '1m'; // the limit of requests applies to this time
-const SESSION = '30m'; // a session ends after this time without a visit
-const REQUEST_MS = 2000;
+const WINDOW_MS = 60_000; // the limit of requests applies to this time
+const SESSION_MS = 1_800_000; // a session ends after this time without a visit
 
-let address = '127.0.0.1:9900';
+const args = process.argv.slice(2);
+const client = new Client({ peers: args[0]?.includes(':') ? args.shift() : undefined });
 
-// Sends a request for a key. Fails if the answer is an error, unless it is one of the `expected` codes.
-async function ask(method, key, { query = '', headers = {}, body, expected = [], timeout = REQUEST_MS } = {}) {
-  const url = `http://${address}/v1/kv/${encodeURIComponent(key)}${query}`;
-  const answer = await fetch(url, { method, headers, body, signal: AbortSignal.timeout(timeout) });
-  const text = await answer.text();
-  if (!answer.ok && !expected.includes(answer.status)) throw new Error(`${answer.status}: ${text.trim()}`);
-  return { ok: answer.ok, status: answer.status, etag: answer.headers.get('etag'), text };
-}
-
-// A key that one process holds at a time. The holder has to renew it before the lease ends.
-class Lock {
-  constructor(key) {
-    this.key = key;
-  }
-
-  // Takes the lock. Returns false if another process holds it.
-  async take() {
-    this.id = randomUUID();
-    const begun = performance.now();
-    const free = { query: `?ttl=${LEASE_MS}ms`, headers: { 'If-None-Match': '*' }, body: this.id, expected: [412] };
-    // If this fails although it did take the lock, that ends by itself.
-    const taken = await ask('PUT', this.key, free);
-    if (!taken.ok) return false;
-    this.held(taken.etag, begun);
-    this.token = BigInt(`0x${taken.etag.slice(1).split('-')[0]}`); // grows with each holder
-    return true;
-  }
-
-  // Makes the lease last longer. Returns false if the lock is lost: then stop at once.
-  async renew() {
-    for (let begun; (begun = performance.now()) < this.ends; ) {
-      const timeout = Math.ceil(this.ends - begun);
-      const mine = { query: `?touch=${LEASE_MS}ms`, headers: { 'If-Match': this.etag }, timeout };
-      try {
-        this.held((await ask('POST', this.key, mine)).etag, begun);
-        return true;
-      } catch {
-        if (!(await this.find())) return false;
-      }
-    }
-    return false;
-  }
-
-  // After a failure: an earlier attempt may have renewed the lease, under a new version.
-  async find() {
-    try {
-      const found = await ask('GET', this.key, { expected: [404] });
-      this.etag = found.etag;
-      return found.text === this.id;
-    } catch {
-      await sleep(100);
-      return true;
-    }
-  }
-
-  held(etag, since) {
-    this.etag = etag;
-    this.ends = since + LEASE_MS;
-  }
-
-  async release() {
-    // If this fails, the lock ends by itself.
-    await ask('DELETE', this.key, { headers: { 'If-Match': this.etag } }).catch(() => {});
-  }
-}
-
-// Runs a job, unless another process runs it. Returns whether it ran.
+/**
+ * Runs a job, unless another process runs it. Returns whether it ran.
+ * @type {(name: string, seconds: number) => Promise<boolean>}
+ */
 async function job(name, seconds) {
-  const lock = new Lock(`job/${name}`);
-  if (!(await lock.take())) return false;
-  console.log(`runs with token ${lock.token}`);
-  const end = performance.now() + seconds * 1000;
-  for (let left; (left = end - performance.now()) > 0; ) {
-    await sleep(Math.min(left, LEASE_MS / 3)); // a part of the work
-    if (!(await lock.renew())) throw new Error('the lock was lost, so the job was stopped');
+  const lock = await client.tryLock(`job/${name}`, { ttlMs: LEASE_MS });
+  if (!lock) return false;
+  try {
+    console.log(`runs with token ${lock.token}`);
+    await sleep(seconds * 1000, undefined, { signal: lock.signal }); // the work, which stops if the lock is lost
+    return true;
+  } catch (error) {
+    throw lock.signal.reason ?? error;
+  } finally {
+    await lock.release();
   }
-  await lock.release();
-  return true;
 }
 
-// Whether a client may send one more request. The first one makes a counter, which expires after a minute.
-async function allow(client, limit) {
-  const requests = await ask('POST', `requests/${client}`, { query: `?increment=1&ttl=${WINDOW}` });
-  return Number(requests.text) <= limit;
+/**
+ * Whether a client may send one more request. The first one makes a counter, which expires after a minute.
+ * @type {(who: string, limit: number) => Promise<boolean>}
+ */
+async function allow(who, limit) {
+  return (await client.increment(`requests/${who}`, 1, { ttlMs: WINDOW_MS })) <= limit;
 }
 
-// Starts a session, and returns its id.
+/**
+ * Starts a session, and returns its id.
+ * @type {(user: string) => Promise<string>}
+ */
 async function login(user) {
   const session = randomUUID();
-  await ask('PUT', `session/${session}`, { query: `?ttl=${SESSION}`, body: user });
+  await client.put(`session/${session}`, user, { ttlMs: SESSION_MS });
   return session;
 }
 
-// The user of a session, or undefined. Each visit makes the session last longer.
+/**
+ * The user of a session. Each visit makes the session last longer.
+ * @type {(session: string) => Promise<string | undefined>}
+ */
 async function visit(session) {
-  const found = await ask('GET', `session/${session}`, { expected: [404] });
-  const touched = await ask('POST', `session/${session}`, { query: `?touch=${SESSION}`, expected: [404] });
-  return found.ok && touched.ok ? found.text : undefined;
+  try {
+    await client.touch(`session/${session}`, { ttlMs: SESSION_MS });
+  } catch (error) {
+    if (error instanceof ConditionNotMetError) return undefined;
+    throw error;
+  }
+  return (await client.get(`session/${session}`))?.text;
 }
 
-// Waits until this process is the leader, and leads for as long as it can.
+/**
+ * Waits until this process is the leader, and leads for as long as it can.
+ * @type {(name: string) => Promise<never>}
+ */
 async function lead(name) {
-  const lock = new Lock(`leader/${name}`);
+  setInterval(() => {}, LEASE_MS); // stands for the program's work: a lock alone doesn't keep a process alive
   for (;;) {
-    if (await lock.take()) {
-      console.log(`leads in term ${lock.token}`);
-      while (await lock.renew()) await sleep(LEASE_MS / 3);
-      console.log('leads no longer');
-    }
-    await sleep(100);
+    const lock = await client.lock(`leader/${name}`, { ttlMs: LEASE_MS });
+    console.log(`leads in term ${lock.token}`);
+    if (!lock.signal.aborted) await once(lock.signal, 'abort');
+    console.log('leads no longer');
   }
 }
 
-async function main(args) {
-  if (args[0]?.includes(':')) address = args.shift();
+async function main() {
   const [command, name, number] = args;
   const usage = 'usage: job NAME SECONDS | allow CLIENT LIMIT | login USER | visit SESSION | lead NAME';
   if (args.length !== { job: 3, allow: 3, login: 2, visit: 2, lead: 2 }[command]) throw new Error(usage);
@@ -148,9 +99,7 @@ async function main(args) {
   if (command === 'lead') await lead(name);
 }
 
-try {
-  await main(process.argv.slice(2));
-} catch (error) {
+await main().catch((error) => {
   console.error(error.message);
-  process.exitCode = 1;
-}
+  process.exit(1);
+});

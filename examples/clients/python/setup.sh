@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes the venv for client.py and routing.py, and generates the stubs into it.
+# Makes the venv for client.py, and generates the stubs into it.
 #
 #   setup.sh [VENV]      default: .venv beside this script
 set -euo pipefail
@@ -16,4 +16,4 @@ python=$venv/bin/python
 generated=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 "$python" -m grpc_tools.protoc -I "$proto" \
     --python_out="$generated" --grpc_python_out="$generated" \
-    thrifty/location/v1/location.proto thrifty/store/v1/store.proto
+    thrifty/store/v1/store.proto
