@@ -132,6 +132,10 @@ transactions seconds="5" rounds="3":
 groups workers="1000":
     THRIFTY_WORKERS={{workers}} cargo test --release --test it groups::measure -- --ignored --nocapture
 
+# Measure listings in order beside those by segment: `just listing 1000000`.
+listing keys="1000000":
+    bash benches/listing.sh {{keys}}
+
 # Measure how soon watches report writes, beside etcd: `just watch 10`.
 watch seconds="10":
     bash benches/watch.sh {{seconds}}

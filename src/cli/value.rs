@@ -2,13 +2,14 @@
 
 use super::key::Key;
 use super::options::{Care, Connect};
-use super::{Exit, Failure, text, write_out};
-use crate::client::{Client, Found, PutOptions};
+use super::{Exit, Failure, Lines, text, write_out};
+use crate::client::{Client, Found, Order, PutOptions, ScanOptions, Scanned};
 use crate::core::record::ttl::Ttl;
 use crate::core::record::{MAX_VALUE_BYTES, Version};
 use crate::core::request::change::Condition;
 use crate::gateway::json::structures::readable;
 use crate::wire::convert;
+use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 use std::io::{IsTerminal, Read};
@@ -21,6 +22,10 @@ pub struct Get {
 
     #[command(flatten)]
     pub care: Care,
+
+    /// Print all keys that begin with KEY, in order: a line for each with the key, a tab and the value, both escaped
+    #[arg(long)]
+    prefix: bool,
 
     /// Read only the copy that the node at --peer holds itself
     #[arg(long)]
@@ -40,6 +45,12 @@ impl Get {
         client: impl Future<Output = Result<Client, Failure>>,
     ) -> Result<(), Failure> {
         let key = self.key.bytes()?;
+        if self.prefix {
+            let local = self.local.then(|| connect.node("--local")).transpose()?;
+            return self
+                .print_all(&client.await?, ScanOptions { prefix: key, local, ..ScanOptions::default() })
+                .await;
+        }
         let found = match self.local {
             true => {
                 let node = connect.node("--local")?;
@@ -60,17 +71,47 @@ impl Get {
         }
         Ok(())
     }
+
+    async fn print_all(&self, client: &Client, options: ScanOptions) -> Result<(), Failure> {
+        let missing = format!("no key begins with \"{}\"", text::escape(&options.prefix));
+        let (mut scan, mut lines, mut has_any) =
+            (client.scan(options).ordered(Order::ascending()), Lines::default(), false);
+        while let Some(Scanned { key, value, version, content_type, expires_at_ms }) =
+            scan.next().await.transpose()?
+        {
+            let line = if self.json {
+                let mut object = json!({ "version": version.to_string() });
+                text::insert(&mut object, "key", &key);
+                with_value(object, &value, &content_type, expires_at_ms).to_string()
+            } else {
+                format!("{}\t{}", text::escape(&key), text::escape(&readable(&value, &content_type)))
+            };
+            has_any = true;
+            if !lines.line(line)? {
+                break;
+            }
+        }
+        lines.flush()?;
+        if !self.local {
+            self.care.must_be_complete(scan.achieved())?;
+        }
+        if has_any { Ok(()) } else { Err(Failure::new(Exit::NotFound, missing)) }
+    }
 }
 
 /// A value with its version and what else is known of it.
 pub(crate) fn as_json(found: &Found) -> Value {
-    let mut object = json!({ "version": found.version.to_string(), "consistency": found.consistency.name() });
-    text::insert(&mut object, "value", &readable(&found.value, &found.content_type));
-    if let Some(at) = found.expires_at_ms {
+    let object = json!({ "version": found.version.to_string(), "consistency": found.consistency.name() });
+    with_value(object, &found.value, &found.content_type, found.expires_at_ms)
+}
+
+fn with_value(mut object: Value, value: &Bytes, content_type: &str, expires_at_ms: Option<u64>) -> Value {
+    text::insert(&mut object, "value", &readable(value, content_type));
+    if let Some(at) = expires_at_ms {
         object["expires_at_ms"] = at.into();
     }
-    if !found.content_type.is_empty() {
-        object["content_type"] = found.content_type.as_str().into();
+    if !content_type.is_empty() {
+        object["content_type"] = content_type.into();
     }
     object
 }

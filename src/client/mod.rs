@@ -45,6 +45,7 @@ mod transact;
 mod transaction;
 mod watch;
 
+pub use crate::core::request::ordered::Order;
 pub use crate::core::watch::hint::Scope;
 pub use batch::{Done, Item};
 pub use find::find_on_loopback;
@@ -53,6 +54,8 @@ pub use group::{
     Group, GroupOptions, GroupSummary, GroupTable, Hold, NotMine, Owner, Router, Shard, Worker, WorkerState,
 };
 pub use lock::{Lock, LockHolder};
+#[cfg(feature = "bin")]
+pub(crate) use scan::NOT_ORDERED;
 pub use scan::{Scan, ScanOptions, Scanned};
 pub use transact::{TransactionHandle, pause_after_conflict};
 pub use transaction::{KeyCondition, OperationResult, TransactError, Transaction};

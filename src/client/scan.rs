@@ -2,8 +2,8 @@
 
 use super::calls::{explained, unsent};
 use super::routes::Node;
-use super::{Client, ClientError, achieved, store};
-use crate::core::record::{LOST_CONTENT_TYPE, Version};
+use super::{Client, ClientError, Order, achieved, store};
+use crate::core::record::{FOLDER_CONTENT_TYPE, LOST_CONTENT_TYPE, Version};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::Address;
 use crate::wire::channel::{self, within};
@@ -23,6 +23,9 @@ const QUIET: Duration = Duration::from_secs(1);
 
 /// The pause after a scan has failed. Each further pause is twice as long, until a message arrives.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
+
+/// How the error begins if a node has ignored the order.
+pub(crate) const NOT_ORDERED: &str = "a node of an earlier version can't list keys in order";
 
 /// Options of a scan. The default is to scan all keys with their values.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +63,12 @@ impl Scanned {
     pub fn is_lost(&self) -> bool {
         self.content_type == LOST_CONTENT_TYPE
     }
+
+    /// Whether this is a folder, which has no value and no version. Only a scan with a [delimiter](Order::delimiter()) has
+    /// any.
+    pub fn is_folder(&self) -> bool {
+        self.content_type == FOLDER_CONTENT_TYPE
+    }
 }
 
 /// A scan in progress. Dropping it ends the scan.
@@ -78,6 +87,7 @@ pub struct Scan<'a> {
     ended: bool,
     include_lost: bool,
     all_databases: bool,
+    order: Option<Order>,
 }
 
 impl std::fmt::Debug for Scan<'_> {
@@ -105,11 +115,30 @@ impl Client {
             ended,
             include_lost,
             all_databases,
+            order: None,
         }
     }
 }
 
 impl Scan<'_> {
+    /// Returns the keys in order. The [page token](Scan::page_token) is then the last key, so any key works as one.
+    ///
+    /// ```no_run
+    /// # use thrifty::client::{Order, ScanOptions};
+    /// # async fn example(client: thrifty::Client) -> Result<(), thrifty::ClientError> {
+    /// let options = ScanOptions { prefix: "events/".into(), limit: 10, ..ScanOptions::default() };
+    /// let mut newest = client.scan(options).ordered(Order::descending());
+    /// while let Some(event) = newest.next().await {
+    ///     println!("{:?}", event?.key);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn ordered(self, order: Order) -> Self {
+        Scan { order: Some(order), ..self }
+    }
+
     /// Also returns the keys whose values are [lost](Scanned::is_lost). Otherwise the scan fails at the first of them.
     #[must_use]
     pub fn include_lost(self) -> Self {
@@ -155,6 +184,7 @@ impl Scan<'_> {
     /// it is empty, that scan starts at the beginning.
     pub fn page_token(&self) -> Bytes {
         match &self.last {
+            Some(last) if self.order.is_some() => last.clone(),
             Some(last) if !self.items.is_empty() || self.ended => {
                 let segment = self.client.layout().segment(last);
                 convert::page_token_to(&Cursor { segment, after: last.clone() })
@@ -185,6 +215,9 @@ impl Scan<'_> {
             }
         };
         self.client.ring.answered(&node);
+        if self.order.is_some() && !response.ordered {
+            return Err(Status::unimplemented(format!("{NOT_ORDERED}: upgrade {}", node.address)));
+        }
         self.client.seen(response.epoch);
         let said = achieved(response.consistency);
         self.achieved = Some(self.achieved.map_or(said, |least| least.min(said)));
@@ -241,6 +274,7 @@ impl Scan<'_> {
             keys_only: self.options.keys_only,
             include_lost: self.include_lost,
             all_databases: self.all_databases,
+            order: self.order.clone().map(convert::order_to),
             local: self.options.local.is_some(),
             options: self.client.options(),
         };
@@ -267,7 +301,11 @@ fn scanned(item: ScanItem) -> Scanned {
         key: item.key,
         value: item.value,
         version: convert::version(item.version),
-        content_type: if item.lost { LOST_CONTENT_TYPE.into() } else { item.content_type },
+        content_type: match (item.lost, item.folder) {
+            (true, _) => LOST_CONTENT_TYPE.into(),
+            (_, true) => FOLDER_CONTENT_TYPE.into(),
+            _ => item.content_type,
+        },
         expires_at_ms: item.expires_at_ms,
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod groups;
 mod pipeline;
 
 use crate::core::coordinator::{Reply, Request as StoreRequest, RequestKind};
+use crate::core::record::FOLDER_CONTENT_TYPE;
 use crate::core::record::Record;
 use crate::location::access::Access;
 use crate::store::Store;
@@ -74,6 +75,7 @@ fn scan_request(scan: pb::ScanRequest) -> Result<ScanRequest, StoreError> {
     Ok(ScanRequest {
         prefix: scan.prefix,
         page_token: scan.page_token,
+        order: scan.order.map(convert::order),
         limit: scan.limit,
         keys_only: scan.keys_only,
         include_lost: scan.include_lost,
@@ -84,22 +86,25 @@ fn scan_request(scan: pb::ScanRequest) -> Result<ScanRequest, StoreError> {
     })
 }
 
-impl From<ScanPart> for pb::ScanResponse {
-    fn from(part: ScanPart) -> Self {
-        let item = |(key, record): (Bytes, Record)| pb::ScanItem {
+fn scan_response(part: ScanPart, ordered: bool) -> pb::ScanResponse {
+    let item = |(key, record): (Bytes, Record)| match record.content_type == FOLDER_CONTENT_TYPE {
+        true => pb::ScanItem { key, folder: true, ..pb::ScanItem::default() },
+        false => pb::ScanItem {
             key,
+            folder: false,
             version: Some(convert::version_to(record.shown_version())),
             lost: record.is_lost(),
             content_type: if record.is_lost() { String::new() } else { record.content_type },
             value: record.value.unwrap_or_default(),
             expires_at_ms: record.expires_at_ms,
-        };
-        pb::ScanResponse {
-            items: part.items.into_iter().map(item).collect(),
-            page_token: part.next,
-            consistency: convert::consistency_to(part.consistency),
-            epoch: part.epoch,
-        }
+        },
+    };
+    pb::ScanResponse {
+        ordered,
+        items: part.items.into_iter().map(item).collect(),
+        page_token: part.next,
+        consistency: convert::consistency_to(part.consistency),
+        epoch: part.epoch,
     }
 }
 
@@ -205,8 +210,9 @@ impl StoreService for Service {
         let deadline = asked_timeout(&request).and_then(|timeout| Instant::now().checked_add(timeout));
         let (held, access) = (held(&request), Access::of(request.extensions())?);
         let scan = scan_request(request.into_inner())?;
+        let ordered = scan.order.is_some();
         let parts = self.store.requests.scan(scan, deadline, held, &access)?;
-        Ok(streamed(parts.map(|part| part.map(pb::ScanResponse::from))))
+        Ok(streamed(parts.map(move |part| part.map(|part| scan_response(part, ordered)))))
     }
 
     type WatchStream = Streamed<pb::WatchResponse>;

@@ -80,6 +80,7 @@ use crate::core::record::Record;
 use crate::core::record::clock::Stamp;
 use crate::core::replica::digest::Parts;
 use crate::core::replica::healing::Lost;
+use crate::core::request::question::Direction;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::engine::codec;
 use crate::storage::engine::{Dead, Engine, Entry, Merged, SlotStats, check, decide, decide_by_head};
@@ -214,6 +215,28 @@ impl DiskEngine {
         decide(Some(&codec::parse(&whole)?), entry)
     }
 
+    /// See [`Engine::outline`].
+    fn outline_in(
+        &self,
+        direction: Direction,
+        slot: Slot,
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
+        let empty = |(key, stored): Keyed| {
+            let parts = codec::parse(&stored)?;
+            let has_value = parts.value.is_some() || parts.apart.is_some();
+            let record = if has_value { parts.with_value(&[]) } else { parts }.to_record()?;
+            Ok((key, record))
+        };
+        self.data
+            .records
+            .page_in(direction, slot, from, max_bytes, codec::paged_len)?
+            .into_iter()
+            .map(empty)
+            .collect()
+    }
+
     /// Writes the changes of a batch.
     fn commit(&self, writer: &mut data::Turn<'_>, changes: &[KeyChange<'_>]) -> Result<(), StorageError> {
         self.data.commit(writer, changes)?;
@@ -321,13 +344,16 @@ impl Engine for DiskEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        let empty = |(key, stored): Keyed| {
-            let parts = codec::parse(&stored)?;
-            let has_value = parts.value.is_some() || parts.apart.is_some();
-            let record = if has_value { parts.with_value(&[]) } else { parts }.to_record()?;
-            Ok((key, record))
-        };
-        self.data.records.page(slot, from, max_bytes, codec::paged_len)?.into_iter().map(empty).collect()
+        self.outline_in(Direction::Forward, slot, from, max_bytes)
+    }
+
+    fn outline_backward(
+        &self,
+        slot: Slot,
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
+        self.outline_in(Direction::Backward, slot, from, max_bytes)
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {

@@ -6,7 +6,9 @@ mod ring;
 mod users;
 
 pub use group::Joining;
-pub use pages::{Cursor, page, page_to, page_token, page_token_to, prefix, stretch, stretch_to};
+pub use pages::{
+    Cursor, order, order_to, page, page_to, page_token, page_token_to, prefix, stretch, stretch_to,
+};
 pub use ring::{
     accepted, accepted_to, announcement, announcement_to, announcements, ballot, ballot_to, kind, kind_to,
     layout, layout_bytes, layout_from_bytes, layout_to, member, member_to, phase, phase_to, probed, replicas,

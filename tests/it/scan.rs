@@ -1,11 +1,13 @@
 //! Scans and batches, in a quiet ring and during changes.
 
 use crate::client::keys_of;
+use crate::rig::http::ask;
 use crate::rig::{LONGEST, Node, Rig, Signal, addresses, until};
 use bytes::Bytes;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use thrifty::client::{Client, ClientConfig, Done, Item, PutOptions, ScanOptions, Scanned};
+use thrifty::client::{Client, ClientConfig, Done, Item, Order, PutOptions, ScanOptions, Scanned};
 use thrifty::core::record::MAX_VALUE_BYTES;
 use thrifty::core::request::quorum::Consistency;
 use thrifty::core::ring::token::Token;
@@ -43,6 +45,15 @@ async fn all(client: &Client, options: ScanOptions) -> Vec<Scanned> {
     let (mut scan, mut found) = (client.scan(options), Vec::new());
     while let Some(item) = scan.next().await {
         found.push(item.unwrap());
+    }
+    found
+}
+
+/// What an ordered scan returns: `KEY`, or `KEY=VALUE`.
+async fn in_order(client: &Client, options: ScanOptions, order: Order) -> Vec<String> {
+    let (mut scan, mut found) = (client.scan(options).ordered(order), Vec::new());
+    while let Some(Scanned { key, value, .. }) = scan.next().await.transpose().unwrap() {
+        found.push(if value.is_empty() { text(&key) } else { format!("{}={}", text(&key), text(&value)) });
     }
     found
 }
@@ -170,6 +181,13 @@ fn scan_returns_every_key_once_while_the_ring_changes() {
             let mut scans = 0;
             while !*ended.borrow() {
                 assert_eq!(keys(&all(&client, ScanOptions::default()).await), names(3_000));
+                let order = if scans % 2 == 0 { Order::ascending() } else { Order::descending() };
+                let keys_only = ScanOptions { keys_only: true, ..ScanOptions::default() };
+                let mut found = in_order(&client, keys_only, order).await;
+                if scans % 2 == 1 {
+                    found.reverse();
+                }
+                assert!(found.into_iter().eq(names(3_000)));
                 scans += 1;
             }
             scans
@@ -333,4 +351,42 @@ fn scan_waits_for_a_slow_reader() {
         }
         assert_eq!(count, 400);
     });
+}
+
+#[test]
+fn keys_come_in_order_over_grpc_and_http_and_in_the_tools() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    let (client, at) = (rig.client(&addresses(&nodes)), nodes[0].address());
+    rig.wait(async {
+        put_all(&client, 1_000).await;
+        client.put("leaf", "green\n").await.unwrap();
+        client.delete(name(997)).await.unwrap();
+        let newest = ScanOptions { prefix: "odd/".into(), limit: 2, ..ScanOptions::default() };
+        let found = in_order(&client, newest.clone(), Order::descending()).await;
+        assert_eq!(found, ["odd/00999=value 999", "odd/00995=value 995"]);
+        let next = ScanOptions { page_token: name(995).into(), keys_only: true, ..newest };
+        assert_eq!(in_order(&client, next, Order::descending()).await, [name(993), name(991)]);
+    });
+
+    let get = |query: &str| ask(&at, &format!("GET /v1/kv?{query}"), &[], b"").unwrap();
+    let page = |query: &str| serde_json::from_slice::<Value>(&get(query).body).unwrap();
+    let first = page("delimiter=/&limit=1");
+    assert_eq!(first["items"], json!([{ "key": "even/", "folder": true }]));
+    let rest = page(&format!("delimiter=/&values=true&page_token={}", first["next"].as_str().unwrap()));
+    assert_eq!((&rest["items"][0]["value"], &rest["items"][1]["key"]), (&json!("green\n"), &json!("odd/")));
+    assert_eq!((rest.get("next"), get("order=random").status), (None, 400));
+
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &at], arguments].concat());
+    assert_eq!(tool(&["ls", "-r", "-d", "/"]).ok(), "odd/\nleaf\neven/\n");
+    assert_eq!(
+        tool(&["ls", "--first", "even/00998", "--last", "odd/00001"]).ok(),
+        "even/00998\nleaf\nodd/00001\n"
+    );
+    tool(&["ls", "--first", "b", "--last", "a"]).fails(2, &["swap them"]);
+    assert_eq!(tool(&["get", "--prefix", "le"]).ok(), "leaf\tgreen\\n\n");
+    tool(&["del", "--prefix", "odd/"]).fails(2, &["deletes 499 keys", "--yes"]);
+    assert_eq!(tool(&["del", "--prefix", "odd/", "--yes"]).ok(), "deleted 499 keys\n");
+    tool(&["get", "--prefix", "odd/"]).fails(1, &["no key begins with"]);
+    assert_eq!(tool(&["ls", "-d", "/"]).ok(), "even/\nleaf\n");
 }

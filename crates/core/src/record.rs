@@ -49,6 +49,9 @@ pub const RESERVED_CONTENT_TYPE: &str = "x-thrifty-e6015909b65650bfe1dc58a7/";
 /// The content type of a [lost](Record::lost) value.
 pub const LOST_CONTENT_TYPE: &str = "x-thrifty-e6015909b65650bfe1dc58a7/lost";
 
+/// The content type of a folder in an [ordered scan](crate::request::ordered). No stored record has it.
+pub const FOLDER_CONTENT_TYPE: &str = "x-thrifty-e6015909b65650bfe1dc58a7/folder";
+
 /// When and by which node a record was written. Versions are totally ordered. The default is [`Version::ABSENT`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {

@@ -11,6 +11,9 @@
 //! | `prefix` | only keys with this prefix |
 //! | `limit` | the most keys on the page, 1 to 10000; 1000 by default |
 //! | `values=true` | also return `value` (or `value_base64`) and, if there is one, `content_type` |
+//! | `order` | `ascending` or `descending`. Without it and the next three, the keys come by segment |
+//! | `first`, `last` | the lowest and the highest key |
+//! | `delimiter` | folds keys into folders, which are items like `{"key":"a/","folder":true}` |
 //! | `page_token` | the `next` of the last page, to continue after it with the same prefix |
 //!
 //! A page may be shorter than `limit`, or even empty, if the values are large or the scan takes long. The list is
@@ -19,7 +22,8 @@
 use super::super::failed::Failed;
 use super::query::Query;
 use super::{CONSISTENCY, Holds, achieved, hold, json, text};
-use crate::core::record::{Record, Version};
+use crate::core::record::{FOLDER_CONTENT_TYPE, Record, Version};
+use crate::core::request::ordered::Order;
 use crate::core::request::quorum::Consistency;
 use crate::location::access::Access;
 use crate::store::Store;
@@ -68,10 +72,14 @@ pub(super) struct Listed<'a> {
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "str::is_empty")]
     content_type: &'a str,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    folder: bool,
 }
 
 pub(super) fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Listed<'a> {
     let (key, key_base64) = text::told(key);
+    let folder = record.content_type == FOLDER_CONTENT_TYPE;
+    let values = values && !folder;
     let (value, value_base64) = match &record.value {
         Some(value) if values => text::told_value(value, &record.content_type),
         _ => (None, None),
@@ -80,11 +88,12 @@ pub(super) fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Li
     Listed {
         key,
         key_base64,
-        version: (!is_forgotten).then(|| record.shown_version().to_string()),
+        version: (!is_forgotten && !folder).then(|| record.shown_version().to_string()),
         expires_at_ms: record.expires_at_ms,
         value,
         value_base64,
         content_type: if values { &record.content_type } else { "" },
+        folder,
     }
 }
 
@@ -143,6 +152,7 @@ fn asked(query: &Query) -> Result<ScanRequest, Failed> {
     Ok(ScanRequest {
         prefix: query.bytes("prefix").unwrap_or_default().to_vec().into(),
         page_token: token.into(),
+        order: order(query)?,
         limit: query.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT),
         keys_only: !query.flag("values")?,
         include_lost: false,
@@ -153,13 +163,38 @@ fn asked(query: &Query) -> Result<ScanRequest, Failed> {
     })
 }
 
+fn order(query: &Query) -> Result<Option<Order>, Failed> {
+    let texts = ["first", "last", "delimiter"].map(|name| query.bytes(name));
+    let order = match query.bytes("order") {
+        None if texts == [None; 3] => return Ok(None),
+        None | Some(b"ascending") => Order::ascending(),
+        Some(b"descending") => Order::descending(),
+        Some(_) => return Err(Failed::bad("order must be ascending or descending")),
+    };
+    let [first, last, delimiter] = texts.map(|text| text.unwrap_or_default().to_vec());
+    Ok(Some(order.first(first).last(last).delimiter(delimiter)))
+}
+
 pub(super) async fn list(
     State(store): State<Store>,
     Extension(access): Extension<Access>,
     holds: Holds,
     uri: Uri,
 ) -> Result<Response, Failed> {
-    let known = ["prefix", "limit", "page_token", "values", "local", "consistency", "fallback", "watch"];
+    let known = [
+        "prefix",
+        "limit",
+        "page_token",
+        "values",
+        "local",
+        "consistency",
+        "fallback",
+        "watch",
+        "order",
+        "first",
+        "last",
+        "delimiter",
+    ];
     let asked = asked(&Query::of(&uri, &known)?)?;
     let text = b"{\"items\":[".to_vec();
     let (values, next) = (!asked.keys_only, Bytes::new());

@@ -1,6 +1,7 @@
 //! A memtable: the records that were written between two checkpoints, in a [`Table`] for each slot.
 
 use super::records::stored_key;
+use crate::core::request::question::Direction;
 use crate::core::ring::token::Slot;
 use crate::storage::engine::table::Table;
 use lsm_tree::{InternalValue, SeqNo, ValueType};
@@ -48,7 +49,7 @@ impl Memtable {
     /// All records as the tree takes them, in the order of their stored keys.
     pub(super) fn sorted(&self, seqno: SeqNo) -> impl Iterator<Item = InternalValue> {
         self.tables.iter().flat_map(move |(slot, table)| {
-            table.sorted(Bound::Unbounded).map(move |(key, record)| {
+            table.sorted(Direction::Forward, Bound::Unbounded).map(move |(key, record)| {
                 let kind = if record.is_empty() { ValueType::Tombstone } else { ValueType::Value };
                 InternalValue::from_components(stored_key(*slot, key), record, seqno, kind)
             })

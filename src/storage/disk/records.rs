@@ -24,6 +24,7 @@ use super::memtable::Memtable;
 use super::tree::Tree;
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::clock::Stamp;
+use crate::core::request::question::Direction;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::StorageError;
 use crate::storage::engine::{SlotStats, codec};
@@ -277,14 +278,28 @@ impl Records {
         most: usize,
         size: impl Fn(&[u8], &[u8]) -> usize,
     ) -> Result<Vec<Keyed>, StorageError> {
+        self.page_in(Direction::Forward, slot, from, most, size)
+    }
+
+    /// The same in either direction.
+    pub(super) fn page_in(
+        &self,
+        direction: Direction,
+        slot: Slot,
+        from: Bound<&[u8]>,
+        most: usize,
+        size: impl Fn(&[u8], &[u8]) -> usize,
+    ) -> Result<Vec<Keyed>, StorageError> {
         // These overfill the page by themselves, unless they are all. So it ends before the first one that is missing.
         let (mut copied, mut total) = (Vec::new(), 0_usize);
         let recent = self.recent.read();
         let tables = recent.memtables().filter_map(|memtable| memtable.table(slot));
-        let mut tables: Vec<_> = tables.map(|table| table.sorted(from).peekable()).collect();
+        let mut tables: Vec<_> = tables.map(|table| table.sorted(direction, from).peekable()).collect();
         while total <= most
-            && let Some((key, record)) =
-                tables.iter_mut().filter_map(|it| it.peek().copied()).min_by_key(|it| it.0)
+            && let Some((key, record)) = tables
+                .iter_mut()
+                .filter_map(|it| it.peek().copied())
+                .min_by(|a, b| direction.compare(a.0, b.0))
         {
             // Of equal keys, the first was chosen, which is the newest.
             tables.iter_mut().for_each(|table| _ = table.next_if(|(other, _)| *other == key));
@@ -294,11 +309,14 @@ impl Records {
         drop(tables);
         drop(recent);
 
-        let start = match from {
-            Bound::Unbounded => Bound::Included(prefix(slot).to_vec()),
-            from => from.map(|key| stored_key(slot, key)),
-        };
-        let mut flushed = self.tree.range((start, end_of(slot))).map(|found| {
+        let (start, from) = (Bound::Included(prefix(slot).to_vec()), from.map(|key| stored_key(slot, key)));
+        let mut range = self.tree.range(match (direction, from) {
+            (_, Bound::Unbounded) => (start, end_of(slot)),
+            (Direction::Forward, from) => (from, end_of(slot)),
+            (Direction::Backward, from) => (start, from),
+        });
+        let next = || if direction == Direction::Forward { range.next() } else { range.next_back() };
+        let mut flushed = std::iter::from_fn(next).map(|found| {
             let (stored, record) = found?;
             Ok::<_, StorageError>((Bytes::copy_from_slice(split_stored_key(&stored)?.1), record))
         });
@@ -308,7 +326,9 @@ impl Records {
             if old.is_none() {
                 old = flushed.next().transpose()?;
             }
-            let new = copied.next_if(|new| old.as_ref().is_none_or(|old: &Keyed| new.0 <= old.0));
+            let new = copied.next_if(|new| {
+                old.as_ref().is_none_or(|old: &Keyed| direction.compare(&new.0, &old.0).is_le())
+            });
             let not_later = old.take_if(|old| new.as_ref().is_none_or(|new| new.0 == old.0));
             let Some((key, record)) = new.or(not_later) else { return Ok(page) };
             if record.is_empty() {

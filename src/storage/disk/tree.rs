@@ -151,7 +151,7 @@ impl Tree {
     pub(super) fn range(
         &self,
         range: impl RangeBounds<Vec<u8>>,
-    ) -> impl Iterator<Item = Result<(Slice, Slice), StorageError>> {
+    ) -> impl DoubleEndedIterator<Item = Result<(Slice, Slice), StorageError>> {
         let found = self.lsm.range(range, NEWEST, None);
         found.map(|found| found.into_inner().map_err(|error| self.failed("reading", None, error)))
     }

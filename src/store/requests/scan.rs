@@ -6,15 +6,21 @@
 //!
 //! There are a thousand or more segments, and most have few matching keys or none. So the scan first asks each owner
 //! for the first pages of many segments in one call. It then reads only the remaining pages segment by segment.
+//!
+//! An [`ordered`] scan reads all segments at the same time instead.
+
+mod ordered;
 
 use super::{Requests, check_unreserved};
 use crate::core::coordinator::{self, Operation, Request};
 use crate::core::record::Record;
 use crate::core::record::database::OTHER_DATABASES;
 use crate::core::request::machine::{Action, Terms};
-use crate::core::request::question::{Ask, ScanPage, Stretch};
+use crate::core::request::ordered::{Merge, Order};
+use crate::core::request::question::{Ask, Direction, ScanPage, Stretch};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::NodeId;
+use crate::core::ring::protocol::TRANSACTIONS;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::location::access::Access;
 use crate::store::error::StoreError;
@@ -72,6 +78,9 @@ const STRETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the caller may take to receive a message.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
+const NOT_BACKWARDS: &str = "a scan can't go backwards until the ring's upgrade is finished: upgrade all nodes, and run \
+                             `storectl finish-upgrade`";
+
 /// What a client wants to scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ScanRequest {
@@ -79,6 +88,8 @@ pub(crate) struct ScanRequest {
     pub(crate) prefix: Bytes,
     /// Where to continue; empty = from the beginning. See [`ScanPart::next`].
     pub(crate) page_token: Bytes,
+    /// `None` = by segment.
+    pub(crate) order: Option<Order>,
     /// The most keys; 0 = all.
     pub(crate) limit: u64,
     /// Whether to leave out the values.
@@ -102,7 +113,7 @@ pub(crate) struct ScanPart {
     pub(crate) items: Vec<(Bytes, Record)>,
     /// The token with which a later scan continues after them; empty at the end.
     pub(crate) next: Bytes,
-    /// How many owners have agreed on all of them.
+    /// How many owners have agreed on all of them, and on those before.
     pub(crate) consistency: Consistency,
     /// The epoch at which the last ones were read.
     pub(crate) epoch: Epoch,
@@ -142,15 +153,20 @@ impl Wanted {
         }
     }
 
-    fn step(
-        &self,
-        segment: Segment,
-        after: Bytes,
-        pages: Vec<Given>,
-        silent: &BTreeSet<NodeId>,
-    ) -> coordinator::Scanning {
-        let (prefix, keys_only) = (self.prefix.clone(), self.keys_only);
-        let stretch = Stretch { segment, prefix, after, keys_only, max_bytes: PAGE_BYTES };
+    /// The next page of a segment, in a scan by segments.
+    fn stretch(&self, segment: Segment, after: Bytes) -> Stretch {
+        let (prefix, direction, keys_only) = (self.prefix.clone(), Direction::Forward, self.keys_only);
+        Stretch { segment, prefix, after, direction, keys_only, max_bytes: PAGE_BYTES }
+    }
+
+    fn check_lost(&self, key: &[u8], record: &Record) -> Result<(), StoreError> {
+        match record.is_lost() && !self.include_lost {
+            true => Err(StoreError::ValueLost(status::lost_value(key, self.local))),
+            false => Ok(()),
+        }
+    }
+
+    fn step(&self, stretch: Stretch, pages: Vec<Given>, silent: &BTreeSet<NodeId>) -> coordinator::Scanning {
         coordinator::Scanning {
             stretch,
             is_local: self.local,
@@ -159,6 +175,12 @@ impl Wanted {
             silent: silent.iter().copied().collect(),
         }
     }
+}
+
+/// Where a scan begins.
+enum Start {
+    BySegment(Cursor),
+    Ordered(Box<Merge>),
 }
 
 /// A page that an owner has sent, and the epoch at which it was read.
@@ -200,20 +222,24 @@ impl Message {
         self.left > 0
     }
 
+    fn achieve(&mut self, achieved: Consistency) {
+        self.consistency = Some(self.consistency.unwrap_or(achieved).min(achieved));
+    }
+
     fn is_due(&self) -> bool {
         self.bytes >= MESSAGE_BYTES
             || self.items.len() >= MESSAGE_ITEMS
             || self.begun.elapsed() >= MESSAGE_AFTER
     }
 
-    /// Sends the collected results. The caller can continue the scan at `next`; `None` means that it is complete.
-    async fn send(&mut self, next: Option<&Cursor>) -> Result<(), Stopped> {
+    /// Sends the collected results. `next` is [`ScanPart::next`].
+    async fn send(&mut self, next: Bytes) -> Result<(), Stopped> {
         // The user may have been removed since the scan began.
         self.access.check_scan(&self.prefix).map_err(StoreError::from)?;
         let part = ScanPart {
             items: std::mem::take(&mut self.items),
-            next: next.map(convert::page_token_to).unwrap_or_default(),
-            consistency: self.consistency.take().unwrap_or(Consistency::One),
+            next,
+            consistency: self.consistency.unwrap_or(Consistency::One),
             epoch: self.epoch,
         };
         (self.bytes, self.begun) = (0, Instant::now());
@@ -270,7 +296,7 @@ impl Requests {
         let wanted = Wanted { whole_segments: true, ..Wanted::keys(convert::prefix(prefix)?, deadline) };
         let (from, permit) =
             (Cursor { segment: from, after: Bytes::new() }, self.turn_to_scan(deadline).await?);
-        self.spawn_scan(wanted, from, at_least, access, (permit, None))
+        self.spawn_scan(wanted, Start::BySegment(from), at_least, access, (permit, None))
     }
 
     /// Starts a scan of reserved keys, for this node itself.
@@ -282,6 +308,7 @@ impl Requests {
         let request = ScanRequest {
             prefix,
             page_token: Bytes::new(),
+            order: None,
             limit: 0,
             keys_only: false,
             include_lost: false,
@@ -312,10 +339,19 @@ impl Requests {
             fallback_to_one: request.fallback_to_one,
             deadline,
         };
-        let segments = self.ring.layout()?.segments;
-        let from = match request.page_token.is_empty() {
-            true => Cursor { segment: Segment(0), after: Bytes::new() },
-            false => convert::page_token(&request.page_token, segments)?,
+        let (layout, token) = (self.ring.layout()?, request.page_token);
+        let from = match request.order {
+            Some(order) if order.backwards && !layout.speaks(TRANSACTIONS) => {
+                return Err(StoreError::Unsupported(NOT_BACKWARDS.into()));
+            }
+            Some(order) => {
+                for text in [&order.first, &order.last, &order.delimiter, &token] {
+                    convert::prefix(text.clone())?;
+                }
+                Start::Ordered(Box::new(Merge::new(layout.segments, wanted.prefix.clone(), order, token)))
+            }
+            None if token.is_empty() => Start::BySegment(Cursor { segment: Segment(0), after: token }),
+            None => Start::BySegment(convert::page_token(&token, layout.segments)?),
         };
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
         let permit = self.scans.clone().try_acquire_owned().map_err(|_none_left| too_many_scans())?;
@@ -327,7 +363,7 @@ impl Requests {
     fn spawn_scan(
         self: &Arc<Self>,
         wanted: Wanted,
-        from: Cursor,
+        from: Start,
         limit: u64,
         access: &Access,
         kept: (OwnedSemaphorePermit, Option<Arc<Held>>),
@@ -336,7 +372,14 @@ impl Requests {
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             let mut message = Message::new(sender, access, wanted.prefix.clone(), limit);
-            let ended = requests.scan_from(&wanted, from, segments.get(), &mut message).await;
+            let ended = match from {
+                Start::BySegment(from) => {
+                    requests.scan_from(&wanted, from, segments.get(), &mut message).await
+                }
+                Start::Ordered(merge) => {
+                    requests.scan_ordered(&wanted, *merge, kept.1.as_deref(), &mut message).await
+                }
+            };
             if let Err(Some(error)) = ended {
                 let _caller_gone = message.sender.send_timeout(Err(error), TAKE_TIMEOUT).await;
             }
@@ -361,7 +404,10 @@ impl Requests {
         let wanted = Wanted::keys(Bytes::new(), deadline);
         let (mut keys, mut after) = (0, Bytes::new());
         loop {
-            let page = self.stretch(&wanted, segment, after, Vec::new(), None, &BTreeSet::new()).await?.page;
+            let page = self
+                .stretch(&wanted, wanted.stretch(segment, after), Vec::new(), None, &BTreeSet::new())
+                .await?
+                .page;
             keys += page.records.iter().filter(|(_, record)| record.visible(now_ms).is_some()).count() as u64;
             let Some((last, _)) = page.records.last().filter(|_| !page.last) else { return Ok(keys) };
             after = last.clone();
@@ -380,58 +426,50 @@ impl Requests {
         let (mut begin, mut size) = (first.index(), FIRST_GROUP);
         while begin < segments {
             let group = begin..segments.min(begin + size);
-            let after = if begin == first.index() { after.clone() } else { Bytes::new() };
             (begin, size) = (group.end, GROUP.min(size * 4));
-            let group: Vec<_> = group.map(|index| Segment(index as u16)).collect();
-            self.scan_group(wanted, group, after, segments, &mut silent, message).await?;
+            let after = |index| if index == first.index() { after.clone() } else { Bytes::new() };
+            let group = group.map(|index| wanted.stretch(Segment(index as u16), after(index))).collect();
+            self.scan_group(wanted, group, segments, &mut silent, message).await?;
         }
-        message.send(None).await
+        message.send(Bytes::new()).await
     }
 
-    /// Scans a group of consecutive segments. `after` is a key in the first one, where the scan continues.
+    /// Scans a group of consecutive segments.
     async fn scan_group(
         self: &Arc<Self>,
         wanted: &Wanted,
-        group: Vec<Segment>,
-        after: Bytes,
+        group: Vec<Stretch>,
         segments: usize,
         silent: &mut BTreeSet<NodeId>,
         message: &mut Message,
     ) -> Result<(), Stopped> {
         let began_ms = self.owner.time_of_read();
-        let mut read = self.read_ahead(wanted, &group, &after, silent).await?;
-        let (first, silent) = (group[0], Arc::new(silent.clone()));
-        let begins = group.into_iter().map(|segment| {
-            let after = if segment == first { after.clone() } else { Bytes::new() };
+        let mut read = self.read_ahead(wanted, &group, silent).await?;
+        let silent = Arc::new(silent.clone());
+        let begins = group.into_iter().map(|stretch| {
+            let segment = stretch.segment;
             let read = read.remove(&segment).unwrap_or_default();
             let (requests, wanted, silent) = (self.clone(), wanted.clone(), silent.clone());
             async move {
                 let now_ms = if read.is_empty() { requests.owner.time_of_read() } else { began_ms };
-                let scanning =
-                    async move { requests.stretch(&wanted, segment, after, read, now_ms, &silent).await };
+                let scanning = async move { requests.stretch(&wanted, stretch, read, now_ms, &silent).await };
                 (segment, scanning.await)
             }
         });
         let mut begins = futures_util::stream::iter(begins).buffered(AHEAD);
         while let Some((segment, mut scanned)) = begins.next().await {
             loop {
-                let Scanned { page, achieved, epoch, now_ms } = scanned?;
+                let (page, now_ms) = self.take_in(scanned?, message).await?;
                 let mut cursor = Cursor { segment, after: Bytes::new() };
                 cursor.after = page.records.last().map(|(key, _)| key.clone()).unwrap_or_default();
-                message.epoch = epoch;
-                message.consistency = Some(message.consistency.unwrap_or(achieved).min(achieved));
-                let now_ms =
-                    self.owner.time_for(now_ms, page.records.iter().map(|(_, record)| record)).await?;
                 for (key, record) in page.records {
                     if record.visible(now_ms).is_none() {
                         continue;
                     }
-                    if record.is_lost() && !wanted.include_lost {
-                        return Err(Some(StoreError::ValueLost(status::lost_value(&key, wanted.local))));
-                    }
+                    wanted.check_lost(&key, &record)?;
                     let after = key.clone();
                     if !message.add(key, record) && !wanted.whole_segments {
-                        message.send(Some(&Cursor { segment, after })).await?;
+                        message.send(convert::page_token_to(&Cursor { segment, after })).await?;
                         return Err(None);
                     }
                 }
@@ -442,7 +480,7 @@ impl Requests {
                 };
                 let has_enough = page.last && message.left == 0;
                 if has_enough || message.is_due() {
-                    message.send(Some(&next)).await?;
+                    message.send(convert::page_token_to(&next)).await?;
                 }
                 if has_enough {
                     return Err(None);
@@ -451,11 +489,26 @@ impl Requests {
                     break;
                 }
                 scanned = self
-                    .stretch(wanted, segment, next.after, Vec::new(), self.owner.time_of_read(), &silent)
+                    .stretch(
+                        wanted,
+                        wanted.stretch(segment, next.after),
+                        Vec::new(),
+                        self.owner.time_of_read(),
+                        &silent,
+                    )
                     .await;
             }
         }
         Ok(())
+    }
+
+    /// Notes how a page was read. Returns it with the time that tells which of its records have expired.
+    async fn take_in(&self, scanned: Scanned, message: &mut Message) -> Result<(ScanPage, u64), StoreError> {
+        let Scanned { page, achieved, epoch, now_ms } = scanned;
+        message.epoch = epoch;
+        message.achieve(achieved);
+        let now_ms = self.owner.time_for(now_ms, page.records.iter().map(|(_, record)| record)).await?;
+        Ok((page, now_ms))
     }
 
     /// Reads the first pages of a group of segments from their owners, one call to each. Adds the owners that time out
@@ -463,17 +516,15 @@ impl Requests {
     async fn read_ahead(
         &self,
         wanted: &Wanted,
-        group: &[Segment],
-        after: &Bytes,
+        group: &[Stretch],
         silent: &mut BTreeSet<NodeId>,
     ) -> Result<HashMap<Segment, Vec<Given>>, StoreError> {
         let (layout, now, liveness) =
             (self.ring.layout()?, self.ring.now(), |id| self.ring.location().liveness(id));
         let terms = Terms::new(wanted.consistency, wanted.fallback_to_one, now, now + GROUP_TIMEOUT);
         let mut questions: BTreeMap<NodeId, Vec<Stretch>> = BTreeMap::new();
-        for segment in group {
-            let after = if segment == &group[0] { after.clone() } else { Bytes::new() };
-            let (step, mut asks) = (wanted.step(*segment, after, Vec::new(), silent), Vec::new());
+        for stretch in group {
+            let (step, mut asks) = (wanted.step(stretch.clone(), Vec::new(), silent), Vec::new());
             step.start(self.ring.me, layout.clone(), terms, now, &liveness, &mut asks);
             for ask in asks {
                 if let Action::Ask(node, _, Ask::Page(stretch)) = ask {
@@ -510,15 +561,14 @@ impl Requests {
     async fn stretch(
         &self,
         wanted: &Wanted,
-        segment: Segment,
-        after: Bytes,
+        stretch: Stretch,
         read: Vec<Given>,
         now_ms: Option<u64>,
         silent: &BTreeSet<NodeId>,
     ) -> Result<Scanned, StoreError> {
         let left = wanted.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = left.unwrap_or(STRETCH_TIMEOUT).min(STRETCH_TIMEOUT);
-        let operation = Operation::Scan(Box::new(wanted.step(segment, after, read, silent)));
+        let operation = Operation::Scan(Box::new(wanted.step(stretch, read, silent)));
         let request = Request::new(Bytes::new(), operation, wanted.consistency);
         let request = Request { fallback_to_one: wanted.fallback_to_one, ..request };
         let reply = self.carry_out_own(self.call(0, request, Instant::now() + timeout), false).await?;

@@ -3,7 +3,8 @@
 use super::{Malformed, key, record, record_to, segment};
 use crate::core::record::clock::Stamp;
 use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
-use crate::core::request::question::{ScanPage, Stretch};
+use crate::core::request::ordered::Order;
+use crate::core::request::question::{Direction, ScanPage, Stretch};
 use crate::core::ring::token::{Epoch, Segment, SegmentCount, Token};
 use crate::wire::store as sp;
 use bytes::Bytes;
@@ -17,7 +18,8 @@ pub fn stretch(asked: sp::PageQuestion) -> Result<(Epoch, Stretch), Malformed> {
         segment: segment(asked.segment)?,
         prefix: prefix(asked.prefix)?,
         after: if asked.after.is_empty() { asked.after } else { checked(asked.after)? },
-        keys_only: asked.keys_only,
+        direction: if asked.backwards { Direction::Backward } else { Direction::Forward },
+        keys_only: asked.keys_only || asked.backwards,
         max_bytes: (asked.max_bytes as usize).min(MAX_VALUE_BYTES),
     };
     Ok((asked.epoch, stretch))
@@ -39,6 +41,7 @@ pub fn stretch_to(epoch: Epoch, stretch: Stretch) -> sp::PageQuestion {
         segment: stretch.segment.0.into(),
         prefix: stretch.prefix,
         after: stretch.after,
+        backwards: stretch.direction == Direction::Backward,
         keys_only: stretch.keys_only,
         max_bytes: stretch.max_bytes as u32,
     }
@@ -60,6 +63,17 @@ pub fn page(page: sp::Page, latest: Stamp) -> Result<ScanPage, Malformed> {
 pub fn page_to(page: ScanPage) -> sp::Page {
     let keyed = |(key, record)| sp::KeyedRecord { key, record: Some(record_to(record)) };
     sp::Page { records: page.records.into_iter().map(keyed).collect(), last: page.last }
+}
+
+/// The order of a scan. The scan itself checks the lengths.
+pub fn order(sp::ScanOrder { first, last, backwards, delimiter }: sp::ScanOrder) -> Order {
+    let order = if backwards { Order::descending() } else { Order::ascending() };
+    order.first(first).last(last).delimiter(delimiter)
+}
+
+/// The protobuf form.
+pub fn order_to(Order { first, last, backwards, delimiter, .. }: Order) -> sp::ScanOrder {
+    sp::ScanOrder { first, last, backwards, delimiter }
 }
 
 /// The position at which a scan continues.

@@ -527,6 +527,28 @@ pub struct ScanRequest {
     /// Returns the keys of Redis's databases 1 to 15, too, under the names that the ring stores. Only without a prefix.
     #[prost(bool, tag = "8")]
     pub all_databases: bool,
+    /// Returns the keys in order. Without it they come by segment, which is faster. The page token is then the last key or
+    /// folder, so any key works as one. Nodes of 0.1.0 and 0.2.0 ignore this: check `ordered` in each response.
+    #[prost(message, optional, tag = "9")]
+    pub order: ::core::option::Option<ScanOrder>,
+}
+/// Which keys an ordered scan returns, and in which direction. Keys are compared byte by byte. Each text has at most
+/// 4096 bytes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanOrder {
+    /// Leaves out the keys below this one; empty = none.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub first: ::prost::bytes::Bytes,
+    /// Leaves out the keys above this one; empty = none.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub last: ::prost::bytes::Bytes,
+    /// Begins with the highest key. UNIMPLEMENTED in a ring whose upgrade is not finished.
+    #[prost(bool, tag = "3")]
+    pub backwards: bool,
+    /// Folds all keys that have this text after the prefix into a folder: their beginning up to and with that text. A
+    /// folder counts as one key. Empty = none.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub delimiter: ::prost::bytes::Bytes,
 }
 /// A part of the result of a scan.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -543,6 +565,9 @@ pub struct ScanResponse {
     /// The consistency that was achieved for each of these items.
     #[prost(enumeration = "Consistency", tag = "4")]
     pub consistency: i32,
+    /// Whether the scan follows an `order`.
+    #[prost(bool, tag = "5")]
+    pub ordered: bool,
 }
 /// A key with its value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -565,6 +590,9 @@ pub struct ScanItem {
     /// The value is lost, so `value` is empty. Only with `include_lost`.
     #[prost(bool, tag = "6")]
     pub lost: bool,
+    /// `key` is a folder, which has no value and no version. Only with a `delimiter`.
+    #[prost(bool, tag = "7")]
+    pub folder: bool,
 }
 /// See StoreService.Watch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -880,6 +908,9 @@ pub struct PageQuestion {
     /// The approximate size of the answer. The segment may have more records.
     #[prost(uint32, tag = "6")]
     pub max_bytes: u32,
+    /// Returns the keys before `after` instead, the highest first and without values. Since version 3 of the protocol.
+    #[prost(bool, tag = "7")]
+    pub backwards: bool,
 }
 /// See StorePeerService.ReadPages.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1241,7 +1272,7 @@ pub struct Granted {
     #[prost(message, optional, tag = "2")]
     pub record: ::core::option::Option<Record>,
 }
-/// Records of a segment in key order, including deleted and expired ones.
+/// Records of a segment in the order that was asked for, including deleted and expired ones.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Page {
     /// The records, without gaps.

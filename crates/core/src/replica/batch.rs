@@ -26,7 +26,7 @@
 use crate::record::clock::Stamp;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Record};
 use crate::replica::engine::codec;
-use crate::request::question::{Ask, Question, Stretch, TraceId};
+use crate::request::question::{Ask, Direction, Question, Stretch, TraceId};
 use crate::ring::token::{Epoch, Segment, Token};
 use bytes::{Buf, BufMut, Bytes};
 use std::mem::take;
@@ -39,6 +39,10 @@ const LARGE: usize = 12 << 10;
 
 /// Marks the kind of an item whose request is traced.
 const TRACED: u8 = 128;
+
+/// The kinds of pages by their numbers: the direction, and whether they have only keys.
+const PAGES: [(Direction, bool); 3] =
+    [(Direction::Forward, false), (Direction::Forward, true), (Direction::Backward, true)];
 
 /// Which [`Ask`] an item has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -216,10 +220,18 @@ impl Item<'_> {
             Kind::Prepare => Ask::Prepare(self.record()?.promised?),
             Kind::Page => {
                 let mut body = self.body;
-                let (segment, keys_only) = (Segment(body.try_get_u16().ok()?), body.try_get_u8().ok()? > 0);
+                let segment = Segment(body.try_get_u16().ok()?);
+                let (direction, keys_only) = *PAGES.get(usize::from(body.try_get_u8().ok()?))?;
                 let max_bytes = (body.try_get_u32().ok()? as usize).min(MAX_VALUE_BYTES);
                 let after = (body.len() <= MAX_KEY_BYTES).then(|| self.batch.items.slice_ref(body))?;
-                Ask::Page(Stretch { segment, prefix: self.shared_key(), after, keys_only, max_bytes })
+                Ask::Page(Stretch {
+                    segment,
+                    prefix: self.shared_key(),
+                    after,
+                    direction,
+                    keys_only,
+                    max_bytes,
+                })
             }
         })
     }
@@ -323,9 +335,9 @@ fn put_body(ask: &Ask, is_large: bool, items: &mut Vec<u8>) {
         }
         Ask::Write(record) | Ask::WriteBack(record) => codec::encode(record, items),
         Ask::Prepare(version) => codec::encode(&Record::lock(*version), items),
-        Ask::Page(Stretch { segment, after, keys_only, max_bytes, .. }) => {
+        Ask::Page(Stretch { segment, after, direction, keys_only, max_bytes, .. }) => {
             items.put_u16(segment.0);
-            items.put_u8((*keys_only).into());
+            items.put_u8(if *direction == Direction::Backward { 2 } else { (*keys_only).into() });
             items.put_u32(u32::try_from(*max_bytes).unwrap_or(u32::MAX));
             items.put_slice(after);
         }
@@ -354,7 +366,14 @@ mod tests {
     #[test]
     fn questions_arrive_as_they_were_asked_and_a_large_value_or_another_epoch_begins_a_batch() {
         let (prefix, after) = ("a".into(), "ab".into());
-        let page = Ask::Page(Stretch { segment: Segment(9), prefix, after, keys_only: true, max_bytes: 5 });
+        let page = Ask::Page(Stretch {
+            segment: Segment(9),
+            prefix,
+            after,
+            direction: Direction::Backward,
+            keys_only: true,
+            max_bytes: 5,
+        });
         let deleted = Ask::WriteBack(Record { renews: Some(VERSION), ..Record::tombstone(VERSION) });
         let asks =
             [Ask::Read, write(0), page, write(LARGE + 1), deleted, Ask::Prepare(VERSION), Ask::Version];

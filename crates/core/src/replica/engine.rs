@@ -26,7 +26,7 @@ use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 pub mod codec;
@@ -210,6 +210,32 @@ pub trait Engine: Send + Sync + 'static {
         Ok(records)
     }
 
+    /// Like [`outline`](Engine::outline), but from the key `from` down. The default reads all records up to that key, so
+    /// an engine with large slots should have its own.
+    fn outline_backward(
+        &self,
+        slot: Slot,
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
+        let (mut found, mut after) = (Vec::new(), Bound::Unbounded);
+        loop {
+            let mut page = self.outline(slot, after.as_ref().map(|key: &Bytes| &key[..]), max_bytes)?;
+            let within = page.partition_point(|(key, _)| {
+                RangeBounds::<[u8]>::contains(&(Bound::Unbounded, from), &key[..])
+            });
+            let (is_last, last) = (within < page.len(), page.last().map(|(key, _)| key.clone()));
+            page.truncate(within);
+            if !page.is_empty() {
+                found = page;
+            }
+            match last.filter(|_| !is_last) {
+                Some(last) => after = Bound::Excluded(last),
+                None => return Ok(found.into_iter().rev().collect()),
+            }
+        }
+    }
+
     /// Removes all records of a slot. Records that are merged meanwhile may or may not remain, and a crash may leave
     /// some. That is harmless: a slot is dropped only when it is no longer used, and again at the next start if it
     /// still exists.
@@ -333,6 +359,15 @@ impl Engine for Arc<dyn Engine> {
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
         (**self).outline(slot, from, max_bytes)
+    }
+
+    fn outline_backward(
+        &self,
+        slot: Slot,
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
+        (**self).outline_backward(slot, from, max_bytes)
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {

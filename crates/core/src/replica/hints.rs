@@ -4,7 +4,7 @@ use super::change_log::ChangeLog;
 use super::{Refusal, Replica};
 use crate::record::Version;
 use crate::replica::engine::Engine;
-use crate::request::question::Stretch;
+use crate::request::question::{Direction, Stretch};
 use crate::watch::hint::{Extent, Hint, Hints, Listed, Poll, RingKey, Scope};
 use bytes::Bytes;
 use std::sync::{MutexGuard, PoisonError};
@@ -57,8 +57,17 @@ impl<E: Engine> Replica<E> {
             let after = if segment == *first { after.clone() } else { Bytes::new() };
             // A key is the first one with itself as prefix.
             let (prefix, max_bytes) = (scope.bytes().clone(), if is_key { 0 } else { max_bytes });
-            let page =
-                self.scan_page(slot, &Stretch { segment, prefix, after, keys_only: true, max_bytes })?;
+            let page = self.scan_page(
+                slot,
+                &Stretch {
+                    segment,
+                    prefix,
+                    after,
+                    direction: Direction::Forward,
+                    keys_only: true,
+                    max_bytes,
+                },
+            )?;
             let next =
                 page.records.last().filter(|_| !page.last && !is_key).map(|(key, _)| (segment, key.clone()));
             let found = page.records.into_iter().map(|(key, record)| Hint::of(key, &record));

@@ -12,7 +12,7 @@ use super::engine::{Dead, Engine};
 use super::{Refusal, Replica};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
-use crate::request::question::{Answer, Ask, Question, ScanPage, Stretch};
+use crate::request::question::{Answer, Ask, Direction, Question, ScanPage, Stretch};
 use crate::ring::layout::{Layout, Phase, Standing};
 use crate::ring::node::{Liveness, NodeId};
 use crate::ring::token::{Epoch, Slot, Token};
@@ -55,7 +55,14 @@ impl Leftovers {
     /// The next page of a slot.
     fn stretch(&self, slot: Slot) -> Stretch {
         let (prefix, after, max_bytes) = (Bytes::new(), self.after.clone(), self.page_bytes);
-        Stretch { segment: slot.segment, prefix, after, keys_only: true, max_bytes }
+        Stretch {
+            segment: slot.segment,
+            prefix,
+            after,
+            direction: Direction::Forward,
+            keys_only: true,
+            max_bytes,
+        }
     }
 
     fn ask(&self, slot: Slot, liveness: &dyn Fn(NodeId) -> Liveness) -> NextStep {

@@ -6,7 +6,7 @@ use super::*;
 use crate::mutants::plant;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, Record, Version};
 use crate::replica::engine::gated::Gated;
-use crate::request::question::Stretch;
+use crate::request::question::{Direction, Stretch};
 use crate::testing::ring_of;
 use std::sync::atomic::Ordering;
 use std::sync::{Barrier, mpsc};
@@ -189,7 +189,14 @@ fn a_page_contains_only_keys_with_the_prefix_and_says_whether_it_is_the_last() {
     }
     let page = |prefix: &'static str, after: &'static str, max_bytes, keys_only| {
         let (prefix, after) = (prefix.into(), after.into());
-        let stretch = Stretch { segment: Segment(0), prefix, after, keys_only, max_bytes };
+        let stretch = Stretch {
+            segment: Segment(0),
+            prefix,
+            after,
+            direction: Direction::Forward,
+            keys_only,
+            max_bytes,
+        };
         let (page, now) = match ask(&replica, "", Ask::Page(stretch.clone())) {
             Handled::Now(Answer::Page(page)) => (page, true),
             Handled::AfterSync(Answer::Page(page)) => (page, false),
@@ -225,7 +232,14 @@ fn a_page_without_matching_keys_reads_almost_nothing() {
     replica.absorb(layout.epoch, slot, SnapshotPage { records, next: None, clock: 0 }).unwrap();
     let ask = |prefix: &'static str| {
         let (prefix, after) = (Bytes::from(prefix), Bytes::new());
-        let stretch = Stretch { segment: Segment(0), prefix, after, keys_only: true, max_bytes: 1 << 16 };
+        let stretch = Stretch {
+            segment: Segment(0),
+            prefix,
+            after,
+            direction: Direction::Forward,
+            keys_only: true,
+            max_bytes: 1 << 16,
+        };
         let request = Question { epoch: layout.epoch, key: Bytes::new(), ask: Ask::Page(stretch) };
         replica.handle(&[request]).unwrap();
         replica.engine.scanned.swap(0, Ordering::Relaxed)

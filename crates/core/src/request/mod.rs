@@ -3,7 +3,7 @@
 //! The coordinator of a request runs a state machine: [`read`], [`mod@write`], [`scan`], or [`update`] for a
 //! [`change`] that depends on the value, which [`judge`] applies. [`machine`] has what all of them have in common.
 //! [`question`] says what they ask, `answers` collects what comes back, and [`quorum`] says how many answers they need.
-//! [`latency`] measures them.
+//! [`latency`] measures them. [`ordered`] merges the scans of all segments.
 //! [`deadline`] keeps a write from beginning after its sender has given up.
 
 mod answers;
@@ -12,6 +12,7 @@ pub mod deadline;
 pub mod judge;
 pub mod latency;
 pub mod machine;
+pub mod ordered;
 pub mod question;
 pub mod quorum;
 pub mod read;

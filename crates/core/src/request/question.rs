@@ -6,6 +6,7 @@
 use crate::record::{Record, Version};
 use crate::ring::token::{Epoch, Segment};
 use bytes::Bytes;
+use std::cmp::Ordering;
 use std::num::NonZeroU128;
 
 #[deprecated(note = "it is called `ScanPage`")]
@@ -14,6 +15,35 @@ pub use ScanPage as Page;
 
 /// The id of a request that is followed through the logs of all nodes.
 pub type TraceId = NonZeroU128;
+
+/// A page of keys of this size has a few, and costs hardly more than a look at the key before or after it. So a replica
+/// reads it without these looks, and may not tell that it is the last one.
+pub(crate) const PROBE_BYTES: usize = 512;
+
+/// The direction in which keys are read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Direction {
+    /// From lower keys to higher ones.
+    Forward,
+    /// From higher keys to lower ones.
+    Backward,
+}
+
+impl Direction {
+    /// Which of two keys comes first. No key is empty, so the empty text comes before all in either direction.
+    pub fn compare(self, a: &[u8], b: &[u8]) -> Ordering {
+        match self {
+            Direction::Backward if !a.is_empty() && !b.is_empty() => b.cmp(a),
+            _ => a.cmp(b),
+        }
+    }
+}
+
+/// The lowest text above all that begin with a prefix, if there is one.
+pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let at = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    Some([&prefix[..at], &[prefix[at] + 1]].concat())
+}
 
 /// A part of a segment, in key order.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,6 +54,8 @@ pub struct Stretch {
     pub prefix: Bytes,
     /// Only keys after this one; empty = all. No key is empty.
     pub after: Bytes,
+    /// What "after" and "first" mean. A backward stretch has no values.
+    pub direction: Direction,
     /// Whether to leave out the values. Each then reads as empty.
     pub keys_only: bool,
     /// The size at which a page ends. It contains at least one record if there is one.
@@ -48,10 +80,12 @@ impl ScanPage {
 
     /// Whether this is a valid page of the stretch.
     pub fn is_of(&self, stretch: &Stretch) -> bool {
-        let begins = |key: &Bytes| key.starts_with(&stretch.prefix) && *key > stretch.after;
+        let begins = |key: &Bytes| {
+            key.starts_with(&stretch.prefix) && stretch.direction.compare(key, &stretch.after).is_gt()
+        };
         (self.last || !self.records.is_empty())
             && self.records.iter().all(|(key, _)| begins(key))
-            && self.records.is_sorted_by(|(a, _), (b, _)| a < b)
+            && self.records.is_sorted_by(|(a, _), (b, _)| stretch.direction.compare(a, b).is_lt())
     }
 }
 

@@ -19,7 +19,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::request::answers::{OwnerAnswers, enough};
 use crate::request::machine::{Action, Machine, Outcome, Terms};
-use crate::request::question::{Answer, Ask, ScanPage, Stretch};
+use crate::request::question::{Answer, Ask, Direction, ScanPage, Stretch};
 use crate::request::quorum::{Consistency, OwnerSet, OwnerSets, all_meet};
 use crate::request::read::HEDGE;
 use crate::ring::layout::Layout;
@@ -161,11 +161,14 @@ impl Scan {
 
     /// The newest record of each key, in the range that all pages cover.
     fn merged(&self) -> ScanPage {
-        let pages = || self.pages.all();
+        let (pages, direction) = (|| self.pages.all(), self.stretch.direction);
         let ends = pages().filter(|page| !page.last && !planted(Mutant::ShortPagesTrusted));
-        let end = ends.filter_map(|page| page.records.last()).map(|(key, _)| key).min();
+        let end = ends
+            .filter_map(|page| page.records.last())
+            .map(|(key, _)| key)
+            .min_by(|a, b| direction.compare(a, b));
         let mut newest: BTreeMap<Bytes, Record> = BTreeMap::new();
-        let covered = |(key, _): &&(Bytes, Record)| end.is_none_or(|end| key <= end);
+        let covered = |(key, _): &&(Bytes, Record)| end.is_none_or(|end| direction.compare(key, end).is_le());
         for (key, record) in pages().flat_map(|page| &page.records).filter(covered) {
             let merged = match newest.remove(key) {
                 Some(other) => other.merge(record.clone()),
@@ -173,7 +176,11 @@ impl Scan {
             };
             newest.insert(key.clone(), merged);
         }
-        ScanPage { records: newest.into_iter().collect(), last: pages().all(|page| page.last) }
+        let records = match direction {
+            Direction::Forward => newest.into_iter().collect(),
+            Direction::Backward => newest.into_iter().rev().collect(),
+        };
+        ScanPage { records, last: pages().all(|page| page.last) }
     }
 }
 

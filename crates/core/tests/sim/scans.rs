@@ -9,7 +9,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use thrifty_core::coordinator::{Operation, Request, Scanning};
 use thrifty_core::record::{Record, Version};
-use thrifty_core::request::question::Stretch;
+use thrifty_core::request::question::{Direction, Stretch};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::node::Moment;
 use thrifty_core::ring::token::Segment;
@@ -47,7 +47,8 @@ impl Process {
     fn scan_after(&mut self, after: Bytes, scan: Box<Scan>, env: &Env) {
         let Scan { command, segment, deadline, .. } = *scan;
         let (prefix, max_bytes) = (Bytes::new(), env.plan.page_bytes);
-        let stretch = Stretch { segment, prefix, after, keys_only: false, max_bytes };
+        let stretch =
+            Stretch { segment, prefix, after, direction: Direction::Forward, keys_only: false, max_bytes };
         let scanning = Scanning::of(stretch);
         let request = Request::new(Bytes::new(), Operation::Scan(Box::new(scanning)), command.consistency);
         let request = Request { fallback_to_one: command.fallback, ..request };

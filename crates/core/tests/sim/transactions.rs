@@ -24,7 +24,7 @@ use std::time::Duration;
 use thrifty_core::coordinator::{Failure, Limit, Operation, Request, Scanning, Submitted};
 use thrifty_core::record::{Record, Version, is_reserved};
 use thrifty_core::request::change::{Change, Condition, Edit};
-use thrifty_core::request::question::Stretch;
+use thrifty_core::request::question::{Direction, Stretch};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::transaction::{Item, Program, Ran, Transaction, Usage};
 
@@ -294,7 +294,14 @@ fn deal(id: u64, env: &mut Env) -> (Request, Asked, Values, Values) {
 fn scan(at: usize, env: &mut Env) -> (Request, Asked, Values, Values) {
     let layout = env.checker.newest().expect("there is a ring").clone();
     let (segment, (prefix, after)) = (layout.segment(&account(at)), Default::default());
-    let stretch = Stretch { segment, prefix, after, keys_only: env.rng.chance(300), max_bytes: 1 << 20 };
+    let stretch = Stretch {
+        segment,
+        prefix,
+        after,
+        direction: Direction::Forward,
+        keys_only: env.rng.chance(300),
+        max_bytes: 1 << 20,
+    };
     let scanning = Scanning::of(stretch);
     let consistency = env.rng.pick(&[Consistency::One, Consistency::Quorum, Consistency::Quorum]);
     let here =

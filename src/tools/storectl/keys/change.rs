@@ -1,7 +1,9 @@
 //! `storectl del`, `touch`, `incr` and `prime`.
 
+use super::del_prefix;
 use crate::cli::key::Key;
 use crate::cli::options::{Care, must_store};
+use crate::cli::text::counted;
 use crate::cli::value::IfThere;
 use crate::cli::{self, Failure};
 use crate::client::ClientError;
@@ -37,7 +39,9 @@ pub(super) fn whole_number(text: &str) -> Result<i64, &'static str> {
 }
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  storectl del apple\n  storectl del --strict apple")]
+#[command(
+    after_help = "Examples:\n  storectl del apple\n  storectl del --strict apple\n  storectl del --prefix session/"
+)]
 pub(crate) struct Del {
     #[command(flatten)]
     key: Key,
@@ -47,6 +51,14 @@ pub(crate) struct Del {
 
     #[command(flatten)]
     only: IfThere,
+
+    /// Delete all keys that begin with KEY. It says how many there are, and asks
+    #[arg(long, conflicts_with_all = ["if_present", "if_version"])]
+    prefix: bool,
+
+    /// With --prefix: don't ask
+    #[arg(long, requires = "prefix")]
+    yes: bool,
 
     /// Print the version of the deletion and the consistency achieved, as JSON
     #[arg(long)]
@@ -58,6 +70,14 @@ impl Del {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let (key, condition) = (self.key.bytes()?, self.only.condition());
         self.care.fits(condition)?;
+        if self.prefix {
+            // Otherwise keys could be missed.
+            let deleted = del_prefix::run(&target.store(&self.care.strictly()).await?, key, self.yes).await?;
+            return match self.json {
+                true => cli::print(json!({ "deleted": deleted })),
+                false => cli::print(format!("deleted {}", counted(deleted, "key"))),
+            };
+        }
         let client = target.store(&self.care).await?;
         let written = match condition {
             Some(condition) => client.delete_if(key, condition).await?,

@@ -1,12 +1,15 @@
-//! `storectl ls`: lists keys.
+//! `storectl ls`: lists keys in order.
 
 use crate::cli::key::typed;
 use crate::cli::options::Care;
-use crate::cli::{Failure, Lines, notice, text};
-use crate::client::{Client, ScanOptions, Scanned};
+use crate::cli::{Exit, Failure, Lines, notice, text};
+use crate::client::{NOT_ORDERED, Order, Scan, ScanOptions, Scanned};
+use crate::core::record::database::Database;
 use crate::core::request::quorum::Consistency;
 use crate::tools::storectl::TOOL;
+use crate::tools::storectl::shared::database;
 use crate::tools::storectl::shared::target::Target;
+use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -16,7 +19,9 @@ const TIME_WIDTH: usize = 24;
 
 const NOTES: &str = r#"Examples:
   storectl ls                               all keys
-  storectl ls user/ | sort | head           the first ten of those that begin with `user/`
+  storectl ls events/ --reverse --limit 10  the last ten of those that begin with `events/`
+  storectl ls --first a --last c            from `a` to `c`, so without `cherry`
+  storectl ls user/ --delimiter /           the keys and folders in `user/`
   storectl ls -l --limit 20                 with time of writing, expiry (or -) and bytes of the value
   storectl --peer 127.0.0.1:9901 ls --local only keys that this node holds itself
   storectl ls --json | jq -r .key           JSON lines: key, version, written_at, expires_at_ms
@@ -36,7 +41,7 @@ pub(crate) struct Ls {
     #[arg(default_value = "", hide_default_value = true, allow_negative_numbers = true)]
     prefix: String,
 
-    /// Read PREFIX in the form in which keys are printed: \xff is a byte, \n a newline, \\ a backslash
+    /// Read PREFIX, KEY and TEXT in the form in which keys are printed: \xff is a byte, \n a newline, \\ a backslash
     #[arg(long)]
     escaped: bool,
 
@@ -48,6 +53,26 @@ pub(crate) struct Ls {
     /// List at most this many keys
     #[arg(long, value_name = "COUNT")]
     limit: Option<u64>,
+
+    /// Begin with the highest key
+    #[arg(short, long)]
+    reverse: bool,
+
+    /// Leave out the keys below KEY
+    #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
+    first: String,
+
+    /// Leave out the keys above KEY
+    #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
+    last: String,
+
+    /// Show all keys that have TEXT after PREFIX as one folder, which ends with TEXT
+    #[arg(short, long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    delimiter: String,
+
+    /// List the keys of this database of Redis
+    #[arg(long, value_name = "NUMBER", value_parser = database)]
+    database: Option<Database>,
 
     /// List only keys that the node at --peer holds itself
     #[arg(long)]
@@ -65,24 +90,21 @@ impl Ls {
     /// Prints the keys.
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let local = self.local.then(|| target.connect.node("--local")).transpose()?;
-        let prefix = typed(&self.prefix, self.escaped)?;
-        let options = ScanOptions { prefix, keys_only: !self.long, local, ..ScanOptions::default() };
-        let none = Cell::new(true);
+        let prefix = self.database.unwrap_or_default().stored(typed(&self.prefix, self.escaped)?);
+        let (order, limit) = (self.order()?, self.limit.unwrap_or(u64::MAX));
+        let options = ScanOptions { prefix, keys_only: !self.long, local, limit, ..ScanOptions::default() };
+        let (client, none) = (target.store(&self.care).await?, Cell::new(true));
         let line = |key: &Scanned| {
             none.set(false);
-            match (self.json, self.long) {
-                (true, false) => object(key).to_string(),
-                (true, true) => {
-                    let mut object = object(key);
-                    object["bytes"] = key.value.len().into();
-                    object.to_string()
-                }
-                (false, false) => text::escape(&key.key),
-                (false, true) => long(key),
-            }
+            self.line(key)
         };
-        let limit = self.limit.unwrap_or(u64::MAX);
-        let achieved = list(&target.store(&self.care).await?, options, limit, line).await?;
+        let achieved = match list(client.scan(options.clone()).ordered(order.clone()), limit, line).await {
+            Err(why) if why.message.contains(NOT_ORDERED) && none.get() && order == Order::ascending() => {
+                notice(TOOL, &why.message);
+                list(client.scan(options), limit, line).await?
+            }
+            listed => listed?,
+        };
         if none.get()
             && let Some(prefix) = self.prefix.strip_suffix('*')
         {
@@ -91,16 +113,44 @@ impl Ls {
         }
         if self.local { Ok(()) } else { self.care.must_be_complete(achieved) }
     }
+
+    fn order(&self) -> Result<Order, Failure> {
+        let [first, last, delimiter] =
+            [&self.first, &self.last, &self.delimiter].map(|it| typed(it, self.escaped));
+        let stored =
+            |key: Bytes| if key.is_empty() { key } else { self.database.unwrap_or_default().stored(key) };
+        let (first, last) = (stored(first?), stored(last?));
+        if !last.is_empty() && first > last {
+            return Err(Failure::new(Exit::Usage, "--first is above --last: swap them, also with --reverse"));
+        }
+        let order = if self.reverse { Order::descending() } else { Order::ascending() };
+        Ok(order.first(first).last(last).delimiter(delimiter?))
+    }
+
+    fn line(&self, found: &Scanned) -> String {
+        let name = found.key.slice(self.database.unwrap_or_default().prefix().len()..);
+        let found = &Scanned { key: name, ..found.clone() };
+        match (self.json, self.long) {
+            (true, long) => {
+                let mut object = object(found);
+                if long && !found.is_folder() {
+                    object["bytes"] = found.value.len().into();
+                }
+                object.to_string()
+            }
+            (false, false) => text::escape(&found.key),
+            (false, true) => long(found),
+        }
+    }
 }
 
 /// Prints a line for each key until the reader closes the pipe. Returns the lowest consistency of the list.
 pub(crate) async fn list(
-    client: &Client,
-    options: ScanOptions,
+    mut scan: Scan<'_>,
     limit: u64,
     line: impl Fn(&Scanned) -> String,
 ) -> Result<Consistency, Failure> {
-    let (mut scan, mut lines) = (client.scan(options), Lines::default());
+    let mut lines = Lines::default();
     for _ in 0..limit {
         let Some(key) = scan.next().await else { break };
         if !lines.line(line(&key?))? {
@@ -114,7 +164,10 @@ pub(crate) async fn list(
 /// A key without its value, as JSON.
 pub(crate) fn object(key: &Scanned) -> Value {
     let written_at = text::utc(key.version.wall_ms());
-    let mut object = json!({ "version": key.version.to_string(), "written_at": written_at });
+    let mut object = match key.is_folder() {
+        true => json!({ "folder": true }),
+        false => json!({ "version": key.version.to_string(), "written_at": written_at }),
+    };
     text::insert(&mut object, "key", &key.key);
     if let Some(at) = key.expires_at_ms {
         object["expires_at_ms"] = at.into();
@@ -123,6 +176,9 @@ pub(crate) fn object(key: &Scanned) -> Value {
 }
 
 fn long(key: &Scanned) -> String {
+    if key.is_folder() {
+        return format!("{0:TIME_WIDTH$}  {0:TIME_WIDTH$}  {0:>7}  {1}", "-", text::escape(&key.key));
+    }
     let written_at = text::utc(key.version.wall_ms());
     let expires_at = key.expires_at_ms.map_or("-".into(), text::utc);
     let (bytes, key) = (key.value.len(), text::escape(&key.key));

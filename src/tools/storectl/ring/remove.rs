@@ -123,7 +123,7 @@ fn damage(layout: &Layout, gone: &BTreeSet<NodeId>) -> (usize, usize) {
 }
 
 /// Asks for confirmation on the terminal.
-pub(super) fn confirm(terminal: &mut impl BufRead) -> Result<(), Failure> {
+pub(crate) fn confirm(terminal: &mut impl BufRead) -> Result<(), Failure> {
     let _ = write!(std::io::stderr(), "Continue? [y/N] ");
     let mut answer = String::new();
     // If reading fails, the answer stays empty, which means no.

@@ -13,7 +13,7 @@ use super::plan::{Next, Part, Plan, Times};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::request::change::{Change, Edit};
-use crate::request::question::{ScanPage, Stretch};
+use crate::request::question::{Direction, ScanPage, Stretch};
 use crate::request::quorum::Consistency;
 use crate::ring::node::Moment;
 use crate::ring::token::{Segment, SegmentCount, Token};
@@ -112,7 +112,14 @@ impl Plan for Sweep {
             (Stage::Read, _) => out.push(Next::ask(0, self.decision.clone(), Operation::Get, deadline)),
             (Stage::Scan(after), Some(first)) => {
                 let (segment, prefix, after) = (self.segment(*first), Bytes::new(), after.clone());
-                let stretch = Stretch { segment, prefix, after, keys_only: true, max_bytes: PAGE_BYTES };
+                let stretch = Stretch {
+                    segment,
+                    prefix,
+                    after,
+                    direction: Direction::Forward,
+                    keys_only: true,
+                    max_bytes: PAGE_BYTES,
+                };
                 let scanning = Scanning::of(stretch);
                 out.push(Next::ask(0, Bytes::new(), Operation::Scan(Box::new(scanning)), deadline));
             }

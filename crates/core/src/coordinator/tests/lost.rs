@@ -3,7 +3,7 @@
 use super::*;
 use crate::replica::SnapshotPage;
 use crate::replica::engine::Engine;
-use crate::request::question::Stretch;
+use crate::request::question::{Direction, Stretch};
 
 impl Rig {
     /// The key "k" has the value "1", which these owners have lost.
@@ -25,7 +25,14 @@ impl Rig {
 
     fn scanned(&mut self, keys_only: bool) -> Record {
         let (prefix, after) = Default::default();
-        let stretch = Stretch { segment: Segment(0), prefix, after, keys_only, max_bytes: 100 };
+        let stretch = Stretch {
+            segment: Segment(0),
+            prefix,
+            after,
+            direction: Direction::Forward,
+            keys_only,
+            max_bytes: 100,
+        };
         let scanning = Scanning::of(stretch);
         let reply = self.run(Request { operation: Operation::Scan(Box::new(scanning)), ..get("") });
         reply.unwrap().page.unwrap().records.remove(0).1

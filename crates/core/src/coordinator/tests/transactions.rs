@@ -4,7 +4,7 @@ use super::*;
 use crate::mutants::plant;
 use crate::record::intent::{AttemptId, Intent, aborted, is_decision};
 use crate::replica::engine::Engine;
-use crate::request::question::Stretch;
+use crate::request::question::{Direction, Stretch};
 use crate::ring::protocol::TRANSACTIONS;
 use crate::transaction::{Item, Lock, Step, Transaction};
 use std::collections::BTreeSet;
@@ -308,7 +308,14 @@ fn a_read_and_a_scan_do_not_wait_until_a_large_transaction_has_cleaned_up() {
     };
     until_ended(&mut rig, 0);
     let (prefix, after) = Default::default();
-    let stretch = Stretch { segment: Segment(0), prefix, after, keys_only: false, max_bytes: 1 << 20 };
+    let stretch = Stretch {
+        segment: Segment(0),
+        prefix,
+        after,
+        direction: Direction::Forward,
+        keys_only: false,
+        max_bytes: 1 << 20,
+    };
     let scanning = Scanning::of(stretch);
     let scan = Request { operation: Operation::Scan(Box::new(scanning)), ..get("") };
     rig.submit([get(&(KEYS - 1).to_string()), scan]);

@@ -37,6 +37,7 @@ macro_rules! engine_suite {
             a_scan_gives_at_least_one_record_and_stops_at_its_limit,
             pages_keep_to_their_limit_whatever_the_records_hold,
             an_outline_has_all_records_without_their_values,
+            an_outline_goes_backward_from_any_key,
             drop_slot_removes_only_its_slot,
             forget_removes_exactly_the_given_versions,
             later_entries_of_a_batch_see_earlier_ones,
@@ -341,6 +342,28 @@ pub fn an_outline_has_all_records_without_their_values(engine: &dyn Engine) {
         found.extend(page);
     }
     assert_eq!(found, expected);
+}
+
+pub fn an_outline_goes_backward_from_any_key(engine: &dyn Engine) {
+    for (at, value) in [Some("v"), None].into_iter().cycle().take(40).enumerate() {
+        merge(engine, &[entry(at as u64 % 3, format!("{at:02}"), 1, value)]);
+    }
+    engine.forget(&[dead(1, "07", 1)]).unwrap();
+    let forward = engine.outline(slot(1), Bound::Unbounded, 1 << 20).unwrap();
+    let bounds = [Bound::Unbounded, Bound::Included("22"), Bound::Excluded("22"), Bound::Included("00")];
+    for (first, max_bytes) in bounds.into_iter().flat_map(|from| [(from, 0), (from, 300), (from, 1 << 20)]) {
+        let (mut found, mut from) = (Vec::new(), first.map(Bytes::from));
+        loop {
+            let page =
+                engine.outline_backward(slot(1), from.as_ref().map(|key| &key[..]), max_bytes).unwrap();
+            let Some((last, _)) = page.last() else { break };
+            from = Bound::Excluded(last.clone());
+            found.extend(page);
+        }
+        let range = (Bound::Unbounded, first.map(Bytes::from));
+        let expected = forward.iter().rev().filter(|(key, _)| std::ops::RangeBounds::contains(&range, key));
+        assert!(found.iter().eq(expected), "{first:?} {max_bytes}: {found:?}");
+    }
 }
 
 pub fn drop_slot_removes_only_its_slot(engine: &dyn Engine) {

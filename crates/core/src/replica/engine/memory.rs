@@ -20,6 +20,7 @@ use crate::record::clock::Stamp;
 use crate::replica::engine::table::Table;
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, check, decide};
 use crate::replica::engine::{StorageError, codec};
+use crate::request::question::Direction;
 use crate::ring::token::{Slot, Token};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -51,7 +52,10 @@ impl<S: BuildHasher> SlotRecords<S> {
 
     /// The newest stamp of all records.
     pub(super) fn newest(&self) -> Stamp {
-        let records = self.table.sorted(Bound::Unbounded).filter_map(|(_, record)| codec::parse(record).ok());
+        let records = self
+            .table
+            .sorted(Direction::Forward, Bound::Unbounded)
+            .filter_map(|(_, record)| codec::parse(record).ok());
         records.map(|parts| parts.head().newest_stamp()).max().unwrap_or_default()
     }
 
@@ -96,13 +100,14 @@ impl<S: BuildHasher> SlotRecords<S> {
     /// See [`Engine::scan`] and [`Engine::outline`].
     pub(super) fn scan(
         &self,
+        direction: Direction,
         from: Bound<&[u8]>,
         max_bytes: usize,
         with_values: bool,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
         let mut found = Vec::new();
         let mut left = max_bytes;
-        for (key, record) in self.table.sorted(from).filter(|(_, record)| !record.is_empty()) {
+        for (key, record) in self.table.sorted(direction, from).filter(|(_, record)| !record.is_empty()) {
             let size = codec::paged_len(key, record);
             if size > left && !found.is_empty() {
                 break;
@@ -203,7 +208,8 @@ impl Engine for MemoryEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        self.look(slot, |records| records.scan(from, max_bytes, true)).unwrap_or(Ok(Vec::new()))
+        self.look(slot, |records| records.scan(Direction::Forward, from, max_bytes, true))
+            .unwrap_or(Ok(Vec::new()))
     }
 
     fn outline(
@@ -212,7 +218,18 @@ impl Engine for MemoryEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        self.look(slot, |records| records.scan(from, max_bytes, false)).unwrap_or(Ok(Vec::new()))
+        self.look(slot, |records| records.scan(Direction::Forward, from, max_bytes, false))
+            .unwrap_or(Ok(Vec::new()))
+    }
+
+    fn outline_backward(
+        &self,
+        slot: Slot,
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
+        self.look(slot, |records| records.scan(Direction::Backward, from, max_bytes, false))
+            .unwrap_or(Ok(Vec::new()))
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {

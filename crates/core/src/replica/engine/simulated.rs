@@ -25,6 +25,7 @@ use crate::record::clock::Stamp;
 use crate::replica::engine::memory::SlotRecords;
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, check};
 use crate::replica::engine::{StorageError, codec};
+use crate::request::question::Direction;
 use crate::ring::token::{Slot, Token};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -174,7 +175,10 @@ impl Engine for SimulatedEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        self.state().slots.get(&slot).map_or(Ok(Vec::new()), |table| table.scan(from, max_bytes, true))
+        self.state()
+            .slots
+            .get(&slot)
+            .map_or(Ok(Vec::new()), |table| table.scan(Direction::Forward, from, max_bytes, true))
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {

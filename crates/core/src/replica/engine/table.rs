@@ -13,6 +13,7 @@
 //!
 //! Clients choose the keys, so the engine supplies a hasher with a secret. No result depends on that secret.
 
+use crate::request::question::Direction;
 use hashbrown::HashTable;
 use std::hash::{BuildHasher, Hasher};
 use std::ops::Bound;
@@ -51,15 +52,19 @@ impl<S: BuildHasher> Table<S> {
     /// The keys and records in key order, with the removed ones.
     pub fn sorted<'a>(
         &'a self,
+        direction: Direction,
         from: Bound<&[u8]>,
     ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a, S> {
-        let order = self.order();
-        let first = order.partition_point(|at| match from {
-            Bound::Included(first) => self.key(*at) < first,
-            Bound::Excluded(after) => self.key(*at) <= after,
-            Bound::Unbounded => false,
+        let (order, is_forward) = (self.order(), direction == Direction::Forward);
+        // The number of keys below the place where the walk begins.
+        let below = order.partition_point(|at| match (from, is_forward) {
+            (Bound::Included(key), true) | (Bound::Excluded(key), false) => self.key(*at) < key,
+            (Bound::Included(key), false) | (Bound::Excluded(key), true) => self.key(*at) <= key,
+            (Bound::Unbounded, _) => !is_forward,
         });
-        (first..order.len()).map(move |rank| self.cells[order[rank] as usize].parts())
+        let steps = 0..if is_forward { order.len() - below } else { below };
+        let rank = move |step| if is_forward { below + step } else { below - 1 - step };
+        steps.map(move |step| self.cells[order[rank(step)] as usize].parts())
     }
 
     /// Frees the cells of removed keys, if there are enough of them. The others stay sorted.
@@ -244,7 +249,7 @@ mod tests {
                 let there = |(_, record): &(&[u8], &[u8])| !record.is_empty();
                 let all =
                     oracle.range::<[u8], _>((from, Bound::Unbounded)).map(|(key, record)| (*key, *record));
-                assert!(table.sorted(from).filter(there).eq(all.filter(there)));
+                assert!(table.sorted(Direction::Forward, from).filter(there).eq(all.filter(there)));
             }
             assert_eq!(table.cell_bytes, table.cells.iter().map(Cell::footprint).sum::<u64>());
             assert_eq!(table.removed, table.cells.iter().filter(|cell| cell.record().is_empty()).count());
@@ -275,7 +280,7 @@ mod tests {
         let mut table = filled(1000, b"old");
         let sorted = |table: &Table<_>| table.order.lock().unwrap().len();
         assert_eq!(sorted(&table), 0);
-        assert_eq!(table.sorted(Bound::Unbounded).count(), 1000);
+        assert_eq!(table.sorted(Direction::Forward, Bound::Unbounded).count(), 1000);
         (500..1500_u128).for_each(|key| table.place(&key.to_le_bytes()).put(b"longer"));
         assert_eq!(sorted(&table), 1000);
         (0..300_u128).for_each(|key| table.place(&key.to_le_bytes()).put(b""));

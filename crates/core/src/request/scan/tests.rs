@@ -10,7 +10,14 @@ const T0: Moment = Duration::ZERO;
 
 fn stretch(after: &str) -> Stretch {
     let (prefix, after) = (Bytes::new(), Bytes::copy_from_slice(after.as_bytes()));
-    Stretch { segment: Segment(0), prefix, after, keys_only: false, max_bytes: 100 }
+    Stretch {
+        segment: Segment(0),
+        prefix,
+        after,
+        direction: Direction::Forward,
+        keys_only: false,
+        max_bytes: 100,
+    }
 }
 
 fn start(layout: &Layout, consistency: Consistency) -> (Scan, Vec<NodeId>) {
@@ -60,6 +67,17 @@ fn a_scan_merges_the_pages_of_a_quorum_and_keeps_the_newest_records() {
     assert_eq!(done(&scan), None);
     answer(&mut scan, asked[1], page(&[("a", 2), ("c", 3), ("d", 4)], true));
     assert_eq!(done(&scan), Some((vec![("a", 2), ("b", 5), ("c", 3), ("d", 9)], true)));
+}
+
+#[test]
+fn a_backward_scan_ends_where_the_first_of_its_pages_ends() {
+    let (mut scan, asked) = start(&ring_of(3, 3, 4), Consistency::Quorum);
+    scan.stretch.direction = Direction::Backward;
+    answer(&mut scan, asked[0], page(&[("e", 1), ("b", 1), ("a", 1)], true));
+    answer(&mut scan, asked[1], page(&[("c", 1), ("d", 1)], true));
+    assert_eq!(done(&scan), None, "that page goes forward");
+    answer(&mut scan, asked[1], page(&[("d", 1), ("c", 1)], false));
+    assert_eq!(done(&scan), Some((vec![("e", 1), ("d", 1), ("c", 1)], false)));
 }
 
 #[test]
