@@ -1,5 +1,6 @@
 //! What every story needs: a folder and an address of its own, real processes, and waits for conditions.
 
+pub(crate) mod browser;
 pub(crate) mod http;
 mod network;
 mod node;

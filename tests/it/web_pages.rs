@@ -1,12 +1,13 @@
-//! A web page in a browser on a node's machine must not reach the node.
+//! A web page in a browser on a node's machine must not reach the node. The node's own page of keys works there.
 
+use crate::rig::browser::Browser;
 use crate::rig::http::{ask, connect};
-use crate::rig::{Node, Rig, not_tested, until};
+use crate::rig::{Node, Rig, until};
 use prost::Message;
 use prost_types::FileDescriptorSet;
+use serde_json::json;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use thrifty::wire::{DESCRIPTORS, channel};
 use tonic::body::Body;
@@ -115,52 +116,13 @@ fn node_accepts_only_its_own_host_names() {
     assert!(wrong.code == Some(2) && wrong.stderr.contains("write a host name"), "{wrong:?}");
 }
 
-/// A browser process. It is killed when this is dropped.
-struct Browser(Child);
-
-impl Drop for Browser {
-    fn drop(&mut self) {
-        let _gone_already = self.0.kill();
-        let _reaped = self.0.wait();
-    }
-}
-
-/// Opens a page in headless Chromium; `None` if it is not installed.
-fn browse(rig: &Rig, page: &str) -> Option<Browser> {
-    let profile = format!("--user-data-dir={}", rig.folder().join("profile").display());
-    let mut command = Command::new("chromium");
-    command.args([
-        "--headless",
-        "--disable-gpu",
-        "--no-first-run",
-        "--disable-background-networking",
-        "--disable-component-update",
-        "--disable-sync",
-        &profile,
-    ]);
-    // Chromium does not start as root with its sandbox.
-    if rustix::process::geteuid().is_root() {
-        command.arg("--no-sandbox");
-    }
-    command
-        .arg(page)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .ok()
-        .map(Browser)
-}
-
 #[test]
 fn web_page_in_a_real_browser_reaches_no_rpc() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(1);
     let listener = TcpListener::bind(rig.any_port()).unwrap();
     let page = format!("http://{}/", listener.local_addr().unwrap());
-    let Some(_browser) = browse(&rig, &page) else {
-        return not_tested("a page in a real browser: there is no `chromium` on the PATH");
-    };
+    let Some(_browser) = rig.browser(&page) else { return };
     let (rpcs, node) = (rpcs(), nodes[0].address());
     // The browser sends a request without preflight even if the page may not read the response.
     let script = format!(
@@ -191,4 +153,48 @@ fn web_page_in_a_real_browser_reaches_no_rpc() {
     assert_eq!(sent, rpcs.len().to_string(), "each simple request is answered, and no other is sent");
     connect(&node).unwrap();
     unharmed(&rig, &mut nodes[0]);
+}
+
+#[test]
+fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_stored() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let at = nodes[0].address();
+    let put = |key: &str, value: &[u8]| {
+        let stored = ask(&at, &format!("PUT /v1/kv/{key}?ttl=1h"), &["content-type: text/html"], value);
+        assert_eq!(stored.unwrap().status, 204);
+    };
+    let get = || ask(&at, "GET /v1/kv/a/%3Cb%3E", &[], b"").unwrap();
+    let script = "<img src=x onerror=\"document.title = 'ran'\">";
+    put("a/%3Cb%3E", script.as_bytes());
+    put("a/%ff", b"\x00\xff");
+    put("a/json", b"{\"n\":12345678901234567890}");
+    let Some(mut browser) = rig.browser(&format!("http://{at}/keys")) else { return };
+    let follow = |browser: &mut Browser, name: &str| {
+        let link = format!("[...document.links].find(link => link.textContent == {})", json!(name));
+        browser.until(&format!("{link}.click() ?? true"), json!(true));
+    };
+    follow(&mut browser, "a/");
+    for (name, shown) in
+        [("\\xff", "00 ff"), ("json", "{\n  \"n\": 12345678901234567890\n}"), ("<b>", script)]
+    {
+        follow(&mut browser, name);
+        browser.until("value.textContent", json!(shown));
+    }
+    browser.until(&format!("facts.textContent.includes('{at}') && document.title"), json!("Keys"));
+
+    browser.run("change.click(); editor.value = 'mine'");
+    put("a/%3Cb%3E", b"theirs");
+    browser.until("facts.textContent.includes('6 bytes')", json!(true));
+    browser.run("save.click()");
+    browser.until("said.textContent", json!("The key has changed meanwhile, so nothing was done."));
+    browser.run("cancel.click(); change.click(); editor.value += ' and mine'; save.click()");
+    browser.until("value.textContent", json!("theirs and mine"));
+    let changed = get();
+    assert_eq!(changed.header("content-type"), Some("text/html"));
+    assert!(changed.header("thrifty-expires-at-ms").is_some());
+
+    browser.run("confirm = () => true; document.getElementById('delete').click()");
+    browser.until("keys.textContent", json!("..json\\xff"));
+    assert_eq!(get().status, 404);
 }

@@ -3,6 +3,8 @@
 //! The server renders the page. Once a second it sends the parts that have changed, as [server-sent events][sse]. The
 //! page loads nothing from elsewhere. While no page is open, this costs nothing.
 //!
+//! A store also has a page for its keys, `GET /keys`. That one is static, and its script is a client of the HTTP API.
+//!
 //! [sse]: https://html.spec.whatwg.org/multipage/server-sent-events.html
 
 mod draw;
@@ -11,6 +13,7 @@ mod watcher;
 use super::super::failed::Failed;
 use super::query::Query;
 use crate::core::record::MAX_KEY_BYTES;
+use crate::core::ring::layout::Kind;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::users::Level;
 use crate::location::Location;
@@ -33,8 +36,8 @@ use watcher::{Look, Watcher};
 const POLICY: (HeaderName, HeaderValue) = (
     header::CONTENT_SECURITY_POLICY,
     HeaderValue::from_static(
-        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; form-action 'self'; \
-         base-uri 'none'; frame-ancestors 'none'",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
+         form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     ),
 );
 
@@ -49,15 +52,21 @@ pub(super) fn routes(location: &Location, store: Option<&Store>) -> Router {
     let file = |kind: &'static str, text: &'static str| {
         get(move || async move {
             let kind = (header::CONTENT_TYPE, HeaderValue::from_static(kind));
-            ([kind, (header::CACHE_CONTROL, HeaderValue::from_static("no-cache"))], text)
+            ([kind, (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")), POLICY], text)
         })
     };
-    Router::new()
+    let ring = Router::new()
         .route("/", get(page))
         .route("/events", get(events))
         .with_state(Watcher::new(location.clone(), store.map(|store| store.groups.clone())))
         .route("/page.js", file("text/javascript", include_str!("page.js")))
-        .route("/page.css", file("text/css", include_str!("page.css")))
+        .route("/page.css", file("text/css", include_str!("page.css")));
+    match store {
+        Some(_) => ring
+            .route("/keys", file("text/html; charset=utf-8", include_str!("keys.html")))
+            .route("/keys.js", file("text/javascript", include_str!("keys.js"))),
+        None => ring,
+    }
 }
 
 /// The key to look up.
@@ -114,6 +123,7 @@ async fn page(
     let live =
         |name: &str| PreEscaped(part(name, &watcher.location, look.as_deref(), key.as_deref(), &access));
     let ring = watcher.location.ring_name();
+    let has_keys = watcher.location.layout().is_some_and(|layout| layout.kind == Kind::Store);
     let typed =
         key.as_deref().filter(|key| can_be_typed(key)).map(String::from_utf8_lossy).unwrap_or_default();
     let page = html! {
@@ -127,7 +137,7 @@ async fn page(
                 script src="page.js" defer {}
             }
             body { main {
-                h1 { "Ring " (ring) }
+                h1 { "Ring " (ring) @if has_keys { " · " a href="keys" { "Keys" } } }
                 p id="connection" role="status" hidden { "This node does not answer. The page shows what it last said." }
                 div id="headline" data-live role="status" { (live("headline")) }
                 div class="grid" {

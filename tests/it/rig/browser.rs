@@ -1,0 +1,89 @@
+//! Headless Chromium, which a test controls through its debugging protocol.
+
+use super::{Rig, not_tested, until};
+use serde_json::{Value, json};
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+/// A browser with one page. It is killed when this is dropped.
+pub(crate) struct Browser {
+    process: Child,
+    answers: BufReader<ChildStdout>,
+    /// Names the page in calls, once the test has attached to it.
+    session: Value,
+}
+
+impl Rig {
+    /// Opens a page. Prints a note and returns `None` if Chromium is not installed.
+    pub(crate) fn browser(&self, page: &str) -> Option<Browser> {
+        if let Err(why) = Command::new("chromium").arg("--version").output() {
+            not_tested(&format!("a page in a real browser: chromium: {why}"));
+            return None;
+        }
+        // The protocol uses the files 3 and 4.
+        let mut command = Command::new("sh");
+        command.args(["-c", "exec chromium \"$@\" 3<&0 4>&1 >/dev/null", "sh", "--remote-debugging-pipe"]);
+        command.args(["--headless", "--disable-gpu", "--no-first-run", "--disable-background-networking"]);
+        command.args(["--disable-component-update", "--disable-sync"]);
+        command.arg(format!("--user-data-dir={}", self.folder().join("profile").display()));
+        // Chromium does not start as root with its sandbox.
+        if rustix::process::geteuid().is_root() {
+            command.arg("--no-sandbox");
+        }
+        command.arg(page).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut process = command.spawn().unwrap();
+        Some(Browser {
+            answers: BufReader::new(process.stdout.take().unwrap()),
+            process,
+            session: Value::Null,
+        })
+    }
+}
+
+impl Browser {
+    /// Runs JavaScript in the page, and returns its value or its exception.
+    pub(crate) fn run(&mut self, script: &str) -> Value {
+        if self.session.is_null() {
+            let page = until("the browser has a page", || {
+                let all = self.call("Target.getTargets", json!({}));
+                Some(
+                    all["targetInfos"].as_array()?.iter().find(|it| it["type"] == "page")?["targetId"]
+                        .clone(),
+                )
+            });
+            self.session =
+                self.call("Target.attachToTarget", json!({ "targetId": page, "flatten": true }))["sessionId"]
+                    .take();
+        }
+        let ran = self.call("Runtime.evaluate", json!({ "expression": script }));
+        ran["result"].get("value").cloned().unwrap_or(ran)
+    }
+
+    /// Waits until an expression has this value.
+    #[track_caller]
+    pub(crate) fn until(&mut self, expression: &str, expected: Value) {
+        until(format_args!("{expression} is {expected}"), || match self.run(expression) {
+            value if value == expected => Ok(()),
+            value => Err(value),
+        });
+    }
+
+    fn call(&mut self, method: &str, parameters: Value) -> Value {
+        let mut call = json!({ "id": 1, "method": method, "params": parameters });
+        if !self.session.is_null() {
+            call["sessionId"] = self.session.clone();
+        }
+        self.process.stdin.as_mut().unwrap().write_all(format!("{call}\0").as_bytes()).unwrap();
+        let mut messages =
+            (&mut self.answers).split(0).map(|it| serde_json::from_slice::<Value>(&it.unwrap()).unwrap());
+        // Events have no id.
+        messages.find(|message| message["id"] == 1).expect("the browser runs")["result"].take()
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        let _gone_already = self.process.kill();
+        let _reaped = self.process.wait();
+    }
+}
