@@ -50,8 +50,8 @@ export function key(value: unknown): Buffer {
   return bytes("the key", value, 1, MAX_KEY_BYTES);
 }
 
-export function prefix(value: unknown): Buffer {
-  return bytes("the prefix", value, 0, MAX_KEY_BYTES);
+export function prefix(value: unknown, name = "the prefix"): Buffer {
+  return bytes(name, value, 0, MAX_KEY_BYTES);
 }
 
 export function groupName(value: unknown): string {

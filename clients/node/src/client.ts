@@ -112,8 +112,8 @@ export class Client {
     return transactions.transact(this.#ring, this.#contended, body, timeoutMs);
   }
 
-  /** Lists keys, not in alphabetical order. A key that exists all the time comes exactly once, even if nodes fail. */
-  scan(options?: api.ScanOptions): AsyncGenerator<api.Found, void> {
+  /** Lists keys, in order if asked to. A key that exists all the time comes exactly once, even if nodes fail. */
+  scan(options?: api.ScanOptions): AsyncGenerator<api.Scanned, void> {
     return scan(this.#ring, requests.scan(options));
   }
 

@@ -76,9 +76,26 @@ export function batchItem(item: api.BatchItem): pb.Request {
   throw check.invalid("the type of a batch item", '"get", "put" or "delete"', type);
 }
 
-export function scan(options: api.ScanOptions = {}): pb.ScanRequest & { limit?: number } {
-  const { keysOnly = false, limit } = check.options(options, ["prefix", "keysOnly", "limit", "consistency"]);
+const SCAN_OPTIONS: (keyof api.ScanOptions)[] = ["prefix", "keysOnly", "limit", "order", "consistency"];
+
+function ordered(order: api.Order): pb.ScanRequest {
+  const known = check.options(order, ["first", "last", "backwards", "delimiter", "after"]);
+  const { first = "", last = "", backwards = false, delimiter = "", after = "" } = known;
   return {
+    order: {
+      first: check.prefix(first, "first"),
+      last: check.prefix(last, "last"),
+      backwards: check.boolean("backwards", backwards),
+      delimiter: check.prefix(delimiter, "the delimiter"),
+    },
+    pageToken: check.prefix(after, "after"),
+  };
+}
+
+export function scan(options: api.ScanOptions = {}): pb.ScanRequest & { limit?: number } {
+  const { keysOnly = false, limit, order } = check.options(options, SCAN_OPTIONS);
+  return {
+    ...(order === undefined ? {} : ordered(order)),
     // A prefix that is undefined by mistake must not select all keys.
     prefix: check.prefix("prefix" in options ? options.prefix : ""),
     keysOnly: check.boolean("keysOnly", keysOnly),

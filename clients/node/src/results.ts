@@ -2,11 +2,11 @@
 
 import { isUtf8 } from "node:buffer";
 import { InvalidError } from "./errors";
-import type { Deleted, Found, Value as ApiValue, Written } from "./types";
+import type { Deleted, Found, Scanned, Value as ApiValue, Written } from "./types";
 import * as pb from "./wire/protocol";
 
 /** What gets, scans and watches say of a key. */
-type Item = Omit<pb.ScanItem, "lost">;
+type Item = Omit<pb.ScanItem, "lost" | "folder">;
 
 type Content = Pick<Item, "value" | "contentType"> & { expiresAtMs?: string | number };
 
@@ -24,6 +24,10 @@ export function got(key: Buffer, response: Result): Found | undefined {
 
 export function found(item: Item): Found {
   return new Entry(item);
+}
+
+export function scanned(item: pb.ScanItem): Scanned {
+  return item.folder ? new Folder(item.key, item) : new Entry(item);
 }
 
 export function deleted({ key, version, expiresAtMs }: Item): Deleted {
@@ -57,11 +61,20 @@ export class Value implements ApiValue {
   }
 }
 
-class Entry extends Value implements Found {
+class Entry extends Value implements Scanned {
   readonly version;
 
   constructor(item: Item) {
     super(item.key, item);
     this.version = pb.formatVersion(item.version!);
   }
+
+  get isFolder(): boolean {
+    return false;
+  }
+}
+
+class Folder extends Value implements Scanned {
+  readonly version = "0-0";
+  readonly isFolder = true;
 }

@@ -2,11 +2,11 @@
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import { UnavailableError } from "./errors";
-import { deleted, found } from "./results";
+import { RefusedError, UnavailableError } from "./errors";
+import { deleted, found, scanned } from "./results";
 import { Attempts } from "./ring/attempts";
 import type { Ring } from "./ring/ring";
-import type { Found, WatchEvent } from "./types";
+import type { Scanned, WatchEvent } from "./types";
 import * as pb from "./wire/protocol";
 
 /** The pause of a watch after no node could serve it for a whole timeout. */
@@ -15,14 +15,15 @@ const INTERRUPTED_PAUSE_MS = 250;
 /** Routing by a random key spreads streams over all nodes. */
 const anyKey = () => randomBytes(8);
 
-export async function* scan(ring: Ring, request: pb.ScanRequest & { limit?: number }): AsyncGenerator<Found, void> {
+export async function* scan(ring: Ring, request: pb.ScanRequest & { limit?: number }): AsyncGenerator<Scanned, void> {
   const attempts = new Attempts(ring, anyKey());
   for (;;) {
     const route = await attempts.next();
     let hasAdvanced = false;
     try {
-      for await (const { items, pageToken } of route.node.stream(pb.store.Scan, request)) {
-        for (const item of items) yield found(item);
+      for await (const { items, pageToken, ordered } of route.node.stream(pb.store.Scan, request)) {
+        if (request.order && !ordered) throw new RefusedError("a node can't list keys in order: upgrade all nodes");
+        for (const item of items) yield scanned(item);
         if (request.limit !== undefined) request.limit -= items.length;
         if (pageToken.length === 0 || request.limit === 0) return;
         hasAdvanced ||= !pageToken.equals(Buffer.from(request.pageToken ?? ""));

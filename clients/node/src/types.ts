@@ -62,6 +62,27 @@ export interface ScanOptions extends RequestOptions {
   keysOnly?: boolean | undefined;
   /** Ends after this many keys. */
   limit?: number | undefined;
+  /** Returns the keys in the order of their bytes, also if this is `{}`. */
+  order?: Order | undefined;
+}
+
+export interface Order {
+  /** The lowest key, also `backwards`. */
+  first?: Bytes | undefined;
+  /** The highest key, also `backwards`. */
+  last?: Bytes | undefined;
+  /** Begins with the highest key. */
+  backwards?: boolean | undefined;
+  /** All keys that have this after the prefix become one folder: their beginning up to and with it. */
+  delimiter?: Bytes | undefined;
+  /** Continues an earlier scan after its last key or folder. */
+  after?: Bytes | undefined;
+}
+
+/** A result of a scan. */
+export interface Scanned extends Found {
+  /** Whether a delimiter has folded keys into this one. It has no value, and its version is 0. */
+  readonly isFolder: boolean;
 }
 
 export interface WatchOptions {

@@ -115,6 +115,14 @@ test("with a healthy ring", async (t) => {
     );
   });
 
+  await t.test("an ordered scan lists a range, backwards and by folder", async () => {
+    await Promise.all(["a", "b/1", "b/2", "c", "d"].map((name) => client.put(`o/${name}`, "v")));
+    const names = async (order: object) =>
+      (await collect(client.scan({ prefix: "o/", order }))).map(({ key, isFolder }) => (isFolder ? [key] : key));
+    assert.deepEqual(await names({ backwards: true, delimiter: "/" }), ["o/d", "o/c", ["o/b/"], "o/a"]);
+    assert.deepEqual(await names({ first: "o/b", last: "o/c", after: "o/b/1" }), ["o/b/2", "o/c"]);
+  });
+
   await t.test("a watch reports changes until it is aborted, and another continues from its marker", async () => {
     await client.put("w/a", "1");
     const controller = new AbortController();

@@ -22,6 +22,7 @@ from thrifty import (
     Found,
     Get,
     InvalidError,
+    Order,
     Put,
     RefusedError,
     ValueLostError,
@@ -118,6 +119,18 @@ def test_scan_lists_each_key_once(client: Client, key: str) -> None:
     client.batch(Put(key, "a") for key in keys)
     assert sorted(found.key for found in client.scan(key)) == keys
     assert [found.value for found in client.scan(key, keys_only=True, limit=1200)] == [b""] * 1200
+
+
+def test_scan_lists_a_range_in_order_and_by_folder(client: Client, key: str) -> None:
+    client.batch(Put(key + name, "v") for name in ["a", "b/1", "b/2", "c", "d"])
+
+    def names(order: Order, limit: int | None = None) -> list[str]:
+        return [found.key.decode().removeprefix(key) for found in client.scan(key, order=order, limit=limit)]
+
+    assert names(Order(backwards=True), 2) == ["d", "c"]
+    assert names(Order(first=key + "b", last=key + "c", after=key + "b/1")) == ["b/2", "c"]
+    folded = client.scan(key, order=Order(delimiter="/"), limit=2)
+    assert [(found.is_folder, found.value) for found in folded] == [(False, b"v"), (True, b"")]
 
 
 def test_watch_reports_values_and_then_changes(client: Client, key: str) -> None:

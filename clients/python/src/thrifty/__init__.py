@@ -22,7 +22,7 @@ from ._errors import (
     UnavailableError,
     ValueLostError,
 )
-from ._requests import Consistency, Delete, Get, Put
+from ._requests import Consistency, Delete, Get, Order, Put
 from ._results import (
     DeleteEvent,
     Event,
@@ -68,6 +68,7 @@ __all__ = [
     "LockLostError",
     "NoNodeError",
     "NotMine",
+    "Order",
     "OutcomeUnknownError",
     "Owner",
     "Put",

@@ -5,6 +5,7 @@ import secrets
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 from types import EllipsisType
 from typing import Generic, Literal, TypeAlias, TypeVar
@@ -186,10 +187,40 @@ def batch_items(items: Iterable[Get | Put | Delete]) -> list[Get | Put | Delete]
     return items
 
 
-def scan_request(prefix: Data, keys_only: bool, limit: int | None, consistency: Consistency) -> pb.ScanRequest:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    """Makes a scan return its keys in the order of their bytes.
+
+    `first` and `last` are the lowest and the highest key, also `backwards`. All keys that have the `delimiter` after the
+    prefix become one folder. `after` continues an earlier scan after its last key or folder.
+    """
+
+    first: Data = ""
+    last: Data = ""
+    backwards: bool = False
+    delimiter: Data = ""
+    after: Data = ""
+
+
+def _order(order: Order) -> pb.ScanOrder:
+    _check_type("order", order, Order)
+    _check_type("backwards", order.backwards, bool)
+    return pb.ScanOrder(
+        first=_bytes("first", order.first, 0, MAX_KEY_BYTES),
+        last=_bytes("last", order.last, 0, MAX_KEY_BYTES),
+        backwards=order.backwards,
+        delimiter=_bytes("a delimiter", order.delimiter, 0, MAX_KEY_BYTES),
+    )
+
+
+def scan_request(
+    prefix: Data, keys_only: bool, limit: int | None, order: Order | None, consistency: Consistency
+) -> pb.ScanRequest:
     _check_type("keys_only", keys_only, bool)
     return pb.ScanRequest(
         prefix=_bytes("a prefix", prefix, 0, MAX_KEY_BYTES),
+        order=None if order is None else _order(order),
+        page_token=b"" if order is None else _bytes("after", order.after, 0, MAX_KEY_BYTES),
         keys_only=keys_only,
         limit=0 if limit is None else _integer("limit", limit, least=1),
         options=_options(consistency),

@@ -7,6 +7,9 @@ from typing import Literal
 
 from .store.v1 import store_pb2 as pb
 
+# The content type of a folder. No stored value can have it.
+FOLDER = "x-thrifty-e6015909b65650bfe1dc58a7/folder"
+
 
 @dataclass(frozen=True, order=True, slots=True)
 class Version:
@@ -40,6 +43,11 @@ class Found:
     def text(self) -> str:
         """The value, decoded as UTF-8."""
         return self.value.decode()
+
+    @property
+    def is_folder(self) -> bool:
+        """Whether a scan with a delimiter has folded keys into this one. It has no value, and its version is 0."""
+        return self.content_type == FOLDER
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,4 +153,5 @@ def version_of(message: pb.Version) -> Version:
 def found_of(key: bytes, message: pb.GetResponse | pb.ScanItem | pb.KeyChange) -> Found:
     expires = message.HasField("expires_at_ms")
     expires_at = datetime.fromtimestamp(message.expires_at_ms / 1000, timezone.utc) if expires else None
-    return Found(key, message.value, version_of(message.version), message.content_type, expires_at)
+    content_type = FOLDER if isinstance(message, pb.ScanItem) and message.folder else message.content_type
+    return Found(key, message.value, version_of(message.version), content_type, expires_at)

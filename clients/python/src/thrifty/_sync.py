@@ -29,6 +29,7 @@ from ._requests import (
     Get,
     IfVersion,
     Increment,
+    Order,
     Put,
     Touch,
     batch_items,
@@ -127,10 +128,12 @@ class Client(BaseClient):
         *,
         keys_only: bool = False,
         limit: int | None = None,
+        order: Order | None = None,
         consistency: Consistency = "quorum",
     ) -> Stream[Found]:
-        """Lists the keys with a prefix: each one once, and not in alphabetical order."""
-        return Stream(self, streams.scan(self._ring, scan_request(prefix, keys_only, limit, consistency)))
+        """Lists the keys with a prefix: each one once, and in no useful order unless `order` is given."""
+        request = scan_request(prefix, keys_only, limit, order, consistency)
+        return Stream(self, streams.scan(self._ring, request))
 
     def watch(
         self, key: Data | None = None, *, prefix: Data | None = None, keys_only: bool = False, marker: str = ""

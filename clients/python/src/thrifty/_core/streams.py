@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from .._errors import DeniedError, ExhaustedError, UnavailableError
+from .._errors import DeniedError, ExhaustedError, RefusedError, UnavailableError
 from .._results import DeleteEvent, Event, Found, InterruptedEvent, PutEvent, ResetEvent, SyncedEvent, found_of
 from ..store.v1 import store_pb2 as pb
 from .calls import LONGEST_PAUSE, Retries
@@ -38,6 +38,8 @@ async def scan(ring: Ring, request: pb.ScanRequest) -> AsyncGenerator[list[Found
         try:
             async with aclosing(messages_of(ring, node.address, lambda at: at.store.Scan(request))) as pages:
                 async for page in pages:
+                    if request.HasField("order") and not page.ordered:
+                        raise RefusedError(f"{node.address} can't list keys in order: upgrade all nodes")
                     yield [found_of(item.key, item) for item in page.items]
                     if not page.page_token or 0 < request.limit <= len(page.items):
                         return
