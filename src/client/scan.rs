@@ -157,6 +157,8 @@ impl Scan<'_> {
     /// continues the scan.
     pub async fn next(&mut self) -> Option<Result<Scanned, ClientError>> {
         let (mut deadline, mut pause) = (Instant::now() + self.client.config.timeout, FIRST_PAUSE);
+        // An ordered scan may send messages that repeat its page token. They give it more time, but no more retries.
+        let (mut retry_until, mut token) = (deadline, self.after_items.clone());
         loop {
             if let Some(item) = self.items.pop_front() {
                 self.last = Some(item.key.clone());
@@ -166,11 +168,16 @@ impl Scan<'_> {
                 return None;
             }
             match self.receive(deadline).await {
-                Ok(()) => (deadline, pause) = (Instant::now() + self.client.config.timeout, FIRST_PAUSE),
+                Ok(()) => {
+                    deadline = Instant::now() + self.client.config.timeout;
+                    if std::mem::replace(&mut token, self.after_items.clone()) != token {
+                        (retry_until, pause) = (deadline, FIRST_PAUSE);
+                    }
+                }
                 Err(status) => {
                     let error = ClientError::of_read(status);
                     let hopeless = !matches!(error, ClientError::Unavailable(_) | ClientError::Exhausted(_));
-                    if hopeless || Instant::now() + pause >= deadline {
+                    if hopeless || Instant::now() + pause >= retry_until {
                         return Some(Err(error));
                     }
                     tokio::time::sleep(pause).await;

@@ -23,7 +23,7 @@ use super::super::failed::Failed;
 use super::query::Query;
 use super::{CONSISTENCY, Holds, achieved, hold, json, text};
 use crate::core::record::{FOLDER_CONTENT_TYPE, Record, Version};
-use crate::core::request::ordered::Order;
+use crate::core::request::ordered::{Order, START};
 use crate::core::request::quorum::Consistency;
 use crate::location::access::Access;
 use crate::store::Store;
@@ -201,10 +201,13 @@ pub(super) async fn list(
     let mut page = Page { text, values, consistency: None, next };
     let deadline = Instant::now() + PAGE_TIMEOUT;
     let held = holds.as_ref().map(|Extension(held)| held.clone());
+    // A page without progress would hide an error that follows.
+    let token = if asked.page_token.is_empty() { START.into() } else { asked.page_token.clone() };
     let mut parts = store.requests.scan(asked, Some(deadline), held, &access)?;
     while !page.is_enough() {
         let before = page.text.len();
         match parts.next().await {
+            Some(Ok(part)) if part.next == token => {}
             Some(Ok(part)) => page.add(&part)?,
             // The keys so far are correct. If the client asks for the next page, it gets the error then.
             Some(Err(_)) if page.has_begun() => break,

@@ -14,6 +14,9 @@ use crate::ring::token::{Segment, SegmentCount};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
+/// The page token before the first key, because an empty one ends a scan. It is reserved, so no key has this name.
+pub const START: &str = "~thrifty-6f99afde733d20c3ac091cb9/start";
+
 /// The memory for the keys of one page of each segment. A merge holds at most half as much again.
 const PAGES_BYTES: usize = 12 << 20;
 
@@ -141,8 +144,8 @@ impl Merge {
         };
         let (sources, passed) = (segments.all().map(source).collect(), order.start());
         let mut merge =
-            Merge { prefix, order, sources, passed, folder: None, page_token: Bytes::new(), ahead: 0 };
-        if !page_token.is_empty() {
+            Merge { prefix, order, sources, passed, folder: None, page_token: START.into(), ahead: 0 };
+        if !page_token.is_empty() && page_token != START {
             merge.pass(page_token);
         }
         merge
@@ -220,7 +223,7 @@ impl Merge {
     }
 
     /// With this, another merge continues after all that this one has returned. It is the last key or folder, or a key
-    /// without a value after that. The name of any key or folder that was returned works, too. Empty at first.
+    /// without a value after that. The name of any key or folder that was returned works, too. [`START`] at first.
     pub fn page_token(&self) -> &Bytes {
         &self.page_token
     }

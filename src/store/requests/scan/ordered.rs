@@ -1,26 +1,29 @@
 //! Ordered scans: reads the stretches that a [`Merge`] wants, and then the values of the keys that it returns.
 
-use super::{GROUP, Message, Requests, STRETCH_TIMEOUT, Scanned, Stopped, Wanted};
+use super::{GROUP, Message, Requests, STRETCH_TIMEOUT, Stopped, Wanted};
 use crate::core::coordinator::{Operation, Request};
 use crate::core::record::{FOLDER_CONTENT_TYPE, Record};
 use crate::core::request::ordered::Merge;
 use crate::core::request::question::Stretch;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::NodeId;
-use crate::core::ring::token::Segment;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The stretches of a round are read in so many groups at the same time.
+/// The number of calls to one owner that read first pages at the same time.
 const GROUPS: usize = 4;
 
-/// The stretches of a group that are in progress. Most of them have their pages already.
-const STRETCHES_AT_ONCE: usize = 16;
+/// Fewer stretches are not worth a call of their own.
+const LEAST_GROUP: usize = 16;
+
+/// The stretches that are in progress. Most of them have their pages already.
+const STRETCHES_AT_ONCE: usize = 64;
 
 /// The values that are read at the same time. Each may have a megabyte.
 const VALUES_AT_ONCE: usize = 32;
@@ -35,9 +38,8 @@ impl Requests {
     ) -> Result<(), Stopped> {
         let (mut silent, mut counted) = (BTreeSet::new(), 0);
         loop {
-            for (segment, scanned) in self.read_round(wanted, merge.wanted(), &mut silent).await? {
-                let (page, now_ms) = self.take_in(scanned, message).await?;
-                merge.add(segment, page, now_ms);
+            for stretches in merge.wanted().chunks(GROUPS * GROUP) {
+                self.read_into(&mut merge, wanted, stretches, &mut silent, message).await?;
             }
             let bytes = merge.bytes().max(counted);
             held.map_or(Ok(()), |held| held.grow(bytes - counted)).map_err(StoreError::from)?;
@@ -46,52 +48,45 @@ impl Requests {
             if merge.has_ended() {
                 return message.send(Bytes::new()).await;
             }
-            // An empty token would say that the scan is complete.
-            if message.is_due() && !merge.page_token().is_empty() {
+        }
+    }
+
+    /// Gives the merge the pages of these stretches. No key can be returned before all have arrived, so the caller gets
+    /// messages meanwhile that only say that the scan is getting on.
+    async fn read_into(
+        &self,
+        merge: &mut Merge,
+        wanted: &Wanted,
+        stretches: &[Stretch],
+        silent: &mut BTreeSet<NodeId>,
+        message: &mut Message,
+    ) -> Result<(), Stopped> {
+        let (began_ms, mut read) = (self.owner.time_of_read(), HashMap::new());
+        let mut groups = Vec::new();
+        for group in stretches.chunks(stretches.len().div_ceil(GROUPS).max(LEAST_GROUP)) {
+            let mut silent = silent.clone();
+            groups.push(async move {
+                self.read_ahead(wanted, group, &mut silent).await.map(|pages| (pages, silent))
+            });
+        }
+        for (pages, mut more_silent) in try_join_all(groups).await? {
+            read.extend(pages);
+            silent.append(&mut more_silent);
+        }
+        let (silent, stretches) = (&*silent, stretches.to_vec());
+        let pages = stream::iter(stretches).map(|stretch| {
+            let (segment, read) = (stretch.segment, read.remove(&stretch.segment).unwrap_or_default());
+            async move { (segment, self.stretch(wanted, stretch, read, began_ms, silent).await) }
+        });
+        let mut pages = pages.buffer_unordered(STRETCHES_AT_ONCE);
+        while let Some((segment, scanned)) = pages.next().await {
+            let (page, now_ms) = self.take_in(scanned?, message).await?;
+            merge.add(segment, page, now_ms);
+            if message.is_due() {
                 message.send(merge.page_token().clone()).await?;
             }
         }
-    }
-
-    async fn read_round(
-        &self,
-        wanted: &Wanted,
-        stretches: Vec<Stretch>,
-        silent: &mut BTreeSet<NodeId>,
-    ) -> Result<Vec<(Segment, Scanned)>, StoreError> {
-        let size = stretches.len().div_ceil(GROUPS).clamp(STRETCHES_AT_ONCE, GROUP);
-        let groups: Vec<_> = stretches.chunks(size).map(<[_]>::to_vec).collect();
-        let known = silent.clone();
-        let mut read =
-            stream::iter(groups).map(|it| self.read_group(wanted, it, known.clone())).buffered(GROUPS);
-        let mut all = Vec::new();
-        while let Some((mut pages, mut more_silent)) = read.try_next().await? {
-            all.append(&mut pages);
-            silent.append(&mut more_silent);
-        }
-        Ok(all)
-    }
-
-    /// Also returns the owners that are silent now.
-    async fn read_group(
-        &self,
-        wanted: &Wanted,
-        group: Vec<Stretch>,
-        mut silent: BTreeSet<NodeId>,
-    ) -> Result<(Vec<(Segment, Scanned)>, BTreeSet<NodeId>), StoreError> {
-        let began_ms = self.owner.time_of_read();
-        let mut read = self.read_ahead(wanted, &group, &mut silent).await?;
-        let pages = stream::iter(group).map(|stretch| {
-            let (segment, read, silent) = (stretch.segment, read.remove(&stretch.segment), &silent);
-            async move {
-                Ok((
-                    segment,
-                    self.stretch(wanted, stretch, read.unwrap_or_default(), began_ms, silent).await?,
-                ))
-            }
-        });
-        let pages: Result<_, StoreError> = pages.buffer_unordered(STRETCHES_AT_ONCE).try_collect().await;
-        Ok((pages?, silent))
+        Ok(())
     }
 
     /// Adds keys and folders to the message, until the caller has enough.

@@ -43,7 +43,8 @@ async def scan(ring: Ring, request: pb.ScanRequest) -> AsyncGenerator[list[Found
                     yield [found_of(item.key, item) for item in page.items]
                     if not page.page_token or 0 < request.limit <= len(page.items):
                         return
-                    request.page_token, has_advanced = page.page_token, True
+                    has_advanced |= page.page_token != request.page_token
+                    request.page_token = page.page_token
                     if request.limit:
                         request.limit -= len(page.items)
         except UnavailableError:
