@@ -191,8 +191,8 @@ def batch_items(items: Iterable[Get | Put | Delete]) -> list[Get | Put | Delete]
 class Order:
     """Makes a scan return its keys in the order of their bytes.
 
-    `first` and `last` are the lowest and the highest key, also `backwards`. All keys that have the `delimiter` after the
-    prefix become one folder. `after` continues an earlier scan after its last key or folder.
+    `first` and `last` are the lowest and the highest key, also `backwards`. All keys that have the `delimiter` after
+    the prefix become one folder. `after` continues an earlier scan after its last key or folder.
     """
 
     first: Data = ""

@@ -140,6 +140,8 @@ fn a_patient_request_begins_again_if_its_coordinator_is_overloaded() {
         (&rig.results[0], rig.failure(1), rig.away()),
         (&None, Failure::CoordinatorOverloaded, vec![A])
     );
+    rig.reply(A, found(version(1)));
+    assert_eq!(rig.ok(0).version, version(1));
 }
 
 #[test]

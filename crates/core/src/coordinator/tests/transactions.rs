@@ -263,6 +263,8 @@ fn a_patient_transaction_asks_again_for_a_key_whose_coordinator_is_overloaded() 
     rig.reply(rig.away()[0], Err(Failure::CoordinatorOverloaded));
     assert_eq!((&rig.results[0], rig.forwards.len()), (&None, asked));
     assert!(rig.forwards.iter().all(|(.., request)| request.lock().is_some()));
+    rig.pass(20 * TIMEOUT_MS);
+    assert!(!rig.failure(0).is_unknown());
 }
 
 #[test]
