@@ -14,10 +14,10 @@ use crate::core::request::question::{Answer, Question};
 use crate::core::ring::layout::{BadLayout, Layout, Phase, Replicas};
 use crate::core::ring::node::{Address, NodeId, RingId};
 use crate::core::ring::token::SegmentCount;
+use crate::gateway::cross_site::Hosts;
 use crate::gateway::dialects::Dialect;
 use crate::gateway::gate::{Gate, Wanted};
 use crate::gateway::native;
-use crate::gateway::pages::Hosts;
 use crate::location::access::Access;
 use crate::location::agent;
 use crate::location::gossip::{Gossip, Identity};
@@ -264,13 +264,13 @@ pub fn store_messages(bytes: &[u8]) {
 }
 
 /// A valid page token names a place in a ring with this many segments, and is encoded to the same bytes again.
-fn page_token(token: Bytes) -> Result<(), Malformed> {
+fn page_token(bytes: Bytes) -> Result<(), Malformed> {
     let mut refused = Ok(());
     for segments in [1, 64, 65_536].into_iter().flat_map(SegmentCount::new) {
-        match convert::page_token(&token, segments) {
+        match convert::page_token(&bytes, segments) {
             Ok(cursor) => {
                 assert!(cursor.segment.index() < segments.get());
-                assert_eq!(convert::page_token_to(&cursor), token);
+                assert_eq!(convert::page_token_to(&cursor), bytes);
             }
             Err(malformed) => refused = Err(malformed),
         }
@@ -439,8 +439,8 @@ pub fn text(bytes: &[u8]) {
 /// method and path. Headers, an empty line and the body follow.
 pub fn http(bytes: &[u8]) {
     thread_local! {
-        static ROUTES: Vec<Router> = in_no_ring();
-        // The timeouts of the gateway need a runtime.
+        static ROUTES: Vec<Router> = RUNTIME.with(|runtime| runtime.block_on(async { in_no_ring() }));
+        // The timeouts and the tasks of the gateway need a runtime.
         static RUNTIME: Runtime = Builder::new_current_thread().enable_time().build().expect("a runtime");
     }
     for mut routes in ROUTES.with(Clone::clone) {

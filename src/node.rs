@@ -45,7 +45,7 @@ use crate::location::{Boxed, Departure, Location, LocationConfig, LocationError,
 use crate::storage::open_files;
 use crate::wire::location::location_service_server;
 use crate::wire::{DESCRIPTORS, MAX_STREAMS};
-use access::Gatekeeper;
+use access::Authorizer;
 pub use connection_limits::Listener;
 use connection_limits::Silent;
 use guard::{Budgets, Limits};
@@ -195,10 +195,10 @@ async fn serve(
         Silent::default(),
     );
     let (stop_serving, stopped) = oneshot::channel::<()>();
-    let gatekeeper = Arc::new(Gatekeeper(location.clone()));
+    let authorizer = Arc::new(Authorizer(location.clone()));
     #[cfg(feature = "store")]
-    let incoming = redis::without_redis(incoming, extension.redis(), gatekeeper.clone(), most);
-    let limits = Limits { budgets, gatekeeper: Some(gatekeeper) };
+    let incoming = redis::without_redis(incoming, extension.redis(), authorizer.clone(), most);
+    let limits = Limits { budgets, authorizer: Some(authorizer) };
     let serving = server().layer(limits).serve_with_incoming_shutdown(routes, incoming, async {
         let _told_or_dropped = stopped.await;
     });

@@ -14,10 +14,10 @@ until [ -n "$page" ]; do
   sleep 0.2
   page=$(grep -o 'http://[^ ]*' "$folder/said" || true)
 done
-# The node remembers the last minutes only while a page is open.
+# While a page is open, the node takes a sample each second.
 curl --silent --no-buffer "${page}events" >/dev/null &
 sleep 75
 # It must not slow the ring down.
 nice -n 19 chromium --headless=new --no-sandbox --disable-gpu --hide-scrollbars --user-data-dir="$folder/profile" \
-  --window-size=1100,940 --timeout=5000 --screenshot="$target" "$page" 2>/dev/null
+  --window-size=1100,1250 --timeout=5000 --screenshot="$target" "$page" 2>/dev/null
 echo "wrote $target, $(stat --format=%s "$target") bytes"

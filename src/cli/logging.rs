@@ -1,5 +1,6 @@
 //! What the servers log on stderr.
 
+use super::text::one_line;
 use clap::{Args, ValueEnum};
 use std::fmt;
 use std::io::IsTerminal;
@@ -125,6 +126,6 @@ where
         } else if level == Level::ERROR {
             write!(writer, "error: ")?;
         }
-        writeln!(writer, "{}", message.0)
+        writeln!(writer, "{}", one_line(&message.0))
     }
 }

@@ -126,7 +126,7 @@ pub fn run(tool: &str, threads: usize, work: impl Future<Output = Result<(), Fai
 
 /// Prints one line on stderr. If stderr is closed, the line is lost, which is no reason to fail.
 pub fn notice(tool: &str, message: &str) {
-    let line = message.split_whitespace().collect::<Vec<_>>().join(" ");
+    let line = text::one_line(&message.split_whitespace().collect::<Vec<_>>().join(" "));
     let _ = writeln!(std::io::stderr(), "{tool}: {line}");
 }
 

@@ -1,10 +1,11 @@
 //! Text formats for bytes, numbers and times.
 
+use crate::gateway::text::is_printable;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use humantime::format_rfc3339_millis;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+pub use crate::gateway::text::{counted, excerpt, now_ms, one_line, utc};
 
 /// Writes bytes as readable text on one line. Printable UTF-8 stays as it is. A backslash becomes `\\`; newline, return
 /// and tab become `\n`, `\r` and `\t`; every other byte becomes `\x` and two digits. [`unescape`] reverses this.
@@ -17,19 +18,13 @@ pub fn escape(bytes: &[u8]) -> String {
                 '\n' => text.push_str("\\n"),
                 '\r' => text.push_str("\\r"),
                 '\t' => text.push_str("\\t"),
-                char if printable(char) => text.push(char),
+                char if is_printable(char) => text.push(char),
                 char => push_hex(&mut text, char.encode_utf8(&mut [0; 4]).as_bytes()),
             }
         }
         push_hex(&mut text, chunk.invalid());
     }
     text
-}
-
-/// Whether a terminal shows the character as text. Others move the cursor or change the direction of the text.
-fn printable(char: char) -> bool {
-    !char.is_control()
-        && !matches!(char, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 fn push_hex(text: &mut String, bytes: &[u8]) {
@@ -86,25 +81,6 @@ pub fn from_base64(text: &str) -> Result<Bytes, String> {
     STANDARD.decode(text).map(Bytes::from).map_err(|error| format!("not base64 with padding: {error}"))
 }
 
-/// A count with its noun: `1 key`, `2 keys`.
-pub fn counted(count: u64, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
-}
-
-/// The last millisecond of the year 9999, with which the format of [`utc`] ends.
-const LAST_MS: u64 = 253_402_300_799_999;
-
-/// Formats milliseconds since 1970 as RFC 3339 in UTC: `2026-11-21T16:00:00.250Z`. Later times than the format can
-/// express become its last one.
-pub fn utc(ms: u64) -> String {
-    format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms.min(LAST_MS))).to_string()
-}
-
-/// Milliseconds since 1970, by this machine's clock.
-pub fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -138,21 +114,5 @@ mod tests {
         assert_eq!(object.to_string(), r#"{"key":"a\n","value_base64":"//77"}"#);
         assert_eq!(from_base64("//77").unwrap(), [0xff, 0xfe, 0xfb][..]);
         assert!(from_base64("//7").is_err() && from_base64("a b=").is_err());
-    }
-
-    #[test]
-    fn times_match_the_calendar() {
-        for (ms, text) in [
-            (0, "1970-01-01T00:00:00.000Z"),
-            (951_782_399_999, "2000-02-28T23:59:59.999Z"),
-            (951_782_400_000, "2000-02-29T00:00:00.000Z"),
-            (951_868_800_000, "2000-03-01T00:00:00.000Z"),
-            (1_735_689_599_000, "2024-12-31T23:59:59.000Z"),
-            (1_735_689_600_001, "2025-01-01T00:00:00.001Z"),
-            (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
-        ] {
-            assert_eq!(utc(ms), text);
-        }
-        assert!(utc(u64::MAX).starts_with("9999-12-"));
     }
 }

@@ -18,6 +18,7 @@ use crate::wire::{channel, status};
 use prost::Message;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::codegen::http::HeaderValue;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -77,7 +78,7 @@ pub(super) struct Connection {
 struct Pipelines {
     pipes: PipePair<Pipeline>,
     /// This program's token when they were opened.
-    token: Option<HeaderValue>,
+    bearer: Option<HeaderValue>,
 }
 
 impl Connection {
@@ -97,14 +98,16 @@ impl Connection {
     }
 
     /// The token that this program sends, if it has one.
-    fn token(&self) -> Option<HeaderValue> {
+    fn bearer(&self) -> Option<HeaderValue> {
         self.tls.as_ref().and_then(Tls::authorization)
     }
 
-    fn ask(&self, request: PipelinedRequest) -> PendingAnswer<Pipeline> {
+    fn ask(&self, request: Request, timeout: Duration) -> PendingAnswer<Pipeline> {
+        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        let request = PipelinedRequest { number: 0, timeout_ms, deadline_us: 0, request: Some(request) };
         let mut pipelines = self.pipelines();
-        if pipelines.token.is_none() {
-            pipelines.token = self.token();
+        if pipelines.bearer.is_none() {
+            pipelines.bearer = self.bearer();
         }
         pipelines.pipes.ask(request, || {
             let (mut client, denied) = (store(self.in_ring.clone()), self.denied.clone());
@@ -123,13 +126,13 @@ impl Connection {
         let Some(tls) = self.tls.as_ref().filter(|_| refused.code() == Code::Unauthenticated) else {
             return false;
         };
-        if self.token() == used {
+        if self.bearer() == used {
             tls.look_again().await;
         }
-        let other = self.token() != used;
+        let other = self.bearer() != used;
         let mut pipelines = self.pipelines();
         // Another request may have replaced them already.
-        if other && pipelines.token == used {
+        if other && pipelines.bearer == used {
             *pipelines = Pipelines::default();
         }
         other
@@ -138,8 +141,8 @@ impl Connection {
     /// Sends a request through a pipeline, and waits for the answer. The failed condition of a transaction counts as
     /// an answer.
     pub(super) async fn pipelined(&self, request: Request, timeout: Duration) -> Result<Response, Status> {
-        let Some(token) = self.token() else { return self.pipelined_once(request, timeout).await };
-        let used = self.pipelines().token.clone().unwrap_or(token);
+        let Some(bearer) = self.bearer() else { return self.pipelined_once(request, timeout).await };
+        let used = self.pipelines().bearer.clone().unwrap_or(bearer);
         match self.pipelined_once(request.clone(), timeout).await {
             Err(refused) if self.has_other_token(Some(used), &refused).await => {
                 self.pipelined_once(request, timeout).await
@@ -149,11 +152,18 @@ impl Connection {
     }
 
     async fn pipelined_once(&self, request: Request, timeout: Duration) -> Result<Response, Status> {
-        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let request = PipelinedRequest { number: 0, timeout_ms, deadline_us: 0, request: Some(request) };
-        let mut asked = self.ask(request);
+        let (began, mut asked) = (Instant::now(), self.ask(request.clone(), timeout));
         let denied = || self.denied.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let answer = async { (&mut asked).await.map_err(|why| denied().unwrap_or_else(|| unanswered(why))) };
+        let answer = async {
+            loop {
+                match (&mut asked).await {
+                    Err(Unanswered::PipeFull) => {
+                        asked = self.ask(request.clone(), timeout.saturating_sub(began.elapsed()))
+                    }
+                    answer => return answer.map_err(|why| denied().unwrap_or_else(|| unanswered(why))),
+                }
+            }
+        };
         match channel::within(timeout, answer).await {
             Ok(Response::Failure(failure)) if failure.position.is_none() => {
                 if failure.node_stops {
@@ -182,7 +192,7 @@ impl Connection {
             let mut client = store(self.in_ring.clone());
             channel::within(timeout, client.batch(request)).await.map(tonic::Response::into_inner)
         };
-        let Some(used) = self.token() else { return send(batch).await };
+        let Some(used) = self.bearer() else { return send(batch).await };
         match send(batch.clone()).await {
             Err(refused) if self.has_other_token(Some(used), &refused).await => send(batch).await,
             ended => ended,

@@ -158,7 +158,7 @@ impl Scan<'_> {
     pub async fn next(&mut self) -> Option<Result<Scanned, ClientError>> {
         let (mut deadline, mut pause) = (Instant::now() + self.client.config.timeout, FIRST_PAUSE);
         // An ordered scan may send messages that repeat its page token. They give it more time, but no more retries.
-        let (mut retry_until, mut token) = (deadline, self.after_items.clone());
+        let (mut retry_until, mut page_token) = (deadline, self.after_items.clone());
         loop {
             if let Some(item) = self.items.pop_front() {
                 self.last = Some(item.key.clone());
@@ -170,7 +170,7 @@ impl Scan<'_> {
             match self.receive(deadline).await {
                 Ok(()) => {
                     deadline = Instant::now() + self.client.config.timeout;
-                    if std::mem::replace(&mut token, self.after_items.clone()) != token {
+                    if std::mem::replace(&mut page_token, self.after_items.clone()) != page_token {
                         (retry_until, pause) = (deadline, FIRST_PAUSE);
                     }
                 }

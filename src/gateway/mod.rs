@@ -4,14 +4,18 @@
 //! - [`native`] is plain HTTP. Every node serves it, on the same port. [`json`] has the format of its reports.
 //! - [`gate`] is a separate frontend without data. It speaks the [`dialects`] of three older stores.
 //! - `redis` is for clients of Redis, also on that port.
+//!
+//! The web page and `storectl` share [`activity`], [`doctor`] and [`text`].
 
 pub mod activity;
 mod body;
+pub mod cross_site;
 pub mod dialects;
+pub mod doctor;
 mod failed;
 pub mod gate;
 pub(crate) mod grpc;
 pub mod json;
 pub mod native;
-pub mod pages;
 pub(crate) mod redis;
+pub mod text;

@@ -7,8 +7,8 @@
 use super::Location;
 use crate::core::record::database::OTHER_DATABASES;
 use crate::core::ring::users::{CERTIFIED, Level, TokenHash};
+use crate::wire::bearer::BearerToken;
 use crate::wire::status;
-use crate::wire::token::Token;
 use aws_lc_rs::digest::{SHA256, digest};
 use std::sync::Arc;
 use tonic::{Code, Status};
@@ -23,13 +23,13 @@ struct Sender {
     location: Location,
     user: String,
     /// The hash of its token; `None` if it has a certificate instead.
-    token: Option<TokenHash>,
+    bearer: Option<TokenHash>,
 }
 
 /// The hash by which the ring knows a token.
-pub fn hash(token: &str) -> TokenHash {
+pub fn hash(bearer: &str) -> TokenHash {
     let mut hash = TokenHash::default();
-    hash.copy_from_slice(digest(&SHA256, token.as_bytes()).as_ref());
+    hash.copy_from_slice(digest(&SHA256, bearer.as_bytes()).as_ref());
     hash
 }
 
@@ -39,13 +39,13 @@ impl Access {
 
     /// A client with a certificate of the ring.
     pub(crate) fn of_certificate(location: &Location) -> Self {
-        Access(Some(Arc::new(Sender { location: location.clone(), user: CERTIFIED.into(), token: None })))
+        Access(Some(Arc::new(Sender { location: location.clone(), user: CERTIFIED.into(), bearer: None })))
     }
 
     /// A client that sends a token.
-    pub(crate) fn of_token(location: &Location, token: Token<'_>) -> Self {
-        let (location, user) = (location.clone(), token.user.to_owned());
-        Access(Some(Arc::new(Sender { location, user, token: Some(hash(token.text)) })))
+    pub(crate) fn of_token(location: &Location, bearer: BearerToken<'_>) -> Self {
+        let (location, user) = (location.clone(), bearer.user.to_owned());
+        Access(Some(Arc::new(Sender { location, user, bearer: Some(hash(bearer.text)) })))
     }
 
     /// The access that the node has given to a request. Without it, nothing is allowed.
@@ -90,11 +90,11 @@ impl Access {
 
     /// Fails if the ring doesn't know the sender.
     fn allows(&self, level: Level, keys: Keys<'_>) -> Result<bool, Status> {
-        let Some(Sender { location, user: name, token }) = self.0.as_deref() else { return Ok(true) };
+        let Some(Sender { location, user: name, bearer }) = self.0.as_deref() else { return Ok(true) };
         let layout = location.shared.layout.load();
         let user = layout.as_ref().and_then(|layout| layout.users.all.get(name));
-        let user = user.filter(|user| token.is_none_or(|token| user.tokens.contains(&token)));
-        Ok(match (user, token) {
+        let user = user.filter(|user| bearer.is_none_or(|bearer| user.tokens.contains(&bearer)));
+        Ok(match (user, bearer) {
             (Some(user), _) => match keys {
                 Keys::One(key) | Keys::With(key) => user.may(level, key),
                 Keys::Some => user.may_some(level),
@@ -160,22 +160,22 @@ pub(crate) mod tests {
     /// A member of a ring with one user of this name, who may write the keys that begin with `jobs/`. Also returns the
     /// user's token.
     pub(crate) fn member_with_user(name: &str) -> (Location, String) {
-        let token = Token::generate("test", name);
+        let bearer = BearerToken::generate("test", name);
         let rights = [Right { level: Level::Write, prefix: "jobs/".into() }].into();
-        let all = [(name.to_owned(), User { rights, tokens: vec![hash(&token)] })].into();
+        let all = [(name.to_owned(), User { rights, tokens: vec![hash(&bearer)] })].into();
         let layout = Layout { users: Arc::new(Users { revision: 1, all }), ..ring_of(3, 3, 4) };
         let state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         let address = "127.0.0.1:1".parse().unwrap();
         let (location, _agent) =
             agent::start(address, LocationConfig::default(), state, false, Arc::new(NoSegments));
         location.shared.layout.store(Some(Arc::new(layout)));
-        (location, token)
+        (location, bearer)
     }
 
     #[test]
     fn a_user_may_use_the_keys_with_its_prefix_until_its_token_is_revoked() {
-        let (location, token) = member_with_user("jobs");
-        let access = Access::of_token(&location, Token::parse(&token).unwrap());
+        let (location, bearer) = member_with_user("jobs");
+        let access = Access::of_token(&location, BearerToken::parse(&bearer).unwrap());
         let code = |checked: Result<(), Status>| checked.err().map(|status| status.code());
         assert_eq!(code(access.check(Level::Write, b"jobs/1")), None);
         assert_eq!(code(access.check_scan(b"jobs/")), None);

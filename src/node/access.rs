@@ -12,9 +12,9 @@ use super::secured::Caller;
 use crate::core::ring::users::Level;
 use crate::location::Location;
 use crate::location::access::Access;
+use crate::wire::bearer::{BearerToken, NoBearerToken};
 use crate::wire::ring_header;
 use crate::wire::tls::Holder;
-use crate::wire::token::{NoToken, Token};
 use tonic::codegen::http::Request;
 use tonic::{Code, Status};
 
@@ -81,7 +81,7 @@ const CALLS: [(&str, Needs); 37] = [
 ];
 
 /// The HTTP paths. Load balancers and service managers, which have no certificate, ask the first two.
-const PATHS: [(&str, Needs); 14] = [
+const PATHS: [(&str, Needs); 16] = [
     ("/livez", Needs::Nothing),
     ("/readyz", Needs::Nothing),
     ("/metrics", READ),
@@ -89,6 +89,8 @@ const PATHS: [(&str, Needs); 14] = [
     ("/events", READ),
     ("/page.js", READ),
     ("/page.css", READ),
+    ("/keys", READ),
+    ("/keys.js", READ),
     ("/v1/status", READ),
     ("/v1/ring", READ),
     ("/v1/locate", READ),
@@ -119,9 +121,9 @@ pub(super) fn is_open(path: &str) -> bool {
 }
 
 /// Checks the sender of each request to a node.
-pub(super) struct Gatekeeper(pub(super) Location);
+pub(super) struct Authorizer(pub(super) Location);
 
-impl Gatekeeper {
+impl Authorizer {
     /// Says what the sender of a request may do. Fails if it may not make this call, or means another ring.
     pub(super) fn admit<B>(&self, request: &Request<B>, from: Option<&Accepted>) -> Result<Access, Status> {
         let (call, needs) = needs(is_grpc(request), request.uri().path());
@@ -145,12 +147,16 @@ impl Gatekeeper {
 
     /// Says what a client of Redis may do, by its token or else by its certificate.
     #[cfg(feature = "store")]
-    pub(super) fn admit_redis(&self, token: Option<Token<'_>>, from: &Accepted) -> Result<Access, Status> {
+    pub(super) fn admit_redis(
+        &self,
+        bearer: Option<BearerToken<'_>>,
+        from: &Accepted,
+    ) -> Result<Access, Status> {
         let Some(caller) = &from.caller else { return Ok(Access::FULL) };
-        let admitted = self.access(token, Level::Read, caller);
-        if let (Err(status), Some(_)) = (&admitted, token) {
+        let admitted = self.access(bearer, Level::Read, caller);
+        if let (Err(status), Some(_)) = (&admitted, bearer) {
             let origin = from.origin.map_or(String::new(), |origin| format!(" at {origin}"));
-            self.0.refusals().say(&self.name(Ok(token), caller), &origin, "AUTH", status.message());
+            self.0.refusals().say(&self.name(Ok(bearer), caller), &origin, "AUTH", status.message());
         }
         admitted
     }
@@ -158,13 +164,13 @@ impl Gatekeeper {
     /// The sender of a request, for the log.
     fn who<B>(&self, request: &Request<B>, from: Option<&Accepted>) -> String {
         let Some(caller) = from.and_then(|from| from.caller.as_ref()) else { return "a client".into() };
-        self.name(Token::of(request.headers()), caller)
+        self.name(BearerToken::of(request.headers()), caller)
     }
 
-    fn name(&self, token: Result<Option<Token<'_>>, NoToken>, caller: &Caller) -> String {
-        match (token, caller.holder()) {
-            (Ok(Some(token)), _) if Access::of_token(&self.0, token).is_known() => {
-                format!("user {}", token.user)
+    fn name(&self, bearer: Result<Option<BearerToken<'_>>, NoBearerToken>, caller: &Caller) -> String {
+        match (bearer, caller.holder()) {
+            (Ok(Some(bearer)), _) if Access::of_token(&self.0, bearer).is_known() => {
+                format!("user {}", bearer.user)
             }
             (Ok(None), Some(Holder::Admin)) => "an administrator".into(),
             (Ok(None), Some(holder)) => format!("a {}", holder.name()),
@@ -189,16 +195,21 @@ impl Gatekeeper {
             Needs::Action => Level::Admin,
             Needs::Right(level) => level,
         };
-        let token = Token::of(request.headers()).map_err(|_no_token| {
+        let bearer = BearerToken::of(request.headers()).map_err(|_no_token| {
             Status::unauthenticated("the header `authorization` has no token of this ring; nothing was done")
         })?;
-        self.access(token, least, caller)
+        self.access(bearer, least, caller)
     }
 
     /// What a client may do that needs this right at least.
-    fn access(&self, token: Option<Token<'_>>, least: Level, caller: &Caller) -> Result<Access, Status> {
-        if let Some(token) = token {
-            let access = Access::of_token(&self.0, token);
+    fn access(
+        &self,
+        bearer: Option<BearerToken<'_>>,
+        least: Level,
+        caller: &Caller,
+    ) -> Result<Access, Status> {
+        if let Some(bearer) = bearer {
+            let access = Access::of_token(&self.0, bearer);
             access.check_some(least)?;
             caller.sent_token();
             return Ok(access);
@@ -253,7 +264,7 @@ mod tests {
         }
         let http = |path| needs(false, path).1;
         assert_eq!([http("/new"), http("/v1/kvx")], [Needs::NoSuchPath; 2]);
-        assert_eq!([http("/"), http("/v1/kv/a/b")], [READ; 2]);
+        assert_eq!(["/", "/keys", "/keys.js", "/v1/kv/a/b"].map(http), [READ; 4]);
     }
 
     #[test]
@@ -269,31 +280,31 @@ mod tests {
     /// Tries every call as every kind of sender.
     #[test]
     fn a_sender_may_make_the_calls_of_its_level() {
-        let (location, token) = member_with_user("jobs");
-        let gatekeeper = Gatekeeper(location);
-        let code = |holder: Option<Holder>, token: Option<&str>, path: &str, kind: &str| {
+        let (location, bearer) = member_with_user("jobs");
+        let authorizer = Authorizer(location);
+        let code = |holder: Option<Holder>, bearer: Option<&str>, path: &str, kind: &str| {
             let request = Request::builder().uri(path).version(Version::HTTP_2).header("content-type", kind);
             let mut request = request.body(()).unwrap();
-            if let Some(token) = token {
-                request.headers_mut().insert(AUTHORIZATION, format!("Bearer {token}").parse().unwrap());
+            if let Some(bearer) = bearer {
+                request.headers_mut().insert(AUTHORIZATION, format!("Bearer {bearer}").parse().unwrap());
             }
             let budgets = Budgets::new(None);
             let from = Accepted { budgets, caller: Some(Caller::of(holder)), origin: None };
-            gatekeeper.admit(&request, Some(&from)).err().map(|status| status.code())
+            authorizer.admit(&request, Some(&from)).err().map(|status| status.code())
         };
         let (denied, unknown) = (Some(Code::PermissionDenied), Some(Code::Unauthenticated));
         for call in calls() {
             let (_, needs) = needs(true, &call);
-            let code = |holder, token| code(holder, token, &call, "application/grpc");
+            let code = |holder, bearer| code(holder, bearer, &call, "application/grpc");
             let (admin, node) = (matches!(needs, ADMIN | Needs::Action), needs == Needs::Node);
             let up_to = |refused: bool| if refused { denied } else { None };
             assert_eq!(code(None, None), if node { denied } else { unknown }, "{call}");
             assert_eq!(code(None, Some("test~jobs~1")), if node { denied } else { unknown }, "{call}");
-            assert_eq!(code(None, Some(&token)), up_to(admin || node), "{call}");
+            assert_eq!(code(None, Some(&bearer)), up_to(admin || node), "{call}");
             assert_eq!(code(Some(Holder::Client), None), up_to(admin || node), "{call}");
             assert_eq!(code(Some(Holder::Admin), None), up_to(node), "{call}");
             assert_eq!(
-                code(Some(Holder::Admin), Some(&token)),
+                code(Some(Holder::Admin), Some(&bearer)),
                 up_to(admin || node),
                 "the token counts: {call}"
             );
@@ -311,15 +322,15 @@ mod tests {
 
     #[test]
     fn a_wrong_token_does_not_fall_back_to_the_rights_of_the_certificate() {
-        let (location, token) = member_with_user("jobs");
-        let gatekeeper = Gatekeeper(location);
+        let (location, bearer) = member_with_user("jobs");
+        let authorizer = Authorizer(location);
         let caller = Some(Caller::of(Some(Holder::Admin)));
         let from = Accepted { budgets: Budgets::new(None), caller, origin: None };
-        for header in ["Bearer test~jobs~1", "Bearer test~jobs", &token, "Basic YTpi"] {
+        for header in ["Bearer test~jobs~1", "Bearer test~jobs", &bearer, "Basic YTpi"] {
             let request = Request::builder().uri("/v1/kv/a").header(AUTHORIZATION, header).body(()).unwrap();
-            let refused = gatekeeper.admit(&request, Some(&from)).unwrap_err();
+            let refused = authorizer.admit(&request, Some(&from)).unwrap_err();
             assert_eq!(refused.code(), Code::Unauthenticated, "{header}");
-            assert_eq!(gatekeeper.who(&request, Some(&from)), "a stranger", "{header}");
+            assert_eq!(authorizer.who(&request, Some(&from)), "a stranger", "{header}");
         }
     }
 }

@@ -77,7 +77,7 @@ pub async fn serve(
     }));
     let routes = Routes::from(routes).prepare();
     let served = super::server()
-        .layer(Limits { budgets, gatekeeper: None })
+        .layer(Limits { budgets, authorizer: None })
         .serve_with_incoming_shutdown(routes, incoming, shutdown);
     let too_late = stop.then(|()| tokio::time::sleep(LAST_REQUEST + grace));
     tokio::select! {

@@ -9,7 +9,7 @@
 //! - Requests that don't [arrive](super::arrival) in time, and answers that the client doesn't
 //!   [read](super::delivery), are dropped.
 
-use super::access::{self, Gatekeeper};
+use super::access::{self, Authorizer};
 use super::arrival::Arriving;
 use super::connection_limits::Accepted;
 use super::delivery::{Delivery, Leaving};
@@ -195,7 +195,7 @@ pub(super) struct Limits {
     /// The budgets of the node.
     pub(super) budgets: Arc<Budgets>,
     /// `None` for a gate, which is not a node: everybody may use it.
-    pub(super) gatekeeper: Option<Arc<Gatekeeper>>,
+    pub(super) authorizer: Option<Arc<Authorizer>>,
 }
 
 impl<S> Layer<S> for Limits {
@@ -241,7 +241,7 @@ where
         let mut arriving = Arriving::of(&mut request);
         let accepted = request.extensions().get::<Accepted>();
         let budgets = accepted.map_or(&self.limits.budgets, |accepted| &accepted.budgets).clone();
-        let admitted = self.limits.gatekeeper.as_ref().map(|gatekeeper| gatekeeper.admit(&request, accepted));
+        let admitted = self.limits.authorizer.as_ref().map(|authorizer| authorizer.admit(&request, accepted));
         let taken =
             admitted.transpose().and_then(|access| Ok((access, budgets.take(&request, &mut arriving)?)));
         let (access, Holds { own, message, pipeline, is_link }) = match taken {
@@ -275,14 +275,14 @@ where
 /// In a browser, people give their token as the password, with any user name. From here on, it is like that of other
 /// programs.
 fn accept_password(headers: &mut HeaderMap) {
-    let token = |given: &HeaderValue| {
+    let bearer = |given: &HeaderValue| {
         let (scheme, given) = given.to_str().ok()?.split_once(' ')?;
         let given = BASE64_STANDARD.decode(given).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
-        let (_user, token) = std::str::from_utf8(&given).ok()?.split_once(':')?;
-        HeaderValue::from_str(&format!("Bearer {token}")).ok()
+        let (_user, bearer) = std::str::from_utf8(&given).ok()?.split_once(':')?;
+        HeaderValue::from_str(&format!("Bearer {bearer}")).ok()
     };
-    if let Some(token) = headers.get(header::AUTHORIZATION).and_then(token) {
-        headers.insert(header::AUTHORIZATION, token);
+    if let Some(bearer) = headers.get(header::AUTHORIZATION).and_then(bearer) {
+        headers.insert(header::AUTHORIZATION, bearer);
     }
 }
 
@@ -409,7 +409,7 @@ mod tests {
             let all = Budgets::new(has_store.then(|| Budget::new(CLIENT_BYTES)));
             let request = Request::builder().version(version).uri(LINK_PATH);
             let request = request.header(header::CONTENT_TYPE, "application/grpc").body(Body::empty());
-            let limits = Limits { budgets: all.clone(), gatekeeper: None };
+            let limits = Limits { budgets: all.clone(), authorizer: None };
             let _under_way = limits.layer(Silent).call(request.unwrap());
             let counted = (!all.links.is_free(), !all.peers.is_free());
             assert_eq!(counted, (is_link, !is_link), "{has_store} {version:?}");

@@ -1,6 +1,6 @@
 //! Tells clients of Redis from all others, by the first line that they send.
 
-use super::access::Gatekeeper;
+use super::access::Authorizer;
 use super::connection_limits::{Accepted, Connection};
 use crate::gateway::redis::{Client, Login, Memory, is_redis, serve};
 use crate::store::Store;
@@ -16,15 +16,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     incoming: impl Stream<Item = io::Result<Connection<S>>>,
     store: Option<Store>,
-    gatekeeper: Arc<Gatekeeper>,
+    authorizer: Arc<Authorizer>,
     most: usize,
 ) -> impl Stream<Item = io::Result<Connection<S>>> {
     let memory = Arc::new(Memory::default());
     let sorted = move |connection: io::Result<Connection<S>>| match (connection, &store) {
         (Ok(connection), Some(store)) => {
-            let (store, gatekeeper, memory) = (store.clone(), gatekeeper.clone(), memory.clone());
+            let (store, authorizer, memory) = (store.clone(), authorizer.clone(), memory.clone());
             // A task of its own, because with TLS the first line comes after the handshake, which is much work.
-            let sorted = tokio::spawn(other_than_redis(connection, store, gatekeeper, memory));
+            let sorted = tokio::spawn(other_than_redis(connection, store, authorizer, memory));
             Either::Left(async { sorted.await.ok().flatten().map(Ok) })
         }
         (connection, _) => Either::Right(std::future::ready(Some(connection))),
@@ -39,7 +39,7 @@ pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
 async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     mut connection: Connection<S>,
     store: Store,
-    gatekeeper: Arc<Gatekeeper>,
+    authorizer: Arc<Authorizer>,
     memory: Arc<Memory>,
 ) -> Option<Connection<S>> {
     let mut stage = store.stage.subscribe();
@@ -53,14 +53,14 @@ async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     connection.end_greeting();
     let accepted = connection.accepted().clone();
     let (budget, strangers) = accepted.budgets.of_redis();
-    let client = Client { store, budget, strangers, login: login(gatekeeper, accepted), memory };
+    let client = Client { store, budget, strangers, login: login(authorizer, accepted), memory };
     serve(connection, client).await;
     None
 }
 
-fn login(gatekeeper: Arc<Gatekeeper>, accepted: Accepted) -> Option<Login> {
+fn login(authorizer: Arc<Authorizer>, accepted: Accepted) -> Option<Login> {
     accepted
         .caller
         .is_some()
-        .then(|| -> Login { Arc::new(move |token| gatekeeper.admit_redis(token, &accepted)) })
+        .then(|| -> Login { Arc::new(move |bearer| authorizer.admit_redis(bearer, &accepted)) })
 }

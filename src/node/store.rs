@@ -4,7 +4,7 @@ use super::NodeError;
 use super::role::Extension;
 use crate::cache::CacheConfig;
 use crate::core::replica::healing::Lost;
-use crate::gateway::{grpc, native, pages::Hosts};
+use crate::gateway::{cross_site::Hosts, grpc, native};
 use crate::location::state::{Memory, NodeState, peek};
 use crate::location::{Boxed, Location, LocationError, SegmentHost};
 use crate::storage::StorageError;

@@ -35,7 +35,7 @@
 //! - Opening reads the last checkpoint and up to four files of the journal, however much data there is.
 //! - Merging needs the stored record, but its value only if versions tie. Keys that were written lately are in a
 //!   memtable. A write that is newer than all in the tree defers the read, see `disk/records.rs`.
-//! - Deleting is a write, too. The collector frees the space of large values. That of small ones is free when a
+//! - Deleting is a write, too. The cleaner frees the space of large values. That of small ones is free when a
 //!   compaction merges the tombstone with the old record, which may be some levels below. So when space is short,
 //!   `reclaim` rewrites the whole tree, if it fits into the free space. `disk/space.rs` does so if much of it is waste.
 //! - Dropping a slot writes a tombstone for each record, in batches.
@@ -54,7 +54,7 @@
 //! batches have a gap, or because `synced` has a higher one.
 
 mod checkpoint;
-mod collector;
+mod cleaner;
 mod counts;
 mod data;
 mod excise;
@@ -445,7 +445,7 @@ impl Engine for DiskEngine {
             return Ok(());
         }
         self.data.short_of_space.store(true, Ordering::Release);
-        // Garbage in the last files can be collected only after a flush. Each one adds a run to level 0 of the tree.
+        // Garbage in the last files can be cleaned only after a flush. Each one adds a run to level 0 of the tree.
         if self.data.records.tree.shape().new_runs >= data::FEW_RUNS {
             return Ok(());
         }

@@ -145,8 +145,8 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Some(token) = self.tls.as_ref().and_then(Tls::authorization) {
-            request.headers_mut().insert(AUTHORIZATION, token);
+        if let Some(bearer) = self.tls.as_ref().and_then(Tls::authorization) {
+            request.headers_mut().insert(AUTHORIZATION, bearer);
         }
         if let Some(ring) = &self.ring {
             request.headers_mut().insert(ring_header::NAME, ring.clone());

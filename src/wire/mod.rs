@@ -26,6 +26,7 @@ mod generated {
 
 #[cfg(feature = "store")]
 pub mod answers;
+pub mod bearer;
 pub mod bounded;
 pub mod budget;
 pub mod channel;
@@ -34,7 +35,6 @@ pub mod pipe;
 pub mod ring_header;
 pub mod status;
 pub mod tls;
-pub mod token;
 pub mod trace;
 
 pub use generated::{group, location, store};

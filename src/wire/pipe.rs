@@ -14,6 +14,9 @@
 //! other end has accepted the stream: a node that doesn't know the call, or has no capacity for it, has then carried
 //! out nothing.
 //!
+//! nginx counts a whole stream as one request body, and cuts it at its limit. So behind nginx, a pipe ends before that
+//! limit. It still delivers its answers, and the questions that were queued are sent again through a new one.
+//!
 //! Each frame of answers says how old the pipe is by the other end's clock. Requests name their
 //! [deadlines](crate::core::request::deadline) in that clock.
 
@@ -52,6 +55,13 @@ const QUEUE_BYTES: usize = 32 << 20;
 /// The most questions that have no answer yet. It limits the memory that a hanging node can cost this
 /// process.
 const MAX_PENDING: usize = 65_536;
+
+/// The most bytes of a pipe behind nginx, whose `client_max_body_size` is 1 MiB by default. The rest is for the numbers
+/// and times of the last frame, and for cancellations.
+const NGINX_BYTES: usize = 1_000_000;
+
+/// What gRPC sends before each message.
+const GRPC_PREFIX_BYTES: usize = 5;
 
 /// The number of an answer to no question. It says that the other end takes no more questions, and the pipe then ends
 /// after the last answer.
@@ -97,6 +107,9 @@ pub enum Unanswered {
     /// The question was never sent, so nothing was done.
     #[error("the request was not sent")]
     NeverSent,
+    /// The same, but only because the pipe has reached a proxy's limit. A new pipe takes the question.
+    #[error("the request was not sent, because its stream was full")]
+    PipeFull,
     /// The connection failed after the question was sent, or the answer makes no sense. The question may have been
     /// carried out.
     #[error("the connection broke")]
@@ -118,6 +131,8 @@ struct State<P: Protocol> {
     /// The other end's clock, once that has accepted the pipe. Each end counts from when the pipe began there.
     clock: Option<PeerClock>,
     headers: MetadataMap,
+    /// Behind nginx: the bytes of the frames that were sent.
+    proxied_bytes: Option<usize>,
     /// Whether questions can still be sent.
     sends: bool,
     /// Questions that were not sent yet.
@@ -172,6 +187,7 @@ impl<P: Protocol> Pipe<P> {
             opened: Instant::now(),
             clock: None,
             headers: MetadataMap::new(),
+            proxied_bytes: None,
             sends: true,
             queue: VecDeque::new(),
             queued_bytes: 0,
@@ -315,12 +331,26 @@ impl<P: Protocol> State<P> {
     }
 
     /// Sends no more questions, not even those in the queue.
-    fn stop_sending(&mut self) {
+    fn stop_sending(&mut self, why: Unanswered) {
         (self.sends, self.queued_bytes) = (false, 0);
         while let Some(queued) = self.queue.pop_front() {
-            self.never_sent(queued.numbers);
+            queued.numbers.for_each(|number| self.tell(number, Err(why)));
         }
         self.report();
+    }
+
+    /// The other end has accepted the pipe. A node sends no header `server`.
+    fn accepted(&mut self, headers: MetadataMap) {
+        let server = headers.get("server").and_then(|name| name.to_str().ok()).unwrap_or_default();
+        self.proxied_bytes = (server.contains("nginx") || server.contains("openresty")).then_some(0);
+        self.headers = headers;
+        self.read_clock(0);
+    }
+
+    /// Whether the next question would pass the limit of nginx, after this part of a frame. The first one never does.
+    fn is_full_after(&self, bytes: usize) -> bool {
+        let next = self.proxied_bytes.zip(self.queue.front());
+        next.is_some_and(|(sent, next)| sent + bytes > 0 && sent + bytes + next.size > NGINX_BYTES)
     }
 
     fn read_clock(&mut self, age_us: u64) {
@@ -342,6 +372,9 @@ impl<P: Protocol> State<P> {
         if let Some(hello) = self.hello.take() {
             return Poll::Ready(Some(hello));
         }
+        if self.is_full_after(0) {
+            self.stop_sending(Unanswered::PipeFull);
+        }
         let idle = self.queue.is_empty() && self.cancelled.is_empty();
         if idle && !self.sends {
             return Poll::Ready(None);
@@ -355,6 +388,7 @@ impl<P: Protocol> State<P> {
         let (mut bytes, mut count) = (0, 0);
         while bytes < FRAME_BYTES
             && count < FRAME_ITEMS
+            && !self.is_full_after(bytes)
             && let Some(Queued { numbers, mut ask, size, since }) = self.queue.pop_front()
         {
             self.queued_bytes -= size;
@@ -368,13 +402,15 @@ impl<P: Protocol> State<P> {
         }
         self.report();
         let cancelled = self.cancelled.len().min(FRAME_ITEMS);
-        Poll::Ready(Some(P::frame(questions, self.cancelled.drain(..cancelled).collect(), &self.headers)))
+        let frame = P::frame(questions, self.cancelled.drain(..cancelled).collect(), &self.headers);
+        self.proxied_bytes = self.proxied_bytes.map(|sent| sent + GRPC_PREFIX_BYTES + frame.encoded_len());
+        Poll::Ready(Some(frame))
     }
 }
 
 impl<P: Protocol> Drop for State<P> {
     fn drop(&mut self) {
-        self.stop_sending();
+        self.stop_sending(Unanswered::NeverSent);
         while let Some((&number, _)) = self.waiting.first_key_value() {
             self.tell(number, Err(Unanswered::Lost));
         }
@@ -436,10 +472,7 @@ async fn run<P: Protocol>(
 ) {
     let outcome = async {
         let (headers, mut answers, _) = call.await?.into_parts();
-        shared.change(|state| {
-            state.headers = headers;
-            state.read_clock(0);
-        });
+        shared.change(|state| state.accepted(headers));
         while let Some(frame) = answers.message().await? {
             shared.answered(frame);
         }
@@ -469,7 +502,7 @@ impl<P: Protocol> Drop for Frames<P> {
     fn drop(&mut self) {
         // Answers to questions that were sent may still arrive.
         if let Some(state) = self.0.lock().as_mut() {
-            state.stop_sending();
+            state.stop_sending(Unanswered::NeverSent);
         }
     }
 }

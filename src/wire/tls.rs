@@ -14,7 +14,7 @@
 mod files;
 mod reasons;
 
-use super::token::Token;
+use super::bearer::BearerToken;
 use arc_swap::ArcSwap;
 pub use files::{AUTHORITY, BadTls, CERTIFICATE, KEY, TOKEN};
 use files::{Files, Own, bad, read};
@@ -193,18 +193,18 @@ impl Loaded {
                 let connects = connects.map_err(|error| bad(folder, KEY, explained("this key", &error)))?;
                 (Proof::Certificate(own), ring, connects)
             }
-            Own::Token(token) => {
-                let text = std::str::from_utf8(token).unwrap_or_default().trim();
+            Own::Token(bearer) => {
+                let text = std::str::from_utf8(bearer).unwrap_or_default().trim();
                 let why = match text.starts_with(['"', '\'']) {
                     true => "the token is in quotes: remove them",
                     false => "this is no token",
                 };
-                let token = Token::parse(text).filter(|_| !text.starts_with(['"', '\'']));
-                let token = token.ok_or_else(|| bad(folder, TOKEN, why))?;
-                let header = HeaderValue::try_from(format!("Bearer {}", token.text));
+                let bearer = BearerToken::parse(text).filter(|_| !text.starts_with(['"', '\'']));
+                let bearer = bearer.ok_or_else(|| bad(folder, TOKEN, why))?;
+                let header = HeaderValue::try_from(format!("Bearer {}", bearer.text));
                 let mut header = header.map_err(|error| bad(folder, TOKEN, error))?;
                 header.set_sensitive(true);
-                (Proof::Token(header), token.ring.to_owned(), connects.with_no_client_auth())
+                (Proof::Token(header), bearer.ring.to_owned(), connects.with_no_client_auth())
             }
         };
         // A resumed session would not check the certificates again, even if they have expired.

@@ -197,4 +197,9 @@ fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_st
     browser.run("confirm = () => true; document.getElementById('delete').click()");
     browser.until("keys.textContent", json!("..json\\xff"));
     assert_eq!(get().status, 404);
+
+    put("jobs/7", format!("{:032x} {script}", 7).as_bytes());
+    browser.run("prefix.value = ''; locks.click()");
+    browser.until("keys.textContent", json!(format!("jobs/7{script}")));
+    browser.until("listed.textContent.startsWith('Locks: 1 among 3 keys') && document.title", json!("Keys"));
 }

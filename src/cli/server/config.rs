@@ -10,8 +10,13 @@ use clap::{Arg, ArgMatches, Command};
 use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 use toml::{Table, Value};
+
+/// The largest file. One with all options and their comments has a few kilobytes.
+const MAX_BYTES: u64 = 1 << 20;
 
 /// Options that are no lasting settings.
 const FOR_ONE_START: [&str; 6] = ["help", "version", "config", "print_config", "bootstrap", "replace"];
@@ -85,7 +90,7 @@ impl Config {
         let path = given.as_ref().ok().and_then(|given| given.get_one::<PathBuf>("config").cloned());
         let (Some(path), Ok(given)) = (path, given) else { return Ok((command, Config::default())) };
         let wrong = |why: String| format!("{}: {why}", path.display());
-        let text = std::fs::read_to_string(&path).map_err(|error| wrong(error.to_string()))?;
+        let text = read(&path).map_err(|error| wrong(error.to_string()))?;
         // Some editors begin a file with a byte order mark.
         let text = text.trim_start_matches('\u{feff}');
         let table: Table =
@@ -160,6 +165,16 @@ impl Config {
             });
         }
         lines.join("\n")
+    }
+}
+
+fn read(path: &Path) -> io::Result<String> {
+    let text = io::read_to_string(File::open(path)?.take(MAX_BYTES + 1))?;
+    match text.len() as u64 > MAX_BYTES {
+        true => {
+            Err(io::Error::other(format!("it has more than {MAX_BYTES} bytes, so it is no configuration")))
+        }
+        false => Ok(text),
     }
 }
 

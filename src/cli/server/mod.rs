@@ -13,7 +13,7 @@ mod place;
 use crate::cli::logging::program;
 use crate::cli::{notice, runtime};
 use crate::core::ring::layout::Kind;
-use crate::gateway::pages::Hosts;
+use crate::gateway::cross_site::Hosts;
 use crate::location::state::{NodeState, removed_from, save_departure};
 use crate::location::{Departure, LocationConfig, LocationError};
 use crate::node::{self, Command, Extras, Node, NodeError, Role, StoreSettings};

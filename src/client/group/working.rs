@@ -218,7 +218,7 @@ impl Working {
     fn assigned(&mut self, response: WorkResponse) -> Result<(), Status> {
         let grant = |it: &pb::Grant| {
             let shard = convert::segment(it.shard).map_err(|_no_shard| wrong_answer())?;
-            Ok(Grant { shard, token: it.token, is_revoked: it.revoked })
+            Ok(Grant { shard, fence: it.token, is_revoked: it.revoked })
         };
         let assignment = Assignment {
             answers: Duration::from_millis(response.answers_ms),

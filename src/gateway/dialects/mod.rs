@@ -34,9 +34,9 @@ mod text;
 mod velour;
 
 use super::body::{ENCODED, IS_FORM};
+use super::cross_site::{Hosts, only_local_pages};
 use super::failed::Failed;
 use super::gate::Gate;
-use super::pages::{Hosts, only_local_pages};
 use crate::wire::REQUEST_BYTES;
 use crate::wire::budget::Held;
 use axum::body::{Bytes, HttpBody};

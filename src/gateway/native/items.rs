@@ -9,6 +9,7 @@ use crate::core::coordinator::{Reply, RequestKind};
 use crate::core::record::Version;
 use crate::core::record::ttl::{BadTtl, Ttl};
 use crate::core::request::change::{Change, Edit};
+use crate::gateway::text::excerpt;
 use crate::store::error::StoreError;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -40,7 +41,7 @@ pub(super) async fn text_of(what: &str, request: Request, holds: &Holds) -> Resu
 /// Reads a batch or a transaction from JSON.
 pub(super) fn parse<T: DeserializeOwned>(what: &str, text: &[u8]) -> Result<T, Failed> {
     let Object(parsed) = serde_json::from_slice(text)
-        .map_err(|bad| Failed::bad(format!("the {what} is invalid: {bad}; nothing was done")))?;
+        .map_err(|bad| Failed::bad(format!("the {what} is invalid: {}; nothing was done", excerpt(bad))))?;
     Ok(parsed)
 }
 

@@ -143,15 +143,16 @@ impl Page {
 }
 
 fn asked(query: &Query) -> Result<ScanRequest, Failed> {
-    let token = URL_SAFE_NO_PAD.decode(query.bytes("page_token").unwrap_or_default());
-    let token = token.map_err(|_error| Failed::bad("page_token must be the `next` of an earlier page"))?;
-    if token.is_empty() && query.bytes("page_token").is_some() {
+    let page_token = URL_SAFE_NO_PAD.decode(query.bytes("page_token").unwrap_or_default());
+    let page_token =
+        page_token.map_err(|_error| Failed::bad("page_token must be the `next` of an earlier page"))?;
+    if page_token.is_empty() && query.bytes("page_token").is_some() {
         return Err(Failed::bad("page_token is empty: leave it out to get the first page"));
     }
     let (consistency, fallback_to_one) = query.consistency()?;
     Ok(ScanRequest {
         prefix: query.bytes("prefix").unwrap_or_default().to_vec().into(),
-        page_token: token.into(),
+        page_token: page_token.into(),
         order: order(query)?,
         limit: query.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT),
         keys_only: !query.flag("values")?,
@@ -202,12 +203,12 @@ pub(super) async fn list(
     let deadline = Instant::now() + PAGE_TIMEOUT;
     let held = holds.as_ref().map(|Extension(held)| held.clone());
     // A page without progress would hide an error that follows.
-    let token = if asked.page_token.is_empty() { START.into() } else { asked.page_token.clone() };
+    let page_token = if asked.page_token.is_empty() { START.into() } else { asked.page_token.clone() };
     let mut parts = store.requests.scan(asked, Some(deadline), held, &access)?;
     while !page.is_enough() {
         let before = page.text.len();
         match parts.next().await {
-            Some(Ok(part)) if part.next == token => {}
+            Some(Ok(part)) if part.next == page_token => {}
             Some(Ok(part)) => page.add(&part)?,
             // The keys so far are correct. If the client asks for the next page, it gets the error then.
             Some(Err(_)) if page.has_begun() => break,

@@ -68,8 +68,8 @@ mod text;
 mod transaction;
 mod watch;
 
+use super::cross_site::{Hosts, only_local_pages};
 use super::failed::Failed;
-use super::pages::{Hosts, only_local_pages};
 use crate::core::request::quorum::Consistency;
 use crate::location::Location;
 use crate::location::access::Access;

@@ -28,7 +28,7 @@ pub(super) const LIKE_REDIS: &str = "7.2.0";
 /// The longest time for which keys are counted.
 const COUNTING: Duration = Duration::from_secs(1);
 
-/// A count is reused for so many times as long as it took.
+/// A count is reused for this multiple of the time that it took.
 const REUSED: u32 = 10;
 
 /// A part of the ring gives no estimate if it has fewer keys than this.

@@ -38,15 +38,15 @@ pub(crate) use program::interpreter;
 use crate::core::ring::protocol::TRANSACTIONS;
 use crate::location::access::Access;
 use crate::store::Store;
+use crate::wire::bearer::BearerToken;
 use crate::wire::budget::Budget;
-use crate::wire::token::Token;
 use info::Statistics;
 use script::Scripts;
 use std::sync::Arc;
 use tonic::Status;
 
 /// Checks the token of a client, or what it may do without one.
-pub(crate) type Login = Arc<dyn Fn(Option<Token<'_>>) -> Result<Access, Status> + Send + Sync>;
+pub(crate) type Login = Arc<dyn Fn(Option<BearerToken<'_>>) -> Result<Access, Status> + Send + Sync>;
 
 /// What serves a client.
 #[derive(Clone)]

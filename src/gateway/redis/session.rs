@@ -14,7 +14,7 @@ use crate::core::request::quorum::majority;
 use crate::core::ring::token::Segment;
 use crate::location::access::Access;
 use crate::store::requests::failures::NO_TRANSACTIONS;
-use crate::wire::token::Token;
+use crate::wire::bearer::BearerToken;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
@@ -286,8 +286,8 @@ impl Session {
             ("ping", []) => Reply::Word("PONG".into()),
             ("ping" | "echo", [text]) => Reply::Text(text.clone()),
             ("hello", arguments) => self.hello(arguments)?,
-            ("auth", [token]) => self.log_in(b"", token)?,
-            ("auth", [user, token]) => self.log_in(user, token)?,
+            ("auth", [bearer]) => self.log_in(b"", bearer)?,
+            ("auth", [user, bearer]) => self.log_in(user, bearer)?,
             ("select", [index]) => {
                 self.database = Database::new(integer(index)?);
                 self.database.ok_or("ERR DB index is out of range: there are 0 to 15")?;
@@ -320,8 +320,8 @@ impl Session {
         };
         while let [option, rest @ ..] = options {
             options = match (option.to_ascii_lowercase().as_slice(), rest) {
-                (b"auth", [user, token, rest @ ..]) => {
-                    self.log_in(user, token)?;
+                (b"auth", [user, bearer, rest @ ..]) => {
+                    self.log_in(user, bearer)?;
                     rest
                 }
                 (b"setname", [name, rest @ ..]) => {
@@ -348,7 +348,7 @@ impl Session {
     }
 
     /// Takes in the token of a user. Its name is part of the token, so clients that send no name can leave it out.
-    fn log_in(&mut self, user: &[u8], token: &[u8]) -> Result<Reply, String> {
+    fn log_in(&mut self, user: &[u8], bearer: &[u8]) -> Result<Reply, String> {
         let Some(login) = &self.client.login else {
             return match user {
                 // Redis accepts any password for a user that needs none.
@@ -357,10 +357,10 @@ impl Session {
                     .into()),
             };
         };
-        let token = std::str::from_utf8(token).ok().and_then(Token::parse);
-        let token = token.filter(|token| [b"", &b"default"[..], token.user.as_bytes()].contains(&user));
-        let token = token.ok_or("WRONGPASS the password must be the token of this user")?;
-        self.access = Some(login(Some(token)).map_err(|status| format!("WRONGPASS {}", status.message()))?);
+        let bearer = std::str::from_utf8(bearer).ok().and_then(BearerToken::parse);
+        let bearer = bearer.filter(|bearer| [b"", &b"default"[..], bearer.user.as_bytes()].contains(&user));
+        let bearer = bearer.ok_or("WRONGPASS the password must be the token of this user")?;
+        self.access = Some(login(Some(bearer)).map_err(|status| format!("WRONGPASS {}", status.message()))?);
         self.new_access.clone_from(&self.access);
         Ok(Reply::OK)
     }

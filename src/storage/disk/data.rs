@@ -66,7 +66,7 @@ pub(super) struct Data {
     pub(super) flushed: AtomicU32,
     /// The space that the node keeps free.
     pub(super) reserve: AtomicU64,
-    /// Whether the disk is nearly full, so that even a little garbage is collected.
+    /// Whether the disk is nearly full, so that even a little garbage is cleaned.
     pub(super) short_of_space: AtomicBool,
     /// The stored keys whose values can't be read.
     pub(super) damaged: Mutex<BTreeSet<Vec<u8>>>,
@@ -74,7 +74,7 @@ pub(super) struct Data {
     pub(super) damaged_at: Mutex<Option<Position>>,
     pub(super) poisoned: AtomicBool,
     pub(super) stopped: AtomicBool,
-    /// Mutants are planted per thread, so the thread that opens the engine reads this one for the collector.
+    /// Mutants are planted per thread, so the thread that opens the engine reads this one for the cleaner.
     pub(super) deletes_unsynced: bool,
     /// Wakes the engine's own threads.
     changed: (Mutex<()>, Condvar),
@@ -236,7 +236,7 @@ impl Data {
         Ok(())
     }
 
-    /// Seals the active memtable, and begins a new file of the journal. After the flush, the collector can free all
+    /// Seals the active memtable, and begins a new file of the journal. After the flush, the cleaner can free all
     /// garbage in the earlier ones.
     pub(super) fn seal_with_journal(&self) -> Result<(), StorageError> {
         let mut writer = self.turn()?;

@@ -68,7 +68,7 @@ pub(super) struct ValuePointer {
     pub(super) position: Position,
     /// Its length.
     pub(super) bytes: usize,
-    /// The length of the whole change with this value. The collector has to write it again.
+    /// The length of the whole change with this value. The cleaner has to write it again.
     pub(super) change_bytes: u32,
     check: u32,
 }

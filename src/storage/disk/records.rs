@@ -15,7 +15,7 @@
 //! - A read is deferred only if no memtable has the key. So the old record stays in the tree until the flush of the
 //!   new one.
 //! - A flush settles first, and settling also corrects the checkpoints that wait. So those on the disk are exact.
-//! - Digests are settled before they are compared, and the collector settles before it calls a file damaged.
+//! - Digests are settled before they are compared, and the cleaner settles before it calls a file damaged.
 
 use super::checkpoint::{self, Checkpoint};
 use super::counts::{Counts, Known};
@@ -80,7 +80,7 @@ pub(crate) fn split_stored_key(stored: &[u8]) -> Result<(Slot, &[u8]), StorageEr
 
 /// What only the writer changes whose turn it is.
 pub(super) struct Writer {
-    /// The files of the journal that the collector could not read to the end.
+    /// The files of the journal that the cleaner could not read to the end.
     pub(super) damaged: BTreeSet<u32>,
     /// The newest stamp of all records so far.
     pub(super) newest: Stamp,

@@ -1,7 +1,7 @@
 //! How much of the disk the engine uses.
 //!
 //! The sizes of its files follow the size of the disk and the *reserve*, which the node keeps free. Deletes are
-//! accepted until half of the reserve is used, so flushes, compactions and the collector have to fit into the other
+//! accepted until half of the reserve is used, so flushes, compactions and the cleaner have to fit into the other
 //! half.
 //!
 //! Space that the engine no longer needs comes back as later writes cause flushes and compactions. [`shrink`] does the
@@ -28,7 +28,7 @@ const ON_DISK: u64 = 256;
 /// The reserve has space for this many memtables or tables.
 const TABLES_IN_RESERVE: u64 = 32;
 
-/// The same for files of the journal. The collector writes up to one of them again before it deletes it.
+/// The same for files of the journal. The cleaner writes up to one of them again before it deletes it.
 const JOURNAL_FILES_IN_RESERVE: u64 = 8;
 
 /// A compaction below level 0 writes up to about this many tables before it deletes the old ones. It merges one table
@@ -148,7 +148,7 @@ pub(super) fn shrink_now(data: &Data) -> Result<(), StorageError> {
 }
 
 /// Whether the engine takes more than twice the size of its data, and much of that is in the last files of the journal.
-/// The collector can free those only after a flush.
+/// The cleaner can free those only after a flush.
 fn is_journal_wasteful(data: &Data) -> bool {
     let (end, flushed) = (data.journal.end(), data.flushed.load(Ordering::Acquire));
     let (mut all, mut waste) = (data.records.tree.shape().bytes, 0);

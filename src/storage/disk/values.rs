@@ -50,7 +50,7 @@ impl DiskEngine {
         };
         // Locked first, because a write that replaces the value removes it from the list afterwards.
         let mut damaged = self.data.damaged.lock();
-        // The collector deletes a file after it has moved its values.
+        // The cleaner deletes a file after it has moved its values.
         if self.data.records.read(slot, key, decode)?.as_ref() != Some(&decoded) {
             return Ok(None);
         }

@@ -1,6 +1,6 @@
 //! The engine's own threads: they flush memtables, compact tables, and free space.
 
-use super::collector::collect;
+use super::cleaner::clean;
 use super::data::Data;
 use super::space::shrink;
 use crate::storage::StorageError;
@@ -33,7 +33,7 @@ impl Workers {
     pub(super) fn start(data: &Arc<Data>) -> std::io::Result<Self> {
         let compactors = available_parallelism().map_or(1, |cores| cores.get().div_ceil(CORES_PER_COMPACTOR));
         let steps =
-            [("flusher", flush as Step), ("collector", collect), ("preparer", prepare), ("shrinker", shrink)];
+            [("flusher", flush as Step), ("cleaner", clean), ("preparer", prepare), ("shrinker", shrink)];
         let steps = steps.into_iter().chain(std::iter::repeat_n(("compactor", compact as Step), compactors));
         let workers = Workers { data: data.clone(), threads: Mutex::default() };
         for (name, step) in steps {
@@ -94,7 +94,7 @@ fn flush(data: &Data) -> Result<bool, StorageError> {
         return Ok(false);
     };
     data.flushed.store(end.file, Ordering::Release);
-    // The collector may now delete files of the journal.
+    // The cleaner may now delete files of the journal.
     data.wake();
     Ok(true)
 }

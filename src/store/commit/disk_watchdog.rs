@@ -122,7 +122,7 @@ mod tests {
     use crate::core::request::question::{Answer, Ask, Question};
     use crate::core::testing::ring_of;
     use crate::location::SegmentHost;
-    use crate::storage::engine::gated::Gated;
+    use crate::storage::engine::faulty::FaultyEngine;
     use crate::store::tests::member_with;
     use std::sync::atomic::Ordering;
     use std::sync::{Arc, Barrier};
@@ -147,8 +147,8 @@ mod tests {
     #[tokio::test]
     async fn a_node_with_a_hanging_disk_serves_reads_and_stops_when_its_engine_dies() {
         let ring = ring_of(1, 1, 4);
-        let (engine, gate) = (Arc::new(Gated::default()), Arc::new(Barrier::new(2)));
-        engine.gate.set(gate.clone()).unwrap();
+        let (engine, barrier) = (Arc::new(FaultyEngine::default()), Arc::new(Barrier::new(2)));
+        engine.barrier.set(barrier.clone()).unwrap();
         let store = member_with(ring.clone(), engine.clone(), None).await;
         tokio::spawn(store.clone().housekeeping());
         let committer = store.owner.committer().unwrap();
@@ -156,7 +156,7 @@ mod tests {
         let record = Record::value(Version { hlc: 1, node: 1 }, "v");
         let write = committer.ask(request("written", Ask::Write(record)), || Box::new(|_| ()));
         assert_eq!(write, None);
-        gate.wait();
+        barrier.wait();
         let (host, next) = (store.clone(), Arc::new(ring.collecting()));
         // The location's agent installs layouts the same way. The test does not join this thread, because it may hang
         // if the test fails.
@@ -170,7 +170,7 @@ mod tests {
         engine.dead.store(true, Ordering::Relaxed);
         let why = tokio::time::timeout(Duration::from_secs(10), store.owner.failed()).await.expect("it ends");
         assert!(why.contains("has free space"), "{why}");
-        gate.wait();
+        barrier.wait();
     }
 
     #[test]

@@ -23,8 +23,11 @@ pub(crate) fn renewal(request: pb::WorkRequest) -> Result<Renewal, StoreError> {
 }
 
 pub(crate) fn assignment_to(group: &GroupName, assignment: Assignment) -> pb::WorkResponse {
-    let grant =
-        |Grant { shard, token, is_revoked }| pb::Grant { shard: shard.0.into(), token, revoked: is_revoked };
+    let grant = |Grant { shard, fence, is_revoked }| pb::Grant {
+        shard: shard.0.into(),
+        token: fence,
+        revoked: is_revoked,
+    };
     pb::WorkResponse {
         answers_ms: assignment.answers.as_millis() as u64,
         renewed: assignment.is_renewed,
@@ -87,7 +90,7 @@ fn worker_to(Entry { profile, state }: &Entry) -> pb::Worker {
     }
 }
 
-pub(super) fn summary(group: &GroupName, table: &Table) -> pb::GroupSummary {
+pub(crate) fn summary(group: &GroupName, table: &Table) -> pb::GroupSummary {
     let shards = table.shards().into_iter().flat_map(|shards| shards.all());
     pb::GroupSummary {
         name: group.to_string(),

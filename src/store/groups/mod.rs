@@ -155,6 +155,15 @@ impl Groups {
 
     /// All groups that a user may read, by name.
     pub(crate) async fn list(&self, access: &Access) -> Result<Vec<GroupSummary>, StoreError> {
+        self.list_as(access, messages::summary).await
+    }
+
+    /// Like [`list`](Groups::list), with what `describe` keeps of each table.
+    pub(crate) async fn list_as<T>(
+        &self,
+        access: &Access,
+        describe: fn(&GroupName, &Table) -> T,
+    ) -> Result<Vec<T>, StoreError> {
         let (prefix, mut all) = (GroupName::tables(), Vec::new());
         let mut parts =
             self.requests.scan_own(prefix.clone().into(), Instant::now() + 2 * DEFAULT_TIMEOUT)?;
@@ -162,12 +171,12 @@ impl Groups {
             for (key, record) in part?.items {
                 let group: GroupName = String::from_utf8_lossy(&key[prefix.len()..]).parse()?;
                 if access.may_read(group.prefix().as_bytes()) && all.len() < MAX_LISTED {
-                    all.push(messages::summary(&group, &Table::decode(&record.value.unwrap_or_default())?));
+                    all.push((describe(&group, &Table::decode(&record.value.unwrap_or_default())?), group));
                 }
             }
         }
-        all.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(all)
+        all.sort_by(|(_, one), (_, other)| one.cmp(other));
+        Ok(all.into_iter().map(|(described, _)| described).collect())
     }
 
     /// The groups that have a manager here, each with the number of the workers that are connected to this node.

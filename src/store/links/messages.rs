@@ -63,7 +63,7 @@ pub(super) fn answer_or_none(outcome: Result<Wire, Unanswered>, latest: Stamp) -
     match outcome {
         Ok(wire) => answer(wire, latest),
         Err(Unanswered::Lost) => Answer::Silence,
-        Err(Unanswered::NeverSent) => Answer::Unsent,
+        Err(Unanswered::NeverSent | Unanswered::PipeFull) => Answer::Unsent,
     }
 }
 
@@ -115,7 +115,7 @@ pub(super) fn result(
     kind: RequestKind,
 ) -> Result<Reply, Failure> {
     let reply = match outcome {
-        Err(Unanswered::NeverSent) => return Err(Failure::Unsent),
+        Err(Unanswered::NeverSent | Unanswered::PipeFull) => return Err(Failure::Unsent),
         Err(Unanswered::Lost) => return Err(Failure::CoordinatorLost(node)),
         Ok(Wire::NotOwnerEpoch(epoch)) => return Err(Failure::PassedBack(epoch)),
         Ok(Wire::PutOff(_)) => return Err(Failure::PutOff),

@@ -4,7 +4,7 @@ use crate::core::coordinator::{Operation, Reply, RequestKind};
 use crate::core::record::clock::Stamp;
 use crate::core::record::intent::AttemptId;
 use crate::core::request::quorum::Consistency;
-use crate::core::transaction::{Lock, Step};
+use crate::core::transaction::{LockStep, Step};
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::step::Step as Wire;
 use crate::wire::store::{self as pb, Nothing};
@@ -19,7 +19,7 @@ pub(super) fn step_to(operation: &Operation) -> Option<pb::Step> {
         _ => return None,
     };
     let step = match step {
-        Step::Lock(Lock { age, position, needs_value, condition }) => Wire::Lock(pb::LockStep {
+        Step::Lock(LockStep { age, position, needs_value, condition }) => Wire::Lock(pb::LockStep {
             age: Some(convert::version_to(age)),
             position,
             needs_value,
@@ -41,7 +41,7 @@ pub(in crate::store) fn step(pb::Step { attempt, step }: pb::Step) -> Result<Ope
         Wire::Read(needs_value) => return Ok(Operation::Look(needs_value)),
         Wire::Lock(pb::LockStep { age, position, needs_value, condition }) => {
             let (age, condition) = (convert::version(age), convert::condition(condition)?);
-            Step::Lock(Lock { age, position, needs_value, condition })
+            Step::Lock(LockStep { age, position, needs_value, condition })
         }
         Wire::Release(version) => Step::Release(convert::version(Some(version))),
         Wire::Propose(record) => Step::Propose(convert::record(record, Stamp::MAX)?),

@@ -1,12 +1,12 @@
 //! This node as an owner of keys: all that reads or writes its own replica.
 //!
-//! `questions` answers coordinators, and `pages` reads parts of segments for their scans. [`segments`] serves handoff
+//! `questions` answers coordinators, and `scans` reads parts of segments for their scans. [`segments`] serves handoff
 //! and repair. `expiry` has the time by which values have expired, and `housekeeping` watches the disk and frees space.
 
 mod expiry;
 mod housekeeping;
-mod pages;
 mod questions;
+mod scans;
 pub(crate) mod segments;
 
 pub(super) use questions::paired;
@@ -64,7 +64,7 @@ impl Owner {
             space: Arc::new(SpaceGuard::new(free_space)),
             ahead: Arc::new(Semaphore::new(questions::MAX_AHEAD)),
             pullers: Arc::new(Semaphore::new(segments::MAX_PULLERS)),
-            pages: Semaphore::new(pages::MAX_PAGES),
+            pages: Semaphore::new(scans::MAX_PAGES),
             failed: watch::Sender::default(),
         }
     }

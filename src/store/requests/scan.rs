@@ -339,19 +339,26 @@ impl Requests {
             fallback_to_one: request.fallback_to_one,
             deadline,
         };
-        let (layout, token) = (self.ring.layout()?, request.page_token);
+        let (layout, page_token) = (self.ring.layout()?, request.page_token);
         let from = match request.order {
             Some(order) if order.backwards && !layout.speaks(TRANSACTIONS) => {
                 return Err(StoreError::Unsupported(NOT_BACKWARDS.into()));
             }
             Some(order) => {
-                for text in [&order.first, &order.last, &order.delimiter, &token] {
+                for text in [&order.first, &order.last, &order.delimiter, &page_token] {
                     convert::prefix(text.clone())?;
                 }
-                Start::Ordered(Box::new(Merge::new(layout.segments, wanted.prefix.clone(), order, token)))
+                Start::Ordered(Box::new(Merge::new(
+                    layout.segments,
+                    wanted.prefix.clone(),
+                    order,
+                    page_token,
+                )))
             }
-            None if token.is_empty() => Start::BySegment(Cursor { segment: Segment(0), after: token }),
-            None => Start::BySegment(convert::page_token(&token, layout.segments)?),
+            None if page_token.is_empty() => {
+                Start::BySegment(Cursor { segment: Segment(0), after: page_token })
+            }
+            None => Start::BySegment(convert::page_token(&page_token, layout.segments)?),
         };
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
         let permit = self.scans.clone().try_acquire_owned().map_err(|_none_left| too_many_scans())?;

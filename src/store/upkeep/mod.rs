@@ -1,10 +1,10 @@
 //! What keeps the owners of a segment in sync, in the background.
 //!
 //! [`handoff`] copies segments to their new owners. [`repair`] lets the owners of a segment copy from each other what
-//! they lack. `garbage` removes tombstones and expired records that are no longer needed. [`scrub`] looks for damage on
+//! they lack. `collection` removes tombstones and expired records that are no longer needed. [`scrub`] looks for damage on
 //! the disk. `mend` replaces damaged values, and `heal` whole segments.
 
-mod garbage;
+mod collection;
 pub(super) mod handoff;
 mod heal;
 mod leftovers;
@@ -70,7 +70,7 @@ impl Upkeep {
     pub(super) async fn run(&self) {
         tokio::join!(
             repair::run(self),
-            garbage::run(self),
+            collection::run(self),
             mend::run(self),
             heal::run(self),
             scrub::run(self)

@@ -110,6 +110,19 @@ fn a_frame_ends_at_its_size() {
 }
 
 #[test]
+fn behind_nginx_a_pipe_ends_before_the_limit_and_still_gets_its_answers() {
+    let (pipe, mut frames) = Pipe::<Sizes>::new(None);
+    let [sent, queued] = [1, NGINX_BYTES].map(|size| pipe.ask((size, LONG)));
+    let mut headers = MetadataMap::new();
+    headers.insert("server", "nginx/1.22.1".parse().unwrap());
+    pipe.0.change(|state| state.accepted(headers));
+    assert_eq!(next(&mut frames).unwrap(), ["0"]);
+    assert!(frames.next().now_or_never().unwrap().is_none() && pipe.is_broken());
+    answer(&pipe, 0);
+    assert_eq!((sent.now_or_never(), queued.now_or_never()), (Some(Ok(0)), Some(Err(Unanswered::PipeFull))));
+}
+
+#[test]
 fn questions_beyond_the_limit_of_the_queue_are_never_sent() {
     let (pipe, _frames) = pipe();
     let mut queued: Vec<_> = (0..QUEUE_BYTES >> 20).map(|_| pipe.ask((1 << 20, LONG))).collect();

@@ -37,7 +37,8 @@ fn commands_for_several_keys_reply_as_in_redis() {
     for (commands, expected) in [
         ("MSET a 1 b 2; MGET a none b a; EXISTS a a none", "OK; [1 nil 2 1]; 2"),
         ("MSETNX c 3 a 0; MSETNX c 3 d 4; MGET a c d", "0; 1; [1 3 4]"),
-        ("EXPIRE c 100; RENAME c d; TTL d; MGET c d; RENAME c d; RENAME d d", "1; OK; 100; [nil 3]; ERR; OK"),
+        ("EXPIREAT c 4000000000; RENAME c d; EXPIRETIME d", "1; OK; 4000000000"),
+        ("MGET c d; RENAME c d; RENAME d d", "[nil 3]; ERR; OK"),
         ("RENAMENX d a; RENAMENX d c; RENAMENX c c; MGET c d", "0; 1; 0; [3 nil]"),
         ("COPY a b; COPY a d; COPY b d REPLACE; COPY none e; COPY a a; GET d", "0; 1; 1; 0; ERR; 2"),
         ("DEL c d none c; DBSIZE", "2; 2"),

@@ -27,7 +27,7 @@ use crate::request::quorum::Consistency;
 use crate::request::write::Write;
 use crate::ring::node::{Moment, RingId};
 use crate::ring::token::{Epoch, Token};
-use crate::transaction::{Lock, MAX_HELD_BYTES, Step};
+use crate::transaction::{LockStep, MAX_HELD_BYTES, Step};
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -58,7 +58,7 @@ pub(super) struct Holds {
 struct Hold {
     key: Bytes,
     attempt: AttemptId,
-    lock: Lock,
+    lock: LockStep,
     /// The content that the key had, with the version of the lock.
     old: Record,
     /// The content that its intent proposes, once that was sent.

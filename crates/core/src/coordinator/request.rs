@@ -4,8 +4,7 @@
 
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
-use crate::record::is_reserved;
-use crate::record::{Record, Version};
+use crate::record::{Record, Version, is_reserved};
 use crate::request::change::{Change, Edit, Unmet};
 use crate::request::judge::{MOST_SENT, Mutation};
 use crate::request::machine::Outcome;
@@ -14,7 +13,7 @@ use crate::request::quorum::Consistency;
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Token};
 use crate::ring::users::Level;
-use crate::transaction::{Lock, Step, Transaction};
+use crate::transaction::{LockStep, Step, Transaction};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -173,7 +172,7 @@ impl Request {
     }
 
     /// The attempt for which it locks and holds its key, if it is such a step.
-    pub(super) fn lock(&self) -> Option<(AttemptId, &Lock)> {
+    pub(super) fn lock(&self) -> Option<(AttemptId, &LockStep)> {
         let Operation::Step(attempt, step) = &self.operation else { return None };
         if let Step::Lock(lock) = &**step { Some((*attempt, lock)) } else { None }
     }

@@ -51,8 +51,8 @@ impl Table {
             let target = (flags & HAS_TARGET != 0).then(|| bytes.try_get_u64().map(WorkerId));
             table.targets.push(target.transpose()?);
             let claim = (flags & HAS_CLAIM != 0).then(|| {
-                let (holder, token) = (WorkerId(bytes.try_get_u64()?), bytes.try_get_u64()?);
-                Ok::<_, Unreadable>(Claim { holder, token, is_revoked: flags & IS_REVOKED != 0 })
+                let (holder, fence) = (WorkerId(bytes.try_get_u64()?), bytes.try_get_u64()?);
+                Ok::<_, Unreadable>(Claim { holder, fence, is_revoked: flags & IS_REVOKED != 0 })
             });
             table.claims.push(claim.transpose()?);
         }
@@ -68,7 +68,7 @@ impl Table {
         for (target, claim) in self.targets.iter().zip(&self.claims) {
             let of_claim = |claim: Claim| if claim.is_revoked { HAS_CLAIM | IS_REVOKED } else { HAS_CLAIM };
             bytes.put_u8(target.map_or(0, |_| HAS_TARGET) | claim.map_or(0, of_claim));
-            let of_claim = claim.iter().flat_map(|claim| [claim.holder.0, claim.token]);
+            let of_claim = claim.iter().flat_map(|claim| [claim.holder.0, claim.fence]);
             target.iter().map(|id| id.0).chain(of_claim).for_each(|number| bytes.put_u64(number));
         }
         bytes.into()
@@ -159,7 +159,7 @@ mod tests {
             revision: 9,
             workers: [(profile.id, Entry { profile, state: State::Leaving })].into(),
             targets: vec![None, Some(WorkerId(7))],
-            claims: vec![None, Some(Claim { holder: WorkerId(7), token: 8, is_revoked: true })],
+            claims: vec![None, Some(Claim { holder: WorkerId(7), fence: 8, is_revoked: true })],
         }
     }
 

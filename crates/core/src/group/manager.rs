@@ -195,7 +195,7 @@ impl Manager {
     pub fn renew(&mut self, stream: StreamId, renewal: Renewal, now: Moment) {
         let Some(Stream { worker, is_asking, .. }) = self.workers.get_mut(&stream) else { return };
         let mut grants = self.grants.get(&worker.profile.id).into_iter().flatten();
-        let is_urgent = renewal.is_leaving || grants.any(|grant| renewal.releases(grant.shard, grant.token));
+        let is_urgent = renewal.is_leaving || grants.any(|grant| renewal.releases(grant.shard, grant.fence));
         let due = if is_urgent { now } else { self.last_write + worker.profile.lease / BATCH };
         self.next_step = self.next_step.min(due);
         (worker.last, *is_asking) = (renewal, true);
@@ -355,9 +355,9 @@ impl Manager {
         if let Some(table) = table {
             items.push((self.name.table(), put(table.encode())));
             for shard in moved {
-                let token = table.claims[shard.index()].map(|claim| claim.token.to_string());
-                if token.is_some() || !planted(Mutant::FreedClaimKept) {
-                    items.push((self.name.claim(*shard), put(token.unwrap_or_default().into())));
+                let fence = table.claims[shard.index()].map(|claim| claim.fence.to_string());
+                if fence.is_some() || !planted(Mutant::FreedClaimKept) {
+                    items.push((self.name.claim(*shard), put(fence.unwrap_or_default().into())));
                 }
             }
         }

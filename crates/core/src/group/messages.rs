@@ -141,14 +141,14 @@ pub struct Renewal {
 
 impl Renewal {
     /// Whether the worker doesn't work on a shard under this token, and never will.
-    pub(super) fn releases(&self, shard: Shard, token: u64) -> bool {
-        let is_past = token <= self.revision || self.is_leaving || planted(Mutant::UnseenClaimReleased);
+    pub(super) fn releases(&self, shard: Shard, fence: u64) -> bool {
+        let is_past = fence <= self.revision || self.is_leaving || planted(Mutant::UnseenClaimReleased);
         is_past && !self.holding.contains(&shard)
     }
 
     /// Whether the worker wants the claim with this token to be revoked.
-    pub(super) fn returns(&self, shard: Shard, token: u64) -> bool {
-        token <= self.revision && self.returning.contains(&shard) && !planted(Mutant::ReturnUnlimited)
+    pub(super) fn returns(&self, shard: Shard, fence: u64) -> bool {
+        fence <= self.revision && self.returning.contains(&shard) && !planted(Mutant::ReturnUnlimited)
     }
 }
 
@@ -172,8 +172,8 @@ pub struct Assignment {
 pub struct Grant {
     /// The shard.
     pub shard: Shard,
-    /// The token.
-    pub token: u64,
+    /// The fencing token.
+    pub fence: u64,
     /// The worker has to finish its work and release the shard.
     pub is_revoked: bool,
 }

@@ -163,15 +163,15 @@ impl Step {
             let target = target.filter(is_active);
             let is_over = |claim: &Claim| {
                 !self.leases.renewed.contains_key(&claim.holder)
-                    || renewals.get(&claim.holder).is_some_and(|it| it.releases(shard, claim.token))
+                    || renewals.get(&claim.holder).is_some_and(|it| it.releases(shard, claim.fence))
                     || (claim.is_revoked && planted(Mutant::ReleaseNotAwaited))
             };
             if moved.len() < most && claim.as_ref().map_or(target.is_some(), is_over) {
-                *claim = target.map(|holder| Claim { holder, token: *revision, is_revoked: false });
+                *claim = target.map(|holder| Claim { holder, fence: *revision, is_revoked: false });
                 moved.push(shard);
             } else if let Some(claim) = claim {
                 let is_returned =
-                    renewals.get(&claim.holder).is_some_and(|it| it.returns(shard, claim.token));
+                    renewals.get(&claim.holder).is_some_and(|it| it.returns(shard, claim.fence));
                 claim.is_revoked |= is_returned || target != Some(claim.holder);
             }
         }

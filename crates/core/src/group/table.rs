@@ -48,8 +48,8 @@ pub enum State {
 pub struct Claim {
     /// The worker. If its lease has ended, the claim is freed in one of the next steps.
     pub holder: WorkerId,
-    /// The revision that has granted it.
-    pub token: u64,
+    /// The fencing token: the revision that has granted it.
+    pub fence: u64,
     /// The worker has to release it. This is never taken back, because the worker may have begun to.
     pub is_revoked: bool,
 }
@@ -100,7 +100,7 @@ impl Table {
     pub fn holder(&self, shard: Shard) -> Option<(&Profile, u64)> {
         let claim = (*self.claims.get(shard.index())?)?;
         let entry = self.workers.get(&claim.holder).filter(|entry| entry.state != State::Away)?;
-        Some((&entry.profile, claim.token))
+        Some((&entry.profile, claim.fence))
     }
 
     /// The worker of this name.
@@ -111,8 +111,8 @@ impl Table {
     /// The claims of each worker that has any.
     pub fn grants(&self) -> BTreeMap<WorkerId, Vec<Grant>> {
         let mut grants = BTreeMap::<_, Vec<_>>::new();
-        for (shard, Claim { holder, token, is_revoked }) in self.held() {
-            grants.entry(holder).or_default().push(Grant { shard, token, is_revoked });
+        for (shard, Claim { holder, fence, is_revoked }) in self.held() {
+            grants.entry(holder).or_default().push(Grant { shard, fence, is_revoked });
         }
         grants
     }

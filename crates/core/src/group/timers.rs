@@ -47,7 +47,7 @@ impl Timers {
         self.renewed.see(leases.renewed.iter().map(|(id, write)| (*id, number(*write))), now);
         self.away.see(table.workers.iter().filter(|(_, it)| it.state == State::Away).map(|(id, _)| *id), now);
         let revoked = table.held().filter(|(_, claim)| claim.is_revoked);
-        self.revoked.see(revoked.map(|(shard, claim)| (shard, claim.token)), now);
+        self.revoked.see(revoked.map(|(shard, claim)| (shard, claim.fence)), now);
     }
 
     /// When this manager has seen the last renewal of a worker.

@@ -92,21 +92,21 @@ impl Worker {
             return;
         }
         let grants: BTreeMap<_, _> = assignment.grants.iter().map(|grant| (grant.shard, grant)).collect();
-        self.stop(out, |shard, token| match grants.get(&shard).filter(|grant| grant.token == token) {
+        self.stop(out, |shard, fence| match grants.get(&shard).filter(|grant| grant.fence == fence) {
             Some(grant) if grant.is_revoked => Stage::HandingOver,
             Some(_) => Stage::Working,
             None => Stage::Abandoned,
         });
         for grant in &assignment.grants {
-            let is_new = grant.token > self.revision || planted(Mutant::TokenBegunTwice);
+            let is_new = grant.fence > self.revision || planted(Mutant::TokenBegunTwice);
             if !is_new || self.shards.contains_key(&grant.shard) {
                 continue;
             }
             if grant.is_revoked || self.is_leaving {
                 self.has_news = true;
             } else {
-                self.shards.insert(grant.shard, (grant.token, Stage::Working));
-                out.push(Order::Start(grant.shard, grant.token));
+                self.shards.insert(grant.shard, (grant.fence, Stage::Working));
+                out.push(Order::Start(grant.shard, grant.fence));
             }
         }
         self.revision = assignment.revision;
@@ -174,8 +174,8 @@ impl Worker {
 
     /// Brings each shard to the stage that `least` gives for it and its token, unless it is further already.
     fn stop(&mut self, out: &mut Vec<Order>, least: impl Fn(Shard, u64) -> Stage) {
-        for (shard, (token, stage)) in &mut self.shards {
-            let least = least(*shard, *token);
+        for (shard, (fence, stage)) in &mut self.shards {
+            let least = least(*shard, *fence);
             if least > *stage {
                 *stage = least;
                 out.push(if least == Stage::Abandoned {

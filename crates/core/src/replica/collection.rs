@@ -28,6 +28,8 @@
 //!
 //! [`Collector`] is the state machine of one node for this: requests go out, answers come in.
 
+mod forget;
+
 use crate::mutants::{Mutant, planted};
 use crate::record::intent::is_decision;
 use crate::record::{Record, Version};

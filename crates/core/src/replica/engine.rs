@@ -34,7 +34,7 @@ pub mod codec;
 pub mod conformance;
 mod error;
 #[cfg(any(test, feature = "testing"))]
-pub mod gated;
+pub mod faulty;
 pub mod memory;
 pub mod simulated;
 pub mod table;

@@ -41,7 +41,6 @@ pub mod collection;
 pub mod count;
 pub mod digest;
 pub mod engine;
-mod garbage;
 pub mod handoff;
 pub mod healing;
 mod hints;
@@ -586,7 +585,5 @@ impl<E: Engine> Replica<E> {
     }
 }
 
-#[cfg(test)]
-mod collecting;
 #[cfg(test)]
 mod tests;

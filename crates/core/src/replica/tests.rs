@@ -5,19 +5,19 @@
 use super::*;
 use crate::mutants::plant;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, Record, Version};
-use crate::replica::engine::gated::Gated;
+use crate::replica::engine::faulty::FaultyEngine;
 use crate::request::question::{Direction, Stretch};
 use crate::testing::ring_of;
 use std::sync::atomic::Ordering;
 use std::sync::{Barrier, mpsc};
 use std::time::Duration;
 
-fn alone() -> Replica<Gated> {
+fn alone() -> Replica<FaultyEngine> {
     let layout = Arc::new(ring_of(1, 1, 8));
-    Replica::new(NodeId(1), Gated::default(), layout, Clock::resume(0)).unwrap()
+    Replica::new(NodeId(1), FaultyEngine::default(), layout, Clock::resume(0)).unwrap()
 }
 
-fn ask(replica: &Replica<Gated>, key: &'static str, ask: Ask) -> Handled {
+fn ask(replica: &Replica<FaultyEngine>, key: &'static str, ask: Ask) -> Handled {
     let request = Question { epoch: replica.layout().epoch, key: key.into(), ask };
     replica.handle(&[request]).unwrap().remove(0)
 }
@@ -27,7 +27,7 @@ fn written(hlc: u64) -> Record {
 }
 
 /// The replica receives a pulled page with one record.
-fn absorb(replica: &Replica<Gated>, key: &'static str, record: Record) -> Result<u64, Refusal> {
+fn absorb(replica: &Replica<FaultyEngine>, key: &'static str, record: Record) -> Result<u64, Refusal> {
     let layout = replica.layout();
     let slot = layout.slot(NodeId(1), layout.segment(key.as_bytes())).unwrap();
     let page = SnapshotPage { records: vec![(key.into(), record)], next: None, clock: 0 };
@@ -53,13 +53,13 @@ fn owners_notice_that_only_one_of_them_has_a_lock() {
 #[test]
 fn a_sync_does_not_cover_merges_in_progress() {
     let replica = alone();
-    let gate = Arc::new(Barrier::new(2));
-    replica.engine.gate.set(gate.clone()).unwrap();
+    let barrier = Arc::new(Barrier::new(2));
+    replica.engine.barrier.set(barrier.clone()).unwrap();
     std::thread::scope(|scope| {
         let merging = scope.spawn(|| absorb(&replica, "k", written(5)));
-        gate.wait();
+        barrier.wait();
         replica.sync().unwrap();
-        gate.wait();
+        barrier.wait();
         merging.join().unwrap().unwrap();
     });
     assert_eq!(replica.engine.engine.unsynced(), 1);
@@ -76,11 +76,11 @@ fn a_stalled_write_blocks_the_next_layout_but_no_reads() {
     ask(&replica, "read", Ask::Write(written(5)));
     replica.sync().unwrap();
     let (old, next) = (replica.layout(), Arc::new(replica.layout().collecting()));
-    let gate = Arc::new(Barrier::new(2));
-    replica.engine.gate.set(gate.clone()).unwrap();
+    let barrier = Arc::new(Barrier::new(2));
+    replica.engine.barrier.set(barrier.clone()).unwrap();
     let writer = replica.clone();
     let writing = std::thread::spawn(move || absorb(&writer, "k", written(5)));
-    gate.wait();
+    barrier.wait();
     let (installer, installed) = (replica.clone(), next.clone());
     let installing = std::thread::spawn(move || installer.install(installed));
     while replica.writing.try_read().is_ok() {
@@ -98,7 +98,7 @@ fn a_stalled_write_blocks_the_next_layout_but_no_reads() {
     let read = read.recv_timeout(Duration::from_secs(20)).expect("a read should not block");
     assert_eq!(read, (Handled::Now(Answer::Version(written(5).version)), true, 1));
     assert_eq!(replica.layout().epoch, old.epoch);
-    gate.wait();
+    barrier.wait();
     writing.join().unwrap().unwrap();
     installing.join().unwrap();
     assert_eq!(replica.layout().epoch, next.epoch);
@@ -183,7 +183,7 @@ fn a_full_replica_refuses_new_values_but_accepts_deletes() {
 #[test]
 fn a_page_contains_only_keys_with_the_prefix_and_says_whether_it_is_the_last() {
     let layout = Arc::new(ring_of(1, 1, 1));
-    let replica = Replica::new(NodeId(1), Gated::default(), layout.clone(), Clock::resume(0)).unwrap();
+    let replica = Replica::new(NodeId(1), FaultyEngine::default(), layout.clone(), Clock::resume(0)).unwrap();
     for key in ["a", "b", "ba", "bb", "bc", "c"] {
         ask(&replica, key, Ask::Write(written(5)));
     }

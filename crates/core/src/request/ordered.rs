@@ -20,12 +20,12 @@ pub const START: &str = "~thrifty-6f99afde733d20c3ac091cb9/start";
 /// The memory for the keys of one page of each segment. A merge holds at most half as much again.
 const PAGES_BYTES: usize = 12 << 20;
 
-/// The first page of a segment has [`PROBE_BYTES`], because many callers want only a few keys. Each further one is so
-/// many times as large, until it fills its part of [`PAGES_BYTES`] or has [`MOST_PAGE_BYTES`].
+/// The first page of a segment has [`PROBE_BYTES`], because many callers want only a few keys. Each further one grows
+/// by this factor, until it fills its part of [`PAGES_BYTES`] or has [`MOST_PAGE_BYTES`].
 const GROWTH: usize = 3;
 const MOST_PAGE_BYTES: usize = 64 << 10;
 
-/// A round reads at most one in so many segments ahead. At first it is fewer, and the number doubles with each round.
+/// A round reads ahead in at most a quarter of the segments. It begins with fewer, and doubles them with each round.
 const SEGMENTS_PER_AHEAD: usize = 4;
 
 /// Added to a text, this gives a key after nearly all others that begin with that text.
@@ -290,7 +290,7 @@ mod tests {
     /// Keys, and whether each has a value.
     type Ring = BTreeMap<Bytes, bool>;
 
-    /// Runs a round, in which each page has at most so many records.
+    /// Runs a round, in which each page has at most this many records.
     fn round(merge: &mut Merge, ring: &Ring, most: usize) -> Vec<Bytes> {
         let segments = SegmentCount::new(merge.sources.len() as u64).unwrap();
         for stretch in merge.wanted() {
@@ -348,9 +348,9 @@ mod tests {
             (backwards, most, segments) in (any::<bool>(), 1..4_usize, prop::sample::select(vec![1, 2, 16])),
         ) {
             let order = Order { first, last, backwards, delimiter };
-            let begin = |token| Merge::new(SegmentCount::new(segments).unwrap(), prefix.clone(), order.clone(), token);
-            let rest = |token| {
-                let (mut merge, mut all) = (begin(token), Vec::new());
+            let begin = |page_token| Merge::new(SegmentCount::new(segments).unwrap(), prefix.clone(), order.clone(), page_token);
+            let rest = |page_token| {
+                let (mut merge, mut all) = (begin(page_token), Vec::new());
                 while !merge.has_ended() {
                     all.extend(round(&mut merge, &ring, most));
                 }

@@ -307,7 +307,7 @@ impl Membership {
     /// Sends a report and proposes a change if one is due. To be called regularly.
     pub fn tick(&mut self, now: Moment, view: View) -> Vec<Output> {
         let mut out = Vec::new();
-        self.planner.watch(&self.layout, now, view);
+        self.planner.observe(&self.layout, now, view);
         let claims = self.claimant(view) == Some(self.me) && self.votes();
         if claims && !self.claims {
             self.planner.take_over(now);

@@ -69,7 +69,7 @@ const TRY_AGAIN: Duration = Duration::from_secs(1);
 
 /// After a longer time without a tick, the time that members were down counts from zero again. They may have been up
 /// meanwhile. Ticks come ten times a second.
-const UNWATCHED: Duration = Duration::from_secs(2);
+const UNOBSERVED: Duration = Duration::from_secs(2);
 
 /// How long a node that failed to gather its segments gains no new ones, and one that failed to hand over its records
 /// doesn't leave. Doubles with each failure, up to [`BACK_OFF_MOST`].
@@ -317,7 +317,7 @@ pub struct ChangePlanner {
     /// The members that are down, since when this node has seen that without a break.
     down_since: BTreeMap<NodeId, Moment>,
     /// When this node last looked which members are down.
-    watched: Moment,
+    observed: Moment,
     /// Until then this node, as a new claimant, waits for the reports of members that have sent it none yet.
     listens_until: Moment,
     back_off: BTreeMap<NodeId, BackOff>,
@@ -340,7 +340,7 @@ impl ChangePlanner {
             joins: BTreeMap::new(),
             users: None,
             down_since: BTreeMap::new(),
-            watched: Moment::ZERO,
+            observed: Moment::ZERO,
             listens_until: Moment::ZERO,
             back_off: BTreeMap::new(),
             wished_since: None,
@@ -352,11 +352,11 @@ impl ChangePlanner {
     }
 
     /// Tracks how long each member has been down. To be called on each tick, whoever the claimant is.
-    pub fn watch(&mut self, layout: &Layout, now: Moment, liveness: &dyn Fn(NodeId) -> Liveness) {
-        if now.saturating_sub(self.watched) > UNWATCHED {
+    pub fn observe(&mut self, layout: &Layout, now: Moment, liveness: &dyn Fn(NodeId) -> Liveness) {
+        if now.saturating_sub(self.observed) > UNOBSERVED {
             self.down_since.clear();
         }
-        self.watched = now;
+        self.observed = now;
         for id in layout.ids() {
             match liveness(id) {
                 Liveness::Down => _ = self.down_since.entry(id).or_insert(now),

@@ -23,7 +23,7 @@
 
 mod step;
 
-pub use step::{Lock, Step};
+pub use step::{LockStep, Step};
 
 use crate::record::wall::Time;
 use crate::record::{MAX_STORED_BYTES, Record};

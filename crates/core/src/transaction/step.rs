@@ -7,7 +7,7 @@ use crate::request::change::Condition;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Lock the key, and hold it. The reply has the version of the lock, and the key's record.
-    Lock(Lock),
+    Lock(LockStep),
     /// Write the key's content again under the lock of this version, and stop holding it.
     Release(Version),
     /// Write an intent for this record, which has the version of the lock.
@@ -17,7 +17,7 @@ pub enum Step {
     /// The attempt has committed: replace the intent, and stop holding the key.
     Finish,
     /// The attempt goes on. This is about all its keys on the node. The value of the reply has
-    /// [numbers of keys](Lock::position), each in 4 bytes.
+    /// [numbers of keys](LockStep::position), each in 4 bytes.
     Keep {
         /// Whether it gives up the keys for which older transactions wait. The reply then names all keys that it
         /// has lost here. Otherwise it names those for which requests wait, whose intents are replaced first.
@@ -29,7 +29,7 @@ pub enum Step {
 
 /// See [`Step::Lock`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Lock {
+pub struct LockStep {
     /// When the transaction began. It is the same in all attempts, and the older transaction gets a key first.
     pub age: Version,
     /// The number of the key in the transaction.

@@ -13,18 +13,18 @@ pub(crate) struct Store {
     writes: u64,
     pub(crate) table: Table,
     /// For each shard, the token in the key of its claim, and the highest one that was ever there.
-    tokens: Vec<(Option<u64>, u64)>,
+    fences: Vec<(Option<u64>, u64)>,
 }
 
 impl Store {
     pub(crate) fn new() -> Self {
         let group = "work".parse().unwrap();
-        Store { group, keys: BTreeMap::new(), writes: 0, table: Table::default(), tokens: Vec::new() }
+        Store { group, keys: BTreeMap::new(), writes: 0, table: Table::default(), fences: Vec::new() }
     }
 
     /// The token with which a write through this shard succeeds.
-    pub(crate) fn token(&self, shard: Shard) -> Option<u64> {
-        self.tokens.get(shard.index())?.0
+    pub(crate) fn fence(&self, shard: Shard) -> Option<u64> {
+        self.fences.get(shard.index())?.0
     }
 
     pub(crate) fn transact(&mut self, items: Vec<(Bytes, Item)>) -> Result<Outcome, String> {
@@ -60,17 +60,17 @@ impl Store {
     /// The keys of the claims agree with the table, and their tokens only grow.
     fn check_claims(&mut self) -> Result<(), String> {
         self.table = Table::decode(&self.keys[&self.group.table()].1).unwrap();
-        self.tokens.resize(self.table.claims.len(), (None, 0));
-        for (shard, (before, highest)) in self.table.shards().unwrap().all().zip(&mut self.tokens) {
+        self.fences.resize(self.table.claims.len(), (None, 0));
+        for (shard, (before, highest)) in self.table.shards().unwrap().all().zip(&mut self.fences) {
             let value = self.keys.get(&self.group.claim(shard));
-            let token = value.and_then(|(_, value)| str::from_utf8(value).unwrap().parse::<u64>().ok());
-            if token != self.table.claims[shard.index()].map(|claim| claim.token) {
+            let fence = value.and_then(|(_, value)| str::from_utf8(value).unwrap().parse::<u64>().ok());
+            if fence != self.table.claims[shard.index()].map(|claim| claim.fence) {
                 return Err(format!("the claim of shard {shard} has another token than the table"));
             }
-            if token != *before && token.is_some_and(|token| token <= *highest) {
+            if fence != *before && fence.is_some_and(|fence| fence <= *highest) {
                 return Err(format!("the token of shard {shard} went back"));
             }
-            (*before, *highest) = (token, token.unwrap_or(*highest));
+            (*before, *highest) = (fence, fence.unwrap_or(*highest));
         }
         Ok(())
     }

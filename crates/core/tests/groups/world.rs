@@ -72,7 +72,7 @@ pub(crate) struct Process {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Work {
-    token: u64,
+    fence: u64,
     pub(crate) is_stopping: bool,
     is_abandoned: bool,
 }
@@ -326,7 +326,7 @@ impl World {
     fn check(&self, process: &Process) -> Result<(), String> {
         let has_lease = process.is_alive && process.clock.at(self.now) < process.worker.until();
         let mut held = process.work.iter().filter(|(_, work)| has_lease && !work.is_abandoned);
-        match held.find(|(shard, work)| self.store.token(**shard) != Some(work.token)) {
+        match held.find(|(shard, work)| self.store.fence(**shard) != Some(work.fence)) {
             Some((shard, _)) => {
                 Err(format!("{} works on shard {shard} without its claim", process.profile.name))
             }
@@ -407,8 +407,8 @@ impl World {
             }
             AtProcess::Ended(_, Some(_)) if !it.work.is_empty() => self.connect(process),
             AtProcess::Ended(_, ending) => (it.ending, it.is_alive) = (ending, false),
-            AtProcess::Finished(shard, token) => {
-                if it.work.get(&shard).is_some_and(|work| work.token == token) {
+            AtProcess::Finished(shard, fence) => {
+                if it.work.get(&shard).is_some_and(|work| work.fence == fence) {
                     it.work.remove(&shard);
                     it.worker.finished(shard);
                 }
@@ -447,9 +447,9 @@ impl World {
                 self.close(process);
                 self.connect(process);
             }
-            Order::Start(shard, token) => {
-                it.work.insert(shard, Work { token, is_stopping: false, is_abandoned: false });
-                if self.store.token(shard) != Some(token) || !self.begun.insert((shard, token)) {
+            Order::Start(shard, fence) => {
+                it.work.insert(shard, Work { fence, is_stopping: false, is_abandoned: false });
+                if self.store.fence(shard) != Some(fence) || !self.begun.insert((shard, fence)) {
                     return Err(format!("{} begins shard {shard} with an old token", it.profile.name));
                 }
             }
@@ -457,8 +457,8 @@ impl World {
                 let work = it.work.get_mut(&shard).unwrap();
                 work.is_abandoned = order == Order::Abandon(shard);
                 if let (false, Some(cleanup)) = (std::mem::replace(&mut work.is_stopping, true), it.cleanup) {
-                    let (token, time) = (work.token, self.rng.below(cleanup));
-                    self.after(time, Event::Process(process, AtProcess::Finished(shard, token)));
+                    let (fence, time) = (work.fence, self.rng.below(cleanup));
+                    self.after(time, Event::Process(process, AtProcess::Finished(shard, fence)));
                 }
             }
         }

@@ -36,7 +36,7 @@
 //! | `scenario`, `scenarios` | what is explored, and how far |
 //! | `parts`, `coordinators`, `rank` | the real code as automata whose states can be compared |
 //! | `ring`, `world`, `nodes`, `steps` | the ring, what can happen in it, what must hold |
-//! | `collect` | the collection of a tombstone |
+//! | `collection` | the collection of a tombstone |
 //! | `order` | which write a conditional write must follow |
 //! | `settle` | which states are merged |
 //! | `clocks` | a model of its own, of members' clocks and the expiry of values |
@@ -47,7 +47,7 @@
 //! expiring records and writes of several keys are left out on purpose. `transactions` has its own bounds.
 
 mod clocks;
-mod collect;
+mod collection;
 mod coordinators;
 mod explore;
 mod nodes;

@@ -1,6 +1,6 @@
 //! A state of the whole ring, the steps that can follow, and what must hold.
 
-use crate::collect::Collecting;
+use crate::collection::Collecting;
 use crate::coordinators::{AskerId, Effect, Event, LetterId, OpId};
 use crate::order::Order;
 use crate::parts::{Found, Id, LayoutId, Node, Reply, SEGMENT, Stimulus};

@@ -19,7 +19,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `cluster`, `rest` | all nodes together, and the phases of a run |
-//! | `node`, `coordinator`, `scans`, `handoff`, `repair`, `transfer`, `collecting`, `disk` | one node with the core |
+//! | `node`, `coordinator`, `scans`, `handoff`, `repair`, `transfer`, `collection`, `disk` | one node with the core |
 //! | `env`, `gossip` | time, network and event queue; which nodes are thought to be alive |
 //! | `faults`, `strikes`, `forcing`, `client`, `programs` | which faults strike, what they do, and the load |
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
@@ -38,7 +38,7 @@
 mod checker;
 mod client;
 mod cluster;
-mod collecting;
+mod collection;
 mod coordinator;
 mod counts;
 mod disk;

@@ -4,7 +4,7 @@
 //! strictly in order, makes state durable before it sends messages that depend on it, and holds replies back until
 //! their writes are synced. A crash loses everything in [`Process`] that is not in [`Disk`].
 
-use crate::collecting::Collecting;
+use crate::collection::Collecting;
 use crate::coordinator::Requests;
 use crate::counts::Kind;
 use crate::disk::{Disk, SharedEngine};

@@ -1,13 +1,14 @@
 //! The parts of the page as HTML.
 
 use super::can_be_typed;
-use super::watcher::{Look, Moment};
+use super::sampler::{Group, Point, Sample};
 use crate::core::ring::layout::{Layout, Phase};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Segment, Token};
 use crate::gateway::activity::Activity;
+use crate::gateway::doctor::{UNFINISHED, examine};
 use crate::gateway::json::{id, phase, state, without_quorum};
-use crate::wire::group::GroupSummary;
+use crate::gateway::text::{counted, now_ms};
 use crate::wire::location::NodeStatus;
 use maud::{Markup, html};
 use std::f64::consts::TAU;
@@ -20,7 +21,7 @@ const MOST_ARCS: usize = 2048;
 /// The radius of the circle, in a picture of 200 by 200.
 const RADIUS: f64 = 82.0;
 
-/// A plot shows at least so many seconds.
+/// A plot shows at least this many seconds.
 const SHORTEST_PLOT_S: f64 = 60.0;
 
 /// The size of a plot.
@@ -45,14 +46,10 @@ impl Mood {
     }
 }
 
-fn counted(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
-}
-
 /// One line that says how the ring is doing.
-pub(super) fn headline(look: &Look) -> Markup {
-    let status = &look.seen.status;
-    let stuck = without_quorum(status, &look.layout);
+pub(super) fn headline(sample: &Sample) -> Markup {
+    let status = &sample.seen.status;
+    let stuck = without_quorum(status, &sample.layout);
     let away = status.nodes.iter().filter(|node| node.clock_ms.is_none()).count();
     let wanted = if status.replicas == 0 { status.nodes.len() } else { status.replicas as usize };
     let replicas = wanted.min(status.nodes.len());
@@ -66,7 +63,7 @@ pub(super) fn headline(look: &Look) -> Markup {
             (Mood::Good, "all keys can be used, and some are moving".into())
         }
         () if replicas < wanted => {
-            let more = counted(wanted - replicas, "more node");
+            let more = counted((wanted - replicas) as u64, "more node");
             (Mood::Good, format!("all keys can be used; start {more} for {wanted} copies of each"))
         }
         () => (Mood::Good, "all is well".into()),
@@ -78,39 +75,39 @@ pub(super) fn headline(look: &Look) -> Markup {
     };
     html! {
         p class={"headline " (mood.class())} {
-            strong { (counted(status.nodes.len(), "node")) ", " (counted(replicas, "replica")) ", " (may_fail) }
+            strong { (counted(status.nodes.len() as u64, "node")) ", " (counted(replicas as u64, "replica")) ", " (may_fail) }
             span { (says) }
         }
     }
 }
 
 fn are(count: usize) -> String {
-    format!("{} {}", counted(count, "node"), if count == 1 { "is" } else { "are" })
+    format!("{} {}", counted(count as u64, "node"), if count == 1 { "is" } else { "are" })
 }
 
 /// The colour of a node. Successive ones differ clearly, also if there are many. None is red, which would look like
 /// trouble.
-fn colour(look: &Look, node: NodeId) -> String {
-    let number = look.colours.get(&node).copied().unwrap_or_default();
+fn colour(sample: &Sample, node: NodeId) -> String {
+    let number = sample.colours.get(&node).copied().unwrap_or_default();
     format!("hsl({} 58% 52%)", 45 + (175 + number * 107) % 280)
 }
 
 /// The point on the circle after this part of it, from 0 to 1, starting at the top.
-fn point(part: f64, radius: f64) -> (f64, f64) {
+fn on_circle(part: f64, radius: f64) -> (f64, f64) {
     let (sin, cos) = (part * TAU).sin_cos();
     (100.0 + radius * sin, 100.0 - radius * cos)
 }
 
 /// The circle, in the colours of the nodes that answer for each segment first. Those that are away are pale.
-pub(super) fn circle(look: &Look) -> Markup {
-    let (layout, paths) = (&look.layout, paths(&look.layout));
+pub(super) fn circle(sample: &Sample) -> Markup {
+    let (layout, paths) = (&sample.layout, paths(&sample.layout));
     let is_away = |member: NodeId| {
-        look.seen.status.nodes.iter().any(|node| id(node) == member && node.clock_ms.is_none())
+        sample.seen.status.nodes.iter().any(|node| id(node) == member && node.clock_ms.is_none())
     };
     html! {
         svg viewBox="0 0 200 200" role="img" aria-label="The ring: which node answers first for each part of the keys" {
             @for (member, path) in layout.ids().zip(&paths) {
-                path class=[is_away(member).then_some("away")] d=(path) fill="none" stroke=(colour(look, member))
+                path class=[is_away(member).then_some("away")] d=(path) fill="none" stroke=(colour(sample, member))
                     stroke-width="18" {}
             }
             text x="100" y="96" class="count" { (layout.members.len()) }
@@ -133,7 +130,8 @@ fn paths(layout: &Layout) -> Vec<String> {
         let end = (begin..arcs).find(|arc| first(*arc) != owner).unwrap_or(arcs);
         // A whole circle would end where it begins, and not be drawn.
         let middle = (begin + end) as f64 / 2.0;
-        let [from, over, to] = [begin as f64, middle, end as f64].map(|arc| point(arc / arcs as f64, RADIUS));
+        let [from, over, to] =
+            [begin as f64, middle, end as f64].map(|arc| on_circle(arc / arcs as f64, RADIUS));
         if let Some(path) = owner.and_then(|owner| paths.get_mut(owner)) {
             let _never_fails = write!(
                 path,
@@ -199,15 +197,23 @@ fn moving(node: &NodeStatus, activity: Option<&Activity>) -> Markup {
 }
 
 /// The table of the groups; nothing if there are none.
-pub(super) fn groups(groups: &[&GroupSummary]) -> Markup {
+pub(super) fn groups(groups: &[&Group]) -> Markup {
     html! { @if !groups.is_empty() { div class="card" { table {
         caption { "Groups" }
         thead { tr {
-            th scope="col" { "group" } th scope="col" { "workers" } th scope="col" { "shards" }
+            th scope="col" { "group" } th scope="col" { "holders, with their shards" }
+            th scope="col" { "workers" } th scope="col" { "shards" }
             th scope="col" { "without a holder" }
         } }
-        tbody { @for group in groups { tr {
+        tbody { @for Group { summary: group, holders, more_holders } in groups { tr {
             th scope="row" { a href={ "v1/groups/" (group.name) } { (group.name) } }
+            td data-label="holders" class="holders" {
+                @for (at, (name, shards)) in holders.iter().enumerate() {
+                    @if at > 0 { ", " }
+                    bdi { (name) } " " small { (shards) }
+                }
+                @if *more_holders > 0 { " and " (thousands(*more_holders as u64)) " more" }
+            }
             td data-label="workers" { (thousands(group.workers.into())) }
             td data-label="shards" { (thousands(group.shards.into())) }
             td data-label="without a holder" { (thousands(group.without_holder.into())) }
@@ -216,10 +222,10 @@ pub(super) fn groups(groups: &[&GroupSummary]) -> Markup {
 }
 
 /// The table of all nodes. `me` is the one that serves the page.
-pub(super) fn nodes(look: &Look, me: NodeId) -> Markup {
-    let all = &look.seen.status.nodes;
+pub(super) fn nodes(sample: &Sample, me: NodeId) -> Markup {
+    let all = &sample.seen.status.nodes;
     let total = |of: fn(&NodeStatus) -> Option<u64>| all.iter().filter_map(of).sum::<u64>();
-    let ring = look.history.back().map(|moment| &moment.activity);
+    let ring = sample.history.back().map(|point| &point.activity);
     let watches = total(|node| Some(node.watches));
     html! {
         table {
@@ -231,11 +237,11 @@ pub(super) fn nodes(look: &Look, me: NodeId) -> Markup {
                 @if watches > 0 { th scope="col" { "watches" } }
             } }
             tbody { @for node in all {
-                @let activity = look.nodes.get(&id(node));
+                @let activity = sample.nodes.get(&id(node));
                 tr {
                     th scope="row" {
                         svg class="dot" viewBox="0 0 10 10" aria-hidden="true" {
-                            circle cx="5" cy="5" r="5" fill=(colour(look, id(node))) {}
+                            circle cx="5" cy="5" r="5" fill=(colour(sample, id(node))) {}
                         }
                         (node.address)
                         @if id(node) == me { " " small { "this node" } }
@@ -267,23 +273,23 @@ pub(super) fn nodes(look: &Look, me: NodeId) -> Markup {
 }
 
 /// A plot of one number over the last minutes.
-fn plot(look: &Look, name: &str, shown: impl Fn(f64) -> String, value: fn(&Activity) -> f64) -> Markup {
+fn plot(sample: &Sample, name: &str, shown: impl Fn(f64) -> String, value: fn(&Activity) -> f64) -> Markup {
     let (width, height) = PLOT;
-    let most = look.history.iter().map(|moment| value(&moment.activity)).fold(0.0, f64::max);
-    let age = |moment: &Moment| look.seen.at.saturating_duration_since(moment.at).as_secs_f64();
-    let shown_s = look.history.front().map_or(0.0, age).max(SHORTEST_PLOT_S);
-    let x = |moment: &Moment| width - age(moment) / shown_s * width;
-    let y = |moment: &Moment| height - value(&moment.activity) / most.max(1e-9) * (height - 4.0);
-    let line: String = look.history.iter().map(|m| format!("{:.1},{:.1} ", x(m), y(m))).collect();
-    let now = look.history.back().map_or("–".into(), |now| shown(value(&now.activity)));
+    let most = sample.history.iter().map(|point| value(&point.activity)).fold(0.0, f64::max);
+    let age = |point: &Point| sample.seen.at.saturating_duration_since(point.at).as_secs_f64();
+    let shown_s = sample.history.front().map_or(0.0, age).max(SHORTEST_PLOT_S);
+    let x = |point: &Point| width - age(point) / shown_s * width;
+    let y = |point: &Point| height - value(&point.activity) / most.max(1e-9) * (height - 4.0);
+    let line: String = sample.history.iter().map(|m| format!("{:.1},{:.1} ", x(m), y(m))).collect();
+    let now = sample.history.back().map_or("–".into(), |now| shown(value(&now.activity)));
     let scale = format!("{} s, up to {}", shown_s.round(), shown(most));
     html! {
         figure {
             figcaption { (name) " " strong { (now) } " " small { (scale) } }
             svg viewBox={"0 0 " (width) " " (height)} preserveAspectRatio="none" role="img"
                 aria-label={(name) " in the last " (scale) ", now " (now)} {
-                @for moment in look.history.iter().filter(|moment| moment.changed) {
-                    line class="change" x1=(x(moment)) x2=(x(moment)) y1="0" y2=(height) {}
+                @for point in sample.history.iter().filter(|point| point.changed) {
+                    line class="change" x1=(x(point)) x2=(x(point)) y1="0" y2=(height) {}
                 }
                 polyline points=(line.trim_end()) {}
             }
@@ -291,18 +297,34 @@ fn plot(look: &Look, name: &str, shown: impl Fn(f64) -> String, value: fn(&Activ
     }
 }
 
-/// The last minutes, and the last changes of the ring.
-pub(super) fn history(look: &Look) -> Markup {
+/// The last minutes.
+pub(super) fn history(sample: &Sample) -> Markup {
     let seconds = |activity: &Activity| activity.p99.unwrap_or_default().as_secs_f64();
     let time = |seconds: f64| took((seconds > 0.0).then(|| Duration::from_secs_f64(seconds)));
     html! {
-        (plot(look, "requests per second", rate, |activity| activity.requests_per_s))
-        (plot(look, "99 of 100 took less than", time, seconds))
-        @if !look.changes.is_empty() {
-            ol { @for (at, what) in look.changes.iter() {
-                li { time { (ago(at.elapsed().unwrap_or_default())) } " " (what) }
-            } }
+        (plot(sample, "requests per second", rate, |activity| activity.requests_per_s))
+        (plot(sample, "99 of 100 took less than", time, seconds))
+    }
+}
+
+/// The last changes of the ring.
+pub(super) fn events(sample: &Sample) -> Markup {
+    html! {
+        @if sample.events.is_empty() { p { small { "This node has seen no member come, go or fail." } } }
+        ol { @for (at, what) in &sample.events { li { time { (ago(at.elapsed())) } " " (what) } } }
+    }
+}
+
+/// What `storectl doctor` finds.
+pub(super) fn doctor(sample: &Sample) -> Markup {
+    let found = examine(&sample.seen.status, &sample.layout, now_ms());
+    let (passed, problems): (Vec<_>, Vec<_>) = found.into_iter().partition(|finding| finding.ok);
+    html! {
+        ul {
+            @for problem in &problems { li class="problem" { (problem.text) } }
+            @if sample.layout.lacks_transactions() { li { (UNFINISHED) } }
         }
+        p { small { (counted(passed.len() as u64, "check")) " passed; " code { "storectl doctor" } " lists them." } }
     }
 }
 
@@ -310,14 +332,16 @@ fn ago(time: Duration) -> String {
     match time.as_secs() {
         0..10 => "just now".into(),
         seconds @ 10..120 => format!("{} s ago", seconds / 10 * 10),
-        seconds => format!("{} min ago", seconds / 60),
+        seconds @ 120..7200 => format!("{} min ago", seconds / 60),
+        seconds @ 7200..172_800 => format!("{} h ago", seconds / 3600),
+        seconds => format!("{} days ago", seconds / 86_400),
     }
 }
 
 /// A line on the circle at the token of a key.
 pub(super) fn mark(key: &[u8]) -> Markup {
     let part = (Token::of(key).0 >> 64) as f64 / 2f64.powi(64);
-    let ((x1, y1), (x2, y2)) = (point(part, RADIUS - 14.0), point(part, RADIUS + 14.0));
+    let ((x1, y1), (x2, y2)) = (on_circle(part, RADIUS - 14.0), on_circle(part, RADIUS + 14.0));
     html! { svg viewBox="0 0 200 200" aria-hidden="true" { line x1=(x1) y1=(y1) x2=(x2) y2=(y2) {} } }
 }
 

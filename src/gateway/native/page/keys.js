@@ -1,10 +1,13 @@
-// Shows keys by folder, and one key with its value. It uses the HTTP API like any client, so it has its user's rights.
+// Shows keys by folder or the locks among them, and one key with its value. It uses the HTTP API like any client, so
+// it has its user's rights.
 //
 // Keys and values only ever become text nodes, or images whose format can't have a script. A key may be any bytes, so
-// it is kept percent-encoded, as in the address: #prefix=P&key=K.
+// it is kept percent-encoded, as in the address: #locks&prefix=P&key=K.
 
 const PAGE_KEYS = 200;
-// Of a value that is no text, so many bytes are shown.
+// Locks have no index, so the page searches for them. One search reads at least this many keys, unless there are fewer.
+const SEARCHED_KEYS = 100_000;
+// The most bytes that are shown of a value that is no text.
 const HEX_BYTES = 4096;
 const WATCH_AGAIN_MS = 2000;
 const STRUCTURE = /^x-thrifty-[0-9a-f]+\/(hash|set|zset)$/;
@@ -51,7 +54,13 @@ function readable(encoded) {
 
 function place() {
   const parameter = (name) => encode(decode(location.hash.match(`[#&]${name}=([^&]*)`)?.[1] ?? ""));
-  return { prefix: parameter("prefix"), key: parameter("key") };
+  return { locks: /^#locks/.test(location.hash), prefix: parameter("prefix"), key: parameter("key") };
+}
+
+// The holder of an item that is a lock.
+function holderOf(item) {
+  const lock = item?.expires_at_ms && item.value?.match(LOCK);
+  return lock && (lock[1] ?? "a holder without a name");
 }
 
 // Fails with the node's own words.
@@ -66,26 +75,68 @@ async function ask(path, options) {
 // Ends the request of the last list.
 let listing = new AbortController();
 
-async function list(prefix, token) {
+function link(text, hash, ...more) {
+  $("keys").appendChild(element("li", "")).append(element("a", text, { href: hash }), ...more);
+}
+
+async function page(query, after, signal) {
+  return (await ask(`v1/kv?${query}${after ? `&page_token=${after}` : ""}`, { signal })).json();
+}
+
+// Adds keys and folders to the list. Returns the page token of the rest.
+async function addKeys(prefix, after, signal) {
+  const { items, next } = await page(`prefix=${prefix}&delimiter=/&limit=${PAGE_KEYS}`, after, signal);
+  for (const item of items) {
+    const key = encode(field(item, "key"));
+    const name = readable(key.slice(prefix.lastIndexOf("/") + 1) || key);
+    link(name, item.folder ? `#prefix=${key}` : `#prefix=${prefix}&key=${key}`);
+  }
+  $("listed").textContent = items.length || after || next ? "" : "There are no such keys.";
+  return next;
+}
+
+// The same for locks. It reads only the values of keys that expire.
+async function addLocks(prefix, after, signal) {
+  let [searched, found] = [0, 0];
+  do {
+    const { items, next } = await page(`prefix=${prefix}&order=ascending&limit=10000`, after, signal);
+    const expiring = items.filter((item) => item.expires_at_ms);
+    for (let at = 0; at < expiring.length; at += PAGE_KEYS) {
+      const some = expiring.slice(at, at + PAGE_KEYS);
+      for (const [index, result] of (await getAll(some, signal)).entries()) {
+        const [key, holder] = [encode(field(some[index], "key")), holderOf(result)];
+        if (!holder) continue;
+        link(readable(key), `#locks&prefix=${prefix}&key=${key}`, element("small", holder));
+        found++;
+      }
+    }
+    [searched, after] = [searched + items.length, next];
+    $("listed").textContent = `Locks: ${found} among ${searched} keys, at ${new Date().toLocaleTimeString()}.`;
+  } while (after && searched < SEARCHED_KEYS && found < PAGE_KEYS);
+  return after;
+}
+
+// The results of gets for these items. A value that doesn't fit into the answer is too large for a lock.
+async function getAll(items, signal) {
+  const body = JSON.stringify({ items: items.map(({ key, key_base64 }) => ({ get: { key, key_base64 } })) });
+  const { results } = await (await ask("v1/batch", { method: "POST", body, signal })).json();
+  const failed = results.find(({ status }) => ![200, 404, 413].includes(status));
+  if (failed) throw new Error(failed.error);
+  return results;
+}
+
+async function list(after) {
   listing.abort();
-  const { signal } = (listing = new AbortController());
-  const link = (text, hash) => $("keys").appendChild(element("li", "")).append(element("a", text, { href: hash }));
-  if (!token) {
+  const [{ signal }, { locks, prefix }] = [(listing = new AbortController()), place()];
+  if (!after) {
     $("keys").replaceChildren();
-    if (prefix) link("..", `#prefix=${prefix.replace(/[^/]*\/?$/, "")}`);
+    if (prefix && !locks) link("..", `#prefix=${prefix.replace(/[^/]*\/?$/, "")}`);
   }
   $("more").hidden = true;
   $("listed").textContent = "Listing…";
   try {
-    const query = `prefix=${prefix}&delimiter=/&limit=${PAGE_KEYS}${token ? `&page_token=${token}` : ""}`;
-    const { items, next } = await (await ask(`v1/kv?${query}`, { signal })).json();
-    for (const item of items) {
-      const key = encode(field(item, "key"));
-      const name = readable(key.slice(prefix.lastIndexOf("/") + 1) || key);
-      link(name, item.folder ? `#prefix=${key}` : `#prefix=${prefix}&key=${key}`);
-    }
-    $("listed").textContent = items.length || token || next ? "" : "There are no such keys.";
-    Object.assign($("more"), { hidden: !next, onclick: () => list(prefix, next) });
+    const next = await (locks ? addLocks : addKeys)(prefix, after, signal);
+    Object.assign($("more"), { hidden: !next, onclick: () => list(next) });
   } catch (error) {
     if (!signal.aborted) $("listed").textContent = error.message;
   }
@@ -137,13 +188,12 @@ function draw() {
   const { item, edited, owners } = shown;
   const bytes = field(item ?? {}, "value");
   const [text, structure] = [textOf(bytes), item?.content_type?.match(STRUCTURE)?.[1]];
-  const lock = item?.expires_at_ms && text?.match(LOCK);
   const facts = {
     Version: item?.version ?? "none: the key has no value",
     Expires: item && (item.expires_at_ms ? new Date(item.expires_at_ms).toLocaleString() : "never"),
     Type: structure ? `${structure} of Redis` : item?.content_type,
     Size: item && !structure && `${bytes.length} bytes`,
-    "Lock of": lock && (lock[1] ?? "a holder without a name"),
+    "Lock of": holderOf(item),
     Owners: owners.join(", "),
   };
   const known = Object.entries(facts).filter(([, fact]) => fact);
@@ -207,7 +257,7 @@ $("save").onclick = async () => {
 
 $("delete").onclick = async () => {
   const item = shown.item;
-  if (confirm(`Delete ${readable(shown.key)}?`) && (await write(item, "DELETE"))) list(place().prefix);
+  if (confirm(`Delete ${readable(shown.key)}?`) && (await write(item, "DELETE"))) list();
 };
 
 // ---- The address ------------------------------------------------------------------------------
@@ -215,10 +265,12 @@ $("delete").onclick = async () => {
 let listed = null;
 
 function follow() {
-  const { prefix, key } = place();
-  if (prefix !== listed) {
+  const { locks, prefix, key } = place();
+  if (`${locks} ${prefix}` !== listed) {
+    listed = `${locks} ${prefix}`;
     $("prefix").value = readable(prefix);
-    list((listed = prefix));
+    $("locks").checked = locks;
+    list();
   }
   if (key !== shown.key) show(key);
 }
@@ -226,9 +278,12 @@ function follow() {
 $("search").onsubmit = (event) => {
   event.preventDefault();
   listed = null;
-  history.pushState(null, "", `#prefix=${encode(new TextEncoder().encode($("prefix").value))}`);
+  const prefix = encode(new TextEncoder().encode($("prefix").value));
+  history.pushState(null, "", `#${$("locks").checked ? "locks&" : ""}prefix=${prefix}`);
   follow();
 };
+
+$("locks").onchange = () => $("search").requestSubmit();
 
 addEventListener("hashchange", follow);
 document.addEventListener("visibilitychange", watch);

@@ -1,14 +1,14 @@
 //! The ring on a web page: `GET /`. The page changes nothing.
 //!
 //! The server renders the page. Once a second it sends the parts that have changed, as [server-sent events][sse]. The
-//! page loads nothing from elsewhere. While no page is open, this costs nothing.
+//! page loads nothing from elsewhere.
 //!
 //! A store also has a page for its keys, `GET /keys`. That one is static, and its script is a client of the HTTP API.
 //!
 //! [sse]: https://html.spec.whatwg.org/multipage/server-sent-events.html
 
 mod draw;
-mod watcher;
+mod sampler;
 
 use super::super::failed::Failed;
 use super::query::Query;
@@ -27,10 +27,9 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::{Stream, StreamExt};
 use maud::{DOCTYPE, PreEscaped, html};
+use sampler::{Sample, Sampler};
 use std::convert::Infallible;
-use std::time::Duration;
 use tokio_stream::wrappers::WatchStream;
-use watcher::{Look, Watcher};
 
 /// The page may use only its own files, and no other page may embed it.
 const POLICY: (HeaderName, HeaderValue) = (
@@ -41,11 +40,9 @@ const POLICY: (HeaderName, HeaderValue) = (
     ),
 );
 
-/// How long the page waits for the first look at the ring.
-const FIRST_LOOK: Duration = Duration::from_millis(1500);
-
 /// The parts of the page that are kept up to date, by their ids.
-const PARTS: [&str; 7] = ["headline", "circle", "mark", "key", "nodes", "history", "groups"];
+const PARTS: [&str; 9] =
+    ["headline", "circle", "mark", "key", "nodes", "history", "changes", "doctor", "groups"];
 
 /// The routes of the page.
 pub(super) fn routes(location: &Location, store: Option<&Store>) -> Router {
@@ -58,7 +55,7 @@ pub(super) fn routes(location: &Location, store: Option<&Store>) -> Router {
     let ring = Router::new()
         .route("/", get(page))
         .route("/events", get(events))
-        .with_state(Watcher::new(location.clone(), store.map(|store| store.groups.clone())))
+        .with_state(Sampler::start(location.clone(), store.map(|store| &store.groups)))
         .route("/page.js", file("text/javascript", include_str!("page.js")))
         .route("/page.css", file("text/css", include_str!("page.css")));
     match store {
@@ -79,9 +76,15 @@ fn wanted(uri: &Uri) -> Result<Option<Vec<u8>>, Failed> {
     }
 }
 
-/// A part of the page. Before the first look, there is nothing to show in it.
-fn part(name: &str, location: &Location, look: Option<&Look>, key: Option<&[u8]>, access: &Access) -> String {
-    let Some(look) = look else {
+/// A part of the page. Before the first sample, there is nothing to show in it.
+fn part(
+    name: &str,
+    location: &Location,
+    sample: Option<&Sample>,
+    key: Option<&[u8]>,
+    access: &Access,
+) -> String {
+    let Some(sample) = sample else {
         let why =
             location.readiness().err().map_or("the ring does not answer yet".into(), |why| why.to_string());
         let waits = html! { p class="headline fair" { strong { "Not ready" } span { (why) } } };
@@ -91,39 +94,39 @@ fn part(name: &str, location: &Location, look: Option<&Look>, key: Option<&[u8]>
     match (name, key) {
         ("mark" | "key", None) => return String::new(),
         ("mark", Some(key)) => return draw::mark(key).into_string(),
-        ("key", Some(key)) => return draw::key(&look.layout, key, address).into_string(),
+        ("key", Some(key)) => return draw::key(&sample.layout, key, address).into_string(),
         ("groups", _) => {
-            let visible =
-                look.groups.iter().filter(|group| access.may_read(format!("{}/", group.name).as_bytes()));
+            let all = sample.groups.iter().flat_map(|(groups, _)| groups.iter());
+            let visible = all.filter(|group| access.may_read(format!("{}/", group.summary.name).as_bytes()));
             return draw::groups(&visible.collect::<Vec<_>>()).into_string();
         }
         _ => {}
     }
     let draw = || {
         let parts = [
-            ("headline", draw::headline(look)),
-            ("circle", draw::circle(look)),
-            ("nodes", draw::nodes(look, location.me())),
-            ("history", draw::history(look)),
+            ("headline", draw::headline(sample)),
+            ("circle", draw::circle(sample)),
+            ("nodes", draw::nodes(sample, location.me())),
+            ("history", draw::history(sample)),
+            ("changes", draw::events(sample)),
+            ("doctor", draw::doctor(sample)),
         ];
         parts.map(|(name, part)| (name, part.into_string())).into()
     };
-    look.drawn.get_or_init(draw).get(name).cloned().unwrap_or_default()
+    sample.drawn.get_or_init(draw).get(name).cloned().unwrap_or_default()
 }
 
 async fn page(
-    State(watcher): State<Watcher>,
+    State(sampler): State<Sampler>,
     Extension(access): Extension<Access>,
     uri: Uri,
 ) -> Result<Response, Failed> {
     let key = wanted(&uri)?;
-    let mut looks = watcher.watch();
-    let first = tokio::time::timeout(FIRST_LOOK, looks.wait_for(Option::is_some)).await;
-    let look = first.ok().and_then(|look| look.ok()?.clone());
+    let sample = sampler.open().await.borrow().clone();
     let live =
-        |name: &str| PreEscaped(part(name, &watcher.location, look.as_deref(), key.as_deref(), &access));
-    let ring = watcher.location.ring_name();
-    let has_keys = watcher.location.layout().is_some_and(|layout| layout.kind == Kind::Store);
+        |name: &str| PreEscaped(part(name, &sampler.location, sample.as_deref(), key.as_deref(), &access));
+    let ring = sampler.location.ring_name();
+    let has_keys = sampler.location.layout().is_some_and(|layout| layout.kind == Kind::Store);
     let typed =
         key.as_deref().filter(|key| can_be_typed(key)).map(String::from_utf8_lossy).unwrap_or_default();
     let page = html! {
@@ -137,7 +140,7 @@ async fn page(
                 script src="page.js" defer {}
             }
             body { main {
-                h1 { "Ring " (ring) @if has_keys { " · " a href="keys" { "Keys" } } }
+                h1 { "Ring " (ring) @if has_keys { " · " a href="keys" { "Keys" } " · " a href="keys#locks" { "Locks" } } }
                 p id="connection" role="status" hidden { "This node does not answer. The page shows what it last said." }
                 div id="headline" data-live role="status" { (live("headline")) }
                 div class="grid" {
@@ -159,6 +162,10 @@ async fn page(
                     }
                 }
                 div class="card" id="nodes" data-live { (live("nodes")) }
+                div class="grid halves" {
+                    section class="card" { h2 { "The last events" } div id="changes" data-live { (live("changes")) } }
+                    section class="card" { h2 { "What needs attention" } div id="doctor" data-live { (live("doctor")) } }
+                }
                 div id="groups" data-live { (live("groups")) }
             } }
         }
@@ -174,23 +181,21 @@ fn can_be_typed(key: &[u8]) -> bool {
 }
 
 async fn events(
-    State(watcher): State<Watcher>,
+    State(sampler): State<Sampler>,
     Extension(access): Extension<Access>,
     uri: Uri,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Failed> {
     let key = wanted(&uri)?;
-    let mut looks = watcher.watch();
-    let _in_a_ring = tokio::time::timeout(FIRST_LOOK, looks.wait_for(Option::is_some)).await.is_ok();
-    let (looks, location) = (WatchStream::new(looks), watcher.location);
+    let (samples, location) = (WatchStream::new(sampler.open().await), sampler.location);
     // A page that connects again gets all parts.
     let mut sent = PARTS.map(|_| None);
     // The stream ends with the user's right to see the ring.
     let user = access.clone();
-    let looks = looks.take_while(move |_| std::future::ready(user.check_some(Level::Read).is_ok()));
-    let events = looks.flat_map(move |look| {
+    let samples = samples.take_while(move |_| std::future::ready(user.check_some(Level::Read).is_ok()));
+    let events = samples.flat_map(move |sample| {
         let mut events = Vec::new();
         for (name, sent) in PARTS.into_iter().zip(&mut sent) {
-            let now = part(name, &location, look.as_deref(), key.as_deref(), &access);
+            let now = part(name, &location, sample.as_deref(), key.as_deref(), &access);
             if sent.as_ref() != Some(&now) {
                 events.push(Ok(Event::default().event(name).data(&now)));
                 *sent = Some(now);

@@ -20,7 +20,7 @@ fn table(folder: &Path) -> PathBuf {
 }
 
 /// A folder with 2,000 small values in its table, and 20 large ones in the first file of its journal. They are
-/// most of that file, so the collector leaves them there.
+/// most of that file, so the cleaner leaves them there.
 fn stored() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::start(folder.path().to_owned(), false, Some(1 << 40)).unwrap();
@@ -152,7 +152,7 @@ fn a_damaged_table_costs_only_its_segments_but_these_wholly() {
             engine.data.seal_with_journal().unwrap();
             engine.data.wait_for_flushes().unwrap();
         };
-        // Large values are most of their file. Otherwise the collector could move them to the journal's end.
+        // Large values are most of their file. Otherwise the cleaner could move them to the journal's end.
         store((0..800).flat_map(|key| everywhere(key, 1, if key < 16 { 50_000 } else { 100 })).collect());
         // Each table gets a few blocks, and a newer one has a record of each segment.
         engine.data.records.tree.rewrite(1).unwrap();

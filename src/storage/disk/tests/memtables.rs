@@ -139,14 +139,14 @@ fn each_checkpoint_on_the_disk_is_exact_whenever_its_reads_are_done() {
 }
 
 #[test]
-fn the_collector_takes_no_replaced_value_for_a_damaged_one() {
+fn the_cleaner_takes_no_replaced_value_for_a_damaged_one() {
     // The first file is full, and most of it is garbage.
     let (engine, _folder) = flushed(&[large(1, 1, 900_000), large(2, 1, 2000)]);
     engine.merge(&[large(1, 2, 900_000)]).unwrap();
     seal(&engine);
     engine.data.flushed.store(engine.data.records.flush().unwrap().unwrap().file, Ordering::Release);
     engine.merge(&[large(2, 3, 10)]).unwrap();
-    assert!(collector::collect(&engine.data).unwrap());
+    assert!(cleaner::clean(&engine.data).unwrap());
     assert!(engine.data.writer.lock().damaged.is_empty());
 }
 

@@ -75,7 +75,7 @@ fn space_of_deleted_values_comes_back() {
 }
 
 #[test]
-fn little_garbage_is_collected_only_if_space_is_short() {
+fn little_garbage_is_cleaned_only_if_space_is_short() {
     let (engine, _folder) = fresh();
     for key in 0..40 {
         engine.merge(&[large(key, 1, 60_000)]).unwrap();
@@ -86,9 +86,9 @@ fn little_garbage_is_collected_only_if_space_is_short() {
     }
     flush(&engine);
     let first = |engine: &DiskEngine| files(engine)[0];
-    assert!(!collector::collect(&engine.data).unwrap());
+    assert!(!cleaner::clean(&engine.data).unwrap());
     assert_eq!(first(&engine), 1);
     engine.delete_unneeded_files(u64::MAX).unwrap();
-    until("all old files are collected", || first(&engine) > 2);
+    until("all old files are cleaned", || first(&engine) > 2);
     assert_eq!(all(&engine, slot(1), 1 << 20).len(), 40);
 }

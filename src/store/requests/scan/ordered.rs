@@ -1,7 +1,7 @@
 //! Ordered scans: reads the stretches that a [`Merge`] wants, and then the values of the keys that it returns.
 
 use super::{GROUP, Message, Requests, STRETCH_TIMEOUT, Stopped, Wanted};
-use crate::core::coordinator::{Operation, Request};
+use crate::core::coordinator::{Operation, Reply, Request};
 use crate::core::record::{FOLDER_CONTENT_TYPE, Record};
 use crate::core::request::ordered::Merge;
 use crate::core::request::question::Stretch;
@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The number of calls to one owner that read first pages at the same time.
+/// The most concurrent calls to one owner for the first pages of stretches.
 const GROUPS: usize = 4;
 
 /// Fewer stretches are not worth a call of their own.
@@ -129,7 +129,7 @@ impl Requests {
         let request = Request { fallback_to_one: wanted.fallback_to_one, ..request };
         let deadline = wanted.deadline.into_iter().fold(Instant::now() + STRETCH_TIMEOUT, Instant::min);
         match self.carry_out_own(self.call(0, request, deadline), false).await {
-            Ok(reply) => Ok(Some((key, reply.clone().into_record(), reply.consistency))),
+            Ok(reply @ Reply { consistency, .. }) => Ok(Some((key, reply.into_record(), consistency))),
             Err(StoreError::NotFound) => Ok(None),
             Err(StoreError::ValueLost(_)) => Ok(Some((key, listed.lost(), Consistency::All))),
             Err(error) => Err(error),

@@ -32,16 +32,16 @@ pub(crate) async fn run(load: Load, mode: Mode) -> Result<(), Failure> {
     let extent = load.requests.map_or(Extent::Time(load.seconds), Extent::Requests);
     let history = Arc::new(Mutex::new(History::default()));
     let began = Instant::now();
-    let mut watching = None;
+    let mut sampling = None;
     if load.report.is_some() {
         nodes::look(&client, &history, began).await;
-        watching = Some(tokio::spawn(nodes::watch(client.clone(), history.clone(), began)));
+        sampling = Some(tokio::spawn(nodes::sample(client.clone(), history.clone(), began)));
     }
     let outcome = Phase::start("measure", &load, &client, workload, extent).end().await?;
     let nodes = client.layout().members.len();
     report::print(&load, mode, nodes, &outcome)?;
-    if let (Some(path), Some(watching)) = (&load.report, watching) {
-        watching.abort();
+    if let (Some(path), Some(sampling)) = (&load.report, sampling) {
+        sampling.abort();
         // The nodes have counted more requests since the last look.
         nodes::look(&client, &history, began).await;
         let history = history.lock().unwrap_or_else(PoisonError::into_inner);

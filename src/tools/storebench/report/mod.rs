@@ -1,7 +1,7 @@
 //! Prints the result, as text or as JSON.
 
+mod html;
 pub(crate) mod nodes;
-mod page;
 pub(crate) mod tally;
 mod timeline;
 
@@ -66,7 +66,7 @@ pub(crate) fn write(
         )
     };
     let page =
-        page::html(&as_text(load, mode, nodes, outcome), outcome, history).map_err(|error| failed(&error))?;
+        html::html(&as_text(load, mode, nodes, outcome), outcome, history).map_err(|error| failed(&error))?;
     fs::write(path, page).map_err(|error| failed(&error))
 }
 

@@ -1,4 +1,4 @@
-//! Watches the nodes during a measurement: how many requests each coordinates, and when one joins, leaves or dies.
+//! Samples the nodes during a measurement: how many requests each coordinates, and when one joins, leaves or dies.
 
 use crate::client::Client;
 use crate::wire::location::{NodeState, StatusResponse};
@@ -75,7 +75,7 @@ pub(crate) async fn look(client: &Client, history: &Mutex<History>, began: Insta
 }
 
 /// Adds to the history until the task is aborted.
-pub(crate) async fn watch(client: Arc<Client>, history: Arc<Mutex<History>>, began: Instant) {
+pub(crate) async fn sample(client: Arc<Client>, history: Arc<Mutex<History>>, began: Instant) {
     let mut every = tokio::time::interval(EVERY);
     loop {
         every.tick().await;

@@ -11,12 +11,12 @@ use crate::tools::storectl::TOOL;
 use crate::tools::storectl::ring::status::fresh_table;
 use crate::tools::storectl::shared::database;
 use crate::tools::storectl::shared::target::Target;
+use crate::wire::bearer::BearerToken;
 use crate::wire::convert;
 use crate::wire::location::location_service_client::LocationServiceClient;
 use crate::wire::location::{GetUsersRequest, SetUsersRequest};
 use crate::wire::status::never_sent;
 use crate::wire::tls::{AUTHORITY, CERTIFICATE, TOKEN};
-use crate::wire::token::Token;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
@@ -151,7 +151,7 @@ impl UserCommand {
                 }
                 save.check(target, name)?;
                 let ring = client.layout().name.clone();
-                let token = (name != CERTIFIED).then(|| Token::generate(&ring, name));
+                let token = (name != CERTIFIED).then(|| BearerToken::generate(&ring, name));
                 let mut is_new = false;
                 change(&client, |users| add(users, name, right, token.as_deref()).map(|new| is_new = new))
                     .await?;
@@ -187,7 +187,7 @@ impl UserCommand {
             UserCommand::Token { name, save } => {
                 must_have_tokens(name)?;
                 save.check(target, name)?;
-                let token = Token::generate(&client.layout().name, name);
+                let token = BearerToken::generate(&client.layout().name, name);
                 change(&client, |users| {
                     let user = users.all.get_mut(name).ok_or_else(|| no_user(name))?;
                     // On a retry, the first try may have succeeded.
@@ -214,7 +214,7 @@ impl Save {
             return refuse("users need a ring with TLS: give your certificate with --tls".into());
         }
         let there = fs::read_to_string(folder.join(TOKEN)).unwrap_or_default();
-        match Token::parse(there.trim()) {
+        match BearerToken::parse(there.trim()) {
             Some(other) if other.user != user => refuse(format!(
                 "{} has the token of user {}: choose another folder",
                 folder.display(),
@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn users_and_rights_are_added_and_removed() {
-        let (mut users, token) = (Users::default(), Token::generate("a", "jobs"));
+        let (mut users, token) = (Users::default(), BearerToken::generate("a", "jobs"));
         let args = |right, prefix: &[&str]| RightArgs {
             right,
             database: None,

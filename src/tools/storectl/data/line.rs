@@ -106,7 +106,7 @@ pub(crate) fn read(line: &[u8]) -> Result<Line, String> {
         return Err("it is not a JSON object like {\"key\":\"a\",\"value\":\"apple\"}".into());
     }
     let fields: Fields<'_> = serde_json::from_slice(line).map_err(|error| {
-        let said = error.to_string();
+        let said = crate::cli::text::excerpt(&error);
         let said = said.rsplit_once(" at line ").map_or(said.as_str(), |(said, _where)| said);
         format!("{said}, at column {}", error.column())
     })?;

@@ -94,7 +94,10 @@ async fn table(client: &Client, group: &str) -> Result<GroupTable, Failure> {
 
 fn columns<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header).add_rows(rows);
+    table
+        .load_style(presets::NOTHING)
+        .set_header(header)
+        .add_rows(rows.map(|row| row.map(|cell| cli::text::one_line(&cell))));
     table.trim_fmt()
 }
 

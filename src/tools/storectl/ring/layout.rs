@@ -39,7 +39,7 @@ impl Ring {
             let mut row = vec![
                 format!("{:.8}", member.id),
                 member.address.to_string(),
-                member.zone.clone(),
+                text::one_line(&member.zone),
                 member.weight.to_string(),
                 segments[index].to_string(),
                 primaries[index].to_string(),
@@ -49,7 +49,7 @@ impl Ring {
             table.add_row(row);
         }
         let (name, phase, epoch, count) =
-            (&layout.name, layout.phase.name(), layout.epoch, layout.segments.get());
+            (text::one_line(&layout.name), layout.phase.name(), layout.epoch, layout.segments.get());
         let replicas = convert::replicas_to(layout.replicas);
         let replicas = if replicas == 0 {
             "a replica on every node".into()
@@ -103,5 +103,6 @@ async fn announcements(client: &Client) -> Result<BTreeMap<NodeId, Announcement>
 /// The address of the service and the labels, in one line.
 fn described(announcement: &Announcement) -> String {
     let labels = announcement.labels().iter().map(|(name, value)| format!("{name}={value}"));
-    announcement.service().map(str::to_owned).into_iter().chain(labels).collect::<Vec<_>>().join(" ")
+    let parts: Vec<_> = announcement.service().map(str::to_owned).into_iter().chain(labels).collect();
+    text::one_line(&parts.join(" "))
 }

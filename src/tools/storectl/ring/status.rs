@@ -1,11 +1,11 @@
 //! `storectl status`: one line about the ring, and a table of its nodes.
 
-use super::upgrade::UNFINISHED;
 use crate::cli::options::Care;
 use crate::cli::text::counted;
 use crate::cli::{self, Exit, Failure, notice, text};
 use crate::client::{ScanOptions, Scanned};
 use crate::core::ring::layout::Phase;
+use crate::gateway::doctor::UNFINISHED;
 use crate::gateway::json::{self as told, from_median, id, phase, state, without_quorum};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::keys::ls;
@@ -113,7 +113,11 @@ pub(crate) fn headline(status: &StatusResponse, stuck: usize, short: usize) -> S
         0 => "a replica on every node".to_owned(),
         n => counted(n.into(), "replica"),
     };
-    let mut line = format!("ring {}: {nodes}, {replicas}, may lose {}", status.ring, status.may_lose);
+    let mut line = format!(
+        "ring {}: {nodes}, {replicas}, may lose {}",
+        crate::cli::text::one_line(&status.ring),
+        status.may_lose
+    );
     let have = |n| if n == 1 { "has" } else { "have" };
     if stuck > 0 {
         line += &format!("; {stuck} of {} segments {} no quorum", status.segments, have(stuck));

@@ -13,10 +13,6 @@ use std::io::IsTerminal;
 use std::time::Duration;
 use tonic::{Code, Request};
 
-/// What `status` and `doctor` say until the upgrade is finished.
-pub(super) const UNFINISHED: &str = "transactions are off, and MULTI, MSET and other commands for several keys are not \
-    atomic, because this ring is still open to older versions: upgrade all nodes, then run `storectl finish-upgrade`";
-
 const NO_WAY_BACK: &str = "this ends the way back: version 0.2.0 and older can never run in this ring again";
 
 /// Longer than a node waits for the members to agree, so that its answer arrives.
@@ -43,7 +39,7 @@ impl FinishUpgrade {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let client = target.client().await?;
         let layout = client.layout();
-        let ring = &layout.name;
+        let ring = cli::text::one_line(&layout.name);
         if layout.kind == Kind::Location {
             return cli::print(format!("ring {ring} stores no keys, so there is nothing to finish"));
         }

@@ -20,7 +20,7 @@ use crate::request::machine::Outcome;
 use crate::request::quorum::Consistency;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Epoch;
-use crate::transaction::{Lock, MAX_READ_BYTES, MAX_USED_BYTES, Ran, Step, Transaction};
+use crate::transaction::{LockStep, MAX_READ_BYTES, MAX_USED_BYTES, Ran, Step, Transaction};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -150,7 +150,7 @@ impl Attempt {
                 let key = self.transaction.keys().get(at);
                 let needs_value = key.is_some_and(|key| key.usage.needs_value);
                 let condition = key.and_then(|key| Some(key.condition?.1));
-                Step::Lock(Lock { age: self.age, position: at as u32, needs_value, condition })
+                Step::Lock(LockStep { age: self.age, position: at as u32, needs_value, condition })
             }
             (Stage::Write, Some(record)) => Step::Propose(record.clone()),
             (Stage::Write, None) => Step::Release(version),

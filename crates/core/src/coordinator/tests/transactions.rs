@@ -6,7 +6,7 @@ use crate::record::intent::{AttemptId, Intent, aborted, is_decision};
 use crate::replica::engine::Engine;
 use crate::request::question::{Direction, Stretch};
 use crate::ring::protocol::TRANSACTIONS;
-use crate::transaction::{Item, Lock, Step, Transaction};
+use crate::transaction::{Item, LockStep, Step, Transaction};
 use std::collections::BTreeSet;
 
 /// An attempt of another leader.
@@ -54,7 +54,7 @@ impl Rig {
     }
 
     fn lock_for_other(&mut self) -> Version {
-        let lock = Lock { age: version(1), position: 0, needs_value: true, condition: None };
+        let lock = LockStep { age: version(1), position: 0, needs_value: true, condition: None };
         self.step_of_other(Step::Lock(lock)).unwrap().version
     }
 
@@ -265,6 +265,34 @@ fn a_patient_transaction_asks_again_for_a_key_whose_coordinator_is_overloaded() 
     assert!(rig.forwards.iter().all(|(.., request)| request.lock().is_some()));
     rig.pass(20 * TIMEOUT_MS);
     assert!(!rig.failure(0).is_unknown());
+}
+
+#[test]
+fn an_attempt_goes_on_after_a_node_has_passed_back_a_renewal_until_its_deadline() {
+    let mut rig = Rig::transacting(OUTSIDER);
+    rig.submit([transfer()]);
+    let locks = take(&mut rig.forwards);
+    for _ in 0..100 {
+        rig.pass(5);
+        while !rig.forwards.is_empty() {
+            rig.reply(A, Err(Failure::PassedBack(rig.layout.epoch)));
+        }
+    }
+    rig.forwards = locks;
+    let mut has_proposed = false;
+    while rig.results[0].is_none() {
+        if let Some((_, _, Request { operation: Operation::Step(_, step), .. })) = rig.forwards.first() {
+            has_proposed |= matches!(**step, Step::Propose(_));
+            let value = if matches!(**step, Step::Lock(_)) { "0".into() } else { Bytes::new() };
+            rig.reply(
+                A,
+                Ok(Reply { value, ..Reply::new(RequestKind::Step, version(1), Consistency::Quorum, 1) }),
+            );
+        }
+        rig.pass(5);
+    }
+    assert!(has_proposed && matches!(rig.results[0], Some(Ok(_))), "{:?}", rig.results);
+    rig.pass(5 * TIMEOUT_MS);
 }
 
 #[test]

@@ -163,7 +163,7 @@ fn a_member_that_is_down_for_long_is_removed_if_a_majority_agrees() {
     let ring = ring_of(4, 3, 8);
     let down: &dyn Fn(NodeId) -> Liveness = &|id| if id.0 == 2 { Liveness::Down } else { Liveness::Up };
     for at in 0..=300 {
-        planner.watch(&ring, secs(f64::from(at)), down);
+        planner.observe(&ring, secs(f64::from(at)), down);
         assert_eq!(planner.next(&ring, secs(f64::from(at)), down), None);
     }
     let change = planner.next(&ring, secs(301.0), down).unwrap();
@@ -282,7 +282,7 @@ fn nothing_changes_while_a_segment_has_too_few_live_owners_to_gather_from() {
     assert_eq!(leave(&mut ChangePlanner::new(Patience::default()), &ring, 2, &down(&[3, 4])), None);
     let mut planner = ChangePlanner::new(Patience::default());
     for at in 0..=302 {
-        planner.watch(&ring, secs(f64::from(at)), &down(&[3, 4]));
+        planner.observe(&ring, secs(f64::from(at)), &down(&[3, 4]));
         let change = planner.next(&ring, secs(f64::from(at)), &down(&[3, 4]));
         assert_eq!(change, None, "the dead members can't be replaced");
     }
@@ -461,7 +461,7 @@ fn a_ring_without_data_removes_a_dead_member_after_seconds_unless_a_time_is_set(
     let check = |ring: &Layout, patience: Patience, expected: Option<u32>| {
         let (mut planner, liveness) = (ChangePlanner::new(patience), down(&[3]));
         let removed = (0..400).find(|at| {
-            planner.watch(ring, secs(f64::from(*at)), &liveness);
+            planner.observe(ring, secs(f64::from(*at)), &liveness);
             planner.next(ring, secs(f64::from(*at)), &liveness).is_some()
         });
         assert_eq!(removed, expected);

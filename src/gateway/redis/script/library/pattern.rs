@@ -56,7 +56,7 @@ pub(super) struct Search<'a> {
 struct State<'a> {
     /// The offset in the text.
     at: usize,
-    /// What is left of the pattern.
+    /// The rest of the pattern.
     rest: &'a [u8],
     /// The number of captures that have begun.
     captures: usize,

@@ -91,7 +91,11 @@ impl Restore {
         let bytes = self.check(&index)?;
         let keys = counted(index.keys(), "key");
         let as_of = index.as_of_ms.map_or("an interrupted backup".into(), text::utc);
-        let what = format!("{} has {keys} of ring {}, as of {as_of}", folder.display(), index.ring);
+        let what = format!(
+            "{} has {keys} of ring {}, as of {as_of}",
+            folder.display(),
+            crate::cli::text::one_line(&index.ring)
+        );
         let lost = index.parts.iter().flatten().flat_map(Part::lost);
         let lost = lost.inspect(|key| lost::report(key, NOT_SAVED)).count() as u64;
         if self.check {

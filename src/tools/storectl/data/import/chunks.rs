@@ -74,7 +74,12 @@ impl Chunks {
         self.chunk.end
     }
 
-    /// Adds the next entry, which had so many bytes in the input. It is a line, empty, or broken.
+    /// Whether the import goes on after a broken entry of a file.
+    pub(super) fn keeps_going(&self) -> bool {
+        self.keep_going
+    }
+
+    /// Adds the next entry, which had this length in the input. It is a line, empty, or broken.
     pub(super) fn add(&mut self, entry: Result<Option<Line>, String>, bytes: u64) -> Result<(), Failure> {
         let number = self.end().lines + 1;
         match entry {

@@ -22,7 +22,7 @@ pub(super) fn read(input: impl Read, versions: bool, chunks: &mut Chunks) -> Res
         }
         let number = chunks.end().lines + 1;
         let unreadable = |error| Failure::new(Exit::Usage, format!("can't read line {number}: {error}"));
-        let bytes = next(&mut input, &mut text).map_err(unreadable)?;
+        let bytes = next(&mut input, &mut text, chunks.keeps_going()).map_err(unreadable)?;
         if bytes == 0 {
             return Ok(());
         }
@@ -31,11 +31,12 @@ pub(super) fn read(input: impl Read, versions: bool, chunks: &mut Chunks) -> Res
     }
 }
 
-/// Reads the next line and returns its length. Of a line that is too long, `text` gets only the beginning.
-fn next(input: &mut impl BufRead, text: &mut Vec<u8>) -> io::Result<u64> {
+/// Reads the next line and returns its length. Of a line that is too long, `text` gets only the beginning. Its rest
+/// is read only if the import `keeps_going`, because it may never end.
+fn next(input: &mut impl BufRead, text: &mut Vec<u8>, keeps_going: bool) -> io::Result<u64> {
     text.clear();
     let read = input.take(MAX_LINE_BYTES + 1).read_until(b'\n', text)? as u64;
-    match read > MAX_LINE_BYTES && !text.ends_with(b"\n") {
+    match keeps_going && read > MAX_LINE_BYTES && !text.ends_with(b"\n") {
         true => Ok(read + input.skip_until(b'\n')? as u64),
         false => Ok(read),
     }
@@ -44,7 +45,7 @@ fn next(input: &mut impl BufRead, text: &mut Vec<u8>) -> io::Result<u64> {
 /// Parses a line with this length; `None` if it is empty.
 fn parsed(text: &[u8], bytes: u64, versions: bool) -> Result<Option<Line>, String> {
     if bytes > MAX_LINE_BYTES {
-        return Err(format!("it has {bytes} bytes, and the limit is {MAX_LINE_BYTES}"));
+        return Err(format!("it has more than the limit of {MAX_LINE_BYTES} bytes"));
     }
     let text = text.trim_ascii();
     if text.is_empty() {
@@ -111,10 +112,13 @@ mod tests {
         let read = chunks(long.as_bytes(), LinePosition::default(), true);
         assert_eq!(read.iter().flat_map(numbers).collect::<Vec<_>>(), [2]);
         assert_eq!(read.last().unwrap().end, LinePosition { lines: 2, bytes: long.len() as u64 });
-        let stopped = chunks(long.as_bytes(), LinePosition::default(), false);
-        assert!(
-            stopped.last().unwrap().stop.as_ref().unwrap().message.contains("line 1: it has 8388618 bytes")
-        );
+    }
+
+    #[test]
+    fn a_line_without_an_end_is_refused_at_the_limit() {
+        let from = (LinePosition::default(), Some("line"), false);
+        let stopped = collect(from, |chunks| read(io::repeat(b'x'), false, chunks));
+        assert!(stopped.last().unwrap().stop.as_ref().unwrap().message.contains("line 1: it has more than"));
     }
 
     #[test]

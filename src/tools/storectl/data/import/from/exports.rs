@@ -5,14 +5,15 @@ use crate::cli::text::{counted, from_base64};
 use crate::cli::{Exit, Failure, notice};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::data::import::chunks::Chunks;
-use crate::tools::storectl::data::import::lines::BYTE_ORDER_MARK;
+use crate::tools::storectl::data::import::lines::{BYTE_ORDER_MARK, MAX_LINE_BYTES};
 use crate::tools::storectl::data::line::Line;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::de::IoRead;
+use std::cell::Cell;
 use std::fmt;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 
 /// A key in either export. Values are in base64, and so are the keys of etcd.
 #[derive(Deserialize)]
@@ -29,6 +30,8 @@ struct Entry {
 struct Entries<'a> {
     chunks: &'a mut Chunks,
     key: fn(&str) -> Result<Bytes, String>,
+    /// The bytes that the next entry may still have.
+    room: &'a Cell<u64>,
     /// How many have a lease or flags, which the ring can't keep.
     with_more: u64,
     /// Whether any has a value that is not empty.
@@ -37,9 +40,25 @@ struct Entries<'a> {
     stop: Option<Failure>,
 }
 
+/// Fails when an entry passes its limit. The parser would otherwise keep a text of any length in memory.
+struct Limited<'a, R> {
+    input: R,
+    room: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for Limited<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        let too_long = || io::Error::other(format!("an entry has more than {MAX_LINE_BYTES} bytes"));
+        self.room.set(self.room.get().checked_sub(count as u64).ok_or_else(too_long)?);
+        Ok(count)
+    }
+}
+
 pub(super) fn etcd(input: impl Read, chunks: &mut Chunks) -> Result<(), Failure> {
-    let mut entries = Entries { chunks, key: from_base64, with_more: 0, has_values: false, stop: None };
-    let read = document(input, |json| json.deserialize_map(Answer(&mut entries)));
+    let room = &Cell::new(MAX_LINE_BYTES);
+    let mut entries = Entries { chunks, key: from_base64, room, with_more: 0, has_values: false, stop: None };
+    let read = document(Limited { input, room }, |json| json.deserialize_map(Answer(&mut entries)));
     let lost = "a lease, whose time is not in the export: such keys stay until they are deleted";
     if entries.end(read, "etcdctl get \"\" --prefix -w json", lost)? {
         return Err(Failure::new(
@@ -51,9 +70,16 @@ pub(super) fn etcd(input: impl Read, chunks: &mut Chunks) -> Result<(), Failure>
 }
 
 pub(super) fn consul(input: impl Read, chunks: &mut Chunks) -> Result<(), Failure> {
-    let mut entries =
-        Entries { chunks, key: |key| Ok(key.to_owned().into()), with_more: 0, has_values: false, stop: None };
-    let read = document(input, |json| json.deserialize_seq(&mut entries));
+    let room = &Cell::new(MAX_LINE_BYTES);
+    let mut entries = Entries {
+        chunks,
+        key: |key| Ok(key.to_owned().into()),
+        room,
+        with_more: 0,
+        has_values: false,
+        stop: None,
+    };
+    let read = document(Limited { input, room }, |json| json.deserialize_seq(&mut entries));
     entries.end(read, "consul kv export", "flags, which thrifty doesn't keep")
 }
 
@@ -104,6 +130,7 @@ impl<'de> Visitor<'de> for &mut Entries<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         while let Some(entry) = list.next_element()? {
+            self.room.set(MAX_LINE_BYTES);
             self.stop = self.add(entry).err();
             if self.stop.is_some() {
                 return Err(A::Error::custom("stopped"));

@@ -1,6 +1,6 @@
 //! Frees the space of values in the journal that were replaced or deleted.
 //!
-//! The engine knows how many bytes of each file are still needed. When a third of all is garbage, the collector takes
+//! The engine knows how many bytes of each file are still needed. When a third of all is garbage, the cleaner takes
 //! the file with the most. It writes what is needed again, at the end of the journal, and deletes the file. While the
 //! disk is nearly full, it does so for less garbage, too.
 
@@ -15,20 +15,20 @@ use crate::storage::engine::codec;
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
-/// The collector begins when a third of all bytes is garbage.
+/// The cleaner begins when a third of all bytes is garbage.
 const GARBAGE: u64 = 3;
 
 /// While the disk is nearly full, it begins when a sixteenth of one file is garbage.
 const GARBAGE_IF_SHORT: u64 = 16;
 
-/// The collector writes about this many bytes at once. Other writes wait meanwhile.
+/// The cleaner writes about this many bytes at once. Other writes wait meanwhile.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// A stored key and its record that were found in the journal, and where the record ends there.
 type Found = (Vec<u8>, Record, Position);
 
 /// Moves the values of one file and deletes it, if that is worth it.
-pub(super) fn collect(data: &Data) -> Result<bool, StorageError> {
+pub(super) fn clean(data: &Data) -> Result<bool, StorageError> {
     data.seal_after_damage()?;
     delete_unneeded(data)?;
     let Some(file) = choose(data, data.free_bytes()?) else {

@@ -1,10 +1,10 @@
 //! How a replica removes records that are no longer needed. [`collection`](crate::replica::collection) says when a key
 //! may be removed with its version. The space of a value is free earlier.
 
-use super::{Refusal, Replica};
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
 use crate::replica::engine::{Dead, Engine, Entry, Sender};
+use crate::replica::{Refusal, Replica};
 use crate::ring::layout::Layout;
 use crate::ring::token::{Epoch, Segment, Slot, Token};
 use crate::watch::hint::{Hint, HintKind};
@@ -114,3 +114,6 @@ impl<E: Engine> Replica<E> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -19,10 +19,10 @@ type During = Box<dyn FnOnce() + Send>;
 
 /// An engine whose merges can be stopped before they do anything.
 #[derive(Default)]
-pub struct Gated {
+pub struct FaultyEngine {
     pub engine: SimulatedEngine,
     /// Each merge waits here twice: once when it arrives, and once before it continues.
-    pub gate: OnceLock<Arc<Barrier>>,
+    pub barrier: OnceLock<Arc<Barrier>>,
     /// Runs during the next read of a record.
     pub during_read: Mutex<Option<During>>,
     /// Whether the engine's own threads have died.
@@ -32,7 +32,7 @@ pub struct Gated {
     pub lost: Lost,
 }
 
-impl Engine for Gated {
+impl Engine for FaultyEngine {
     fn lost(&self) -> Lost {
         self.lost.clone()
     }
@@ -48,9 +48,9 @@ impl Engine for Gated {
     }
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
-        if let Some(gate) = self.gate.get() {
-            gate.wait();
-            gate.wait();
+        if let Some(barrier) = self.barrier.get() {
+            barrier.wait();
+            barrier.wait();
         }
         self.engine.merge(entries)
     }

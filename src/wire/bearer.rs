@@ -1,4 +1,4 @@
-//! Tokens: the secrets by which users of a ring identify themselves.
+//! Bearer tokens: the secrets by which users of a ring identify themselves.
 //!
 //! A token is `RING~USER~SECRET`. Clients send it with each call, in the header `authorization: Bearer TOKEN`.
 
@@ -7,7 +7,7 @@ use tonic::codegen::http::header::AUTHORIZATION;
 
 /// A token. The secret is only checked as a part of the whole text.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Token<'a> {
+pub struct BearerToken<'a> {
     /// The name of the ring.
     pub ring: &'a str,
     /// The name of the user.
@@ -18,24 +18,24 @@ pub struct Token<'a> {
 
 /// The header `authorization` has something else than a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct NoToken;
+pub struct NoBearerToken;
 
-impl<'a> Token<'a> {
+impl<'a> BearerToken<'a> {
     /// Reads a token; `None` if it does not have this form.
     pub fn parse(text: &'a str) -> Option<Self> {
         let mut parts = text.split('~');
         let (ring, user, secret) = (parts.next()?, parts.next()?, parts.next()?);
         let whole = ![ring, user, secret].contains(&"") && parts.next().is_none();
         let plain = text.bytes().all(|byte| byte.is_ascii_graphic());
-        (whole && plain).then_some(Token { ring, user, text })
+        (whole && plain).then_some(BearerToken { ring, user, text })
     }
 
     /// The token that a request has sent; `None` if it has no such header. Fails if the header has no token.
-    pub fn of(headers: &'a HeaderMap) -> Result<Option<Self>, NoToken> {
+    pub fn of(headers: &'a HeaderMap) -> Result<Option<Self>, NoBearerToken> {
         let Some(header) = headers.get(AUTHORIZATION) else { return Ok(None) };
         let parts = header.to_str().ok().and_then(|text| text.split_once(' '));
         let bearer = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        bearer.and_then(|(_, text)| Token::parse(text.trim())).map(Some).ok_or(NoToken)
+        bearer.and_then(|(_, text)| BearerToken::parse(text.trim())).map(Some).ok_or(NoBearerToken)
     }
 
     /// Makes a new token. Its secret has 256 random bits.
@@ -51,17 +51,19 @@ mod tests {
 
     #[test]
     fn a_token_names_its_ring_and_its_user() {
-        let (one, other) = (Token::generate("my.ring", "jobs"), Token::generate("my.ring", "jobs"));
+        let (one, other) =
+            (BearerToken::generate("my.ring", "jobs"), BearerToken::generate("my.ring", "jobs"));
         assert_ne!(one, other);
         let read = |header: &str| {
             let headers = HeaderMap::from_iter([(AUTHORIZATION, header.parse().unwrap())]);
-            Token::of(&headers).map(|token| token.map(|token| (token.ring.to_owned(), token.user.to_owned())))
+            BearerToken::of(&headers)
+                .map(|token| token.map(|token| (token.ring.to_owned(), token.user.to_owned())))
         };
-        assert!(Token::of(&HeaderMap::new()).is_ok_and(|token| token.is_none()));
+        assert!(BearerToken::of(&HeaderMap::new()).is_ok_and(|token| token.is_none()));
         let names = Ok(Some(("my.ring".to_owned(), "jobs".to_owned())));
         assert_eq!((read(&format!("Bearer {one}")), read(&format!("bearer  {one}"))), (names.clone(), names));
         for bad in ["", "Bearer", "Bearer ", "Bearer a~b", "Bearer a~b~", "Bearer a~b~c~d", "Basic a~b~c"] {
-            assert_eq!(read(bad), Err(NoToken), "{bad}");
+            assert_eq!(read(bad), Err(NoBearerToken), "{bad}");
         }
     }
 }

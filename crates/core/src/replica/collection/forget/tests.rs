@@ -1,7 +1,7 @@
 //! Tests of collection: random steps on three replicas try to bring a deleted value back.
 
-use super::*;
 use crate::replica::engine::simulated::SimulatedEngine;
+use crate::replica::*;
 use crate::testing::{member, ring_of};
 use proptest::prelude::*;
 

@@ -86,12 +86,12 @@ pub struct Cursor {
 }
 
 /// Reads a page token in a ring with this number of segments.
-pub fn page_token(token: &Bytes, segments: SegmentCount) -> Result<Cursor, Malformed> {
-    let Some((&FORMAT, rest)) = token.split_first() else { return Err(Malformed::PageToken) };
+pub fn page_token(bytes: &Bytes, segments: SegmentCount) -> Result<Cursor, Malformed> {
+    let Some((&FORMAT, rest)) = bytes.split_first() else { return Err(Malformed::PageToken) };
     let (number, after) = rest.split_first_chunk().ok_or(Malformed::PageToken)?;
     let cursor = Cursor {
         segment: Segment(u16::from_be_bytes(*number)),
-        after: token.slice(token.len() - after.len()..),
+        after: bytes.slice(bytes.len() - after.len()..),
     };
     let fits = match cursor.after.is_empty() {
         true => cursor.segment.index() < segments.get(),
@@ -114,9 +114,9 @@ mod tests {
         let segments = SegmentCount::new(64).unwrap();
         let after = Bytes::from("a key");
         let cursor = Cursor { segment: segments.segment(Token::of(&after)), after };
-        let token = page_token_to(&cursor);
-        assert_eq!(page_token(&token, segments), Ok(cursor.clone()));
-        assert_eq!(page_token(&token, SegmentCount::new(1024).unwrap()), Err(Malformed::PageToken));
+        let bytes = page_token_to(&cursor);
+        assert_eq!(page_token(&bytes, segments), Ok(cursor.clone()));
+        assert_eq!(page_token(&bytes, SegmentCount::new(1024).unwrap()), Err(Malformed::PageToken));
         let begin = Cursor { segment: Segment(63), after: Bytes::new() };
         assert_eq!(page_token(&page_token_to(&begin), segments), Ok(begin));
         let too_long = Cursor { after: vec![0; MAX_KEY_BYTES + 1].into(), ..cursor };

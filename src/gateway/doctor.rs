@@ -1,0 +1,345 @@
+//! Looks for what will cause trouble later, for `storectl doctor` and the web page.
+
+use super::json::{id, state, without_quorum};
+use super::text::{counted, utc};
+use crate::core::ring::layout::{Kind, Layout};
+use crate::core::ring::node::NodeId;
+use crate::wire::location::{Disk, Health, NodeStatus, StatusResponse};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A clock that is off by more than this makes values expire at a wrong time.
+const MOST_SKEW_MS: u64 = 500;
+
+/// Writes are slow if the disk takes longer than this.
+const SLOW_SYNC: Duration = Duration::from_millis(50);
+
+/// With fewer files, a node soon refuses connections or can't open its data.
+const FEWEST_FILES: u64 = 4096;
+
+/// Less free space than this is soon used up.
+const LITTLE_SPACE: u64 = 2 << 30;
+
+/// A scrub is overdue after twice its interval, but not before this.
+const LATE_SCRUB_MS: u64 = 3_600_000;
+
+/// A certificate that expires earlier should be renewed now.
+const RENEW: Duration = Duration::from_secs(30 * 86_400);
+
+/// What `status` and `doctor` say until the upgrade is finished.
+pub const UNFINISHED: &str = "transactions are off, and MULTI, MSET and other commands for several keys are not \
+    atomic, because this ring is still open to older versions: upgrade all nodes, then run `storectl finish-upgrade`";
+
+/// The result of one check.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Finding {
+    /// Whether the check has passed.
+    pub ok: bool,
+    /// What was checked, or what is wrong and what to do.
+    pub text: String,
+}
+
+fn name(node: &NodeStatus) -> String {
+    format!("node {:.8} at {}", id(node), node.address)
+}
+
+/// A node did not say this.
+struct Unknown;
+
+/// Collects the findings.
+struct Examined<'a> {
+    nodes: &'a [NodeStatus],
+    found: Vec<Finding>,
+}
+
+impl Examined<'_> {
+    /// Checks each node. `wrong` returns the node's problem if it has one, and fails if the node did not say enough.
+    fn each(&mut self, well: &str, wrong: impl Fn(&NodeStatus, &Health) -> Result<Option<String>, Unknown>) {
+        let (mut problems, mut unknown) = (Vec::new(), 0);
+        for node in self.nodes {
+            match node.health.as_ref().ok_or(Unknown).and_then(|health| wrong(node, health)) {
+                Ok(None) => {}
+                Ok(Some(why)) => problems.push(format!("{}: {why}", name(node))),
+                Err(Unknown) => unknown += 1,
+            }
+        }
+        self.known(problems, well, unknown);
+    }
+
+    /// Adds these problems, or that all is well as far as it is known.
+    fn known(&mut self, problems: Vec<String>, well: &str, unknown: usize) {
+        match unknown {
+            0 => self.one(problems, well),
+            _ => self.one(
+                problems,
+                &format!("{well}, except for {} that did not say", counted(unknown as u64, "node")),
+            ),
+        }
+    }
+
+    /// Adds these problems, or that all is well.
+    fn one(&mut self, wrong: Vec<String>, well: &str) {
+        match wrong.is_empty() {
+            true => self.found.push(Finding { ok: true, text: well.into() }),
+            false => self.found.extend(wrong.into_iter().map(|text| Finding { ok: false, text })),
+        }
+    }
+}
+
+/// Runs all checks. The skews in `status` have to be [from the median](super::json::from_median).
+pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Finding> {
+    let nodes = &status.nodes;
+    let mut all = Examined { nodes, found: Vec::new() };
+    let away = nodes.iter().filter(|node| node.clock_ms.is_none());
+    let away = away.map(|node| {
+        format!(
+            "{} does not answer (it is {}): start it again, with --peer if it has a new address",
+            name(node),
+            state(node)
+        )
+    });
+    all.one(away.collect(), &format!("all nodes answer: {}", nodes.len()));
+    let mut weak = Vec::new();
+    let stuck = without_quorum(status, layout);
+    let healing = nodes.iter().filter_map(NodeStatus::disk).filter(|disk| disk.lost_segments > 0).count();
+    let all_answer = nodes.iter().all(|node| node.clock_ms.is_some());
+    // In a ring of two, one node that heals takes the quorum, too. But that ends by itself.
+    if stuck > 0 && healing == 1 && all_answer {
+        weak.push(format!("{stuck} of {} segments have no quorum until a node has healed", status.segments));
+    } else if stuck > 0 && healing > 1 && all_answer {
+        weak.push(format!(
+            "{stuck} of {} segments have no quorum, because several owners have lost their data: start one of the \
+             nodes that heal with --salvage",
+            status.segments
+        ));
+    } else if stuck > 0 {
+        weak.push(format!(
+            "{stuck} of {} segments have no quorum: bring their nodes back, or, if their data is \
+             lost, run `storectl remove ID --force`",
+            status.segments
+        ));
+    } else if status.may_lose == 0 {
+        let why = "the next failure of a node makes some keys unavailable";
+        let how = match (status.replicas, nodes.len()) {
+            (1..3, _) => "restore a backup into a new ring with --replicas 3",
+            (_, ..3) => "run at least three nodes",
+            _ => "bring all nodes back",
+        };
+        weak.push(format!("{why}: {how}"));
+    }
+    let may_fail = counted(status.may_lose.into(), "node");
+    all.one(weak, &format!("{may_fail} may fail without any effect on requests"));
+
+    all.each("the clocks agree", |node, _| {
+        let off = node.skew_ms.ok_or(Unknown)?;
+        let wrong = off.unsigned_abs() > MOST_SKEW_MS || node.clock_ignored;
+        Ok(wrong.then(|| format!("its clock is off by {:+.1} s: synchronise it with NTP", off as f64 / 1e3)))
+    });
+    all.each("each node may open enough files", |_, health| {
+        let few = (1..FEWEST_FILES).contains(&health.most_files);
+        Ok(few.then(|| format!("it may open only {} files: raise `ulimit -n` to 65536", health.most_files)))
+    });
+    let versions: BTreeSet<&str> = nodes.iter().filter_map(|n| Some(&*n.health.as_ref()?.version)).collect();
+    let versions: Vec<&str> = versions.into_iter().collect();
+    let mixed = format!("the nodes run different versions ({}): upgrade the older ones", versions.join(", "));
+    all.one(if versions.len() > 1 { vec![mixed] } else { Vec::new() }, "all nodes run the same version");
+    if layout.kind == Kind::Store {
+        all.each("the disks are fast enough", |_, health| {
+            let took = Duration::from_micros(health.sync_p99_us.ok_or(Unknown)?);
+            let slow = "its disk is slow: one of 100 writes waited for";
+            Ok((took > SLOW_SYNC).then(|| format!("{slow} {} ms or longer", took.as_millis())))
+        });
+        all.each("there is enough free space", |node, health| {
+            let free = health.free_bytes.ok_or(Unknown)?;
+            let only = format!("it has only {} MiB of free space", free >> 20);
+            Ok(match node.full {
+                true => Some(format!("{only}, so it refuses new values: free some, or delete keys")),
+                false => (node.durable && free < LITTLE_SPACE).then_some(only),
+            })
+        });
+        all.each("no disk is known to be damaged, and no scrub is overdue", |node, health| {
+            Ok(health.disk.as_ref().and_then(|disk| damage(disk, node.clock_ms?)))
+        });
+        let gone = nodes.iter().filter(|node| !node.durable);
+        let gone = gone.map(|node| format!("{} keeps its keys in memory only", name(node)));
+        all.one(gone.collect(), "all nodes keep their keys on disk");
+        let unknown = nodes.iter().filter(|node| machine(node).is_none()).count();
+        all.known(crowded(nodes, layout), "the copies of each key are on different machines", unknown);
+    }
+    all.each("the certificates are valid for another month, or the ring doesn't use TLS", |_, health| {
+        let expires = health.certificate_expires_ms.map(Duration::from_millis);
+        Ok(expires.and_then(|expires| expires_soon(expires, now_ms)))
+    });
+    all.found
+}
+
+/// The findings about a disk, at this time of its node.
+fn damage(disk: &Disk, now_ms: u64) -> Option<String> {
+    let (ended_ms, values) = (disk.scrubbed_at_ms.unwrap_or(now_ms), |count| counted(count, "damaged value"));
+    Some(if disk.lost_segments > 0 {
+        let left = counted(disk.lost_segments, "segment");
+        format!("its data was damaged, and it still has to copy {left}: stop no other node until then")
+    } else if disk.damaged_values > 0 {
+        format!(
+            "it has {} without a good copy so far: `storectl export >/dev/null` names the lost ones",
+            values(disk.damaged_values)
+        )
+    } else if disk.scrub_found > 0 {
+        format!("its scrub of {} found {}: replace the disk soon", utc(ended_ms), values(disk.scrub_found))
+    } else if now_ms.saturating_sub(ended_ms) > disk.scrub_every_ms.saturating_mul(2).max(LATE_SCRUB_MS) {
+        format!("its last scrub ended at {}: run `storectl scrub`", utc(ended_ms))
+    } else {
+        return None;
+    })
+}
+
+/// The problem with a certificate that expires at this time since 1970, if there is one.
+pub fn expires_soon(expires: Duration, now_ms: u64) -> Option<String> {
+    let left = expires.saturating_sub(Duration::from_millis(now_ms));
+    let days = left.as_secs() / 86_400;
+    (left < RENEW).then(|| format!("its certificate expires in {days} days: run `storectl tls init` again"))
+}
+
+/// The machine of a node, if it is known.
+fn machine(node: &NodeStatus) -> Option<u64> {
+    node.health.as_ref().map(|health| health.machine).filter(|machine| *machine != 0)
+}
+
+/// The machines whose failure would leave some segments without a quorum.
+fn crowded(nodes: &[NodeStatus], layout: &Layout) -> Vec<String> {
+    let mut machines: BTreeMap<u64, Vec<&NodeStatus>> = BTreeMap::new();
+    for node in nodes {
+        if let Some(machine) = machine(node) {
+            machines.entry(machine).or_default().push(node);
+        }
+    }
+    let alone = machines.len() == 1;
+    let problem = |there: Vec<&NodeStatus>| {
+        let zones: BTreeSet<_> = there.iter().map(|node| node.zone.to_lowercase()).collect();
+        let or = if alone || zones.len() == 1 { "" } else { ", or give all of this machine the same --zone" };
+        let gone: BTreeSet<NodeId> = there.iter().map(|node| id(node)).collect();
+        let loses = |segment| !has_quorum_without(layout, segment, &gone);
+        let lost = layout.segments.all().filter(|segment| loses(*segment)).count();
+        let named: Vec<&str> = there.iter().map(|node| &*node.address).collect();
+        (there.len() > 1 && lost > 0).then(|| {
+            format!(
+                "{} run on one machine: if it fails, {lost} of {} segments have no quorum. Run them on different \
+                 machines{or}",
+                named.join(", "),
+                layout.segments.get()
+            )
+        })
+    };
+    machines.into_values().filter_map(problem).collect()
+}
+
+fn has_quorum_without(
+    layout: &Layout,
+    segment: crate::core::ring::token::Segment,
+    gone: &BTreeSet<NodeId>,
+) -> bool {
+    let owners = layout.read_owners(segment);
+    let left = owners.iter().filter(|id| !gone.contains(id)).count();
+    left >= crate::core::request::quorum::majority(owners.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::ring::layout::{Member, Replicas, Standing};
+    use crate::core::ring::node::RingId;
+    use crate::core::ring::protocol::Protocols;
+    use crate::core::ring::token::SegmentCount;
+    use crate::wire::convert::id_bytes;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    fn ring() -> (StatusResponse, Layout) {
+        let member = |id: u128| Member {
+            id: NodeId(id),
+            address: format!("10.0.0.{id}:9900").parse().unwrap(),
+            zone: String::new(),
+            weight: 1,
+            durable: true,
+            protocols: Protocols::OWN,
+            standing: Standing::Staying,
+        };
+        let segments = SegmentCount::new(8).unwrap();
+        let first =
+            Layout::first(RingId(1), "r".into(), Kind::Store, Replicas::Count(3), segments, member(1));
+        let layout = first.dual(&[member(2), member(3)], &BTreeSet::new()).unwrap().read_new().settled();
+        let node = |at: u64| NodeStatus {
+            id: id_bytes(u128::from(at)),
+            address: format!("10.0.0.{at}:9900"),
+            state: 1,
+            clock_ms: Some(NOW_MS),
+            skew_ms: Some(0),
+            durable: true,
+            health: Some(Health {
+                version: "1".into(),
+                newest_protocol: Protocols::OWN.newest,
+                machine: at,
+                most_files: 65536,
+                sync_p99_us: Some(900),
+                free_bytes: Some(1 << 40),
+                certificate_expires_ms: Some(NOW_MS + 90 * 86_400_000),
+                disk: None,
+            }),
+            ..NodeStatus::default()
+        };
+        let nodes = (1..=3).map(node).collect();
+        (StatusResponse { nodes, may_lose: 1, segments: 8, replicas: 3, ..StatusResponse::default() }, layout)
+    }
+
+    #[test]
+    fn each_problem_is_found_and_named() {
+        let (well, layout) = ring();
+        assert!(examine(&well, &layout, NOW_MS).iter().all(|finding| finding.ok));
+        let check = |words: &str, spoil: &dyn Fn(&mut StatusResponse)| {
+            let (mut status, _) = ring();
+            spoil(&mut status);
+            let found = examine(&status, &layout, NOW_MS);
+            let wrong: Vec<&Finding> = found.iter().filter(|finding| !finding.ok).collect();
+            assert!(wrong.iter().any(|finding| finding.text.contains(words)), "{words}: {wrong:?}");
+        };
+        let health = |change: fn(&mut Health)| {
+            move |status: &mut StatusResponse| change(status.nodes[1].health.as_mut().unwrap())
+        };
+        check("does not answer", &|status| status.nodes[0].clock_ms = None);
+        check("next failure", &|status| status.may_lose = 0);
+        check("off by -3.0 s", &|status| status.nodes[2].skew_ms = Some(-3_000));
+        check("only 1024 files", &health(|health| health.most_files = 1024));
+        check("disk is slow", &health(|health| health.sync_p99_us = Some(90_000)));
+        check("free space", &health(|health| health.free_bytes = Some(1 << 20)));
+        let disk = |disk: Disk| {
+            move |status: &mut StatusResponse| status.nodes[1].health.as_mut().unwrap().disk = Some(disk)
+        };
+        check("copy 3 segments", &disk(Disk { lost_segments: 3, ..Disk::default() }));
+        check("--salvage", &|status| {
+            for node in &mut status.nodes[1..] {
+                node.health.as_mut().unwrap().disk = Some(Disk { lost_segments: 3, ..Disk::default() });
+            }
+        });
+        check("2 damaged values without", &disk(Disk { damaged_values: 2, ..Disk::default() }));
+        check(
+            "run `storectl scrub`",
+            &disk(Disk { scrubbed_at_ms: Some(NOW_MS - 2 * LATE_SCRUB_MS), ..Disk::default() }),
+        );
+        check("different versions", &health(|health| health.version = "2".into()));
+        check("one machine: if it fails, 8 of 8", &health(|health| health.machine = 1));
+        check(
+            "expires in 9 days",
+            &health(|health| {
+                health.certificate_expires_ms = Some(NOW_MS + 10 * 86_400_000 - 1);
+            }),
+        );
+        let unknown = |status: &mut StatusResponse| status.nodes[0].health = None;
+        let (mut status, _) = ring();
+        unknown(&mut status);
+        let found = examine(&status, &layout, NOW_MS);
+        let without =
+            found.iter().filter(|finding| finding.text.ends_with("except for 1 node that did not say"));
+        assert_eq!(without.count(), 7, "{found:?}");
+        check("memory only", &|status| status.nodes[0].durable = false);
+    }
+}

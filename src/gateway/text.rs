@@ -1,0 +1,81 @@
+//! Text for people, in reports and in errors.
+
+use humantime::format_rfc3339_millis;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The last millisecond of the year 9999, with which the format of [`utc`] ends.
+const LAST_MS: u64 = 253_402_300_799_999;
+
+/// The characters that [`excerpt`] keeps at each end.
+const EXCERPT: usize = 200;
+
+/// A count with its noun: `1 key`, `2 keys`.
+pub fn counted(count: u64, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Formats milliseconds since 1970 as RFC 3339 in UTC: `2026-11-21T16:00:00.250Z`. Later times than the format can
+/// express become its last one.
+pub fn utc(ms: u64) -> String {
+    format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms.min(LAST_MS))).to_string()
+}
+
+/// Milliseconds since 1970, by this machine's clock.
+pub fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+/// Whether a terminal shows the character as text. Others move the cursor or change the direction of the text.
+pub fn is_printable(char: char) -> bool {
+    !char.is_control()
+        && !matches!(char, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Text that may contain names from elsewhere, with escapes for all that is not [printable](is_printable).
+pub fn one_line(text: &str) -> String {
+    let mut line = String::with_capacity(text.len());
+    for char in text.chars() {
+        if is_printable(char) { line.push(char) } else { line.extend(char.escape_default()) }
+    }
+    line
+}
+
+/// The error of a parser as one short line. It may quote any amount of input, so this leaves out its middle.
+pub fn excerpt(error: impl ToString) -> String {
+    let text = error.to_string();
+    let mut starts = text.char_indices().map(|(at, _)| at);
+    match (starts.nth(EXCERPT), starts.nth_back(EXCERPT - 1)) {
+        (Some(head), Some(tail)) => one_line(&format!("{}…{}", &text[..head], &text[tail..])),
+        _ => one_line(&text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn foreign_text_stays_on_one_line_and_a_long_error_keeps_both_ends() {
+        assert_eq!(one_line("Äpfel \\ a\nb\x1b[31m\u{202e}"), r"Äpfel \ a\nb\u{1b}[31m\u{202e}");
+        assert_eq!(excerpt("ä".repeat(2 * EXCERPT)), "ä".repeat(2 * EXCERPT));
+        let long = excerpt(format!("unknown field `{}`, expected `key`", "ä".repeat(100_000)));
+        assert!(long.starts_with("unknown field `ää") && long.ends_with("ää`, expected `key`"));
+        assert_eq!(long.chars().count(), 2 * EXCERPT + 1);
+    }
+
+    #[test]
+    fn times_match_the_calendar() {
+        for (ms, text) in [
+            (0, "1970-01-01T00:00:00.000Z"),
+            (951_782_399_999, "2000-02-28T23:59:59.999Z"),
+            (951_782_400_000, "2000-02-29T00:00:00.000Z"),
+            (951_868_800_000, "2000-03-01T00:00:00.000Z"),
+            (1_735_689_599_000, "2024-12-31T23:59:59.000Z"),
+            (1_735_689_600_001, "2025-01-01T00:00:00.001Z"),
+            (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
+        ] {
+            assert_eq!(utc(ms), text);
+        }
+        assert!(utc(u64::MAX).starts_with("9999-12-"));
+    }
+}
