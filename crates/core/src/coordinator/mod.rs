@@ -393,7 +393,7 @@ impl<W: Waiter> Coordinator<W> {
             return self.renew(id, now);
         }
         let Some(mut result) = self.unless_stale(id, result, now) else { return };
-        let Some(Pending { request, asker, sequence, next, limit, since, place, .. }) =
+        let Some(Pending { request, asker, sequence, next, limit, since, place, route, .. }) =
             self.requests.remove(id)
         else {
             return;
@@ -422,7 +422,7 @@ impl<W: Waiter> Coordinator<W> {
                 self.out.ended.push(Ended { request, waiter, result, took });
             }
             Asker::Lead(lead, number) => {
-                let from = if let Place::Away(node) = place { node } else { self.me };
+                let from = route.node(place).unwrap_or(self.me);
                 self.part_ended(lead, (number, from), request, result, now);
             }
             Asker::Round(round, version) => {

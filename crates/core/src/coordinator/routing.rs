@@ -45,6 +45,11 @@ impl Route {
     pub(super) fn pinned_to(pinned: Option<NodeId>) -> Self {
         Route { pinned, ..Route::default() }
     }
+
+    /// The node that has a request at this place, or the only one that may get it. `None` is this node.
+    pub(super) fn node(&self, place: Place) -> Option<NodeId> {
+        if let Place::Away(node) = place { Some(node) } else { self.pinned }
+    }
 }
 
 impl Layout {

@@ -68,7 +68,7 @@ pub(super) enum Next {
 pub(super) struct Part {
     pub(super) number: usize,
     pub(super) key: Bytes,
-    /// The node that had it last.
+    /// The node that had it last, or the one for which it was meant.
     pub(super) from: NodeId,
     /// Whether that node has answered nothing at all for [`KEEP_TIMEOUT`](super::attempt::KEEP_TIMEOUT).
     pub(super) is_silent: bool,
