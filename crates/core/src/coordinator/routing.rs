@@ -7,6 +7,7 @@
 //! A node that hangs is found to be down only after a second or more. So if a read gets no result soon, and that node
 //! answers nothing else either, the next owner gets the read as well. The first result counts.
 
+use super::suspension::READ_AFTER;
 use super::{Asker, Coordinator, Failure, Note, Now, Operation, Pending, Place, Reply, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::request::machine::LOCK_PATIENCE;
@@ -37,6 +38,8 @@ pub(super) struct Route {
     sent_at: Moment,
     /// Whether the last one has it for the second time.
     is_repeated: bool,
+    /// When a node first passed it back.
+    passed_back_at: Option<Moment>,
     /// The only node that may get it, because it holds the key.
     pinned: Option<NodeId>,
 }
@@ -192,6 +195,16 @@ impl<W: Waiter> Coordinator<W> {
                 self.out.fetch(from, epoch);
             }
             Err(Failure::PassedBack(_)) if route.epoch != self.layout.epoch => self.route(id, now),
+            // That node may have been suspended, and then passes writes back for a moment. A conditional write waits for
+            // that to end: at the next owner it would race with the writes that this one begins itself.
+            Err(Failure::PassedBack(epoch))
+                if epoch == self.layout.epoch
+                    && route.is_repeated
+                    && request.is_conditional()
+                    && now.moment < *route.passed_back_at.get_or_insert(now.moment) + READ_AFTER =>
+            {
+                *place = Place::Paused(now.moment + ROUTE_AGAIN);
+            }
             // The request was late, or that node has installed this layout while the request waited there. It gets a
             // second try before the next owner, because two coordinators abort each other's writes.
             Err(Failure::PassedBack(_)) if !route.is_repeated => {

@@ -15,7 +15,7 @@ pub(super) const BEAT: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// Requests that are read this soon after a pause may have arrived before its end. Reading the buffers takes far less.
-const READ_AFTER: Duration = Duration::from_millis(500);
+pub(super) const READ_AFTER: Duration = Duration::from_millis(500);
 
 /// The time by both clocks of a process.
 #[derive(Clone, Copy, Debug)]

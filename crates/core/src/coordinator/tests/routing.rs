@@ -67,6 +67,20 @@ fn an_owner_that_passes_a_request_back_gets_a_second_try() {
 }
 
 #[test]
+fn a_conditional_write_stays_with_an_owner_that_was_suspended_unless_that_goes_on_passing_it_back() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.submit([add(1)]);
+    while rig.away() != [B] {
+        rig.pass(5);
+        while rig.away() == [A] {
+            rig.reply(A, Err(Failure::PassedBack(rig.layout.epoch)));
+        }
+    }
+    assert_eq!(Duration::from_millis(rig.ms - 5), suspension::READ_AFTER);
+    rig.reply(B, found(version(1)));
+}
+
+#[test]
 fn a_request_that_is_passed_back_at_a_newer_epoch_waits_for_that_layout() {
     let mut rig = Rig::at(OUTSIDER);
     let newer = rig.layout.epoch + 1;
