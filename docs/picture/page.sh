@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes page.png, the picture of the web page in getting-started.md: a ring whose nodes are killed and replaced.
+# Makes page.png, the picture of the web page in the README: a ring whose nodes are killed and replaced.
 #
 # usage: bash docs/picture/page.sh [PATH/TO/storectl]        (default: target/release/storectl). It needs Chromium.
 set -euo pipefail
@@ -19,5 +19,5 @@ curl --silent --no-buffer "${page}events" >/dev/null &
 sleep 75
 # It must not slow the ring down.
 nice -n 19 chromium --headless=new --no-sandbox --disable-gpu --hide-scrollbars --user-data-dir="$folder/profile" \
-  --window-size=1100,1250 --timeout=5000 --screenshot="$target" "$page" 2>/dev/null
+  --window-size=1100,1400 --timeout=5000 --screenshot="$target" "$page" 2>/dev/null
 echo "wrote $target, $(stat --format=%s "$target") bytes"
