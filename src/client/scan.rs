@@ -1,6 +1,6 @@
 //! Scans: iterate over all keys, or over those with a prefix.
 
-use super::calls::{explained, unsent};
+use super::calls::{explained, made_here, unsent};
 use super::routes::Node;
 use super::{Client, ClientError, Order, achieved, store};
 use crate::core::record::{FOLDER_CONTENT_TYPE, LOST_CONTENT_TYPE, Version};
@@ -79,6 +79,8 @@ pub struct Scan<'a> {
     items: VecDeque<Scanned>,
     /// The page token after [`Scan::items`]; empty at the end.
     after_items: Bytes,
+    /// Why a node has ended the scan since the last message. That says more than a node which can't be reached.
+    reason: Option<Status>,
     /// The last key that [`Scan::next`] returned.
     last: Option<Bytes>,
     achieved: Option<Consistency>,
@@ -109,6 +111,7 @@ impl Client {
             stream,
             items,
             after_items,
+            reason: None,
             last,
             achieved,
             received,
@@ -178,7 +181,8 @@ impl Scan<'_> {
                     let error = ClientError::of_read(status);
                     let hopeless = !matches!(error, ClientError::Unavailable(_) | ClientError::Exhausted(_));
                     if hopeless || Instant::now() + pause >= retry_until {
-                        return Some(Err(error));
+                        let reason = self.reason.take().filter(|_| !hopeless);
+                        return Some(Err(reason.map_or(error, ClientError::of_read)));
                     }
                     tokio::time::sleep(pause).await;
                     pause *= 2;
@@ -218,9 +222,13 @@ impl Scan<'_> {
             Ok(None) => return Err(crate::wire::status::unavailable("the node ended the scan early")),
             Err(status) => {
                 self.client.ring.failed(&node, &status);
+                if !made_here(&status) {
+                    self.reason = Some(status.clone());
+                }
                 return Err(explained(status, &node.address));
             }
         };
+        self.reason = None;
         self.client.ring.answered(&node);
         if self.order.is_some() && !response.ordered {
             return Err(Status::unimplemented(format!("{NOT_ORDERED}: upgrade {}", node.address)));

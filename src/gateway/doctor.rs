@@ -35,7 +35,7 @@ pub const UNFINISHED: &str = "transactions are off, and MULTI, MSET and other co
 pub struct Finding {
     /// Whether the check has passed.
     pub ok: bool,
-    /// What was checked, or what is wrong and what to do.
+    /// The check, or the problem with its remedy.
     pub text: String,
 }
 

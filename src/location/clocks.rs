@@ -125,8 +125,9 @@ fn steady() -> Moment {
 
 /// A duration of more than an hour, for messages.
 fn length(ms: u64) -> String {
-    match ms / 3_600_000 {
-        hours @ 0..48 => format!("{hours} hours"),
+    match ms.saturating_add(1_800_000) / 3_600_000 {
+        ..2 => "an hour".into(),
+        hours @ 2..48 => format!("{hours} hours"),
         hours => format!("{} days", hours / 24),
     }
 }

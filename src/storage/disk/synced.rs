@@ -34,7 +34,7 @@ impl Synced {
         let noted = Synced::read(folder)?;
         if let Some(noted) = noted.filter(|noted| *noted > in_tree) {
             return Err(StorageError::corrupt(format!(
-                "the journal in {} is damaged: the last {} batches of writes that were synced are missing",
+                "the journal in {} is damaged: synced batches of writes are missing at its end, {} in all",
                 folder.display(),
                 noted - in_tree
             )));

@@ -60,7 +60,7 @@ impl DiskEngine {
             && damaged.insert(stored_key(slot, key))
             && damaged.len() <= MOST_LOGGED
         {
-            tracing::error!("the value of the key \"{}\" can't be read: {why}", key.escape_ascii());
+            tracing::error!(target: "thrifty::news", "the value of the key \"{}\" can't be read: {why}", key.escape_ascii());
         }
         Ok(Some(decoded.0.lost()))
     }

@@ -127,7 +127,8 @@ impl Requests {
                 let is_up = |id: &NodeId| self.ring.location().liveness(*id) == Liveness::Up;
                 if outcome == Outcome::Unavailable && everyone(&layout.owner_sets(segment)).iter().all(is_up)
                 {
-                    return nothing_done(&format!("too few owners answered in time ({whom})"));
+                    let why = "they are slow or have lost data, see `storectl doctor`";
+                    return nothing_done(&format!("too few owners answered in time ({whom}): {why}"));
                 }
                 let is_step = request.kind() == RequestKind::Step && !full.is_empty();
                 let advice = if is_step { "; to free space, delete keys one at a time" } else { "" };

@@ -48,8 +48,8 @@ pub(super) async fn run(upkeep: &Upkeep) {
             let named = left.iter().take(MOST_NAMED).map(|(_, key)| format!("\"{}\"", key.escape_ascii()));
             tracing::error!(
                 target: "thrifty::news",
-                "no other owner has sent a good copy of {} damaged values, such as those of {}: if all owners are up, \
-                 put these keys again, or delete them with `storectl del`",
+                "no other owner has sent a good copy of some damaged values, {} in all, such as those of {}: if all \
+                 owners are up, put these keys again, or delete them with `storectl del`",
                 left.len(),
                 named.collect::<Vec<_>>().join(", ")
             );

@@ -9,15 +9,14 @@ use clap::{Parser, Subcommand};
 
 const EXAMPLES: &str = "\
 Examples:
-  storebench put                                  the ring on this machine, 10 seconds, as fast as it can
+  storebench put                                  the ring on this machine, for 10 seconds
   storebench get --preload --keys 1000000         store a million keys first, then read
-  storebench mix --rate 20000 --seconds 60        20,000 requests a second on a fixed schedule, half of
-                                                  them reads
+  storebench mix --rate 20000 --seconds 60        20,000 reads and writes a second
   storebench get --preload --consistency one --any-node --zipf 1.2
-                                                  some keys far more often than others, from the nodes' caches
+                                                  mostly a few keys, from the nodes' caches
   storebench put --json > put.json                print the result as JSON
   storebench ycsb a --preload --report a.html     a standard workload, with an HTML report
-  storebench overload                             far more requests than the ring can serve, for a while
+  storebench overload                             far more requests than the ring can serve
 
 The keys that it stores stay in the ring: use a ring without other data.
 

@@ -90,6 +90,10 @@ impl Status {
                 Exit::Unavailable,
                 "owners of some segments are down: others take over if a majority of the members is up",
             )),
+            _ if status.nodes.iter().all(|node| node.clock_ms.is_some()) => Err(Failure::new(
+                Exit::Unavailable,
+                "some keys have no quorum, because their owners have lost data: `storectl doctor` says what to do",
+            )),
             _ => Err(Failure::new(
                 Exit::Unavailable,
                 "some keys have no quorum: requests at QUORUM for them fail until more of their owners are up",
