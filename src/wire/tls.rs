@@ -2,7 +2,7 @@
 //!
 //! Every program gets a folder with three files. They have the names that Kubernetes and cert-manager use: `ca.crt` is
 //! the certificate of the authority that the ring trusts, `tls.crt` the program's own certificate, and `tls.key` its
-//! key. A [user](crate::core::ring::users) of the ring has a file with its [`token`](super::token) instead of the last
+//! key. A [user](crate::core::ring::users) of the ring has a file with its [`token`](super::bearer) instead of the last
 //! two.
 //!
 //! A certificate says what its holder is: it lists the host name `node.NAME.ring.internal` for a node of the ring NAME,
