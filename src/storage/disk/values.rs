@@ -60,7 +60,8 @@ impl DiskEngine {
             && damaged.insert(stored_key(slot, key))
             && damaged.len() <= MOST_LOGGED
         {
-            tracing::error!(target: "thrifty::news", "the value of the key \"{}\" can't be read: {why}", key.escape_ascii());
+            let key = key.escape_ascii();
+            tracing::error!(target: "thrifty::news", "the value of the key \"{key}\" can't be read: {why}");
         }
         Ok(Some(decoded.0.lost()))
     }

@@ -1,8 +1,8 @@
 //! What keeps the owners of a segment in sync, in the background.
 //!
 //! [`handoff`] copies segments to their new owners. [`repair`] lets the owners of a segment copy from each other what
-//! they lack. `collection` removes tombstones and expired records that are no longer needed. [`scrub`] looks for damage on
-//! the disk. `mend` replaces damaged values, and `heal` whole segments.
+//! they lack. `collection` removes tombstones and expired records that are no longer needed. [`scrub`] looks for
+//! damage on the disk. `mend` replaces damaged values, and `heal` whole segments.
 
 mod collection;
 pub(super) mod handoff;

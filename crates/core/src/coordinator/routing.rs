@@ -195,8 +195,8 @@ impl<W: Waiter> Coordinator<W> {
                 self.out.fetch(from, epoch);
             }
             Err(Failure::PassedBack(_)) if route.epoch != self.layout.epoch => self.route(id, now),
-            // That node may have been suspended, and then passes writes back for a moment. A conditional write waits for
-            // that to end: at the next owner it would race with the writes that this one begins itself.
+            // That node may have been suspended, and then passes writes back for a moment. A conditional write waits
+            // for that to end: at the next owner it would race with the writes that this one begins itself.
             Err(Failure::PassedBack(epoch))
                 if epoch == self.layout.epoch
                     && route.is_repeated

@@ -348,7 +348,7 @@ mod tests {
             (backwards, most, segments) in (any::<bool>(), 1..4_usize, prop::sample::select(vec![1, 2, 16])),
         ) {
             let order = Order { first, last, backwards, delimiter };
-            let begin = |page_token| Merge::new(SegmentCount::new(segments).unwrap(), prefix.clone(), order.clone(), page_token);
+            let begin = |after| Merge::new(SegmentCount::new(segments).unwrap(), prefix.clone(), order.clone(), after);
             let rest = |page_token| {
                 let (mut merge, mut all) = (begin(page_token), Vec::new());
                 while !merge.has_ended() {

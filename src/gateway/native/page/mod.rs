@@ -140,7 +140,10 @@ async fn page(
                 script src="page.js" defer {}
             }
             body { main {
-                h1 { "Ring " (ring) @if has_keys { " · " a href="keys" { "Keys" } " · " a href="keys#locks" { "Locks" } } }
+                h1 {
+                    "Ring " (ring)
+                    @if has_keys { " · " a href="keys" { "Keys" } " · " a href="keys#locks" { "Locks" } }
+                }
                 p id="connection" role="status" hidden { "This node does not answer. The page shows what it last said." }
                 div id="headline" data-live role="status" { (live("headline")) }
                 div class="grid" {

@@ -46,7 +46,7 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Succeeds if this node has installed the layout of this epoch, and it is a collecting one. It fails while the
-    /// node [heals](super::healing).
+    /// node [heals](crate::replica::healing).
     pub fn collects_at(&self, epoch: Epoch) -> Result<(), Refusal> {
         match self.lost().slots.first().filter(|_| !planted(Mutant::CollectedWhileHealing)) {
             Some(slot) => Err(Refusal::Lost(slot.segment)),
