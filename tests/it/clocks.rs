@@ -227,9 +227,13 @@ fn expired_value_does_not_return_after_a_restart_with_earlier_clocks() {
     let rig = Rig::new();
     let Some(clocks) = Clocks::new(&rig) else { return };
     let mut nodes = clocks.ring(&[0, 0, 0]);
-    let get = |node: &Node<'_>| ask(&node.address(), "GET /v1/kv/a", &[], b"").unwrap().status;
-    assert_eq!(ask(&nodes[0].address(), "PUT /v1/kv/a?ttl=1s", &[], b"apple").unwrap().status, 204);
-    until("it expires", || (get(&nodes[0]) == 404).then_some(()));
+    let get = |node: &Node<'_>| ask(&node.address(), "GET /v1/kv/a?local=true", &[], b"").unwrap().status;
+    assert_eq!(
+        ask(&nodes[0].address(), "PUT /v1/kv/a?ttl=1s&consistency=all", &[], b"apple").unwrap().status,
+        204
+    );
+    // Any owner may coordinate the last read, and each saves the time only when it reports the expiry itself.
+    until("it expires", || nodes.iter().all(|node| get(node) == 404).then_some(()));
     nodes.iter_mut().for_each(Node::kill);
     let places: Vec<String> = nodes.iter().map(Node::address).collect();
     drop(nodes);

@@ -42,9 +42,12 @@ fn end(mut demo: Demo, signal: Signal) -> (Option<i32>, String) {
 #[test]
 fn demo_shows_writes_that_are_lost_and_stops_its_nodes() {
     let rig = Rig::new();
+    // The demo kills nodes, so a list may be incomplete.
+    let listed =
+        |address: &str| String::from_utf8(rig.tool("storectl", &["--peer", address, "ls"]).stdout).unwrap();
     let (demo, address) = start(&[], None);
     until("there are keys", || {
-        let keys = rig.tool("storectl", &["--peer", &address, "ls"]).ok().lines().count();
+        let keys = listed(&address).lines().count();
         (keys > 500).then_some(())
     });
     let (code, result) = end(demo, Signal::INT);
@@ -54,7 +57,7 @@ fn demo_shows_writes_that_are_lost_and_stops_its_nodes() {
     // Another program deletes keys, as if the ring had lost them.
     let (demo, address) = start(&[], None);
     until("a lost write", || {
-        let keys = rig.tool("storectl", &["--peer", &address, "ls"]).ok();
+        let keys = listed(&address);
         let few = keys.lines().take(20).map(|key| rig.tool("storectl", &["--peer", &address, "del", key]));
         (few.filter(|deleted| deleted.code == Some(0)).count() == 20).then_some(())
     });

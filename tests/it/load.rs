@@ -144,6 +144,9 @@ impl Load {
         tasks.push(rig.runtime().spawn(read(client(), ledger.clone(), stop.clone())));
         let load = Load { ledger, stop, tasks };
         load.goes_on(KEYS as u64);
+        // One writer may lag behind the others. Its keys would keep the values of an earlier load.
+        let is_written = |history: &Mutex<History>| history.lock().unwrap().newest.is_some();
+        until("each key is written", || load.ledger.keys.iter().all(is_written).then_some(()));
         load
     }
 
