@@ -18,7 +18,7 @@ use thrifty_core::request::quorum::Consistency;
 pub(crate) enum Wish {
     Put,
     Get,
-    /// A scan of the key's whole segment.
+    /// A scan of the key's whole segment, or an ordered one of all keys.
     Scan,
     Delete,
     /// A put with a condition.

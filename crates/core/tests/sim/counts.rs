@@ -108,7 +108,8 @@ kinds! {
     Read = "reads returned",
     ReadOne = "reads returned at ONE",
     ReadFailed = "reads failed",
-    Scanned = "segments scanned",
+    Scanned = "scans ended",
+    ScannedInOrder = "ordered scans ended",
     ScannedOn = "scans that continued after a page",
     ScanFailed = "scans failed",
     Unknown = "writes with an unknown outcome",
@@ -135,9 +136,14 @@ kinds! {
 }
 
 impl Kind {
-    /// The events that need a watch.
-    pub(crate) const OF_WATCHES: [Kind; 4] =
-        [Kind::WatchedChange, Kind::WatchedExpiry, Kind::WatchReset, Kind::WatchResumed];
+    /// The events of the runs with a watch.
+    pub(crate) const OF_WATCHES: [Kind; 5] = [
+        Kind::WatchedChange,
+        Kind::WatchedExpiry,
+        Kind::WatchReset,
+        Kind::WatchResumed,
+        Kind::ScannedInOrder,
+    ];
 
     /// The events that need transactions.
     pub(crate) const OF_TRANSACTIONS: [Kind; 6] =

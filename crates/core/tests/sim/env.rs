@@ -265,7 +265,7 @@ impl Env {
             _ if schedule.transacts && schedule.seed.is_multiple_of(8) => Plan::of_stragglers(&mut rng),
             _ => Plan::random(&mut rng),
         };
-        plan.transacts = schedule.transacts;
+        (plan.transacts, plan.orders_scans) = (schedule.transacts, schedule.ordered);
         let fate = Rng::new(rng.next());
         plan.calm(&schedule.calm);
         plan.duration = schedule.until.unwrap_or(plan.duration);

@@ -266,6 +266,19 @@ fn shrunk_schedule_fails_only_with_the_planted_bug() {
     assert!(run(&kept, false).0.is_ok(), "{kept}");
 }
 
+#[test]
+fn ordered_scans_fail_with_the_planted_bugs_of_scans() {
+    use thrifty_core::mutants::{Mutant, plant};
+    for mutant in [Mutant::PageOfOne, Mutant::ShortPagesTrusted] {
+        plant(Some(mutant));
+        let schedules = (0..3_000).map(|seed| Schedule { ordered: true, ..Schedule::of(seed) });
+        let mut scanning = schedules.filter(|schedule| Cluster::new(schedule, false).env.plan.scans > 0);
+        let failing = scanning.find(|schedule| run(schedule, false).0.is_err());
+        plant(None);
+        assert_eq!(failing.map(|schedule| run(&schedule, false).0), Some(Ok(())), "{mutant:?}");
+    }
+}
+
 /// The theme whose schedules can expose a mutant that other themes hardly ever expose.
 fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
     use faults::Theme;

@@ -41,6 +41,8 @@ pub(crate) struct Schedule {
     pub(crate) rotting: bool,
     /// Whether clients also send [transactions](crate::transactions).
     pub(crate) transacts: bool,
+    /// Whether [scans](crate::scans) are ordered.
+    pub(crate) ordered: bool,
     /// When the faults end; `None` to use the seed's time.
     pub(crate) until: Option<Micros>,
     /// The clients that send requests; `None` for all.
@@ -57,9 +59,9 @@ impl Schedule {
         Schedule { seed, ..Schedule::default() }
     }
 
-    /// The same with a client that watches keys.
+    /// The same with a client that watches keys, and with ordered scans.
     pub(crate) fn watched(seed: u64) -> Self {
-        Schedule { watched: true, ..Schedule::of(seed) }
+        Schedule { watched: true, ordered: true, ..Schedule::of(seed) }
     }
 
     /// What a seed generates for a ring that only divides work.
@@ -67,9 +69,9 @@ impl Schedule {
         Schedule { no_data: true, ..Schedule::of(seed) }
     }
 
-    /// What a seed generates for a ring whose disks rot. Some of these have a watch.
+    /// What a seed generates for a ring whose disks rot. Some of these have a watch, or ordered scans.
     pub(crate) fn rotting(seed: u64) -> Self {
-        Schedule { rotting: true, watched: seed % 4 == 3, ..Schedule::of(seed) }
+        Schedule { rotting: true, watched: seed % 4 == 3, ordered: seed % 4 == 1, ..Schedule::of(seed) }
     }
 
     /// What a seed generates for a ring with transactions. Some of these have a watch, or disks that rot.
@@ -91,6 +93,7 @@ impl Schedule {
                 "no-data" => schedule.no_data = true,
                 "rotting" => schedule.rotting = true,
                 "transacts" => schedule.transacts = true,
+                "ordered" => schedule.ordered = true,
                 "until" => schedule.until = Some(number(1)?),
                 "clients" => {
                     let clients: Result<Vec<_>, _> = (1..words.len()).map(number).collect();
@@ -122,6 +125,9 @@ impl fmt::Display for Schedule {
         }
         if self.watched {
             writeln!(f, "watched")?;
+        }
+        if self.ordered {
+            writeln!(f, "ordered")?;
         }
         if self.no_data {
             writeln!(f, "no-data")?;
@@ -163,6 +169,7 @@ fn schedule_survives_formatting_and_parsing() {
         no_data: true,
         rotting: true,
         transacts: true,
+        ordered: true,
         until: Some(9),
         clients: Some(vec![0, 3]),
         calm: vec!["late"],
