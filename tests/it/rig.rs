@@ -137,6 +137,7 @@ impl Rig {
         let ip = Ipv4Addr::new(127, high, low, count);
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        wait::count_as_program(&runtime);
         Rig {
             folder: tempfile::tempdir().unwrap(),
             ip,
@@ -346,16 +347,21 @@ impl Rig {
             status.phase() == Phase::Stable && up && there == wanted
         };
         until(format!("a settled ring of {addresses:?}"), || {
-            let all: Vec<_> = addresses.iter().map(|address| self.status(address)).collect();
-            if let Some(all) = all.iter().cloned().collect::<Option<Vec<_>>>()
-                && all.iter().all(settled)
-                && all.iter().all(|s| (s.epoch, &s.ring_id) == (all[0].epoch, &all[0].ring_id))
-                && let Some(status) = all.into_iter().next()
-            {
-                return Ok(status);
+            // For each status, a node asks all others. So a look ends at the first one that differs.
+            let mut first: Option<StatusResponse> = None;
+            for address in addresses {
+                let status = self.status(address);
+                let agrees = |its: &StatusResponse| {
+                    first
+                        .as_ref()
+                        .is_none_or(|first| (its.epoch, &its.ring_id) == (first.epoch, &first.ring_id))
+                };
+                if !status.as_ref().is_some_and(|status| settled(status) && agrees(status)) {
+                    return Err(format!("{address} sees {}", summary(status.as_ref())));
+                }
+                first = first.or(status);
             }
-            let seen = addresses.iter().zip(&all);
-            Err(seen.map(|(at, s)| format!("{at} sees {}", summary(s.as_ref()))).collect::<Vec<_>>())
+            first.ok_or_else(|| "no nodes".to_owned())
         })
     }
 

@@ -2,12 +2,16 @@
 //!
 //! Where other programs keep the processors busy, everything takes longer, so a fixed deadline would fail tests there.
 //! Instead, a wait adds up the time in which all programs of its story were asleep. A program that computes, or waits
-//! for a processor or the disk, still makes progress.
+//! for a processor or the disk, still makes progress. The story's runtime counts as a program, because nodes may run
+//! there.
 
+use std::cell::RefCell;
 use std::fmt::{Debug, Display};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
+use tokio::runtime::Runtime;
 
 /// How long the programs may be asleep in total before a wait gives up: far longer than any timeout of the nodes.
 const ASLEEP: Duration = Duration::from_secs(30);
@@ -15,11 +19,23 @@ const ASLEEP: Duration = Duration::from_secs(30);
 /// The limit of a wait for programs that never sleep, and of single requests.
 pub(crate) const LONGEST: Duration = Duration::from_secs(600);
 
-/// How often a condition is checked.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// The time between two looks at a condition. After a slow look it is as long as that look, up to the end of this range.
+/// Otherwise the looks would take the processor from the nodes that they wait for.
+const LOOK_AGAIN: Range<Duration> = Duration::from_millis(20)..Duration::from_millis(500);
 
 /// How often the programs are checked. This takes longer than most conditions.
 const PROGRAMS_AGAIN: Duration = Duration::from_millis(100);
+
+thread_local! {
+    /// Where Linux shows the worker of this story's runtime.
+    static WORKER: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
+}
+
+/// Lets the waits of this thread count a runtime with one worker as a program.
+pub(super) fn count_as_program(runtime: &Runtime) {
+    let worker = runtime.spawn(async { fs::canonicalize("/proc/thread-self").ok() });
+    WORKER.set(runtime.block_on(worker).unwrap());
+}
 
 /// What one look returns: what the wait is for, or something else.
 pub(crate) trait Seen {
@@ -51,12 +67,15 @@ pub(crate) fn until<S: Seen>(what: impl Display, mut look: impl FnMut() -> S) ->
     let begun = Instant::now();
     let (mut checked, mut asleep) = (begun, Duration::ZERO);
     loop {
+        let looked = Instant::now();
         let instead = match look().found() {
             Ok(found) => return found,
             Err(instead) => instead,
         };
+        std::thread::sleep(looked.elapsed().clamp(LOOK_AGAIN.start, LOOK_AGAIN.end));
         if checked.elapsed() >= PROGRAMS_AGAIN {
-            if !any_works("/proc/thread-self".as_ref()) {
+            let runtime_works = WORKER.with_borrow(|worker| worker.as_deref().is_some_and(works));
+            if !runtime_works && !any_works("/proc/thread-self".as_ref()) {
                 asleep += checked.elapsed();
             }
             checked = Instant::now();
@@ -66,7 +85,6 @@ pub(crate) fn until<S: Seen>(what: impl Display, mut look: impl FnMut() -> S) ->
             "gave up after {:.0?}, of which all programs slept {asleep:.0?}: {what}; last seen: {instead}",
             begun.elapsed()
         );
-        std::thread::sleep(LOOK_AGAIN);
     }
 }
 
