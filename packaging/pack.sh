@@ -14,7 +14,6 @@ export SOURCE_DATE_EPOCH
 
 main() {
   use_tools
-  cargo deb --version >/dev/null 2>&1 || cargo install cargo-deb --locked --quiet
   rm -rf "$stage" && mkdir -p "$stage" && mkdir "$out"
 
   step "documents"

@@ -3,8 +3,7 @@
 #
 #   test.sh [DIRECTORY OF storeserver]      default: target/debug of this repository
 #
-# It writes only to target/clients and target/libraries. If Python, Node, a C++ compiler, gRPC for C++, curl or
-# redis_exporter is missing, it installs them with apt-get.
+# It writes only to target/clients and target/libraries, but prepare.sh may install programs.
 set -euo pipefail
 
 passed=0 failed=0 pids=()
@@ -36,38 +35,14 @@ unset "${!THRIFTY_@}"
 
 # ---- Dependencies ---------------------------------------------------------------------------
 
-apt_install() {
-    local sudo=()
-    [ "$(id -u)" -eq 0 ] || sudo=(sudo)
-    "${sudo[@]}" apt-get -qq update
-    "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends "$@" >/dev/null
-}
-
-# Some distributions have python3 without the venv module.
-python3 -c 'import ensurepip, venv' 2>/dev/null || apt_install python3 python3-venv
-{ command -v node && command -v npm; } >/dev/null || apt_install nodejs npm
-{ command -v g++ && command -v make && command -v protoc && command -v grpc_cpp_plugin &&
-    pkg-config --exists grpc++ protobuf libcrypto; } >/dev/null ||
-    apt_install g++ make pkg-config protobuf-compiler protobuf-compiler-grpc libprotobuf-dev libgrpc++-dev \
-        libssl-dev
-{ command -v curl && command -v prometheus-redis-exporter; } >/dev/null || apt_install curl prometheus-redis-exporter
-
-# Compile the C++ client while the packages of the others are downloaded.
-make --silent -j 2 -C "$here/cpp" OUT="$work/cpp" 2>"$work/logs/make" &
-making=$!
-pids+=("$making")
-
+bash "$here/prepare.sh"
 python=$work/python/bin/python
-bash "$here/python/setup.sh" "$work/python"
 
 # The recipes and watches use our packages. Python imports straight from the wheel.
 rm -rf "$work/packages"
 bash "$root/clients/python/build.sh" "$work/packages"
 bash "$root/clients/node/build.sh" "$work/packages"
 python_with_package=(env "PYTHONPATH=$(echo "$work"/packages/*.whl)" "$python")
-
-# Clients of Redis, which need no code of their own.
-"$python" -m pip install --quiet --disable-pip-version-check 'redis>=5'
 
 # Node looks for modules beside the script, so the script is copied to them. The copy is as many folders deep as the
 # original, so that it finds proto/ in the same way.
@@ -77,8 +52,6 @@ cp "$root/tests/clients_of_redis/check.mjs" "$work/redis/"
 npm_install() { npm install --silent --ignore-scripts --no-package-lock --no-audit --no-fund --no-update-notifier "$@"; }
 (cd "$work/node" && npm_install --no-save "$work"/packages/*.tgz)
 (cd "$work/redis" && npm_install --prefix . redis@5)
-
-wait "$making" || { cat "$work/logs/make" >&2; exit 1; }
 
 # ---- Helpers --------------------------------------------------------------------------------
 

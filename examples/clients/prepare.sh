@@ -1,0 +1,29 @@
+#!/usr/bin/env bash
+# The part of test.sh that needs no server: builds the C++ clients and a venv, in target/clients.
+#
+# If Python, Node, a C++ compiler, gRPC for C++, curl or redis_exporter is missing, it installs them with apt-get.
+set -euo pipefail
+
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+work=$(cd "$here/../.." && pwd)/target/clients
+
+apt_install() {
+    local sudo=()
+    [ "$(id -u)" -eq 0 ] || sudo=(sudo)
+    "${sudo[@]}" apt-get -qq update
+    "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends "$@" >/dev/null
+}
+
+# Some distributions have python3 without the venv module.
+python3 -c 'import ensurepip, venv' 2>/dev/null || apt_install python3 python3-venv
+{ command -v node && command -v npm; } >/dev/null || apt_install nodejs npm
+{ command -v g++ && command -v make && command -v protoc && command -v grpc_cpp_plugin &&
+    pkg-config --exists grpc++ protobuf libcrypto; } >/dev/null ||
+    apt_install g++ make pkg-config protobuf-compiler protobuf-compiler-grpc libprotobuf-dev libgrpc++-dev \
+        libssl-dev
+{ command -v curl && command -v prometheus-redis-exporter; } >/dev/null || apt_install curl prometheus-redis-exporter
+
+make --silent -j 2 -C "$here/cpp" OUT="$work/cpp"
+bash "$here/python/setup.sh" "$work/python"
+# Clients of Redis need no code of their own.
+"$work/python/bin/python" -m pip install --quiet --disable-pip-version-check 'redis>=5'
