@@ -33,7 +33,8 @@ use_tools() {
   use_conda helm kubernetes-helm=4.2.0
   if ! cmp -s packaging/requirements.txt "$tools/python/installed"; then
     python3 -m venv --clear "$tools/python"
-    "$tools/python/bin/pip" install --quiet --no-compile --disable-pip-version-check --requirement packaging/requirements.txt
+    "$tools/python/bin/pip" install --quiet --no-compile --disable-pip-version-check \
+      --requirement packaging/requirements.txt
     cp packaging/requirements.txt "$tools/python/installed"
   fi
   PATH=$tools/python/bin:$tools/cargo/bin:$PATH

@@ -19,7 +19,7 @@ const ASLEEP: Duration = Duration::from_secs(30);
 /// The limit of a wait for programs that never sleep, and of single requests.
 pub(crate) const LONGEST: Duration = Duration::from_secs(600);
 
-/// The time between two looks at a condition. After a slow look it is as long as that look, up to the end of this range.
+/// The time between two looks at a condition. After a slow look it is as long as that look, within this range.
 /// Otherwise the looks would take the processor from the nodes that they wait for.
 const LOOK_AGAIN: Range<Duration> = Duration::from_millis(20)..Duration::from_millis(500);
 
