@@ -73,7 +73,7 @@ simulate seeds="20000" first="0":
 
 # The same for groups: `just simulate-groups 100000 0`.
 simulate-groups seeds="100000" first="0":
-    THRIFTY_SIM_SEEDS={{seeds}} THRIFTY_SIM_FIRST_SEED={{first}} \
+    THRIFTY_GROUPS_SEEDS={{seeds}} THRIFTY_GROUPS_FIRST_SEED={{first}} \
         cargo test --release --package thrifty-core --test groups -- --nocapture
 
 # Run complete servers on a simulated network: `just turmoil 5000 0`.

@@ -4,7 +4,7 @@
 //! The store is one map with atomic transactions, which may be late, fail, or take effect after they have failed. The
 //! simulator in `tests/sim` checks that a ring behaves like that.
 //!
-//! More seeds: `THRIFTY_SIM_SEEDS=100000 cargo test --release --package thrifty-core --test groups`.
+//! More seeds: `THRIFTY_GROUPS_SEEDS=100000 cargo test --release --package thrifty-core --test groups`.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -35,7 +35,7 @@ fn first_failure(mut seeds: impl Iterator<Item = u64>) -> Option<(u64, String)> 
 
 #[test]
 fn no_shard_has_two_holders_and_all_have_one_in_the_end() {
-    let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 1_000));
+    let (first, many) = (setting("THRIFTY_GROUPS_FIRST_SEED", 0), setting("THRIFTY_GROUPS_SEEDS", 1_000));
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     let failures: Vec<_> = std::thread::scope(|scope| {
         let part = |part| scope.spawn(move || first_failure((first + part..first + many).step_by(threads)));
