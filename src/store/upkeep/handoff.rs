@@ -5,6 +5,7 @@
 //! done. When another layout is installed, the task that runs `gather` is dropped, and the replica refuses pages of the
 //! older epoch.
 
+use super::obstacles::Obstacles;
 use super::{Upkeep, leftovers, mend};
 use crate::core::coordinator::Operation;
 use crate::core::replica::digest::{Fingerprints, MAX_FINGERPRINTS, PartSet};
@@ -37,10 +38,6 @@ use std::time::Duration;
 
 /// How long an owner that failed to send a segment is left alone.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(200);
-
-/// The number of rounds without any owner to ask after which the log says why. A few are normal while the owners
-/// install the layout.
-const IDLE_ROUNDS_BEFORE_LOG: u32 = 10;
 
 /// The most pages that are merged by one blocking task. Most pages are small, and on a busy machine each task waits
 /// long for a thread.
@@ -97,8 +94,7 @@ pub(super) async fn pull_all(
     progress: &Progress,
 ) -> Gathered {
     let (mut clients, mut running) = (Clients::default(), FuturesUnordered::new());
-    let (mut sources, mut keys) = (BTreeSet::new(), 0);
-    let (mut last_error, mut idle_rounds) = (None, 0);
+    let (mut sources, mut keys, mut obstacles) = (BTreeSet::new(), 0, Obstacles::default());
     let goes_on =
         || upkeep.owner.replica().is_ok_and(|it| !it.is_full() && it.layout().epoch == layout.epoch);
     while upkeep.owner.healed(puller.completed()).await.is_ok() && !puller.is_complete() {
@@ -119,10 +115,6 @@ pub(super) async fn pull_all(
             });
         }
         if running.is_empty() {
-            idle_rounds += 1;
-            if let (IDLE_ROUNDS_BEFORE_LOG, Some((source, why))) = (idle_rounds, &last_error) {
-                news!("taking over segments has to wait, because node {source:.8} does not send them: {why}");
-            }
             tokio::time::sleep(RETRY_AFTER).await;
             continue;
         }
@@ -136,10 +128,15 @@ pub(super) async fn pull_all(
         puller.ended(source, upkeep.ring.now());
         progress.done.store(puller.complete() as u64, Ordering::Relaxed);
         match result {
-            Ok(pulled) => keys += pulled,
+            Ok(pulled) => {
+                keys += pulled;
+                obstacles.succeeded(source);
+            }
             Err(error) => {
                 tracing::debug!(%source, %error, "could not read segments from their previous owner");
-                last_error = Some((source, error.to_string()));
+                if obstacles.failed(source, error.to_string(), upkeep.ring.now()) {
+                    news!("taking over segments from node {source:.8} has to wait: {error}");
+                }
             }
         }
     }

@@ -9,6 +9,7 @@ pub(super) mod handoff;
 mod heal;
 mod leftovers;
 mod mend;
+mod obstacles;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 
