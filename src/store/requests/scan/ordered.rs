@@ -136,3 +136,30 @@ impl Requests {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::MESSAGE_AFTER;
+    use super::*;
+    use crate::core::request::ordered::{Order, START};
+    use crate::core::testing::ring_of;
+    use crate::location::access::Access;
+    use crate::store::tests::member_of;
+
+    #[tokio::test]
+    async fn slow_first_round_sends_a_message_that_does_not_end_the_scan() {
+        let layout = ring_of(1, 1, 4);
+        let merge = Merge::new(layout.segments, Bytes::new(), Order::default(), Bytes::new());
+        let store = member_of(layout).await;
+        let wanted = Wanted::keys(Bytes::new(), Instant::now() + STRETCH_TIMEOUT);
+        let (sender, mut parts) = tokio::sync::mpsc::channel(8);
+        let mut message = Message::new(sender, Access::FULL, Bytes::new(), u64::MAX);
+        message.begun -= MESSAGE_AFTER;
+
+        store.requests.scan_ordered(&wanted, merge, None, &mut message).await.unwrap();
+
+        let tokens: Vec<_> = std::iter::from_fn(|| Some(parts.try_recv().ok()?.unwrap().next)).collect();
+        assert_eq!(tokens[0], START);
+        assert_eq!(tokens[tokens.len() - 1], "");
+    }
+}
