@@ -169,6 +169,7 @@ pub(crate) mod tests {
         let (location, _agent) =
             agent::start(address, LocationConfig::default(), state, false, Arc::new(NoSegments));
         location.shared.layout.store(Some(Arc::new(layout)));
+        location.shared.layouts.send_replace(location.layout());
         (location, bearer)
     }
 

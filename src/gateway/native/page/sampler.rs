@@ -119,6 +119,12 @@ impl Sampler {
 
 impl Task {
     async fn run(self, mut pages: mpsc::Receiver<()>) {
+        // Events are what differs between samples. So the first one is due as soon as this node is in a ring.
+        let mut layouts = self.location.watch();
+        tokio::select! {
+            _ = layouts.wait_for(Option::is_some) => {}
+            _ = pages.recv() => {}
+        }
         let mut is_wanted = false;
         loop {
             let began = tokio::time::Instant::now();
