@@ -168,16 +168,15 @@ fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_st
     let script = "<img src=x onerror=\"document.title = 'ran'\">";
     put("a/%3Cb%3E", script.as_bytes());
     put("a/%ff", b"\x00\xff");
-    put("a/json", b"{\"n\":12345678901234567890}");
+    put("a/json", br#"{"2":[12345678901234567890, {}],"1":"{\", "}"#);
     let Some(mut browser) = rig.browser(&format!("http://{at}/keys")) else { return };
     let follow = |browser: &mut Browser, name: &str| {
         let link = format!("[...document.links].find(link => link.textContent == {})", json!(name));
         browser.until(&format!("{link}.click() ?? true"), json!(true));
     };
     follow(&mut browser, "a/");
-    for (name, shown) in
-        [("\\xff", "00 ff"), ("json", "{\n  \"n\": 12345678901234567890\n}"), ("<b>", script)]
-    {
+    let indented = "{\n  \"2\": [\n    12345678901234567890,\n    {}\n  ],\n  \"1\": \"{\\\", \"\n}";
+    for (name, shown) in [("\\xff", "00 ff"), ("json", indented), ("<b>", script)] {
         follow(&mut browser, name);
         browser.until("value.textContent", json!(shown));
     }
@@ -185,18 +184,30 @@ fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_st
 
     browser.run("change.click(); editor.value = 'mine'");
     put("a/%3Cb%3E", b"theirs");
-    browser.until("facts.textContent.includes('6 bytes')", json!(true));
+    browser.until("value.textContent", json!("theirs"));
     browser.run("save.click()");
-    browser.until("said.textContent", json!("The key has changed meanwhile, so nothing was done."));
-    browser.run("cancel.click(); change.click(); editor.value += ' and mine'; save.click()");
-    browser.until("value.textContent", json!("theirs and mine"));
+    browser.until("said.textContent.includes('changed meanwhile, so nothing was done')", json!(true));
+    browser.run("confirm = () => (window.asked = true) && false");
+    follow(&mut browser, "json");
+    browser.until("window.asked && location.hash", json!("#prefix=a/&key=a/%3cb%3e"));
+    browser.run("editor.value = 'theirs and ' + editor.value; save.click()");
+    browser.until("editor.hidden && value.textContent", json!("theirs and mine"));
     let changed = get();
     assert_eq!(changed.header("content-type"), Some("text/html"));
     assert!(changed.header("thrifty-expires-at-ms").is_some());
 
+    // The node does the write, but its answer is lost.
+    browser.run("window.send = fetch; fetch = (...all) => send(...all).then(() => Promise.reject())");
+    browser.run("change.click(); editor.value = 'lost'; save.click()");
+    browser.until("said.textContent.startsWith('It is not known') && value.textContent", json!("lost"));
+    browser.run("fetch = send; cancel.click()");
+
     browser.run("confirm = () => true; document.getElementById('delete').click()");
     browser.until("keys.textContent", json!("..json\\xff"));
     assert_eq!(get().status, 404);
+
+    browser.run(r"prefix.value = 'a/\\xff'; search.requestSubmit()");
+    browser.until("keys.textContent", json!("..\\xff"));
 
     put("jobs/7", format!("{:032x} {script}", 7).as_bytes());
     browser.run("prefix.value = ''; locks.click()");

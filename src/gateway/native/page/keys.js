@@ -13,6 +13,11 @@ const WATCH_AGAIN_MS = 2000;
 const STRUCTURE = /^x-thrifty-[0-9a-f]+\/(hash|set|zset)$/;
 // The value of a lock, as the clients store it.
 const LOCK = /^[0-9a-f]{32}(?: (.*))?$/s;
+const ESCAPES = { "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t" };
+// A string, an empty list or object, a mark, or space.
+const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[[{]\s*[\]}]|[[\]{},:]|\s+/g;
+// The most characters that indenting may add. Deeply nested JSON would become a text that stalls the browser.
+const INDENT_CHARACTERS = 500_000;
 const IMAGES = [[/^\x89PNG/, "png"], [/^\xff\xd8\xff/, "jpeg"], [/^GIF8[79]a/, "gif"], [/^RIFF....WEBP/s, "webp"]];
 
 const $ = (id) => document.getElementById(id);
@@ -23,6 +28,7 @@ function element(name, text, properties = {}) {
 
 const hex = (byte) => byte.toString(16).padStart(2, "0");
 const bytesOf = (binary) => Uint8Array.from(binary, (character) => character.charCodeAt(0));
+const utf8 = (text) => new TextEncoder().encode(text);
 
 function encode(bytes) {
   const plain = (byte) => String.fromCharCode(byte).match(/[\w/.-]/)?.[0];
@@ -35,7 +41,7 @@ function decode(encoded) {
 
 // The bytes of the key or the value of an item.
 function field(item, name) {
-  return name in item ? new TextEncoder().encode(item[name]) : bytesOf(atob(item[`${name}_base64`] ?? ""));
+  return name in item ? utf8(item[name]) : bytesOf(atob(item[`${name}_base64`] ?? ""));
 }
 
 function textOf(bytes) {
@@ -46,10 +52,18 @@ function textOf(bytes) {
   }
 }
 
-// A key for people, with escapes for what they couldn't see.
+// A key for people. What they couldn't see has the escapes of `storectl ls`.
 function readable(encoded) {
-  const text = textOf(decode(encoded))?.replace(/\p{C}/gu, (it) => `\\u{${it.codePointAt(0).toString(16)}}`);
-  return text ?? encoded.replaceAll("%", "\\x");
+  const escape = (text) => ESCAPES[text] ?? encode(utf8(text)).replaceAll("%", "\\x");
+  return textOf(decode(encoded))?.replace(/[\p{C}\\]|^\s|\s$/gu, escape) ?? encoded.replaceAll("%", "\\x");
+}
+
+// Reverses `readable`. A backslash that begins no escape stands for itself.
+function typed(text) {
+  return text.replace(/\\x([0-9a-fA-F]{2})|\\[\\nrt]|./gsu, (part, digits) => {
+    const escaped = Object.keys(ESCAPES).find((character) => ESCAPES[character] === part);
+    return digits ? `%${digits}` : encode(utf8(escaped ?? part));
+  });
 }
 
 function place() {
@@ -63,10 +77,11 @@ function holderOf(item) {
   return lock && (lock[1] ?? "a holder without a name");
 }
 
-// Fails with the node's own words.
+// Fails with the node's own words and the `status`. An error without a status means that no answer came.
 async function ask(path, options) {
-  const answer = await fetch(path, { cache: "no-store", ...options });
-  if (!answer.ok) throw new Error(await answer.text());
+  const answer = await fetch(path, { cache: "no-store", ...options }).catch(() => null);
+  if (!answer) throw new Error("This node does not answer.");
+  if (!answer.ok) throw Object.assign(new Error(await answer.text()), { status: answer.status });
   return answer;
 }
 
@@ -88,10 +103,12 @@ async function addKeys(prefix, after, signal) {
   const { items, next } = await page(`prefix=${prefix}&delimiter=/&limit=${PAGE_KEYS}`, after, signal);
   for (const item of items) {
     const key = encode(field(item, "key"));
-    const name = readable(key.slice(prefix.lastIndexOf("/") + 1) || key);
-    link(name, item.folder ? `#prefix=${key}` : `#prefix=${prefix}&key=${key}`);
+    const name = key.slice(prefix.lastIndexOf("/") + 1);
+    if (item.folder) link(readable(name), `#prefix=${key}`);
+    else link(readable(name) || "(the key with the name of this folder)", `#prefix=${prefix}&key=${key}`);
   }
-  $("listed").textContent = items.length || after || next ? "" : "There are no such keys.";
+  const isEmpty = !items.length && !after && !next;
+  $("listed").textContent = `${isEmpty ? "No such keys" : "Listed"} at ${new Date().toLocaleTimeString()}.`;
   return next;
 }
 
@@ -144,8 +161,9 @@ async function list(after) {
 
 // ---- One key ----------------------------------------------------------------------------------
 
-// `item` is the last event for the key, and `edited` the one from which the text in the editor came.
-const shown = { key: "", item: null, edited: null, owners: [], events: null, ringAheadMs: 0 };
+// `item` is the last event for the key, and `isCurrent` whether the watch has caught up. While the editor is open,
+// `edited` is the item from which its text came, and `replaced` the one that "Save" may replace.
+const shown = { key: "", owners: [], ringAheadMs: 0 };
 
 function watch() {
   shown.events?.close();
@@ -153,25 +171,29 @@ function watch() {
   if (!shown.key || document.hidden) return;
   const events = (shown.events = new EventSource(`v1/kv?key=${shown.key}&watch`));
   const on = (name, act) => events.addEventListener(name, (event) => (act(event), draw()));
-  on("reset", () => (shown.item = null));
+  on("reset", () => Object.assign(shown, { item: null, isCurrent: false }));
   on("delete", () => (shown.item = null));
   on("put", (event) => (shown.item = JSON.parse(event.data)));
-  on("synced", () => say(""));
+  on("synced", () => ((shown.isCurrent = true), say("")));
   events.onerror = async () => {
-    say("This node does not answer. The page shows what it last said.");
-    // The browser connects again by itself, unless the answer was an error. A read tells which one.
-    if (events.readyState !== EventSource.CLOSED) return;
-    await ask(`v1/kv?key=${shown.key}`).catch((error) => events === shown.events && say(error.message));
-    setTimeout(() => events === shown.events && watch(), WATCH_AGAIN_MS);
+    shown.isCurrent = false;
+    // The browser connects again by itself, unless the answer was an error.
+    if (events.readyState === EventSource.CLOSED) setTimeout(() => events === shown.events && watch(), WATCH_AGAIN_MS);
+    // A watch doesn't tell a page why it failed, but a read does.
+    const failure = await ask(`v1/kv?key=${shown.key}`).then(() => null, (error) => error);
+    const why = failure && failure.status !== 404 ? failure.message : "The watch was broken off.";
+    if (events === shown.events && !shown.isCurrent) say(`What you see may be out of date. ${why}`);
   };
 }
 
 async function show(key) {
-  Object.assign(shown, { key, item: null, edited: null, owners: [] });
+  Object.assign(shown, { key, item: null, isCurrent: false, edited: null, owners: [] });
   $("shown").hidden = !key;
   $("name").textContent = readable(key);
   say("");
   draw();
+  // In a narrow window, the key is below the list.
+  $("shown").scrollIntoView({ block: "nearest" });
   watch();
   const answer = key && (await ask(`v1/locate?key=${key}`).catch(() => null));
   const owners = answer && (await answer.json()).owners.map((owner) => owner.address);
@@ -185,11 +207,11 @@ function say(text) {
 }
 
 function draw() {
-  const { item, edited, owners } = shown;
+  const { item, isCurrent, edited, owners } = shown;
   const bytes = field(item ?? {}, "value");
   const [text, structure] = [textOf(bytes), item?.content_type?.match(STRUCTURE)?.[1]];
   const facts = {
-    Version: item?.version ?? "none: the key has no value",
+    Version: item?.version ?? (isCurrent ? "none: the key has no value" : "reading…"),
     Expires: item && (item.expires_at_ms ? new Date(item.expires_at_ms).toLocaleString() : "never"),
     Type: structure ? `${structure} of Redis` : item?.content_type,
     Size: item && !structure && `${bytes.length} bytes`,
@@ -198,7 +220,7 @@ function draw() {
   };
   const known = Object.entries(facts).filter(([, fact]) => fact);
   $("facts").replaceChildren(...known.flatMap(([name, fact]) => [element("dt", name), element("dd", fact)]));
-  $("value").replaceChildren(...(item && !edited ? [view(item, bytes, text)] : []));
+  $("value").replaceChildren(...(item && item.version !== edited?.version ? [view(item, bytes, text)] : []));
   for (const id of ["editor", "save", "cancel"]) $(id).hidden = !edited;
   $("delete").hidden = !item || Boolean(edited);
   // An editor would change carriage returns.
@@ -215,57 +237,81 @@ function view(item, bytes, text) {
   return element("pre", bytes.length > HEX_BYTES ? `${digits} …` : digits);
 }
 
-// JSON is indented, if the browser can do that without rounding its numbers.
+// Indents JSON, and changes nothing but its space. Parsing would round numbers, and reorder or drop fields.
 function indented(text) {
-  const exact = (_, value, { source }) => (typeof value === "number" ? JSON.rawJSON(source) : value);
   try {
-    return /^\s*[[{]/.test(text) ? JSON.stringify(JSON.parse(text, exact), null, 2) : text;
+    JSON.parse(text);
   } catch {
     return text;
   }
+  let [depth, added] = [0, 0];
+  const line = (deeper) => {
+    depth += deeper;
+    added += 1 + 2 * depth;
+    return added > INDENT_CHARACTERS ? "" : `\n${"  ".repeat(depth)}`;
+  };
+  const result = text.replace(JSON_TOKEN, (token) => {
+    if (token === "[" || token === "{") return token + line(1);
+    if (token === "]" || token === "}") return line(-1) + token;
+    if (token === ",") return token + line(0);
+    return token === ":" ? ": " : token.trim();
+  });
+  return added > INDENT_CHARACTERS ? text : result;
 }
 
-// Changes the key only if it still has the version of this item. Returns whether it did.
-async function write(item, method, { query = "", headers = {}, body } = {}) {
-  try {
-    const condition = { "If-Match": `"${item.version}"` };
-    await ask(`v1/kv?key=${shown.key}${query}`, { method, headers: { ...headers, ...condition }, body });
-    say("");
-    return true;
-  } catch (error) {
-    say(shown.item?.version === item.version ? error.message : "The key has changed meanwhile, so nothing was done.");
-    return false;
-  }
+// Changes the key only if it still has the version of this item.
+function write(item, method, { query = "", headers = {}, body } = {}) {
+  const condition = { "If-Match": `"${item.version}"` };
+  return ask(`v1/kv?key=${shown.key}${query}`, { method, headers: { ...headers, ...condition }, body });
+}
+
+function whyNotWritten({ status, message }) {
+  if (status === 412) return "The key has changed meanwhile, so nothing was done.";
+  return [undefined, 500, 502, 504].includes(status) ? `It is not known whether this was done. ${message}` : message;
 }
 
 function edit(item) {
-  shown.edited = item;
+  shown.edited = shown.replaced = item;
   $("editor").value = item?.value ?? "";
   say("");
   draw();
 }
 
+const hasDraft = () => Boolean(shown.edited) && $("editor").value !== shown.edited.value;
+
 $("change").onclick = () => edit(shown.item);
 $("cancel").onclick = () => edit(null);
 
-$("save").onclick = async () => {
-  const { content_type: type, expires_at_ms: expiry } = shown.edited;
+$("save").onclick = () => {
+  const { key, edited, replaced } = shown;
+  const { content_type: type, expires_at_ms: expiry } = replaced;
   const query = expiry ? `&ttl=${Math.max(expiry - Date.now() - shown.ringAheadMs, 1)}ms` : "";
-  const [headers, body] = [type ? { "Content-Type": type } : {}, new TextEncoder().encode($("editor").value)];
-  if (await write(shown.edited, "PUT", { query, headers, body })) edit(null);
+  const [headers, body] = [type ? { "Content-Type": type } : {}, utf8($("editor").value)];
+  const failed = (error) => {
+    const mayReplace = error.status === 412 && shown.key === key && shown.item;
+    if (mayReplace) shown.replaced = shown.item;
+    say(whyNotWritten(error) + (mayReplace ? " Save again to replace the value that is shown." : ""));
+  };
+  write(replaced, "PUT", { query, headers, body }).then(() => shown.edited === edited && edit(null), failed);
 };
 
-$("delete").onclick = async () => {
-  const item = shown.item;
-  if (confirm(`Delete ${readable(shown.key)}?`) && (await write(item, "DELETE"))) list();
+$("delete").onclick = () => {
+  const { key, item } = shown;
+  if (!confirm(`Delete ${readable(key)}?`)) return;
+  const unlist = () => $("keys").querySelector(`a[href$="&key=${key}"]`)?.parentElement.remove();
+  write(item, "DELETE").then(() => (say(""), unlist()), (error) => say(whyNotWritten(error)));
 };
 
 // ---- The address ------------------------------------------------------------------------------
 
-let listed = null;
+let [listed, followed] = [null, ""];
 
 function follow() {
   const { locks, prefix, key } = place();
+  if (key !== shown.key && hasDraft() && !confirm(`Drop your change of ${readable(shown.key)}?`)) {
+    return history.replaceState(null, "", followed);
+  }
+  followed = location.hash;
   if (`${locks} ${prefix}` !== listed) {
     listed = `${locks} ${prefix}`;
     $("prefix").value = readable(prefix);
@@ -278,13 +324,13 @@ function follow() {
 $("search").onsubmit = (event) => {
   event.preventDefault();
   listed = null;
-  const prefix = encode(new TextEncoder().encode($("prefix").value));
-  history.pushState(null, "", `#${$("locks").checked ? "locks&" : ""}prefix=${prefix}`);
+  history.pushState(null, "", `#${$("locks").checked ? "locks&" : ""}prefix=${typed($("prefix").value)}`);
   follow();
 };
 
 $("locks").onchange = () => $("search").requestSubmit();
 
 addEventListener("hashchange", follow);
+addEventListener("beforeunload", (event) => hasDraft() && event.preventDefault());
 document.addEventListener("visibilitychange", watch);
 follow();
