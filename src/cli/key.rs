@@ -24,6 +24,15 @@ impl Key {
         convert::key(&key).map_err(|error| Failure::new(Exit::Usage, error.to_string()))?;
         Ok(key)
     }
+
+    /// The bytes of the argument with `--prefix`. An unset variable in a script must not mean all keys.
+    pub fn prefix(&self) -> Result<Bytes, Failure> {
+        if self.key.is_empty() {
+            let why = "the prefix is empty, which would mean all keys: give at least one character";
+            return Err(Failure::new(Exit::Usage, why));
+        }
+        self.bytes()
+    }
 }
 
 /// The bytes of a key or key prefix from the command line.

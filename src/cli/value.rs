@@ -44,7 +44,7 @@ impl Get {
         connect: &Connect,
         client: impl Future<Output = Result<Client, Failure>>,
     ) -> Result<(), Failure> {
-        let key = self.key.bytes()?;
+        let key = if self.prefix { self.key.prefix()? } else { self.key.bytes()? };
         if self.prefix {
             let local = self.local.then(|| connect.node("--local")).transpose()?;
             return self

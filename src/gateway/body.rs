@@ -47,9 +47,11 @@ fn broken_off(error: &(dyn Error + 'static)) -> Option<Failed> {
 
 /// The failure of a request whose body is too large.
 pub(super) fn too_large(most: usize) -> Failed {
-    let message = format!(
-        "the body is too large: it may have {most} bytes here, and a value {MAX_VALUE_BYTES}; nothing was done"
-    );
+    let values = match most > MAX_VALUE_BYTES {
+        true => format!(", and each value in it {MAX_VALUE_BYTES}"),
+        false => String::new(),
+    };
+    let message = format!("the body is too large: it may have {most} bytes{values}; nothing was done");
     Failed::new(StatusCode::PAYLOAD_TOO_LARGE, message)
 }
 

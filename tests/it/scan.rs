@@ -385,6 +385,7 @@ fn keys_come_in_order_over_grpc_and_http_and_in_the_tools() {
     );
     tool(&["ls", "--first", "b", "--last", "a"]).fails(2, &["swap them"]);
     assert_eq!(tool(&["get", "--prefix", "le"]).ok(), "leaf\tgreen\\n\n");
+    tool(&["del", "--prefix", "", "--yes"]).fails(2, &["would mean all keys"]);
     tool(&["del", "--prefix", "odd/"]).fails(2, &["deletes 499 keys", "--yes"]);
     assert_eq!(tool(&["del", "--prefix", "odd/", "--yes"]).ok(), "deleted 499 keys\n");
     tool(&["get", "--prefix", "odd/"]).fails(1, &["no key begins with"]);

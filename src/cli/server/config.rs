@@ -4,6 +4,7 @@
 //! command line wins over the environment, and both win over the file. So a setting in the file is ignored if an option
 //! is given that can't be combined with it.
 
+use crate::cli::text::excerpt;
 use clap::builder::OsStr;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
@@ -89,7 +90,7 @@ impl Config {
         let given = command.clone().ignore_errors(true).try_get_matches_from(arguments);
         let path = given.as_ref().ok().and_then(|given| given.get_one::<PathBuf>("config").cloned());
         let (Some(path), Ok(given)) = (path, given) else { return Ok((command, Config::default())) };
-        let wrong = |why: String| format!("{}: {why}", path.display());
+        let wrong = |why: String| format!("{}: {}", path.display(), excerpt(why));
         let text = read(&path).map_err(|error| wrong(error.to_string()))?;
         // Some editors begin a file with a byte order mark.
         let text = text.trim_start_matches('\u{feff}');
@@ -225,6 +226,7 @@ mod tests {
     fn a_wrong_setting_is_an_error_that_names_it() {
         for (text, why) in [
             ("lsten = 'x'", "\"lsten\""),
+            (&format!("{} = 1", "x".repeat(10_000)), "x…x"),
             ("bootstrap = true", "\"bootstrap\""),
             ("memory = 'yes'", "memory has to be true or false"),
             ("ring = { a = 1 }", "ring has to be"),

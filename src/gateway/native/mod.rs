@@ -7,7 +7,7 @@
 //! | `POST /v1/kv/KEY?increment=N` | 200 with the sum; 409 if the value is not a number |
 //! | `POST /v1/kv/KEY?touch=30s` | 204; the value expires after this time from now on, or `never` |
 //! | `DELETE /v1/kv/KEY` | 204, whether or not the key existed; 412 |
-//! | `GET /v1/kv` | 200 with a page of keys, in the order of the ring (see `list`) |
+//! | `GET /v1/kv` | 200 with a page of keys (see `list`) |
 //! | `GET /v1/kv/KEY?watch`, `/v1/kv?prefix=P&watch` | 200 with server-sent events (see `watch`) |
 //! | `POST /v1/batch` | 200 with the results of many puts, gets and deletes (see `batch`) |
 //! | `POST /v1/transaction` | 200 with the results of all its items; 412 (see `transaction`) |

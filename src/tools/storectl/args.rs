@@ -78,7 +78,7 @@ pub(crate) enum Command {
     Backup(Backup),
     /// Store the keys of a backup in a ring again
     Restore(Restore),
-    /// List the keys, one per line, in the order of the ring; pipe them to `sort` to sort them
+    /// List keys in order, one per line
     Ls(Ls),
     /// Print the value under a key, byte for byte, as `storeget` does
     #[command(after_help = "\

@@ -68,7 +68,8 @@ pub(crate) struct Del {
 impl Del {
     /// Deletes a key, if the condition holds.
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
-        let (key, condition) = (self.key.bytes()?, self.only.condition());
+        let key = if self.prefix { self.key.prefix()? } else { self.key.bytes()? };
+        let condition = self.only.condition();
         self.care.fits(condition)?;
         if self.prefix {
             // Otherwise keys could be missed.

@@ -19,7 +19,7 @@ pub(super) async fn run(client: &Client, prefix: Bytes, yes: bool) -> Result<u64
         match keys(client, &prefix).try_fold(0, async |count, _| Ok(count + 1)).await? {
             0 => return Ok(0),
             count => ask(&format!(
-                "this deletes {} with the prefix \"{}\"",
+                "this deletes {} with the prefix \"{}\", and those that are added before you answer",
                 counted(count, "key"),
                 escape(&prefix)
             ))?,
