@@ -71,9 +71,6 @@ pub enum Event {
     Remove(NodeId),
     /// An operator changes the users, and waits up to this long until the ring has them.
     Users(Arc<Users>, Duration),
-    /// An operator asks for this version of the protocol, which all members of this epoch speak, and waits up to this
-    /// long until the ring uses it.
-    Version(u32, Epoch, Duration),
     /// Another node refused a call of this generation, because it has seen a later generation of this node.
     Outlived(Generation),
     /// Leave the ring.
@@ -82,6 +79,21 @@ pub enum Event {
     Stop,
     /// Does nothing. The sender sees it dropped, which proves that the loop still runs.
     Alive(oneshot::Sender<Infallible>),
+}
+
+/// What is in the event queue. [`Event`] is released, so programs may match all its variants, and new ones go here.
+#[derive(Debug)]
+pub(super) enum Input {
+    Event(Event),
+    /// An operator asks for this version of the protocol, which all members of this epoch speak, and waits up to this
+    /// long until the ring uses it.
+    Version(u32, Epoch, Duration),
+}
+
+impl From<Event> for Input {
+    fn from(event: Event) -> Self {
+        Input::Event(event)
+    }
 }
 
 /// Returns the handle to this node's membership, and the future that drives it. The future finds a ring or resumes
@@ -145,7 +157,7 @@ async fn run(
     running: Running,
     state: NodeState,
     host: Arc<dyn SegmentHost>,
-    inbox: mpsc::Receiver<Event>,
+    inbox: mpsc::Receiver<Input>,
 ) -> Result<Departure, LocationError> {
     let location = &running.0;
     let discover = location.shared.config.discover;
@@ -168,7 +180,7 @@ async fn take_part(
     lan: Option<&Lan>,
     mut state: NodeState,
     host: Arc<dyn SegmentHost>,
-    mut inbox: mpsc::Receiver<Event>,
+    mut inbox: mpsc::Receiver<Input>,
 ) -> Result<Departure, LocationError> {
     loop {
         let (layout, is_new_ring) = match state.layout.take() {
@@ -302,13 +314,17 @@ impl Agent {
         step(&mut self.membership, now, &|id| if id == me { Liveness::Up } else { members.liveness(id) })
     }
 
-    async fn run(mut self, inbox: &mut mpsc::Receiver<Event>) -> Result<End, LocationError> {
+    async fn run(mut self, inbox: &mut mpsc::Receiver<Input>) -> Result<End, LocationError> {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let departure = tokio::select! {
-                event = inbox.recv() => match event {
-                    Some(event) => self.on(event).await?,
+                input = inbox.recv() => match input {
+                    Some(Input::Event(event)) => self.on(event).await?,
+                    Some(Input::Version(version, checked, timeout)) => {
+                        self.membership.ask_version(version, checked, self.now() + timeout);
+                        None
+                    }
                     None => Some(Departure::Stopped),
                 },
                 _ = tick.tick() => self.tick().await?,
@@ -403,9 +419,6 @@ impl Agent {
                 }
             }
             Event::Users(users, patience) => self.membership.ask_users(users, self.now() + patience),
-            Event::Version(version, checked, timeout) => {
-                self.membership.ask_version(version, checked, self.now() + timeout);
-            }
             Event::Outlived(generation) => {
                 if generation == self.state.generation {
                     return Err(resume::older_copy(self.state.id));

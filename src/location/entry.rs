@@ -3,7 +3,7 @@
 //! The node sends its request to join to one member after another until it is in the layout. If no member answers any
 //! more, it looks for the ring again.
 
-use super::agent::Event;
+use super::agent::{Event, Input};
 use super::discovery::Known;
 use super::lan::Lan;
 use super::state::NodeState;
@@ -29,7 +29,7 @@ pub(super) async fn enter_ring(
     location: &Location,
     lan: Option<&Lan>,
     state: &NodeState,
-    inbox: &mut mpsc::Receiver<Event>,
+    inbox: &mut mpsc::Receiver<Input>,
 ) -> Result<Option<(Arc<Layout>, bool)>, LocationError> {
     if let Some(left) = &state.left {
         news!("this node was part of ring {} before: looking for that ring, to join it", left.name);
@@ -55,10 +55,10 @@ pub(super) async fn enter_ring(
 }
 
 /// Waits until the node is asked to stop or to leave, while it isn't a member yet.
-pub(super) async fn stop_requested(inbox: &mut mpsc::Receiver<Event>) {
+pub(super) async fn stop_requested(inbox: &mut mpsc::Receiver<Input>) {
     loop {
         match inbox.recv().await {
-            Some(Event::Stop | Event::Leave) | None => return,
+            Some(Input::Event(Event::Stop | Event::Leave)) | None => return,
             // All other events concern members only.
             Some(_) => {}
         }

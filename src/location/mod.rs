@@ -405,7 +405,7 @@ struct Shared {
     holdings: HoldingsSource,
     peers: Peers,
     fetches: Mutex<HashMap<NodeId, Fetch>>,
-    events: mpsc::Sender<agent::Event>,
+    events: mpsc::Sender<agent::Input>,
     /// How many durable batches each member has written, as it last reported.
     written: Mutex<HashMap<NodeId, u64>>,
     /// Whether the agent waits for the disk.
@@ -565,7 +565,7 @@ impl Location {
             if self.layout().is_none_or(|layout| layout.epoch < epoch)
                 && let Some(member) = self.member_to_ask(from, epoch, Instant::now())
             {
-                let ask = self.shared.events.send(agent::Event::Pull(member));
+                let ask = self.shared.events.send(agent::Event::Pull(member).into());
                 tokio::time::timeout_at(deadline, ask).await.ok()?.ok()?;
             }
             let there = layouts.wait_for(|layout| layout.as_ref().is_some_and(|l| l.epoch >= epoch));

@@ -70,7 +70,7 @@ impl Location {
         let since = *self.shared.going.get_or_init(Instant::now);
         let drain_for = self.shared.config.drain_for.saturating_sub(since.elapsed());
         let events = self.shared.events.clone();
-        let tell = async move { _ = events.send(how).await };
+        let tell = async move { _ = events.send(how.into()).await };
         if drain_for.is_zero() || self.layout().is_none() {
             return tell.await;
         }
@@ -88,7 +88,7 @@ impl Location {
     pub async fn alive(&self) {
         let answer = async {
             let (ask, answered) = oneshot::channel::<Infallible>();
-            drop(self.shared.events.send(Event::Alive(ask)).await);
+            drop(self.shared.events.send(Event::Alive(ask).into()).await);
             let _dropped = answered.await;
         };
         let mut answer = std::pin::pin!(answer);

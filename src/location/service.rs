@@ -10,7 +10,7 @@ mod upgrade;
 mod users;
 
 use super::Location;
-use super::agent::Event;
+use super::agent::{Event, Input};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{NodeId, RingId};
 use crate::wire::convert::{self, Malformed};
@@ -104,11 +104,11 @@ impl Service {
     }
 
     /// Sends an event to the agent.
-    async fn tell(&self, event: Event) -> Result<(), Status> {
+    async fn tell(&self, input: impl Into<Input>) -> Result<(), Status> {
         self.location
             .shared
             .events
-            .send(event)
+            .send(input.into())
             .await
             .map_err(|_error| status::unavailable("this node is stopping"))
     }
@@ -117,7 +117,7 @@ impl Service {
     /// `timeout`, the outcome is unknown, and the error ends with `advice`.
     async fn agree(
         &self,
-        wish: Event,
+        wish: impl Into<Input>,
         timeout: Duration,
         decides: impl Fn(&Layout) -> bool,
         advice: &str,

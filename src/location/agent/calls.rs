@@ -34,7 +34,7 @@ impl Agent {
                 // The membership sends everything again on later ticks.
                 Err(status) => return tracing::debug!(%address, %status, "a call about membership failed"),
             };
-            let _agent_gone = location.shared.events.send(event).await;
+            let _agent_gone = location.shared.events.send(event.into()).await;
         });
     }
 
@@ -48,7 +48,7 @@ impl Agent {
         let (location, ring) = (self.location.clone(), self.membership.layout().ring);
         let pull = tokio::spawn(async move {
             match location.shared.peers.pull_layout(&address, ring).await {
-                Ok(layout) => _ = location.shared.events.send(Event::Layout(Arc::new(layout))).await,
+                Ok(layout) => _ = location.shared.events.send(Event::Layout(Arc::new(layout)).into()).await,
                 Err(status) => tracing::debug!(%address, %status, "a layout could not be fetched"),
             }
         });
@@ -67,7 +67,7 @@ impl Agent {
             let events = self.location.shared.events.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(after).await;
-                let _agent_gone = events.send(Event::Timer(timer)).await;
+                let _agent_gone = events.send(Event::Timer(timer).into()).await;
             });
         }
         let sender = self.sender();
@@ -82,7 +82,7 @@ impl Agent {
                     Err(status) if status.code() == tonic::Code::OutOfRange => Event::Pull(to),
                     Err(_) => return,
                 };
-                let _agent_gone = location.shared.events.send(event).await;
+                let _agent_gone = location.shared.events.send(event.into()).await;
             });
         }
         Ok(())

@@ -85,7 +85,7 @@ impl Agent {
             let (events, epoch) = (self.location.shared.events.clone(), layout.epoch);
             let task = tokio::spawn(async move {
                 let complete = gathering.await;
-                let _agent_gone = events.send(Event::Gathered(epoch, complete)).await;
+                let _agent_gone = events.send(Event::Gathered(epoch, complete).into()).await;
             });
             self.gathering = Some((epoch, task.abort_handle()));
         }

@@ -4,7 +4,7 @@ use super::{AGREE_TIMEOUT, SPEAKS_TIMEOUT, Service};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::protocol::{NotReady, Protocols, TRANSACTIONS};
-use crate::location::agent::Event;
+use crate::location::agent::Input;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -19,7 +19,7 @@ impl Service {
         while layout.lacks_transactions() {
             self.must_know_transactions(&layout).await?;
             let (checked, left) = (layout.epoch, end.saturating_duration_since(Instant::now()));
-            let wish = Event::Version(TRANSACTIONS, checked, left);
+            let wish = Input::Version(TRANSACTIONS, checked, left);
             let advice = "see `storectl status`, then try again";
             layout = self.agree(wish, left, |next| next.epoch > checked, advice).await?;
         }
