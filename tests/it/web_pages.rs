@@ -190,11 +190,16 @@ fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_st
     browser.run("confirm = () => (window.asked = true) && false");
     follow(&mut browser, "json");
     browser.until("window.asked && location.hash", json!("#prefix=a/&key=a/%3cb%3e"));
-    browser.run("editor.value = 'theirs and ' + editor.value; save.click()");
+    let expiry = get().header("thrifty-expires-at-ms").unwrap().to_owned();
+    // A wrong clock must not change the expiry.
+    browser.run("Date.now = () => 2 ** 42; editor.value = 'theirs and ' + editor.value; save.click()");
     browser.until("editor.hidden && value.textContent", json!("theirs and mine"));
     let changed = get();
     assert_eq!(changed.header("content-type"), Some("text/html"));
-    assert!(changed.header("thrifty-expires-at-ms").is_some());
+    assert_eq!(changed.header("thrifty-expires-at-ms"), Some(&*expiry));
+    for wrong in ["PUT /v1/kv/n?expires_at_ms=1", "POST /v1/kv/n?increment=1&ttl=1&expires_at_ms=1"] {
+        assert_eq!(ask(&at, wrong, &[], b"").unwrap().status, 400, "{wrong}");
+    }
 
     // The node does the write, but its answer is lost.
     browser.run("window.send = fetch; fetch = (...all) => send(...all).then(() => Promise.reject())");

@@ -6,6 +6,7 @@ use super::query::{Query, has, key};
 use super::{CONSISTENCY, Holds, TIMEOUT, achieved, conditions, held, hold, watch};
 use crate::core::coordinator::{Operation, Reply, Request as StoreRequest, RequestKind};
 use crate::core::record::structure::Kind;
+use crate::core::record::ttl::Ttl;
 use crate::core::record::{MAX_VALUE_BYTES, Version};
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
@@ -121,7 +122,7 @@ pub(crate) fn found(found: Reply) -> Response {
 }
 
 pub(super) async fn write(State(store): State<Store>, request: Request) -> Result<Response, Failed> {
-    let known = ["consistency", "fallback", "ttl", "increment", "touch", "key"];
+    let known = ["consistency", "fallback", "ttl", "expires_at_ms", "increment", "touch", "key"];
     let query = Query::of(request.uri(), &known)?;
     let (options, ttl) = (query.consistency()?, query.ttl()?);
     let (key, access) = (key(request.uri(), &query)?, Access::of(request.extensions())?);
@@ -134,6 +135,9 @@ pub(super) async fn write(State(store): State<Store>, request: Request) -> Resul
                 return Err(Failed::bad(
                     "increment needs POST, without a body, touch, If-Match or If-None-Match; nothing was done",
                 ));
+            }
+            if ttl.and_then(Ttl::ends_at_ms).is_some() {
+                return Err(Failed::bad("increment takes ttl, but not expires_at_ms; nothing was done"));
             }
             Edit::Increment { by, ttl }
         }

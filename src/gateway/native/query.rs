@@ -139,7 +139,12 @@ impl Query {
 
     /// The time to live that the request wants.
     pub(super) fn ttl(&self) -> Result<Option<Ttl>, Failed> {
-        self.text("ttl").map(str::parse).transpose().map_err(|bad: BadTtl| Failed::bad(bad.to_string()))
+        let ttl = self.text("ttl").map(str::parse::<Ttl>).transpose();
+        let ttl = ttl.map_err(|bad: BadTtl| Failed::bad(bad.to_string()))?;
+        match (ttl, self.number("expires_at_ms", 1..=u64::MAX)?) {
+            (None, Some(_)) => Err(Failed::bad("expires_at_ms needs ttl, the time that is left until then")),
+            (ttl, ends_at_ms) => Ok(ttl.map(|ttl| ttl.ending_at(ends_at_ms))),
+        }
     }
 
     /// How long a read waits for another value.

@@ -163,7 +163,7 @@ async function list(after) {
 
 // `item` is the last event for the key, and `isCurrent` whether the watch has caught up. While the editor is open,
 // `edited` is the item from which its text came, and `replaced` the one that "Save" may replace.
-const shown = { key: "", owners: [], ringAheadMs: 0 };
+const shown = { key: "", owners: [] };
 
 function watch() {
   shown.events?.close();
@@ -198,7 +198,7 @@ async function show(key) {
   const answer = key && (await ask(`v1/locate?key=${key}`).catch(() => null));
   const owners = answer && (await answer.json()).owners.map((owner) => owner.address);
   if (!owners || shown.key !== key) return;
-  Object.assign(shown, { owners, ringAheadMs: Date.parse(answer.headers.get("date")) - Date.now() || 0 });
+  shown.owners = owners;
   draw();
 }
 
@@ -265,9 +265,12 @@ function write(item, method, { query = "", headers = {}, body } = {}) {
   return ask(`v1/kv?key=${shown.key}${query}`, { method, headers: { ...headers, ...condition }, body });
 }
 
-function whyNotWritten({ status, message }) {
-  if (status === 412) return "The key has changed meanwhile, so nothing was done.";
-  return [undefined, 500, 502, 504].includes(status) ? `It is not known whether this was done. ${message}` : message;
+// It names the key, because another one may be shown by now.
+function whyNotWritten(key, { status, message }) {
+  if (status === 412) return `${readable(key)} has changed meanwhile, so nothing was done.`;
+  const isUnknown = [undefined, 500, 502, 504].includes(status);
+  if (isUnknown) return `It is not known whether ${readable(key)} was changed. ${message}`;
+  return `${readable(key)} was not changed: ${message}`;
 }
 
 function edit(item) {
@@ -285,12 +288,13 @@ $("cancel").onclick = () => edit(null);
 $("save").onclick = () => {
   const { key, edited, replaced } = shown;
   const { content_type: type, expires_at_ms: expiry } = replaced;
-  const query = expiry ? `&ttl=${Math.max(expiry - Date.now() - shown.ringAheadMs, 1)}ms` : "";
+  // Only nodes of 0.1.0 use `ttl`.
+  const query = expiry ? `&expires_at_ms=${expiry}&ttl=${Math.max(expiry - Date.now(), 1)}ms` : "";
   const [headers, body] = [type ? { "Content-Type": type } : {}, utf8($("editor").value)];
   const failed = (error) => {
     const mayReplace = error.status === 412 && shown.key === key && shown.item;
     if (mayReplace) shown.replaced = shown.item;
-    say(whyNotWritten(error) + (mayReplace ? " Save again to replace the value that is shown." : ""));
+    say(whyNotWritten(key, error) + (mayReplace ? " Save again to replace the value that is shown." : ""));
   };
   write(replaced, "PUT", { query, headers, body }).then(() => shown.edited === edited && edit(null), failed);
 };
@@ -299,7 +303,7 @@ $("delete").onclick = () => {
   const { key, item } = shown;
   if (!confirm(`Delete ${readable(key)}?`)) return;
   const unlist = () => $("keys").querySelector(`a[href$="&key=${key}"]`)?.parentElement.remove();
-  write(item, "DELETE").then(() => (say(""), unlist()), (error) => say(whyNotWritten(error)));
+  write(item, "DELETE").then(() => (say(""), unlist()), (error) => say(whyNotWritten(key, error)));
 };
 
 // ---- The address ------------------------------------------------------------------------------
