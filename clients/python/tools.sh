@@ -18,3 +18,11 @@ make_venv() {
         echo "$wanted" >"$venv/installed"
     fi
 }
+
+# copy_checkout DIR: copies the files from which the package is built, without what an earlier build has generated.
+copy_checkout() {
+    mkdir -p "$1/clients/python"
+    cp -R "$root"/{Cargo.toml,LICENSE-APACHE,LICENSE-MIT,proto} "$1"
+    cp -R "$here"/{pyproject.toml,hatch_build.py,README.md,src} "$1/clients/python"
+    rm -rf "$1"/clients/python/src/thrifty/{_version.py,group,location,store}
+}

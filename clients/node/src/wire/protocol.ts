@@ -1,4 +1,4 @@
-// The parts of the protocol that the client uses. build.sh writes the folder `generated`. Numbers of 64 bits are
+// The parts of the protocol that the client uses. prepare.sh writes the folder `generated`. Numbers of 64 bits are
 // decimal strings in all messages, so they lose no precision.
 
 import { fromJSON } from "@grpc/proto-loader";
