@@ -52,7 +52,7 @@ damage rounds="200" seed="1":
         cargo test --release --test it damage::ring_heals -- --nocapture
 
 # Replace the nodes of a ring under load, from each released version or from other commits: `just upgrade HEAD~10`.
-upgrade +commits="987de49 c5df7a2":
+upgrade +commits="987de49 c5df7a2 cf34405":
     #!/usr/bin/env bash
     set -euxo pipefail
     for commit in {{commits}}; do

@@ -1,6 +1,7 @@
 //! Data directories of earlier versions, and upgrades from them.
 
 use crate::rig::http::ask;
+use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, Signal, not_tested, until};
 use crate::torture::history::History;
 use crate::torture::work::Work;
@@ -10,7 +11,7 @@ use thrifty::core::ring::layout::Layout;
 use thrifty::core::ring::protocol::{CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
 
 /// The versions of the protocol that 0.1.0 and 0.2.0 speak.
-const RELEASED: Protocols = Protocols { oldest: 0, newest: USERS };
+const UP_TO_0_2_0: Protocols = Protocols { oldest: 0, newest: USERS };
 
 /// Unpacks recorded directories into the rig's folder.
 fn unpack(rig: &Rig, archive: &str) {
@@ -102,7 +103,29 @@ fn ring_of_an_earlier_version_comes_back() {
 
 #[test]
 fn ring_of_version_0_2_0_comes_back() {
-    assert!(comes_back("../released/0.2.0/ring.tgz").understands(RELEASED));
+    assert!(comes_back("../released/0.2.0/ring.tgz").understands(UP_TO_0_2_0));
+}
+
+#[test]
+fn ring_of_version_0_3_0_comes_back() {
+    let rig = Rig::new();
+    let (ports, nodes) = recorded_ring(&rig, "../released/0.3.0/ring.tgz");
+    let layout = has_recorded_keys(&rig, &ports);
+    assert!(layout.speaks(TRANSACTIONS) && layout.understands(Protocols { oldest: 0, newest: TRANSACTIONS }));
+    let mut connection = connect(&nodes[0]);
+    for (typed, expected) in [
+        ("HGET hash name", "ann"),
+        ("SPOP set", "x"),
+        ("ZSCORE sorted x", "1.5"),
+        ("GET from", "70"),
+        ("GET to", "30"),
+        ("SELECT 1", "OK"),
+        ("GET other", "one"),
+    ] {
+        let words: Vec<&str> = typed.split(' ').collect();
+        let reply: String = redis::cmd(words[0]).arg(&words[1..]).query(&mut connection).unwrap();
+        assert_eq!(reply, expected, "{typed}");
+    }
 }
 
 #[test]
@@ -134,13 +157,13 @@ fn ring_of_version_0_2_0_gets_transactions_when_the_operator_finishes_the_upgrad
     nodes[2] = member(&rig, &ports, 2);
     nodes.push(member(&rig, &ports, 3));
     rig.settled(&nodes);
-    assert!(rig.layout(&ports[0]).unwrap().understands(RELEASED));
+    assert!(rig.layout(&ports[0]).unwrap().understands(UP_TO_0_2_0));
 
     assert!(tool(&["finish-upgrade"]).silent().contains("has transactions now; this ends the way back"));
     let all_have_transactions = |nodes: &[Node<'_>]| {
         for node in nodes {
             let layout = rig.layout(&node.address()).unwrap();
-            assert!(layout.speaks(TRANSACTIONS) && !layout.understands(RELEASED));
+            assert!(layout.speaks(TRANSACTIONS) && !layout.understands(UP_TO_0_2_0));
         }
     };
     all_have_transactions(&nodes);
@@ -162,7 +185,7 @@ fn new_store_has_transactions_and_refuses_older_programs() {
     let rig = Rig::new();
     let nodes = rig.ring_of(2);
     let layout = rig.layout(&nodes[1].address()).unwrap();
-    assert!(layout.speaks(TRANSACTIONS) && !layout.understands(RELEASED));
+    assert!(layout.speaks(TRANSACTIONS) && !layout.understands(UP_TO_0_2_0));
     rig.tool("storectl", &["--peer", &nodes[1].address(), "status"]).silent();
 }
 
@@ -186,6 +209,11 @@ fn member<'a>(rig: &'a Rig, ports: &[String], at: usize) -> Node<'a> {
 fn comes_back(archive: &str) -> Layout {
     let rig = Rig::new();
     let (ports, _nodes) = recorded_ring(&rig, archive);
+    has_recorded_keys(&rig, &ports)
+}
+
+/// Checks the keys that all recorded rings have. Returns the layout.
+fn has_recorded_keys(rig: &Rig, ports: &[String]) -> Layout {
     let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat());
     assert_eq!(tool(&["ls", "k"]).ok().lines().count(), 40);
     assert_eq!((tool(&["get", "k7"]).ok().as_str(), tool(&["incr", "count"]).ok().trim()), ("7", "42"));
@@ -195,7 +223,7 @@ fn comes_back(archive: &str) -> Layout {
 }
 
 /// Replaces the nodes of a ring under load, one by one: from an earlier version to this one, and back if that version
-/// knows the format of the data directories. The upgrade can't be finished while an earlier node runs.
+/// knows the format of the data directories. The upgrade can't be finished while a node without transactions runs.
 ///
 /// `THRIFTY_EARLIER` names the program `storeserver` of the earlier version (`just upgrade`).
 #[test]
@@ -218,11 +246,12 @@ fn nodes_are_upgraded_and_downgraded_under_load() {
     let work = Work::start(&rig, &ports, Arc::new(History::new("upgrade", "upgrade.jsonl")));
     work.wants(u64::MAX);
     let there_and_back = ["storeserver", &earlier];
-    let ways = if knows_the_format(&rig, &earlier) { 2 } else { 1 };
+    let has_transactions = rig.layout(&ports[0]).unwrap().speaks(TRANSACTIONS);
+    let ways = if has_transactions || knows_the_format(&rig, &earlier) { 2 } else { 1 };
     for program in &there_and_back[..ways] {
         for (at, node) in nodes.iter_mut().enumerate() {
             work.reaches(work.acknowledged() + 200);
-            if *program != earlier {
+            if *program != earlier && !has_transactions {
                 let refused = rig.tool("storectl", &["--peer", &peers, "finish-upgrade"]);
                 refused.fails(4, &["nothing was done", "upgrade", &ports[at]]);
             }
@@ -238,7 +267,7 @@ fn nodes_are_upgraded_and_downgraded_under_load() {
     assert!(verdict.wrong.is_empty() && verdict.keys == verdict.read_back, "{verdict:#?}");
 }
 
-/// Whether a program of an earlier version knows the format of this one's data directories. It refuses the directory of
+/// Whether a program without transactions knows the format of this one's data directories. It refuses the directory of
 /// a new ring in any case: if not for the format, then for the version of the protocol.
 fn knows_the_format(rig: &Rig, earlier: &str) -> bool {
     let mut new = rig.node("new", &rig.any_port(), &["--bootstrap"]);

@@ -5,6 +5,8 @@
 // The examples of 0.2.0 are those of 0.1.0 with other paths. This has the new API, and needs no program of its own.
 #[path = "../released/0.2.0/library.rs"]
 mod library_0_2_0;
+#[path = "../released/0.3.0/library.rs"]
+mod library_0_3_0;
 
 use crate::rig::http::{ask, connect};
 use crate::rig::{Rig, Signal, not_tested};
@@ -15,7 +17,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 /// The released versions.
-const VERSIONS: [&str; 2] = ["0.1.0", "0.2.0"];
+const VERSIONS: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
 
 fn recorded(version: &str, name: &str) -> String {
     fs::read_to_string(PathBuf::from_iter([env!("CARGO_MANIFEST_DIR"), "tests/released", version, name]))
@@ -26,7 +28,7 @@ fn recorded(version: &str, name: &str) -> String {
 fn programs_accept_all_options_of_released_versions() {
     let rig = Rig::new();
     let all = VERSIONS.map(|version| recorded(version, "options")).concat();
-    for line in all.lines() {
+    for line in all.lines().collect::<BTreeSet<_>>() {
         let (command, options) = line.split_once(" :").unwrap();
         let words: Vec<&str> = command.split(' ').chain(["--help"]).collect();
         let help = rig.tool(words[0], &words[1..]).ok();
@@ -85,6 +87,11 @@ fn answer(rig: &Rig, peer: &str, typed: &str) -> (Option<i32>, String, String) {
 #[test]
 fn program_for_the_library_of_version_0_2_0_still_runs() {
     Rig::new().wait(library_0_2_0::run()).unwrap();
+}
+
+#[test]
+fn program_for_the_library_of_version_0_3_0_still_runs() {
+    Rig::new().wait(library_0_3_0::run()).unwrap();
 }
 
 /// Runs an example that ends by itself, and returns what it prints.

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.2.0`.
+"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.3.0`.
 
 PROGRAMS is a folder with the programs of that version. `tests/it/released.rs` runs the same with the present ones, and
 `tests/it/earlier.rs` opens the data.
@@ -92,6 +92,36 @@ redis EVAL return(redis.call('incrby',KEYS[1],ARGV[1])) 1 m 8
 redis DELIFEQ m 50
 redis GETDEL n
 redis DEL r nope
+redis MSETNX m 1 n 2
+redis RENAME m o
+redis COPY o p
+redis EVAL return(cjson.encode(redis.call('mget',KEYS[1],KEYS[2]))) 2 n p
+redis HSET h name ann visits 1
+redis HINCRBY h visits 2
+redis HGETALL h
+redis SADD s x y
+redis SISMEMBER s y
+redis ZADD z 2 two 1 one
+redis ZRANGE z 0 -1 WITHSCORES
+redis TYPE z
+redis GET z
+redis SELECT 15
+storectl put tree/a/1 one
+storectl put tree/a/2 two
+storectl put tree/b three
+storectl ls tree/ --reverse --limit 2
+storectl ls tree/ --delimiter /
+storectl ls --first tree/a/2 --last tree/b
+storectl get --prefix tree/
+http GET /v1/kv?prefix=tree/&delimiter=/&limit=1
+* storectl del --prefix tree/ --yes
+storectl ls tree/
+storectl export --database 1
+* storectl group ls
+storectl group owner nope customer-42
+http GET /v1/groups
+* http GET /v1/locate/a
+* storectl finish-upgrade --yes
 * storebench put --seconds 0.5 --warmup 0 --callers 2 --json
 * storectl tls init certs
 storectl put one
@@ -114,7 +144,7 @@ def options(folder: Path, words: list[str], work: str) -> list[str]:
     found = re.findall(r"^ +(?:-\w, )?(--[a-z-]+)", text, re.MULTILINE) + re.findall(r"THRIFTY_[A-Z_]+(?==)", text)
     lines = [" ".join([*words, ":", *sorted(set(found))])]
     listed = re.search(r"\nCommands:\n(.*?)\n\n", text, re.DOTALL)
-    for name in re.findall(r"^  ([a-z]+) ", listed.group(1), re.MULTILINE) if listed else []:
+    for name in re.findall(r"^  ([a-z][a-z-]*) ", listed.group(1), re.MULTILINE) if listed else []:
         if name != "help":
             lines += options(folder, [*words, name], work)
     return lines
@@ -181,7 +211,10 @@ def ring(folder: Path, work: str, archive: Path) -> None:
         while "3 nodes, 3 replicas, may lose 1" not in answer(folder, peer, ["storectl", "status"], work)[1]:
             time.sleep(0.1)
         puts = [f"put k{number} {number}" for number in range(40)]
-        for typed in [*puts, "incr count 41", "put deleted x", "del deleted", "verify"]:
+        for typed in ["HSET hash name ann", "SADD set x", "ZADD sorted 1.5 x", "MSET from 70 to 30"]:
+            assert not redis(peer, typed.split()).startswith("-"), typed
+        Path(work, "other.jsonl").write_text('{"database":1,"key":"other","value":"one"}\n')
+        for typed in [*puts, "import other.jsonl", "incr count 41", "put deleted x", "del deleted", "verify"]:
             assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
     finally:
         for server in servers:
