@@ -13,8 +13,8 @@ mod ordered;
 
 use super::{Requests, check_unreserved};
 use crate::core::coordinator::{self, Operation, Request};
-use crate::core::record::Record;
 use crate::core::record::database::OTHER_DATABASES;
+use crate::core::record::{Record, is_reserved};
 use crate::core::request::machine::{Action, Terms};
 use crate::core::request::ordered::{Merge, Order};
 use crate::core::request::question::{Ask, Direction, ScanPage, Stretch};
@@ -157,6 +157,10 @@ impl Wanted {
     fn stretch(&self, segment: Segment, after: Bytes) -> Stretch {
         let (prefix, direction, keys_only) = (self.prefix.clone(), Direction::Forward, self.keys_only);
         Stretch { segment, prefix, after, direction, keys_only, max_bytes: PAGE_BYTES }
+    }
+
+    fn skips_reserved(&self) -> bool {
+        !self.all_databases && !is_reserved(&self.prefix)
     }
 
     fn check_lost(&self, key: &[u8], record: &Record) -> Result<(), StoreError> {
@@ -486,7 +490,9 @@ impl Requests {
                     (false, _) => cursor,
                 };
                 let has_enough = page.last && message.left == 0;
-                if has_enough || message.is_due() {
+                // A page token needs a key of its segment, which the place beyond the reserved keys is not.
+                let has_token = !(wanted.skips_reserved() && is_reserved(&next.after));
+                if has_enough || (has_token && message.is_due()) {
                     message.send(convert::page_token_to(&next)).await?;
                 }
                 if has_enough {
@@ -575,11 +581,53 @@ impl Requests {
     ) -> Result<Scanned, StoreError> {
         let left = wanted.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = left.unwrap_or(STRETCH_TIMEOUT).min(STRETCH_TIMEOUT);
+        let direction = stretch.direction;
         let operation = Operation::Scan(Box::new(wanted.step(stretch, read, silent)));
         let request = Request::new(Bytes::new(), operation, wanted.consistency);
         let request = Request { fallback_to_one: wanted.fallback_to_one, ..request };
         let reply = self.carry_out_own(self.call(0, request, Instant::now() + timeout), false).await?;
-        let page = *reply.page.unwrap_or_default();
+        let mut page = *reply.page.unwrap_or_default();
+        if wanted.skips_reserved() {
+            page.skip_reserved(direction);
+        }
         Ok(Scanned { page, achieved: reply.consistency, epoch: reply.epoch, now_ms })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::record::database::Database;
+    use crate::core::request::change::{Change, Edit};
+    use crate::core::testing::ring_of;
+    use crate::store::tests::member_of;
+
+    #[tokio::test]
+    async fn page_token_of_database_0_names_no_key_of_another_but_one_that_does_is_accepted() {
+        let requests = member_of(ring_of(1, 1, 1)).await.requests.clone();
+        let hidden = ["a", "b", "c"].map(|key| Database::new(1).unwrap().stored(key.into()));
+        for key in hidden.iter().cloned().chain(["~z".into()]) {
+            let edit =
+                Edit::Put { value: vec![0; PAGE_BYTES].into(), content_type: String::new(), ttl: None };
+            let put =
+                Request::new(key, Operation::Change(Change { condition: None, edit }), Consistency::All);
+            requests.carry_out(put, STRETCH_TIMEOUT, &Access::FULL).await.unwrap();
+        }
+        for after in [Bytes::new(), hidden[0].clone()] {
+            let wanted =
+                Wanted { keys_only: false, ..Wanted::keys(Bytes::new(), Instant::now() + STRETCH_TIMEOUT) };
+            let (sender, mut parts) = mpsc::channel(8);
+            let mut message = Message::new(sender, Access::FULL, Bytes::new(), u64::MAX);
+            message.begun -= MESSAGE_AFTER;
+
+            requests
+                .scan_from(&wanted, Cursor { segment: Segment(0), after }, 1, &mut message)
+                .await
+                .unwrap();
+
+            let ScanPart { items, next, .. } = parts.try_recv().unwrap().unwrap();
+            assert!(next.is_empty() || next.ends_with(b"~z"), "{next:?}");
+            assert_eq!(items.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), ["~z"]);
+        }
     }
 }

@@ -283,6 +283,8 @@ impl Merge {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::record::database::OTHER_DATABASES;
+    use crate::record::is_reserved;
     use crate::ring::token::Token;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
@@ -311,7 +313,9 @@ mod tests {
             records.sort_by(|a, b| stretch.direction.compare(&a.0, &b.0));
             let last = records.len() < most;
             records.truncate(most);
-            merge.add(stretch.segment, ScanPage { records, last }, 0);
+            let mut page = ScanPage { records, last };
+            page.skip_reserved(stretch.direction);
+            merge.add(stretch.segment, page, 0);
         }
         merge.take().into_iter().map(|(key, _)| key).collect()
     }
@@ -326,7 +330,8 @@ mod tests {
                 |end: &usize| !delimiter.is_empty() && key[prefix.len()..*end].ends_with(delimiter);
             key.slice(..(prefix.len()..=key.len()).find(is_folder).unwrap_or(key.len()))
         };
-        let mut all: Vec<_> = ring.keys().filter(is_shown).map(fold).collect();
+        let mut all: Vec<_> =
+            ring.keys().filter(|key| !is_reserved(key)).filter(is_shown).map(fold).collect();
         all.dedup();
         if *backwards {
             all.reverse();
@@ -343,10 +348,12 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(3000))]
         #[test]
         fn any_range_is_returned_in_order_and_goes_on_from_any_token(
-            ring in prop::collection::btree_map(text(1..5), prop::bool::weighted(0.7), 0..60),
+            mut ring in prop::collection::btree_map(text(1..5), prop::bool::weighted(0.7), 0..60),
+            hidden in prop::collection::vec(text(1..3), 0..8),
             (prefix, first, last, delimiter) in (text(0..2), text(0..3), text(0..3), text(0..3)),
             (backwards, most, segments) in (any::<bool>(), 1..4_usize, prop::sample::select(vec![1, 2, 16])),
         ) {
+            ring.extend(hidden.iter().map(|key| ([OTHER_DATABASES.as_bytes(), key].concat().into(), true)));
             let order = Order { first, last, backwards, delimiter };
             let begin = |after| Merge::new(SegmentCount::new(segments).unwrap(), prefix.clone(), order.clone(), after);
             let rest = |page_token| {
@@ -363,6 +370,7 @@ mod tests {
             }
             while !merge.has_ended() {
                 returned += round(&mut merge, &ring, most).len();
+                prop_assert!(!merge.page_token().starts_with(OTHER_DATABASES.as_bytes()));
                 prop_assert_eq!(&rest(merge.page_token().clone())[..], &expected[returned..]);
             }
         }

@@ -3,7 +3,7 @@
 //! Every question contains the sender's epoch, and a replica answers only those of its own epoch. So all answers to one
 //! request are about the same table.
 
-use crate::record::{Record, Version};
+use crate::record::{RESERVED_KEY, Record, Version, is_reserved};
 use crate::ring::token::{Epoch, Segment};
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -72,6 +72,22 @@ pub struct ScanPage {
 }
 
 impl ScanPage {
+    /// Takes out the [reserved](RESERVED_KEY) keys, for a scan of database 0. Its user may have no right to them, so
+    /// they must not get into a page token. A page that ended among them now ends with a tombstone beyond them all, so
+    /// the scan skips the others.
+    pub fn skip_reserved(&mut self, direction: Direction) {
+        let end = self.records.pop_if(|(key, _)| is_reserved(key));
+        self.records.retain(|(key, _)| !is_reserved(key));
+        if let Some((key, _)) = end.filter(|_| !self.last) {
+            let beyond = match direction {
+                // Only a key that a client stored before the prefix was reserved can be higher.
+                Direction::Forward => key.max([RESERVED_KEY.as_bytes(), &[u8::MAX]].concat().into()),
+                Direction::Backward => RESERVED_KEY.into(),
+            };
+            self.records.push((beyond, Record::tombstone(Version::ABSENT)));
+        }
+    }
+
     /// The size of all keys and values.
     pub fn bytes(&self) -> usize {
         let value = |record: &Record| record.value.as_ref().map_or(0, Bytes::len);
