@@ -7,6 +7,7 @@ use crate::core::request::latency::{BUCKETS, upper_bound};
 use crate::core::request::quorum::{Consistency, all_meet};
 use crate::core::ring::layout::{Layout, Phase};
 use crate::core::ring::node::{Liveness, NodeId};
+use crate::location::access::Access;
 use crate::location::{Holdings, Location, Progress, SegmentHost};
 use crate::store::Store;
 use crate::store::counters::Timings;
@@ -123,7 +124,11 @@ fn flag(set: bool) -> f64 {
 }
 
 /// All metrics, in the text format of Prometheus. `store` is `None` on a node of the location service.
-pub(crate) fn text(location: &Location, store: Option<&Store>) -> Result<String, prometheus::Error> {
+pub(crate) fn text(
+    location: &Location,
+    store: Option<&Store>,
+    access: &Access,
+) -> Result<String, prometheus::Error> {
     let mut all = Metrics::default();
     all.of_node(location);
     if let Some(layout) = location.layout() {
@@ -132,7 +137,7 @@ pub(crate) fn text(location: &Location, store: Option<&Store>) -> Result<String,
     if let Some(store) = store {
         all.of_requests(store);
         all.of_watches(store);
-        all.of_groups(store);
+        all.of_groups(store, access);
         all.of_disk(store);
         all.of_damage(store);
     }
@@ -231,9 +236,9 @@ impl Metrics {
         );
     }
 
-    /// The groups that have clients at this node.
-    fn of_groups(&mut self, store: &Store) {
-        let groups = store.groups.managed();
+    /// The groups that have clients at this node, as far as the user may read them.
+    fn of_groups(&mut self, store: &Store, access: &Access) {
+        let groups = store.groups.managed(access);
         let each = |value: fn(&GroupSummary, usize) -> f64| {
             groups.iter().map(move |(group, here)| ([("group", group.name.as_str())], value(group, *here)))
         };

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 /// Makes the certificates of this story's ring in a folder, or renews them.
-fn certify(rig: &Rig, folder: &str) {
+pub(crate) fn certify(rig: &Rig, folder: &str) {
     rig.tool("storectl", &["tls", "init", folder, "--ring", rig.ring()]).ok();
 }
 

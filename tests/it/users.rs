@@ -1,9 +1,12 @@
 //! Users that have the right to only some of the keys.
 
 use crate::rig::{Rig, until};
-use crate::tls::ring;
-use thrifty::client::{ClientConfig, ClientError, Item};
+use crate::tls::{certify, ring};
+use std::sync::Arc;
+use thrifty::client::{ClientConfig, ClientError, GroupOptions, Item};
 use thrifty::wire::tls::Tls;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 #[test]
 fn user_may_use_only_its_keys_until_it_is_removed() {
@@ -56,4 +59,35 @@ fn user_may_use_only_its_keys_until_it_is_removed() {
         node.says("user jobs was removed");
     }
     nodes[0].says("refused Shutdown to user jobs");
+}
+
+#[test]
+fn metrics_name_only_the_groups_that_the_user_may_read() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let mut node = rig.node("1", &rig.any_port(), &["--tls", "certs/node", "--bootstrap"]);
+    node.says("started ring");
+    let at = node.address();
+    let add = ["user", "add", "jobs", "--right", "read", "--prefix", "jobs/", "--save", "certs/jobs"];
+    rig.tool("storectl", &[&["--peer", &at, "--tls", "certs/admin"], &add[..]].concat()).ok();
+    let tls = |folder| Tls::open(rig.data(folder).to_str().unwrap()).unwrap();
+    let config = ClientConfig { tls: Some(tls("certs/client")), ..ClientConfig::default() };
+    let client = Arc::new(rig.client_with(std::slice::from_ref(&at), config));
+    let _groups =
+        ["secret", "jobs"].map(|group| rig.wait(client.group(group, GroupOptions::new("ann"))).unwrap());
+    let token = std::fs::read_to_string(rig.data("certs/jobs/token")).unwrap();
+    let request = format!(
+        "GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\nauthorization: Bearer {}\r\n\r\n",
+        token.trim()
+    );
+    let metrics = until("the metrics have the user's group", || {
+        rig.wait(async {
+            let mut stream = tls("certs/jobs").connect(TcpStream::connect(&at).await.unwrap()).await.unwrap();
+            let mut answer = String::new();
+            stream.write_all(request.as_bytes()).await.unwrap();
+            stream.read_to_string(&mut answer).await.unwrap();
+            answer.contains("group=\"jobs\"").then_some(answer)
+        })
+    });
+    assert!(!metrics.contains("secret"), "{metrics}");
 }

@@ -6,12 +6,14 @@ use super::query::{self, Query};
 use super::{Holds, hold, json};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::readiness::NotReady;
+use crate::location::access::Access;
 use crate::location::service::Service;
 use crate::location::{Announcement, Location, NodeId};
 use crate::store::{Store, metrics};
 use crate::wire::convert::{self, Malformed};
 use crate::wire::location::location_service_server::LocationService as _;
 use crate::wire::location::{GetLayoutRequest, StatusRequest};
+use axum::Extension;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
@@ -75,9 +77,10 @@ pub(super) fn answer(holds: &Holds, told: &serde_json::Value) -> Result<Response
 
 pub(super) async fn metrics(
     State((location, store)): State<(Location, Option<Store>)>,
+    Extension(access): Extension<Access>,
     holds: Holds,
 ) -> Result<Response, Failed> {
-    let text = metrics::text(&location, store.as_ref());
+    let text = metrics::text(&location, store.as_ref(), &access);
     let text = text.map_err(|error| Status::internal(format!("the metrics can't be encoded: {error}")))?;
     hold(&holds, text.len())?;
     Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response())

@@ -179,13 +179,19 @@ impl Groups {
         Ok(all.into_iter().map(|(described, _)| described).collect())
     }
 
-    /// The groups that have a manager here, each with the number of the workers that are connected to this node.
-    pub(super) fn managed(&self) -> Vec<(GroupSummary, usize)> {
+    /// The groups that have a manager here and that a user may read, each with the number of the workers that are
+    /// connected to this node.
+    pub(super) fn managed(&self, access: &Access) -> Vec<(GroupSummary, usize)> {
         let summary = |(group, managed): (&GroupName, &Arc<Managed>)| {
             let table = managed.tables().borrow().clone()?.ok()?;
             Some((messages::summary(group, &table), managed.clients()))
         };
-        self.managed.lock().iter().filter_map(summary).collect()
+        let managed = self.managed.lock();
+        managed
+            .iter()
+            .filter(|(group, _)| access.may_read(group.prefix().as_bytes()))
+            .filter_map(summary)
+            .collect()
     }
 
     fn check(&self, group: &GroupName, level: Level, access: &Access) -> Result<(), StoreError> {
