@@ -3,7 +3,10 @@
 //!
 //! **Staleness.** A cached value was current, as far as reads at `ONE` are, at some moment within the last `ttl`. Its
 //! age counts from the start of the read that loaded it, not from the end. If a frontend reads through nodes that have
-//! caches, too, their `ttl` adds to its own. The cache never returns a value after its expiry.
+//! caches, too, their `ttl` adds to its own.
+//!
+//! **Expiry.** The cache never returns a value after its expiry. A node judges that by the ring's time. Other programs
+//! go by their machine's clock: if it is slow, they may get an expired value until that is `ttl` old.
 //!
 //! **Changes.** A writer announces a change with [`Cache::changing`]. Reads after the end of the change see the new
 //! value, because the cache drops every value whose read began before that. [`Cache::transact`] and [`Cache::commit`]
@@ -96,6 +99,7 @@ struct Load {
 pub struct Cache {
     ttl: Duration,
     often: u32,
+    clock: Box<dyn Fn() -> Option<u64> + Send + Sync>,
     kept: Kept<Bytes, Value>,
     /// How often each key was read; used only if `often` is more than 1.
     reads: Kept<Bytes, Arc<AtomicU32>>,
@@ -114,6 +118,17 @@ impl std::fmt::Debug for Cache {
 impl Cache {
     /// An empty cache.
     pub fn new(config: CacheConfig) -> Self {
+        Cache::with_clock(config, || {
+            SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()
+        })
+    }
+
+    /// An empty cache whose values expire by this clock, in milliseconds since 1970. While the clock doesn't know the
+    /// time, each read of a value with an expiry loads it.
+    pub(crate) fn with_clock(
+        config: CacheConfig,
+        clock: impl Fn() -> Option<u64> + Send + Sync + 'static,
+    ) -> Self {
         let weight = |key: &Bytes, value: &Value| {
             let found = &value.found;
             let bytes = key.len() + found.value.len() + found.content_type.len() + OVERHEAD;
@@ -125,6 +140,7 @@ impl Cache {
         Cache {
             ttl: config.ttl,
             often: config.often,
+            clock: Box::new(clock),
             kept: kept.build(),
             reads: reads.build(),
             loads: Mutex::default(),
@@ -163,7 +179,7 @@ impl Cache {
         }
         let Value { found, began } = self.kept.get(key)?;
         self.count(key);
-        (self.is_fresh(began) && !is_expired(&found)).then(|| {
+        (self.is_fresh(began) && self.is_unexpired(&found)).then(|| {
             self.hits.fetch_add(1, Ordering::Relaxed);
             found
         })
@@ -192,7 +208,9 @@ impl Cache {
                 let end = began.checked_add(self.ttl).unwrap_or(began);
                 let result = tokio::time::timeout_at(end, result.wait_for(Option::is_some)).await;
                 match result.map(|result| result.map(|result| result.clone())) {
-                    Ok(Ok(Some(found))) if self.is_fresh(began) => {
+                    Ok(Ok(Some(found)))
+                        if self.is_fresh(began) && found.iter().all(|it| self.is_unexpired(it)) =>
+                    {
                         self.hits.fetch_add(1, Ordering::Relaxed);
                         Ok(found)
                     }
@@ -270,6 +288,10 @@ impl Cache {
     fn is_fresh(&self, began: Instant) -> bool {
         began.elapsed() < self.ttl
     }
+
+    fn is_unexpired(&self, found: &Found) -> bool {
+        found.expires_at_ms.is_none_or(|at_ms| (self.clock)().is_some_and(|now_ms| now_ms < at_ms))
+    }
 }
 
 /// See [`Cache::changing`].
@@ -322,7 +344,8 @@ impl Loading<'_> {
             ..found.clone()
         });
         self.sender.send_replace(Some(found.clone()));
-        let Some(found) = found.filter(|_| is_common && self.cache.is_fresh(self.began)) else { return };
+        let is_wanted = is_common && self.cache.is_fresh(self.began);
+        let Some(found) = found.filter(|it| is_wanted && self.cache.is_unexpired(it)) else { return };
         let loads = self.cache.loads();
         if loads.get(&self.key).is_some_and(|load| load.number == self.number) {
             self.cache.kept.insert(self.key.clone(), Value { found, began: self.began });
@@ -340,11 +363,6 @@ impl Drop for Loading<'_> {
             loads.remove(&self.key);
         }
     }
-}
-
-fn is_expired(found: &Found) -> bool {
-    let expires_at = |ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms));
-    found.expires_at_ms.and_then(expires_at).is_some_and(|at| at <= SystemTime::now())
 }
 
 #[cfg(test)]

@@ -162,6 +162,20 @@ async fn a_value_is_not_returned_after_its_expiry() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_given_clock_decides_whether_a_value_is_kept_or_shared() {
+    for (now_ms, expected) in [(Some(6), "old"), (Some(7), "new"), (None, "new")] {
+        let cache = Cache::with_clock(CacheConfig { ttl: TTL, ..CacheConfig::default() }, move || now_ms);
+        let key = Bytes::from("k");
+        let slow = cache.get(&key, async {
+            sleep(TTL / 2).await;
+            Ok::<_, Infallible>(found("old").map(|found| Found { expires_at_ms: Some(7), ..found }))
+        });
+        let (_, shared) = tokio::join!(slow, get(&cache, "k", "new"));
+        assert_eq!([shared, get(&cache, "k", "new").await], [expected; 2], "{now_ms:?}");
+    }
+}
+
 #[tokio::test]
 async fn without_a_ttl_every_read_loads_the_value() {
     let cache = Cache::new(CacheConfig { ttl: Duration::ZERO, ..CacheConfig::default() });

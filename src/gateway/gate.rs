@@ -118,7 +118,8 @@ impl Gate {
     /// A gate that has not found its ring yet.
     pub fn new(wanted: Wanted) -> Arc<Self> {
         Arc::new(Gate {
-            cache: Cache::new(CacheConfig { often: OFTEN, ..wanted.cache }),
+            // A gate doesn't know the ring's time, so it leaves values that expire to the nodes.
+            cache: Cache::with_clock(CacheConfig { often: OFTEN, ..wanted.cache }, || None),
             wanted,
             client: ArcSwapOption::empty(),
             known: ArcSwap::default(),

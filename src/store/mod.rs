@@ -42,7 +42,7 @@ mod ring;
 pub(crate) mod upkeep;
 pub(crate) mod watches;
 
-use crate::cache::{Cache, CacheConfig};
+use crate::cache::CacheConfig;
 use crate::core::replica::collection::Found;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::token::Epoch;
@@ -101,7 +101,7 @@ impl Store {
             (Arc::new(Ring::new(state.id)), watch::Sender::default(), mpsc::unbounded_channel());
         let owner = Arc::new(Owner::new(ring.clone(), state, engine, free_space));
         let links = Arc::new(Links::new(ring.clone(), Inbox(inbox.clone()), interpreter.clone()));
-        let (inbox, cache) = ((Inbox(inbox), events), Cache::new(cache));
+        let inbox = (Inbox(inbox), events);
         let requests =
             Arc::new(Requests::new(ring.clone(), owner.clone(), links.clone(), inbox, interpreter, cache));
         let watches = Arc::new(Watches::new(

@@ -5,12 +5,23 @@
 //! ask its coordinator, because their own replicas may have missed a write.
 
 use super::{Call, Recipient, Requests};
+use crate::cache::{Cache, CacheConfig};
 use crate::client::Found;
 use crate::core::coordinator::{Limit, Operation, Reply, RequestKind};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
 use crate::store::error::StoreError;
+use crate::store::ring::Ring;
 use std::sync::Arc;
+
+/// The cache of a node. It goes by the upper bound of the ring's time, so it leaves each value that may have expired to
+/// the key's coordinator.
+pub(super) fn cache(config: CacheConfig, ring: Arc<Ring>) -> Cache {
+    Cache::with_clock(config, move || {
+        let location = ring.location();
+        location.knows_time().then(|| location.ring_time().latest_ms)
+    })
+}
 
 impl Requests {
     /// Whether a call may be answered from the cache: it is a read at ONE that would be forwarded, and that waits for

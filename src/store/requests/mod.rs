@@ -18,7 +18,7 @@ use super::error::StoreError;
 use super::links::Links;
 use super::owner::Owner;
 use super::ring::Ring;
-use crate::cache::Cache;
+use crate::cache::{Cache, CacheConfig};
 use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Submitted};
 use crate::core::group::GroupName;
 use crate::core::record::RESERVED_KEY;
@@ -109,8 +109,9 @@ impl Requests {
         links: Arc<Links>,
         (inbox, events): (Inbox, mpsc::UnboundedReceiver<Event>),
         interpreter: Arc<dyn Interpreter>,
-        cache: Cache,
+        cache: CacheConfig,
     ) -> Self {
+        let cache = cached::cache(cache, ring.clone());
         Requests {
             ring,
             owner,
