@@ -133,6 +133,10 @@ pub enum Mutant {
     LateClocksBelieved,
     /// A node does not save the time by which values have expired.
     ExpiryNotDurable,
+    /// A node ignores the lower bound of the ring's time that other members send.
+    BoundNotAdopted,
+    /// A node sends the upper bound of the ring's time instead of the lower one.
+    UpperBoundSent,
     /// A record that is copied from another owner loses its expiry.
     ExpiryDropped,
     /// An owner accepts records that are older than its lock.
@@ -463,11 +467,13 @@ impl Mutant {
     ];
 
     /// The bugs that show when one clock is wrong.
-    pub const CLOCKS: [Mutant; 4] = [
+    pub const CLOCKS: [Mutant; 6] = [
         Mutant::ExpiredByOwnClock,
         Mutant::TtlFromOwnClock,
         Mutant::LateClocksBelieved,
         Mutant::ExpiryNotDurable,
+        Mutant::BoundNotAdopted,
+        Mutant::UpperBoundSent,
     ];
 
     /// The bugs that show when the disk engine is compared with the one in memory.

@@ -135,6 +135,18 @@ impl WallClock {
         }
     }
 
+    /// The lower bound of the ring's time that this node sends with its wall clock; `None` if no second clock has
+    /// confirmed one. The arguments are those of [`WallClock::time`].
+    pub fn bound_ms(&mut self, wall_ms: u64, now: Moment, alone: bool) -> Option<u64> {
+        self.time(wall_ms, now, alone);
+        self.ring.bound_ms(now)
+    }
+
+    /// Another member has sent its [bound](WallClock::bound_ms).
+    pub fn heard_bound(&mut self, bound_ms: u64, now: Moment) {
+        self.ring.heard_bound(millis(bound_ms), now);
+    }
+
     /// Decides whether the wall clock is plausible. To be called about once a second. `last_ms` is the time of
     /// the node's last stamp, and `others` are the other members.
     pub fn review(&mut self, wall_ms: u64, now: Moment, last_ms: u64, others: &[NodeId]) {
@@ -385,6 +397,49 @@ mod tests {
         clock.heard(peer, saved + 60_000, later);
         let time = Time { now_ms: saved + 60_100, latest_ms: wall + 7_000 };
         assert_eq!(clock.time(wall + 7_000, later, false), time);
+    }
+
+    #[test]
+    fn a_restarted_node_adopts_a_bound_up_to_the_later_of_two_clocks() {
+        let check = |own: i64, other: i64, bound: i64, expected: i64| {
+            let at = |off: i64| (START + off) as u64;
+            let mut clock = WallClock::new(at(own), Moment::ZERO, at(-MINUTE), at(-MINUTE));
+            clock.heard(NodeId(2), at(other), Moment::ZERO);
+            clock.heard_bound(at(bound), Moment::ZERO);
+            assert_eq!(
+                clock.time(at(own), Moment::ZERO, false).now_ms,
+                at(expected),
+                "{own} {other} {bound}"
+            );
+        };
+        check(0, -10 * MINUTE, 0, 0);
+        check(-10 * MINUTE, 0, 0, -1);
+        check(0, -START, 0, 0);
+        check(0, 10 * MINUTE, 0, 0);
+        check(0, -10 * MINUTE, DAY, 0);
+        check(0, -START, DAY, 0);
+    }
+
+    #[test]
+    fn a_node_that_was_alone_with_a_fast_clock_does_not_pass_its_time_on() {
+        let (right, fast) = (START as u64, (START + 10 * MINUTE) as u64);
+        let mut clock = WallClock::new(fast, Moment::ZERO, fast, fast);
+        assert_eq!(clock.bound_ms(fast, Moment::ZERO, true), None);
+        clock.heard(NodeId(2), right, Moment::ZERO);
+        assert_eq!(clock.bound_ms(fast, Moment::ZERO, false), Some(right));
+    }
+
+    #[test]
+    fn a_bound_does_not_grow_by_going_back_and_forth() {
+        let mut ring = Ring::started(&[0, 10 * MINUTE]);
+        for (from, to) in [(0, 1), (1, 0)].repeat(1_000) {
+            ring.now += Moment::from_micros(500);
+            // The two steady clocks begin their milliseconds at different moments.
+            let (steady, wall) = ([ring.now + Moment::from_micros(500), ring.now], ring.wall(from));
+            let bound = ring.nodes[from].0.bound_ms(wall, steady[from], false).unwrap();
+            assert!(bound <= ring.wall(0) + 1);
+            ring.nodes[to].0.heard_bound(bound, steady[to]);
+        }
     }
 
     #[test]

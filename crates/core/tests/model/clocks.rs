@@ -6,7 +6,8 @@
 //! - The time by which values have expired is not ahead of the right time, except for a moment.
 //! - The time at which a time to live starts is not behind it.
 //!
-//! And the time by which values have expired never goes back, not even when the node restarts.
+//! And the time by which values have expired never goes back, not even when the node restarts. Nor does it fall
+//! behind while the node is down, as long as another node keeps running.
 
 use std::collections::{HashSet, VecDeque};
 use thrifty_core::mutants::{Mutant, planted};
@@ -38,7 +39,12 @@ enum Event {
     Arrive,
     /// A member restarts, and exchanges clocks with the others.
     Restart(usize),
+    /// One of the first two members restarts after a while, just when the third one dies.
+    Return(usize),
 }
+
+/// What a member sends: its wall clock, and its bound of the ring's time.
+type Sent = (u64, Option<u64>);
 
 #[derive(Clone, Debug)]
 struct Node {
@@ -52,9 +58,11 @@ struct Ring {
     now: Moment,
     /// How far the first member's clock is ahead.
     off_ms: i64,
+    members: usize,
+    /// The members that are alive.
     nodes: Vec<Node>,
     /// A late message: its sender, its receiver, and the clock that it carries.
-    late: Option<(usize, usize, u64)>,
+    late: Option<(usize, usize, Sent)>,
 }
 
 fn id(node: usize) -> NodeId {
@@ -64,7 +72,8 @@ fn id(node: usize) -> NodeId {
 impl Ring {
     fn new(count: usize) -> Self {
         let node = Node { clock: WallClock::new(START_MS, Moment::ZERO, 0, 0), expired_ms: 0 };
-        let mut ring = Ring { now: Moment::ZERO, off_ms: 0, nodes: vec![node; count], late: None };
+        let mut ring =
+            Ring { now: Moment::ZERO, off_ms: 0, members: count, nodes: vec![node; count], late: None };
         (0..count).for_each(|node| ring.exchange(node));
         ring
     }
@@ -83,19 +92,34 @@ impl Ring {
 
     fn exchange(&mut self, node: usize) {
         for other in self.others(node) {
-            self.hear(other, node, self.wall_ms(other));
-            self.hear(node, other, self.wall_ms(node));
+            self.tell(other, node);
+            self.tell(node, other);
         }
     }
 
-    fn hear(&mut self, from: usize, to: usize, wall_ms: u64) {
-        self.nodes[to].clock.heard(id(from), wall_ms, self.now);
+    fn tell(&mut self, from: usize, to: usize) {
+        let sent = self.send(from);
+        self.hear(from, to, sent);
+    }
+
+    fn send(&mut self, from: usize) -> Sent {
+        let wall_ms = self.wall_ms(from);
+        (wall_ms, self.nodes[from].clock.bound_ms(wall_ms, self.now, false))
+    }
+
+    fn hear(&mut self, from: usize, to: usize, (wall_ms, bound_ms): Sent) {
+        let Some(Node { clock, .. }) = self.nodes.get_mut(to) else { return };
+        clock.heard(id(from), wall_ms, self.now);
+        if let Some(bound_ms) = bound_ms {
+            clock.heard_bound(bound_ms, self.now);
+        }
     }
 
     fn events(&self) -> Vec<Event> {
         let mut events = [1, 11].map(|seconds| Event::Pass(Moment::from_secs(seconds))).to_vec();
         events.extend([-2 * 1_440 * MINUTE_MS, -5 * MINUTE_MS, 0, 5 * MINUTE_MS].map(Event::Set));
         events.extend(self.late.map(|_| Event::Arrive));
+        events.extend([0, 1].map(Event::Return));
         for node in 0..self.nodes.len() {
             events.push(Event::Restart(node));
             for other in self.others(node) {
@@ -110,11 +134,11 @@ impl Ring {
         match event {
             Event::Pass(time) => self.now += time,
             Event::Set(off_ms) => self.off_ms = off_ms,
-            Event::Tell(from, to) => self.hear(from, to, self.wall_ms(from)),
-            Event::Send(from, to) => self.late = Some((from, to, self.wall_ms(from))),
+            Event::Tell(from, to) => self.tell(from, to),
+            Event::Send(from, to) => self.late = Some((from, to, self.send(from))),
             Event::Arrive => {
-                if let Some((from, to, wall_ms)) = self.late.take() {
-                    self.hear(from, to, wall_ms);
+                if let Some((from, to, sent)) = self.late.take() {
+                    self.hear(from, to, sent);
                 }
             }
             Event::Restart(node) => {
@@ -126,6 +150,11 @@ impl Ring {
                 self.late = self.late.filter(|(_, to, _)| *to != node);
                 self.exchange(node);
             }
+            Event::Return(node) => {
+                self.now += Moment::from_secs(11);
+                self.nodes.truncate(2);
+                self.happens(Event::Restart(node));
+            }
         }
     }
 
@@ -133,13 +162,16 @@ impl Ring {
     fn judge(&mut self) -> Option<String> {
         let right_ms = self.right_ms();
         for node in 0..self.nodes.len() {
-            let (wall_ms, others) = (self.wall_ms(node), self.others(node));
-            let others: Vec<NodeId> = others.into_iter().map(id).collect();
+            let wall_ms = self.wall_ms(node);
+            let others: Vec<NodeId> = (0..self.members).filter(|other| *other != node).map(id).collect();
             let Node { clock, expired_ms } = &mut self.nodes[node];
             clock.review(wall_ms, self.now, right_ms, &others);
             let time = clock.time(wall_ms, self.now, false);
             if time.now_ms > right_ms + TOLERANCE_MS {
                 return Some(format!("values expire {} ms early at {node}", time.now_ms - right_ms));
+            }
+            if time.now_ms + TOLERANCE_MS < right_ms {
+                return Some(format!("values expire {} ms late at {node}", right_ms - time.now_ms));
             }
             if time.latest_ms < right_ms {
                 return Some(format!(

@@ -74,8 +74,8 @@ pub(crate) enum Packet {
     Membership(Message),
     /// An operator's order: this is the layout of the survivors, without a majority.
     Forced(Arc<Layout>),
-    /// Gossip: the sender's epoch, and what its wall clock shows.
-    Epoch(Epoch, u64),
+    /// Gossip: the sender's epoch, what its wall clock shows, and its bound of the ring's time.
+    Epoch(Epoch, (u64, Option<u64>)),
     /// Asks for the layout.
     GetLayout,
     /// The reply to `GetLayout`.

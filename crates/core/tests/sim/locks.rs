@@ -68,10 +68,36 @@ impl Cluster {
     }
 
     fn tell_clock(&mut self, from: Index, to: Index) {
-        let (sender, wall_ms) = (self.seats[from].member.id, self.env.wall_ms(self.seats[from].skew_ms));
-        if let Some(process) = &mut self.seats[to].process {
-            process.wall.heard(sender, wall_ms, self.env.moment());
+        let sender = self.seats[from].member.id;
+        let clock = self.seats[from].process.as_mut().map(|process| process.clock(&self.env));
+        if let (Some(clock), Some(process)) = (clock, &mut self.seats[to].process) {
+            process.hear_clock(sender, clock, &self.env);
         }
+    }
+
+    /// One clock goes wrong, and a node is down for a while. It returns when only one other node is left, so it hears
+    /// no majority of clocks. Fails if values then expire at the wrong time.
+    fn return_to_one_node(&mut self, luck: &mut Rng) -> Result<(), String> {
+        let (returns, stays) = (0, 1);
+        self.pass(SECOND)?;
+        self.set_clock(luck.pick(&[returns, stays]), off_ms(luck));
+        self.crash(returns);
+        self.pass(SECOND)?;
+        self.running().into_iter().filter(|index| *index != stays).for_each(|index| self.crash(index));
+        self.restart_later(returns, 10 * MS);
+        self.pass(SECOND)?;
+        for process in self.seats.iter_mut().filter_map(|seat| seat.process.as_mut()) {
+            let ahead_ms = process.time(&self.env).now_ms.cast_signed() - self.env.wall_ms(0).cast_signed();
+            if ahead_ms.unsigned_abs() > TOLERANCE / MS {
+                return Err(format!("values expire by a time that is off by {ahead_ms} ms"));
+            }
+        }
+        Ok(())
+    }
+
+    fn pass(&mut self, time: Micros) -> Result<(), String> {
+        let until = self.env.now + time;
+        self.run_until(|cluster| cluster.env.now >= until)
     }
 
     /// Clients take locks until the time is up. Fails if two hold the same one. Returns how many locks were taken.
@@ -81,8 +107,7 @@ impl Cluster {
         let (mut taken, mut next_fault) = (0, SECOND);
         let wrong = luck.below(self.env.plan.nodes as u64) as Index;
         while self.env.now < self.env.plan.duration {
-            let until = self.env.now + 5 * MS;
-            self.run_until(|cluster| cluster.env.now >= until)?;
+            self.pass(5 * MS)?;
             if self.env.now >= next_fault {
                 next_fault += luck.range(MS, 800 * MS);
                 self.trouble(wrong, luck);
@@ -144,7 +169,8 @@ fn run(first: u64, many: u64) -> (usize, Option<(u64, String)>) {
         if cluster.env.plan.keys.len() == cluster.env.plan.lasting || cluster.env.plan.nodes == 1 {
             continue;
         }
-        match cluster.take_locks(&mut Rng::new(seed)) {
+        let returned = Cluster::new(&schedule, false).return_to_one_node(&mut Rng::new(seed));
+        match returned.and_then(|()| cluster.take_locks(&mut Rng::new(seed))) {
             Ok(locks) => taken += locks,
             Err(why) => return (taken, Some((seed, why))),
         }

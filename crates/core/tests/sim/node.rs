@@ -167,8 +167,25 @@ impl Process {
 
     /// The ring's time, as this node knows it.
     pub(crate) fn time(&mut self, env: &Env) -> Time {
-        let alone = self.layout().ids().all(|id| id == self.id);
-        self.wall.time(env.wall_ms(self.skew_ms), env.moment(), alone)
+        self.wall.time(env.wall_ms(self.skew_ms), env.moment(), self.is_alone())
+    }
+
+    /// What this node sends to others: its wall clock, and its bound of the ring's time.
+    pub(crate) fn clock(&mut self, env: &Env) -> (u64, Option<u64>) {
+        let wall_ms = env.wall_ms(self.skew_ms);
+        (wall_ms, self.wall.bound_ms(wall_ms, env.moment(), self.is_alone()))
+    }
+
+    /// Takes in the [clock](Process::clock) of another node.
+    pub(crate) fn hear_clock(&mut self, sender: NodeId, (wall_ms, bound_ms): (u64, Option<u64>), env: &Env) {
+        self.wall.heard(sender, wall_ms, env.moment());
+        if let Some(bound_ms) = bound_ms {
+            self.wall.heard_bound(bound_ms, env.moment());
+        }
+    }
+
+    fn is_alone(&self) -> bool {
+        self.layout().ids().all(|id| id == self.id)
     }
 
     pub(crate) fn wake_after(&self, delay: Micros, timer: Timer, env: &mut Env) {
@@ -245,7 +262,7 @@ impl Process {
         let peer = env.rng.below(env.gossip.known() as u64) as Index;
         if env.rng.chance(250) && peer != self.index {
             let epoch = self.membership.layout().epoch;
-            env.send(self.index, peer, Packet::Epoch(epoch, env.wall_ms(self.skew_ms)));
+            env.send(self.index, peer, Packet::Epoch(epoch, self.clock(env)));
         }
         if self.is_joining() && !self.membership.is_member() && env.now >= self.ask_join_at {
             self.ask_join_at = env.now + 400 * MS;
@@ -286,8 +303,8 @@ impl Process {
                 let outputs = self.membership.handle(sender, message, env.moment(), &|id| view.of(id));
                 self.carry_out(outputs, env);
             }
-            Packet::Epoch(epoch, wall_ms) => {
-                self.wall.heard(sender, wall_ms, env.moment());
+            Packet::Epoch(epoch, clock) => {
+                self.hear_clock(sender, clock, env);
                 let mut outputs = Vec::new();
                 self.membership.meet(sender, epoch, &mut outputs);
                 self.carry_out(outputs, env);

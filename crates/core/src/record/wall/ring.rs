@@ -17,6 +17,11 @@
 //!
 //! **What has expired stays expired.** The lower bound never goes back while the node runs. Before the node says that a
 //! value has expired, it saves the bound, and after a restart it continues from there.
+//!
+//! That says nothing about the time that it was down, and the clocks that it then hears may not decide. So members also
+//! send their *confirmed* bound: the part of the lower bound that comes from the median of two clocks or more. A node
+//! adopts a higher one, up to its upper median. A saved time, or that of a ring of one node, is never sent, because it
+//! may come from one fast clock.
 
 use super::{APART_MS, Time, millis, steady_ms};
 use crate::mutants::{Mutant, planted};
@@ -30,6 +35,10 @@ const SET_BACK_AFTER: Moment = Moment::from_secs(1);
 /// Other clocks look slower than they are by the time that a message takes, in milliseconds. If this node's own clock
 /// is ahead of the lower bound by less, it counts.
 const MESSAGE_MS: i64 = 100;
+
+/// Each node rounds its steady clock to milliseconds. A bound loses this much when it is passed on, so that it can't
+/// grow by going back and forth.
+const ROUNDING_MS: i64 = 1;
 
 /// How far another member's clock is ahead of this node's steady clock, in milliseconds.
 ///
@@ -53,6 +62,8 @@ pub(super) struct RingClock {
     lower_ms: i64,
     /// The same for the upper bound; `None` until another clock is known.
     upper_ms: Option<i64>,
+    /// The same for the confirmed bound; `None` until another clock or another member's bound is known.
+    confirmed_ms: Option<i64>,
     /// The latest time by which values have expired.
     reached_ms: i64,
     /// The last such time that is durable.
@@ -68,6 +79,7 @@ impl RingClock {
             sorted: Vec::new(),
             lower_ms: reached_ms.saturating_sub(steady_ms(now)).saturating_sub(MESSAGE_MS),
             upper_ms: None,
+            confirmed_ms: None,
             reached_ms,
             saved_ms,
         }
@@ -88,6 +100,20 @@ impl RingClock {
         self.sort();
     }
 
+    /// Another member has this confirmed bound. A late message only makes it lower.
+    pub(super) fn heard_bound(&mut self, bound_ms: i64, now: Moment) {
+        if !planted(Mutant::BoundNotAdopted) {
+            let ahead_ms = bound_ms.saturating_sub(steady_ms(now)).saturating_sub(ROUNDING_MS);
+            self.confirmed_ms = self.confirmed_ms.max(Some(ahead_ms));
+        }
+    }
+
+    /// The confirmed bound, as of the last call of [`RingClock::time`].
+    pub(super) fn bound_ms(&self, now: Moment) -> Option<u64> {
+        let ahead_ms = if planted(Mutant::UpperBoundSent) { self.upper_ms } else { self.confirmed_ms };
+        u64::try_from(steady_ms(now).saturating_add(ahead_ms?)).ok()
+    }
+
     /// Forgets the clocks of nodes that are no longer members.
     pub(super) fn retain(&mut self, others: &[NodeId]) {
         self.others.retain(|id, _| others.contains(id));
@@ -105,9 +131,11 @@ impl RingClock {
         let steady_ms = steady_ms(now);
         let own = own_ms.saturating_sub(steady_ms);
         let others = if alone { &[] } else { &self.sorted[..] };
+        let (least, most) = (nth(others, own, others.len() / 2), nth(others, own, others.len().div_ceil(2)));
+        let by_clocks = (!others.is_empty()).then_some(least);
+        self.confirmed_ms = self.confirmed_ms.max(by_clocks).map(|confirmed| confirmed.min(most));
+        self.lower_ms = self.lower_ms.max(self.confirmed_ms.unwrap_or(i64::MIN));
         if alone || !others.is_empty() {
-            let (least, most) =
-                (nth(others, own, others.len() / 2), nth(others, own, others.len().div_ceil(2)));
             self.lower_ms = self.lower_ms.clamp(least, most);
             self.upper_ms = Some(self.upper_ms.map_or(most, |upper| upper.clamp(least, most)));
         }
