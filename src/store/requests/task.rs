@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -34,6 +35,10 @@ const MOST_EVENTS: usize = 256;
 /// A step begins when it has so many requests and answers. More would not fit into the processor's cache.
 const STEP_ITEMS: usize = 64;
 
+/// Other tasks run when the steps have taken so long together. If this node answers all questions itself, the steps
+/// of a large transaction follow each other without a pause.
+const BUSY: Duration = Duration::from_millis(5);
+
 /// The state of the task beside the coordinator.
 struct Task<'a> {
     requests: &'a Arc<Requests>,
@@ -42,6 +47,8 @@ struct Task<'a> {
     /// The inputs for the next step, and the number of requests and answers in them.
     inputs: Vec<Input<Caller>>,
     items: usize,
+    /// See [`BUSY`].
+    busy: Duration,
     /// What is being provided.
     needs: Vec<Need>,
     /// The epoch of the layout that is being fetched, and until when.
@@ -58,7 +65,17 @@ impl Requests {
         let (Ok(layout), Ok(replica)) = (self.ring.layout(), self.owner.replica()) else { return };
         let mut coordinator = Coordinator::new(self.ring.me, layout.clone(), rand::random());
         let (inputs, needs, fetching, beside) = (Vec::new(), Vec::new(), (0, Instant::now()), JoinSet::new());
-        let mut task = Task { requests: &self, replica, layout, inputs, items: 0, needs, fetching, beside };
+        let mut task = Task {
+            requests: &self,
+            replica,
+            layout,
+            inputs,
+            items: 0,
+            busy: Duration::ZERO,
+            needs,
+            fetching,
+            beside,
+        };
         let (mut events, mut tick) = (Vec::new(), pin!(sleep_until(Instant::now())));
         loop {
             let ticks = tokio::select! {
@@ -77,16 +94,16 @@ impl Requests {
                     Event::Input(input) => task.take(input),
                     Event::Written(mut keys, done) => {
                         // The answer covers the requests that arrived before the question.
-                        task.work(&mut coordinator);
+                        task.work(&mut coordinator).await;
                         keys.retain(|key| coordinator.is_written(key));
                         let _asker_is_gone = done.send(keys);
                     }
                 }
                 if task.items >= STEP_ITEMS {
-                    task.work(&mut coordinator);
+                    task.work(&mut coordinator).await;
                 }
             }
-            task.work(&mut coordinator);
+            task.work(&mut coordinator).await;
             let next = Instant::now() + coordinator.tick_every();
             if ticks || next < tick.deadline() {
                 tick.as_mut().reset(next);
@@ -108,12 +125,18 @@ impl Task<'_> {
     }
 
     /// Gives the coordinator its inputs and carries out what it says, until nothing more follows at once.
-    fn work(&mut self, coordinator: &mut Coordinator<Caller>) {
+    async fn work(&mut self, coordinator: &mut Coordinator<Caller>) {
         self.items = 0;
         while !self.inputs.is_empty() {
             self.requests.ring.layout().into_iter().for_each(|layout| self.layout = layout);
+            let began = Instant::now();
             let outputs = self.step(coordinator);
             self.carry_out(outputs);
+            self.busy += began.elapsed();
+            if self.busy >= BUSY {
+                self.busy = Duration::ZERO;
+                tokio::task::yield_now().await;
+            }
         }
     }
 
