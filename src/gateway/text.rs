@@ -14,6 +14,11 @@ pub fn counted(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
+/// The error of one step of a longer task. It no longer says that nothing was done, which is true only for that step.
+pub(crate) fn of_step(error: impl ToString) -> String {
+    error.to_string().replace("; nothing was done", "")
+}
+
 /// Formats milliseconds since 1970 as RFC 3339 in UTC: `2026-11-21T16:00:00.250Z`. Later times than the format can
 /// express become its last one.
 pub fn utc(ms: u64) -> String {

@@ -20,6 +20,7 @@ use crate::cli::{self, Exit, Failure};
 use crate::client::Client;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
+use crate::gateway::text::of_step;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::progress::Progress;
 use crate::tools::storectl::shared::target::Target;
@@ -141,6 +142,8 @@ struct State {
     tally: Tally,
     achieved: Option<Consistency>,
     stopped: Option<Failure>,
+    /// Whether lines after `place` were sent, too. Any of them may be stored.
+    has_sent_more: bool,
 }
 
 impl Import {
@@ -248,10 +251,14 @@ impl Import {
     ) -> Result<String, Failure> {
         let mut state = State::default();
         self.store(client, input, &mut state, None, Some(length)).await;
-        match state.stopped {
+        match &state.stopped {
             None => Ok(state.tally.to_string()),
             Some(Failure { exit, message }) => {
-                Err(Failure::new(exit, format!("{message}; run the same command again to continue")))
+                let so_far = format!("{}{}", state.tally, state.perhaps_more());
+                Err(Failure::new(
+                    *exit,
+                    format!("{message}; {so_far}; run the same command again to continue"),
+                ))
             }
         }
     }
@@ -336,11 +343,15 @@ impl Import {
         }
         let State { place, tally, .. } = state;
         if let Some(Failure { exit, message }) = &state.stopped {
+            let more = state.perhaps_more();
+            let nothing = match state.has_sent_more {
+                true => "some keys may be stored, and it does no harm to repeat the import",
+                false => "nothing was stored",
+            };
             if self.from.is_some() {
                 let again =
                     if *exit == Exit::Conflict { "" } else { ", and it does no harm to repeat the import" };
-                let so_far =
-                    if tally.stored == 0 { "nothing was stored".into() } else { format!("{tally}{again}") };
+                let so_far = if tally.stored == 0 { nothing.into() } else { format!("{tally}{more}{again}") };
                 return Err(Failure::new(*exit, format!("{message}; {so_far}")));
             }
             let lines = place.lines;
@@ -350,8 +361,7 @@ impl Import {
                 None => "send the lines after them again",
             };
             let so_far = if lines == 1 { "line 1 is".into() } else { format!("lines up to {lines} are") };
-            let so_far =
-                if lines == 0 { "nothing was stored".into() } else { format!("{so_far} stored: {how}") };
+            let so_far = if lines == 0 { nothing.into() } else { format!("{so_far} stored{more}: {how}") };
             return Err(Failure::new(*exit, format!("{message}; {so_far}")));
         }
         if let Some(source) = source {
@@ -374,13 +384,19 @@ impl Import {
 }
 
 impl State {
+    /// What a message adds to the lines or keys that are certainly stored.
+    fn perhaps_more(&self) -> &'static str {
+        if self.has_sent_more { " (later ones may be stored, too)" } else { "" }
+    }
+
     /// Adds the result of the next chunk, in the order of the file.
     fn take(&mut self, sent: Sent) {
         if let Some(achieved) = sent.achieved {
             self.achieved = Some(self.achieved.map_or(achieved, |least| least.min(achieved)));
         }
+        self.has_sent_more |= sent.failed;
         if self.stopped.is_none() {
-            self.stopped = sent.failure;
+            self.stopped = sent.failure.map(|failure| Failure::new(failure.exit, of_step(failure.message)));
             if !sent.failed {
                 self.place = sent.end;
                 self.tally.add(&sent.tally);

@@ -8,6 +8,7 @@ use crate::cli::value::IfThere;
 use crate::cli::{self, Failure};
 use crate::client::ClientError;
 use crate::core::record::ttl::{BadTtl, Ttl};
+use crate::gateway::text::of_step;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::target::Target;
 use clap::Args;
@@ -158,10 +159,11 @@ impl Prime {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let client = target.store(&self.care).await?;
         let mut least = self.care.consistency.into();
-        for word in WORDS {
+        for (stored, word) in (0..).zip(WORDS) {
             let written = client.put(&word.as_bytes()[..1], word).await.map_err(|error| {
                 let failure = Failure::from(error);
-                Failure::new(failure.exit, format!("stopped at {word}: {}", failure.message))
+                let (why, stored) = (of_step(failure.message), counted(stored, "key"));
+                Failure::new(failure.exit, format!("stopped at {word}: {why}; {stored} stored so far"))
             })?;
             least = written.consistency.min(least);
         }

@@ -3,11 +3,14 @@
 use crate::cli::text::{counted, escape};
 use crate::cli::{Exit, Failure, notice};
 use crate::client::{Client, ClientError, ScanOptions};
+use crate::gateway::text::of_step;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::ring::remove::confirm;
 use crate::tools::storectl::shared::progress::Progress;
 use bytes::Bytes;
-use futures_util::{Stream, TryStreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use std::cell::OnceCell;
+use std::future::ready;
 use std::io::{IsTerminal, stdin};
 
 /// The deletes that are in progress at the same time.
@@ -25,21 +28,25 @@ pub(super) async fn run(client: &Client, prefix: Bytes, yes: bool) -> Result<u64
             ))?,
         }
     }
-    let deletes = keys(client, &prefix).map_ok(|key| client.delete(key)).try_buffer_unordered(AT_ONCE);
-    let (mut deletes, mut progress, mut deleted) =
-        (std::pin::pin!(deletes), Progress::new("delete", false), 0);
-    loop {
-        match deletes.try_next().await.map_err(Failure::from) {
-            Ok(Some(_)) => deleted += 1,
-            Ok(None) => return Ok(deleted),
-            Err(Failure { exit, message }) => {
-                let so_far =
-                    format!("{} deleted so far: run the same command again", counted(deleted, "key"));
-                return Err(Failure::new(exit, format!("{message}; {so_far}")));
+    // After a failure, the deletes in progress still end and are counted.
+    let failure = OnceCell::new();
+    let listed = keys(client, &prefix).take_while(|_| ready(failure.get().is_none()));
+    let mut deletes = std::pin::pin!(listed.map_ok(|key| client.delete(key)).try_buffer_unordered(AT_ONCE));
+    let (mut progress, mut deleted, mut is_exact) = (Progress::new("delete", false), 0, true);
+    while let Some(ended) = deletes.next().await {
+        match ended.map_err(Failure::from) {
+            Ok(_) => deleted += 1,
+            Err(why) => {
+                is_exact &= why.exit != Exit::Unknown;
+                failure.get_or_init(|| why);
             }
         }
         progress.at(deleted, None, None);
     }
+    let Some(Failure { exit, message }) = failure.get() else { return Ok(deleted) };
+    let (count, perhaps) = (counted(deleted, "key"), if is_exact { "" } else { ", and perhaps more" });
+    let so_far = format!("{count} deleted so far{perhaps}: run the same command again");
+    Err(Failure::new(*exit, format!("{}; {so_far}", of_step(message))))
 }
 
 fn keys<'a>(client: &'a Client, prefix: &Bytes) -> impl Stream<Item = Result<Bytes, ClientError>> + 'a {

@@ -6,6 +6,7 @@ use crate::cli::text::{self, counted};
 use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, ScanOptions};
 use crate::core::ring::token::{SegmentCount, Token};
+use crate::gateway::text::of_step;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::access::user;
 use crate::tools::storectl::data::export::next;
@@ -111,7 +112,14 @@ impl Restore {
         let files = Files { paths: paths.map(|part| folder.join(&part.file)).collect(), open: None };
         let stored = Import::of_backup(self.exactly).store_all(&client, Box::new(files), bytes).await?;
         if self.exactly {
-            let deleted = self.delete_others(&client, &index).await?;
+            let mut deleted = 0;
+            if let Err(Failure { exit, message }) = self.delete_others(&client, &index, &mut deleted).await {
+                let so_far =
+                    format!("all keys are restored, and {} deleted so far", counted(deleted, "other"));
+                let message =
+                    format!("{}; {so_far}; run the same command again to continue", of_step(message));
+                return Err(Failure::new(exit, message));
+            }
             notice(TOOL, &format!("deleted {} that the backup doesn't have", counted(deleted, "key")));
         }
         if let Some(users) = &index.users_base64 {
@@ -143,20 +151,17 @@ impl Restore {
         }
     }
 
-    /// Deletes all keys that are not in the backup. Returns their number.
-    async fn delete_others(&self, client: &Client, index: &Index) -> Result<u64, Failure> {
+    /// Deletes all keys that are not in the backup, and counts them.
+    async fn delete_others(&self, client: &Client, index: &Index, deleted: &mut u64) -> Result<(), Failure> {
         let segments = SegmentCount::new(index.segments as u64);
         let segments = segments.map_err(|error| Failure::new(Exit::Conflict, error.to_string()))?;
-        let again = |failure: Failure| {
-            Failure::new(failure.exit, format!("{}; run the same command again to continue", failure.message))
-        };
         let mut scan = client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() }).all_databases();
         // The ring lists its keys by segments. So only the parts with the keys of one segment are needed at a time.
         let (mut parts, mut at) = (BTreeMap::<usize, HashSet<Bytes>>::new(), None);
-        let (mut progress, mut deleted) = (Progress::new("delete", false), 0);
-        while let Some(found) = next(&mut scan, RETRY_FOR, |why| progress.at(deleted, None, Some(why))).await
+        let mut progress = Progress::new("delete", false);
+        while let Some(found) = next(&mut scan, RETRY_FOR, |why| progress.at(*deleted, None, Some(why))).await
         {
-            let key = found.map_err(|error| again(error.into()))?.key;
+            let key = found?.key;
             let segment = client.layout().segment(&key);
             let part = index.part_of(segments.segment(Token::of(&key)));
             if at.replace(segment) != Some(segment) {
@@ -167,12 +172,12 @@ impl Restore {
                 Entry::Vacant(place) => place.insert(self.keys_of(index.parts[part].as_ref())?),
             };
             if !keys.contains(&key) {
-                client.delete(key).await.map_err(|error| again(error.into()))?;
-                deleted += 1;
-                progress.at(deleted, None, None);
+                client.delete(key).await?;
+                *deleted += 1;
+                progress.at(*deleted, None, None);
             }
         }
-        Ok(deleted)
+        Ok(())
     }
 
     /// The keys of a part.
@@ -226,7 +231,7 @@ impl Restore {
             Err(Failure { exit, message }) => {
                 return Err(Failure::new(
                     exit,
-                    format!("all keys are restored, but not the users: {message}"),
+                    format!("all keys are restored, but not the users: {}", of_step(message)),
                 ));
             }
         }
