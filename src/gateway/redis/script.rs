@@ -10,6 +10,9 @@
 //! **Limits.** A script has no access to anything but its keys and the [`library`]. Its memory and time are limited,
 //! see [`limits`]. The clock is checked while the script is compiled, at each call of a function, and after some
 //! instructions. Nothing can stop a script between two checks.
+//!
+//! Lua ends the process if an allocation fails outside a protected call, and `mlua` makes such allocations. So the
+//! memory limit exists only inside [`Machine::call_limited`]. What is allocated elsewhere is proportional to the command.
 
 mod cache;
 mod failure;
@@ -30,7 +33,7 @@ use bytes::Bytes;
 use failure::{Failure, TOO_LARGE, TOO_LONG};
 use limits::{Budget, Limits, QUICK};
 use mlua::debug::DebugEvent;
-use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
+use mlua::{FromLuaMulti, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -84,8 +87,8 @@ fn with_machine<T>(limits: Limits, work: impl FnOnce(&Machine) -> mlua::Result<T
     let reply = |error: mlua::Error| Failure::from(&error).to_string();
     let machine = MACHINE.take().map_or_else(Machine::new, Ok).map_err(reply)?;
     let result = machine.limit(limits).and_then(|()| work(&machine)).map_err(reply);
-    let is_kept =
-        !exceeds_limits(&result) && machine.reset().is_ok() && machine.lua.used_memory() <= KEPT_BYTES;
+    machine.reset();
+    let is_kept = !exceeds_limits(&result) && machine.lua.used_memory() <= KEPT_BYTES;
     MACHINE.set(is_kept.then_some(machine));
     result
 }
@@ -121,12 +124,10 @@ impl Machine {
         Ok(Machine { prepare: library::load(&lua)?, xpcall, compiled: lua.create_table()?, lua })
     }
 
-    /// Limits the memory and the time of all that the interpreter does from now on. It then also checks the clock
-    /// whenever Rust creates a value in it.
+    /// Limits the time of all that the interpreter does from now on.
     fn limit(&self, limits: Limits) -> mlua::Result<()> {
         let budget = Rc::new(Budget::start(limits));
         self.lua.set_app_data(budget.clone());
-        self.lua.set_memory_limit(self.lua.used_memory() + limits.memory)?;
         self.lua.set_global_hook(HookTriggers::ON_CALLS.every_nth_instruction(CHECK_EVERY), move |_, at| {
             if at.event() == DebugEvent::Call {
                 budget.count_call();
@@ -135,12 +136,24 @@ impl Machine {
         })
     }
 
-    /// Ends the limits, and removes what the next run could reach of this one.
-    fn reset(&self) -> mlua::Result<()> {
+    /// Calls a function with the memory limit. The call is protected, and its arguments exist already. Functions of
+    /// the library also check the clock whenever they create a value during it.
+    fn call_limited<R: FromLuaMulti>(
+        &self,
+        function: &Function,
+        arguments: (&Function, Value),
+    ) -> mlua::Result<R> {
+        self.lua.set_memory_limit(self.lua.used_memory() + Budget::of(&self.lua)?.memory())?;
+        let results = function.call(arguments);
+        self.lua.set_memory_limit(0)?;
+        R::from_lua_multi(results?, &self.lua)
+    }
+
+    /// Ends the time limit, and removes what the next run could reach of this one.
+    fn reset(&self) {
         self.lua.remove_global_hook();
         self.lua.remove_app_data::<Run>();
         self.lua.set_type_metatable::<LuaString>(None);
-        self.lua.set_memory_limit(0).map(drop)
     }
 
     fn run(&self, script: &Script, contents: &mut Contents) -> mlua::Result<Reply> {
@@ -151,10 +164,11 @@ impl Machine {
         globals.raw_set("ARGV", values::list(lua, script.arguments.iter().cloned().map(Reply::Text))?)?;
         lua.set_type_metatable::<LuaString>(Some(of_strings));
         lua.set_app_data(Run { contents: contents.part(&script.keys), script: script.clone(), line: None });
-        let (has_ended, result): (bool, Value) = xpcall.call((function, handler))?;
+        let (has_ended, result): (bool, Value) =
+            self.call_limited(xpcall, (&function, Value::Function(handler.clone())))?;
         let run = lua.remove_app_data::<Run>();
         // Reading the result runs no code of the script, and has limits of its own.
-        self.reset()?;
+        self.reset();
         if !has_ended {
             return Err(Failure::raised(lua, result)?
                 .at(&script.source, run.and_then(|run| run.line))
@@ -184,7 +198,8 @@ impl Machine {
         // An empty piece is the end.
         let next_piece = move |lua: &Lua, ()| lua.create_string(code.split_to(code.len().min(COMPILE_BYTES)));
         let load: Function = self.lua.globals().get("load")?;
-        match load.call((self.lua.create_function_mut(next_piece)?, NAME))? {
+        let (next_piece, name) = (self.lua.create_function_mut(next_piece)?, self.lua.create_string(NAME)?);
+        match self.call_limited(&load, (&next_piece, Value::String(name)))? {
             (Some(script), _) => Ok(script),
             (None, why) => Err(match Failure::raised(&self.lua, why)? {
                 Failure::Lua(why) => {

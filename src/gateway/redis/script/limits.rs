@@ -104,6 +104,11 @@ impl Budget {
         budget.as_deref().cloned().ok_or_else(|| mlua::Error::runtime("no script is running"))
     }
 
+    /// The bytes that the script may allocate.
+    pub(super) fn memory(&self) -> usize {
+        self.limits.memory
+    }
+
     /// Counts the call of a function.
     pub(super) fn count_call(&self) {
         self.calls.set(self.calls.get().saturating_add(1));

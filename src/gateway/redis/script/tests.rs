@@ -271,3 +271,55 @@ fn large_numbers_of_values_do_not_end_the_node() {
     assert_eq!(run(members, 0), Ok(Reply::Integer(9000)));
     assert_eq!(run("return #ARGV", 9000), Ok(Reply::Integer(9000)));
 }
+
+/// An allocation that fails outside a protected call ends this process.
+#[test]
+fn any_allocation_of_a_script_may_fail() {
+    /// The size of a value in a table. Lua allocates hardly anything smaller.
+    const STEP: usize = 16;
+    let time = std::time::Duration::from_secs(600);
+    let limits = |memory| Limits { time, time_with_calls: time, memory };
+    for code in [
+        "return {KEYS[1] .. ARGV[1], {ok = 'x'}, {map = {a = 1.5}}, {set = {b = true}}}",
+        r#"return cjson.encode(cjson.decode('[{"id":1.5},{"tags":["a","\\u00e4"]},null]'))"#,
+        "return #cjson.decode(('['):rep(20) .. (']'):rep(20))",
+        "redis.call('zadd', 'k', 1, 'a', 2.5, 'b') return redis.call('zrange', 'k', 0, -1, 'withscores')",
+        "return redis.call('exists', unpack(KEYS))",
+        "return {redis.pcall('incr'), redis.status_reply('A'), redis.error_reply('B c'), redis.sha1hex(7)}",
+        "redis.call('set', 'k', 'x') return redis.call('incr', 'k')",
+        "return {pcall(redis.call, 'nothing')}",
+        "return {xpcall(function() error({1}) end, function(why) return why[1] .. nil end)}",
+        "return {('one two'):gsub('(%w)(%w+)', '%2%1'), ('a=b'):find('(.)=()'), ('x y'):gmatch('%a')()}",
+        "local t = {3, 1, 2} table.sort(t) table.insert(t, 1, bit.tohex(9)) return table.concat(t, ',')",
+        "local function deep(n) return n > 0 and 1 + deep(n - 1) or 0 end return deep(30)",
+        "return setmetatable({}, {__index = function(_, name) return ('%5s'):format(name) end}).missing",
+        "error(12.5)",
+        "return (",
+    ] {
+        let (keys, arguments) = (vec!["k".into(); 50], vec!["argument".into()]);
+        let script = Script { source: code.into(), keys, arguments, ..Script::default() };
+        let run = |memory| {
+            let mut contents = Contents::new([("k".into(), None)], Time::default(), Default::default());
+            (super::run(&script, &mut contents, limits(memory)), contents.value("k"))
+        };
+        let expected = run(limits::FULL.memory);
+        // Otherwise the compiler would use up the small limits, and the script would never meet them.
+        for is_compiled in [false, true] {
+            let mut runs = (0..).step_by(STEP).map(|memory| {
+                MACHINE.take();
+                with_machine(limits(limits::FULL.memory), |machine| {
+                    drop(is_compiled.then(|| machine.compiled(&script.source)));
+                    // Garbage would make room.
+                    machine.lua.gc_collect()
+                })
+                .unwrap();
+                run(memory)
+            });
+            assert_eq!(
+                runs.find(|ran| *ran != (Err(TOO_LARGE.into()), None)).as_ref(),
+                Some(&expected),
+                "{code}"
+            );
+        }
+    }
+}

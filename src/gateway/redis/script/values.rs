@@ -38,7 +38,10 @@ pub(super) fn value(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
 pub(super) fn list(lua: &Lua, all: impl Iterator<Item = Reply>) -> mlua::Result<Table> {
     // One by one, because Rust can refer to only some thousand values of Lua at a time.
     let table = lua.create_table_with_capacity(all.size_hint().0, 0)?;
+    let budget = Budget::of(lua)?;
     for reply in all {
+        // Strings whose hashes collide take quadratic time.
+        budget.check_time()?;
         table.raw_push(value(lua, reply)?)?;
     }
     Ok(table)
