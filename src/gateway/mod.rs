@@ -5,7 +5,7 @@
 //! - [`gate`] is a separate frontend without data. It speaks the [`dialects`] of three older stores.
 //! - `redis` is for clients of Redis, also on that port.
 //!
-//! The web page and `storectl` share [`activity`], [`doctor`] and [`text`].
+//! The web page and `storectl` share [`activity`], [`doctor`] and [`text`]. Long computations go through `offload`.
 
 pub mod activity;
 mod body;
@@ -17,5 +17,6 @@ pub mod gate;
 pub(crate) mod grpc;
 pub mod json;
 pub mod native;
+mod offload;
 pub(crate) mod redis;
 pub mod text;

@@ -84,7 +84,7 @@ pub(super) async fn batch(
         Ok(StoreRequest { fallback_to_one, ..checked(key, operation, consistency)? })
     });
     let ended = store.requests.batch(requests.collect(), TIMEOUT, held(&holds), &access).await?;
-    Ok(json(items::results(&ended)?))
+    Ok(json(items::results(ended).await?))
 }
 
 #[cfg(test)]

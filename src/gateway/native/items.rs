@@ -3,12 +3,13 @@
 use super::super::body::{BODY_TIMEOUT, body};
 use super::super::failed::Failed;
 use super::conditions::{of_item, of_write};
-use super::text::{given, told_value};
+use super::text::{given, told_value, work};
 use super::{Holds, hold};
 use crate::core::coordinator::{Reply, RequestKind};
 use crate::core::record::Version;
 use crate::core::record::ttl::{BadTtl, Ttl};
 use crate::core::request::change::{Change, Edit};
+use crate::gateway::offload;
 use crate::gateway::text::excerpt;
 use crate::store::error::StoreError;
 use axum::extract::Request;
@@ -46,7 +47,12 @@ pub(super) fn parse<T: DeserializeOwned>(what: &str, text: &[u8]) -> Result<T, F
 }
 
 /// The JSON with the results of all items.
-pub(super) fn results(ended: &[Result<Reply, StoreError>]) -> Result<Vec<u8>, Failed> {
+pub(super) async fn results(ended: Vec<Result<Reply, StoreError>>) -> Result<Vec<u8>, Failed> {
+    let work = ended.iter().flatten().map(|reply| work(Some(&reply.value), &reply.content_type)).sum();
+    offload::run(work, move || json_of(&ended)).await
+}
+
+fn json_of(ended: &[Result<Reply, StoreError>]) -> Result<Vec<u8>, Failed> {
     let mut text = b"{\"results\":[".to_vec();
     for (at, result) in ended.iter().enumerate() {
         if at > 0 {

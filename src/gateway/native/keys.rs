@@ -3,7 +3,7 @@
 use super::super::body::{BODY_TIMEOUT, ENCODED, IS_FORM, body};
 use super::super::failed::Failed;
 use super::query::{Query, has, key};
-use super::{CONSISTENCY, Holds, TIMEOUT, achieved, conditions, held, hold, watch};
+use super::{CONSISTENCY, Holds, TIMEOUT, achieved, conditions, held, hold, text, watch};
 use crate::core::coordinator::{Operation, Reply, Request as StoreRequest, RequestKind};
 use crate::core::record::structure::Kind;
 use crate::core::record::ttl::Ttl;
@@ -12,6 +12,7 @@ use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
 use crate::core::watch::hint::Scope;
 use crate::gateway::json::structures::readable;
+use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::checked;
@@ -57,7 +58,7 @@ pub(super) async fn read(
     };
     let has_it = conditions::has_it(request.headers(), &etag(got.version))?;
     hold(&holds, got.value.len())?;
-    let mut response = found(got);
+    let mut response = offload::run(text::work(Some(&got.value), &got.content_type), || found(got)).await;
     if has_it {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         *response.body_mut() = axum::body::Body::empty();

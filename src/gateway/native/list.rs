@@ -25,6 +25,7 @@ use super::{CONSISTENCY, Holds, achieved, hold, json, text};
 use crate::core::record::{FOLDER_CONTENT_TYPE, Record, Version};
 use crate::core::request::ordered::{Order, START};
 use crate::core::request::quorum::Consistency;
+use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::requests::scan::{ScanPart, ScanRequest};
@@ -209,7 +210,11 @@ pub(super) async fn list(
         let before = page.text.len();
         match parts.next().await {
             Some(Ok(part)) if part.next == page_token => {}
-            Some(Ok(part)) => page.add(&part)?,
+            Some(Ok(part)) => {
+                let work =
+                    part.items.iter().map(|(_, it)| text::work(it.value.as_ref(), &it.content_type)).sum();
+                page = offload::run(work, move || page.add(&part).map(|()| page)).await?;
+            }
             // The keys so far are correct. If the client asks for the next page, it gets the error then.
             Some(Err(_)) if page.has_begun() => break,
             Some(Err(error)) => return Err(error.into()),

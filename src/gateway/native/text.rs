@@ -24,6 +24,14 @@ pub(super) fn told_value<'a>(value: &'a Bytes, content_type: &str) -> (Option<Co
     (text.map(Cow::from), base64)
 }
 
+/// Making JSON from a byte of a structure is so much [work](crate::gateway::offload).
+const WORK_PER_BYTE: usize = 4;
+
+/// The work of showing a value. Any other value than a structure takes little more than a copy.
+pub(super) fn work(value: Option<&Bytes>, content_type: &str) -> usize {
+    Kind::of(content_type).and(value).map_or(0, |value| value.len() * WORK_PER_BYTE)
+}
+
 /// Reverses [`told`]. `name` is the name of the field in errors.
 pub(super) fn given(name: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
     match (text, base64) {

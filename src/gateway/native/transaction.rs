@@ -47,7 +47,7 @@ pub(super) async fn transaction(
         Err(error) => return not_met(error),
     };
     let ended: Vec<_> = reply.replies.into_iter().map(|reply| reply.ok_or(StoreError::NotFound)).collect();
-    let results = items::results(&ended)?;
+    let results = items::results(ended).await?;
     // An error would say that nothing was done. So the results are sent even if the node's budget has no room for them.
     let _counted = hold(&holds, results.len());
     Ok(json(results))

@@ -12,9 +12,10 @@
 use super::super::failed::Failed;
 use super::list::listed;
 use super::query::{Query, has, key};
-use super::{Holds, held};
+use super::{Holds, held, text};
 use crate::core::watch::Event;
 use crate::core::watch::hint::Scope;
+use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
@@ -24,8 +25,8 @@ use axum::extract::Request;
 use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use serde_json::json;
 use std::convert::Infallible;
 use std::io::{self, Write};
@@ -51,15 +52,16 @@ pub(super) fn watch(store: &Store, holds: &Holds, request: &Request) -> Result<R
     let advice = is_folder
         .then(|| Ok(b": this watches one key; for all with a prefix, use /v1/kv?prefix=P&watch\n".to_vec()));
     let (values, mut last_marker) = (!asked.keys_only, String::new());
-    let text = move |message: Result<Message, StoreError>| match message? {
-        message if message.events.is_empty() && message.marker == last_marker => Ok(HEARTBEAT.to_vec()),
-        message => {
-            last_marker.clone_from(&message.marker);
-            events(&message, values).map_err(|error| StoreError::Internal(error.to_string()))
-        }
+    let text = move |message: Message| {
+        let is_idle = message.events.is_empty() && message.marker == last_marker;
+        last_marker.clone_from(&message.marker);
+        offload::run(message.events.iter().map(work).sum(), move || match is_idle {
+            true => Ok(HEARTBEAT.to_vec()),
+            false => events(&message, values).map_err(|error| StoreError::Internal(error.to_string())),
+        })
     };
     let messages = store.watches.start(asked, held(holds), Access::of(request.extensions())?);
-    respond(request, messages.map(|messages| stream::iter(advice).chain(messages.map(text)).boxed()))
+    respond(request, messages.map(|messages| stream::iter(advice).chain(messages.and_then(text)).boxed()))
 }
 
 /// Responds with events. An error becomes the event `end`.
@@ -101,6 +103,13 @@ fn asked(request: &Request) -> Result<WatchRequest, Failed> {
     let marker = request.headers().get("last-event-id").map(|id| id.as_bytes()).or(query.bytes("from"));
     let marker = String::from_utf8_lossy(marker.unwrap_or_default()).into_owned();
     Ok(WatchRequest { scope, marker, keys_only: query.bytes("values").is_some() && !query.flag("values")? })
+}
+
+fn work(event: &Event) -> usize {
+    match event {
+        Event::Changed(_, record) => text::work(record.value.as_ref(), &record.content_type),
+        Event::Reset | Event::Synced => 0,
+    }
 }
 
 /// The text of a message. JSON has no line breaks, so no value can begin an event of its own.

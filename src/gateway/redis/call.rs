@@ -6,6 +6,7 @@ use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::record::wall::Time;
 use crate::core::redis::action::{Action, Says, WRONG_TYPE, Watched};
 use crate::core::redis::commands::Part;
+use crate::core::redis::contents::MAX_GROWTH_BYTES;
 use crate::core::redis::number::{NOT_AN_INTEGER, OVERFLOW};
 use crate::core::redis::reply::Reply;
 use crate::core::request::judge::MOST_SENT;
@@ -32,6 +33,8 @@ pub(super) struct Group {
     bytes: usize,
     /// How many of the largest values their replies may hold.
     pub(super) values: usize,
+    /// The most bytes that they make beyond their texts: padding, and a copy of each script's source.
+    pub(super) made: usize,
     pub(super) writes: bool,
     pub(super) has_scripts: bool,
 }
@@ -43,10 +46,12 @@ impl Group {
             Action::Set { value, .. } => (action.returns_value().into(), value.len()),
             _ => (action.returns_value().into(), 0),
         };
+        let made = if let Action::Run(script) = action { script.source.len() } else { action.padding() };
         Group {
             count: self.count + 1,
             bytes: self.bytes + text.len().max(key.len() + bytes),
             values: self.values + values,
+            made: MAX_GROWTH_BYTES.min(self.made + made),
             writes: self.writes || !action.only_reads(),
             has_scripts: self.has_scripts || matches!(action, Action::Run(_)),
         }

@@ -34,6 +34,9 @@ const READ_AHEAD: usize = 64 << 10;
 /// The most bytes that are read at once.
 const READ_BYTES: usize = 8 << 10;
 
+/// Other tasks run when the commands that were taken, and the replies that were ready at once, have so much memory.
+const TAKEN_AT_ONCE: usize = 1 << 20;
+
 /// After a command of this size, the buffers that it needed are freed. Otherwise idle connections would keep them.
 const LARGE: usize = 16 << 10;
 
@@ -67,6 +70,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
         discarding: None,
         session: Session::new(client.clone()),
         lacks_memory: None,
+        taken: 0,
         reads: true,
         has_sent_all: false,
         client,
@@ -101,6 +105,8 @@ struct Connection<S> {
     pipeline: Pipeline,
     /// Since when the connection has had no memory for its next command.
     lacks_memory: Option<Instant>,
+    /// See [`TAKEN_AT_ONCE`].
+    taken: usize,
     /// Whether further commands are taken.
     reads: bool,
     /// Whether the client has shut its sending side.
@@ -133,6 +139,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let mut stopping = pin!(changed(&mut stage, |stage| stage != Stage::Open));
         loop {
             let is_waiting = self.advance();
+            let is_paused = self.taken >= TAKEN_AT_ONCE;
+            if is_paused {
+                self.taken = 0;
+                tokio::task::yield_now().await;
+            }
             if self.has_sent_all && (self.received.is_empty() || self.arriving.is_some()) {
                 (self.reads, self.arriving) = (false, None);
             }
@@ -154,6 +165,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 sent = self.output.send(&mut self.writer), if self.output.is_due() => sent?,
                 () = &mut stopping, if self.reads => self.reads = false,
                 received = received, if reads => self.has_sent_all = received? == 0,
+                () = async {}, if is_paused => {}
                 () = async { sleep(MEMORY_CHECK).await }, if is_waiting && !is_running => {}
                 () = async { sleep_until(deadline.unwrap_or_else(Instant::now)).await },
                     if reads && deadline.is_some() =>
@@ -225,7 +237,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Takes the commands that have arrived, as far as there is memory for them. Returns whether there were any.
     fn take_commands(&mut self) -> bool {
         let mut has_taken = false;
-        while self.reads && !self.received.is_empty() {
+        while self.reads && !self.received.is_empty() && self.taken < TAKEN_AT_ONCE {
             let reserved = self.pipeline.reserve(COMMAND_BYTES);
             if reserved.is_ok() {
                 self.lacks_memory = None;
@@ -239,6 +251,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.pipeline.log_in(access);
             }
             self.pipeline.queued_bytes = self.session.queued_bytes();
+            self.taken += bytes + if let Step::One(Task::Done(reply)) = &step { reply.bytes() } else { 0 };
             match step {
                 Step::One(task) => self.pipeline.add(task, bytes, self.session.version),
                 Step::All(tasks, watched) => self.pipeline.add_all(tasks, watched, self.session.version),

@@ -5,26 +5,24 @@
 //! hashes.
 
 use super::Client;
+use super::flush::flush;
 use super::info::Info;
-use crate::core::coordinator::Operation;
-use crate::core::record::MAX_KEY_BYTES;
-use crate::core::record::database::{Database, OTHER_DATABASES};
+use crate::core::record::database::Database;
+use crate::core::record::{MAX_KEY_BYTES, Record};
 use crate::core::redis::action::type_name;
 use crate::core::redis::commands::{Arguments, SYNTAX};
 use crate::core::redis::pattern::Pattern;
 use crate::core::redis::reply::Reply;
-use crate::core::request::change::{Change, Edit};
-use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::token::{Segment, Token};
+use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
-use crate::store::calls::checked;
 use crate::store::error::StoreError;
 use crate::store::requests::scan::Scanning;
 use crate::wire::convert;
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::TryStreamExt;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -43,9 +41,6 @@ const MAX_BYTES: usize = 16 << 20;
 
 /// The same for `SCAN`.
 const PAGE_BYTES: usize = 2 << 20;
-
-/// How many keys `FLUSHDB` deletes at the same time.
-const DELETES: usize = 64;
 
 /// See the module's documentation.
 #[derive(Clone, Debug)]
@@ -91,7 +86,7 @@ impl Listing {
     }
 
     pub(super) async fn carry_out(self, client: &Client, access: &Access) -> Reply {
-        let (lister, reads) = (Lister { store: &client.store, access }, !matches!(self, Listing::Flush(_)));
+        let lister = Lister { store: &client.store, access };
         let listed = match self {
             Listing::Scan(scan) => lister.page(scan).await,
             Listing::Keys(database, pattern) => lister.all(database, &pattern).await,
@@ -99,11 +94,10 @@ impl Listing {
             Listing::Count(database) => {
                 lister.count(database).await.map(|count| Reply::Integer(count as i64))
             }
-            Listing::Flush(Some(database)) => lister.flush(&[&database.prefix()]).await,
-            Listing::Flush(None) => lister.flush(&["", OTHER_DATABASES]).await,
+            Listing::Flush(database) => Ok(flush(database, &client.store, access, TIMEOUT).await),
             Listing::Info(info) => Ok(info.with_keys(client, access).await),
         };
-        listed.unwrap_or_else(|error| super::call::error(&error, reads))
+        listed.unwrap_or_else(|error| super::call::error(&error, true))
     }
 }
 
@@ -179,6 +173,13 @@ fn named(stored: &[u8]) -> Bytes {
     Bytes::copy_from_slice(Database::of(stored).1)
 }
 
+/// The items whose keys match. For a long key and a long pattern, that takes millions of steps.
+async fn matching(items: Vec<(Bytes, Record)>, pattern: &Pattern) -> impl Iterator<Item = (Bytes, Record)> {
+    let (work, pattern) = (pattern.work(items.iter().map(|(key, _)| key.len()).sum()), pattern.clone());
+    let matching = move |item: (Bytes, Record)| pattern.matches(Database::of(&item.0).1).then_some(item);
+    offload::map(work, items, matching).await.into_iter().flatten()
+}
+
 /// Carries out listings for a user.
 struct Lister<'a> {
     store: &'a Store,
@@ -200,13 +201,10 @@ impl Lister<'_> {
         while page.end.is_none_or(|end| next <= u64::from(end.0.0))
             && let Some(part) = parts.try_next().await?
         {
-            for (key, record) in part.items {
+            for (key, record) in matching(part.items, &pattern).await {
                 let has_type = |name: &Bytes| name.eq_ignore_ascii_case(type_name(&record).as_bytes());
                 let position = Position::of_key(&key, &layout);
-                if position >= from
-                    && pattern.matches(Database::of(&key).1)
-                    && only_type.as_ref().is_none_or(has_type)
-                {
+                if position >= from && only_type.as_ref().is_none_or(has_type) {
                     page.add(position, named(&key));
                 }
             }
@@ -226,7 +224,7 @@ impl Lister<'_> {
         let mut parts = self.keys(database.stored(pattern.prefix()), Segment(0), u64::MAX).await?;
         let (mut keys, mut bytes) = (Vec::new(), 0);
         while let Some(part) = parts.try_next().await? {
-            for key in part.items.iter().map(|(key, _)| named(key)).filter(|key| pattern.matches(key)) {
+            for key in matching(part.items, pattern).await.map(|(key, _)| named(&key)) {
                 bytes += reply_bytes(&key);
                 keys.push(Reply::Text(key));
             }
@@ -257,24 +255,6 @@ impl Lister<'_> {
         }
         let parts = self.keys(database.prefix().into(), Segment(0), u64::MAX).await?;
         parts.try_fold(0, async |count, part| Ok(count + part.items.len() as u64)).await
-    }
-
-    /// Deletes the keys that are there with these prefixes.
-    async fn flush(&self, prefixes: &[&str]) -> Result<Reply, StoreError> {
-        let delete = |(key, _)| async {
-            let change = Change { condition: None, edit: Edit::Delete };
-            let request = checked(key, Operation::Change(change), Consistency::Quorum)?;
-            self.store.requests.carry_out(request, TIMEOUT, self.access).await
-        };
-        for prefix in prefixes {
-            let mut parts = self.keys(prefix.to_string().into(), Segment(0), u64::MAX).await?;
-            while let Some(part) = parts.try_next().await? {
-                let mut deleted =
-                    futures_util::stream::iter(part.items.into_iter().map(delete)).buffer_unordered(DELETES);
-                while deleted.try_next().await?.is_some() {}
-            }
-        }
-        Ok(Reply::OK)
     }
 }
 

@@ -14,12 +14,14 @@
 //! | `call` | chooses the request for the commands of one key, or of one transaction |
 //! | `program` | carries out such commands while their keys are locked |
 //! | `script` | runs Lua scripts |
-//! | `listing` | lists keys |
+//! | `replies` | makes the replies from the result of a request |
+//! | `listing`, `flush` | list or delete all keys |
 //! | `info` | tells monitors about the node and its keys |
 //! | `output` | sends the replies |
 
 mod call;
 mod connection;
+mod flush;
 mod info;
 mod inline;
 mod listing;
@@ -27,6 +29,7 @@ mod names;
 mod output;
 mod pipeline;
 mod program;
+mod replies;
 mod resp;
 mod script;
 mod session;

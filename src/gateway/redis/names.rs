@@ -4,6 +4,9 @@ use crate::core::redis::commands::{COMMANDS, Known, check_count, left_out};
 use crate::core::redis::reply::Reply;
 use bytes::Bytes;
 
+/// The most names in `COMMAND INFO`, whose reply is a hundred times as large. Redis has fewer commands.
+const MAX_NAMES: usize = 1000;
+
 /// The commands besides [those for keys](COMMANDS), with their numbers of [arguments](Known::arguments).
 const OTHERS: &[(&str, i64)] = &[
     ("auth", -2),
@@ -83,6 +86,9 @@ pub(super) fn about(arguments: &[Bytes]) -> Result<Reply, String> {
     Ok(match which.to_ascii_lowercase().as_slice() {
         b"count" => Reply::count(COMMANDS.len()),
         b"info" if names.is_empty() => all(),
+        b"info" if names.len() > MAX_NAMES => {
+            return Err(format!("ERR COMMAND INFO takes at most {MAX_NAMES} names"));
+        }
         b"info" => {
             Reply::List(names.iter().map(|name| Known::named(name).map_or(Reply::Null, about)).collect())
         }

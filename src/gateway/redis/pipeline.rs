@@ -13,16 +13,17 @@ use super::call::{self, Group, Way};
 use super::listing::Listing;
 use super::output::Output;
 use super::program;
+use super::replies::Replies;
 use super::session::Task;
 use crate::core::coordinator::{Limit, Reply as Stored};
-use crate::core::record::Record;
 use crate::core::record::wall::Time;
+use crate::core::record::{MAX_VALUE_BYTES, Record};
 use crate::core::redis::action::{Action, Watched};
 use crate::core::redis::commands::{Command, Gathered, Part};
-use crate::core::redis::number::Random;
 use crate::core::redis::reply::{Reply, Version};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
+use crate::gateway::offload::UNIT_OF_WORK;
 use crate::location::access::Access;
 use crate::store::calls::{Call, Recipient, checked};
 use crate::store::error::StoreError;
@@ -124,7 +125,7 @@ pub(super) struct Pipeline {
     open: HashMap<Bytes, (u64, u64)>,
     recipient: Arc<dyn Recipient>,
     results: mpsc::UnboundedReceiver<(u64, Result<Stored, StoreError>)>,
-    /// What runs on this node, one at a time: read-only scripts, or a listing.
+    /// What runs on this node, one at a time: read-only scripts, a listing, or the making of long replies.
     local: VecDeque<BoxFuture<'static, (u64, Vec<Reply>)>>,
     /// The requests in flight, and the values that they may return.
     running: usize,
@@ -313,6 +314,12 @@ impl Pipeline {
         &mut self.slots[(number - self.first) as usize]
     }
 
+    /// The slots of a request.
+    fn slots_of(&self, number: u64) -> impl Iterator<Item = &Slot> + Clone {
+        let slot = |number: u64| &self.slots[(number - self.first) as usize];
+        std::iter::successors(Some(slot(number)), move |before| before.next.map(slot))
+    }
+
     /// The commands of a read have been added.
     pub(super) fn end_read(&mut self) {
         self.open.clear();
@@ -328,10 +335,11 @@ impl Pipeline {
                     Ok(call) => calls.extend(call),
                     Err(why) => self.recipient.receive(number, Err(why)),
                 },
-                Job::List(number, listing) if self.running == 0 => {
+                Job::List(number, listing) if self.running == 0 && !(may_wait && self.is_half_full()) => {
                     let (client, access) = (self.client.clone(), self.access().clone());
-                    let listed = async move { (number, vec![listing.carry_out(&client, &access).await]) };
-                    self.local.push_back(listed.boxed());
+                    self.answer_later(number, async move {
+                        Replies::all(Reply::Null).with_own(listing.carry_out(&client, &access).await)
+                    });
                     (self.running, self.lists) = (1, true);
                 }
                 Job::Access(access) => {
@@ -347,6 +355,11 @@ impl Pipeline {
         self.send(calls);
     }
 
+    /// The reply to a listing may need half of the connection's memory.
+    fn is_half_full(&self) -> bool {
+        self.client.budget.held() > self.client.budget.most() / 2
+    }
+
     fn access(&self) -> &Access {
         self.access.as_ref().unwrap_or_else(|| unreachable!("the session refuses keys to strangers"))
     }
@@ -359,9 +372,11 @@ impl Pipeline {
 
     /// Counts a request as running, if it can begin now.
     fn admits(&mut self, number: u64, may_wait: &mut bool) -> bool {
-        let values = self.slot(number).group.values;
+        let Group { values, made, has_scripts, .. } = self.slot(number).group;
+        let has_one_key = self.slot(number).transaction.is_none();
+        let made = if has_one_key && !has_scripts { made.min(MAX_VALUE_BYTES) } else { made };
         let most = if self.expected.is_some() { VALUES_AT_ONCE } else { FIRST_VALUES };
-        let mut reserved = values * self.expected.unwrap_or(0);
+        let mut reserved = made + values * self.expected.unwrap_or(0);
         let is_unread = |it: &Transaction| it.watched.iter().any(|(_, watched)| watched.get().is_none());
         let awaits_watch =
             self.slot(number).transaction.as_deref().is_some_and(is_unread) && self.running > 0;
@@ -374,8 +389,8 @@ impl Pipeline {
         }
         match (reserved > 0).then(|| self.reserve(reserved)) {
             Some(Err(_)) if *may_wait => return false,
-            // Each value then needs memory when it arrives.
-            Some(Err(_)) => reserved = 0,
+            // Each value then needs memory when it arrives. What the commands make counts beyond the limit.
+            Some(Err(_)) => (reserved, *may_wait) = (made, made > 0),
             // This memory will be free again, so the next requests can wait for it.
             Some(Ok(())) => *may_wait = true,
             None => {}
@@ -390,25 +405,24 @@ impl Pipeline {
     /// The call for a request. Scripts without keys need none, and begin here.
     fn call(&mut self, number: u64) -> Result<Option<Call>, StoreError> {
         let slot = |number: u64| &self.slots[(number - self.first) as usize];
-        let slots = std::iter::successors(Some(slot(number)), |before| before.next.map(slot));
-        let parts = slots.filter_map(|slot| slot.part.as_ref());
-        let has_keys = parts.clone().any(|part| !part.key.is_empty());
+        let parts = || self.slots_of(number).filter_map(|slot| slot.part.as_ref());
+        let has_keys = parts().any(|part| !part.key.is_empty());
         let (request, way) = match &slot(number).transaction {
             it if !has_keys && it.as_ref().is_none_or(|it| it.watched.is_empty()) => {
                 let (text, time) =
-                    (program::write(parts, Some(self.id))?, self.client.store.ring.location().ring_time());
+                    (program::write(parts(), Some(self.id))?, self.client.store.ring.location().ring_time());
                 self.run_here(number, text, None, time, String::new());
                 return Ok(None);
             }
-            Some(it) => (call::transaction(slot(number).group, parts, self.id, &it.watched)?, Way::Program),
+            Some(it) => (call::transaction(slot(number).group, parts(), self.id, &it.watched)?, Way::Program),
             None => {
-                let key = parts.clone().next().map(|part| part.key.clone()).unwrap_or_default();
+                let key = parts().next().map(|part| part.key.clone()).unwrap_or_default();
                 let denied = || {
                     let may = self.access().check_some(Level::Write);
                     let why = may.and_then(|()| self.access().check(Level::Write, &key)).err()?;
                     Some(format!("NOPERM {}", why.message()))
                 };
-                let (operation, way) = call::operation(slot(number).group, parts, self.id, denied)?;
+                let (operation, way) = call::operation(slot(number).group, parts(), self.id, denied)?;
                 (checked(key, operation, Consistency::Quorum)?, way)
             }
         };
@@ -421,11 +435,11 @@ impl Pipeline {
         let key = self.slot(number).part.as_ref().map(|part| part.key.clone()).unwrap_or_default();
         let ran = async move {
             match program::run(&text, &key, there.as_ref(), time).await {
-                (output, None) => (number, program::replies(&output)),
-                (_, Some(_)) => (number, vec![Reply::Error(denied)]),
+                (output, None) => Replies::of_program(output),
+                (_, Some(_)) => Replies::all(Reply::Error(denied)),
             }
         };
-        self.local.push_back(ran.boxed());
+        self.answer_later(number, ran);
     }
 
     /// Takes in the results that have arrived. Is ready if there were any.
@@ -441,7 +455,8 @@ impl Pipeline {
             self.local.front_mut().map(|it| it.poll_unpin(context))
         {
             self.local.pop_front();
-            self.fill_from(number, replies);
+            let mut replies = replies.into_iter();
+            self.fill(number, |_| replies.next().unwrap_or(Reply::Null));
             (self.lists, polled) = (false, Poll::Ready(()));
         }
         polled
@@ -455,28 +470,20 @@ impl Pipeline {
         {
             // The list begins here, or something else replaces it.
             let (first, replies) = match result {
-                Ok(ran) => (Reply::ListOf(count), program::replies(&ran.value)),
-                Err(StoreError::ConditionNotMetAt { .. }) => (Reply::NullList, Vec::new()),
-                Err(why) => (Reply::ListOf(count), vec![call::error(&why, false)]),
+                Ok(ran) => (Reply::ListOf(count), Replies::of_program(ran.value)),
+                Err(StoreError::ConditionNotMetAt { .. }) => (Reply::NullList, Replies::all(Reply::Null)),
+                Err(why) => (Reply::ListOf(count), Replies::all(call::error(&why, false))),
             };
             (1..=slots).for_each(|after| self.slot(number + after).is_dropped = first == Reply::NullList);
-            self.fill_from(number, replies);
-            return self.slot(number).reply = Some(first);
+            return self.answer(number, replies.with_own(first));
         }
         match (take(&mut self.slot(number).way), result) {
             (Way::Change, result) => {
                 self.fill(number, |part| part.map_or(Reply::Null, |it| call::changed(&it.action, &result)));
             }
-            (Way::Program, Ok(ran)) => self.fill_from(number, program::replies(&ran.value)),
+            (Way::Program, Ok(ran)) => self.answer(number, Replies::of_program(ran.value)),
             (Way::Read, read @ (Ok(_) | Err(StoreError::NotFound))) => {
-                let (there, mut random) = (read.ok().map(Stored::into_record), Random(rand::random()));
-                self.fill(number, |part| {
-                    match part.map(|it| it.action.judge(there.as_ref(), time, &mut random)) {
-                        Some(Ok((reply, _))) => reply,
-                        Some(Err(why)) => Reply::Error(why),
-                        None => Reply::Null,
-                    }
-                });
+                self.answer(number, Replies::of_read(read.ok().map(Stored::into_record), time));
             }
             (Way::ReadOnly(text, denied), read @ (Ok(_) | Err(StoreError::NotFound))) => {
                 // A script may ask for the time even if its key has no value.
@@ -484,18 +491,28 @@ impl Pipeline {
                 self.run_here(number, text, read.ok().map(Stored::into_record), time, denied);
             }
             // The commands of a program take effect together, so they all get the same error.
-            (way, Err(why)) => self.fill_from(number, vec![call::error(&why, !matches!(way, Way::Program))]),
+            (way, Err(why)) => {
+                self.answer(number, Replies::all(call::error(&why, !matches!(way, Way::Program))))
+            }
         }
     }
 
-    /// Ends a request with these replies. A single error stands for all of them.
-    fn fill_from(&mut self, number: u64, replies: Vec<Reply>) {
-        let failed = if let [error @ Reply::Error(_)] = &replies[..] { Some(error.clone()) } else { None };
-        let mut replies = replies.into_iter();
-        let mut next = || replies.next().or_else(|| failed.clone()).unwrap_or_else(program::unreadable);
-        // The first slot after a `WATCH` has no command, but others follow it. That of a listing is alone.
-        let has_parts = self.slot(number).next.is_some();
-        self.fill(number, |part| if part.is_none() && has_parts { Reply::Null } else { next() });
+    /// Ends a request with these replies, at once if they take hardly any work.
+    fn answer(&mut self, number: u64, mut replies: Replies) {
+        let work = replies.work(self.slots_of(number).filter_map(|slot| Some(&slot.part.as_ref()?.action)));
+        if work < UNIT_OF_WORK {
+            self.fill(number, |part| replies.next(part.map(|it| &it.action)));
+        } else {
+            self.answer_later(number, async { replies });
+        }
+    }
+
+    fn answer_later(&mut self, number: u64, replies: impl Future<Output = Replies> + Send + 'static) {
+        let asked = |slot: &Slot| (slot.part.as_ref().map(|part| part.action.clone()), slot.version);
+        let (slots, held) = (self.slots_of(number).map(asked).collect(), self.held.another_beyond(0));
+        let reserved = self.slots_of(number).map(|slot| slot.bytes + slot.reserved).sum();
+        self.local
+            .push_back(async move { (number, replies.await.make(slots, reserved, held).await) }.boxed());
     }
 
     /// Ends a request, and gives each of its slots a reply. A value for which there is no memory is left out, unless
@@ -505,13 +522,16 @@ impl Pipeline {
         self.bytes -= reserved;
         self.values -= values;
         self.running -= 1;
-        let mut next = Some(number);
+        let (mut next, is_listing) = (Some(number), self.lists);
         while let Some(number) = next {
             let slot = self.slot(number);
             let mut reply = reply(slot.part.as_ref());
             let (size, counted) = (reply.bytes(), slot.bytes);
             if size > counted
-                && slot.part.as_ref().is_some_and(|part| part.action.only_reads())
+                && slot
+                    .part
+                    .as_ref()
+                    .map_or(is_listing && !matches!(reply, Reply::Error(_)), |part| part.action.only_reads())
                 && let Err(status) = self.reserve(size)
             {
                 reply = Reply::Error(format!("OOM {}", status.message()));

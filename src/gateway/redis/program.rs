@@ -10,6 +10,8 @@
 //! **Time.** The first program of a judging always runs, and its scripts may use the full limits. The others get
 //! [`OTHERS`] together, because other nodes take over a lock after 100 ms. Those that don't end by then, or exceed the
 //! limits of a quick script, change nothing and wait for the next round.
+//!
+//! **Threads.** Commands run on the calling task as long as their [work](offload) is little, and then on other threads.
 
 use super::pipeline::TIMEOUT;
 use super::resp::{Parser, Received};
@@ -25,6 +27,7 @@ use crate::core::redis::reply::{Reply, Version, encode_command};
 use crate::core::redis::script::Script;
 use crate::core::request::judge::{Judged, Judging, Ran};
 use crate::core::transaction::{self, Program};
+use crate::gateway::offload::{self, INLINE_WORK, SLICE};
 use crate::store::calls::Interpreter;
 use crate::store::error::StoreError;
 use crate::wire::MAX_CONNECTION_BYTES;
@@ -37,11 +40,8 @@ use std::time::{Duration, Instant};
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
 
-/// A program lets other tasks run before its commands have worked on so many bytes of values.
-const BYTES_AT_ONCE: usize = 128 << 10;
-
-/// What a command counts besides its values.
-const COMMAND_BYTES: usize = 1 << 10;
+/// The work of a command besides its text and its values.
+const COMMAND_WORK: usize = 64;
 
 /// How a program with scripts begins.
 const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
@@ -83,13 +83,23 @@ async fn judge(judging: Arc<Judging>) -> Judged {
         None
     });
     let Some((program, there)) = first else { return before };
-    let mut first = Some(run(&program, &judging.key, there.as_ref(), judging.time).await);
-    let has_scripts = judging.programs().skip(1).any(|program| program.starts_with(WITH_SCRIPTS));
-    let mut all = move || {
-        let until = Instant::now() + OTHERS;
-        judging.judge(|program, there| first.take().or_else(|| run_until(program, &judging, there, until)))
-    };
-    if has_scripts { RUNNER.quickly(all).await.unwrap_or(before) } else { all() }
+    let first = run(&program, &judging.key, there.as_ref(), judging.time).await;
+    if judging.programs().skip(1).any(|program| program.starts_with(WITH_SCRIPTS)) {
+        return RUNNER.quickly(move || judge_after(first, &judging, usize::MAX)).await;
+    }
+    // The work of a program shows only while it runs.
+    let judged = judge_after(first.clone(), &judging, INLINE_WORK);
+    if judged.effects.len() == judging.mutations.len() {
+        return judged;
+    }
+    offload::run(usize::MAX, move || judge_after(first, &judging, usize::MAX)).await
+}
+
+/// Judges on this thread, with the result of the first program. The others may take so much work together.
+fn judge_after(first: Ran, judging: &Judging, mut work: usize) -> Judged {
+    let (mut first, until) = (Some(first), Instant::now() + OTHERS);
+    judging
+        .judge(|program, there| first.take().or_else(|| run_until(program, judging, there, until, &mut work)))
 }
 
 /// Runs a program on a key with this record.
@@ -108,11 +118,12 @@ fn of_key((output, contents): Ended, key: &[u8]) -> Ran {
     (output, contents.and_then(|contents| contents.edit(key)))
 }
 
-/// Runs a program. Its scripts wait for other threads.
+/// Runs a program. Its scripts and its long commands wait for other threads.
 async fn run_on(program: &Bytes, contents: Contents) -> Ended {
     let ran = async {
         let until = Instant::now() + TIMEOUT;
-        let mut running = Running::new(program, contents);
+        let text = program.clone();
+        let mut running = offload::run(program.len(), move || Running::new(&text, contents)).await;
         let mut turn = match running.client() {
             Some(client) => Some(RUNNER.wait_for_others_of(&client).await),
             None => None,
@@ -122,27 +133,35 @@ async fn run_on(program: &Bytes, contents: Contents) -> Ended {
             if Instant::now() >= until {
                 return Err(LATE.to_owned());
             }
-            work += COMMAND_BYTES + running.contents.value_bytes(&part.key) + part.text.len();
-            if work > BYTES_AT_ONCE || matches!(&part.action, Action::Across(_)) {
-                tokio::task::yield_now().await;
-                work = 0;
+            if let Action::Run(script) = &part.action {
+                let reply =
+                    RUNNER.run(script, &mut running.contents, turn.as_mut().ok_or(UNKNOWN_COMMAND)?).await;
+                running.reply(reply)?;
+                continue;
             }
-            let reply = match (part.action, &mut turn) {
-                (Action::Run(script), Some(client)) => {
-                    RUNNER.run(&script, &mut running.contents, client).await
-                }
-                (Action::Run(_), None) => return Err(UNKNOWN_COMMAND.to_owned()),
-                (action, _) => running.contents.act(&part.key, &action),
-            };
-            running.reply(reply)?;
+            let more = running.work(&part);
+            work = more.saturating_add(work);
+            if work <= INLINE_WORK {
+                offload::pace(more).await;
+                running.act(&part)?;
+            } else {
+                running = offload::run(std::mem::take(&mut work), move || running.run_slice(part)).await?;
+            }
         }
         Ok(running.end())
     };
     ran.await.unwrap_or_else(failed)
 }
 
-/// Runs a program on this thread. Returns `None` if it needs more time or memory.
-fn run_until(program: &Bytes, judging: &Judging, there: Option<&Record>, until: Instant) -> Option<Ran> {
+/// Runs a program on this thread. Returns `None` if it needs more time or memory, or more work than is left.
+fn run_until(
+    program: &Bytes,
+    judging: &Judging,
+    there: Option<&Record>,
+    until: Instant,
+    work: &mut usize,
+) -> Option<Ran> {
+    *work = work.checked_sub(program.len())?;
     let contents = contents_of(&judging.key, there, judging.time);
     let (mut running, ran) = (Running::new(program, contents), |ended| Some(of_key(ended, &judging.key)));
     running.client();
@@ -151,7 +170,10 @@ fn run_until(program: &Bytes, judging: &Judging, there: Option<&Record>, until: 
             Ok(Some(Part { action: Action::Run(script), .. })) => {
                 run_quickly(&script, &mut running.contents)?
             }
-            Ok(Some(Part { key, action, .. })) => running.contents.act(&key, &action),
+            Ok(Some(part)) => {
+                *work = work.checked_sub(running.work(&part))?;
+                running.contents.act(&part.key, &part.action)
+            }
             Ok(None) => return ran(running.end()),
             Err(why) => return ran(failed(why)),
         };
@@ -175,6 +197,8 @@ struct Running {
     parser: Parser,
     rest: BytesMut,
     arguments: Vec<Bytes>,
+    /// The next command, if it has been read already.
+    ahead: Option<Part>,
     contents: Contents,
     output: BytesMut,
 }
@@ -187,6 +211,7 @@ impl Running {
             parser: Parser::default(),
             rest: program.into(),
             arguments: Vec::new(),
+            ahead: None,
             contents,
             output: BytesMut::new(),
         }
@@ -199,6 +224,9 @@ impl Running {
     }
 
     fn next(&mut self) -> Result<Option<Part>, String> {
+        if self.ahead.is_some() {
+            return Ok(self.ahead.take());
+        }
         while !self.rest.is_empty() {
             let Ok(Received::Command(text)) = self.parser.command(&mut self.rest, &mut self.arguments) else {
                 return Err(UNKNOWN_COMMAND.into());
@@ -222,8 +250,31 @@ impl Running {
         Ok(None)
     }
 
+    fn work(&self, part: &Part) -> usize {
+        self.contents.work(&part.key, &part.action).saturating_add(COMMAND_WORK + part.text.len())
+    }
+
+    /// Carries out a command other than a script.
+    fn act(&mut self, part: &Part) -> Result<(), String> {
+        let reply = self.contents.act(&part.key, &part.action);
+        self.reply(reply)
+    }
+
+    /// Carries out this command and the next ones, for one [`SLICE`] or up to a script.
+    fn run_slice(mut self, first: Part) -> Result<Self, String> {
+        let (until, mut next) = (Instant::now() + SLICE, Some(first));
+        while let Some(part) =
+            next.take_if(|it| !matches!(it.action, Action::Run(_)) && Instant::now() < until)
+        {
+            self.act(&part)?;
+            next = self.next()?;
+        }
+        Ok(Running { ahead: next, ..self })
+    }
+
     /// A command that fails changes nothing, and the others still count.
     fn reply(&mut self, reply: Result<Reply, String>) -> Result<(), String> {
+        self.contents.check_growth()?;
         reply.unwrap_or_else(Reply::Error).encode(Version::Internal, &mut self.output);
         if self.output.len() > MAX_CONNECTION_BYTES { Err(TOO_LARGE.into()) } else { Ok(()) }
     }
@@ -264,17 +315,6 @@ pub(super) fn write<'a>(
     Ok(program.freeze())
 }
 
-/// The replies in the output of a program, as far as they can be read.
-pub(super) fn replies(output: &Bytes) -> Vec<Reply> {
-    let mut at = 0;
-    std::iter::from_fn(|| Reply::decode(output, &mut at, 0)).collect()
-}
-
-/// Stands for a reply that the output of a program lacks.
-pub(super) fn unreadable() -> Reply {
-    Reply::Error("UNKNOWN this node can't read the reply of the key's coordinator".into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -288,6 +328,11 @@ mod tests {
             encode_command(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &[], &mut program);
         }
         program.freeze()
+    }
+
+    fn replies(output: &Bytes) -> Vec<Reply> {
+        let mut at = 0;
+        std::iter::from_fn(|| Reply::decode(output, &mut at, 0)).collect()
     }
 
     fn judged(value: &str, programs: &[Bytes]) -> BoxFuture<'static, (Vec<Vec<Reply>>, Option<Bytes>)> {
@@ -334,6 +379,35 @@ mod tests {
             let (replies, left) = judged(&value, std::slice::from_ref(&wrong)).await;
             assert!(matches!(&replies[0][..], [Reply::Error(why)] if why.contains("nothing")), "{wrong:?}");
             assert!(left.is_some(), "{wrong:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_change_that_makes_too_many_large_values_changes_nothing() {
+        for (count, is_done) in [(64, true), (1000, false)] {
+            let commands: Vec<_> = (0..count).map(|key| format!("COPY k {key}")).collect();
+            let commands = ["SETRANGE k 1000000 x"].into_iter().chain(commands.iter().map(String::as_str));
+            let keys = (0..count)
+                .map(|key| key.to_string().into())
+                .chain(["k".into()])
+                .map(|key| (key, None))
+                .collect();
+            let text = program(&commands.collect::<Vec<_>>());
+            let (output, edits) = Programs.run(Program { text, keys, time: Time::default() }).await;
+            assert_eq!(output.starts_with(b"-OOM"), !is_done, "{output:?}");
+            assert!(edits.iter().all(|edit| edit.is_some() == is_done));
+        }
+    }
+
+    #[test]
+    fn long_commands_need_another_thread_wherever_they_are_in_a_round() {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let _entered = runtime.enter();
+        let (_keeps_the_thread, freed) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || freed.recv());
+        for long in [&["SETRANGE k 1000000 x"][..], &["DEL k", "SADD k member", "SRANDMEMBER k -100000"]] {
+            assert!(judged("1", &[program(long)]).now_or_never().is_none(), "{long:?}");
+            assert!(judged("1", &[program(&["INCR k"]), program(long)]).now_or_never().is_none(), "{long:?}");
         }
     }
 

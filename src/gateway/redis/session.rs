@@ -24,6 +24,12 @@ const MAX_NAME_BYTES: usize = 256;
 /// So much of the name of a command is looked at.
 const MAX_COMMAND_NAME_BYTES: usize = 64;
 
+/// These short commands have long replies, which `EXEC` makes all at once.
+const REPORTS: [&str; 2] = ["command", "info"];
+
+/// The most of them in one transaction.
+const MAX_REPORTS: usize = 100;
+
 const TOO_LARGE: &str = "the commands of a MULTI have at most 32 MiB, and each counts 1 KiB more than its size: send \
     fewer at once, or a pipeline without MULTI; nothing was done";
 
@@ -237,6 +243,8 @@ impl Session {
             BROKEN.into()
         } else if !watched.is_empty() && commands.iter().any(lists) {
             WATCHED_LISTING.into()
+        } else if commands.iter().filter(|it| REPORTS.contains(&&*it.name)).count() > MAX_REPORTS {
+            format!("EXECABORT a MULTI has at most {MAX_REPORTS} of INFO and COMMAND; nothing was done")
         } else {
             let task = |it: Queued| (self.task(&it.name, &it.arguments, it.text), it.bytes);
             return Step::All(commands.into_iter().map(task).collect(), watched);

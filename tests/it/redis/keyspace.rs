@@ -2,6 +2,7 @@
 
 use crate::rig::redis::{Connection, connect};
 use crate::rig::{Node, Rig, addresses, until};
+use crate::tls;
 use redis::{Commands, InfoDict, cmd, pipe};
 use std::collections::BTreeMap;
 use thrifty::client::ScanOptions;
@@ -101,4 +102,34 @@ fn a_hash_keeps_the_changes_of_all_clients_through_a_crash_of_all_nodes() {
     let fields: BTreeMap<u8, u8> = until("the ring is back", || redis.hgetall("hash"));
     assert_eq!(fields, [(0, 20), (1, 20), (2, 20)].into());
     assert_eq!(until("the ring is back", || redis.zscore::<_, _, f64>("ranking", "all")), 30.0);
+}
+
+#[test]
+fn work_that_is_refused_for_some_keys_deletes_none_or_says_what_it_has_done() {
+    let rig = Rig::new();
+    let nodes = tls::ring(&rig);
+    let at = nodes[0].address();
+    let run = |user: &str, command: &str| {
+        let line = format!("--peer {at} --tls certs/{user} {command}");
+        rig.tool("storectl", &Vec::from_iter(line.split(' ')))
+    };
+    run("admin", "user add zero --right write --database 0 --save certs/zero").ok();
+    run("admin", "user add jobs --right write --prefix job/ --save certs/jobs").ok();
+    run("admin", "user add jobs --right read").ok();
+    let [mut zero, mut jobs] = ["zero", "jobs"].map(|user| {
+        let token = std::fs::read_to_string(rig.data(&format!("certs/{user}/token"))).unwrap();
+        let client = redis::Client::open(format!("rediss://{user}:{}@{at}/#insecure", token.trim())).unwrap();
+        until("the node knows the user", || client.get_connection())
+    });
+    zero.mset::<_, _, ()>(&[("job/1", 1), ("job/2", 2), ("job/3", 3), ("jobless", 0)]).unwrap();
+    until("the node knows the right", || jobs.get::<_, u8>("jobless"));
+    for (redis, command) in [(&mut zero, "FLUSHALL"), (&mut jobs, "FLUSHDB")] {
+        assert_eq!(cmd(command).exec(redis).unwrap_err().code(), Some("NOPERM"));
+        assert_eq!(cmd("DBSIZE").query(redis), Ok(4));
+    }
+    std::fs::write(rig.data("keys.jsonl"), run("admin", "export").ok()).unwrap();
+    let stopped = run("jobs", "del --prefix --yes job");
+    let deleted = 4 - cmd("DBSIZE").query::<u8>(&mut jobs).unwrap();
+    stopped.fails(4, &[&format!("may not write this key; {deleted} key"), "deleted so far:"]);
+    run("jobs", "import keys.jsonl").fails(4, &["may not write this key; some keys may be stored"]);
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use std::cmp::Ordering;
 
 /// The first byte. It is no digit, so no structure is a number.
-const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
 
 /// The type of a structure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,6 +64,40 @@ impl<'a> Entry<'a> {
     pub fn named(name: &'a [u8]) -> Self {
         Entry { name, value: &[], score: 1.0 }
     }
+
+    /// Takes an entry from the beginning of `rest`.
+    #[inline]
+    pub(crate) fn decode(kind: Kind, rest: &mut &'a [u8]) -> Option<Self> {
+        let mut entry = Entry::named(take_text(rest)?);
+        match kind {
+            Kind::Hash => entry.value = take_text(rest)?,
+            Kind::Set => {}
+            Kind::SortedSet => {
+                let (score, after) = rest.split_first_chunk()?;
+                (entry.score, *rest) = (Some(f64::from_be_bytes(*score)).filter(|it| !it.is_nan())?, after);
+            }
+        }
+        Some(entry)
+    }
+
+    pub(crate) fn encode(&self, kind: Kind, out: &mut Vec<u8>) {
+        put_text(self.name, out);
+        match kind {
+            Kind::Hash => put_text(self.value, out),
+            Kind::Set => {}
+            Kind::SortedSet => out.extend(self.score.to_be_bytes()),
+        }
+    }
+
+    /// The length of its encoded form.
+    pub(crate) fn bytes(&self, kind: Kind) -> usize {
+        let of_text = |text: &[u8]| text.len().max(1).ilog2() as usize / 7 + 1 + text.len();
+        match kind {
+            Kind::Hash => of_text(self.name) + of_text(self.value),
+            Kind::Set => of_text(self.name),
+            Kind::SortedSet => of_text(self.name) + size_of::<f64>(),
+        }
+    }
 }
 
 /// See the module's documentation.
@@ -80,17 +114,7 @@ impl<'a> Structure<'a> {
     pub fn decode(kind: Kind, value: &'a [u8]) -> Option<Self> {
         let (mut rest, mut entries) = (value.strip_prefix(&[FORMAT])?, Vec::new());
         while !rest.is_empty() {
-            let mut entry = Entry::named(take_text(&mut rest)?);
-            match kind {
-                Kind::Hash => entry.value = take_text(&mut rest)?,
-                Kind::Set => {}
-                Kind::SortedSet => {
-                    let (score, after) = rest.split_first_chunk()?;
-                    (entry.score, rest) =
-                        (Some(f64::from_be_bytes(*score)).filter(|it| !it.is_nan())?, after);
-                }
-            }
-            entries.push(entry);
+            entries.push(Entry::decode(kind, &mut rest)?);
         }
         Some(Structure { kind, entries })
     }
@@ -114,20 +138,16 @@ impl<'a> Structure<'a> {
     /// Its value, with the entries in order. Their names have to differ.
     pub fn encode(mut self) -> Bytes {
         self.sort();
-        let mut out = vec![FORMAT];
-        for entry in &self.entries {
-            put_text(entry.name, &mut out);
-            match self.kind {
-                Kind::Hash => put_text(entry.value, &mut out),
-                Kind::Set => {}
-                Kind::SortedSet => out.extend(entry.score.to_be_bytes()),
-            }
-        }
-        out.into_boxed_slice().into()
+        let bytes: usize = self.entries.iter().map(|entry| entry.bytes(self.kind)).sum();
+        let mut out = Vec::with_capacity(1 + bytes);
+        out.push(FORMAT);
+        self.entries.iter().for_each(|entry| entry.encode(self.kind, &mut out));
+        out.into()
     }
 }
 
-fn order(kind: Kind, a: &Entry<'_>, b: &Entry<'_>) -> Ordering {
+/// See [`Structure::sort`].
+pub(crate) fn order(kind: Kind, a: &Entry<'_>, b: &Entry<'_>) -> Ordering {
     match kind {
         Kind::Hash => Ordering::Equal,
         Kind::Set => (a.name.len(), a.name).cmp(&(b.name.len(), b.name)),
@@ -146,6 +166,7 @@ fn put_text(text: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(text);
 }
 
+#[inline]
 fn take_text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     // Four bytes are enough for 256 MiB.
     let last = rest.iter().take(4).position(|byte| *byte < 0x80)?;

@@ -4,7 +4,7 @@ use super::contents::Across;
 use super::number::{NOT_AN_INTEGER, OVERFLOW, Random, decimal_sum};
 use super::reply::Reply;
 use super::script::Script;
-use super::structures::{self, Read, Write};
+use super::structures::{self, Indexes, Read, Write};
 use crate::record::structure::Kind;
 use crate::record::ttl::Ttl;
 use crate::record::wall::Time;
@@ -125,6 +125,19 @@ pub enum Action {
 
 /// Gets the condition that a key stays as a `WATCH` has found it. It stays empty if the key can't be read.
 pub type Watched = Arc<OnceLock<Condition>>;
+
+/// What consecutive commands share besides their keys.
+#[derive(Clone, Default)]
+pub struct Workspace {
+    pub(super) random: Random,
+    pub(super) indexes: Indexes,
+}
+
+impl Workspace {
+    pub fn new(random: Random) -> Self {
+        Workspace { random, indexes: Indexes::default() }
+    }
+}
 
 /// What `TYPE` calls a value.
 pub fn type_name(record: &Record) -> &'static str {
@@ -256,6 +269,21 @@ impl Action {
         }
     }
 
+    /// The most bytes that it adds to a value although the client has not sent them.
+    pub fn padding(&self) -> usize {
+        if let Action::Overwrite(at, _) = self { MAX_VALUE_BYTES.min(*at) } else { 0 }
+    }
+
+    /// About the most bytes that it looks at or makes, if its keys have values of this size. The node chooses the
+    /// thread for a command by this, so a guess must be too high rather than too low.
+    pub fn work(&self, value_bytes: usize) -> usize {
+        match self {
+            Action::Read(_, read) => read.work(value_bytes),
+            _ if self.needs_value() => value_bytes.max(self.padding()),
+            _ => 0,
+        }
+    }
+
     /// Whether it fails for a structure.
     fn needs_string(&self) -> bool {
         use Action::{Expire, GetIfString, Read, Watch, Write};
@@ -267,7 +295,7 @@ impl Action {
         &self,
         there: Option<&Record>,
         time: Time,
-        random: &mut Random,
+        workspace: &mut Workspace,
     ) -> Result<(Reply, Option<Edit>), String> {
         if there.is_some_and(Record::is_lost) && self.needs_value() {
             return Err(LOST.into());
@@ -280,8 +308,8 @@ impl Action {
         let only_reply = |reply| Ok((reply, None));
         match self {
             Action::Get | Action::GetIfString => only_reply(value(there.filter(|_| kind.is_none()))),
-            Action::Read(kind, read) => only_reply(structures::read(*kind, read, there, random)?),
-            Action::Write(kind, write) => structures::write(*kind, write, there, now_ms, random),
+            Action::Read(kind, read) => only_reply(structures::read(*kind, read, there, workspace)?),
+            Action::Write(kind, write) => structures::write(*kind, write, there, now_ms, workspace),
             Action::Length => only_reply(Reply::Integer(bytes().len() as i64)),
             Action::Part(first, last) => only_reply(Reply::Text(part(&bytes(), *first, *last))),
             Action::Exists => only_reply(Reply::Integer(there.is_some().into())),
@@ -312,7 +340,8 @@ impl Action {
             Action::Overwrite(at, new) => {
                 let end = at.checked_add(new.len()).filter(|end| *end <= MAX_VALUE_BYTES);
                 let end = end.ok_or_else(too_large)?;
-                let mut value = BytesMut::from(&bytes()[..]);
+                let mut value = BytesMut::with_capacity(bytes().len().max(end));
+                value.extend_from_slice(&bytes());
                 value.resize(value.len().max(end), 0);
                 value[*at..end].copy_from_slice(new);
                 Ok((Reply::Integer(value.len() as i64), Some(changed(there, value.freeze(), now_ms)?)))
@@ -402,7 +431,7 @@ mod tests {
 
     /// The reply to an action, and the value and its expiry afterwards.
     fn after(action: &Action, there: Option<&Record>) -> (Reply, Option<(Bytes, Option<u64>)>) {
-        let (reply, edit) = action.judge(there, NOW, &mut Random(0)).unwrap();
+        let (reply, edit) = action.judge(there, NOW, &mut Workspace::default()).unwrap();
         let next = match edit {
             None => there.cloned(),
             Some(edit) => {
@@ -483,21 +512,27 @@ mod tests {
         let more = |by: &str| Action::IncrementDecimal(by.to_owned().into());
         assert_eq!(after(&more("0.10"), Some(&there)), (Reply::text("10.1"), left("10.1")));
         assert_eq!(after(&more("-2.0e2"), None), (Reply::text("-200"), Some(("-200".into(), None))));
-        assert_eq!(more("1").judge(Some(&record("x", None)), NOW, &mut Random(0)), Err(NOT_A_FLOAT.into()));
+        assert_eq!(
+            more("1").judge(Some(&record("x", None)), NOW, &mut Workspace::default()),
+            Err(NOT_A_FLOAT.into())
+        );
         let written = after(&Action::Overwrite(3, "x".into()), Some(&there));
         assert_eq!(written, (Reply::Integer(4), left("10\0x")));
         assert_eq!(after(&Action::Overwrite(3, "".into()), None), (Reply::Integer(0), None));
-        let too_long = Action::Overwrite(MAX_VALUE_BYTES, "x".into()).judge(None, NOW, &mut Random(0));
+        let too_long =
+            Action::Overwrite(MAX_VALUE_BYTES, "x".into()).judge(None, NOW, &mut Workspace::default());
         assert!(
             too_long.is_err()
-                && Action::Overwrite(usize::MAX, "x".into()).judge(None, NOW, &mut Random(0)).is_err()
+                && Action::Overwrite(usize::MAX, "x".into())
+                    .judge(None, NOW, &mut Workspace::default())
+                    .is_err()
         );
         assert_eq!(
-            Action::Increment(1).judge(Some(&record("x", None)), NOW, &mut Random(0)),
+            Action::Increment(1).judge(Some(&record("x", None)), NOW, &mut Workspace::default()),
             Err(NOT_AN_INTEGER.into())
         );
         assert_eq!(
-            Action::Increment(i64::MIN).judge(Some(&record("-1", None)), NOW, &mut Random(0)),
+            Action::Increment(i64::MIN).judge(Some(&record("-1", None)), NOW, &mut Workspace::default()),
             Err(OVERFLOW.into())
         );
     }

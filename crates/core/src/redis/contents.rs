@@ -1,16 +1,23 @@
 //! What keys have while several commands work on them as one change, and the commands whose keys depend on each other.
 
-use super::action::{Action, keeping_expiry};
+use super::action::{Action, Workspace, keeping_expiry};
 use super::number::Random;
 use super::reply::Reply;
-use super::structures::{self, Combination, Output, Range, Read, Shown, Write};
-use crate::record::structure::{Kind, Structure};
+use super::structures::{Combination, Indexed, Output, Range, Read, Shown, Splice, Write};
+use crate::record::structure::Kind;
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
 use crate::request::change::{Change, Edit};
 use crate::transaction::Usage;
 use bytes::Bytes;
 use std::collections::BTreeMap;
+
+/// The most bytes that one change adds to the values of its keys. It is twice what its commands can carry, but a short
+/// command can make a large value.
+pub const MAX_GROWTH_BYTES: usize = 64 << 20;
+
+const GROWN_TOO_MUCH: &str =
+    "OOM the commands of one change add at most 64 MiB to their values; nothing was done: send fewer at once";
 
 const UNDECLARED: &str = "ERR a script can only use the keys that it declares: EVAL script numkeys key...";
 
@@ -78,7 +85,9 @@ impl Across {
 pub struct Contents {
     keys: BTreeMap<Bytes, Content>,
     time: Time,
-    random: Random,
+    workspace: Workspace,
+    /// How many bytes the values have gained.
+    growth: isize,
 }
 
 #[derive(Clone)]
@@ -92,7 +101,7 @@ impl Contents {
     /// These keys, each with its record if it has a value.
     pub fn new(keys: impl IntoIterator<Item = (Bytes, Option<Record>)>, time: Time, random: Random) -> Self {
         let keys = keys.into_iter().map(|(key, record)| (key, Content { record, has_changed: false }));
-        Contents { keys: keys.collect(), time, random }
+        Contents { keys: keys.collect(), time, workspace: Workspace::new(random), growth: 0 }
     }
 
     pub fn has(&self, key: &[u8]) -> bool {
@@ -102,18 +111,29 @@ impl Contents {
     /// A copy of some keys, for a script that may fail.
     pub fn part(&self, keys: &[Bytes]) -> Self {
         let keys = keys.iter().filter_map(|key| Some((key.clone(), self.keys.get(key)?.clone())));
-        Contents { keys: keys.collect(), ..*self }
+        Contents { keys: keys.collect(), workspace: self.workspace.clone(), ..*self }
     }
 
     /// Takes back a [part](Contents::part).
     pub fn merge(&mut self, part: Contents) {
         self.keys.extend(part.keys);
-        self.random = part.random;
+        (self.workspace, self.growth) = (part.workspace, part.growth);
     }
 
-    /// The size of the value of a key.
-    pub fn value_bytes(&self, key: &[u8]) -> usize {
-        self.there(key).ok().flatten().map_or(0, Record::value_bytes)
+    /// The [work](Action::work) of an action.
+    pub fn work(&self, key: &[u8], action: &Action) -> usize {
+        let bytes = |key: &[u8]| self.there(key).ok().flatten().map_or(0, Record::value_bytes);
+        action.work(match action {
+            Action::Across(across) => {
+                across.keys().iter().map(|(key, _)| bytes(key)).fold(0, usize::saturating_add)
+            }
+            _ => bytes(key),
+        })
+    }
+
+    /// Fails if the values have grown by more than [`MAX_GROWTH_BYTES`]. The whole change must fail then.
+    pub fn check_growth(&self) -> Result<(), String> {
+        if self.growth > MAX_GROWTH_BYTES as isize { Err(GROWN_TOO_MUCH.into()) } else { Ok(()) }
     }
 
     /// The time at which the commands take effect.
@@ -123,6 +143,7 @@ impl Contents {
 
     /// Carries out an action other than a script. If it fails, nothing changes.
     pub fn act(&mut self, key: &[u8], action: &Action) -> Result<Reply, String> {
+        self.check_growth()?;
         if let Action::Across(across) = action {
             return self.across(across);
         }
@@ -133,7 +154,7 @@ impl Contents {
 
     fn judge(&mut self, key: &[u8], action: &Action) -> Result<(Reply, Option<Edit>), String> {
         let content = self.keys.get(key).ok_or(UNDECLARED)?;
-        action.judge(content.record.as_ref(), self.time, &mut self.random)
+        action.judge(content.record.as_ref(), self.time, &mut self.workspace)
     }
 
     fn apply(&mut self, key: &[u8], edit: Option<Edit>) -> Result<(), String> {
@@ -167,15 +188,16 @@ impl Contents {
             Across::Copy { from, to, replaces } => self.copy(from, to, *replaces).map(as_number),
             Across::MoveMember { from, to, member } => self.move_member(from, to, member),
             Across::StoreRange { from, to, range } => {
-                let entries =
-                    range.select(&structures::structure(Kind::SortedSet, self.there(from)?)?.entries);
-                let count = entries.len();
-                let edit = structures::edit(Structure { kind: Kind::SortedSet, entries }, None, 0)?;
-                self.apply(to, Some(edit)).map(|()| Reply::count(count))
+                let there = self.there(from)?.cloned();
+                let source = self.workspace.indexes.of(Kind::SortedSet, there.as_ref())?;
+                let chosen = range.select(&source).map(|at| Splice::Add(source.entry(at)));
+                let result = Indexed::empty(Kind::SortedSet).spliced(chosen);
+                self.apply(to, Some(result.edit(None, 0)?)).map(|()| Reply::count(result.len()))
             }
             Across::Combine(combination) => {
-                let sources = combination.sources.iter().map(|(key, _)| self.there(key));
-                let (reply, edit) = combination.judge(&sources.collect::<Result<Vec<_>, _>>()?)?;
+                let sources = combination.sources.iter().map(|(key, _)| self.keys.get(key)?.record.as_ref());
+                let (reply, edit) =
+                    combination.judge(&sources.collect::<Vec<_>>(), &mut self.workspace.indexes)?;
                 if let Output::Store(key) = &combination.output {
                     self.apply(key, edit)?;
                 }
@@ -226,6 +248,8 @@ impl Contents {
 
     fn set(&mut self, key: &[u8], record: Option<Record>) {
         if let Some(content) = self.keys.get_mut(key) {
+            let bytes = |record: &Option<Record>| record.as_ref().map_or(0, Record::value_bytes) as isize;
+            self.growth += bytes(&record) - bytes(&content.record);
             *content = Content { record, has_changed: true };
         }
     }

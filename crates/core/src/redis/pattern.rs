@@ -5,6 +5,9 @@
 
 use bytes::Bytes;
 
+/// So many steps of a match take about as long as a command takes for a byte of a structure.
+const STEPS_PER_BYTE: usize = 8;
+
 /// See the module's documentation. It is read while it is matched, so it needs no memory besides its text.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pattern(Bytes);
@@ -31,6 +34,11 @@ impl Pattern {
             rest = after;
         }
         prefix.into()
+    }
+
+    /// The most [work](super::action::Action::work) to match keys of so many bytes.
+    pub fn work(&self, bytes: usize) -> usize {
+        bytes.saturating_mul(1 + self.0.len() / STEPS_PER_BYTE)
     }
 
     /// Whether a key matches. Takes at most as many steps as the key and the pattern have pairs of places.

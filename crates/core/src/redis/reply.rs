@@ -43,6 +43,8 @@ pub enum Reply {
     Set(Vec<Reply>),
     /// A floating-point number. In version 2, a text.
     Score(Bytes),
+    /// A reply that has its client's form already. See [`Reply::compact`].
+    Encoded(Bytes),
 }
 
 impl Reply {
@@ -76,10 +78,20 @@ impl Reply {
         }
     }
 
+    /// Encodes a reply that has items. It then takes less memory, and sending it takes only a copy.
+    pub fn compact(self, version: Version) -> Self {
+        if !matches!(self, Reply::List(_) | Reply::Set(_) | Reply::Map(_) | Reply::Pairs(_)) {
+            return self;
+        }
+        let mut encoded = BytesMut::new();
+        self.encode(version, &mut encoded);
+        Reply::Encoded(Vec::from(encoded).into_boxed_slice().into())
+    }
+
     /// The memory that it takes until it is sent.
     pub fn bytes(&self) -> usize {
         let inside = match self {
-            Reply::Text(text) | Reply::Score(text) => text.len(),
+            Reply::Text(text) | Reply::Score(text) | Reply::Encoded(text) => text.len(),
             Reply::Error(text) => text.len(),
             Reply::List(all) | Reply::Set(all) => all.iter().map(Reply::bytes).sum(),
             Reply::Map(all) | Reply::Pairs(all) => {
@@ -102,6 +114,7 @@ impl Reply {
             Reply::Score(text) if version == Version::Two => encode_text(text, out),
             Reply::Score(text) => encode_line(b',', &String::from_utf8_lossy(text), out),
             Reply::Null | Reply::NullList if version == Version::Three => out.extend_from_slice(b"_\r\n"),
+            Reply::Encoded(bytes) => out.extend_from_slice(bytes),
             Reply::Null => line('$', -1),
             Reply::NullList => line('*', -1),
             Reply::ListOf(count) => line('*', *count as i64),

@@ -213,3 +213,55 @@ async fn commands_that_have_arrived_whole_are_answered_after_the_client_has_shut
     tokio::join!(serve(theirs, client(1 << 20).await), ours.read_to_string(&mut replies)).1.unwrap();
     assert_eq!(replies, (1..=5000).map(|sum| format!(":{sum}\r\n")).collect::<String>());
 }
+
+fn large_set() -> String {
+    (0..20_000).fold("SADD ids".into(), |command, member| format!("{command} {member}"))
+}
+
+#[tokio::test]
+async fn a_transaction_may_read_a_large_set_thousands_of_times() {
+    let reads = ["SISMEMBER ids 19999", "SISMEMBER ids none"].repeat(1_500);
+    let all = replies(32 << 20, &[&[&*large_set(), "MULTI"][..], &reads, &["EXEC", "QUIT"]].concat()).await;
+    assert!(all.ends_with(&format!("*3000\r\n{}+OK\r\n", ":1\r\n:0\r\n".repeat(1_500))));
+}
+
+#[tokio::test]
+async fn reads_of_a_set_stop_when_their_replies_fill_the_memory() {
+    let set = large_set();
+    let commands = [&[&*set, "MULTI"][..], &["SMEMBERS ids"; 500], &["EXEC", "SCARD ids", "QUIT"]];
+    let all = replies(4 << 20, &commands.concat()).await;
+    let (listed, refused) = (all.matches("*20000\r\n").count(), all.matches("-OOM ").count());
+    assert!((1..=20).contains(&listed) && listed + refused == 500, "{listed} and {refused}");
+    assert!(all.ends_with(":20000\r\n+OK\r\n"));
+}
+
+#[tokio::test]
+async fn long_replies_have_the_version_of_their_command() {
+    let set = format!("HSET h field {}", "x".repeat(200_000));
+    let all = replies(32 << 20, &[&set, "HGETALL h", "HELLO 3", "HGETALL h", "HGETALL h", "QUIT"]).await;
+    assert_eq!(["*2", "%1"].map(|head| all.matches(&format!("{head}\r\n$5\r\nfield")).count()), [1, 2]);
+}
+
+#[tokio::test]
+async fn the_padding_of_values_counts_as_memory_of_their_connection() {
+    let (client, (mut ours, theirs)) = (client(4 << 20).await, tokio::io::duplex(1 << 14));
+    let commands: String = (0..10).map(|key| format!("SETRANGE {key} 999999 x\r\n")).collect();
+    ours.write_all(format!("{commands}QUIT\r\n").as_bytes()).await.unwrap();
+    let mut serving = Box::pin(serve(theirs, client.clone()));
+    assert!(futures_util::FutureExt::now_or_never(&mut serving).is_none());
+    assert!((3 << 20..=4 << 20).contains(&client.budget.held()), "{}", client.budget.held());
+    tokio::spawn(serving);
+    let mut all = String::new();
+    ours.read_to_string(&mut all).await.unwrap();
+    assert_eq!(all, ":1000000\r\n".repeat(10) + "+OK\r\n");
+}
+
+#[tokio::test]
+async fn a_pipeline_may_have_more_reports_than_a_transaction() {
+    let all = replies(
+        32 << 20,
+        &[&["COMMAND"; 101][..], &["MULTI"], &["COMMAND"; 101], &["EXEC", "QUIT"]].concat(),
+    )
+    .await;
+    assert_eq!((all.matches("\r\nzadd\r\n").count(), all.matches("-EXECABORT").count()), (101, 1));
+}

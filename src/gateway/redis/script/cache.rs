@@ -1,12 +1,12 @@
 //! The scripts that a node remembers, so that clients can name them by their hashes.
 
-use super::limits::processor_time;
 use super::shebang::{self, Flags};
 use super::{check, sha1_hex};
 use crate::core::record::database::Database;
 use crate::core::redis::commands::{Command, wrong_number};
 use crate::core::redis::reply::Reply;
 use crate::core::redis::script::Script;
+use crate::gateway::offload::processor_time;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};

@@ -5,14 +5,11 @@
 //! So slow scripts wait for each other, and hardly delay the quick ones.
 
 use super::failure::Failure;
+use crate::gateway::offload::{Threads, cores, processor_time};
 use mlua::Lua;
-use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
-use std::num::NonZero;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
 
 /// The limits of the first run. A script that checks a lock takes microseconds.
 pub(super) const QUICK: Limits =
@@ -42,42 +39,14 @@ pub(super) struct Limits {
 /// Where scripts wait for a thread.
 pub(super) struct Queues {
     /// For first runs.
-    pub(super) quick: Queue,
+    pub(super) quick: Threads,
     /// For scripts that have exceeded the limits of their first run.
-    pub(super) slow: Queue,
+    pub(super) slow: Threads,
 }
 
 impl Default for Queues {
     fn default() -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        let queue = |limits, threads| Queue { limits, threads: Arc::new(Semaphore::new(threads)) };
-        Queues { quick: queue(QUICK, cores), slow: queue(FULL, cores.div_ceil(CORES_PER_SLOW_SCRIPT)) }
-    }
-}
-
-/// The threads for runs with the same limits. Scripts get them in the order of their arrival.
-pub(super) struct Queue {
-    limits: Limits,
-    pub(super) threads: Arc<Semaphore>,
-}
-
-impl Queue {
-    /// Waits for a thread, and runs scripts on it. Returns `None` if the node stops first.
-    pub(super) async fn run<T: Send + 'static>(
-        &self,
-        script: impl FnOnce(Limits) -> T + Send + 'static,
-    ) -> Option<T> {
-        let (thread, limits) = (self.threads.clone().acquire_owned().await, self.limits);
-        let ended = tokio::task::spawn_blocking(move || {
-            // The script goes on if its client disconnects, so the permit stays with it.
-            let _thread = thread;
-            script(limits)
-        });
-        match ended.await {
-            Ok(ended) => Some(ended),
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => None,
-        }
+        Queues { quick: Threads::new(cores()), slow: Threads::new(cores().div_ceil(CORES_PER_SLOW_SCRIPT)) }
     }
 }
 
@@ -131,9 +100,4 @@ impl Budget {
     pub(super) fn check_size(&self, bytes: usize) -> mlua::Result<()> {
         if bytes > self.limits.memory { Err(Failure::TooLarge.into()) } else { Ok(()) }
     }
-}
-
-/// The processor time that this thread has used.
-pub(super) fn processor_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

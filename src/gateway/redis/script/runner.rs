@@ -1,6 +1,6 @@
 //! Runs scripts on other threads, and shares these among the connections.
 
-use super::limits::Queues;
+use super::limits::{FULL, QUICK, Queues};
 use super::{exceeds_limits, run};
 use crate::core::redis::contents::Contents;
 use crate::core::redis::reply::Reply;
@@ -57,26 +57,25 @@ impl Runner {
         author: &mut Author,
     ) -> Result<Reply, String> {
         let _turn = if author.has_exceeded { Some(self.exceeding.lock().await) } else { None };
-        let job = || {
+        let job = |limits| {
             let (script, mut changed) = (script.clone(), contents.part(&script.keys));
-            move |limits| (run(&script, &mut changed, limits), changed)
+            move || (run(&script, &mut changed, limits), changed)
         };
-        let mut ended = self.queues.quick.run(job()).await;
-        if ended.as_ref().is_some_and(|(reply, _)| exceeds_limits(reply)) {
-            ended = self.queues.slow.run(job()).await;
+        let (mut reply, mut changed) = self.queues.quick.run(job(QUICK)).await;
+        if exceeds_limits(&reply) {
+            (reply, changed) = self.queues.slow.run(job(FULL)).await;
         }
-        let (reply, changed) = ended.ok_or("TRYAGAIN this node is stopping; nothing was done")?;
         contents.merge(changed);
         author.has_exceeded = exceeds_limits(&reply);
         reply
     }
 
-    /// Does work that calls [`run_quickly`](super::run_quickly). Returns `None` if the node stops first.
+    /// Does work that calls [`run_quickly`](super::run_quickly).
     pub(in crate::gateway::redis) async fn quickly<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
-        self.queues.quick.run(|_| work()).await
+    ) -> T {
+        self.queues.quick.run(work).await
     }
 }
 
@@ -99,7 +98,7 @@ mod tests {
             );
             (runner.run(&script, &mut contents, &mut Author::default()).await, contents.value("k"))
         };
-        let threads = &runner.queues.slow.threads;
+        let threads = &runner.queues.slow.free;
         let taken = threads.acquire_many(threads.available_permits() as u32).await.unwrap();
         let slow = run("redis.call('incr', 'k') local s = 'x' for i = 1, 21 do s = s .. s end return #s");
         let quick = async {

@@ -1,6 +1,6 @@
 //! Unions, intersections and differences of sets and sorted sets.
 
-use super::{Shown, Texts, edit, structure};
+use super::{Indexed, Indexes, Shown, Splice, Texts};
 use crate::record::Record;
 use crate::record::structure::{Entry, Kind, Structure};
 use crate::redis::reply::Reply;
@@ -58,15 +58,20 @@ impl Combination {
     pub(in crate::redis) fn judge(
         &self,
         sources: &[Option<&Record>],
+        indexes: &mut Indexes,
     ) -> Result<(Reply, Option<Edit>), String> {
         if sources.iter().flatten().map(|record| record.value_bytes()).sum::<usize>() > MAX_SOURCE_BYTES {
             return Err(TOO_LARGE.into());
         }
+        let structure = |there: &Option<&Record>| {
+            let is_set = there.is_some_and(|record| Kind::of(&record.content_type) == Some(Kind::Set));
+            indexes.of(if is_set { Kind::Set } else { self.kind }, *there)
+        };
+        let sources = sources.iter().map(structure).collect::<Result<Vec<_>, _>>()?;
         // For each member: its score so far, how many sources have it, and which one was the first.
         let mut members: BTreeMap<&[u8], (f64, usize, usize)> = BTreeMap::new();
-        for (number, (there, (_, weight))) in sources.iter().zip(&self.sources).enumerate() {
-            let is_set = there.is_some_and(|record| Kind::of(&record.content_type) == Some(Kind::Set));
-            for entry in structure(if is_set { Kind::Set } else { self.kind }, *there)?.entries {
+        for (number, (source, (_, weight))) in sources.iter().zip(&self.sources).enumerate() {
+            for entry in source.entries() {
                 let score = or_zero(entry.score * weight);
                 let add = |(so_far, count, _): &mut (f64, usize, usize)| {
                     (*so_far, *count) = (self.aggregate.of(*so_far, score), *count + 1);
@@ -80,12 +85,17 @@ impl Combination {
             Operation::Difference => (*count, *first) == (1, 0),
         });
         let entries = members.into_iter().map(|(name, (score, ..))| Entry { score, ..Entry::named(name) });
-        let mut result = Structure { kind: self.kind, entries: entries.collect() };
-        result.sort();
         Ok(match self.output {
-            Output::Reply(shown) => (shown.all(&result.entries, Texts(None)), None),
-            Output::Count(most) => (Reply::count(result.entries.len().min(most)), None),
-            Output::Store(_) => (Reply::count(result.entries.len()), Some(edit(result, None, 0)?)),
+            Output::Reply(shown) => {
+                let mut result = Structure { kind: self.kind, entries: entries.collect() };
+                result.sort();
+                (shown.all(result.entries.into_iter(), Texts(None)), None)
+            }
+            Output::Count(most) => (Reply::count(entries.len().min(most)), None),
+            Output::Store(_) => {
+                let result = Indexed::empty(self.kind).spliced(entries.map(Splice::Add));
+                (Reply::count(result.len()), Some(result.edit(None, 0)?))
+            }
         })
     }
 }

@@ -1,56 +1,42 @@
 //! What commands do with hashes, sets and sorted sets.
 //!
-//! Each command decodes the whole [structure](crate::record::structure), and a change encodes it again. So its cost
-//! grows with the size of the structure. A key without a value counts as an empty structure, and one that becomes
-//! empty is deleted.
+//! The first command for a [structure](crate::record::structure) builds an index of it, which the next ones reuse. A
+//! key without a value counts as an empty structure, and one that becomes empty is deleted.
 
 mod combine;
+mod indexed;
 mod range;
 mod read;
 mod write;
 
 pub use combine::{Aggregate, Combination, Operation, Output};
+pub(super) use indexed::{Indexed, Indexes, Splice};
 pub use range::{By, Range};
 pub use read::{Read, Shown};
 pub use write::{Scoring, Write};
 
-use super::action::{LOST, WRONG_TYPE, keeping_expiry};
+use super::action::Workspace;
 use super::number::Random;
 use super::reply::Reply;
-use crate::record::structure::{Entry, Kind, Structure};
-use crate::record::{MAX_VALUE_BYTES, Record};
+use crate::record::Record;
+use crate::record::structure::Kind;
 use crate::request::change::Edit;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The most memory of a reply. It is enough for all entries of any structure, but a command may repeat them.
 const MAX_REPLY_BYTES: usize = 24 << 20;
 
 const REPLY_TOO_LARGE: &str = "ERR the reply to a command has at most 24 MiB: ask for fewer entries";
 
-/// The structure that a key has.
-pub(super) fn structure(kind: Kind, there: Option<&Record>) -> Result<Structure<'_>, String> {
-    match there {
-        None => Ok(Structure { kind, entries: Vec::new() }),
-        Some(record) if record.is_lost() => Err(LOST.into()),
-        Some(record) if record.content_type != kind.content_type() => Err(WRONG_TYPE.into()),
-        Some(record) => {
-            Structure::decode(kind, record.value.as_deref().unwrap_or_default()).ok_or_else(|| {
-                let name = kind.name();
-                format!("ERR a node of an earlier version has changed this {name} as a string: DEL the key")
-            })
-        }
-    }
-}
-
 /// The reply to a command that changes nothing.
 pub(super) fn read(
     kind: Kind,
     read: &Read,
     there: Option<&Record>,
-    random: &mut Random,
+    Workspace { random, indexes }: &mut Workspace,
 ) -> Result<Reply, String> {
-    let reply = read.reply(&structure(kind, there)?, Texts::of(there), random)?;
+    let reply = read.reply(&*indexes.of(kind, there)?, Texts::of(there), random)?;
     if reply.bytes() > MAX_REPLY_BYTES { Err(REPLY_TOO_LARGE.into()) } else { Ok(reply) }
 }
 
@@ -60,27 +46,14 @@ pub(super) fn write(
     write: &Write,
     there: Option<&Record>,
     now_ms: u64,
-    random: &mut Random,
+    Workspace { random, indexes }: &mut Workspace,
 ) -> Result<(Reply, Option<Edit>), String> {
-    let mut sum = Bytes::new();
-    let mut structure = structure(kind, there)?;
-    let (reply, has_changed) = write.apply(&mut structure, &mut sum, Texts::of(there), random)?;
-    Ok((reply, has_changed.then(|| edit(structure, there, now_ms)).transpose()?))
-}
-
-/// The change that stores a structure, with the expiry of `old`.
-pub(super) fn edit(structure: Structure<'_>, old: Option<&Record>, now_ms: u64) -> Result<Edit, String> {
-    if structure.entries.is_empty() {
-        return Ok(Edit::Delete);
-    }
-    let (kind, value) = (structure.kind, structure.encode());
-    if value.len() > MAX_VALUE_BYTES {
-        let name = kind.name();
-        return Err(format!(
-            "ERR a {name} has at most {MAX_VALUE_BYTES} bytes: divide it among several keys; nothing was done"
-        ));
-    }
-    Ok(Edit::Put { value, content_type: kind.content_type().into(), ttl: keeping_expiry(old, now_ms) })
+    let old = indexes.of(kind, there)?;
+    let (reply, new) = write.apply(&old, Texts::of(there), random)?;
+    let Some(new) = new else { return Ok((reply, None)) };
+    let edit = new.edit(there, now_ms)?;
+    indexes.replace(&old, new);
+    Ok((reply, Some(edit)))
 }
 
 /// Makes replies from the names and values of entries.
@@ -98,24 +71,15 @@ impl<'a> Texts<'a> {
     }
 }
 
-/// The positions of those names that have an entry. It reads the entries once, however many names there are.
-fn positions<'n>(
-    entries: &[Entry<'_>],
-    names: impl IntoIterator<Item = &'n Bytes>,
-) -> BTreeMap<&'n [u8], usize> {
-    let names: BTreeSet<&[u8]> = names.into_iter().map(|name| &name[..]).collect();
-    entries.iter().enumerate().filter_map(|(at, entry)| Some((*names.get(entry.name)?, at))).collect()
-}
-
-/// Up to so many different entries, in random order.
-fn sample<'a>(entries: &[Entry<'a>], count: usize, random: &mut Random) -> Vec<Entry<'a>> {
-    let (mut entries, count) = (entries.to_vec(), count.min(entries.len()));
-    for at in 0..count {
-        let other = at + random.below(entries.len() - at);
-        entries.swap(at, other);
-    }
-    entries.truncate(count);
-    entries
+/// Up to so many different positions below `end`, in random order.
+fn sample(end: usize, count: usize, random: &mut Random) -> impl Iterator<Item = usize> {
+    // A Fisher-Yates shuffle that stores only the positions which it has moved.
+    let mut moved = BTreeMap::new();
+    (0..count.min(end)).map(move |at| {
+        let here = moved.get(&at).copied().unwrap_or(at);
+        let other = at + random.below(end - at);
+        moved.insert(other, here).unwrap_or(other)
+    })
 }
 
 #[cfg(test)]

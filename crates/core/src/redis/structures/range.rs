@@ -1,6 +1,6 @@
 //! Parts of a sorted set.
 
-use crate::record::structure::Entry;
+use super::Indexed;
 use bytes::Bytes;
 use std::ops::{Bound, RangeBounds};
 
@@ -30,21 +30,31 @@ impl Range {
         Range { by, is_reversed: false, limit: (0, usize::MAX) }
     }
 
-    /// Its entries.
-    pub fn select<'a>(&self, entries: &[Entry<'a>]) -> Vec<Entry<'a>> {
-        let count = entries.len();
-        let position = |at: i64| if at < 0 { at.saturating_add(count as i64) } else { at };
-        let is_inside = |(rank, entry): &(usize, Entry<'_>)| match &self.by {
-            By::Rank(first, last) => (position(*first)..=position(*last)).contains(&(*rank as i64)),
-            By::Score(low, high) => (*low, *high).contains(&entry.score),
-            By::Name(None) => false,
-            By::Name(Some((low, high))) => {
-                let bounds = (low.as_ref().map(|it| &it[..]), high.as_ref().map(|it| &it[..]));
-                RangeBounds::<[u8]>::contains(&bounds, entry.name)
+    /// The positions of its entries.
+    pub(in crate::redis) fn select(&self, structure: &Indexed) -> impl Iterator<Item = usize> {
+        let count = structure.len();
+        let mirrored =
+            |from: usize, end: usize| if self.is_reversed { count - end..count - from } else { from..end };
+        let ranks = match &self.by {
+            By::Rank(first, last) => {
+                let rank = |at: i64| if at < 0 { at.saturating_add(count as i64) } else { at };
+                let inside = |rank: i64| rank.clamp(0, count as i64) as usize;
+                inside(rank(*first))..inside(rank(*last).saturating_add(1))
             }
+            By::Score(low, high) => mirrored(
+                structure.partition_point(|entry| !(*low, Bound::Unbounded).contains(&entry.score)),
+                structure.partition_point(|entry| (Bound::Unbounded, *high).contains(&entry.score)),
+            ),
+            By::Name(None) => 0..0,
+            // The names are in order only if all scores are the same.
+            By::Name(Some(_)) => 0..count,
         };
-        let ranked =
-            (0..count).map(|rank| (rank, entries[if self.is_reversed { count - 1 - rank } else { rank }]));
-        ranked.filter(is_inside).skip(self.limit.0).take(self.limit.1).map(|(_, entry)| entry).collect()
+        let has_name = |at: &usize| {
+            let By::Name(Some((low, high))) = &self.by else { return true };
+            let bounds = (low.as_ref().map(|it| &it[..]), high.as_ref().map(|it| &it[..]));
+            RangeBounds::<[u8]>::contains(&bounds, structure.entry(*at).name)
+        };
+        let positions = ranks.map(move |rank| if self.is_reversed { count - 1 - rank } else { rank });
+        positions.filter(has_name).skip(self.limit.0).take(self.limit.1)
     }
 }

@@ -1,7 +1,7 @@
 //! Commands that read one structure.
 
-use super::{MAX_REPLY_BYTES, REPLY_TOO_LARGE, Range, Texts, positions, sample};
-use crate::record::structure::{Entry, Structure};
+use super::{Indexed, MAX_REPLY_BYTES, REPLY_TOO_LARGE, Range, Texts, sample};
+use crate::record::structure::Entry;
 use crate::redis::number::{Random, score_text};
 use crate::redis::pattern::Pattern;
 use crate::redis::reply::Reply;
@@ -47,7 +47,7 @@ pub enum Shown {
 
 impl Shown {
     /// For an entry that may be missing. Of a pair, this is the second half.
-    fn one(self, entry: Option<&Entry<'_>>, texts: Texts<'_>) -> Reply {
+    fn one(self, entry: Option<Entry<'_>>, texts: Texts<'_>) -> Reply {
         match (self, entry) {
             (Shown::Presence, _) => Reply::Integer(entry.is_some().into()),
             (Shown::Length, _) => Reply::count(entry.map_or(0, |entry| entry.value.len())),
@@ -58,14 +58,14 @@ impl Shown {
         }
     }
 
-    pub(super) fn all(self, entries: &[Entry<'_>], texts: Texts<'_>) -> Reply {
-        let replies = entries.iter().map(|entry| self.one(Some(entry), texts));
+    pub(super) fn all<'a>(self, entries: impl Iterator<Item = Entry<'a>>, texts: Texts<'_>) -> Reply {
+        let one = |entry| self.one(Some(entry), texts);
         match self {
             Shown::NameAndValue | Shown::NameAndScore => {
-                Reply::Pairs(entries.iter().map(|entry| texts.reply(entry.name)).zip(replies).collect())
+                Reply::Pairs(entries.map(|entry| (texts.reply(entry.name), one(entry))).collect())
             }
-            Shown::Member => Reply::Set(replies.collect()),
-            _ => Reply::List(replies.collect()),
+            Shown::Member => Reply::Set(entries.map(one).collect()),
+            _ => Reply::List(entries.map(one).collect()),
         }
     }
 }
@@ -77,51 +77,67 @@ impl Read {
         !is_small && !matches!(self, Read::Count | Read::CountRange(_) | Read::Rank { .. })
     }
 
+    /// See [`Action::work`](crate::redis::action::Action::work).
+    pub(in crate::redis) fn work(&self, value_bytes: usize) -> usize {
+        // One entry may be as large as the value.
+        let repeated = |times: usize| times.saturating_mul(value_bytes).min(MAX_REPLY_BYTES);
+        match self {
+            Read::Some(names, Shown::Value) => repeated(names.len()),
+            Read::Some(names, _) => value_bytes + names.len() * size_of::<Reply>(),
+            Read::Random(Some(count @ ..0), _) => repeated(wanted(*count)),
+            Read::Scan(pattern, _) => pattern.work(value_bytes),
+            _ => value_bytes,
+        }
+    }
+
     pub(super) fn reply(
         &self,
-        Structure { entries, .. }: &Structure<'_>,
+        structure: &Indexed,
         texts: Texts<'_>,
         random: &mut Random,
     ) -> Result<Reply, String> {
+        let (entries, entry) = (structure.len(), |at| structure.entry(at));
         Ok(match self {
-            Read::Count => Reply::count(entries.len()),
-            Read::One(name, shown) => shown.one(entries.iter().find(|entry| entry.name == name), texts),
+            Read::Count => Reply::count(entries),
+            Read::One(name, shown) => shown.one(structure.position(name).map(entry), texts),
             Read::Some(names, shown) => {
-                let found = positions(entries, names);
-                let one = |name: &Bytes| shown.one(found.get(&name[..]).map(|at| &entries[*at]), texts);
+                let found = structure.positions(names);
+                let one = |name: &Bytes| shown.one(found.get(&name[..]).copied().map(entry), texts);
                 Reply::List(names.iter().map(one).collect())
             }
-            Read::All(shown) => match shown.all(entries, texts) {
+            Read::All(shown) => match shown.all(structure.entries(), texts) {
                 Reply::Pairs(fields) => Reply::Map(fields),
                 all => all,
             },
             Read::Scan(pattern, shown) => {
-                let matching: Vec<_> =
-                    entries.iter().copied().filter(|it| pattern.matches(it.name)).collect();
-                Reply::List(vec![Reply::text("0"), shown.all(&matching, texts).in_version_two()])
+                let matching = structure.entries().filter(|it| pattern.matches(it.name));
+                Reply::List(vec![Reply::text("0"), shown.all(matching, texts).in_version_two()])
             }
-            Read::Random(None, shown) => shown.one(entries.get(random.below(entries.len())), texts),
+            Read::Random(None, shown) => shown.one(sample(entries, 1, random).next().map(entry), texts),
+            Read::Random(Some(count), shown) if *count >= 0 || entries == 0 => {
+                shown.all(sample(entries, wanted(*count), random).map(entry), texts)
+            }
+            Read::Random(Some(count), _) if wanted(*count) > MAX_REPLY_BYTES / size_of::<Reply>() => {
+                return Err(REPLY_TOO_LARGE.into());
+            }
             Read::Random(Some(count), shown) => {
-                let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
-                let chosen = match *count >= 0 || entries.is_empty() {
-                    true => sample(entries, wanted, random),
-                    false if wanted > MAX_REPLY_BYTES / size_of::<Reply>() => {
-                        return Err(REPLY_TOO_LARGE.into());
-                    }
-                    false => (0..wanted).map(|_| entries[random.below(entries.len())]).collect(),
-                };
-                shown.all(&chosen, texts)
+                shown.all((0..wanted(*count)).map(|_| entry(random.below(entries))), texts)
             }
-            Read::Range(range, shown) => shown.all(&range.select(entries), texts),
-            Read::CountRange(range) => Reply::count(range.select(entries).len()),
+            Read::Range(range, shown) => shown.all(range.select(structure).map(entry), texts),
+            Read::CountRange(range) => Reply::count(range.select(structure).count()),
             Read::Rank { name, is_reversed, with_score } => {
-                let Some(at) = entries.iter().position(|entry| entry.name == name) else {
+                let Some(at) = structure.position(name) else {
                     return Ok(if *with_score { Reply::NullList } else { Reply::Null });
                 };
-                let rank = Reply::count(if *is_reversed { entries.len() - 1 - at } else { at });
-                let score = || Shown::Score.one(Some(&entries[at]), texts);
+                let rank = Reply::count(if *is_reversed { entries - 1 - at } else { at });
+                let score = || Shown::Score.one(Some(entry(at)), texts);
                 if *with_score { Reply::List(vec![rank, score()]) } else { rank }
             }
         })
     }
+}
+
+/// How many [random](Read::Random) entries a command asks for.
+fn wanted(count: i64) -> usize {
+    usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX)
 }

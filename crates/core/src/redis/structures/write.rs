@@ -1,12 +1,12 @@
 //! Commands that change one structure.
 
-use super::{By, Range, Shown, Texts, positions, sample};
-use crate::record::structure::{Entry, Structure};
+use super::{By, Indexed, Range, Shown, Splice, Texts, sample};
+use crate::record::structure::Entry;
 use crate::redis::number::{OVERFLOW, Random, decimal_sum, float, integer, score_text};
 use crate::redis::reply::Reply;
 use bytes::Bytes;
 use std::cmp::Ordering;
-use std::collections::{BTreeSet, btree_map};
+use std::collections::BTreeMap;
 
 /// See the module's documentation.
 #[derive(Clone, PartialEq, Debug)]
@@ -53,122 +53,134 @@ impl Write {
         matches!(self, Write::PopRandom(_) | Write::Pop { .. })
     }
 
-    /// Returns the reply, and whether the structure has changed. The value of an incremented field is kept in `sum`.
-    pub(super) fn apply<'a>(
-        &'a self,
-        Structure { entries, .. }: &mut Structure<'a>,
-        sum: &'a mut Bytes,
+    /// Returns the reply, and the new structure if it has changed.
+    pub(super) fn apply(
+        &self,
+        old: &Indexed,
         texts: Texts<'_>,
         random: &mut Random,
-    ) -> Result<(Reply, bool), String> {
-        let before = entries.len();
-        let value = |name: &Bytes| entries.iter().find(|it| it.name == name).map_or(&b"0"[..], |it| it.value);
-        let reply = match self {
-            Write::Put { entries: new, replaces, says_ok } => {
-                put(entries, new.iter().map(|(name, value)| (name, value)), *replaces);
-                let added = entries.len() - before;
-                return Ok((if *says_ok { Reply::OK } else { Reply::count(added) }, *replaces || added > 0));
+    ) -> Result<(Reply, Option<Indexed>), String> {
+        let entry = |at: &usize| old.entry(*at);
+        let value = |name: &Bytes| old.position(name).map_or(&b"0"[..], |at| old.entry(at).value);
+        let counted = |removed: Vec<usize>| (Reply::count(removed.len()), removed);
+        let (reply, removed) = match self {
+            Write::Put { entries, replaces, says_ok } => {
+                let new = put(old, entries, *replaces);
+                let added = new.as_ref().map_or(0, |new| new.len() - old.len());
+                return Ok((if *says_ok { Reply::OK } else { Reply::count(added) }, new));
             }
             Write::Increment(name, by) => {
-                let old = integer(value(name)).map_err(|_not_one| "ERR hash value is not an integer")?;
-                let new = old.checked_add(*by).ok_or(OVERFLOW)?;
-                *sum = new.to_string().into();
-                put(entries, [(name, &*sum)].into_iter(), true);
-                return Ok((Reply::Integer(new), true));
+                let before = integer(value(name)).map_err(|_not_one| "ERR hash value is not an integer")?;
+                let sum = before.checked_add(*by).ok_or(OVERFLOW)?;
+                return Ok((Reply::Integer(sum), put(old, &[(name.clone(), sum.to_string().into())], true)));
             }
             Write::IncrementDecimal(name, by) => {
                 float(value(name)).ok_or("ERR hash value is not a float")?;
-                *sum = decimal_sum(value(name), by)?;
-                let reply = Reply::Text(sum.clone());
-                put(entries, [(name, &*sum)].into_iter(), true);
-                return Ok((reply, true));
+                let sum = decimal_sum(value(name), by)?;
+                return Ok((Reply::Text(sum.clone()), put(old, &[(name.clone(), sum)], true)));
             }
-            Write::Score(scores, scoring) => return scoring.apply(entries, scores),
-            Write::Remove(names) => Reply::count(remove(entries, names.iter().map(|name| &name[..]))),
-            Write::RemoveRange(range) => {
-                let chosen = range.select(entries);
-                Reply::count(remove(entries, chosen.iter().map(|entry| entry.name)))
-            }
+            Write::Score(scores, scoring) => return scoring.apply(old, scores),
+            Write::Remove(names) => counted(old.positions(names).into_values().collect()),
+            Write::RemoveRange(range) => counted(range.select(old).collect()),
             Write::PopRandom(count) => {
-                let chosen = sample(entries, count.unwrap_or(1), random);
-                remove(entries, chosen.iter().map(|entry| entry.name));
-                match count {
-                    None => chosen.first().map_or(Reply::Null, |entry| texts.reply(entry.name)),
-                    Some(_) => Shown::Member.all(&chosen, texts),
-                }
+                let chosen: Vec<_> = sample(old.len(), count.unwrap_or(1), random).collect();
+                let reply = match count {
+                    None => chosen.first().map_or(Reply::Null, |at| texts.reply(entry(at).name)),
+                    Some(_) => Shown::Member.all(chosen.iter().map(entry), texts),
+                };
+                (reply, chosen)
             }
             Write::Pop { count, highest } => {
                 let range =
                     Range { by: By::Rank(0, -1), is_reversed: *highest, limit: (0, count.unwrap_or(1)) };
-                let chosen = range.select(entries);
-                remove(entries, chosen.iter().map(|entry| entry.name));
-                match (Shown::NameAndScore.all(&chosen, texts), count) {
+                let chosen: Vec<_> = range.select(old).collect();
+                let reply = match (Shown::NameAndScore.all(chosen.iter().map(entry), texts), count) {
                     (Reply::Pairs(one), None) => {
                         Reply::List(one.into_iter().flat_map(<[_; 2]>::from).collect())
                     }
                     (pairs, _) => pairs,
-                }
+                };
+                (reply, chosen)
             }
         };
-        Ok((reply, entries.len() < before))
+        Ok((reply, (!removed.is_empty()).then(|| old.spliced(removed.into_iter().map(Splice::Remove)))))
     }
 }
 
 impl Scoring {
-    fn apply<'a>(
-        self,
-        entries: &mut Vec<Entry<'a>>,
-        scores: &'a [(Bytes, f64)],
-    ) -> Result<(Reply, bool), String> {
-        let mut found = positions(entries, scores.iter().map(|(name, _)| name));
-        let (before, mut changed, mut last) = (entries.len(), 0, None);
+    fn apply(self, old: &Indexed, scores: &[(Bytes, f64)]) -> Result<(Reply, Option<Indexed>), String> {
+        let mut puts = Puts::new(old, scores.iter().map(|(name, _)| name));
+        let (mut added, mut changed, mut last) = (0, 0, None);
         for (name, score) in scores {
-            match found.entry(name) {
-                btree_map::Entry::Vacant(place) if !self.only_existing => {
-                    place.insert(entries.len());
-                    entries.push(Entry { score: *score, ..Entry::named(name) });
-                    last = Some(*score);
+            let score = match puts.get(name) {
+                None if !self.only_existing => {
+                    added += 1;
+                    *score
                 }
-                btree_map::Entry::Occupied(at) if !self.only_new => {
-                    let old = &mut entries[*at.get()].score;
-                    let new = if self.increments { *old + score } else { *score };
-                    let order = new.partial_cmp(old).ok_or("ERR resulting score is not a number (NaN)")?;
-                    if self.only_if.is_none_or(|wanted| wanted == order) {
-                        changed += usize::from(order.is_ne());
-                        (*old, last) = (new, Some(new));
+                Some(Entry { score: before, .. }) if !self.only_new => {
+                    let new = if self.increments { before + score } else { *score };
+                    let order =
+                        new.partial_cmp(&before).ok_or("ERR resulting score is not a number (NaN)")?;
+                    if self.only_if.is_some_and(|wanted| wanted != order) {
+                        continue;
                     }
+                    changed += usize::from(order.is_ne());
+                    new
                 }
-                _ => {}
-            }
+                _ => continue,
+            };
+            puts.put(Entry { score, ..Entry::named(name) });
+            last = Some(score);
         }
-        let added = entries.len() - before;
         let reply = match self.increments {
             true => last.map_or(Reply::Null, |score| Reply::Score(score_text(score))),
             false => Reply::count(if self.counts_changed { added + changed } else { added }),
         };
-        Ok((reply, added + changed > 0))
+        Ok((reply, (added + changed > 0).then(|| puts.apply())))
     }
 }
 
-fn put<'a>(
-    entries: &mut Vec<Entry<'a>>,
-    new: impl Iterator<Item = (&'a Bytes, &'a Bytes)> + Clone,
-    replaces: bool,
-) {
-    let mut found = positions(entries, new.clone().map(|(name, _)| name));
-    for (name, value) in new {
-        let at = *found.entry(name).or_insert(entries.len());
-        match entries.get_mut(at) {
-            None => entries.push(Entry { value, ..Entry::named(name) }),
-            Some(entry) if replaces => entry.value = value,
-            Some(_) => {}
+fn put(old: &Indexed, entries: &[(Bytes, Bytes)], replaces: bool) -> Option<Indexed> {
+    let mut puts = Puts::new(old, entries.iter().map(|(name, _)| name));
+    for (name, value) in entries {
+        if replaces || puts.get(name).is_none() {
+            puts.put(Entry { value, ..Entry::named(name) });
         }
     }
+    (!puts.new.is_empty()).then(|| puts.apply())
 }
 
-/// Returns how many entries were removed.
-fn remove<'n>(entries: &mut Vec<Entry<'_>>, names: impl Iterator<Item = &'n [u8]>) -> usize {
-    let (names, before): (BTreeSet<_>, _) = (names.collect(), entries.len());
-    entries.retain(|entry| !names.contains(entry.name));
-    before - entries.len()
+/// The entries that one command adds or replaces. It may name one several times.
+struct Puts<'a> {
+    old: &'a Indexed,
+    in_old: BTreeMap<&'a [u8], usize>,
+    /// In the order of the command, which a hash keeps.
+    new: Vec<Entry<'a>>,
+    in_new: BTreeMap<&'a [u8], usize>,
+}
+
+impl<'a> Puts<'a> {
+    fn new(old: &'a Indexed, names: impl Iterator<Item = &'a Bytes>) -> Self {
+        Puts { old, in_old: old.positions(names), new: Vec::new(), in_new: BTreeMap::new() }
+    }
+
+    fn get(&self, name: &[u8]) -> Option<Entry<'a>> {
+        let old = || self.in_old.get(name).map(|at| self.old.entry(*at));
+        self.in_new.get(name).map(|at| self.new[*at]).or_else(old)
+    }
+
+    fn put(&mut self, entry: Entry<'a>) {
+        let at = *self.in_new.entry(entry.name).or_insert(self.new.len());
+        match self.new.get_mut(at) {
+            Some(earlier) => *earlier = entry,
+            None => self.new.push(entry),
+        }
+    }
+
+    fn apply(self) -> Indexed {
+        let splice = |new: Entry<'a>| {
+            self.in_old.get(new.name).map_or(Splice::Add(new), |at| Splice::Replace(*at, new))
+        };
+        self.old.spliced(self.new.into_iter().map(splice))
+    }
 }
