@@ -14,6 +14,9 @@
 //! - A mistyped `--data-dir` fills a user's own folder with files. So a folder that has other files and no marker is
 //!   left exactly as it is.
 //!
+//! Other users of the machine can't enter a new data folder, which protects all files in it. After that, its
+//! permissions are the operator's.
+//!
 //! Errors here appear when a user has just started a node. So each message is one line that names the folder, the cause
 //! and what to do.
 //!
@@ -113,6 +116,7 @@ impl DataDir {
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, DataDirError> {
         let path = path.into();
         let unreadable = |source| DataDirError::Unreadable { path: path.clone(), source };
+        let existed = path.is_dir();
         fs::create_dir_all(&path).map_err(unreadable)?;
         // Checked before locking, because locking creates a file, which must not happen in a user's own folder.
         let marked = || match marker(&path) {
@@ -123,6 +127,17 @@ impl DataDir {
             return Err(DataDirError::Foreign { path });
         }
         let lock = take_lock(&path)?;
+        if holds_nothing(&path).map_err(unreadable)?
+            && let Err(error) = make_private(&path, existed)
+        {
+            // The folder may belong to another user, or its file system may have no permissions.
+            tracing::warn!(
+                target: "thrifty::news",
+                "other users may be able to read {}, because its permissions can't be changed ({error}): let its \
+                 owner run `chmod o-rwx` on it",
+                path.display()
+            );
+        }
         // Checked again under the lock: another process may have marked the folder and ended meanwhile.
         let vault = if marked()? { Ok(()) } else { mark(&path) };
         let vault = vault.and_then(|()| sync_names(&path));
@@ -246,6 +261,22 @@ fn holds_nothing(path: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
+/// Lets only its owner use an empty folder. One that the operator has `prepared` for a group stays as it is.
+#[cfg(unix)]
+fn make_private(path: &Path, prepared: bool) -> io::Result<()> {
+    use std::os::unix::fs::PermissionsExt;
+    match fs::metadata(path)?.permissions().mode() {
+        mode if prepared && mode & 0o007 == 0 => Ok(()),
+        mode => fs::set_permissions(path, fs::Permissions::from_mode(mode & !0o077)),
+    }
+}
+
+/// Here a folder inherits its permissions.
+#[cfg(not(unix))]
+fn make_private(_: &Path, _: bool) -> io::Result<()> {
+    Ok(())
+}
+
 /// Marks the folder as ours. Writes a temporary file and renames it, because an incomplete marker would look like
 /// damage.
 fn mark(path: &Path) -> io::Result<()> {
@@ -316,6 +347,25 @@ mod tests {
         assert_eq!(fs::read_to_string(path.join(MARKER)).unwrap(), "thrifty data 2\n");
         let dir = DataDir::open(&path).unwrap();
         assert_eq!(dir.vault().load("id").unwrap().unwrap(), b"42");
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn a_new_folder_is_private_and_an_existing_one_keeps_its_permissions() {
+        use std::os::unix::fs::PermissionsExt;
+        let root = tempfile::tempdir().unwrap();
+        let opened = |name: &str, mode: Option<u32>| {
+            let path = root.path().join(name);
+            if let Some(mode) = mode {
+                fs::create_dir_all(&path).unwrap();
+                fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+            }
+            fs::metadata(DataDir::open(path).unwrap().path()).unwrap().permissions().mode() & 0o777
+        };
+        assert_eq!(opened("new", None), 0o700);
+        assert_eq!(opened("new", Some(0o755)), 0o755, "it is a data folder already");
+        assert_eq!(opened("empty", Some(0o755)), 0o700);
+        assert_eq!(opened("for a group", Some(0o750)), 0o750);
     }
 
     #[test]

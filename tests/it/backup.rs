@@ -1,6 +1,8 @@
 //! Backups, from the first one to the restore after everything was lost.
 
 use crate::rig::Rig;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 #[test]
@@ -82,4 +84,29 @@ fn backup_reads_what_has_changed_and_restores_a_lost_ring() {
     tool(&there, &["backup", "b"]).fails(2, &["has parts of a backup", "import --only-newer"]);
     tool(&there, &["backup", "."]).fails(2, &["has other files"]);
     assert_eq!(files("b").len(), count);
+}
+
+#[test]
+fn new_backups_and_exports_are_private_and_existing_ones_keep_their_permissions() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let mode = |path: PathBuf| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    // The permissions of the index, of the only part, and of the export.
+    let saved = |value: &str| -> Vec<u32> {
+        for command in [&["put", "a", value][..], &["backup", "b"], &["export", "--output", "all"]] {
+            rig.tool("storectl", &[&["--peer", &nodes[0].address()], command].concat()).ok();
+        }
+        let files = fs::read_dir(rig.data("b")).unwrap().map(|entry| entry.unwrap().path());
+        files.chain([rig.data("all")]).map(mode).collect()
+    };
+    assert_eq!(saved("apple"), [0o600; 3]);
+    assert_eq!([rig.data("b"), rig.data("1")].map(mode), [0o700; 2]);
+
+    fs::write(rig.data("usual"), "").unwrap();
+    let usual = mode(rig.data("usual"));
+    for (name, mode) in [("b", 0o755), ("b/backup.json", usual), ("all", usual)] {
+        fs::set_permissions(rig.data(name), Permissions::from_mode(mode)).unwrap();
+    }
+    assert_eq!(saved("apricot"), [usual; 3]);
+    assert_eq!(mode(rig.data("b")), 0o755);
 }

@@ -13,7 +13,7 @@ pub(crate) use restore::Restore;
 
 use super::export::{next, unwritable};
 use super::line::Line;
-use super::{line, lost, note};
+use super::{line, lost, note, private};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::text::{self, counted};
@@ -166,7 +166,10 @@ impl Writing {
     fn add(&mut self, line: &str) -> io::Result<()> {
         let file = match &mut self.file {
             Some(file) => file,
-            empty => empty.insert(BufWriter::new(File::create_new(&self.path)?)),
+            empty => {
+                let index = self.path.with_file_name(INDEX);
+                empty.insert(BufWriter::new(private::file_like(&index).create_new(true).open(&self.path)?))
+            }
         };
         for bytes in [line.as_bytes(), b"\n"] {
             file.write_all(bytes)?;
@@ -327,7 +330,8 @@ impl Backup {
         let (folder, begun) = (&self.folder, text::now_ms());
         let client = target.store(&CARE).await?;
         let unwritable = |error: io::Error| unwritable(folder, &error);
-        fs::create_dir_all(folder).map_err(|error| Failure::new(Exit::Usage, unwritable(error).message))?;
+        private::create_folder(folder)
+            .map_err(|error| Failure::new(Exit::Usage, unwritable(error).message))?;
         let _locked = lock(folder, File::try_lock)?;
         let mut index = Index::open(folder, &client.layout())?;
         index.save(folder)?;

@@ -5,7 +5,7 @@
 //! renamed to `FILE`, so that `FILE` is always complete.
 
 use super::note::{self, START_AGAIN};
-use super::{line, lost};
+use super::{line, lost, private};
 use crate::cli::key::typed;
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
@@ -20,7 +20,7 @@ use crate::tools::storectl::shared::target::Target;
 use bytes::Bytes;
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io::{self, BufWriter, IsTerminal, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -260,7 +260,7 @@ impl Part {
             return Err(Failure::new(Exit::Usage, message));
         }
         let (path, note_path) = (note::beside(file, ".part"), note::beside(file, ".resume"));
-        let open = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+        let open = private::file_like(file).read(true).create(true).truncate(false).open(&path);
         let part = open.map_err(|error| Failure::new(Exit::Usage, unwritable(&path, &error).message))?;
         match part.try_lock() {
             Err(TryLockError::WouldBlock) => {

@@ -6,3 +6,4 @@ pub(crate) mod import;
 mod line;
 mod lost;
 mod note;
+mod private;

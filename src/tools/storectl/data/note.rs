@@ -1,6 +1,7 @@
 //! Progress records of exports and imports, so that an interrupted one can continue. Each is a file beside the one that
 //! the command reads or writes.
 
+use super::private;
 use crate::cli::{Exit, Failure};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -42,7 +43,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path, rescue: &str) -> Result<Opt
 /// Replaces the record. The new one is durable on return, and after a crash in between the old one is still there.
 pub(crate) fn write(path: &Path, note: &impl Serialize) -> io::Result<()> {
     let new = beside(path, ".new");
-    let mut file = File::create(&new)?;
+    let mut file = private::file_like(path).create(true).truncate(true).open(&new)?;
     file.write_all(&serde_json::to_vec(note)?)?;
     file.sync_all()?;
     fs::rename(&new, path)?;
