@@ -69,7 +69,8 @@ def record(server, directory):
             texts = wait_for_ring(directory, count)
             first_node = ADDRESS.search(texts[0])[0]
             for log, text in zip(logs, texts):
-                log += [(count, line) for line in text.splitlines()[len(log) :]]
+                lines = [line for line in text.splitlines() if not line.startswith("its page")]
+                log += [(count, line) for line in lines[len(log) :]]
             for key in KEYS if count == 1 else []:
                 request(first_node, "PUT", f"/v1/kv/{key}", b"fruit")
             ring = json.loads(request(first_node, "GET", "/v1/ring"))

@@ -8,6 +8,8 @@
 
 mod calls;
 mod install;
+mod replace;
+mod second_ring;
 mod waiting;
 
 use super::gossip::{Gossip, Identity, Members};
@@ -18,13 +20,16 @@ use super::{
     Clocks, Departure, HoldingsSource, Location, LocationConfig, LocationError, SegmentHost, Shared, Stage,
     announcements, entry, resume,
 };
-use crate::core::ring::layout::{Layout, Replicas};
+use crate::core::ring::layout::Layout;
 use crate::core::ring::membership::{Membership, Message, Output};
 use crate::core::ring::node::{Address, Generation, Liveness, Moment, NodeId};
+use crate::core::ring::second_ring::OtherRing;
 use crate::core::ring::token::Epoch;
 use crate::core::ring::users::Users;
 use bytes::Bytes;
 use foca::Timer;
+pub(super) use second_ring::Stranger;
+use second_ring::Surveys;
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -88,6 +93,10 @@ pub(super) enum Input {
     /// An operator asks for this version of the protocol, which all members of this epoch speak, and waits up to this
     /// long until the ring uses it.
     Version(u32, Epoch, Duration),
+    /// Gossip has met a node of another ring.
+    Stranger(Stranger),
+    /// What this node has found out about that ring; `None` if the stranger did not send its layout.
+    Surveyed(Stranger, Option<Box<OtherRing>>),
 }
 
 impl From<Event> for Input {
@@ -125,6 +134,7 @@ pub fn start(
         asked: Default::default(),
         elects: Default::default(),
         strict: Default::default(),
+        allows_second_ring: Default::default(),
         scrub_every: Default::default(),
         progress: Default::default(),
         holdings: HoldingsSource(Arc::downgrade(&host)),
@@ -182,7 +192,9 @@ async fn take_part(
     host: Arc<dyn SegmentHost>,
     mut inbox: mpsc::Receiver<Input>,
 ) -> Result<Departure, LocationError> {
+    second_ring::may_resume(location, &state).await?;
     loop {
+        let replaces = replace::wanted(location, &state).await?;
         let (layout, is_new_ring) = match state.layout.take() {
             Some(saved) => {
                 let layout = tokio::select! {
@@ -197,14 +209,18 @@ async fn take_part(
                 }
                 let (count, s) = (layout.members.len(), if layout.members.len() == 1 { "" } else { "s" });
                 news!("resuming as a member of ring {} ({count} member{s})", layout.name);
+                resume::warn_of_ignored_options(&location.shared.config, &layout);
                 (layout, false)
             }
-            None => match entry::enter_ring(location, lan, &state, &mut inbox).await? {
+            None => match entry::enter_ring(location, lan, &state, replaces, &mut inbox).await? {
                 Some(entered) => entered,
                 None => return Ok(Departure::Stopped),
             },
         };
-        let agent = Agent::enter(location.clone(), state, host.clone(), layout, is_new_ring).await?;
+        let mut agent = Agent::enter(location.clone(), state, host.clone(), layout, is_new_ring).await?;
+        if let Some(member) = replaces {
+            agent.begin_to_replace(member).await?;
+        }
         let ended = tokio::select! {
             ended = agent.run(&mut inbox) => ended?,
             never = resume::find_members(location, lan) => match never {},
@@ -249,6 +265,9 @@ struct Agent {
     /// Set while a second ring exists after a forced removal and this node stays in the old one: since when, and
     /// whether the log says so already.
     rival: Option<(Instant, bool)>,
+    /// Whether this node has made the ring, and no other node was ever a member.
+    always_alone: bool,
+    surveys: Surveys,
 }
 
 impl Agent {
@@ -262,7 +281,10 @@ impl Agent {
     ) -> Result<Agent, LocationError> {
         state::check_version(&layout)?;
         let (vault, saved) = (state.vault(), layout.clone());
-        location.at_disk(move || state::save_layout(&*vault, &saved)).await?;
+        let save = move || {
+            state::save_layout(&*vault, &saved).map(|()| state::founder::was_always_alone(&*vault, &saved))
+        };
+        let always_alone = location.at_disk(save).await?;
         let identity = Identity::new(state.id, state.generation, location.address());
         let patience = location.shared.config.patience;
         let mut membership = Membership::new(state.id, layout.clone(), state.vote.clone(), patience);
@@ -284,18 +306,17 @@ impl Agent {
             waiting: None,
             full: BTreeSet::new(),
             reported: HashMap::new(),
-            replaces: location.shared.config.replaces,
+            replaces: None,
             rival: None,
+            always_alone,
+            surveys: Surveys::default(),
             location,
         };
         agent.apply(layout.clone()).await?;
         *agent.location.shared.stage.lock().unwrap_or_else(PoisonError::into_inner) = Stage::Member;
         // Scripts wait for this line, so the node must serve by now.
         if is_new_ring {
-            let replicas = match layout.replicas {
-                Replicas::All => "all".to_owned(),
-                Replicas::Count(count) => count.to_string(),
-            };
+            let replicas = resume::as_option(layout.replicas);
             news!("started ring {} ({replicas} replicas, {} segments)", layout.name, layout.segments.get());
         }
         Ok(agent)
@@ -323,6 +344,14 @@ impl Agent {
                     Some(Input::Event(event)) => self.on(event).await?,
                     Some(Input::Version(version, checked, timeout)) => {
                         self.membership.ask_version(version, checked, self.now() + timeout);
+                        None
+                    }
+                    Some(Input::Stranger(stranger)) => {
+                        self.survey(stranger);
+                        None
+                    }
+                    Some(Input::Surveyed(stranger, other)) => {
+                        self.surveyed(stranger, other).await?;
                         None
                     }
                     None => Some(Departure::Stopped),
@@ -489,7 +518,7 @@ impl Agent {
         self.publish_members();
         self.report_liveness(&layout);
         resume::remember(&self.location, &mut self.state, &self.members.addresses).await;
-        self.replace();
+        self.replace().await?;
         if let Some(why) = self.gives_up_leaving() {
             news!("stopping: {why}");
             return Ok(Some(Departure::Stopped));
@@ -525,28 +554,9 @@ impl Agent {
             match now {
                 Liveness::Up => news!("{} is up again", self.name_of(id)),
                 Liveness::Suspect => news!("{} does not answer: it may be down", self.name_of(id)),
-                Liveness::Down => news!("{} is down", self.name_of(id)),
+                Liveness::Down => tracing::warn!(target: "thrifty::news", "{} is down", self.name_of(id)),
             }
             self.reported.insert(id, now);
-        }
-    }
-
-    /// Asks for the removal of the member that this node replaces (`--replace`), once that member is down.
-    ///
-    /// If the member is alive, the option was a mistake. It is then dropped for good, or the member would be removed
-    /// the next time that it is down for a moment. Only a message from the member itself proves that it is alive. What
-    /// other nodes say of it may date from before it went down.
-    fn replace(&mut self) {
-        let Some(id) = self.replaces.filter(|id| self.membership.layout().is_member(*id)) else { return };
-        if self.members.last_heard(id).is_some() {
-            self.replaces = None;
-            return news!(
-                "{} is alive, so it is not replaced: --replace is ignored from now on",
-                self.name_of(id)
-            );
-        }
-        if self.members.liveness(id) == Liveness::Down {
-            self.membership.ask_removal(id);
         }
     }
 

@@ -16,7 +16,7 @@ use super::lan::{Lan, Listener};
 use super::{Location, LocationConfig, LocationError, Shared, Stage};
 use crate::core::ring::discovery::{self, Decision, Doubt};
 use crate::core::ring::layout::{Kind, Layout};
-use crate::core::ring::node::{Address, RingId};
+use crate::core::ring::node::{Address, RingId, ShortId};
 use crate::wire::channel;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{self as pb, ProbeRequest, ProbeResponse};
@@ -179,26 +179,42 @@ impl<'a> Surroundings<'a> {
     }
 }
 
-/// Looks for a ring until there is one to join. `None` means that this node has to make it.
+/// Looks for a ring until there is one to join. `None` means that this node has to make it. A node that
+/// `replaces` a member knows that there is a ring, so it waits for one.
 pub(super) async fn seek(
     location: &Location,
     lan: Option<&Lan>,
     known: Option<&Known>,
+    replaces: Option<ShortId>,
 ) -> Result<Option<Known>, LocationError> {
     let shared = &location.shared;
     let config = &shared.config;
     if config.bootstrap && known.is_none() {
+        if !config.peers.is_empty() || config.discover {
+            tracing::warn!(
+                target: "thrifty::news",
+                "--bootstrap makes a new ring without asking the nodes of --peer or --discover: a node joins their \
+                 ring only with an empty data directory, and without --bootstrap"
+            );
+        }
         return Ok(None);
     }
     let mut surroundings = Surroundings::new(config, lan)?;
     let mut said = Instant::now();
     *shared.asked.lock().unwrap_or_else(PoisonError::into_inner) = config.peers.clone();
-    shared.elects.store(known.is_none(), Ordering::Release);
+    let elects = known.is_none() && replaces.is_none();
+    shared.elects.store(elects, Ordering::Release);
+    let of_replaced = replaces.map(|member| {
+        format!(
+            "the ring of node {member}, which this node replaces: name one of its members with --peer. Only if that \
+             ring is gone for good, make a new one with --bootstrap and without --replace"
+        )
+    });
     loop {
         let request = ProbeRequest {
             ring_name: config.ring_name.clone(),
             kind: convert::kind_to(config.kind),
-            seeker_address: if known.is_none() { shared.address.to_string() } else { String::new() },
+            seeker_address: if elects { shared.address.to_string() } else { String::new() },
             ..ProbeRequest::default()
         };
         let (mut answers, missing) = ask_peers(shared, &request).await?;
@@ -210,6 +226,7 @@ pub(super) async fn seek(
         answers.extend(more);
         let refused = known.and_then(|ring| refused_by(ring, &config.ring_name, &silent));
         let unheard = waits_for(&config.ring_name, &missing, &silent).or(unheard.map(str::to_owned));
+        let unheard = unheard.or_else(|| of_replaced.clone());
         // The decision and the new stage share one lock, because a lower seeker may probe this node at any time. It is
         // either counted in this decision, or gets the new stage as its answer.
         let found = {

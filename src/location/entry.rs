@@ -9,7 +9,7 @@ use super::lan::Lan;
 use super::state::NodeState;
 use super::{DEFAULT_REPLICAS, Location, LocationError, Stage, discovery};
 use crate::core::ring::layout::{Layout, Member, Standing};
-use crate::core::ring::node::{Address, RingId};
+use crate::core::ring::node::{Address, RingId, ShortId};
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::token::SegmentCount;
 use crate::wire::convert;
@@ -29,6 +29,7 @@ pub(super) async fn enter_ring(
     location: &Location,
     lan: Option<&Lan>,
     state: &NodeState,
+    replaces: Option<ShortId>,
     inbox: &mut mpsc::Receiver<Input>,
 ) -> Result<Option<(Arc<Layout>, bool)>, LocationError> {
     if let Some(left) = &state.left {
@@ -37,7 +38,7 @@ pub(super) async fn enter_ring(
     let mut known = state.left.as_deref().or(location.shared.config.known.as_deref()).map(Known::from);
     loop {
         let found = tokio::select! {
-            found = discovery::seek(location, lan, known.as_ref()) => found?,
+            found = discovery::seek(location, lan, known.as_ref(), replaces) => found?,
             () = stop_requested(inbox) => return Ok(None),
         };
         let Some(ring) = found else { return Ok(Some((make_ring(location), true))) };

@@ -121,6 +121,12 @@ pub struct Packet {
     pub suspected: Option<u16>,
 }
 
+/// The address that the sender of a packet gives as its own.
+pub(super) fn sender_of(packet: &[u8]) -> Option<Address> {
+    let header: Header<Identity> = PostcardCodec.decode_header(packet).ok()?;
+    header.src.address.parse().ok()
+}
+
 /// The failure detector of one node.
 pub struct Gossip {
     foca: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,

@@ -110,7 +110,7 @@ pub struct LocationConfig {
     /// The ring that a new node has to join. It waits for this ring and never makes one.
     pub known: Option<Arc<Layout>>,
     /// A dead member that this node replaces. This node asks for its removal as soon as it is down, unless it
-    /// turns out to be alive.
+    /// turns out to be alive. Without `bootstrap`, it waits for a ring and makes none.
     pub replaces: Option<NodeId>,
     /// When the ring gives up on a member, and how often it collects tombstones.
     pub patience: Patience,
@@ -383,6 +383,8 @@ struct Shared {
     durable: bool,
     /// Whether requests never use fewer owners than they ask for.
     strict: AtomicBool,
+    /// Whether this node keeps serving at the address of another ring's member.
+    allows_second_ring: AtomicBool,
     /// The time between two scrubs, unless it is the default.
     scrub_every: OnceLock<Duration>,
     clocks: Clocks,
@@ -530,6 +532,12 @@ impl Location {
     /// Whether requests never use fewer owners than they ask for.
     pub fn is_strict(&self) -> bool {
         self.shared.strict.load(Ordering::Relaxed)
+    }
+
+    /// Lets the node keep serving a [second ring](crate::core::ring::second_ring) that it has made at the address of
+    /// another ring's member. Otherwise it ends with [`LocationError::Refused`]. Call this before the node runs.
+    pub fn allow_second_ring(&self) {
+        self.shared.allows_second_ring.store(true, Ordering::Relaxed);
     }
 
     /// The shortest time between two collections of deleted and expired records.

@@ -13,8 +13,8 @@ use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::location_peer_service_client::LocationPeerServiceClient;
 use crate::wire::location::location_service_client::LocationServiceClient;
 use crate::wire::location::{
-    AcceptRequest, GossipRequest, InstallRequest, JoinRequest, JoinResponse, PrepareRequest, ProbeRequest,
-    PullLayoutRequest, WatchRequest, WatchResponse,
+    AcceptRequest, GetLayoutRequest, GossipRequest, InstallRequest, JoinRequest, JoinResponse,
+    PrepareRequest, ProbeRequest, PullLayoutRequest, WatchRequest, WatchResponse,
 };
 use crate::wire::status;
 use crate::wire::tls::Tls;
@@ -227,6 +227,16 @@ impl Peers {
             .into_inner()
             .layout;
         convert::layout(layout.ok_or_else(|| malformed("no layout"))?).map_err(malformed)
+    }
+
+    /// Fetches the layout of a node of any ring as clients get it: with the current addresses, and without the users.
+    pub(super) async fn current_layout(&self, address: &Address) -> Result<Layout, Status> {
+        let mut client =
+            LocationServiceClient::new(self.channel(address)).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let answer =
+            within(CALL_TIMEOUT, client.get_layout(request(GetLayoutRequest::default(), CALL_TIMEOUT)));
+        convert::layout(answer.await?.into_inner().layout.ok_or_else(|| malformed("no layout"))?)
+            .map_err(malformed)
     }
 
     /// Waits until a node has installed a layout with this member. Returns no layout, because `Watch` replaces the

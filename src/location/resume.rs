@@ -7,10 +7,10 @@
 use super::discovery::{self, Silent, Surroundings};
 use super::lan::Lan;
 use super::state::{NodeState, save_addresses};
-use super::{Location, LocationError, agent::Event};
+use super::{Location, LocationConfig, LocationError, agent::Event};
 use crate::core::ring::ballot::Vote;
 use crate::core::ring::discovery::Probed;
-use crate::core::ring::layout::Layout;
+use crate::core::ring::layout::{Layout, Replicas};
 use crate::core::ring::node::{Address, Liveness, NodeId};
 use crate::core::ring::resume::{Copied, Restarted, Resumption, follows, resumes, whereabouts};
 use crate::wire::channel;
@@ -90,6 +90,44 @@ pub(super) async fn resume(
             return Ok(layout);
         }
         tokio::time::sleep(ASK_AGAIN).await;
+    }
+}
+
+/// Logs the options for a new ring that don't fit the ring to which a member returns. They don't stop the member,
+/// because a wrong setting on all machines would then stop the ring.
+pub(super) fn warn_of_ignored_options(config: &LocationConfig, layout: &Layout) {
+    let fixed = [
+        ("--replicas", config.replicas.map(as_option), as_option(layout.replicas)),
+        (
+            "--segments",
+            config.segments.map(|count| count.get().to_string()),
+            layout.segments.get().to_string(),
+        ),
+    ];
+    for (option, given, actual) in fixed {
+        if let Some(given) = given.filter(|given| *given != actual) {
+            tracing::warn!(
+                target: "thrifty::news",
+                "{option} {given} has no effect: ring {} was made with {option} {actual}, which can't be changed. \
+                 Leave the option out, or move to a new ring",
+                layout.name
+            );
+        }
+    }
+    if config.bootstrap && layout.members.len() > 1 {
+        tracing::warn!(
+            target: "thrifty::news",
+            "--bootstrap has no effect on a member, but makes a second ring if the data directory is ever lost: \
+             leave it out, and name other members with --peer"
+        );
+    }
+}
+
+/// The value of `--replicas`.
+pub(super) fn as_option(replicas: Replicas) -> String {
+    match replicas {
+        Replicas::All => "all".to_owned(),
+        Replicas::Count(count) => count.to_string(),
     }
 }
 

@@ -7,12 +7,13 @@
 //! A member also keeps a backup of its id and its layout. While that exists, a missing item counts as damage.
 
 pub(crate) mod backup;
+pub(crate) mod founder;
 
 use super::LocationError;
 use crate::core::record::clock::Stamp;
 use crate::core::ring::ballot::Vote;
 use crate::core::ring::layout::{Kind, Layout};
-use crate::core::ring::node::{Address, Generation, NodeId};
+use crate::core::ring::node::{Address, Generation, NodeId, ShortId};
 use crate::core::ring::protocol::Protocols;
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
@@ -28,8 +29,9 @@ const EXPIRED: &str = "expired";
 const LEFT: &str = "left";
 const REMOVED: &str = "removed";
 const ADDRESSES: &str = "addresses";
+const REPLACES: &str = "replaces";
 
-/// The names of all items.
+/// The names of the items that make up a [`NodeState`].
 #[cfg(any(feature = "fuzzing", all(test, feature = "store")))]
 pub(crate) const BLOBS: [&str; 8] = [IDENTITY, LAYOUT, VOTE, CLOCK, LEFT, REMOVED, ADDRESSES, EXPIRED];
 
@@ -213,8 +215,23 @@ pub fn save_addresses(vault: &dyn Vault, all: &BTreeMap<NodeId, Address>) -> Res
     vault.save(ADDRESSES, lines.as_bytes())
 }
 
+/// The member that this node still has to replace. If the item is damaged, that member stays until an operator or the
+/// ring removes it.
+pub(crate) fn replaced(vault: &dyn Vault) -> Option<ShortId> {
+    String::from_utf8(vault.load(REPLACES).ok()??).ok()?.parse().ok()
+}
+
+/// Saves which member this node has to replace, if any.
+pub(crate) fn save_replaced(vault: &dyn Vault, member: Option<ShortId>) -> Result<(), StorageError> {
+    match member {
+        Some(member) => vault.save(REPLACES, member.to_string().as_bytes()),
+        None => vault.remove(REPLACES),
+    }
+}
+
 /// Saves the installed layout.
 pub fn save_layout(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageError> {
+    founder::update(vault, layout)?;
     vault.save(LAYOUT, &convert::layout_bytes(layout))?;
     backup::update(vault, layout)
 }

@@ -173,7 +173,7 @@ fn client_avoids_another_ring_at_the_address_of_a_member() {
     let (ring, keys) = (client.layout().ring, keys_of(&client, &nodes[0], 20));
     rig.wait(client.put(keys[0].clone(), "old")).unwrap();
     nodes[0].kill();
-    let other = [rig.node("other", &nodes[0].address(), &["--memory", "--bootstrap"])];
+    let other = [rig.node("other", &nodes[0].address(), &["--memory", "--bootstrap", "--allow-second-ring"])];
     rig.settled(&other);
 
     for key in &keys {

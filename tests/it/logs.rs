@@ -75,3 +75,43 @@ fn request_can_be_followed_through_the_logs_of_all_nodes() {
         if counts == (1, 1, 2) { Ok(()) } else { Err(counts) }
     });
 }
+
+#[test]
+fn member_that_is_down_is_a_warning() {
+    let rig = Rig::new();
+    let mut first = rig.node("1", &rig.at(7001), &["--bootstrap", "--memory", "--log-format", "full"]);
+    let mut second = rig.join("2", &rig.at(7001));
+    second.says("joined ring");
+    second.kill();
+    first.says(&format!("WARN node {} at {} is down", second.id(), second.address()));
+}
+
+#[test]
+fn starting_node_names_its_page() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(1);
+    let address = nodes[0].address();
+    nodes[0].says(&format!("its page is at http://{address}/\n"));
+    assert_eq!(ask(&address, "GET /", &[], b"").unwrap().status, 200);
+}
+
+#[test]
+fn options_without_effect_are_logged() {
+    let rig = Rig::new();
+    drop(rig.ring_of(1));
+    let mut member = rig.node("1", &rig.any_port(), &["--replicas=5", "--segments=8", "--replace=0123abcd"]);
+    member.says("--replicas 5 has no effect");
+    member.says("--segments 8 has no effect");
+    member.says("can't replace node 0123abcd");
+
+    let ignored = |program: &str, settings: &str| -> Vec<String> {
+        let file = format!("listen = '{}'\n{settings}", rig.any_port());
+        std::fs::write(rig.data("node.toml"), file).unwrap();
+        let mut node = rig.spawn(program, &["--config", "node.toml", "--bootstrap", "--segments=8"]);
+        node.says("started ring");
+        node.stderr().lines().filter_map(|line| Some(line.split_once(" has no effect")?.0.into())).collect()
+    };
+    assert_eq!(ignored("storeserver", "memory = true\ndata-dir = 'a'\nscrub-every = '7d'"), ["--data-dir"]);
+    assert_eq!(ignored("storeserver", "port = 1\nmax-memory = '1GB'"), ["--port", "--max-memory"]);
+    assert_eq!(ignored("location", "strict = true\ncache-ttl = '5s'"), ["--strict", "--cache-ttl"]);
+}

@@ -1,6 +1,7 @@
 //! No node starts a second ring beside an existing one, even if the existing nodes are down or hang.
 
-use crate::rig::{Rig, Signal, until};
+use crate::rig::{Rig, Signal, addresses, until};
+use std::fs;
 use std::net::TcpListener;
 
 #[test]
@@ -79,4 +80,68 @@ fn node_listens_at_a_host_name_and_reports_unresolvable_names() {
     let mut nowhere = rig.spawn("storeserver", &["--listen", "no.such.host.invalid:9900", "--memory"]);
     assert_eq!(nowhere.end(), Some(2));
     assert!(nowhere.stderr().contains("does not resolve"), "{}", nowhere.stderr());
+}
+
+#[test]
+fn reinstalled_first_node_stops_and_its_advice_works() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    rig.wait(rig.client(&addresses(&nodes)).put("a", "apple")).unwrap();
+    let (address, replace) = (nodes[0].address(), format!("--replace={}", nodes[0].id()));
+    drop(nodes.remove(0));
+    fs::remove_dir_all(rig.data("1")).unwrap();
+    let start = |more: &[&str]| rig.node("1", &address, &[&["--bootstrap"], more].concat());
+    let get =
+        |key| rig.wait(rig.client(std::slice::from_ref(&address)).get(key)).unwrap().map(|got| got.value);
+
+    // With the option, both rings serve and warn.
+    let mut allowed = start(&["--allow-second-ring"]);
+    for node in nodes.iter_mut().chain([&mut allowed]) {
+        node.says(&format!("two rings use the address {address}"));
+    }
+    rig.tool("storeput", &["--peer", &address, "b", "banana"]).ok();
+    drop(allowed);
+
+    let mut second = start(&[]);
+    second.says(&replace);
+    assert_eq!(second.end(), Some(4));
+    // A service manager starts it again. It doesn't serve for a moment.
+    let mut again = start(&[]);
+    again.says(&replace);
+    assert_eq!(again.end(), Some(4));
+    assert!(!again.stderr().contains("resuming"), "{}", again.stderr());
+    let allowed = start(&["--allow-second-ring"]);
+    assert_eq!(get("b").unwrap(), "banana");
+    drop(allowed);
+
+    nodes.push(start(&[&replace]));
+    rig.settled(&nodes);
+    assert_eq!((get("a"), get("b")), (Some("apple".into()), None));
+    assert!(rig.data("1.removed-1").is_dir());
+}
+
+#[test]
+fn second_ring_warns_until_the_first_has_a_majority() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    nodes[2].signal(Signal::STOP);
+    nodes[0].kill();
+    let mut first = rig.node("new", &nodes[0].address(), &["--bootstrap", "--memory"]);
+    first.says("takes this node for a member");
+    nodes[1].says("answers in place of a member");
+    first.still_runs();
+    nodes[2].signal(Signal::CONT);
+    first.says("it has made a second ring");
+    assert_eq!(first.end(), Some(4));
+}
+
+#[test]
+fn reinstalled_node_that_names_all_machines_joins_their_ring() {
+    let rig = Rig::new();
+    let all = [7001, 7002, 7003].map(|port| rig.at(port));
+    let options = ["--peer", &all.join(","), "--expect", "3", "--segments", "64", "--memory"];
+    let nodes = all.each_ref().map(|address| rig.node("", address, &options));
+    rig.settled(&nodes);
+    let [first, _second, _third] = nodes;
+    first.start_again().says("joined ring");
 }

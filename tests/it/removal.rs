@@ -225,3 +225,15 @@ fn replace_option_never_removes_a_member_that_was_up() {
     rig.settled(&nodes);
     assert_eq!(id_of(&rig, &nodes[4]), id);
 }
+
+#[test]
+fn replacement_makes_no_ring_and_survives_a_restart_without_the_option() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let id = nodes.remove(0).id();
+    let mut new = rig.node("4", &rig.any_port(), &["--bootstrap", &format!("--replace={id}")]);
+    new.says("waiting for");
+    drop(new);
+    nodes.push(rig.join("4", &nodes[0].address()));
+    rig.settled(&nodes);
+}

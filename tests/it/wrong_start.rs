@@ -56,6 +56,7 @@ fn server_refuses_invalid_options() {
     check(&["port"], &["port", "65535"]);
     check(&["--port", "9950", "9951"], &["twice"]);
     check(&["--memory", "--data-dir", "data"], &["--memory", "--data-dir"]);
+    check(&["--port", "9950", "--replace=abcd"], &["--replace", "8 to 32"]);
     check(&["--ring", ""], &["ring", "empty"]);
     check(&["--colour", "red"], &["--colour"]);
     assert_eq!(names(rig.folder()), [""; 0], "nothing was created");

@@ -5,6 +5,7 @@ mod config;
 mod damage;
 mod exit;
 mod gates;
+mod ignored;
 mod limits;
 mod notify;
 mod options;
@@ -44,6 +45,9 @@ const MOST_THREADS: usize = 8;
 pub fn main(kind: Kind) -> ExitCode {
     let options = Options::read(kind);
     options.logging.start();
+    for warning in &options.ignored {
+        tracing::warn!(target: "thrifty::news", "{warning}");
+    }
     open_files::raise_limit();
     let threads = options.threads.unwrap_or_else(|| {
         match std::thread::available_parallelism().map_or(1, usize::from) {
@@ -149,7 +153,7 @@ async fn run_node(
 ) -> anyhow::Result<Run> {
     // The gates bind first, so that a start that fails because of a gate changes nothing.
     let mut gates = Gates::bind(&options.gate)?;
-    let Place { listener, address, directory, replaces, known } = place::choose(kind, options, again)?;
+    let Place { listener, address, directory, bootstrap, known } = place::choose(kind, options, again)?;
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let vault: Arc<dyn Vault> = match &directory {
         Some(directory) => Arc::new(directory.vault()),
@@ -173,6 +177,7 @@ async fn run_node(
         }
         None => news!("node {:.8} listens on {address}, {kept} in memory only", state.id),
     }
+    news!("its page is at {}://{address}/", if options.tls.is_some() { "https" } else { "http" });
     if options.tls.is_none() && !bound.ip().is_loopback() {
         news!("NOT ENCRYPTED: anyone who can reach {address} can read and change everything; see --tls");
     }
@@ -189,7 +194,7 @@ async fn run_node(
             Hosts::new(allow_hosts.clone()),
         )
         .context("a gate could not be opened")?;
-    let config = LocationConfig { known, ..options.location_config(replaces) };
+    let config = LocationConfig { bootstrap, known, ..options.location_config() };
     let node = Node { address, state, durable: directory.is_some(), config, role, allow_hosts };
     // Each node gets its own channel, since `inbox` has to last for the next node.
     let (commands, own) = mpsc::channel(4);
@@ -198,6 +203,9 @@ async fn run_node(
     location.set_scrub_every(options.scrub_every);
     if options.strict {
         location.always_strict();
+    }
+    if options.allow_second_ring {
+        location.allow_second_ring();
     }
     let mut running = std::pin::pin!(running);
     let mut following = std::pin::pin!(manager.follow(&location));

@@ -1,8 +1,8 @@
 //! The servers' options.
 
 use super::config::Config;
-use super::gates;
 use super::limits::Limits;
+use super::{gates, ignored};
 use crate::cli::caching::Caching;
 use crate::cli::hosts::AllowHosts;
 use crate::cli::logging::Logging;
@@ -11,7 +11,7 @@ use crate::cli::{self, command_line, duration, hosts, listen};
 use crate::core::record::clock::{ACCEPT_AHEAD, MOST_ACCEPT_AHEAD};
 use crate::core::record::ttl::Ttl;
 use crate::core::ring::layout::{Kind, MAX_NAME_BYTES, MAX_WEIGHT, Replicas};
-use crate::core::ring::node::{Address, NodeId};
+use crate::core::ring::node::{Address, ShortId};
 use crate::core::ring::token::SegmentCount;
 use crate::core::ring::transition::Patience;
 use crate::location::lan::own_address;
@@ -92,9 +92,15 @@ pub(crate) struct Options {
     #[arg(long, value_name = "DIALECT=HOST:PORT", env = "THRIFTY_GATE", value_delimiter = ',', value_parser = gates::asked)]
     pub(crate) gate: Vec<gates::Asked>,
 
-    /// Make a new ring with this node alone, without looking for an existing one.
+    /// Make a new ring with this node alone, without looking for an existing one. Give it for one start only: on a
+    /// reinstalled machine, it makes a second ring.
     #[arg(long)]
     pub(crate) bootstrap: bool,
+
+    /// Keep serving a ring that this node has made, although a running ring of the same name has a member at this
+    /// address. Otherwise the node stops, because clients of that ring would get the wrong keys and locks.
+    #[arg(long, env = "THRIFTY_ALLOW_SECOND_RING", value_parser = yes)]
+    pub(crate) allow_second_ring: bool,
 
     /// Make a new ring only after this many new nodes have found each other. This is for machines that start at the
     /// same time, where the name given with --peer may resolve only to the node itself at first.
@@ -140,9 +146,10 @@ pub(crate) struct Options {
 
     /// Start as a new node in place of a member that is gone for good, and remove that member from the ring. With
     /// --replace=ID the data directory is set aside if it is that member's. Without an ID only a damaged directory is
-    /// set aside, and its node is the one to replace. A member that is still alive is never removed
+    /// set aside, and its node is the one to replace. A member that is still alive is never removed. ID is what
+    /// `storectl status` prints
     #[arg(long, value_name = "ID", num_args = 0..=1, require_equals = true, conflicts_with = "memory")]
-    pub(crate) replace: Option<Option<NodeId>>,
+    pub(crate) replace: Option<Option<ShortId>>,
 
     /// If the data directory is damaged, go on with all that can still be read, and say what is lost. This is for keys
     /// that no other node has: a node that has lost writes may serve older values, also of deleted keys
@@ -326,7 +333,7 @@ const LOCATION_HELP: [(&str, &str); 9] = [
 ];
 
 /// Options that a location node ignores or refuses, because it stores no keys. Its `--help` hides them.
-const OF_THE_STORE: [&str; 10] = [
+pub(super) const OF_THE_STORE: [&str; 10] = [
     "strict",
     "gate",
     "collect_every",
@@ -373,7 +380,8 @@ impl Options {
             command_line::matches(command.clone(), "8", &|option, value| config.source(option, value));
         let options = Options::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         let print = options.print_config;
-        let parsed = Parsed::new(kind, options).unwrap_or_else(|Usage(why)| fail(why));
+        let ignored = ignored::warnings(kind, &plain, &matches);
+        let parsed = Parsed::new(kind, options, ignored).unwrap_or_else(|Usage(why)| fail(why));
         if print {
             let printed = cli::print(config.describe(&command, &matches));
             std::process::exit(printed.map_or_else(|failure| failure.exit as i32, |()| 0));
@@ -401,6 +409,8 @@ pub(crate) struct Parsed {
     pub(crate) threads: Option<usize>,
     pub(crate) on_term: Command,
     pub(crate) announcement: Announcement,
+    /// A warning for each option that has no effect.
+    pub(crate) ignored: Vec<String>,
 }
 
 impl std::ops::Deref for Parsed {
@@ -458,7 +468,7 @@ fn announcement(options: &Options) -> Result<Announcement, Usage> {
 }
 
 impl Parsed {
-    fn new(kind: Kind, options: Options) -> Result<Self, Usage> {
+    fn new(kind: Kind, options: Options, ignored: Vec<String>) -> Result<Self, Usage> {
         let mut peers: Vec<Address> = options.peer.iter().flat_map(|peers| peers.0.clone()).collect();
         let (peer, port) = match &options.place[..] {
             [] => (None, None),
@@ -529,13 +539,12 @@ impl Parsed {
             OnTerm::Stop => Command::Stop,
         };
         let announcement = announcement(&options)?;
-        Ok(Parsed { listen, host, peers, threads, on_term, announcement, options })
+        Ok(Parsed { listen, host, peers, threads, on_term, announcement, ignored, options })
     }
 
-    /// `replaces` is the member whose place this node takes.
-    pub(crate) fn location_config(&self, replaces: Option<NodeId>) -> LocationConfig {
+    /// The settings that don't depend on the data directory.
+    pub(crate) fn location_config(&self) -> LocationConfig {
         LocationConfig {
-            replaces,
             ring_name: self.ring.clone(),
             replicas: self.replicas,
             segments: self.segments,
@@ -543,7 +552,6 @@ impl Parsed {
             weight: self.weight,
             peers: self.peers.clone(),
             discover: self.discover,
-            bootstrap: self.bootstrap,
             expect: self.expect.into(),
             patience: Patience {
                 pull_timeout: self.pull_timeout,

@@ -12,9 +12,12 @@ use super::damage::Damaged;
 use super::options::Parsed;
 use crate::cli::socket;
 use crate::core::ring::layout::{Kind, Layout};
-use crate::core::ring::node::{Address, NodeId};
+use crate::core::ring::node::{Address, NodeId, ShortId};
 use crate::location::LocationError;
-use crate::location::state::{Memory, installed, peek, removed_from, save_departure, whose};
+use crate::location::state::founder::GaveWay;
+use crate::location::state::{
+    self, Memory, installed, peek, removed_from, save_departure, save_replaced, whose,
+};
 use crate::node::open_engine;
 use crate::storage::StorageError;
 use crate::storage::data_dir::{DataDir, DataDirError};
@@ -85,7 +88,7 @@ pub(crate) enum PlaceError {
 
     /// `--replace` has no id, and an empty directory doesn't give one either.
     #[error(
-        "{} is empty and doesn't say which member to replace: give --replace=ID (`storectl status --json` has the \
+        "{} is empty and doesn't say which member to replace: give --replace=ID (`storectl status` has the \
          ids), or leave --replace out",
         path.display()
     )]
@@ -143,8 +146,8 @@ pub(crate) struct Place {
     pub(crate) listener: TcpListener,
     pub(crate) address: Address,
     pub(crate) directory: Option<Arc<DataDir>>,
-    /// The member that this node replaces.
-    pub(crate) replaces: Option<NodeId>,
+    /// Whether a new node makes a ring without looking for one.
+    pub(crate) bootstrap: bool,
     /// The ring that a new node has to join.
     pub(crate) known: Option<Arc<Layout>>,
 }
@@ -245,28 +248,30 @@ fn ring_under(root: &Path, kind: Kind, name: &str) -> anyhow::Result<Option<Arc<
 }
 
 fn place(options: &Parsed, listener: TcpListener, directory: Option<DataDir>) -> anyhow::Result<Place> {
-    let (directory, replaces) = match (directory, options.replace) {
-        (Some(directory), Some(of)) => {
-            replaced(directory, of, options.bootstrap).map(|(new, id)| (Some(new), id))?
-        }
+    let directory = match (directory, options.replace) {
+        (Some(directory), Some(of)) => Some(replaced(directory, of, options.bootstrap)?),
         (Some(directory), None) => match Damaged::of(&directory) {
             Some(damaged) if damaged.can_be_replaced() => {
                 tracing::error!(target: "thrifty::news", "{}: a new node takes this one's place", damaged.why);
-                (Some(start_over(directory, Some(&damaged.last))?), Some(damaged.id))
+                Some(start_over(directory, Some(&damaged.last), Some(damaged.id.into()))?)
             }
-            Some(damaged) if damaged.is_alone() && options.salvage => (Some(directory), None),
+            Some(damaged) if damaged.is_alone() && options.salvage => Some(directory),
             Some(damaged) if damaged.is_alone() => {
                 return Err(PlaceError::Alone { why: damaged.why, kind: damaged.last.kind }.into());
             }
             Some(Damaged { why, id, .. }) => return Err(PlaceError::Needed { why, id }.into()),
-            None => (Some(renewed(directory)?), None),
+            None => Some(renewed(directory)?),
         },
-        (None, _) => (None, None),
+        (None, _) => None,
     };
+    // The first machine of a ring may still have --bootstrap in its command when --replace=ID is added.
+    let replaces =
+        options.replace.flatten().and(directory.as_ref()).and_then(|new| state::replaced(&new.vault()));
+    let bootstrap = options.bootstrap && replaces.is_none();
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let reached = options.host.map_or(bound, |host| SocketAddr::from((host, bound.port())));
     let address = options.advertise.clone().unwrap_or_else(|| reached.into());
-    Ok(Place { listener, address, directory: directory.map(Arc::new), replaces, known: None })
+    Ok(Place { listener, address, directory: directory.map(Arc::new), bootstrap, known: None })
 }
 
 /// What a directory belongs to, and the name of its ring, even if it is damaged.
@@ -280,40 +285,50 @@ fn recall(directory: &DataDir) -> Result<(Memory, Option<String>), LocationError
 /// Returns the directory itself. If its node was removed from its ring, returns a new directory in its place.
 fn renewed(directory: DataDir) -> anyhow::Result<DataDir> {
     match removed_from(&directory.vault())? {
-        Some(last) => start_over(directory, Some(&last)),
+        Some(last) => {
+            let replaces = state::replaced(&directory.vault());
+            start_over(directory, Some(&last), replaces)
+        }
         None => Ok(directory),
     }
 }
 
-/// Renames a directory and makes a new one in its place. The new node looks for the ring of the layout `last`.
-fn start_over(directory: DataDir, last: Option<&Layout>) -> anyhow::Result<DataDir> {
+/// Renames a directory and makes a new one in its place. The new node looks for the ring of the layout `last`, and
+/// `replaces` a member.
+fn start_over(
+    directory: DataDir,
+    last: Option<&Layout>,
+    replaces: Option<ShortId>,
+) -> anyhow::Result<DataDir> {
     let path = directory.path().to_owned();
     let aside = directory.set_aside()?;
     news!("the data of the former node is kept in {}", aside.display());
     let directory = DataDir::open(&path)?;
+    save_replaced(&directory.vault(), replaces)?;
     if let Some(last) = last {
         save_departure(&directory.vault(), last)?;
     }
     Ok(directory)
 }
 
-/// Handles `--replace`: returns a directory for a new node, and the member to remove for it. If the server is started
-/// again with the same options, it keeps the new directory.
-fn replaced(
-    directory: DataDir,
-    of: Option<NodeId>,
-    bootstrap: bool,
-) -> anyhow::Result<(DataDir, Option<NodeId>)> {
+/// Handles `--replace`: returns a directory for a new node, which names the member to replace. If the server is
+/// started again with the same options, it keeps the new directory.
+fn replaced(directory: DataDir, of: Option<ShortId>, bootstrap: bool) -> anyhow::Result<DataDir> {
     let vault = directory.vault();
     let peeked = peek(&vault);
     if let Err(error @ LocationError::OtherVersion(_)) = peeked {
         return Err(error.into());
     }
+    if let Some(GaveWay { member, ring }) = GaveWay::load(&vault)
+        && of.is_none_or(|of| of.names(member))
+    {
+        return start_over(directory, Some(&ring), Some(member.into()));
+    }
     let state = Damaged::of(&directory);
     let here = whose(&vault).or(state.as_ref().map(|state| state.id));
     let last = removed_from(&vault).ok().flatten().or_else(|| installed(&vault).ok().flatten());
     let last = last.or(state.as_ref().map(|state| state.last.clone()));
-    let is_named = of.is_some() && here == of;
+    let is_named = of.zip(here).is_some_and(|(of, here)| of.names(here));
     let damaged = is_named
         || state.is_some()
         || match peeked {
@@ -326,7 +341,7 @@ fn replaced(
     // A new node would wait for ever for the ring of which this one was the only member. It can only begin another one.
     if let Some(last) = last.as_ref().filter(|last| damaged && last.ids().eq(here)) {
         return match bootstrap || !matches!(peeked, Ok((Memory::Member(_), _))) {
-            true => Ok((start_over(directory, None)?, None)),
+            true => start_over(directory, None, None),
             false => {
                 let why = format!("{} is not replaced", directory.path().display());
                 Err(PlaceError::Alone { why, kind: last.kind }.into())
@@ -334,8 +349,12 @@ fn replaced(
         };
     }
     match (damaged, of) {
-        (true, _) => Ok((start_over(directory, last.as_deref())?, of.or(here))),
-        (false, Some(_)) => Ok((renewed(directory)?, of)),
+        (true, _) => start_over(directory, last.as_deref(), of.or(here.map(ShortId::from))),
+        (false, Some(_)) => {
+            let directory = renewed(directory)?;
+            save_replaced(&directory.vault(), of)?;
+            Ok(directory)
+        }
         (false, None) => match here {
             Some(id) => Err(PlaceError::Sound { path: directory.path().to_owned(), id }.into()),
             None => Err(PlaceError::NothingToReplace { path: directory.path().to_owned() }.into()),

@@ -1,6 +1,6 @@
 //! Calls to other nodes. Each runs in its own task and sends the answer to the event loop.
 
-use super::{Agent, Event};
+use super::{Agent, Event, Input, Stranger};
 use crate::core::ring::membership::Message;
 use crate::core::ring::node::NodeId;
 use crate::location::LocationError;
@@ -72,17 +72,17 @@ impl Agent {
         }
         let sender = self.sender();
         for packet in errands.packets {
-            let (location, to) = (self.location.clone(), packet.to);
+            let (location, to, address) = (self.location.clone(), packet.to, packet.address.clone());
             tokio::spawn(async move {
-                let event = match location.shared.peers.gossip(sender, packet).await {
-                    Ok(epoch) => Event::Met(to, epoch),
-                    Err(status) if status.code() == tonic::Code::AlreadyExists => {
-                        Event::Outlived(sender.generation)
-                    }
-                    Err(status) if status.code() == tonic::Code::OutOfRange => Event::Pull(to),
+                let answer = location.shared.peers.gossip(sender, packet).await;
+                let input = match answer.map_err(|status| status.code()) {
+                    Ok(epoch) => Event::Met(to, epoch).into(),
+                    Err(tonic::Code::AlreadyExists) => Event::Outlived(sender.generation).into(),
+                    Err(tonic::Code::OutOfRange) => Event::Pull(to).into(),
+                    Err(tonic::Code::FailedPrecondition) => Input::Stranger(Stranger::Answers(address)),
                     Err(_) => return,
                 };
-                let _agent_gone = location.shared.events.send(event.into()).await;
+                let _agent_gone = location.shared.events.send(input).await;
             });
         }
         Ok(())

@@ -54,6 +54,7 @@ impl Agent {
         state::check_version(&layout)?;
         let (vault, saved) = (self.state.vault(), layout.clone());
         self.location.at_disk(move || state::save_layout(&*vault, &saved)).await?;
+        self.always_alone &= layout.members.len() == 1;
         self.apply(layout.clone()).await?;
         let now = self.now();
         self.membership.installed(layout.clone(), now);

@@ -6,7 +6,8 @@ use crate::core::ring::membership::Message;
 use crate::core::ring::node::{Address, Liveness, NodeId};
 use crate::core::ring::obstacle::Obstacle;
 use crate::core::ring::protocol::Protocols;
-use crate::location::agent::Event;
+use crate::location::agent::{Event, Input, Stranger};
+use crate::location::gossip::sender_of;
 use crate::location::peers::Reply;
 use crate::location::{LocationError, Stage, wall_ms};
 use crate::wire::convert::{self, Malformed, id_bytes};
@@ -100,7 +101,13 @@ impl LocationPeerService for Service {
         request: Request<pb::GossipRequest>,
     ) -> Result<Response<pb::GossipResponse>, Status> {
         let request = request.into_inner();
-        let layout = self.same_ring(&request.ring_id)?;
+        let layout = self.same_ring(&request.ring_id);
+        if layout.as_ref().is_err_and(|refused| refused.code() == tonic::Code::FailedPrecondition)
+            && let Some(address) = request.packets.first().and_then(|packet| sender_of(packet))
+        {
+            self.tell(Input::Stranger(Stranger::Calls(address))).await?;
+        }
+        let layout = layout?;
         let from = convert::node_id(&request.from)?;
         let shared = &self.location.shared;
         if shared.members.load().outlived(from, request.generation) {

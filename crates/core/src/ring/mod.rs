@@ -3,7 +3,8 @@
 //! [`node`] and [`token`] are the two kinds of things that a ring brings together. A [`layout`] says which nodes own
 //! which tokens, and [`placement`] computes it. [`transition`] decides when it should change. The members agree on each
 //! layout by a [`ballot`], which [`membership`] drives. [`discovery`] decides how a new node gets in, and [`resume`]
-//! whether a member serves again after a restart. [`protocol`] and [`users`] are in the layout, too.
+//! whether a member serves again after a restart. [`second_ring`] says what a node does when it meets another ring.
+//! [`protocol`] and [`users`] are in the layout, too.
 //! [`readiness`] and [`obstacle`] say what the state of the ring means for health checks and for people.
 //!
 //! Programs that use the ring to divide work follow their [`ownership`], and find each other's services by their
@@ -21,6 +22,7 @@ pub mod placement;
 pub mod protocol;
 pub mod readiness;
 pub mod resume;
+pub mod second_ring;
 pub mod token;
 pub mod transition;
 pub mod users;

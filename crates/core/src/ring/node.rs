@@ -47,6 +47,52 @@ impl FromStr for NodeId {
     }
 }
 
+/// A node's id, or its first digits as logs and `storectl status` print them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ShortId {
+    /// The lowest id that begins with these digits.
+    lowest: NodeId,
+    digits: usize,
+}
+
+/// The text is not the beginning of a node id.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("write a node's id as `storectl status` prints it: 8 to 32 hexadecimal digits")]
+pub struct BadShortId;
+
+impl ShortId {
+    /// With fewer digits, it could name another node by chance.
+    const MIN_DIGITS: usize = 8;
+
+    /// Whether an id begins with these digits.
+    pub fn names(self, id: NodeId) -> bool {
+        (id.0 ^ self.lowest.0).leading_zeros() as usize >= 4 * self.digits
+    }
+}
+
+impl From<NodeId> for ShortId {
+    fn from(id: NodeId) -> Self {
+        ShortId { lowest: id, digits: 32 }
+    }
+}
+
+impl FromStr for ShortId {
+    type Err = BadShortId;
+
+    fn from_str(text: &str) -> Result<Self, BadShortId> {
+        match format!("{text:0<32}").parse() {
+            Ok(lowest) if text.len() >= ShortId::MIN_DIGITS => Ok(ShortId { lowest, digits: text.len() }),
+            _ => Err(BadShortId),
+        }
+    }
+}
+
+impl fmt::Display for ShortId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.*}", self.digits, self.lowest)
+    }
+}
+
 /// The id of a ring. Two rings with the same name have different ids. A forced removal gives the ring a new id, so that
 /// old votes are void.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -163,6 +209,17 @@ mod tests {
         assert_eq!(format!("{id:.4}"), "0000");
         for bad in ["", "xyz", "+0000000000000000000000000000000", "0"] {
             assert_eq!(bad.parse::<NodeId>(), Err(BadNodeId), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_short_id_names_the_ids_that_begin_with_it() {
+        let short: ShortId = "00ABcdef".parse().unwrap();
+        assert_eq!(short.to_string(), "00abcdef");
+        assert!(short.names(NodeId(0x0_0abc_deff << 92)) && !short.names(NodeId(0x00ab_cdee << 96)));
+        assert!(ShortId::from(NodeId(2)).names(NodeId(2)) && !ShortId::from(NodeId(2)).names(NodeId(3)));
+        for bad in ["", "abcdef0", "+abcdef01", "abcdefgh", "ääääääää", &"0".repeat(33)] {
+            assert_eq!(bad.parse::<ShortId>(), Err(BadShortId), "{bad}");
         }
     }
 

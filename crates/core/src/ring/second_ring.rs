@@ -1,0 +1,163 @@
+//! Second rings: what a node does when it meets a ring that isn't its own.
+//!
+//! A machine that has lost its disk knows nothing of its ring. If it is told to make one, it serves an empty second
+//! ring at a member's address. Clients that connect there miss all keys, and get locks that others hold. The first ring
+//! keeps calling that address, so the two meet.
+//!
+//! Rings never merge, and stopping the wrong one is an outage. So a node gives way only if nothing but itself is at
+//! stake, and the other ring works without it. A call alone proves neither: the node fetches that ring's layout, and
+//! asks its members itself. In all other cases both rings warn, and an operator decides.
+
+use crate::ring::discovery::{Probed, Stage};
+use crate::ring::layout::{Layout, Member};
+use crate::ring::node::{Address, NodeId};
+use std::collections::BTreeMap;
+
+/// A node that has met another ring.
+#[derive(Clone, Copy, Debug)]
+pub struct Witness<'a> {
+    /// Its id.
+    pub me: NodeId,
+    /// Its address.
+    pub address: &'a Address,
+    /// Its installed layout.
+    pub layout: &'a Layout,
+    /// Whether it has made its ring, and no other node was ever a member.
+    pub always_alone: bool,
+    /// Whether its operator wants it to serve in any case.
+    pub stays: bool,
+}
+
+/// What a node has found out about another ring.
+#[derive(Clone, Debug)]
+pub struct OtherRing {
+    /// Its layout, with the current addresses of the members.
+    pub layout: Layout,
+    /// For each member: what answered at its address.
+    pub answers: BTreeMap<NodeId, Probed>,
+}
+
+/// What a node does about another ring.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reaction {
+    /// Nothing: it is the same ring, before or after a forced removal. [`Layout::gives_way_to`] decides that case.
+    Ignore,
+    /// It logs a warning, and keeps serving.
+    Warn,
+    /// It stops serving, because it has the address of this member of the other ring.
+    GiveWay(NodeId),
+}
+
+impl Witness<'_> {
+    /// Whether the [answers](OtherRing::answers) of another ring can make it give way.
+    pub fn may_give_way(&self) -> bool {
+        self.always_alone && !self.stays
+    }
+
+    /// Decides what it does about another ring.
+    pub fn reaction(&self, OtherRing { layout: other, answers }: &OtherRing) -> Reaction {
+        if other.continues(self.layout.ring) || self.layout.succeeds(other.ring) {
+            return Reaction::Ignore;
+        }
+        // A ring of another name or kind is meant to be another one, and this node could replace none of its members.
+        let is_alike = other.name == self.layout.name && other.kind == self.layout.kind;
+        let serves = |id| {
+            answers
+                .get(&id)
+                .is_some_and(|a| a.node == id && a.ring == Some(other.ring) && a.stage == Stage::Member)
+        };
+        // The other ring may know this machine by another name.
+        let is_here = |member: &&Member| {
+            member.address == *self.address || answers.get(&member.id).is_some_and(|a| a.node == self.me)
+        };
+        match other.members.iter().find(is_here) {
+            Some(member) if self.may_give_way() && is_alike && other.has_majority(serves) => {
+                Reaction::GiveWay(member.id)
+            }
+            _ => Reaction::Warn,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Reaction::{GiveWay, Ignore, Warn};
+    use super::*;
+    use crate::ring::layout::Kind;
+    use crate::ring::node::RingId;
+    use crate::testing::{member, ring_of};
+
+    const ME: u128 = 77;
+    const OWN: RingId = RingId(7);
+
+    fn answer(id: u128) -> Probed {
+        Probed {
+            node: NodeId(id),
+            address: member(id).address,
+            stage: Stage::Member,
+            ring: Some(RingId(1)),
+            former: Vec::new(),
+            epoch: 1,
+            life: 0,
+            known_generation: 0,
+            known_written: 0,
+        }
+    }
+
+    /// The reaction of a founder at the address of member 1 of a ring of three, after a change to that story.
+    fn reaction(change: impl FnOnce(&mut Witness<'_>, &mut OtherRing)) -> Reaction {
+        let own =
+            Layout { ring: OWN, former: vec![RingId(6)], members: vec![member(ME)], ..ring_of(1, 3, 4) };
+        let address = member(1).address;
+        let mut node =
+            Witness { me: NodeId(ME), address: &address, layout: &own, always_alone: true, stays: false };
+        let answers = [2, 3].map(|id| (NodeId(id), answer(id))).into();
+        let mut other = OtherRing { layout: ring_of(3, 3, 4), answers };
+        change(&mut node, &mut other);
+        node.reaction(&other)
+    }
+
+    #[test]
+    fn only_a_founder_that_was_always_alone_gives_way() {
+        assert_eq!(reaction(|_, _| {}), GiveWay(NodeId(1)));
+        assert_eq!(reaction(|node, _| node.always_alone = false), Warn);
+        assert_eq!(reaction(|node, _| node.stays = true), Warn);
+    }
+
+    #[test]
+    fn a_majority_of_the_other_ring_has_to_answer_as_its_members() {
+        assert_eq!(reaction(|_, other| _ = other.answers.remove(&NodeId(3))), Warn);
+        assert_eq!(reaction(|_, other| other.layout = ring_of(2, 3, 4)), Warn);
+        let resuming = Probed { stage: Stage::Waiting, ..answer(3) };
+        let in_a_third_ring = Probed { ring: Some(RingId(9)), ..answer(3) };
+        for third in [resuming, in_a_third_ring, answer(2)] {
+            assert_eq!(reaction(|_, other| _ = other.answers.insert(NodeId(3), third)), Warn);
+        }
+    }
+
+    #[test]
+    fn a_member_has_to_be_at_this_address_under_some_name() {
+        let elsewhere = |there: Option<Probed>| {
+            reaction(|_, other| {
+                other.layout.members[0].address = "first.example:1".parse().unwrap();
+                other.answers.extend(there.map(|answer| (NodeId(1), answer)));
+            })
+        };
+        assert_eq!(elsewhere(None), Warn);
+        assert_eq!(elsewhere(Some(answer(1))), Warn);
+        assert_eq!(elsewhere(Some(answer(ME))), GiveWay(NodeId(1)));
+    }
+
+    #[test]
+    fn a_ring_of_another_name_or_kind_stops_no_node() {
+        assert_eq!(reaction(|_, other| other.layout.name = "other".into()), Warn);
+        assert_eq!(reaction(|_, other| other.layout.kind = Kind::Location), Warn);
+    }
+
+    #[test]
+    fn a_forced_removal_makes_no_second_ring() {
+        assert_eq!(reaction(|_, other| other.layout.ring = OWN), Ignore);
+        assert_eq!(reaction(|_, other| other.layout.former = vec![OWN]), Ignore);
+        assert_eq!(reaction(|_, other| other.layout.ring = RingId(6)), Ignore);
+    }
+}

@@ -1,0 +1,157 @@
+//! Finds out about other rings that gossip has met. The core's [`second_ring`](crate::core::ring::second_ring) decides
+//! what this node does about them.
+
+use super::{Agent, Input};
+use crate::core::ring::node::Address;
+use crate::core::ring::second_ring::{OtherRing, Reaction, Witness};
+use crate::location::state::NodeState;
+use crate::location::state::founder::{self, GaveWay};
+use crate::location::{Location, LocationError};
+use crate::wire::location::ProbeRequest;
+use crate::wire::{channel, convert};
+use futures_util::{StreamExt, stream};
+use std::future::ready;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The pause after a survey. Gossip meets another ring several times a second.
+const SURVEY_AGAIN: Duration = Duration::from_secs(2);
+
+/// How many members of another ring are probed at a time.
+const PROBES_AT_ONCE: usize = 32;
+
+/// The time for all probes of one survey. Members that have not answered by then count as down.
+const PROBE_FOR: Duration = Duration::from_secs(10);
+
+/// How often the log repeats that there is another ring.
+const WARN_EVERY: Duration = Duration::from_secs(60);
+
+/// A node of another ring.
+#[derive(Debug)]
+pub(in crate::location) enum Stranger {
+    /// It has called this node as a member of its ring, and has this address.
+    Calls(Address),
+    /// It has answered at this address of a member.
+    Answers(Address),
+}
+
+/// Limits the calls and the warnings that other rings cause.
+#[derive(Default)]
+pub(super) struct Surveys {
+    running: Option<tokio::task::AbortHandle>,
+    warned: Option<Instant>,
+}
+
+impl Agent {
+    fn witness(&self) -> Witness<'_> {
+        Witness {
+            me: self.state.id,
+            address: self.location.address(),
+            layout: self.membership.layout(),
+            always_alone: self.always_alone,
+            stays: self.location.shared.allows_second_ring.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Begins to find out about the ring of a stranger, unless a survey is running or has just ended.
+    pub(super) fn survey(&mut self, stranger: Stranger) {
+        if self.surveys.running.as_ref().is_some_and(|survey| !survey.is_finished()) {
+            return;
+        }
+        let (location, probes) = (self.location.clone(), self.witness().may_give_way());
+        let survey = tokio::spawn(async move {
+            let (Stranger::Calls(address) | Stranger::Answers(address)) = &stranger;
+            let other = ring_at(&location, address, probes).await.map(Box::new);
+            let _agent_gone = location.shared.events.send(Input::Surveyed(stranger, other)).await;
+            tokio::time::sleep(SURVEY_AGAIN).await;
+        });
+        self.surveys.running = Some(survey.abort_handle());
+    }
+
+    /// Acts on the result of a survey. Fails if this node has to stop.
+    pub(super) async fn surveyed(
+        &mut self,
+        stranger: Stranger,
+        other: Option<Box<OtherRing>>,
+    ) -> Result<(), LocationError> {
+        match other.map(|other| (self.witness().reaction(&other), other.layout)) {
+            Some((Reaction::Ignore, _)) => {}
+            Some((Reaction::Warn, _)) | None => self.warn_of(&stranger),
+            Some((Reaction::GiveWay(member), ring)) => {
+                let (gave_way, vault) = (GaveWay { member, ring }, self.state.vault());
+                let refusal = refusal(&self.location, &gave_way);
+                self.location.at_disk(move || gave_way.save(&*vault)).await?;
+                return Err(refusal);
+            }
+        }
+        Ok(())
+    }
+
+    fn warn_of(&mut self, stranger: &Stranger) {
+        if self.surveys.warned.is_some_and(|at| at.elapsed() < WARN_EVERY) {
+            return;
+        }
+        self.surveys.warned = Some(Instant::now());
+        let (what, shared) = match stranger {
+            Stranger::Calls(at) => (
+                format!("the node at {at} is in another ring, and takes this node for a member"),
+                self.location.address(),
+            ),
+            Stranger::Answers(at) => ("a node of another ring answers in place of a member".to_owned(), at),
+        };
+        tracing::warn!(
+            target: "thrifty::news",
+            "two rings use the address {shared}: {what}. Clients may get the keys and locks of the wrong ring. If the \
+             ring at that address was made by mistake, stop its nodes, move their data directories away, and start \
+             them with --peer and without --bootstrap. Otherwise start the missing member at another address, or \
+             remove it with `storectl remove`"
+        );
+    }
+}
+
+/// Fetches the layout of the node at an address. With `probes`, also asks its members.
+async fn ring_at(location: &Location, address: &Address, probes: bool) -> Option<OtherRing> {
+    let fetched = location.peers().current_layout(address).await;
+    let failed =
+        |status: &_| tracing::debug!(%address, %status, "the layout of another ring could not be fetched");
+    let layout = fetched.inspect_err(failed).ok()?;
+    let asked = if probes { layout.members.clone() } else { Vec::new() };
+    let answers = stream::iter(asked)
+        .map(|member| async move {
+            let answer = channel::probe(&member.address, location.tls(), ProbeRequest::default()).await;
+            Some((member.id, convert::probed(&answer.ok()?).ok()?))
+        })
+        .buffer_unordered(PROBES_AT_ONCE)
+        .take_until(tokio::time::sleep(PROBE_FOR));
+    Some(OtherRing { layout, answers: answers.filter_map(ready).collect().await })
+}
+
+/// Fails if this node has given way to another ring before its restart.
+pub(super) async fn may_resume(location: &Location, state: &NodeState) -> Result<(), LocationError> {
+    let stays = location.shared.allows_second_ring.load(Ordering::Relaxed);
+    let Some(layout) = state.layout.clone().filter(|_| !stays) else { return Ok(()) };
+    let vault = state.vault();
+    let load = move || Ok(GaveWay::load(&*vault).filter(|_| founder::was_always_alone(&*vault, &layout)));
+    location.at_disk(load).await?.map_or(Ok(()), |gave_way| Err(refusal(location, &gave_way)))
+}
+
+/// The error with which a node gives way.
+fn refusal(location: &Location, GaveWay { member, ring }: &GaveWay) -> LocationError {
+    let others = ring.members.iter().filter(|other| other.id != *member).take(3);
+    let others = others.map(|other| other.address.as_str()).collect::<Vec<_>>().join(",");
+    let advice = match location.shared.durable {
+        true => format!(
+            "Its data is kept. To take that member's place, start it again and add --replace={member:.8}"
+        ),
+        false => format!(
+            "To take that member's place, start it with --peer {others} and without --bootstrap, and run `storectl \
+             remove {member:.8}`"
+        ),
+    };
+    LocationError::Refused(format!(
+        "this node stops, because it has made a second ring named {:?} at the address of member {member:.8} of the \
+         first one, which has nodes at {others}. {advice}. To serve the second ring anyway, add --allow-second-ring",
+        ring.name
+    ))
+}
