@@ -137,7 +137,11 @@ pub(in crate::store) fn serve(
     request: PullSegmentRequest,
 ) -> Result<ReceiverStream<Result<PullSegmentResponse, StoreError>>, StoreError> {
     listed(request.segments.iter().map(|asked| asked.segment), owner.ring.layout()?.segments.get())?;
-    let wanted = request.segments.into_iter().map(wanted).collect::<Result<Vec<_>, convert::Malformed>>()?;
+    let mut wanted =
+        request.segments.into_iter().map(wanted).collect::<Result<Vec<_>, convert::Malformed>>()?;
+    // The answer ends at a segment that this node has lost, so the others come first.
+    let lost: HashSet<_> = owner.replica()?.lost().slots.iter().map(|slot| slot.segment).collect();
+    wanted.sort_by_key(|wanted| lost.contains(&wanted.segment));
     let served = owner.pullers.clone().try_acquire_owned();
     let served = served.map_err(|_none_left| {
         StoreError::exhausted(
