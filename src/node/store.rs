@@ -80,11 +80,17 @@ impl StoreSettings {
 fn give_up(directory: &DataDir, what: String) -> Result<DiskEngine, LocationError> {
     let NodeState { id, layout, .. } = NodeState::read(Arc::new(directory.vault()))?;
     let Some(layout) = layout else { return Err(StorageError::Corrupt { what }.into()) };
-    let Some(lost) = Lost::all(&layout, id) else { return Err(StorageError::NoOtherCopy { what }.into()) };
+    let all = Lost::all(&layout, id);
+    let Some(engine) = DiskEngine::give_up(&directory.engine_path(), all.as_ref())? else {
+        return Err(StorageError::NoOtherCopy { what }.into());
+    };
     tracing::error!(target: "thrifty::news", "{what}: replace this node's disk soon");
-    let engine = DiskEngine::give_up(&directory.engine_path(), &lost)?;
-    let (some, all) = (engine.lost().slots.len(), lost.slots.len());
-    news!("this node sets {some} of its {all} segments aside, and copies them from the other owners");
+    match (engine.lost().slots.len(), layout.slots(id).len()) {
+        (0, _) => news!("this node has written its damaged files again, and has lost no record"),
+        (some, all) => {
+            news!("this node sets {some} of its {all} segments aside, and copies them from the other owners")
+        }
+    }
     Ok(engine)
 }
 

@@ -66,6 +66,7 @@ mod open;
 mod records;
 #[cfg(feature = "bin")]
 mod salvage;
+mod scrub;
 mod space;
 mod synced;
 #[cfg(test)]
@@ -83,16 +84,14 @@ use crate::core::replica::healing::Lost;
 use crate::core::request::question::Direction;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::engine::codec;
-use crate::storage::engine::{Dead, Engine, Entry, Merged, SlotStats, check, decide, decide_by_head};
+use crate::storage::engine::{Dead, Engine, Entry, Merged, Sender, SlotStats, check, decide, decide_by_head};
 use crate::storage::{Batches, StorageError};
 use bytes::Bytes;
 use counts::Known;
 use data::{Data, KeyChange};
 use lost::LostSlots;
-pub(crate) use records::split_stored_key;
-#[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use records::stored_key;
 use records::{Before, Keyed};
+pub(crate) use records::{split_stored_key, stored_key};
 #[cfg(feature = "bin")]
 pub(crate) use salvage::Salvaged;
 use std::borrow::Cow;
@@ -212,7 +211,13 @@ impl DiskEngine {
         let Some(stored) = stored? else { return decide(None, entry) };
         let mut whole = Vec::new();
         codec::encode(&stored, &mut whole);
-        decide(Some(&codec::parse(&whole)?), entry)
+        let (merged, record) = decide(Some(&codec::parse(&whole)?), entry)?;
+        // A value that was found damaged may read well again, perhaps only from the cache. Its copy gets a new place.
+        let mends = record.is_none()
+            && entry.sender == Sender::Owner
+            && !stored.is_lost()
+            && self.data.damaged.lock().contains(&stored_key(entry.slot, &entry.key));
+        Ok(if mends { (Merged::Newer, Some(Cow::Owned(stored))) } else { (merged, record) })
     }
 
     /// See [`Engine::outline`].
@@ -420,8 +425,16 @@ impl Engine for DiskEngine {
         keys.map(|(slot, key)| (slot, Bytes::copy_from_slice(key))).collect()
     }
 
+    fn may_recover(&self) -> bool {
+        self.data.journal.may_recover()
+    }
+
     fn scrub(&self, segment: Segment, goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
         self.check_segment(segment, goes_on)
+    }
+
+    fn mend_files(&self) -> Result<u64, StorageError> {
+        self.mend_own_files()
     }
 
     fn misses_values(&self) -> bool {

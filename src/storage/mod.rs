@@ -28,6 +28,7 @@
 pub mod data_dir;
 #[cfg(feature = "store")]
 pub mod disk;
+mod medium;
 #[cfg(feature = "location")]
 pub(crate) mod open_files;
 pub mod vault;

@@ -18,7 +18,7 @@
 //! Left out on purpose: changing several blobs in one step. Facts that must change together belong into one blob.
 
 use crate::core::mutants::{Mutant, planted};
-use crate::storage::StorageError;
+use crate::storage::{StorageError, medium};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -118,13 +118,16 @@ impl DirVault {
         self.copies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn read(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
+    fn read(
+        &self,
+        name: &str,
+        read: fn(&Path) -> std::io::Result<Vec<u8>>,
+    ) -> Result<Option<Vec<u8>>, StorageError> {
         let file = self.file(name);
-        match fs::read(&file) {
-            Ok(bytes) => match unwrap(&bytes) {
-                Ok(blob) => Ok(Some(blob.to_vec())),
-                Err(why) => Err(StorageError::corrupt(format!("{} is damaged: {why}", file.display()))),
-            },
+        let damaged = |why| StorageError::corrupt(format!("{} is damaged: {why}", file.display()));
+        match read(&file) {
+            Ok(bytes) => unwrap(&bytes).map(|blob| Some(blob.to_vec())).map_err(damaged),
+            Err(error) if medium::is_bad_sector(&error) => Err(damaged(error.to_string())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(failed("reading", &file, error)),
         }
@@ -160,7 +163,7 @@ impl DirVault {
 
 impl Vault for DirVault {
     fn load(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
-        let blob = self.read(name)?;
+        let blob = self.read(name, |file| fs::read(file))?;
         // The copy of a save that has run meanwhile is newer.
         self.copies().entry(name.to_owned()).or_insert_with(|| blob.clone());
         Ok(blob)
@@ -177,7 +180,13 @@ impl Vault for DirVault {
         let _one_by_one = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
         let (copies, mut mended) = (self.copies().clone(), 0);
         for (name, copy) in copies {
-            if let (Some(copy), Ok(None) | Err(StorageError::Corrupt { .. })) = (copy, self.read(&name)) {
+            let Some(copy) = copy else { continue };
+            let found = match self.read(&name, medium::read) {
+                Err(StorageError::Corrupt { .. }) => None,
+                found => found?,
+            };
+            // A disk that has dropped a write may show an older blob with a right checksum.
+            if found.as_ref() != Some(&copy) {
                 self.write(&name, &copy)?;
                 mended += 1;
             }

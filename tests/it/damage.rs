@@ -1,10 +1,13 @@
 //! Files of a node are damaged. In a ring it heals by itself, and alone it gives back what it still has.
 
+mod sectors;
+
 use crate::rig::{Node, Ran, Rig, addresses, setting, until};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use redis::Commands;
+use sectors::Sectors;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -37,6 +40,10 @@ impl Expected {
         }
     }
 
+    fn value(&self, key: &str) -> &str {
+        self.0[key].as_ref().unwrap()
+    }
+
     fn check(&self, rig: &Rig, client: &Client) {
         for (key, value) in &self.0 {
             let found = until("the read succeeds", || rig.wait(client.get(key.clone())));
@@ -57,11 +64,21 @@ fn kinds(folder: &Path, all: &mut BTreeMap<PathBuf, Vec<PathBuf>>) {
     }
 }
 
-/// Changes a bit, zeroes a megabyte, shortens the file or deletes it. Returns what it has done.
-fn damage(path: &Path, rng: &mut StdRng) -> String {
+/// The length of a file without the zeros at its end.
+fn used(bytes: &[u8]) -> usize {
+    bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1)
+}
+
+/// Makes a sector unreadable, changes a bit, zeroes a megabyte, shortens the file or deletes it. Returns what it has
+/// done.
+fn damage(path: &Path, sectors: Option<&Sectors>, rng: &mut StdRng) -> String {
     let mut bytes = fs::read(path).unwrap();
-    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1);
+    let used = used(&bytes);
     let at = rng.random_range(0..used);
+    if let Some(sectors) = sectors.filter(|_| rng.random_ratio(1, 3)) {
+        sectors.spoil(path, at);
+        return format!("{} has a bad sector at {at}", path.display());
+    }
     let how = ["a bit", "zeros", "the end", "everything"].choose(rng).unwrap();
     match *how {
         // Another digit in the marker would be another data format, which the node has to refuse.
@@ -81,23 +98,27 @@ fn flip(path: &Path, at: usize) {
     fs::write(path, bytes).unwrap();
 }
 
-/// Changes the first byte of this text in the journal of a node.
-fn flip_text(rig: &Rig, node: &str, text: &str) {
-    let files = fs::read_dir(rig.data(node).join("engine/journal")).unwrap().map(|file| file.unwrap().path());
+/// The file with this text in a folder of a node's engine, and where it begins.
+fn find_text(rig: &Rig, node: &str, folder: &str, text: &str) -> (PathBuf, usize) {
+    let files = fs::read_dir(rig.data(node).join("engine").join(folder)).unwrap();
     let find = |path: PathBuf| {
         let at = fs::read(&path).ok()?.windows(text.len()).position(|bytes| bytes == text.as_bytes())?;
         Some((path, at))
     };
-    let (path, at) = files.into_iter().find_map(find).unwrap();
+    files.map(|file| file.unwrap().path()).find_map(find).unwrap()
+}
+
+/// Changes the first byte of this text in the journal of a node.
+fn flip_text(rig: &Rig, node: &str, text: &str) {
+    let (path, at) = find_text(rig, node, "journal", text);
     flip(&path, at);
 }
 
-/// Makes each node write its records into a table, and returns one of the node of this name.
-fn table(rig: &Rig, peer: &str, node: &str) -> PathBuf {
+/// Makes each node write its first table, and finds this text in that of the node of this name.
+fn in_table(rig: &Rig, peer: &str, node: &str, text: &str) -> (PathBuf, usize) {
     rig.tool("storectl", &["--peer", peer, "scrub"]).ok();
-    let tables = rig.data(node).join("engine/tree/tables");
-    let is_listed = || fs::read(tables.with_file_name("current")).unwrap()[..8] != [0; 8];
-    until("the flush", || is_listed().then(|| fs::read_dir(&tables).unwrap().next().unwrap().unwrap().path()))
+    until("the flush", || rig.data(node).join("engine/tree/checkpoint").exists().then_some(()));
+    find_text(rig, node, "tree/tables", text)
 }
 
 /// Waits until a scrub finds no damage that is left, and all owners have the same records.
@@ -116,6 +137,7 @@ fn whole(rig: &Rig, nodes: &[Node<'_>]) {
 fn ring_heals_whichever_file_of_a_stopped_node_is_damaged() {
     let (rounds, seed) = (setting("DAMAGE_ROUNDS"), setting("DAMAGE_SEED").unwrap_or(1));
     let (rig, mut rng, mut expected) = (Rig::new(), StdRng::seed_from_u64(seed), Expected::default());
+    let sectors = Sectors::new(&rig);
     let mut nodes = rig.ring_of(3);
     let client = rig.client(&addresses(&nodes));
     expected.write(&rig, &client, &mut rng);
@@ -133,7 +155,7 @@ fn ring_heals_whichever_file_of_a_stopped_node_is_damaged() {
         // The engine has fewer kinds than the vault, but nearly all the bytes.
         let weight = |(kind, _): &(&PathBuf, &Vec<PathBuf>)| if kind.is_dir() { 6 } else { 1 };
         let (_, files) = *Vec::from_iter(&all).choose_weighted(&mut rng, weight).unwrap();
-        println!("round {round}: {}", damage(files.choose(&mut rng).unwrap(), &mut rng));
+        println!("round {round}: {}", damage(files.choose(&mut rng).unwrap(), sectors.as_ref(), &mut rng));
         nodes.push(node.start_again());
         expected.check(&rig, &client);
         expected.write(&rig, &client, &mut rng);
@@ -149,7 +171,8 @@ fn node_with_a_damaged_table_keeps_running_and_heals() {
     let (peer, id) = (nodes[0].address(), nodes[2].id());
     expected.write(&rig, &rig.client(&addresses(&nodes)), &mut rng);
     rig.identical(&peer);
-    flip(&table(&rig, &peer, "3"), 100);
+    let (table, at) = in_table(&rig, &peer, "3", expected.value("k1"));
+    flip(&table, at);
     let scrubbed = rig.tool("storectl", &["--peer", &peer, "scrub"]);
     assert_ne!(scrubbed.code, Some(0), "{scrubbed:?}");
     nodes[2].says("healed: copied");
@@ -158,6 +181,28 @@ fn node_with_a_damaged_table_keeps_running_and_heals() {
     assert!(!rig.data("3").join("engine/damaged").exists());
     nodes[0].kill();
     expected.check(&rig, &rig.client(&[nodes[2].address()]));
+}
+
+#[test]
+fn two_owners_with_different_damaged_blocks_heal_at_the_same_time() {
+    let (rig, mut expected) = (Rig::new(), Expected::default());
+    let mut nodes = rig.ring_of(3);
+    let (peer, client) = (nodes[0].address(), rig.client(&addresses(&nodes)));
+    expected.write(&rig, &client, &mut StdRng::seed_from_u64(1));
+    rig.identical(&peer);
+    let mut small: Vec<_> = (1..KEYS).step_by(3).map(|number| format!("k{number}")).collect();
+    small.sort_by_key(|key| client.layout().segment(key.as_bytes()));
+    let ends = [("2", &small[0]), ("3", &small[small.len() - 1])];
+    for (table, at) in ends.map(|(node, key)| in_table(&rig, &peer, node, expected.value(key))) {
+        flip(&table, at);
+        // As a read does that finds it.
+        fs::write(table.parent().unwrap().with_file_name("suspect"), "").unwrap();
+    }
+    nodes.iter_mut().for_each(Node::kill);
+    let mut nodes: Vec<_> = nodes.into_iter().map(Node::start_again).collect();
+    nodes[1..].iter_mut().for_each(|node| node.says("healed: copied"));
+    whole(&rig, &nodes);
+    expected.check(&rig, &client);
 }
 
 #[test]
@@ -367,14 +412,15 @@ fn single_node_with_a_damaged_table_stops_and_its_advice_works() {
     let (rig, mut rng) = (Rig::new(), StdRng::seed_from_u64(1));
     let mut nodes = rig.ring_of(1);
     let address = nodes[0].address();
-    Expected::default().write(&rig, &rig.client(&addresses(&nodes)), &mut rng);
-    let table = table(&rig, &address, "1");
-    flip(&table, fs::metadata(&table).unwrap().len() as usize - 1);
+    let mut expected = Expected::default();
+    expected.write(&rig, &rig.client(&addresses(&nodes)), &mut rng);
+    let (table, at) = in_table(&rig, &address, "1", expected.value("k1"));
+    flip(&table, at);
     rig.tool("storectl", &["--peer", &address, "scrub"]);
     nodes[0].says("start with --salvage");
     assert_eq!(nodes[0].end(), Some(4));
     let mut replaced = rig.node("1", &address, &["--replace"]);
     replaced.says("start with --salvage");
     assert_eq!(replaced.end(), Some(4));
-    rig.node("1", &address, &["--salvage"]).says("salvaged 150 keys");
+    rig.node("1", &address, &["--salvage"]).says("keys; lost: parts of tables");
 }

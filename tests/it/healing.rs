@@ -87,7 +87,7 @@ fn damaged_value_is_copied_from_another_owner() {
     let peer = nodes[0].address();
     let exported = rig.tool("storectl", &["--peer", &peer, "export"]).ok();
     assert!(exported.contains(&value), "{exported}");
-    nodes[1].says("copied 1 damaged value from other owners");
+    nodes[1].says("replaced 1 damaged value with a good copy");
     nodes[0].kill();
     let config = ClientConfig { consistency: Consistency::One, ..ClientConfig::default() };
     let found = rig.wait(rig.client_with(&[nodes[1].address()], config).get("k")).unwrap().unwrap();

@@ -113,6 +113,8 @@ pub(crate) struct Rig {
     ip: Ipv4Addr,
     ring: String,
     logs: Mutex<Vec<Arc<Log>>>,
+    /// The environment variables of all servers.
+    variables: Mutex<Vec<(&'static str, PathBuf)>>,
     alone: Option<Alone>,
     runtime: Runtime,
 }
@@ -143,6 +145,7 @@ impl Rig {
             ip,
             ring: format!("ring-{}-{count}", std::process::id()),
             logs: Mutex::default(),
+            variables: Mutex::default(),
             alone,
             runtime,
         }
@@ -178,6 +181,11 @@ impl Rig {
         &self.runtime
     }
 
+    /// Sets environment variables for the servers that start from now on.
+    pub(crate) fn give_servers(&self, variables: impl IntoIterator<Item = (&'static str, PathBuf)>) {
+        lock(&self.variables).extend(variables);
+    }
+
     /// Starts a server with exactly these arguments.
     pub(crate) fn spawn(&self, name: &str, arguments: &[&str]) -> Node<'_> {
         self.spawn_with(&[], name, arguments)
@@ -197,7 +205,7 @@ impl Rig {
 
     fn spawn_as(&self, mut command: Command, name: &str, arguments: &[&str]) -> Node<'_> {
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap();
+        let mut child = command.envs(lock(&self.variables).clone()).spawn().unwrap();
         let number = lock(&self.logs).len() + 1;
         let log = Arc::new(Log {
             name: format!("{name} {} (no. {number})", arguments.join(" ")),

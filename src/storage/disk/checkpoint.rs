@@ -3,19 +3,29 @@
 //! Each memtable is sealed with a checkpoint, and flushed together with it. So the tables always have the one that fits
 //! them. It says how far the journal is contained in the tables, and has the stats of all slots at that moment. The
 //! next start goes on from there.
+//!
+//! The counts can be made again from the records, but not the place in the journal. So each flush also saves a *spare*
+//! checkpoint without the counts, in case the block of the real one is damaged. The spare is not synced, and earlier
+//! versions don't update it, so it may be older. That is harmless: repeating more of the journal gives the same records.
 
 use super::counts::Counts;
 use super::journal::{Position, Usage};
+use super::tree::{damaged, unreadable};
 use crate::core::record::clock::Stamp;
 use crate::core::replica::digest::{Digest, PARTS};
 use crate::core::ring::token::{Segment, Slot};
-use crate::storage::StorageError;
 use crate::storage::engine::SlotStats;
+use crate::storage::{StorageError, medium, vault};
 use bytes::{Buf, BufMut, TryGetError};
 use std::collections::{BTreeMap, HashMap};
+use std::fs;
+use std::path::Path;
 
 /// The key of the checkpoint in the tree. It comes before all slots.
 pub(super) const KEY: [u8; 1] = [0];
+
+/// The file of the spare, in the folder of the tree.
+const SPARE: &str = "checkpoint";
 
 /// See the module's documentation.
 #[derive(Clone, PartialEq, Debug)]
@@ -41,6 +51,11 @@ impl Counts {
 }
 
 impl Checkpoint {
+    /// That of an engine without tables.
+    pub(super) fn first() -> Self {
+        Checkpoint { batches: 0, end: Position::START, newest: 0, counts: Counts::default() }
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         let Counts { files, stats } = &self.counts;
         let mut out = Vec::with_capacity(self.counts.checkpoint_bytes() as usize);
@@ -61,6 +76,25 @@ impl Checkpoint {
             stats.parts.0.iter().for_each(|part| out.put_u128(part.0));
         }
         out
+    }
+
+    /// Saves the spare of a checkpoint that is durable in the tree of this folder.
+    pub(super) fn save_spare(&self, folder: &Path) {
+        let files =
+            self.counts.files.iter().map(|(file, usage)| (*file, Usage { live: 0, ..*usage })).collect();
+        let spare = Checkpoint { counts: Counts { files, ..Counts::default() }, ..*self }.encode();
+        if let Ok(header) = vault::header(&spare) {
+            // The old file may have a bad sector.
+            let _may_be_missing = fs::remove_file(folder.join(SPARE));
+            let _or_after_the_next_flush = fs::write(folder.join(SPARE), [&header, &spare[..]].concat());
+        }
+    }
+
+    /// The spare of the tree in a folder. It counts no records.
+    pub(super) fn load_spare(folder: &Path) -> Result<Self, StorageError> {
+        let path = folder.join(SPARE);
+        let file = medium::read(&path).map_err(|error| unreadable(&path, error))?;
+        Checkpoint::parse(vault::unwrap(&file).map_err(|why| damaged(&path, why))?)
     }
 
     /// Fails if the bytes are not a checkpoint.

@@ -86,14 +86,15 @@ fn write_again(data: &Data, batch: &[Found]) -> Result<(), StorageError> {
     let mut turn = data.turn()?;
     let mut changes = Vec::new();
     for (stored_key, record, end) in batch {
-        if let before @ Before::Read(Some(_)) = Before::Read(current(data, stored_key, *end)?) {
+        if let Some(known) = current(data, stored_key, *end)? {
             let (slot, key) = split_stored_key(stored_key)?;
             changes.push(KeyChange {
                 slot,
                 token: Token::of(key),
                 key,
-                before,
-                record: Some(Cow::Borrowed(record)),
+                before: Before::Read(Some(known)),
+                // The key may have been locked while its value could not be read.
+                record: Some(Cow::Owned(record.clone().with_lock(known.head.promised))),
             });
         }
     }

@@ -259,6 +259,17 @@ impl Data {
         if at < writer.sealed { Ok(()) } else { self.seal(&mut writer) }
     }
 
+    /// Goes on with a new file of the journal and a checkpoint, if the last file can't be read at its end. Returns
+    /// whether it has done so.
+    pub(super) fn mend_journal_end(&self) -> Result<bool, StorageError> {
+        if !self.journal.is_end_damaged() {
+            return Ok(false);
+        }
+        let mut writer = self.turn()?;
+        self.begin_journal_file(&mut writer)?;
+        self.seal(&mut writer).map(|()| true)
+    }
+
     /// Waits until no memtable is sealed.
     pub(super) fn wait_for_flushes(&self) -> Result<(), StorageError> {
         while self.records.sealed() > 0 {

@@ -1,6 +1,6 @@
 //! Checks the engine's folder before it is opened.
 
-use super::lost::{DAMAGED, LOST, SALVAGED};
+use super::lost::{DAMAGED, HEALED, LOST, SALVAGED};
 use super::{JOURNAL, LOCK, TREE, synced, upgrade};
 use crate::storage::StorageError;
 use std::fs::{self, File, TryLockError};
@@ -11,7 +11,7 @@ use std::path::Path;
 pub(super) fn prepare(folder: &Path) -> Result<(), StorageError> {
     fs::create_dir_all(folder).map_err(|error| unreadable(folder, error))?;
     let ours = |name: &String| {
-        [LOCK, TREE, JOURNAL, synced::NAME, LOST, DAMAGED, SALVAGED].contains(&&**name)
+        [LOCK, TREE, JOURNAL, synced::NAME, LOST, HEALED, DAMAGED, SALVAGED].contains(&&**name)
             || upgrade::is_old(name)
     };
     match names(folder)?.iter().all(ours) {

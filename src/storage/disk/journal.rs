@@ -25,7 +25,7 @@ use crate::core::record::Record;
 use crate::core::replica::engine::codec::{self, Apart};
 use crate::core::ring::token::Slot;
 use crate::storage::vault::sync_folder;
-use crate::storage::{StorageError, open_files};
+use crate::storage::{StorageError, medium, open_files};
 use bytes::BufMut;
 use crc32fast::Hasher;
 use fs4::FileExt as _;
@@ -36,9 +36,16 @@ use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// So much space is reserved at a time. Each step costs one slower sync.
 const STEP_BYTES: u32 = 2 << 20;
+
+/// A read error may pass within this time, such as that of a disk on the network that connects again.
+const PASSES_WITHIN: Duration = Duration::from_secs(30);
+
+/// Read errors within this time count as one. Otherwise a disk with many bad sectors would delay its handoff for each.
+const SAME_ERROR: Duration = Duration::from_secs(600);
 
 /// The bytes of a frame before its changes.
 const FRAME_HEADER: usize = 16;
@@ -90,11 +97,14 @@ impl ValuePointer {
     pub(super) fn read(self, file: &File, key: &[u8]) -> io::Result<Vec<u8>> {
         let mut value = vec![0; self.bytes];
         file.read_exact_at(&mut value, self.position.at.into())?;
-        if check(key, &value) == self.check {
-            Ok(value)
-        } else {
-            Err(io::Error::other("its checksum is wrong"))
+        self.checked(key, value)
+    }
+
+    fn checked(self, key: &[u8], value: Vec<u8>) -> io::Result<Vec<u8>> {
+        if value.len() < self.bytes {
+            return Err(ErrorKind::UnexpectedEof.into());
         }
+        if check(key, &value) == self.check { Ok(value) } else { Err(ErrorKind::InvalidData.into()) }
     }
 
     pub(super) fn to_bytes(self) -> Vec<u8> {
@@ -221,6 +231,8 @@ pub(super) struct Journal {
     /// Whether a sync has failed. The kernel reports that only once, so all syncs go one after the other.
     failed: Mutex<bool>,
     open: Cache<u32, Arc<File>>,
+    /// When the last read error began.
+    read_error: Mutex<Option<Instant>>,
 }
 
 /// The last file, and the end of its last frame.
@@ -247,7 +259,7 @@ impl Journal {
         let next = Mutex::new(Next { number: end.file + 1, file: None });
         let end = Mutex::new(End { file, position: end, reserved: end.at });
         let (failed, open) = (Mutex::new(false), Cache::new(open_files::for_journal()));
-        Ok(Journal { folder, end, next, failed, open })
+        Ok(Journal { folder, end, next, failed, open, read_error: Mutex::default() })
     }
 
     /// Creates the first file, if there is none.
@@ -334,15 +346,51 @@ impl Journal {
 
     /// Reads a value.
     pub(super) fn read(&self, key: &[u8], pointer: ValuePointer) -> Result<Vec<u8>, StorageError> {
-        let path = || path(&self.folder, pointer.position.file);
-        let why = match self.file(pointer.position.file).map(|file| pointer.read(&file, key)) {
-            Ok(Ok(value)) => return Ok(value),
-            Ok(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => "the file is too short".to_owned(),
-            Ok(Err(error)) => error.to_string(),
-            Err(error) if error.kind() == ErrorKind::NotFound => "the file is missing".to_owned(),
-            Err(error) => return Err(failed("opening", &path(), error)),
+        let read = self.file(pointer.position.file).map(|file| pointer.read(&file, key));
+        read.map_err(|error| self.unread(pointer, error))?.map_err(|error| self.damaged(pointer, &error))
+    }
+
+    /// The same past the kernel's cache.
+    pub(super) fn read_from_disk(&self, key: &[u8], pointer: ValuePointer) -> Result<Vec<u8>, StorageError> {
+        let Position { file, at } = pointer.position;
+        let read = medium::read_at(&path(&self.folder, file), at.into(), pointer.bytes);
+        let value = read.map_err(|error| self.unread(pointer, error))?;
+        pointer.checked(key, value).map_err(|error| self.damaged(pointer, &error))
+    }
+
+    /// Converts an error that may also have another cause than damage, such as too many open files.
+    fn unread(&self, pointer: ValuePointer, error: io::Error) -> StorageError {
+        match is_damage(&error) {
+            true => self.damaged(pointer, &error),
+            false => failed("reading", &path(&self.folder, pointer.position.file), error),
+        }
+    }
+
+    fn damaged(&self, pointer: ValuePointer, error: &io::Error) -> StorageError {
+        let why = match error.kind() {
+            ErrorKind::NotFound => "the file is missing",
+            ErrorKind::UnexpectedEof => "the file is too short",
+            ErrorKind::InvalidData => "its checksum is wrong",
+            _ => {
+                let mut began = self.read_error.lock();
+                *began = began.filter(|at| at.elapsed() < SAME_ERROR).or(Some(Instant::now()));
+                &error.to_string()
+            }
         };
-        Err(StorageError::DamagedValue { what: format!("a value in {} is damaged: {why}", path().display()) })
+        let path = path(&self.folder, pointer.position.file);
+        StorageError::DamagedValue { what: format!("a value in {} is damaged: {why}", path.display()) }
+    }
+
+    /// Whether the disk has refused to read a value so lately that this may still pass.
+    pub(super) fn may_recover(&self) -> bool {
+        self.read_error.lock().is_some_and(|began| began.elapsed() < PASSES_WITHIN)
+    }
+
+    /// Whether a start would fail where it looks for the next frame.
+    pub(super) fn is_end_damaged(&self) -> bool {
+        let Position { file, at } = self.end();
+        medium::read_at(&path(&self.folder, file), at.into(), FRAME_HEADER)
+            .is_err_and(|error| is_damage(&error))
     }
 
     /// Asks the kernel to read a value ahead. Not every system can do that.
@@ -373,6 +421,11 @@ impl Journal {
 
 pub(super) fn path(folder: &Path, number: u32) -> PathBuf {
     folder.join(format!("{number:08}"))
+}
+
+/// Whether a read has failed because its file is missing or has a bad sector.
+pub(super) fn is_damage(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::NotFound || medium::is_bad_sector(error)
 }
 
 pub(super) fn failed(doing: &str, path: &Path, error: io::Error) -> StorageError {

@@ -25,6 +25,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// The folder of the list.
 pub(super) const LOST: &str = "lost";
 
+/// The name of that folder while it is being deleted. Under its own, it would look damaged without the list.
+pub(super) const HEALED: &str = "healed";
+
 /// The name of the list in it.
 const SLOTS: &str = "slots";
 
@@ -38,29 +41,43 @@ pub(super) const SALVAGED: &str = "salvaged";
 pub(super) struct LostSlots {
     folder: PathBuf,
     lost: Mutex<Lost>,
+    /// Has the list, unless that is empty. Locked while it is written.
+    vault: Mutex<Option<DirVault>>,
 }
 
 impl LostSlots {
     pub(super) fn open(folder: &Path) -> Result<Self, StorageError> {
-        let (lost, folder) = (read(folder)?, folder.to_owned());
-        if lost.slots.is_empty() {
-            forget(&folder)?;
+        let (lost, mut vault) = load(folder)?;
+        let of_a_salvage = folder.join(DAMAGED).join(SALVAGED);
+        if exists(&of_a_salvage)? {
+            rename(&of_a_salvage, &folder.join(SALVAGED))?;
         }
-        Ok(LostSlots { folder, lost: Mutex::new(lost) })
+        if lost.slots.is_empty() {
+            vault = None;
+            forget(folder)?;
+        }
+        Ok(LostSlots { folder: folder.to_owned(), lost: Mutex::new(lost), vault: Mutex::new(vault) })
+    }
+
+    /// Writes the list again if it is damaged on the disk. Returns whether it was.
+    pub(super) fn mend(&self) -> Result<bool, StorageError> {
+        self.vault.lock().as_ref().map_or(Ok(false), |vault| Ok(vault.mend()? > 0))
     }
 
     pub(super) fn get(&self) -> Lost {
         self.lost.lock().clone()
     }
 
-    /// Removes slots from the list. Only one thread may call this.
+    /// Removes slots from the list.
     pub(super) fn remove(&self, slots: &[Slot]) -> Result<(), StorageError> {
+        let mut vault = self.vault.lock();
         let mut lost = self.get();
         if slots.iter().filter(|slot| lost.slots.remove(slot)).count() == 0 {
             return Ok(());
         }
-        save(&self.folder, &lost)?;
+        *vault = Some(save(&self.folder, &lost)?);
         if lost.slots.is_empty() {
+            *vault = None;
             forget(&self.folder)?;
         }
         *self.lost.lock() = lost;
@@ -70,11 +87,16 @@ impl LostSlots {
 
 /// The list in the folder of an engine; empty if it has none.
 pub(super) fn read(folder: &Path) -> Result<Lost, StorageError> {
+    load(folder).map(|(lost, _)| lost)
+}
+
+fn load(folder: &Path) -> Result<(Lost, Option<DirVault>), StorageError> {
     let damaged = || StorageError::corrupt(format!("{} is damaged", folder.join(LOST).display()));
-    if !folder.join(LOST).exists() {
-        return if folder.join(DAMAGED).exists() { Err(damaged()) } else { Ok(Lost::default()) };
+    if !exists(&folder.join(LOST))? {
+        return if exists(&folder.join(DAMAGED))? { Err(damaged()) } else { Ok((Lost::default(), None)) };
     }
-    let bytes = DirVault::open(folder.join(LOST))?.load(SLOTS)?.ok_or_else(damaged)?;
+    let vault = DirVault::open(folder.join(LOST))?;
+    let bytes = vault.load(SLOTS)?.ok_or_else(damaged)?;
     let parse = |mut bytes: &[u8]| {
         let mut lost = Lost { epoch: bytes.try_get_u64()?, ..Lost::default() };
         while bytes.has_remaining() {
@@ -83,24 +105,27 @@ pub(super) fn read(folder: &Path) -> Result<Lost, StorageError> {
         }
         Ok::<_, bytes::TryGetError>(lost)
     };
-    parse(&bytes).map_err(|_ends_early| damaged())
+    Ok((parse(&bytes).map_err(|_ends_early| damaged())?, Some(vault)))
 }
 
-fn save(folder: &Path, lost: &Lost) -> Result<(), StorageError> {
+fn save(folder: &Path, lost: &Lost) -> Result<DirVault, StorageError> {
     let mut bytes = lost.epoch.to_be_bytes().to_vec();
     for slot in &lost.slots {
         bytes.put_u16(slot.segment.0);
         bytes.put_u64(slot.acquired);
     }
-    DirVault::open(folder.join(LOST))?.save(SLOTS, &bytes)
+    let vault = DirVault::open(folder.join(LOST))?;
+    vault.save(SLOTS, &bytes).map(|()| vault)
 }
 
 /// Deletes the damaged engine, and then the list.
 fn forget(folder: &Path) -> Result<(), StorageError> {
-    if delete(&folder.join(DAMAGED))? {
+    if exists(&folder.join(LOST))? {
+        delete(&folder.join(DAMAGED))?;
         sync_folder(folder)?;
+        rename(&folder.join(LOST), &folder.join(HEALED))?;
     }
-    if delete(&folder.join(LOST))? {
+    if delete(&folder.join(HEALED))? {
         sync_folder(folder)?;
     }
     Ok(())
@@ -112,6 +137,11 @@ pub(super) fn delete(folder: &Path) -> Result<bool, StorageError> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         deleted => deleted.map(|()| true).map_err(|error| unreadable(folder, error)),
     }
+}
+
+/// An error must not be taken for a missing folder.
+fn exists(folder: &Path) -> Result<bool, StorageError> {
+    folder.try_exists().map_err(|error| unreadable(folder, error))
 }
 
 fn beside(folder: &Path) -> PathBuf {
@@ -127,7 +157,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
 /// Gives the new engine its place, if the damaged one has moved into it.
 pub(super) fn finish_replacing(folder: &Path) -> Result<(), StorageError> {
     let new = beside(folder);
-    match [DAMAGED, SALVAGED].iter().any(|name| new.join(name).exists()) {
+    match exists(&new.join(DAMAGED))? || exists(&new.join(SALVAGED))? {
         true => rename(&new, folder),
         false => Ok(()),
     }
@@ -166,30 +196,37 @@ fn swap(folder: &Path, aside: &str) -> Result<(), StorageError> {
     finish_replacing(folder)
 }
 
-/// Makes a new engine that lacks only the segments of a damaged table, which are some of `all`.
-fn keep_the_rest(folder: &Path, all: &Lost) -> Result<(), StorageError> {
-    let (new, mut lost) = (beside(folder), all.clone());
+/// Makes a new engine that lacks only the segments of damaged blocks. See [`DiskEngine::give_up`] for `all`.
+fn keep_the_rest(folder: &Path, all: Option<&Lost>) -> Result<(), StorageError> {
+    let (new, mut lost) = (beside(folder), read(folder)?);
     delete(&new)?;
     let segments = excise(folder, &new)?;
+    if !segments.is_empty() {
+        let all = all.ok_or_else(|| StorageError::corrupt("records are lost"))?;
+        lost.epoch = all.epoch;
+        lost.slots.extend(all.slots.iter().filter(|slot| segments.contains(&slot.segment)));
+    }
     // The journal may be damaged as well.
     drop(open::open(&new, true, None)?);
-    lost.slots.retain(|slot| segments.contains(&slot.segment));
-    lost.slots.extend(read(folder)?.slots);
     save(&new, &lost)?;
     sync_folder(&new)
 }
 
 impl DiskEngine {
-    /// Sets the damaged engine in `folder` aside, and opens one that has lost the slots concerned. Unless the damage is
-    /// in one table, these are `all` slots of the node.
-    pub(crate) fn give_up(folder: &Path, all: &Lost) -> Result<Self, StorageError> {
+    /// Sets the damaged engine in `folder` aside, and opens one that has lost the slots concerned, if any. Unless the
+    /// damage is in tables, these are `all` slots of the node.
+    ///
+    /// A node that can't get its slots back passes `None`. If it would lose a record, it gets `None`, and its engine
+    /// stays as it is.
+    pub(crate) fn give_up(folder: &Path, all: Option<&Lost>) -> Result<Option<Self>, StorageError> {
         match keep_the_rest(folder, all) {
             Ok(()) => swap(folder, DAMAGED)?,
             Err(why) => {
                 tracing::debug!(%why, "no part of the damaged engine is kept");
+                let Some(all) = all else { return delete(&beside(folder)).map(|_| None) };
                 replace(folder, DAMAGED, |new| save(&new.data.folder, all))?;
             }
         }
-        DiskEngine::reopen(folder)
+        DiskEngine::reopen(folder).map(Some)
     }
 }

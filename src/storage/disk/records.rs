@@ -78,6 +78,17 @@ pub(crate) fn split_stored_key(stored: &[u8]) -> Result<(Slot, &[u8]), StorageEr
     Ok((Slot { segment, acquired: u64::from_be_bytes(*acquired) }, key))
 }
 
+/// Adds all records of a tree to a checkpoint that counts none.
+pub(super) fn count(tree: &Tree, mut checkpoint: Checkpoint) -> Result<Checkpoint, StorageError> {
+    for record in tree.range(vec![0; SLOT_BYTES]..) {
+        let (stored, record) = record?;
+        let ((slot, key), known) = (split_stored_key(&stored)?, Known::of(&record)?);
+        checkpoint.counts.replace(slot, Token::of(key), key, None, Some(known));
+        checkpoint.newest = checkpoint.newest.max(known.head.newest_stamp());
+    }
+    Ok(checkpoint)
+}
+
 /// What only the writer changes whose turn it is.
 pub(super) struct Writer {
     /// The files of the journal that the cleaner could not read to the end.
@@ -168,18 +179,11 @@ impl Records {
     }
 
     fn last_checkpoint(&self) -> Result<Checkpoint, StorageError> {
-        let mut start = Checkpoint { batches: 0, end: Position::START, newest: 0, counts: Counts::default() };
+        let start = Checkpoint::first();
         let Some(found) = self.tree.get(&checkpoint::KEY)? else { return Ok(start) };
         let Ok(batches) = <[u8; 8]>::try_from(&*found) else { return Checkpoint::parse(&found) };
         // Data format 1 only has the number of the last batch.
-        start.batches = u64::from_be_bytes(batches);
-        for record in self.tree.range(vec![0; SLOT_BYTES]..) {
-            let (stored, record) = record?;
-            let ((slot, key), known) = (split_stored_key(&stored)?, Known::of(&record)?);
-            start.counts.replace(slot, Token::of(key), key, None, Some(known));
-            start.newest = start.newest.max(known.head.newest_stamp());
-        }
-        Ok(start)
+        count(&self.tree, Checkpoint { batches: u64::from_be_bytes(batches), ..start })
     }
 
     pub(super) fn counts(&self) -> MappedRwLockReadGuard<'_, Counts> {
@@ -344,6 +348,9 @@ impl Records {
     }
 
     /// Puts a change into the active memtable that is in the journal already.
+    ///
+    /// A lost value never replaces the pointer of the same version, and changes only its lock. The read that has failed
+    /// may succeed later.
     pub(super) fn apply(
         &self,
         writer: &mut Writer,
@@ -362,6 +369,12 @@ impl Records {
             });
             writer.newest = writer.newest.max(parts.head().newest_stamp());
             after = Some(Known { head: parts.head(), pointer });
+            if parts.is_lost()
+                && before.known().is_some_and(|it| it.pointer.is_some() && it.head.version == parts.version)
+            {
+                without_value = self.read(slot, key, |old| codec::with_lock(old, parts.head().promised))?;
+                after = without_value.as_deref().map(Known::of).transpose()?;
+            }
         }
         let mut recent = self.recent.write();
         recent.active.put(slot, key, without_value.as_deref().unwrap_or(record));
@@ -419,6 +432,7 @@ impl Records {
                 InternalValue::from_components(checkpoint::KEY, checkpoint.encode(), seqno, ValueType::Value);
             once(first).chain(memtable.sorted(seqno))
         })?;
+        checkpoint.save_spare(self.tree.folder());
         // `memtable` is the last reference, so the records are freed after the lock is released.
         self.recent.write().sealed.pop_front();
         Ok(Some(checkpoint.end))

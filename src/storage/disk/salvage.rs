@@ -5,6 +5,7 @@
 //! deleted. So this happens only if an operator asks for it.
 
 mod blocks;
+mod sectors;
 
 use super::checkpoint::{self, Checkpoint};
 use super::folder::names;
@@ -24,7 +25,7 @@ use bytes::Bytes;
 use lsm_tree::merge::Merger;
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 /// Records are written in batches of about this size.
@@ -134,7 +135,7 @@ impl Copying<'_> {
         let files = Journal::files(&journal)?.into_iter().filter(|file| *file >= start.file);
         for file in files {
             // What can't be read shows as a gap in the numbers of the batches.
-            let bytes = fs::read(journal::path(&journal, file)).unwrap_or_default();
+            let bytes = sectors::read(&journal::path(&journal, file), 0, usize::MAX);
             let mut at = if file == start.file { start.at as usize } else { 0 };
             while at < bytes.len() {
                 match journal::search::frame_at(&bytes[at..], last) {

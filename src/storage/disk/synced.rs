@@ -8,9 +8,10 @@
 //! power cut it may be old. So its number may be too low, but is never too high. Earlier versions never synced it, so a
 //! missing file is no proof of damage.
 
-use crate::storage::StorageError;
+use super::journal::is_damage;
+use crate::storage::{StorageError, medium};
 use std::fs::{self, File, OpenOptions};
-use std::io::{ErrorKind, Seek, Write};
+use std::io::{Seek, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -39,10 +40,9 @@ impl Synced {
                 noted - in_tree
             )));
         }
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(io)?;
-        if noted.is_none() {
-            let _or_at_the_next_start = begin(&file);
-        }
+        let file =
+            if noted.is_some() { OpenOptions::new().write(true).open(&path) } else { create(&path, 0) };
+        let file = file.map_err(io)?;
         Ok(Synced { last: Mutex::new((in_tree, file)), noted: AtomicU64::new(0) })
     }
 
@@ -51,9 +51,21 @@ impl Synced {
         let path = folder.join(NAME);
         match fs::read(&path) {
             Ok(bytes) => Ok(parse(&bytes)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) if is_damage(&error) => Ok(None),
             Err(error) => Err(StorageError::io(format!("reading {} failed", path.display()), error)),
         }
+    }
+
+    /// Replaces the file if it is damaged on the disk. Returns whether it was.
+    pub(super) fn mend(&self, folder: &Path) -> std::io::Result<bool> {
+        let path = folder.join(NAME);
+        let (last, file) = &mut *self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_damaged =
+            medium::read(&path).map_or_else(|error| is_damage(&error), |it| parse(&it).is_none());
+        if is_damaged {
+            *file = create(&path, *last)?;
+        }
+        Ok(is_damaged)
     }
 
     /// The last batch that was made durable since the start; 0 if there was none.
@@ -75,11 +87,12 @@ impl Synced {
     }
 }
 
-/// Makes a file durable that says that no batch is known to be synced.
-fn begin(mut file: &File) -> std::io::Result<()> {
-    file.set_len(0)?;
-    file.write_all(&bytes(0))?;
-    file.sync_data()
+/// Makes a new file with this number, in place of a damaged one.
+fn create(path: &Path, number: u64) -> std::io::Result<File> {
+    let _may_be_missing = fs::remove_file(path);
+    let mut file = File::create(path)?;
+    let _or_at_the_next_start = file.write_all(&bytes(number)).and_then(|()| file.sync_data());
+    Ok(file)
 }
 
 /// The number and its complement, so that a damaged file is recognized and ignored.

@@ -1,5 +1,6 @@
 //! The disk engine against the conformance suite, a restart and damaged folders.
 
+mod blocks;
 mod damage;
 mod format_1;
 mod memtables;
@@ -7,7 +8,6 @@ mod space;
 
 use super::*;
 use crate::core::record::Version;
-use crate::storage::engine::Sender;
 use crate::storage::engine::conformance::{self, all, counted, entry, slot};
 use crate::storage::engine::memory::MemoryEngine;
 use fjall::{Database, KeyspaceCreateOptions};
@@ -25,6 +25,11 @@ use tempfile::TempDir;
 /// Opens an engine as on the smallest disk. So files are small, and much happens with little data.
 fn open(folder: &Path) -> Result<DiskEngine, StorageError> {
     DiskEngine::start(folder.to_owned(), false, Some(0))
+}
+
+/// Opens an engine without its threads. So the test decides when a memtable is flushed.
+fn without_threads(folder: &Path) -> DiskEngine {
+    DiskEngine::new(open::open(folder, false, Some(0)).unwrap(), |data| Ok(Workers::none(data))).unwrap()
 }
 
 fn fresh() -> (DiskEngine, TempDir) {

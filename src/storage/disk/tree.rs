@@ -7,9 +7,12 @@
 //! When a read finds damage, it leaves the file `suspect`, with the number of the table if that is known. The next
 //! start then checks that table, or all of them.
 
+pub(super) mod list;
+
 use super::records::split_stored_key;
 use crate::core::ring::token::Segment;
-use crate::storage::{StorageError, open_files};
+use crate::storage::{StorageError, medium, open_files};
+use list::List;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::config::{PartitioningPolicy, PinningPolicy};
@@ -17,10 +20,9 @@ use lsm_tree::table::filter::standard_bloom::Builder as Filter;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SequenceNumberCounter};
 use lsm_tree::{InternalValue, SeqNo, Slice, Table, TableId};
 use parking_lot::{Mutex, RwLock};
-use rustix::io::Errno;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
-use std::ops::{RangeBounds, RangeInclusive};
+use std::io::{self, ErrorKind, Write};
+use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +35,7 @@ const BLOCK_CACHE_BYTES: u64 = 64 << 20;
 const NEWEST: SeqNo = SeqNo::MAX;
 
 /// A file is checked in pieces of this size.
-const CHECKED_BYTES: u64 = 1 << 20;
+const CHECKED_BYTES: usize = 1 << 20;
 
 /// The file that names the list of tables, with its checksum.
 pub(super) const CURRENT: &str = "current";
@@ -79,8 +81,9 @@ impl Tree {
     /// Opens or creates the tree in a folder.
     pub(super) fn open(folder: &Path) -> Result<Self, StorageError> {
         // The crate deletes all tables that are not in the list.
-        if folder.join(CURRENT).exists() {
-            check_list(folder)?;
+        let exists = folder.join(CURRENT).exists();
+        if exists {
+            List::read(folder, |path| fs::read(path))?;
         }
         let seqno = SequenceNumberCounter::default();
         let lsm = Config::new(folder, seqno.clone(), SequenceNumberCounter::default())
@@ -94,14 +97,25 @@ impl Tree {
             .index_block_pinning_policy(PinningPolicy::all(true))
             .filter_block_pinning_policy(PinningPolicy::all(true))
             .open()
-            .map_err(|error| failed("opening", folder, error))?;
+            .map_err(
+                |error| if exists { read_failed(folder, error) } else { failed("creating", folder, error) },
+            )?;
         seqno.fetch_max(lsm.get_highest_persisted_seqno().map_or(0, |seqno| seqno + 1));
         let (tables, publishing) = Default::default();
         let tree = Tree { lsm, seqno, tables, publishing, folder: folder.to_owned() };
         tree.publish();
         if folder.join(SUSPECT).exists() {
             let known = suspected(folder);
-            tree.check(|table| known.is_none_or(|id| id == table.id()), &mut |_| true)?;
+            let is_suspect = |table: &Table| known.is_none_or(|id| id == table.id());
+            tree.check(is_suspect, &mut |_| true)?;
+            // The disk is right, so the damage may be in the kernel's cache.
+            tree.tables
+                .read()
+                .runs
+                .iter()
+                .flatten()
+                .filter(|it| is_suspect(it))
+                .for_each(|it| medium::evict(&it.path));
             fs::remove_file(folder.join(SUSPECT)).map_err(|error| failed("opening", folder, error.into()))?;
         }
         Ok(tree)
@@ -127,6 +141,10 @@ impl Tree {
         }
     }
 
+    pub(super) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
     pub(super) fn shape(&self) -> Shape {
         self.tables.read().shape
     }
@@ -140,7 +158,9 @@ impl Tree {
                 continue;
             };
             let found = table.get(key, NEWEST, hash);
-            if let Some(item) = found.map_err(|error| self.failed("reading", Some(table), error))? {
+            if let Some(item) =
+                found.map_err(|error| self.suspect(Some(table), read_failed(&self.folder, error)))?
+            {
                 return Ok((!item.is_tombstone()).then_some(item.value));
             }
         }
@@ -153,7 +173,9 @@ impl Tree {
         range: impl RangeBounds<Vec<u8>>,
     ) -> impl DoubleEndedIterator<Item = Result<(Slice, Slice), StorageError>> {
         let found = self.lsm.range(range, NEWEST, None);
-        found.map(|found| found.into_inner().map_err(|error| self.failed("reading", None, error)))
+        found.map(|found| {
+            found.into_inner().map_err(|error| self.suspect(None, read_failed(&self.folder, error)))
+        })
     }
 
     /// Adds a run to level 0, durably. `items` gets their sequence number, and returns them in key order.
@@ -184,20 +206,13 @@ impl Tree {
         self.change("dropping tables of", || self.lsm.drop_range(range)).map(drop)
     }
 
-    /// The segments of which a table may have records.
-    pub(super) fn segments_of(&self, id: TableId) -> Option<RangeInclusive<Segment>> {
-        let tables = self.tables.read().clone();
-        let keys = &tables.runs.iter().flatten().find(|table| table.id() == id)?.metadata.key_range;
-        Some(segment_of(keys.min())..=segment_of(keys.max()))
-    }
-
     fn change(
         &self,
         doing: &str,
         change: impl FnOnce() -> lsm_tree::Result<()>,
     ) -> Result<bool, StorageError> {
         let before = self.lsm.current_version().id();
-        change().map_err(|error| self.failed(doing, None, error))?;
+        change().map_err(|error| self.suspect(None, failed(doing, &self.folder, error)))?;
         let has_changed = self.lsm.current_version().id() != before;
         if has_changed {
             self.publish();
@@ -210,10 +225,17 @@ impl Tree {
         self.lsm.get_version_history_lock()
     }
 
-    /// Checks the list of tables on the disk.
-    pub(super) fn check_list(&self) -> Result<(), StorageError> {
-        let _no_change_meanwhile = self.lock_list();
-        check_list(&self.folder).inspect_err(|_| self.suspect(None))
+    /// Writes a new list of tables if the one on the disk is damaged. Returns whether it was.
+    pub(super) fn mend_list(&self) -> Result<bool, StorageError> {
+        let no_change_meanwhile = self.lock_list();
+        let list = List::read(&self.folder, medium::read);
+        drop(no_change_meanwhile);
+        match list {
+            Err(StorageError::Corrupt { .. }) => {
+                self.change("mending", || self.lsm.register_tables(&[], None, None, &[], NEWEST))
+            }
+            list => list.map(|_| false),
+        }
     }
 
     /// Reads the tables that begin in a segment, and compares their checksums. Reports the bytes to `goes_on`, and ends
@@ -236,81 +258,63 @@ impl Tree {
             all.runs.iter().flatten().filter(|table| is_wanted(table)).cloned().collect();
         drop(all);
         for table in wanted {
-            match has_checksum(&table.path, table.checksum().into_u128(), goes_on) {
-                Ok(None) => break,
-                Ok(Some(true)) => {}
-                Ok(Some(false)) => {
-                    self.suspect(Some(&table));
-                    return Err(damaged(&table.path, "its checksum is wrong"));
-                }
-                Err(error) => {
-                    self.suspect(Some(&table));
-                    return Err(unreadable(&table.path, error));
-                }
+            let checked = check_table(&table.path, table.checksum().into_u128(), goes_on);
+            if !checked.map_err(|error| self.suspect(Some(&table), error))? {
+                break;
             }
         }
         Ok(())
     }
 
-    fn failed(&self, doing: &str, table: Option<&Table>, error: lsm_tree::Error) -> StorageError {
-        let is_bad_sector = matches!(&error, lsm_tree::Error::Io(error) if is_bad_sector(error));
-        let error = failed(doing, &self.folder, error);
+    /// Makes the next start check the tables, if this error may mean damage. That of a compaction doesn't say whether a
+    /// read or a write has failed.
+    fn suspect(&self, table: Option<&Table>, error: StorageError) -> StorageError {
+        let is_bad_sector =
+            matches!(&error, StorageError::Io { source, .. } if medium::is_bad_sector(source));
         if is_bad_sector || matches!(error, StorageError::Corrupt { .. }) {
-            self.suspect(table);
+            let path = self.folder.join(SUSPECT);
+            let _or_found_again = match table {
+                Some(table) => fs::write(path, table.id().to_string()),
+                None => File::create_new(path).map(drop),
+            };
         }
         error
-    }
-
-    fn suspect(&self, table: Option<&Table>) {
-        let path = self.folder.join(SUSPECT);
-        let _or_found_again = match table {
-            Some(table) => fs::write(path, table.id().to_string()),
-            None => File::create_new(path).map(drop),
-        };
     }
 }
 
 /// The table in which a read has found damage, if that is known.
-pub(super) fn suspected(folder: &Path) -> Option<TableId> {
+fn suspected(folder: &Path) -> Option<TableId> {
     fs::read_to_string(folder.join(SUSPECT)).ok()?.parse().ok()
 }
 
 /// The segment of a key in the tree. The checkpoint belongs to the first one.
-fn segment_of(key: &[u8]) -> Segment {
+pub(super) fn segment_of(key: &[u8]) -> Segment {
     split_stored_key(key).map_or(Segment(0), |(slot, _)| slot.segment)
 }
 
-/// Compares the list of tables with its checksum.
-fn check_list(folder: &Path) -> Result<(), StorageError> {
-    let path = folder.join(CURRENT);
-    let current = fs::read(&path).map_err(|error| unreadable(&path, error))?;
-    let fields = current.split_first_chunk().and_then(|(id, rest)| Some((id, rest.first_chunk()?)));
-    let (id, checksum) = fields.ok_or_else(|| damaged(&path, "it is too short"))?;
-    let list = folder.join(format!("v{}", u64::from_le_bytes(*id)));
-    match has_checksum(&list, u128::from_le_bytes(*checksum), &mut |_| true) {
-        Ok(Some(true)) => Ok(()),
-        Ok(_) => Err(damaged(&list, "its checksum is wrong")),
-        Err(error) => Err(unreadable(&list, error)),
-    }
-}
-
-/// Whether a file has this checksum; `None` if `goes_on` has ended the check.
-fn has_checksum(
+/// Compares a table on the disk with its checksum. Returns `false` if `goes_on` has ended the check.
+pub(super) fn check_table(
     path: &Path,
     checksum: u128,
     goes_on: &mut dyn FnMut(u64) -> bool,
-) -> io::Result<Option<bool>> {
-    let (file, mut sum) = (File::open(path)?, ChecksummedWriter::new(io::sink()));
-    loop {
-        match io::copy(&mut (&file).take(CHECKED_BYTES), &mut sum)? {
-            0 => return Ok(Some(sum.checksum().into_u128() == checksum)),
-            bytes if goes_on(bytes) => {}
-            _ => return Ok(None),
+) -> Result<bool, StorageError> {
+    let mut sum = ChecksummedWriter::new(io::sink());
+    for at in (0..).step_by(CHECKED_BYTES) {
+        let read = medium::read_at(path, at, CHECKED_BYTES).and_then(|piece| sum.write(&piece));
+        match read.map_err(|error| unreadable(path, error))? {
+            0 => break,
+            bytes if goes_on(bytes as u64) => {}
+            _ => return Ok(false),
         }
+    }
+    if sum.checksum().into_u128() == checksum {
+        Ok(true)
+    } else {
+        Err(damaged(path, "its checksum is wrong"))
     }
 }
 
-fn damaged(path: &Path, why: impl std::fmt::Display) -> StorageError {
+pub(super) fn damaged(path: &Path, why: impl std::fmt::Display) -> StorageError {
     StorageError::corrupt(format!("{} is damaged: {why}", path.display()))
 }
 
@@ -318,13 +322,17 @@ fn damaged(path: &Path, why: impl std::fmt::Display) -> StorageError {
 pub(super) fn unreadable(path: &Path, error: io::Error) -> StorageError {
     match error.kind() {
         ErrorKind::NotFound => StorageError::corrupt(format!("{} is missing", path.display())),
-        _ if is_bad_sector(&error) => damaged(path, error),
+        _ if medium::is_bad_sector(&error) => damaged(path, error),
         _ => StorageError::io(format!("reading {} failed", path.display()), error),
     }
 }
 
-fn is_bad_sector(error: &io::Error) -> bool {
-    Errno::from_io_error(error) == Some(Errno::IO)
+/// Converts the error of a read by the crate.
+fn read_failed(folder: &Path, error: lsm_tree::Error) -> StorageError {
+    match error {
+        lsm_tree::Error::Io(error) if medium::is_bad_sector(&error) => damaged(folder, error),
+        error => failed("reading", folder, error),
+    }
 }
 
 /// Converts an error of the crate.

@@ -4,7 +4,7 @@ use super::journal::ValuePointer;
 use super::records::stored_key;
 use super::{DiskEngine, Known};
 use crate::core::record::Record;
-use crate::core::ring::token::{Segment, Slot};
+use crate::core::ring::token::Slot;
 use crate::storage::StorageError;
 use crate::storage::engine::codec;
 use bytes::Bytes;
@@ -16,9 +16,6 @@ pub(super) const MOST_DAMAGED: usize = 100_000;
 /// The most of them that are in the log.
 const MOST_LOGGED: usize = 10;
 
-/// A scrub reads the records of a slot in pages of about this size, with their values.
-const SCRUBBED_BYTES: usize = 1 << 20;
-
 /// Decodes a stored record. If its value is in the journal, it reads as empty, and the pointer says where it is.
 pub(super) fn decode(stored: &[u8]) -> Result<(Record, Option<ValuePointer>), StorageError> {
     let parts = codec::parse(stored)?;
@@ -27,7 +24,7 @@ pub(super) fn decode(stored: &[u8]) -> Result<(Record, Option<ValuePointer>), St
 }
 
 /// The size of a stored record in a message, with its value.
-fn size(key: &[u8], stored: &[u8]) -> usize {
+pub(super) fn size(key: &[u8], stored: &[u8]) -> usize {
     let apart = codec::parse(stored).ok().and_then(|parts| parts.apart);
     codec::paged_len(key, stored) + apart.map_or(0, |apart| apart.bytes)
 }
@@ -41,7 +38,20 @@ impl DiskEngine {
         key: &[u8],
         decoded: (Record, Option<ValuePointer>),
     ) -> Result<Option<Record>, StorageError> {
-        let why = match decoded.1.map(|pointer| self.data.journal.read(&stored_key(slot, key), pointer)) {
+        self.complete_with(slot, key, decoded, |pointer| {
+            self.data.journal.read(&stored_key(slot, key), pointer)
+        })
+    }
+
+    /// The same with the value that `read` finds.
+    pub(super) fn complete_with(
+        &self,
+        slot: Slot,
+        key: &[u8],
+        decoded: (Record, Option<ValuePointer>),
+        read: impl FnOnce(ValuePointer) -> Result<Vec<u8>, StorageError>,
+    ) -> Result<Option<Record>, StorageError> {
+        let why = match decoded.1.map(read) {
             None if decoded.0.is_lost() => "it was damaged earlier, here or on another node".to_owned(),
             None => return Ok(Some(decoded.0)),
             Some(Ok(value)) => return Ok(Some(Record { value: Some(value.into()), ..decoded.0 })),
@@ -76,20 +86,6 @@ impl DiskEngine {
         }
     }
 
-    /// The first stored records of a slot, whose values the kernel then reads ahead.
-    fn read_ahead(
-        &self,
-        slot: Slot,
-        from: Bound<&[u8]>,
-        max_bytes: usize,
-    ) -> Result<Vec<super::Keyed>, StorageError> {
-        let page = self.data.records.page(slot, from, max_bytes, size)?;
-        for (_, stored) in &page {
-            Known::of(stored)?.pointer.into_iter().for_each(|pointer| self.data.journal.will_read(pointer));
-        }
-        Ok(page)
-    }
-
     /// The first records of a slot with their values.
     pub(super) fn page(
         &self,
@@ -97,7 +93,10 @@ impl DiskEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        let page = self.read_ahead(slot, from, max_bytes)?;
+        let page = self.data.records.page(slot, from, max_bytes, size)?;
+        for (_, stored) in &page {
+            Known::of(stored)?.pointer.into_iter().for_each(|pointer| self.data.journal.will_read(pointer));
+        }
         let mut found = Vec::with_capacity(page.len());
         for (key, stored) in page {
             let record = match self.complete(slot, &key, decode(&stored)?)? {
@@ -107,38 +106,5 @@ impl DiskEngine {
             found.extend(record.map(|record| (key, record)));
         }
         Ok(found)
-    }
-
-    /// Checks the tables that begin in a segment, and the values of its slots.
-    pub(super) fn check_segment(
-        &self,
-        segment: Segment,
-        goes_on: &mut dyn FnMut(u64) -> bool,
-    ) -> Result<(), StorageError> {
-        let records = &self.data.records;
-        if segment == Segment(0) {
-            // Instead of checking the recent frames of the journal, this makes them unnecessary.
-            self.data.seal_changes(&mut self.data.turn()?)?;
-            records.tree.check_list()?;
-        }
-        records.tree.check_tables(segment, goes_on)?;
-        let slots: Vec<Slot> =
-            records.counts().stats.keys().copied().filter(|it| it.segment == segment).collect();
-        for slot in slots {
-            let mut from = Bound::Unbounded;
-            loop {
-                let page = self.read_ahead(slot, from.as_ref().map(|key: &Bytes| &**key), SCRUBBED_BYTES)?;
-                for (key, stored) in &page {
-                    let parts = codec::parse(stored)?;
-                    if parts.apart.is_some() || parts.is_lost() {
-                        self.complete(slot, key, decode(stored)?)?;
-                    }
-                }
-                let bytes = page.iter().map(|(key, stored)| size(key, stored) as u64).sum();
-                let Some((last, _)) = page.last().filter(|_| goes_on(bytes)) else { break };
-                from = Bound::Excluded(last.clone());
-            }
-        }
-        Ok(())
     }
 }

@@ -69,6 +69,8 @@ pub(in crate::store) async fn gather(upkeep: &Upkeep, layout: &Arc<Layout>, prog
         return false;
     }
     let Gathered { sources, keys } = pull_all(upkeep, layout, &mut puller, progress).await;
+    // Reads may have written lost values back to this node. The old owners are about to delete their copies.
+    mend::mend(upkeep, upkeep.owner.engine.damaged()).await;
     // If this node is full, the proposer completes the change without giving it more segments.
     let kept = puller.is_complete() && upkeep.owner.keep_pulled().await.is_ok();
     if kept && !sources.is_empty() {

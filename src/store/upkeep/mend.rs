@@ -2,14 +2,17 @@
 //!
 //! The engine checks each value that it reads. It still knows the version of a damaged one, so one good copy is enough.
 //! Until then, the value is [lost](crate::core::record::Record::lost) here, and reads get it from the other owners.
+//!
+//! The good copy may also be this node's own: a read error may pass, and the kernel's cache may have what a scrub
+//! didn't find on the disk.
 
 use super::Upkeep;
 use super::handoff::PAGE_TIMEOUT;
-use crate::core::record::Version;
+use crate::core::record::{Record, Version};
 use crate::core::request::question::{Answer, Ask, Question};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::Liveness;
-use crate::core::ring::token::Slot;
+use crate::core::ring::token::{Epoch, Slot};
 use crate::replica::SnapshotPage;
 use crate::store::error::StoreError;
 use bytes::Bytes;
@@ -40,7 +43,7 @@ pub(super) async fn run(upkeep: &Upkeep) {
         took = began.elapsed();
         if mended > 0 {
             let s = if mended == 1 { "" } else { "s" };
-            news!("copied {mended} damaged value{s} from other owners");
+            news!("replaced {mended} damaged value{s} with a good copy");
             // Damage seldom comes alone.
             upkeep.scrubber.begin_soon();
         }
@@ -62,8 +65,7 @@ pub(super) async fn mend(upkeep: &Upkeep, damaged: Vec<(Slot, Bytes)>) -> (u64, 
     let (mut mended, mut left) = (0, Vec::new());
     for some in damaged.chunks(AT_ONCE) {
         let Some(layout) = upkeep.ring.location().layout() else { break };
-        let copied =
-            join_all(some.iter().map(|(slot, key)| copy(upkeep, &layout, *slot, key, Version::ABSENT))).await;
+        let copied = join_all(some.iter().map(|(slot, key)| mend_one(upkeep, &layout, *slot, key))).await;
         mended += copied.iter().filter(|copied| **copied == Copied::Mended).count() as u64;
         let is_left = |(_, copied): &(_, &Copied)| matches!(copied, Copied::NoGoodCopy | Copied::Unanswered);
         left.extend(some.iter().zip(&copied).filter(is_left).map(|(it, _)| it.clone()));
@@ -109,6 +111,18 @@ enum Copied {
     Unanswered,
 }
 
+/// Stores this node's own copy again if it can be read now, or else that of another owner.
+async fn mend_one(upkeep: &Upkeep, layout: &Layout, slot: Slot, key: &Bytes) -> Copied {
+    if layout.slot(upkeep.ring.me, slot.segment) != Some(slot) {
+        return Copied::Unneeded;
+    }
+    let wanted = key.clone();
+    match upkeep.owner.with_replica(move |replica| Ok(replica.engine().get(slot, &wanted)?)).await {
+        Ok(Some(own)) if !own.is_lost() => store(upkeep, layout.epoch, slot, key, own).await,
+        _ => copy(upkeep, layout, slot, key, Version::ABSENT).await,
+    }
+}
+
 /// Asks one owner after the other for a key, until this node has a good value of at least this version.
 async fn copy(upkeep: &Upkeep, layout: &Layout, slot: Slot, key: &Bytes, version: Version) -> Copied {
     let (me, epoch, mut result) = (upkeep.ring.me, layout.epoch, Copied::NoGoodCopy);
@@ -125,18 +139,27 @@ async fn copy(upkeep: &Upkeep, layout: &Layout, slot: Slot, key: &Bytes, version
         let Some(record) = record.filter(|record| !record.is_lost() && record.version >= version) else {
             continue;
         };
-        let (page, key) =
-            (SnapshotPage { records: vec![(key.clone(), record)], next: None, clock: 0 }, key.clone());
-        let merged = upkeep.owner.with_replica(move |replica| {
-            let is_new = replica.absorb(epoch, slot, page)? > 0;
-            let is_lost = replica.engine().get(slot, &key)?.is_some_and(|record| record.is_lost());
-            Ok((!is_lost).then_some(if is_new { Copied::Mended } else { Copied::Unneeded }))
-        });
-        match merged.await {
-            Ok(Some(copied)) => return copied,
-            Ok(None) => {}
-            Err(_full_or_newer_layout) => result = Copied::Unanswered,
+        match store(upkeep, epoch, slot, key, record).await {
+            Copied::NoGoodCopy => {}
+            Copied::Unanswered => result = Copied::Unanswered,
+            copied => return copied,
         }
     }
     result
+}
+
+/// Merges a copy that was read at this epoch. It is no good one if it is older than the damaged value.
+async fn store(upkeep: &Upkeep, epoch: Epoch, slot: Slot, key: &Bytes, record: Record) -> Copied {
+    let key = key.clone();
+    let page = SnapshotPage { records: vec![(key.clone(), record)], next: None, clock: 0 };
+    let merged = upkeep.owner.with_replica(move |replica| {
+        let is_new = replica.absorb(epoch, slot, page)? > 0;
+        Ok(match replica.engine().get(slot, &key)? {
+            Some(own) if own.is_lost() => Copied::NoGoodCopy,
+            _ if is_new => Copied::Mended,
+            _ => Copied::Unneeded,
+        })
+    });
+    // The disk is full, or the layout has changed.
+    merged.await.unwrap_or(Copied::Unanswered)
 }

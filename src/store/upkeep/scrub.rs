@@ -158,6 +158,8 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
         let before = upkeep.values_mended.load(Ordering::Relaxed);
         if number == 0 {
             mend_state(upkeep).await;
+            let files = upkeep.owner.with_replica(|replica| Ok(replica.engine().mend_files()?)).await?;
+            upkeep.values_mended.fetch_add(files, Ordering::Relaxed);
         }
         let (bytes, left) = scrub_segment(upkeep, Segment(number as u16), rate).await?;
         let mended = upkeep.values_mended.load(Ordering::Relaxed);

@@ -275,10 +275,15 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The keys whose values are [lost](Record::lost), as far as reads have found out. A copy from another owner
-    /// replaces them.
+    /// The keys whose values are [lost](Record::lost), as far as reads have found out. A key stays listed until an
+    /// [owner's](Sender::Owner) copy or a write replaces it, even if it can be read again.
     fn damaged(&self) -> Vec<(Slot, Bytes)> {
         Vec::new()
+    }
+
+    /// Whether values may read as lost only because of a recent read error, which may still pass.
+    fn may_recover(&self) -> bool {
+        false
     }
 
     /// Reads all that is stored for a segment, to find damage. Lists [damaged](Engine::damaged) values, and fails with
@@ -286,6 +291,11 @@ pub trait Engine: Send + Sync + 'static {
     /// and ends early if that returns `false`.
     fn scrub(&self, _segment: Segment, _goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
         Ok(())
+    }
+
+    /// Writes those of its files again that are damaged, and whose content it has in memory. Returns how many.
+    fn mend_files(&self) -> Result<u64, StorageError> {
+        Ok(0)
     }
 
     /// Whether it found at its start that values are missing. A [scrub](Engine::scrub) finds out which.
@@ -410,8 +420,16 @@ impl Engine for Arc<dyn Engine> {
         (**self).damaged()
     }
 
+    fn may_recover(&self) -> bool {
+        (**self).may_recover()
+    }
+
     fn scrub(&self, segment: Segment, goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
         (**self).scrub(segment, goes_on)
+    }
+
+    fn mend_files(&self) -> Result<u64, StorageError> {
+        (**self).mend_files()
     }
 
     fn misses_values(&self) -> bool {

@@ -7,7 +7,7 @@ use crate::replica::digest::Fingerprints;
 use crate::replica::engine::{Engine, StorageError};
 use crate::replica::handoff::Wanted;
 use crate::request::question::{Answer, Direction, PROBE_BYTES, ScanPage, Stretch, prefix_end};
-use crate::ring::layout::Layout;
+use crate::ring::layout::{Layout, Phase};
 use crate::ring::token::{Epoch, Segment, Slot, Token};
 use bytes::Bytes;
 use std::ops::Bound;
@@ -139,6 +139,26 @@ impl<E: Engine> Replica<E> {
     /// A [snapshot](Replica::snapshot) page without the records that the other node holds already. It may be empty
     /// without being the last one.
     pub fn page_for(
+        &self,
+        epoch: Epoch,
+        wanted: &Wanted,
+        after: Option<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<SnapshotPage, Refusal> {
+        let (page, segment) = (self.wanted_page(epoch, wanted, after, max_bytes)?, wanted.segment);
+        // After the handoff, this node would delete a value that may be whole. That value needn't be in the page: a read
+        // may have written it back to the other node as a lost one.
+        let layout = self.layout();
+        let gives = layout.phase == Phase::Dual && layout.next_owners(segment).all(|id| id != self.me);
+        let is_damaged = || self.engine.damaged().iter().any(|(slot, _)| slot.segment == segment);
+        if gives && self.engine.may_recover() && is_damaged() {
+            let what = format!("the disk fails to read a value of segment {segment}, which may still pass");
+            return Err(StorageError::DamagedValue { what }.into());
+        }
+        Ok(page)
+    }
+
+    fn wanted_page(
         &self,
         epoch: Epoch,
         wanted: &Wanted,

@@ -1,5 +1,6 @@
 //! Reads the blocks of a table one after the other, without its index, and skips what is damaged.
 
+use super::sectors;
 use lsm_tree::coding::Decode;
 use lsm_tree::file::MAGIC_BYTES;
 use lsm_tree::table::block::decoder::ParsedItem;
@@ -7,11 +8,10 @@ use lsm_tree::table::block::{BlockType, Header};
 use lsm_tree::table::{Block, DataBlock};
 use lsm_tree::{CompressionType, InternalValue};
 use std::cell::Cell;
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::path::PathBuf;
 
-/// After damage, the next block is searched in pieces of this size. A bad sector costs no more than that.
+/// After damage, the next block is searched in pieces of this size.
 const SEARCHED: usize = 4096;
 
 /// A table counts as compressed if one of its first blocks is. A single one may keep its size by chance.
@@ -39,15 +39,10 @@ impl<'a> Blocks<'a> {
         Blocks { at: 0, ..blocks }
     }
 
-    fn read(&self, at: u64, bytes: usize) -> Option<Vec<u8>> {
-        let mut read = vec![0; bytes.min(self.length.saturating_sub(at) as usize)];
-        File::open(&self.path).and_then(|file| file.read_exact_at(&mut read, at)).ok().map(|()| read)
-    }
-
     /// Finds the next block with a right header, and moves to its end. Returns where it begins.
     fn next_header(&mut self) -> Option<(u64, Header)> {
         while self.at < self.length {
-            let (start, piece) = (self.at, self.read(self.at, SEARCHED).unwrap_or_default());
+            let (start, piece) = (self.at, sectors::read(&self.path, self.at, SEARCHED));
             if let Ok(header) = Header::decode_from(&mut &*piece) {
                 self.at += (Header::serialized_len() + header.data_length as usize) as u64;
                 return Some((start, header));
@@ -65,7 +60,7 @@ impl<'a> Blocks<'a> {
             let found = self.next_header();
             // The index follows the last block with data.
             let data = found.filter(|(_, header)| header.block_type == BlockType::Data);
-            let block = data.and_then(|(start, _)| self.read(start, (self.at - start) as usize));
+            let block = data.map(|(start, _)| sectors::read(&self.path, start, (self.at - start) as usize));
             let block = block.and_then(|bytes| Block::from_reader(&mut &*bytes, self.compression).ok());
             if data.is_some() && block.is_none() {
                 continue;

@@ -5,7 +5,7 @@ use super::*;
 /// A change of a file.
 type Damage = fn(&Path);
 
-fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+pub(super) fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();
     change(&mut bytes);
     fs::write(path, bytes).unwrap();
@@ -141,52 +141,51 @@ fn a_damaged_value_is_replaced_by_a_copy_of_another_owner() {
 }
 
 #[test]
-fn a_damaged_table_costs_only_its_segments_but_these_wholly() {
-    let slots: Vec<Slot> = (0..8).map(|segment| Slot { segment: Segment(segment), acquired: 1 }).collect();
-    let everywhere =
-        |key, hlc, bytes| Vec::from_iter(slots.iter().map(|&slot| Entry { slot, ..large(key, hlc, bytes) }));
-    for damaged in [0, 3, 7] {
-        let (engine, folder) = fresh();
-        let store = |entries: Vec<Entry>| {
-            engine.merge(&entries).unwrap();
-            engine.data.seal_with_journal().unwrap();
-            engine.data.wait_for_flushes().unwrap();
-        };
-        // Large values are most of their file. Otherwise the cleaner could move them to the journal's end.
-        store((0..800).flat_map(|key| everywhere(key, 1, if key < 16 { 50_000 } else { 100 })).collect());
-        // Each table gets a few blocks, and a newer one has a record of each segment.
-        engine.data.records.tree.rewrite(1).unwrap();
-        store(everywhere(0, 2, 5000));
-        engine.merge(&everywhere(1, 3, 5000)).unwrap();
-        engine.sync().unwrap();
-        let mut tables = folder::names(&folder.path().join("tree/tables")).unwrap();
-        tables.sort_by_key(|name| name.parse::<u64>().unwrap());
-        let segments = |name: &&String| engine.data.records.tree.segments_of(name.parse().unwrap());
-        let table =
-            tables.iter().find(|name| segments(name) == Some(Segment(damaged)..=Segment(damaged))).unwrap();
-        let before: Vec<_> = slots.iter().map(|slot| all(&engine, *slot, 1 << 20)).collect();
-        FLIP(&folder.path().join("tree/tables").join(table));
-        assert!(is_corrupt(engine.data.records.tree.check_tables(Segment(damaged), &mut |_| true)));
-        drop(engine);
-        assert!(is_corrupt(DiskEngine::reopen(folder.path())));
-
-        let of_the_node = Lost { epoch: 7, slots: slots.iter().copied().collect() };
-        let engine = DiskEngine::give_up(folder.path(), &of_the_node).unwrap();
-        let lost = slots[usize::from(damaged)];
-        assert_eq!(engine.lost(), Lost { epoch: 7, slots: [lost].into() });
-        for (slot, mut records) in slots.iter().zip(before) {
-            // The lost slot keeps only the write that is still in the journal.
-            records.retain(|(_, record)| *slot != lost || record.version.hlc == 3);
-            assert_eq!(all(&engine, *slot, 1 << 20), records);
-            assert_eq!(engine.stats(*slot), counted(&engine, *slot));
-            engine.scrub(slot.segment, &mut |_| true).unwrap();
-            engine.drop_slot(*slot).unwrap();
-        }
-        assert!(engine.data.records.counts().files.values().all(|usage| usage.live == 0));
-        drop(engine);
-        // All other records of that segment are still in the damaged files.
-        assert!(DiskEngine::salvage(folder.path()).unwrap().keys > 700);
+fn a_value_that_was_locked_while_it_could_not_be_read_comes_back_with_its_lock() {
+    let folder = tempfile::tempdir().unwrap();
+    let (engine, whole) = (without_threads(folder.path()), large(1, 1, 5000));
+    engine.merge(&[whole.clone(), large(2, 1, 50_000)]).unwrap();
+    FLIP(&folder.path().join(FIRST));
+    let [first, second] = [8, 9].map(|hlc| Version { hlc, node: 1 });
+    let of_another = whole.record.clone().lost().with_lock(Some(second));
+    for (record, sender) in [(Record::lock(first), Sender::Coordinator), (of_another, Sender::Owner)] {
+        assert_eq!(engine.merge(&[Entry { record, sender, ..whole.clone() }]).unwrap(), [Merged::Newer]);
     }
+    FLIP(&folder.path().join(FIRST));
+    let check = |engine: &DiskEngine| {
+        assert_eq!(engine.get(slot(1), b"1").unwrap(), Some(whole.record.clone().with_lock(Some(second))));
+        assert_eq!(engine.stats(slot(1)), counted(engine, slot(1)));
+    };
+    check(&engine);
+    drop(engine);
+    let engine = open(folder.path()).unwrap();
+    check(&engine);
+    engine.merge(&[large(2, 2, 1)]).unwrap();
+    engine.data.seal_with_journal().unwrap();
+    until("the cleaner moves it", || !folder.path().join(FIRST).exists());
+    check(&engine);
+}
+
+#[test]
+fn files_whose_content_is_in_memory_are_written_again() {
+    let (folder, lost) = (stored(), Lost { epoch: 7, slots: [slot(1)].into() });
+    drop(given_up(folder.path(), &lost));
+    let engine = without_threads(folder.path());
+    engine.merge(&[large(1, 1, 10)]).unwrap();
+    for file in ["tree/current", "synced", "lost/slots.blob", FIRST] {
+        DELETE(&folder.path().join(file));
+    }
+    assert_eq!([engine.mend_files().unwrap(), engine.mend_files().unwrap()], [4, 0]);
+    engine.data.records.flush().unwrap();
+    drop(engine);
+    let engine = DiskEngine::reopen(folder.path()).unwrap();
+    assert_eq!((engine.lost(), engine.stats(slot(1)).keys), (lost, 1));
+}
+
+/// Gives up an engine of which nothing can be kept.
+fn given_up(folder: &Path, all: &Lost) -> DiskEngine {
+    DELETE(&folder.join("tree/current"));
+    DiskEngine::give_up(folder, Some(all)).unwrap().unwrap()
 }
 
 #[test]
@@ -194,7 +193,7 @@ fn an_engine_that_was_given_up_is_empty_and_remembers_what_it_has_lost() {
     let folder = stored();
     let written = DiskEngine::reopen(folder.path()).unwrap().batches().written;
     let lost = Lost { epoch: 7, slots: [slot(1), slot(2)].into() };
-    let engine = DiskEngine::give_up(folder.path(), &lost).unwrap();
+    let engine = given_up(folder.path(), &lost);
     assert_eq!((engine.lost(), engine.slots()), (lost, vec![]));
     assert!(engine.batches().written > written);
     engine.healed(&[slot(2)]).unwrap();
@@ -209,7 +208,7 @@ fn an_engine_that_was_given_up_is_empty_and_remembers_what_it_has_lost() {
 #[test]
 fn an_engine_without_its_list_of_lost_slots_is_damaged() {
     let folder = stored();
-    drop(DiskEngine::give_up(folder.path(), &Lost { epoch: 7, slots: [slot(1)].into() }).unwrap());
+    drop(given_up(folder.path(), &Lost { epoch: 7, slots: [slot(1)].into() }));
     DELETE(&folder.path().join("lost/slots.blob"));
     assert!(is_corrupt(DiskEngine::reopen(folder.path())));
     fs::remove_dir_all(folder.path().join("lost")).unwrap();
@@ -219,7 +218,7 @@ fn an_engine_without_its_list_of_lost_slots_is_damaged() {
 #[test]
 fn a_replacement_that_was_interrupted_is_finished() {
     let (folder, lost) = (stored(), Lost { epoch: 7, slots: [slot(1)].into() });
-    drop(DiskEngine::give_up(folder.path(), &lost).unwrap());
+    drop(given_up(folder.path(), &lost));
     fs::rename(folder.path(), folder.path().with_extension("new")).unwrap();
     assert_eq!(DiskEngine::reopen(folder.path()).unwrap().lost(), lost);
 }
@@ -275,7 +274,7 @@ fn a_salvage_names_lost_keys_and_goes_on_after_a_damaged_frame() {
 #[test]
 fn a_salvage_of_an_engine_that_heals_reads_the_damaged_one_too() {
     let folder = stored();
-    let engine = DiskEngine::give_up(folder.path(), &Lost { epoch: 7, slots: [slot(1)].into() }).unwrap();
+    let engine = given_up(folder.path(), &Lost { epoch: 7, slots: [slot(1)].into() });
     engine.merge(&[large(5000, 5000, 10)]).unwrap();
     drop(engine);
     assert_eq!(salvaged(folder.path()).keys, 2021);

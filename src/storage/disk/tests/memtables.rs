@@ -4,11 +4,6 @@ use super::*;
 use crate::core::mutants::plant;
 use lsm_tree::{InternalValue, ValueType};
 
-/// Opens an engine without its threads. So the test decides when a memtable is flushed.
-fn without_threads(folder: &Path) -> DiskEngine {
-    DiskEngine::new(open::open(folder, false, Some(0)).unwrap(), |data| Ok(Workers::none(data))).unwrap()
-}
-
 /// A random write or lock. Most have a stamp near `now`, so that some win and some lose.
 fn some_entry(rng: &mut StdRng, now: u64) -> Entry {
     let hlc = now - rng.random_range(0..6);

@@ -98,6 +98,20 @@ pub fn without_value(encoded: &[u8], value: &[u8], pointer: &[u8]) -> Vec<u8> {
     record
 }
 
+/// An encoded record with another lock, which is newer than the record. Its value may be kept apart.
+pub fn with_lock(encoded: &[u8], promised: Option<Version>) -> Result<Vec<u8>, StorageError> {
+    let was_locked = parse(encoded)?.promised.is_some();
+    let (start, rest) = encoded.split_at(FLAGS_AT + 1);
+    let mut record = start.to_vec();
+    record[FLAGS_AT] &= !HAS_LOCK;
+    if let Some(version) = promised {
+        record[FLAGS_AT] |= HAS_LOCK;
+        put_version(version, &mut record);
+    }
+    record.extend_from_slice(if was_locked { take_version(rest)?.1 } else { rest });
+    Ok(record)
+}
+
 fn put_version(version: Version, out: &mut Vec<u8>) {
     out.extend_from_slice(&version.hlc.to_be_bytes());
     out.extend_from_slice(&version.node.to_be_bytes());
