@@ -400,7 +400,29 @@ impl Disk {
         self.change(|disk| disk.change_names(parent, vec![(name.to_owned(), None)]))
     }
 
-    /// Renames within one folder. No code under test moves files between folders.
+    /// Gives a file another name.
+    pub(crate) fn link(&mut self, file: u64, parent: u64, name: &OsStr) -> Done<()> {
+        self.change(|disk| disk.change_names(parent, vec![(name.to_owned(), Some(file))]))
+    }
+
+    /// Moves a name to another folder. That is atomic, and durable at once: before all changes that are not synced.
+    pub(crate) fn relocate(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Done<()> {
+        let number = self.find(from.0, from.1)?;
+        self.change(|disk| {
+            for ((folder, name), target) in [(from, None), (to, Some(number))] {
+                let Some(Node::Folder { now, durable, unsynced }) = disk.nodes.get_mut(&folder) else {
+                    return Err(Errno::ENOTDIR);
+                };
+                unsynced.iter_mut().for_each(|names| names.retain(|(other, _)| other != name));
+                let names = vec![(name.to_owned(), target)];
+                rename(now, &names);
+                rename(durable, &names);
+            }
+            Ok(())
+        })
+    }
+
+    /// Renames within one folder.
     pub(crate) fn rename(&mut self, folder: u64, from: &OsStr, to: &OsStr) -> Done<()> {
         let number = self.find(folder, from)?;
         let names = vec![(from.to_owned(), None), (to.to_owned(), Some(number))];

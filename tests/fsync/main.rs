@@ -14,6 +14,7 @@
 
 mod disk;
 mod facts;
+mod healing;
 mod mount;
 mod records;
 
@@ -153,6 +154,11 @@ fn engine_frees_no_space_that_a_power_cut_makes_needed_again() {
 #[test]
 fn engine_opens_after_an_interrupted_creation() {
     holds(records::creation, 48);
+}
+
+#[test]
+fn damaged_block_costs_only_its_segments_wherever_the_power_is_cut() {
+    holds(healing::damaged_block, 24);
 }
 
 #[test]

@@ -274,10 +274,17 @@ impl Filesystem for Fuse {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let plain = parent == newparent && flags.is_empty();
-        let done =
-            if plain { self.0.state().disk.rename(parent.0, name, newname) } else { Err(Errno::EXDEV) };
+        let done = match (flags.is_empty(), parent == newparent) {
+            (false, _) => Err(Errno::EXDEV),
+            (true, true) => self.0.state().disk.rename(parent.0, name, newname),
+            (true, false) => self.0.state().disk.relocate((parent.0, name), (newparent.0, newname)),
+        };
         answer(done, reply);
+    }
+
+    fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        let linked = self.0.state().disk.link(ino.0, newparent.0, newname);
+        self.entry(req, linked.map(|()| ino.0), reply);
     }
 
     fn open(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
