@@ -133,6 +133,7 @@ fn peer_seeds(ring: &Layout) -> Vec<Seed> {
         suspected: Some(1),
         written: 9,
         clock_ms: None,
+        time_bound_ms: None,
         full: true,
         users: Some(pb::Users { revision: 1, users: vec![user] }),
     };
@@ -171,6 +172,7 @@ fn peer_seeds(ring: &Layout) -> Vec<Seed> {
         known_generation: 2,
         known_written: 9,
         clock_ms: Some(1),
+        time_bound_ms: Some(1),
         announcement: None,
     };
     let all = [

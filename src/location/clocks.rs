@@ -138,10 +138,14 @@ impl Location {
         &self.shared.clocks
     }
 
-    /// Takes in the wall clock of another node, if it is a member.
-    pub(super) fn hear_clock(&self, layout: &Layout, node: NodeId, clock_ms: u64) {
+    /// Takes in the wall clock of another node and its [bound](Location::time_bound_ms), if it is a member.
+    pub(super) fn hear_clock(&self, layout: &Layout, node: NodeId, clock_ms: u64, bound_ms: Option<u64>) {
         if node != self.me() && layout.is_member(node) {
-            self.clocks().wall().heard(node, clock_ms, steady());
+            let mut wall = self.clocks().wall();
+            wall.heard(node, clock_ms, steady());
+            if let Some(bound_ms) = bound_ms {
+                wall.heard_bound(bound_ms, steady());
+            }
         }
     }
 
@@ -153,15 +157,25 @@ impl Location {
     ) {
         for answer in answers {
             if let (Ok(id), Some(clock_ms)) = (convert::node_id(&answer.node_id), answer.clock_ms) {
-                self.hear_clock(layout, id, clock_ms);
+                self.hear_clock(layout, id, clock_ms, answer.time_bound_ms);
             }
         }
     }
 
     /// The ring's time, as far as this node knows it.
     pub(crate) fn ring_time(&self) -> Time {
-        let alone = self.layout().is_some_and(|layout| layout.ids().all(|id| id == self.me()));
+        let alone = self.is_only_member();
         self.clocks().wall().time(wall_ms(), steady(), alone)
+    }
+
+    /// The lower bound of the ring's time that this node sends with its wall clock.
+    pub(super) fn time_bound_ms(&self) -> Option<u64> {
+        let alone = self.is_only_member();
+        self.clocks().wall().bound_ms(wall_ms(), steady(), alone)
+    }
+
+    fn is_only_member(&self) -> bool {
+        self.layout().is_some_and(|layout| layout.ids().all(|id| id == self.me()))
     }
 
     /// Whether the ring's time is known here.

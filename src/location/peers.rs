@@ -192,7 +192,19 @@ impl Peers {
     }
 
     /// Sends a packet of the failure detector. Returns the other node's epoch.
+    #[deprecated(note = "use `send_packet`")]
     pub async fn gossip(&self, sender: Sender, packet: Packet) -> Result<Epoch, Status> {
+        self.send_packet(sender, packet, None).await
+    }
+
+    /// Sends a packet of the failure detector, with this node's wall clock and its lower bound of the ring's time.
+    /// Returns the other node's epoch.
+    pub async fn send_packet(
+        &self,
+        sender: Sender,
+        packet: Packet,
+        time_bound_ms: Option<u64>,
+    ) -> Result<Epoch, Status> {
         let gossip = GossipRequest {
             from: id_bytes(sender.me.0),
             ring_id: id_bytes(sender.ring.0),
@@ -203,6 +215,7 @@ impl Peers {
             packets: vec![packet.bytes],
             suspected: packet.suspected.map(u32::from),
             clock_ms: Some(wall_ms()),
+            time_bound_ms,
             ..Default::default()
         };
         let mut client = self.client(&packet.address);

@@ -244,6 +244,42 @@ fn expired_value_does_not_return_after_a_restart_with_earlier_clocks() {
     assert!(rig.wait(client.get("a")).unwrap().is_none());
 }
 
+#[test]
+fn node_that_returns_beside_one_slow_clock_knows_what_has_expired_meanwhile() {
+    let rig = Rig::new();
+    let Some(clocks) = Clocks::new(&rig) else { return };
+    let mut nodes = clocks.ring(&[0, 0, -600]);
+    let at = addresses(&nodes);
+    let status = |node: usize, request: &str| ask(&at[node], request, &[], b"").ok().map(|it| it.status);
+    let get = "GET /v1/kv/a?local=true";
+    assert_eq!(status(0, "PUT /v1/kv/a?ttl=3s&consistency=all"), Some(204));
+    nodes[1].kill();
+    until("it expires", || [0, 2].iter().all(|node| status(*node, get) == Some(404)).then_some(()));
+    nodes[0].kill();
+    nodes[1] = clocks.node("2", &at[1], 0, &[]);
+    assert_eq!(until("it answers", || status(1, get).filter(|status| *status < 500)), 404);
+}
+
+#[test]
+fn cache_of_a_node_with_a_slow_clock_returns_nothing_that_has_expired() {
+    let rig = Rig::new();
+    let Some(clocks) = Clocks::new(&rig) else { return };
+    let mut nodes = clocks.ring(&[0, 0]);
+    nodes.push(clocks.node(
+        "3",
+        &rig.any_port(),
+        -600,
+        &["--peer", &nodes[0].address(), "--cache-ttl", "1h"],
+    ));
+    rig.settled(&nodes);
+    let key = key_of(&rig, &nodes, &nodes[0].address());
+    let status = |method: &str, query: &str| {
+        ask(&nodes[2].address(), &format!("{method} /v1/kv/{key}?{query}"), &[], b"").unwrap().status
+    };
+    assert_eq!(status("PUT", "ttl=1s&consistency=all"), 204);
+    until("it expires", || (status("GET", "consistency=one") == 404).then_some(()));
+}
+
 /// Restarts all nodes with these options.
 fn again<'r>(rig: &'r Rig, nodes: Vec<Node<'r>>, options: &[&str]) -> Vec<Node<'r>> {
     let places: Vec<_> = nodes.iter().map(|node| (node.name().to_owned(), node.address())).collect();

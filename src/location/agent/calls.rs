@@ -74,7 +74,8 @@ impl Agent {
         for packet in errands.packets {
             let (location, to, address) = (self.location.clone(), packet.to, packet.address.clone());
             tokio::spawn(async move {
-                let answer = location.shared.peers.gossip(sender, packet).await;
+                let answer =
+                    location.shared.peers.send_packet(sender, packet, location.time_bound_ms()).await;
                 let input = match answer.map_err(|status| status.code()) {
                     Ok(epoch) => Event::Met(to, epoch).into(),
                     Err(tonic::Code::AlreadyExists) => Event::Outlived(sender.generation).into(),

@@ -78,6 +78,7 @@ impl LocationPeerService for Service {
             known_generation: asks.and_then(|id| members.seen.get(&id)).map_or(0, |seen| seen.generation),
             known_written: asks.and_then(|id| shared.written().get(&id).copied()).unwrap_or_default(),
             clock_ms: Some(wall_ms()),
+            time_bound_ms: self.location.time_bound_ms(),
             announcement: self.announced(shared.me),
         }))
     }
@@ -114,7 +115,7 @@ impl LocationPeerService for Service {
             return Err(Status::already_exists(format!("a later generation of node {from:.8} is known")));
         }
         if let Some(clock_ms) = request.clock_ms {
-            self.location.hear_clock(&layout, from, clock_ms);
+            self.location.hear_clock(&layout, from, clock_ms, request.time_bound_ms);
         }
         // A member that has just restarted sends 0 until it knows how much of its data is durable.
         if request.written > 0 && layout.is_member(from) {

@@ -549,6 +549,9 @@ pub struct ProbeResponse {
     /// What the node announces; absent if it runs an older version.
     #[prost(message, optional, tag = "16")]
     pub announcement: ::core::option::Option<Announcement>,
+    /// See GossipRequest.time_bound_ms.
+    #[prost(uint64, optional, tag = "17")]
+    pub time_bound_ms: ::core::option::Option<u64>,
 }
 /// See LocationPeerService.Join.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -665,6 +668,10 @@ pub struct GossipRequest {
     /// The users for which an operator asked. The sender forwards this to the claimant.
     #[prost(message, optional, tag = "13")]
     pub users: ::core::option::Option<Users>,
+    /// With `clock_ms`: the ring's time is at least this, in milliseconds since 1970. Absent if the sender knows only its
+    /// own clock, or runs version 0.3.0 or older.
+    #[prost(uint64, optional, tag = "14")]
+    pub time_bound_ms: ::core::option::Option<u64>,
 }
 /// See LocationPeerService.Gossip.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
