@@ -234,6 +234,7 @@ fn marker(path: &Path) -> Result<Option<u32>, DataDirError> {
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => text.clear(),
+        Err(error) if super::medium::is_bad_sector(&error) => text.clear(),
         Err(source) => return Err(DataDirError::Unreadable { path: path.to_owned(), source }),
     }
     let number = text.lines().next().and_then(|line| line.strip_prefix(MARKER_TEXT));
