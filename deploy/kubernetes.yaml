@@ -53,7 +53,7 @@ metadata:
   name: thrifty
   annotations:
     # By this, the chart knows whether an upgrade restarts the pods.
-    checksum/pod: "653b641937c19b53fc17a0b8183e1d1486795979cf0f2bb48180fdfb2ba20613"
+    checksum/pod: "eb1fbd00ad3f32f7f076656f1897e3b9d6c11d1eb4062780e62b456d6312864f"
 spec:
   replicas: 3
   serviceName: thrifty
@@ -85,7 +85,7 @@ spec:
       terminationGracePeriodSeconds: 60
       containers:
         - name: thrifty
-          image: "localhost/thrifty:0.2.0"
+          image: "localhost/thrifty:0.4.0"
           ports:
             - { name: thrifty, containerPort: 9900 }
           envFrom:
