@@ -8,7 +8,15 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Some keys of {{ $labels.job }} can't be read or written
-          description: Too few of their owners are up. Start the missing nodes again with their data. `storectl status` lists them.
+          description: Too few of their owners are up and have good copies. `storectl doctor` says what to do.
+      # Without this, the alerts about copies would end when the last node fails.
+      - alert: ThriftyRingUnknown
+        expr: max by (job) (max_over_time(thrifty_segments[7d])) unless max by (job) (thrifty_segments)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: No member of {{ $labels.job }} answers, so the state of its keys is unknown
+          description: Start the nodes again with their data.
       # Nodes of thrifty are those targets that have had the metric thrifty_ready.
       - alert: ThriftyNodeDown
         expr: up == 0 and on (instance, job) max_over_time(thrifty_ready[7d])
@@ -16,21 +24,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The node {{ $labels.instance }} doesn't answer
-          description: Start it again with its data. After five minutes (`--remove-after`), the ring replaces its copies.
+          description: Start it again with its data. After five minutes (`--remove-after`), the ring replaces its copies if other nodes can take them.
       - alert: ThriftyNoNodeMayFail
         expr: min by (job) (thrifty_nodes_may_fail) == 0 and max by (job) (thrifty_segments_without_all_owners) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: The next failure of a node makes keys of {{ $labels.job }} unavailable
-          description: A member is missing. `storectl status` shows which one.
+          description: A node is missing, is down, heals, or its disk hangs. `storectl status` shows which one.
       - alert: ThriftyCopiesMissing
         expr: max by (job) (thrifty_segments_without_all_owners) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: Some keys of {{ $labels.job }} have fewer copies than they should
-          description: The ring has not replaced a missing member. This needs a majority of the members, and another node that can take over its keys.
+          description: The ring can't make them by itself, for example because it has too few nodes. `storectl doctor` says what to do.
       - alert: ThriftyValuesRefused
         expr: thrifty_refuses_values == 1
         for: 1m
@@ -52,12 +60,26 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} is slow
           description: One write in a hundred takes more than half a second to become durable.
+      - alert: ThriftyDiskHangs
+        expr: thrifty_disk_hangs == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The disk of {{ $labels.instance }} hangs
+          description: Its copies count in no quorum. Repair the disk, or replace the node.
       - alert: ThriftyDiskDamaged
         expr: thrifty_lost_segments > 0 or thrifty_scrub_found_values > 0 or increase(thrifty_mended_values_total[1h]) > 0
         labels: { severity: warning }
         annotations:
           summary: The node {{ $labels.instance }} has found damaged data
           description: It copies that data from other nodes by itself. Replace its disk soon.
+      - alert: ThriftyHealingStuck
+        expr: thrifty_healing_stuck == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The node {{ $labels.instance }} has lost data, and can't copy it from other nodes
+          description: Stop no other node. `storectl doctor` says what to do.
       - alert: ThriftyDamageStays
         expr: thrifty_damaged_values > 0 or (thrifty_lost_segments > 0 and changes(thrifty_lost_segments[30m]) == 0)
         for: 30m

@@ -24,7 +24,7 @@ tests:
           - exp_labels: { severity: warning, job: a, instance: "2" }
             exp_annotations:
               summary: The node 2 doesn't answer
-              description: Start it again with its data. After five minutes (`--remove-after`), the ring replaces its copies.
+              description: Start it again with its data. After five minutes (`--remove-after`), the ring replaces its copies if other nodes can take them.
       - { eval_time: 15m, alertname: ThriftyNoNodeMayFail }
       - eval_time: 25m
         alertname: ThriftyNoNodeMayFail
@@ -32,7 +32,7 @@ tests:
           - exp_labels: { severity: warning, job: a }
             exp_annotations:
               summary: The next failure of a node makes keys of a unavailable
-              description: A member is missing. `storectl status` shows which one.
+              description: A node is missing, is down, heals, or its disk hangs. `storectl status` shows which one.
       - { eval_time: 25m, alertname: ThriftyKeysUnavailable }
       - eval_time: 25m
         alertname: ThriftyClockWrong
@@ -41,3 +41,16 @@ tests:
             exp_annotations:
               summary: The clock of 1 differs from the others
               description: Values expire too early or too late there. Synchronize the clock.
+  - interval: 1m
+    input_series:
+      - { series: 'thrifty_segments{job="a", instance="1"}', values: 1024x4 stale }
+      - { series: 'thrifty_segments{job="a", instance="2"}', values: 1024x9 stale }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: ThriftyRingUnknown }
+      - eval_time: 12m
+        alertname: ThriftyRingUnknown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: a }
+            exp_annotations:
+              summary: No member of a answers, so the state of its keys is unknown
+              description: Start the nodes again with their data.

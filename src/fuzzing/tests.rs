@@ -122,6 +122,7 @@ fn peer_seeds(ring: &Layout) -> Vec<Seed> {
     let right = pb::Right { level: 2, prefix: "a".into() };
     let user = pb::User { name: "u".into(), rights: vec![right], token_hashes: vec![vec![7; 32].into()] };
     let gossip = pb::GossipRequest {
+        vitals: None,
         from: from.clone(),
         ring_id: ring_id.clone(),
         epoch: 5,

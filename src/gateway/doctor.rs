@@ -1,9 +1,13 @@
 //! Looks for what will cause trouble later, for `storectl doctor` and the web page.
 
-use super::json::{id, state, without_quorum};
+mod copies;
+
+pub use copies::shortage;
+
+use super::json::{disk_hangs, id, redundancy, state};
 use super::text::{counted, utc};
+use crate::core::ring::census::Census;
 use crate::core::ring::layout::{Kind, Layout};
-use crate::core::ring::node::NodeId;
 use crate::wire::location::{Disk, Health, NodeStatus, StatusResponse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -92,38 +96,21 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     let mut all = Examined { nodes, found: Vec::new() };
     let away = nodes.iter().filter(|node| node.clock_ms.is_none());
     let away = away.map(|node| {
+        let fate = copies::fate(node, status, layout).map(|fate| format!(". {fate}")).unwrap_or_default();
         format!(
-            "{} does not answer (it is {}): start it again, with --peer if it has a new address",
+            "{} does not answer (it is {}): start it again, with --peer if it has a new address{fate}",
             name(node),
             state(node)
         )
     });
     all.one(away.collect(), &format!("all nodes answer: {}", nodes.len()));
-    let mut weak = Vec::new();
-    let stuck = without_quorum(status, layout);
-    let healing = nodes.iter().filter_map(NodeStatus::disk).filter(|disk| disk.lost_segments > 0).count();
-    let all_answer = nodes.iter().all(|node| node.clock_ms.is_some());
-    // In a ring of two, one node that heals takes the quorum, too. But that ends by itself.
-    if stuck > 0 && healing == 1 && all_answer {
-        weak.push(format!("{stuck} of {} segments have no quorum until a node has healed", status.segments));
-    } else if stuck > 0 && healing > 1 && all_answer {
-        weak.push(format!(
-            "{stuck} of {} segments have no quorum, because several owners have lost their data: start one of the \
-             nodes that heal with --salvage",
-            status.segments
-        ));
-    } else if stuck > 0 {
-        weak.push(format!(
-            "{stuck} of {} segments have no quorum: bring their nodes back, or, if their data is \
-             lost, run `storectl remove ID --force`",
-            status.segments
-        ));
-    } else if status.may_lose == 0 {
+    let mut weak = Vec::from_iter(shortage(status, layout));
+    if status.may_lose == 0 && redundancy(status, layout).without_quorum == 0 {
         let why = "the next failure of a node makes some keys unavailable";
         let how = match (status.replicas, nodes.len()) {
             (1..3, _) => "restore a backup into a new ring with --replicas 3",
             (_, ..3) => "run at least three nodes",
-            _ => "bring all nodes back",
+            _ => "stop no other node",
         };
         weak.push(format!("{why}: {how}"));
     }
@@ -144,7 +131,10 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     let mixed = format!("the nodes run different versions ({}): upgrade the older ones", versions.join(", "));
     all.one(if versions.len() > 1 { vec![mixed] } else { Vec::new() }, "all nodes run the same version");
     if layout.kind == Kind::Store {
-        all.each("the disks are fast enough", |_, health| {
+        all.each("the disks are fast enough", |node, health| {
+            if disk_hangs(node) {
+                return Ok(Some("its disk hangs, so its copies count in no quorum".into()));
+            }
             let took = Duration::from_micros(health.sync_p99_us.ok_or(Unknown)?);
             let slow = "its disk is slow: one of 100 writes waited for";
             Ok((took > SLOW_SYNC).then(|| format!("{slow} {} ms or longer", took.as_millis())))
@@ -217,9 +207,8 @@ fn crowded(nodes: &[NodeStatus], layout: &Layout) -> Vec<String> {
     let problem = |there: Vec<&NodeStatus>| {
         let zones: BTreeSet<_> = there.iter().map(|node| node.zone.to_lowercase()).collect();
         let or = if alone || zones.len() == 1 { "" } else { ", or give all of this machine the same --zone" };
-        let gone: BTreeSet<NodeId> = there.iter().map(|node| id(node)).collect();
-        let loses = |segment| !has_quorum_without(layout, segment, &gone);
-        let lost = layout.segments.all().filter(|segment| loses(*segment)).count();
+        let lost =
+            Census::default().without(there.iter().map(|node| id(node))).redundancy(layout).without_quorum;
         let named: Vec<&str> = there.iter().map(|node| &*node.address).collect();
         (there.len() > 1 && lost > 0).then(|| {
             format!(
@@ -233,24 +222,15 @@ fn crowded(nodes: &[NodeStatus], layout: &Layout) -> Vec<String> {
     machines.into_values().filter_map(problem).collect()
 }
 
-fn has_quorum_without(
-    layout: &Layout,
-    segment: crate::core::ring::token::Segment,
-    gone: &BTreeSet<NodeId>,
-) -> bool {
-    let owners = layout.read_owners(segment);
-    let left = owners.iter().filter(|id| !gone.contains(id)).count();
-    left >= crate::core::request::quorum::majority(owners.len())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::core::ring::layout::{Member, Replicas, Standing};
-    use crate::core::ring::node::RingId;
+    use crate::core::ring::node::{NodeId, RingId};
     use crate::core::ring::protocol::Protocols;
     use crate::core::ring::token::SegmentCount;
     use crate::wire::convert::id_bytes;
+    use crate::wire::location::{NodeState, Vitals};
 
     const NOW_MS: u64 = 1_800_000_000_000;
 
@@ -306,6 +286,13 @@ mod tests {
             move |status: &mut StatusResponse| change(status.nodes[1].health.as_mut().unwrap())
         };
         check("does not answer", &|status| status.nodes[0].clock_ms = None);
+        check("no other node can take its copies", &|status| {
+            status.nodes[0].clock_ms = None;
+            status.nodes[0].set_state(NodeState::Down);
+        });
+        check("8 of 8 segments have fewer than 3 good copies: repair the disk", &|status| {
+            status.nodes[0].vitals = Some(Vitals { disk_hangs: true, ..Vitals::default() });
+        });
         check("next failure", &|status| status.may_lose = 0);
         check("off by -3.0 s", &|status| status.nodes[2].skew_ms = Some(-3_000));
         check("only 1024 files", &health(|health| health.most_files = 1024));

@@ -4,8 +4,8 @@
 pub mod groups;
 pub mod structures;
 
-use crate::core::request::quorum::{Consistency, all_meet};
 use crate::core::ring::announcement::Announcement;
+use crate::core::ring::census::Redundancy;
 use crate::core::ring::layout::{Layout, Phase, Standing, Table};
 use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::protocol::TRANSACTIONS;
@@ -29,10 +29,15 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
             "disk": n.disk().map(|disk| json!({
                 "lost_segments": disk.lost_segments, "damaged_values": disk.damaged_values,
                 "scrubbed_at_ms": disk.scrubbed_at_ms, "scrub_found": disk.scrub_found,
-                "scrubbed_segments": disk.scrubbed_segments,
+                "scrubbed_segments": disk.scrubbed_segments, "hangs": disk_hangs(n),
+            })),
+            "sent": n.sent.map(convert::sent).map(|sent| json!({
+                "keys": sent.keys, "all_keys": sent.all_keys, "bytes": sent.bytes, "all_bytes": sent.all_bytes,
+                "left_ms": sent.time_left().map(|left| left.as_millis() as u64),
             })),
         })
     };
+    let Redundancy { without_quorum, lacking, unknown, .. } = redundancy(status, layout);
     json!({
         "ring": status.ring,
         "ring_id": convert::ring_id(&status.ring_id).map(|id| id.to_string()).unwrap_or_default(),
@@ -41,7 +46,9 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
         "replicas": replicas(status.replicas),
         "segments": status.segments,
         "may_lose": status.may_lose,
-        "segments_without_quorum": without_quorum(status, layout),
+        "segments_without_quorum": without_quorum,
+        "segments_without_all_owners": lacking,
+        "nodes_unknown": unknown,
         "segments_with_too_few_owners": layout.short(),
         "moving": status.moving,
         "moving_least": status.moving_least,
@@ -176,25 +183,19 @@ fn replicas(number: u32) -> Value {
     if number == 0 { "all".into() } else { number.into() }
 }
 
-/// Whether a node has lost segments. It says how many, but not which, so counts of segments assume the worst.
+/// Whether a node has lost segments.
 pub fn is_healing(node: &NodeStatus) -> bool {
     node.disk().is_some_and(|disk| disk.lost_segments > 0)
 }
 
-/// The number of segments without a quorum of owners that answer. `may_lose` doesn't tell this: it is 0 in that case,
-/// but also when every segment just has its quorum.
-pub fn without_quorum(status: &StatusResponse, layout: &Layout) -> usize {
-    // The status has the clock of every node that has answered. A joining node may not be able to answer yet.
-    let is_silent = |node: &NodeStatus| node.clock_ms.is_none() && state(node) != "joining";
-    let without = |is_absent: &dyn Fn(&NodeStatus) -> bool| {
-        let absent: Vec<NodeId> = status.nodes.iter().filter(|node| is_absent(node)).map(id).collect();
-        let meets =
-            |segment| all_meet(&layout.owner_sets(segment), Consistency::Quorum, |id| !absent.contains(&id));
-        if absent.is_empty() { 0 } else { layout.segments.all().filter(|segment| !meets(*segment)).count() }
-    };
-    let lost = status.nodes.iter().filter_map(NodeStatus::disk).map(|disk| disk.lost_segments as usize);
-    let at_most = lost.fold(without(&is_silent), usize::saturating_add);
-    without(&|node| is_silent(node) || is_healing(node)).min(at_most)
+/// Whether the disk of a node hangs.
+pub fn disk_hangs(node: &NodeStatus) -> bool {
+    node.vitals.as_ref().is_some_and(|vitals| vitals.disk_hangs)
+}
+
+/// What the ring can spare, by this status.
+pub fn redundancy(status: &StatusResponse, layout: &Layout) -> Redundancy {
+    convert::census(&status.nodes).redundancy(layout)
 }
 
 /// Makes clock differences relative to the median of all known clocks. So the result doesn't depend on which node

@@ -38,7 +38,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use waiting::Waiting;
+use waiting::{Leaving, Waiting};
 
 /// How often the membership state machine gets the time.
 const TICK: Duration = Duration::from_millis(100);
@@ -139,6 +139,7 @@ pub fn start(
         progress: Default::default(),
         holdings: HoldingsSource(Arc::downgrade(&host)),
         fetches: Default::default(),
+        vitals: Default::default(),
         written: Default::default(),
         events,
         at_disk: Default::default(),
@@ -252,8 +253,8 @@ struct Agent {
     greeted: Instant,
     pulling: Option<AbortHandle>,
     gathering: Option<(Epoch, AbortHandle)>,
-    /// When this node was asked to leave.
-    leaving: Option<Instant>,
+    /// Set once this node was asked to leave.
+    leaving: Option<Leaving>,
     /// Set while this node wants to leave or to have another one removed.
     waiting: Option<Waiting>,
     /// The members that last reported that they have no space left.
@@ -481,7 +482,7 @@ impl Agent {
     }
 
     fn begin_to_leave(&mut self) {
-        self.leaving = Some(Instant::now());
+        self.leaving = Some(Leaving::new(self.location.shared.config.leave_timeout, self.now()));
         self.membership.leave();
         let is_up = |id: &NodeId| self.members.liveness(*id) != Liveness::Down;
         let others = self.membership.layout().ids().filter(|id| *id != self.state.id && is_up(id)).count();
@@ -519,14 +520,18 @@ impl Agent {
         self.report_liveness(&layout);
         resume::remember(&self.location, &mut self.state, &self.members.addresses).await;
         self.replace().await?;
-        if let Some(why) = self.gives_up_leaving() {
-            news!("stopping: {why}");
+        let census = self.location.census(&layout);
+        layout.ids().for_each(|id| self.membership.hear_vitals(id, census.vitals.get(&id).cloned()));
+        self.location.peers().set_vitals(self.location.vitals());
+        if let Some(why) = self.gives_up_leaving(census) {
+            tracing::warn!(target: "thrifty::news", "stopping: {why}");
             return Ok(Some(Departure::Stopped));
         }
         let outputs = self.decide(|m, now, view| m.tick(now, view));
         let departure = self.carry_out(outputs, None).await?;
         if departure.is_none() {
             self.explain_waiting();
+            self.log_handoff();
         }
         Ok(departure)
     }

@@ -26,12 +26,14 @@
 //! - [`state`]: what a node has to remember across restarts
 //! - [`access`]: what the sender of a request may do
 //! - `clocks`: the node's time, and the limit for stamps of other nodes
+//! - `census`: what the members say about their copies
 //! - [`pulse`]: status, liveness and readiness
 
 pub mod access;
 pub mod agent;
 mod agreed;
 mod announcements;
+mod census;
 #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store gives stamps"))]
 mod clocks;
 pub mod discovery;
@@ -56,7 +58,9 @@ pub use ownership::{Owner, OwnershipChanges};
 use crate::core::record::clock::ACCEPT_AHEAD;
 use crate::core::replica::collection::Found;
 use crate::core::ring::announcement::Announcements;
+use crate::core::ring::census::Vitals;
 use crate::core::ring::layout::Kind;
+use crate::core::ring::leave::{self, Sent};
 use crate::core::ring::transition::{Patience, RingChange};
 use crate::storage::{Batches, StorageError};
 use crate::wire::convert::Malformed;
@@ -66,7 +70,7 @@ pub(crate) use clocks::Clocks;
 use gossip::Members;
 use peers::Peers;
 use refusals::Refusals;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -117,6 +121,8 @@ pub struct LocationConfig {
     /// How long a leaving node waits until others have its segments. After that it stops and stays a member. A node
     /// with data in memory only waits as long as it takes, because it would lose the data. A node that keeps no data
     /// stops sooner if too many members are down.
+    ///
+    /// The default value stands for a minute without progress of the handoff. Any other value limits the whole leave.
     pub leave_timeout: Duration,
     /// How far ahead of this node's time the stamps of other nodes may be.
     pub accept_ahead: Duration,
@@ -143,7 +149,7 @@ impl Default for LocationConfig {
             known: None,
             replaces: None,
             patience: Patience::default(),
-            leave_timeout: Duration::from_secs(60),
+            leave_timeout: leave::WHILE_PROGRESSING,
             accept_ahead: ACCEPT_AHEAD,
             drain_for: Duration::ZERO,
             tls: None,
@@ -331,6 +337,18 @@ pub trait SegmentHost: Send + Sync + 'static {
         None
     }
 
+    /// The state of its copies. Must not block.
+    #[doc(hidden)]
+    fn vitals(&self) -> Vitals {
+        Vitals::default()
+    }
+
+    /// What it has sent to new owners, if it is leaving.
+    #[doc(hidden)]
+    fn sent(&self) -> Option<Sent> {
+        None
+    }
+
     /// How many batches it has written, if it keeps any data.
     fn batches(&self) -> Batches {
         Batches::default()
@@ -410,6 +428,8 @@ struct Shared {
     events: mpsc::Sender<agent::Input>,
     /// How many durable batches each member has written, as it last reported.
     written: Mutex<HashMap<NodeId, u64>>,
+    /// What the other members have last said about their copies.
+    vitals: Mutex<BTreeMap<NodeId, Vitals>>,
     /// Whether the agent waits for the disk.
     at_disk: AtomicBool,
     /// When this node was first asked to leave or stop.

@@ -3,6 +3,7 @@
 use super::gossip::Packet;
 use super::wall_ms;
 use crate::core::ring::announcement::Announcement;
+use crate::core::ring::census::Vitals;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::membership::Message;
 use crate::core::ring::node::{Address, Generation, NodeId, RingId};
@@ -18,6 +19,7 @@ use crate::wire::location::{
 };
 use crate::wire::status;
 use crate::wire::tls::Tls;
+use arc_swap::ArcSwapOption;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -38,6 +40,8 @@ const MAX_CONNECTIONS: usize = 8192;
 pub struct Peers {
     tls: Option<Tls>,
     channels: Mutex<HashMap<Address, Channel>>,
+    /// What gossip says of this node's copies. [`Sender`] is released, and can't get a field for it.
+    vitals: ArcSwapOption<Vitals>,
 }
 
 /// The result of a call.
@@ -79,7 +83,12 @@ fn malformed(error: impl std::fmt::Display) -> Status {
 impl Peers {
     /// Starts without connections.
     pub fn new(tls: Option<Tls>) -> Self {
-        Peers { tls, channels: Mutex::default() }
+        Peers { tls, channels: Mutex::default(), vitals: ArcSwapOption::empty() }
+    }
+
+    /// Sets what gossip says of this node's copies from now on.
+    pub(super) fn set_vitals(&self, vitals: Vitals) {
+        self.vitals.store(Some(vitals.into()));
     }
 
     /// The connection to an address.
@@ -120,6 +129,7 @@ impl Peers {
             generation: sender.generation,
             written: sender.written,
             full: sender.full,
+            vitals: self.vitals.load().as_deref().map(convert::vitals_to),
             ..Default::default()
         };
         let gossip = match message {
@@ -212,6 +222,7 @@ impl Peers {
             generation: sender.generation,
             written: sender.written,
             full: sender.full,
+            vitals: self.vitals.load().as_deref().map(convert::vitals_to),
             packets: vec![packet.bytes],
             suspected: packet.suspected.map(u32::from),
             clock_ms: Some(wall_ms()),

@@ -61,7 +61,19 @@ impl Location {
         let members = self.shared.members.load();
         // `Members::liveness` would count new members as up before gossip has reached them.
         let in_contact = |id| members.seen.get(&id).is_some_and(|seen| seen.liveness != Liveness::Down);
-        readiness(self.layout().as_deref(), self.me(), in_contact)
+        readiness(self.layout().as_deref(), self.me(), in_contact)?;
+        if self.vitals().heals() { Err(NotReady::NoRing) } else { Ok(()) }
+    }
+
+    /// Why this node is not ready, in words. [`NotReady`] is released, and has no variant of its own for healing.
+    #[cfg(feature = "store")]
+    pub(crate) fn why_not_ready(&self) -> Option<String> {
+        Some(match (self.readiness().err()?, self.vitals().lost.len()) {
+            (NotReady::NoRing, left @ 1..) => {
+                format!("this node heals: it still has to copy {left} of its segments")
+            }
+            (why, _) => why.to_string(),
+        })
     }
 
     /// Makes this node leave or stop. It reports at once that it is not ready. A member first keeps serving for

@@ -4,9 +4,9 @@
 //! except for the counters that it reads. Names and units follow the conventions of Prometheus.
 
 use crate::core::request::latency::{BUCKETS, upper_bound};
-use crate::core::request::quorum::{Consistency, all_meet};
+use crate::core::ring::census::Redundancy;
 use crate::core::ring::layout::{Layout, Phase};
-use crate::core::ring::node::{Liveness, NodeId};
+use crate::core::ring::node::Liveness;
 use crate::location::access::Access;
 use crate::location::{Holdings, Location, Progress, SegmentHost};
 use crate::store::Store;
@@ -14,7 +14,6 @@ use crate::store::counters::Timings;
 use crate::wire::group::GroupSummary;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -193,29 +192,27 @@ impl Metrics {
             ([("state", name)], count as f64)
         });
         self.gauges("members", "Members of the ring.", members);
-        let missing: BTreeSet<NodeId> =
-            layout.ids().filter(|id| location.liveness(*id) != Liveness::Up).collect();
+        let census = location.census(layout);
+        let Redundancy { may_lose, without_quorum, lacking, unknown, .. } = census.redundancy(layout);
+        self.gauge(
+            "members_unknown",
+            "Members whose state this node doesn't know. Their copies count as missing.",
+            unknown as f64,
+        );
         self.gauge(
             "nodes_may_fail",
             "How many more nodes may fail, in the worst case, before some keys have no quorum.",
-            layout.may_lose(|id| !missing.contains(&id)) as f64,
+            may_lose as f64,
         );
         self.gauge("segments", "Segments of which the ring consists.", layout.segments.get() as f64);
-        let (mut without_all, mut without_quorum) = (0, 0);
-        for segment in layout.segments.all().filter(|_| !missing.is_empty()) {
-            let sets = layout.owner_sets(segment);
-            let lacks = |consistency| !all_meet(&sets, consistency, |id| !missing.contains(&id));
-            without_all += u64::from(lacks(Consistency::All));
-            without_quorum += u64::from(lacks(Consistency::Quorum));
-        }
         self.gauge(
             "segments_without_all_owners",
-            "Segments of which an owner is not up.",
-            without_all as f64,
+            "Segments with fewer good copies than replicas: an owner is missing, is down, heals, or its disk hangs.",
+            lacking as f64,
         );
         self.gauge(
             "segments_without_quorum",
-            "Segments whose keys can't be written, because too few of their owners are up.",
+            "Segments whose keys can't be written, because too few of their copies are good.",
             without_quorum as f64,
         );
         let owned = layout.ids().zip(layout.shares()).find(|(id, _)| *id == location.me());
@@ -366,6 +363,17 @@ impl Metrics {
             "lost_segments",
             "Segments whose records were damaged, and that the node still has to copy from other owners.",
             disk.lost_segments as f64,
+        );
+        let vitals = store.vitals();
+        self.gauge(
+            "healing_stuck",
+            "Whether the node can't copy its lost segments without help.",
+            flag(vitals.is_stuck),
+        );
+        self.gauge(
+            "disk_hangs",
+            "Whether a write has waited for the disk for seconds.",
+            flag(vitals.disk_hangs),
         );
         self.gauge("damaged_values", "Values that are known to be damaged now.", disk.damaged_values as f64);
         self.counter(

@@ -44,7 +44,9 @@ pub(crate) mod watches;
 
 use crate::cache::CacheConfig;
 use crate::core::replica::collection::Found;
+use crate::core::ring::census::Vitals;
 use crate::core::ring::layout::Layout;
+use crate::core::ring::leave::Sent;
 use crate::core::ring::token::Epoch;
 use crate::core::ring::transition::RingChange;
 use crate::location::state::NodeState;
@@ -60,6 +62,7 @@ use peers::Peers;
 use requests::Requests;
 use ring::Ring;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -199,6 +202,21 @@ impl SegmentHost for Store {
             scrub_found: scrubs.found,
             scrubbed_segments: scrubs.done,
         })
+    }
+
+    fn vitals(&self) -> Vitals {
+        let Upkeep { healed, is_stuck, needs_collection, .. } = &*self.upkeep;
+        Vitals {
+            lost: Arc::new(self.owner.replica().map(|replica| replica.lost_segments()).unwrap_or_default()),
+            is_stuck: is_stuck.load(Ordering::Relaxed),
+            disk_hangs: self.owner.disk_hangs(),
+            needs_collection: needs_collection.load(Ordering::Relaxed),
+            steps: healed.steps.load(Ordering::Relaxed) + self.sent().map_or(0, |sent| sent.bytes),
+        }
+    }
+
+    fn sent(&self) -> Option<Sent> {
+        self.owner.sending.so_far()
     }
 
     fn batches(&self) -> Batches {

@@ -1,10 +1,12 @@
 //! Checked conversions between protobuf and core types.
 
+mod census;
 mod group;
 mod ring;
 mod scan;
 mod users;
 
+pub use census::{census, sent, sent_to, vitals, vitals_to};
 pub use group::Joining;
 pub use ring::{
     accepted, accepted_to, announcement, announcement_to, announcements, ballot, ballot_to, kind, kind_to,

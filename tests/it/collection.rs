@@ -109,6 +109,8 @@ fn deleted_and_expired_records_are_collected_and_others_kept() {
 fn nothing_is_collected_while_a_member_is_down() {
     let rig = Rig::new();
     let mut nodes = ring_of_three(&rig);
+    nodes.push(node(&rig, "4", &["--peer", &nodes[0].address()]));
+    rig.settled(&nodes);
     let client = alone(&rig, &nodes);
     write(&rig, &client, "deleted", 100);
     let mut away = nodes.pop().unwrap();
@@ -127,20 +129,20 @@ fn nothing_is_collected_while_a_member_is_down() {
         assert!(!member || layout.collected == 0, "collected at {} while it is a member", layout.collected);
         (layout.collected > 0).then_some(layout)
     });
-    assert_eq!(removed.members.len(), 2);
+    assert_eq!(removed.members.len(), 3);
     let empty = |digests: Vec<Vec<u8>>| digests.iter().flatten().all(|byte| *byte == 0).then_some(());
     for node in &nodes {
         until("nothing is left", || empty(digests(&rig, &client, node)?));
     }
     // The node still has all old values, but it rejoins as a new node without any.
     let back = away.start_again();
-    until("it starts over", || rig.layout(&peer).filter(|layout| layout.members.len() == 3));
+    until("it starts over", || rig.layout(&peer).filter(|layout| layout.members.len() == 4));
     nodes.push(back);
     until("it is settled", || {
         let layouts: Vec<_> = nodes.iter().map(|node| rig.layout(&node.address())).collect();
         layouts
             .iter()
-            .all(|l| l.as_ref().is_some_and(|l| l.next.is_none() && l.members.len() == 3))
+            .all(|l| l.as_ref().is_some_and(|l| l.next.is_none() && l.members.len() == 4))
             .then_some(())
     });
     let client = alone(&rig, &nodes);

@@ -109,7 +109,7 @@ fn find_text(rig: &Rig, node: &str, folder: &str, text: &str) -> (PathBuf, usize
 }
 
 /// Changes the first byte of this text in the journal of a node.
-fn flip_text(rig: &Rig, node: &str, text: &str) {
+pub(crate) fn flip_text(rig: &Rig, node: &str, text: &str) {
     let (path, at) = find_text(rig, node, "journal", text);
     flip(&path, at);
 }

@@ -24,6 +24,7 @@ mod clocks;
 mod collection;
 mod comes_back;
 mod conditions;
+mod copies;
 mod damage;
 mod demo;
 mod dialects;

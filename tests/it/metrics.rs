@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The metrics of a node by name and labels. Checks that each has a description and a type.
-fn metrics(node: &Node<'_>) -> BTreeMap<String, f64> {
+pub(crate) fn metrics(node: &Node<'_>) -> BTreeMap<String, f64> {
     let answer = ask(&node.address(), "GET /metrics", &[], b"").unwrap();
     assert_eq!((answer.status, answer.header("content-type")), (200, Some("text/plain; version=0.0.4")));
     let (mut values, mut described) = (BTreeMap::new(), "");

@@ -16,6 +16,8 @@ pub enum Mutant {
     DualWritesOldSetOnly,
     /// The time that a member was down counts from the first time that it was, although it has been up since.
     OutagesAddedUp,
+    /// The ring removes a member by itself although no other one can take its copies.
+    RemovedUnreplaced,
     /// A new claimant decides before it has heard how far a change is.
     ClaimantUninformed,
     /// A leave ends before the leaving node has handed over all its records.

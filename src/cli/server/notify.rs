@@ -78,7 +78,8 @@ impl Manager {
                 _ if self.stopping.get() => {}
                 doing => {
                     let members = node.layout().map_or(0, |layout| layout.members.len());
-                    let serves = matches!(doing, Doing::Serving(_));
+                    // A script that restarts one node after the other has to wait until this one has healed.
+                    let serves = matches!(doing, Doing::Serving(_)) && !node.vitals().heals();
                     let ready = (serves && !self.ready.replace(true)).then_some(NotifyState::Ready);
                     self.send(ready.into_iter().collect(), Some(self.status(doing, members))).await;
                 }

@@ -160,13 +160,15 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) memory: bool,
 
-    /// How long a leaving node waits for the others to take over its keys. This and the other times are seconds, or a
-    /// number and a unit: 500ms, 30s, 5m, 2h, 7d.
-    #[arg(long, value_name = "TIME", default_value = "1m", env = "THRIFTY_LEAVE_TIMEOUT", value_parser = at_least::<0>)]
-    leave_timeout: Duration,
+    /// The longest time that a leaving node waits for the others to take over its keys. Without it, the node waits
+    /// until the handoff has made no progress for a minute. This and the other times are seconds, or a number and a
+    /// unit: 500ms, 30s, 5m, 2h, 7d.
+    #[arg(long, value_name = "TIME", env = "THRIFTY_LEAVE_TIMEOUT", value_parser = at_least::<0>)]
+    leave_timeout: Option<Duration>,
 
     /// How long a member may be down before it is removed from the ring: at least 5s, since a busy node may not answer
-    /// for that long. Give all nodes the same value, since any of them may make the decision.
+    /// for that long. A member with a disk stays until others can take its copies. Give all nodes the same value, since
+    /// any of them may make the decision.
     #[arg(long, value_name = "TIME", default_value = "5m", env = "THRIFTY_REMOVE_AFTER", value_parser = at_least::<5>)]
     remove_after: Option<Duration>,
 
@@ -313,7 +315,7 @@ const LOCATION_HELP: [(&str, &str); 9] = [
     (
         "leave_timeout",
         "How long a leaving node waits for the others to take over its segments. This and the other times are \
-         seconds, or a number and a unit: 500ms, 30s, 5m, 2h, 7d",
+         seconds, or a number and a unit: 500ms, 30s, 5m, 2h, 7d [default: 1m]",
     ),
     (
         "remove_after",
@@ -558,7 +560,7 @@ impl Parsed {
                 remove_after: self.remove_after.unwrap_or(Patience::default().remove_after),
                 collect_every: self.collect_every,
             },
-            leave_timeout: self.leave_timeout,
+            leave_timeout: self.leave_timeout.unwrap_or(LocationConfig::default().leave_timeout),
             accept_ahead: self.accept_ahead.unwrap_or(ACCEPT_AHEAD),
             drain_for: self.drain_for,
             tls: self.tls.clone(),

@@ -67,6 +67,7 @@ impl Agent {
         self.abort_gathering();
         let (host, installed) = (self.host.clone(), layout.clone());
         self.location.at_disk(move || host.install(installed)).await?;
+        self.location.peers().set_vitals(self.location.vitals());
         let now = Instant::now();
         for id in layout.ids() {
             self.members.expected.entry(id).or_insert(now);
@@ -79,7 +80,8 @@ impl Agent {
 
         let me = self.state.id;
         let leaving = layout.member(me).is_some_and(|m| m.standing == Standing::Leaving);
-        if layout.phase == Phase::Dual && (leaving || layout.all_pullers().contains(&me)) {
+        let checks = layout.checks(me).next().is_some();
+        if layout.phase == Phase::Dual && (leaving || checks || layout.all_pullers().contains(&me)) {
             let progress = Arc::new(Progress::default());
             self.location.shared.progress.store(Some(progress.clone()));
             let gathering = self.host.gather(self.location.clone(), layout.clone(), progress);

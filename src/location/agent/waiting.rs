@@ -1,8 +1,10 @@
-//! Logs why a change that this node asked for has to wait, and ends the wait of a node that can't leave.
+//! Logs how far a change is that this node asked for, or why it has to wait. Ends the wait of a node that can't leave.
 
 use super::Agent;
+use crate::core::ring::census::{Census, Redundancy};
 use crate::core::ring::layout::Phase;
-use crate::core::ring::node::{Liveness, NodeId};
+use crate::core::ring::leave::LeaveTimer;
+use crate::core::ring::node::{Liveness, Moment, NodeId};
 use crate::core::ring::obstacle::Obstacle;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -10,6 +12,22 @@ use tokio::time::Instant;
 /// A change begins within a second if nothing prevents it. After this time the log says so even if the reason is not
 /// certain.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// How often a leaving node logs how far its handoff is.
+const LOG_EVERY: Duration = Duration::from_secs(5);
+
+/// The leave of this node.
+pub(super) struct Leaving {
+    timer: LeaveTimer,
+    /// When its progress was last logged.
+    logged: Moment,
+}
+
+impl Leaving {
+    pub(super) fn new(timeout: Duration, now: Moment) -> Self {
+        Leaving { timer: LeaveTimer::new(timeout, now), logged: now }
+    }
+}
 
 /// A change that this node asked for and that has not begun.
 pub(super) struct Waiting {
@@ -23,7 +41,7 @@ impl Agent {
     /// Logs why this node can't leave yet, or why the member that it was asked to remove is still there. Each reason is
     /// logged once.
     pub(super) fn explain_waiting(&mut self) {
-        let what = match (self.leaving, self.membership.removals().first()) {
+        let what = match (&self.leaving, self.membership.removals().first()) {
             (Some(_), _) => "this node can't hand over to the others yet".to_owned(),
             (None, Some(id)) => format!("{} can't be removed yet", self.name_of(*id)),
             (None, None) => return self.waiting = None,
@@ -42,19 +60,47 @@ impl Agent {
         self.waiting = Some(waiting);
     }
 
+    /// Logs now and then how far the handoff of this node is, if it is leaving.
+    pub(super) fn log_handoff(&mut self) {
+        let now = self.now();
+        let Some(leaving) = self.leaving.as_mut().filter(|it| now >= it.logged + LOG_EVERY) else { return };
+        leaving.logged = now;
+        match self.host.sent() {
+            Some(sent) if sent.all_bytes > 0 => news!("leaving: {sent}"),
+            Some(_) => {
+                news!("leaving: the others check their copies; `storectl status` shows how far they are")
+            }
+            None => {}
+        }
+    }
+
     /// Why this node stops now although it has not left, if it does.
-    pub(super) fn gives_up_leaving(&self) -> Option<String> {
-        let is_late = self.leaving?.elapsed() >= self.location.shared.config.leave_timeout;
-        let late =
-            "the others did not take over this node's segments within --leave-timeout. It stays a member";
+    pub(super) fn gives_up_leaving(&mut self, census: Census) -> Option<String> {
+        let now = self.now();
+        let timer = &mut self.leaving.as_mut()?.timer;
+        let late = timer.is_over(&census, now).then(|| format!("this node gives up its handoff {timer}"));
         if self.host.keeps_data() {
-            return (is_late && !self.has_data_in_memory()).then(|| format!("{late} and keeps its data"));
+            let late = late.filter(|_| !self.has_data_in_memory())?;
+            return Some(format!("{late}. {}. It keeps its data: start it again", self.risk(census)));
         }
         // It has nothing to hand over, so it doesn't wait for members to come back.
         match Obstacle::to(self.membership.layout(), |id| self.is_up(id)) {
             Some(obstacle) => Some(format!("this node can't leave, and stays a member: {obstacle}")),
-            None => is_late.then(|| late.to_owned()),
+            None => late.map(|late| format!("{late}. It stays a member")),
         }
+    }
+
+    /// What it costs the ring if this node stops now.
+    fn risk(&self, census: Census) -> String {
+        let layout = self.membership.layout();
+        let Redundancy { may_lose, without_quorum, lacking, .. } =
+            census.without([self.state.id]).redundancy(layout);
+        let all = layout.segments.get();
+        let cost = match without_quorum {
+            0 => format!("{lacking} of {all} segments lack a copy, the ring may lose {may_lose} more"),
+            _ => format!("{without_quorum} of {all} segments have no quorum"),
+        };
+        format!("Without it, {cost}, and writes at ONE may be missing")
     }
 
     fn is_up(&self, id: NodeId) -> bool {
@@ -71,6 +117,13 @@ impl Agent {
         if since.elapsed() < EXPLAIN_AFTER {
             return None;
         }
+        let census = self.location.census(layout);
+        if let Some((id, _)) = census.vitals.iter().find(|(id, vitals)| up(**id) && !vitals.lost.is_empty()) {
+            return Some(format!(
+                "{} has to heal first. `storectl status` shows how far it is",
+                self.name_of(*id)
+            ));
+        }
         let full = layout.ids().filter(|id| up(*id) && self.full.contains(id)).map(|id| self.name_of(id));
         let full: Vec<String> = full.collect();
         Some(match full.is_empty() {
@@ -82,23 +135,17 @@ impl Agent {
 
     /// What happens to this node if it can't leave.
     fn consequence(&self) -> String {
-        let config = &self.location.shared.config;
-        match (self.leaving, self.location.shared.durable) {
-            (None, _) => String::new(),
-            (Some(_), _) if !self.host.keeps_data() => format!(
-                ". Otherwise this node stops {:?} after it was asked to leave (--leave-timeout), and stays a member",
-                config.leave_timeout
-            ),
-            (Some(_), true) => format!(
-                ". Otherwise this node stops {:?} after it was asked to leave (--leave-timeout), stays a member, and \
-                 keeps its data",
-                config.leave_timeout
-            ),
-            (Some(_), false) => {
+        match &self.leaving {
+            None => String::new(),
+            Some(_) if self.has_data_in_memory() => {
                 ". This node keeps serving until then, because its data is in memory only: press Ctrl-C again to stop \
                  it and lose the data"
                     .into()
             }
+            Some(Leaving { timer, .. }) if self.host.keeps_data() => {
+                format!(". Otherwise this node stops {timer}, stays a member, and keeps its data")
+            }
+            Some(Leaving { timer, .. }) => format!(". Otherwise this node stops {timer}, and stays a member"),
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::wire::location::location_service_server::LocationService;
 use crate::wire::status;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -84,45 +84,9 @@ impl LocationService for Service {
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let layout = self.layout()?;
-        let me = self.location.me();
-        let own = layout.members.iter().zip(layout.shares());
-        let mut nodes: Vec<pb::NodeStatus> =
-            own.map(|(member, segments)| self.node_status(&layout, member, segments)).collect();
-        // Gossip needs seconds to notice that a node is down. Until then `may_lose` must not count nodes that are
-        // silent.
-        let mut silent = BTreeSet::new();
-        if !request.into_inner().local {
-            let others: Vec<&Member> = layout
-                .members
-                .iter()
-                .filter(|m| m.id != me && self.location.liveness(m.id) != Liveness::Down)
-                .collect();
-            let answers = join_all(others.iter().map(|m| self.ask_status(m, ASK_TIMEOUT))).await;
-            silent = others.iter().zip(&answers).filter(|(_, a)| a.is_none()).map(|(m, _)| m.id).collect();
-            for answer in answers.into_iter().flatten() {
-                if let Some(node) = nodes.iter_mut().find(|node| node.id == answer.id) {
-                    node.keys = answer.keys;
-                    node.bytes = answer.bytes;
-                    node.pulled = answer.pulled;
-                    node.to_pull = answer.to_pull;
-                    node.clock_ms = answer.clock_ms;
-                    node.skew_ms = answer.skew_ms;
-                    node.clock_ignored = answer.clock_ignored;
-                    node.full = answer.full;
-                    node.watches = answer.watches;
-                    node.cache_hits = answer.cache_hits;
-                    node.cache_misses = answer.cache_misses;
-                    node.requests = answer.requests;
-                    node.health = answer.health;
-                    node.announcement = answer.announcement;
-                    node.last_heard_ms = Some(0);
-                }
-            }
-        }
-        // Nor do nodes that heal count in quorums.
-        let healing = nodes.iter().filter(|node| node.disk().is_some_and(|disk| disk.lost_segments > 0));
-        silent.extend(healing.filter_map(|node| convert::node_id(&node.id).ok()));
-        let up = |id| self.location.liveness(id) == Liveness::Up && !silent.contains(&id);
+        let is_local = request.into_inner().local;
+        let nodes = if is_local { self.known_nodes(&layout) } else { self.ask_all(&layout).await };
+        let census = if is_local { self.location.census(&layout) } else { convert::census(&nodes) };
         let (moving, moving_least) = moving(&layout);
         Ok(Response::new(pb::StatusResponse {
             ring: layout.name.clone(),
@@ -131,7 +95,7 @@ impl LocationService for Service {
             phase: convert::phase_to(layout.phase),
             replicas: convert::replicas_to(layout.replicas),
             segments: layout.segments.get() as u32,
-            may_lose: layout.may_lose(up) as u32,
+            may_lose: census.redundancy(&layout).may_lose as u32,
             nodes,
             moving,
             moving_least,
@@ -185,6 +149,13 @@ impl LocationService for Service {
                 "too few nodes are up to take over without risk: bring some back, or use --force, which drops all \
                  nodes that are down{loss}"
             )));
+        }
+        let census = self.location.census(&layout);
+        if !layout.segments.all().all(|segment| census.can_copy(&layout, segment)) {
+            return Err(Status::failed_precondition(
+                "nothing was done: too few good copies are left to take over without risk, because another node has \
+                 lost data or its disk hangs. `storectl doctor` says what to do",
+            ));
         }
         self.tell(Event::Remove(id)).await?;
         Ok(Response::new(pb::RemoveResponse { epoch: layout.epoch, dropped: Vec::new() }))
@@ -257,6 +228,27 @@ impl Service {
         layout.ids().filter(|id| self.location.liveness(*id) != Liveness::Up)
     }
 
+    /// What this node knows of each member without asking it.
+    fn known_nodes(&self, layout: &Layout) -> Vec<pb::NodeStatus> {
+        let members = layout.members.iter().zip(layout.shares());
+        members.map(|(member, segments)| self.node_status(layout, member, segments)).collect()
+    }
+
+    /// The same, with the answers of all members that are not down.
+    pub(in crate::location) async fn ask_all(&self, layout: &Layout) -> Vec<pb::NodeStatus> {
+        let ask = |(member, known): (_, pb::NodeStatus)| async move {
+            let member: &Member = member;
+            if member.id == self.location.me() || known.state() == pb::NodeState::Down {
+                return known;
+            }
+            let Some(answer) = self.ask_status(member, ASK_TIMEOUT).await else { return known };
+            // The member may have another layout, and doesn't know whether others suspect it.
+            let pb::NodeStatus { address, state, segments, zone, weight, .. } = known;
+            pb::NodeStatus { address, state, segments, zone, weight, ..answer }
+        };
+        join_all(layout.members.iter().zip(self.known_nodes(layout)).map(ask)).await
+    }
+
     fn node_status(&self, layout: &Layout, member: &Member, segments: usize) -> pb::NodeStatus {
         let shared = &self.location.shared;
         let members = shared.members.load();
@@ -285,6 +277,8 @@ impl Service {
             entry.health =
                 Some(health::health(&self.location, &holdings, host.as_ref().and_then(|host| host.disk())));
             let Holdings { keys, bytes, full, cache_hits, cache_misses, .. } = holdings;
+            entry.vitals = Some(convert::vitals_to(&self.location.vitals()));
+            entry.sent = host.as_ref().and_then(|host| host.sent()).map(convert::sent_to);
             entry.watches = host.as_ref().map_or(0, |host| host.watches());
             let counts = host.and_then(|host| host.requests());
             entry.requests = counts.map(|counts| pb::Requests { failed: counts.failed, took: counts.took });

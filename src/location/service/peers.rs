@@ -117,6 +117,7 @@ impl LocationPeerService for Service {
         if let Some(clock_ms) = request.clock_ms {
             self.location.hear_clock(&layout, from, clock_ms, request.time_bound_ms);
         }
+        self.location.hear_vitals(&layout, from, request.vitals.as_ref().map(convert::vitals));
         // A member that has just restarted sends 0 until it knows how much of its data is durable.
         if request.written > 0 && layout.is_member(from) {
             let mut written = shared.written();

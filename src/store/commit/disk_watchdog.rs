@@ -84,6 +84,11 @@ impl DiskWatchdog {
         self.state().since = None;
     }
 
+    /// Whether the disk hung at the last look.
+    pub(in crate::store) fn hangs(&self) -> bool {
+        self.state().logged
+    }
+
     /// Logs once when a batch takes too long, and once when it has ended.
     pub(in crate::store) fn look(&self, room: &SpaceGuard) {
         let folder = room.folder().map(|folder| format!(" ({})", folder.display())).unwrap_or_default();

@@ -2,12 +2,14 @@
 //!
 //! `questions` answers coordinators, and `scans` reads parts of segments for their scans. [`segments`] serves handoff
 //! and repair. `expiry` has the time by which values have expired, and `housekeeping` watches the disk and frees space.
+//! `sending` counts what a leaving node has sent.
 
 mod expiry;
 mod housekeeping;
 mod questions;
 mod scans;
 pub(crate) mod segments;
+mod sending;
 
 pub(super) use questions::paired;
 
@@ -43,6 +45,7 @@ pub(crate) struct Owner {
     pullers: Arc<Semaphore>,
     /// Limits the pages of scans that are read at the same time.
     pages: Semaphore,
+    pub(super) sending: sending::Sending,
     /// Why the storage failed, once it has.
     failed: watch::Sender<Option<String>>,
 }
@@ -65,6 +68,7 @@ impl Owner {
             ahead: Arc::new(Semaphore::new(questions::MAX_AHEAD)),
             pullers: Arc::new(Semaphore::new(segments::MAX_PULLERS)),
             pages: Semaphore::new(scans::MAX_PAGES),
+            sending: sending::Sending::default(),
             failed: watch::Sender::default(),
         }
     }
@@ -99,6 +103,7 @@ impl Owner {
                 self.committer.get_or_init(|| first)
             }
         };
+        self.sending.follow(&layout, self.ring.me, &self.engine);
         committer.replica().install(layout.clone());
         if !committer.replica().unneeded(&layout).is_empty() {
             let (ring, committer) = (self.ring.clone(), committer.clone());
@@ -124,6 +129,11 @@ impl Owner {
 
     pub(super) fn is_full(&self) -> bool {
         self.replica().is_ok_and(Replica::is_full)
+    }
+
+    /// Whether writes can't become durable here.
+    pub(super) fn disk_hangs(&self) -> bool {
+        self.failed.borrow().is_some() || self.committer().is_ok_and(|it| it.watchdog().hangs())
     }
 
     /// Saves the clock's mark if it is due: see [`Committer::cover_clock`].

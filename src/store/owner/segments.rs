@@ -188,6 +188,7 @@ async fn serve_segment(
             .with_replica(move |replica| replica.page_for(epoch, &asked, after.as_deref(), READ_PAGE_BYTES))
             .await?;
         after = page.next;
+        owner.sending.count(&page.records);
         let keyed = |(key, record)| KeyedRecord { key, record: Some(convert::record_to(record)) };
         let mut records = page.records.into_iter().map(keyed).peekable();
         loop {

@@ -6,7 +6,7 @@
 //! older epoch.
 
 use super::obstacles::Obstacles;
-use super::{Upkeep, leftovers, mend};
+use super::{Upkeep, leftovers, mend, scrub};
 use crate::core::coordinator::Operation;
 use crate::core::replica::digest::{Fingerprints, MAX_FINGERPRINTS, PartSet};
 use crate::core::replica::handoff::{Leaver, Offer, PullTask, Puller};
@@ -53,9 +53,13 @@ pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long comparing digests may take.
 pub(in crate::store) const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Gathers the segments that this node gains in the Dual `layout`, or offers them if it leaves. Returns `false` if it
-/// can't.
-pub(in crate::store) async fn gather(upkeep: &Upkeep, layout: &Arc<Layout>, progress: &Progress) -> bool {
+/// Gathers the segments that this node gains in the Dual `layout`, and checks those that lose a copy. If it leaves, it
+/// offers its segments instead. Returns `false` if it can't.
+pub(in crate::store) async fn gather(
+    upkeep: &Upkeep,
+    layout: &Arc<Layout>,
+    progress: &Arc<Progress>,
+) -> bool {
     let me = upkeep.ring.me;
     if upkeep.owner.replica().is_ok_and(|replica| replica.is_healing()) {
         return false;
@@ -78,7 +82,7 @@ pub(in crate::store) async fn gather(upkeep: &Upkeep, layout: &Arc<Layout>, prog
         let s = if keys == 1 { "" } else { "s" };
         news!("received {keys} key{s} from {} {nodes}", sources.len());
     }
-    kept
+    kept && scrub::check(upkeep, layout, progress).await
 }
 
 /// What [`pull_all`] has copied, and from whom.

@@ -10,13 +10,16 @@ use crate::core::replica::healing::Healer;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::Segment;
-use crate::location::Progress;
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// If no segment has healed for this long, the log says so. The time doubles with each such line.
-const SAY_AFTER: Duration = Duration::from_secs(30);
+/// Healing is stuck if no page has arrived for this long.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+
+/// How often a node looks whether its healing is stuck.
+const LOOK: Duration = Duration::from_secs(1);
 
 /// How often a node without space looks whether it can delete its damaged files.
 const LOOK_FOR_SPACE: Duration = Duration::from_secs(1);
@@ -29,8 +32,9 @@ pub(super) async fn run(upkeep: &Upkeep) {
     let began = Instant::now();
     let keys = tokio::select! {
         keys = heal(upkeep) => keys,
-        () = explain_waiting(upkeep) => return,
+        () = watch_progress(upkeep) => return,
     };
+    upkeep.is_stuck.store(false, Ordering::Relaxed);
     let s = if keys == 1 { "" } else { "s" };
     news!("healed: copied {keys} key{s} from the other owners in {:.1?}", began.elapsed());
 }
@@ -46,7 +50,7 @@ async fn heal(upkeep: &Upkeep) -> u64 {
         let layout = replica.layout();
         healer.take_if(|healer| !healer.fits(&layout));
         let Some(healer) = &mut healer else { continue };
-        keys += handoff::pull_all(upkeep, &layout, &mut healer.puller, &Progress::default()).await.keys;
+        keys += handoff::pull_all(upkeep, &layout, &mut healer.puller, &upkeep.healed).await.keys;
         if replica.is_full() {
             make_space(upkeep, &layout).await;
             sleep(LOOK_FOR_SPACE).await;
@@ -83,17 +87,28 @@ async fn make_space(upkeep: &Upkeep, layout: &Layout) {
     }
 }
 
-async fn explain_waiting(upkeep: &Upkeep) {
-    let (left, mut pause) = (|| upkeep.owner.engine.lost().slots.len(), SAY_AFTER);
+/// Finds out whether healing is stuck: no lost segment has enough good copies, or nothing arrives.
+async fn watch_progress(upkeep: &Upkeep) {
+    let (mut steps, mut moved) = (0, Instant::now());
     loop {
-        let before = left();
-        sleep(pause).await;
-        if left() == before {
-            news!(
-                "healing has {before} segments left, and needs their other owners: see `storectl status`. If those \
-                 have lost their data too, start with --salvage to go on with what can be read here"
+        sleep(LOOK).await;
+        let (before, replica) = (steps, upkeep.owner.replica());
+        steps = upkeep.healed.steps.load(Ordering::Relaxed);
+        if steps > before || replica.is_err() {
+            moved = Instant::now();
+        }
+        let Ok(replica) = replica else { continue };
+        let (layout, lost) = (replica.layout(), replica.lost_segments());
+        let census = upkeep.ring.location().census(&layout);
+        let has_sources = lost.iter().any(|segment| census.can_copy(&layout, *segment));
+        let is_stuck = !lost.is_empty() && (!has_sources || moved.elapsed() >= STUCK_AFTER);
+        if !upkeep.is_stuck.swap(is_stuck, Ordering::Relaxed) && is_stuck {
+            tracing::warn!(
+                target: "thrifty::news",
+                "healing has {} segments left, and can't go on: it needs their other owners, and free space. \
+                 `storectl doctor` says what to do",
+                lost.len()
             );
-            pause *= 2;
         }
     }
 }

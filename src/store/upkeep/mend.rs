@@ -39,7 +39,7 @@ pub(super) async fn run(upkeep: &Upkeep) {
     loop {
         tokio::time::sleep(LOOK.max(took * PAUSE_SHARE)).await;
         let began = Instant::now();
-        let (mended, left) = mend(upkeep, upkeep.owner.engine.damaged()).await;
+        let Mended { mended, left, .. } = mend(upkeep, upkeep.owner.engine.damaged()).await;
         took = began.elapsed();
         if mended > 0 {
             let s = if mended == 1 { "" } else { "s" };
@@ -60,21 +60,32 @@ pub(super) async fn run(upkeep: &Upkeep) {
     }
 }
 
-/// Copies these values from the first owners that have them. Returns how many it has mended, and the others.
-pub(super) async fn mend(upkeep: &Upkeep, damaged: Vec<(Slot, Bytes)>) -> (u64, Vec<(Slot, Bytes)>) {
-    let (mut mended, mut left) = (0, Vec::new());
+/// What came of an attempt to mend some values.
+pub(super) struct Mended {
+    mended: u64,
+    /// Those that are still damaged.
+    pub(super) left: Vec<(Slot, Bytes)>,
+    /// Whether all owners that are up have said that they have no good copy of these.
+    pub(super) all_answered: bool,
+}
+
+/// Copies these values from the first owners that have them.
+pub(super) async fn mend(upkeep: &Upkeep, damaged: Vec<(Slot, Bytes)>) -> Mended {
+    let (mut mended, mut left, mut all_answered) = (0, Vec::new(), true);
     for some in damaged.chunks(AT_ONCE) {
         let Some(layout) = upkeep.ring.location().layout() else { break };
         let copied = join_all(some.iter().map(|(slot, key)| mend_one(upkeep, &layout, *slot, key))).await;
         mended += copied.iter().filter(|copied| **copied == Copied::Mended).count() as u64;
         let is_left = |(_, copied): &(_, &Copied)| matches!(copied, Copied::NoGoodCopy | Copied::Unanswered);
         left.extend(some.iter().zip(&copied).filter(is_left).map(|(it, _)| it.clone()));
+        all_answered &= !copied.contains(&Copied::Unanswered);
         if copied.contains(&Copied::Mended) && upkeep.owner.keep_pulled().await.is_err() {
+            all_answered = false;
             break;
         }
     }
     upkeep.values_mended.fetch_add(mended, Ordering::Relaxed);
-    (mended, left)
+    Mended { mended, left, all_answered }
 }
 
 /// Copies good values for the lost ones in a page of another node, before that page is merged. Otherwise a handoff

@@ -2,8 +2,10 @@
 //!
 //! [`handoff`] copies segments to their new owners. [`repair`] lets the owners of a segment copy from each other what
 //! they lack. `collection` removes tombstones and expired records that are no longer needed. [`scrub`] looks for
-//! damage on the disk. `mend` replaces damaged values, and `heal` whole segments.
+//! damage on the disk. `mend` replaces damaged values, and `heal` whole segments. `backlog` watches the garbage that
+//! waits for a member that is down.
 
+mod backlog;
 mod collection;
 pub(super) mod handoff;
 mod heal;
@@ -20,9 +22,10 @@ use super::ring::Ring;
 use crate::core::replica::collection::Found;
 use crate::core::replica::repair::RepairProgress;
 use crate::core::ring::token::Epoch;
+use crate::location::Progress;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::sync::watch;
 
 /// See the module's documentation.
@@ -42,6 +45,12 @@ pub(crate) struct Upkeep {
     /// The damaged values that were replaced since the start.
     pub(super) values_mended: AtomicU64,
     pub(super) scrubber: scrub::Scrubber,
+    /// The progress of healing.
+    pub(super) healed: Progress,
+    /// Whether healing can't finish without help.
+    pub(super) is_stuck: AtomicBool,
+    /// Whether garbage threatens to fill this node.
+    pub(super) needs_collection: AtomicBool,
 }
 
 impl Upkeep {
@@ -64,6 +73,9 @@ impl Upkeep {
             keys_repaired,
             values_mended,
             scrubber,
+            healed: Progress::default(),
+            is_stuck: AtomicBool::new(false),
+            needs_collection: AtomicBool::new(false),
         }
     }
 
@@ -72,6 +84,7 @@ impl Upkeep {
         tokio::join!(
             repair::run(self),
             collection::run(self),
+            backlog::run(self),
             mend::run(self),
             heal::run(self),
             scrub::run(self)

@@ -3,9 +3,15 @@
 //! A scrub goes through the segments in order. After each one, it [mends](super::mend) the values that were damaged. If
 //! records are lost, the engine fails, and the node [heals](super::heal) after its next start. How far the scrub has
 //! come is saved, so it goes on after a restart.
+//!
+//! Finding damage takes this node out of some quorums. So a scrub waits while another owner heals.
 
-use super::{Upkeep, mend};
+use super::Upkeep;
+use super::mend::{self, Mended};
+use crate::core::ring::layout::Layout;
+use crate::core::ring::node::Liveness;
 use crate::core::ring::token::Segment;
+use crate::location::Progress;
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
 use crate::store::error::StoreError;
@@ -36,6 +42,15 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
 
 /// A node that stops waits for the end of a pause.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a scrub waits for other owners in all. Damage that nobody looks for is a risk, too.
+const LONGEST_WAIT: Duration = Duration::from_secs(900);
+
+/// How often it asks them meanwhile.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// An owner that has found damage is down while it opens its data again. A scrub allows this long for that.
+const REOPENS_WITHIN: Duration = Duration::from_secs(15);
 
 /// The name of the [`Scrubs`] in the vault.
 const SAVED: &str = "scrubs";
@@ -153,7 +168,16 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
     let in_time = upkeep.owner.replica()?.totals().bytes / (location.scrub_every().as_secs() / 2).max(1);
     let (mut shown, mut saved) = (ScrubResponse { segments, ..ScrubResponse::default() }, Instant::now());
     let (mut finds, mended_before) = (false, upkeep.values_mended.load(Ordering::Relaxed));
-    for number in scrubs.done.unwrap_or(0)..segments {
+    let (first, mut may_wait) = (scrubs.done.unwrap_or(0), LONGEST_WAIT);
+    let show =
+        |shown| request.into_iter().for_each(|request| _ = scrubber.shown.send_replace((request, shown)));
+    for number in first..segments {
+        let began = Instant::now();
+        while began.elapsed() < may_wait && another_recovers(upkeep, number == first).await? {
+            show(ScrubResponse { waits: true, ..shown });
+            tokio::time::sleep(ASK_EVERY).await;
+        }
+        may_wait = may_wait.saturating_sub(began.elapsed());
         let rate = if request.is_some() || finds { u64::MAX } else { in_time.max(RATE) };
         let before = upkeep.values_mended.load(Ordering::Relaxed);
         if number == 0 {
@@ -161,7 +185,9 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
             let files = upkeep.owner.with_replica(|replica| Ok(replica.engine().mend_files()?)).await?;
             upkeep.values_mended.fetch_add(files, Ordering::Relaxed);
         }
-        let (bytes, left) = scrub_segment(upkeep, Segment(number as u16), rate).await?;
+        let pause = move |bytes, took| pause_after(bytes, took, rate);
+        let (bytes, Mended { left, .. }) = scrub_segment(upkeep, Segment(number as u16), pause).await?;
+        let left = left.len() as u64;
         let mended = upkeep.values_mended.load(Ordering::Relaxed);
         finds = mended > before;
         (scrubs.done, scrubs.found_so_far) = (Some(number + 1), scrubs.found_so_far + mended - before + left);
@@ -181,7 +207,7 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
                 upkeep.owner.blocking(move |owner| Ok(scrubs.save(&*owner.vault))).await;
         }
         scrubber.scrubs.send_replace(scrubs);
-        request.into_iter().for_each(|request| _ = scrubber.shown.send_replace((request, shown)));
+        show(shown);
     }
     if scrubs.found > 0 {
         let (found, left) = (scrubs.found, shown.damaged);
@@ -191,6 +217,45 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
         );
     }
     Ok(())
+}
+
+/// Whether a scrub has to wait for another owner. At its beginning it `asks` the members, because the scrub of the node
+/// before may have found damage a moment ago.
+async fn another_recovers(upkeep: &Upkeep, asks: bool) -> Result<bool, StoreError> {
+    let (location, layout) = (upkeep.ring.location(), upkeep.ring.layout()?);
+    let census = match asks {
+        true => location.ask_census(&layout, REOPENS_WITHIN).await,
+        false => location.census(&layout),
+    };
+    Ok(census.recovers_beside(&layout, upkeep.ring.me))
+}
+
+/// Reads and mends the segments that have fewer copies after this Dual, while their other owners still have them.
+/// Returns `false` if one of those may have a good copy that this node lacks.
+pub(super) async fn check(upkeep: &Upkeep, dual: &Layout, progress: &Arc<Progress>) -> bool {
+    // A member that is removed has nothing to give.
+    let is_up = |id| upkeep.ring.location().liveness(id) != Liveness::Down;
+    let gives = |at: &Segment| {
+        dual.current_owners(*at).any(|id| is_up(id) && dual.next_owners(*at).all(|it| it != id))
+    };
+    let segments: Vec<Segment> = dual.checks(upkeep.ring.me).filter(gives).collect();
+    if segments.is_empty() || upkeep.owner.space.folder().is_none() {
+        return true;
+    }
+    progress.total.fetch_add(segments.len() as u64, Ordering::Relaxed);
+    for segment in segments {
+        let reading = progress.clone();
+        let no_pause = move |_, _| {
+            reading.step();
+            Duration::ZERO
+        };
+        if !scrub_segment(upkeep, segment, no_pause).await.is_ok_and(|(_, mended)| mended.all_answered) {
+            return false;
+        }
+        progress.step();
+        progress.done.fetch_add(1, Ordering::Relaxed);
+    }
+    true
 }
 
 /// Writes the damaged files of the node's own state again. Each counts as a mended value.
@@ -210,14 +275,19 @@ fn pause_after(bytes: u64, took: Duration, rate: u64) -> Duration {
     for_rate.max(took * PAUSE_PER_READ).min(LONGEST_PAUSE)
 }
 
-/// Reads a segment and mends it. Returns the bytes that it has read, and how many values are still damaged.
-async fn scrub_segment(upkeep: &Upkeep, segment: Segment, rate: u64) -> Result<(u64, u64), StoreError> {
+/// Reads a segment and mends it. Returns the bytes that it has read, too. `pause_after` gets the bytes and the time of
+/// each read.
+async fn scrub_segment(
+    upkeep: &Upkeep,
+    segment: Segment,
+    pause_after: impl Fn(u64, Duration) -> Duration + Send + 'static,
+) -> Result<(u64, Mended), StoreError> {
     let (_ends_the_read_when_dropped, mut is_dropped) = oneshot::channel::<()>();
     let read = upkeep.owner.with_replica(move |replica| {
         let (mut since, mut pause, mut all) = (std::time::Instant::now(), Duration::ZERO, 0);
         let mut goes_on = |bytes| {
             all += bytes;
-            pause += pause_after(bytes, since.elapsed(), rate);
+            pause += pause_after(bytes, since.elapsed());
             if pause >= SHORTEST_PAUSE {
                 std::thread::sleep(std::mem::take(&mut pause));
             }
@@ -230,7 +300,7 @@ async fn scrub_segment(upkeep: &Upkeep, segment: Segment, rate: u64) -> Result<(
         Ok((all, damaged))
     });
     let (bytes, damaged) = read.await?;
-    Ok((bytes, mend::mend(upkeep, damaged).await.1.len() as u64))
+    Ok((bytes, mend::mend(upkeep, damaged).await))
 }
 
 /// Begins a scrub now, and returns its progress. It goes on if the client stops reading that.

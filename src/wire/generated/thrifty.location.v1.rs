@@ -360,6 +360,50 @@ pub struct NodeStatus {
     /// What it announces; absent if that is not known.
     #[prost(message, optional, tag = "22")]
     pub announcement: ::core::option::Option<Announcement>,
+    /// The state of its copies; absent if it did not answer, or runs version 0.3.0 or older.
+    #[prost(message, optional, tag = "23")]
+    pub vitals: ::core::option::Option<Vitals>,
+    /// How far its handoff is; absent unless it is leaving.
+    #[prost(message, optional, tag = "24")]
+    pub sent: ::core::option::Option<Sent>,
+}
+/// What a node says about its own copies.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Vitals {
+    /// The segments that it has to heal. Segment n is bit n mod 8 of byte n div 8, counted from the lowest bit.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub lost: ::prost::bytes::Bytes,
+    /// Whether its healing can't finish without help.
+    #[prost(bool, tag = "2")]
+    pub stuck: bool,
+    /// Whether its disk hangs or has failed.
+    #[prost(bool, tag = "3")]
+    pub disk_hangs: bool,
+    /// Whether deleted keys threaten to fill it, because their collection waits for a member that is down.
+    #[prost(bool, tag = "4")]
+    pub needs_collection: bool,
+    /// Grows while it copies, sends, checks or heals segments.
+    #[prost(uint64, tag = "5")]
+    pub steps: u64,
+}
+/// What a leaving node has sent of the segments that get a new owner.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Sent {
+    /// The keys so far.
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    /// The bytes of keys and values so far.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The keys that these segments had when the handoff began.
+    #[prost(uint64, tag = "3")]
+    pub all_keys: u64,
+    /// Their bytes.
+    #[prost(uint64, tag = "4")]
+    pub all_bytes: u64,
+    /// The milliseconds since then.
+    #[prost(uint64, tag = "5")]
+    pub took_ms: u64,
 }
 /// Facts about a node's process and its machine.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -672,6 +716,9 @@ pub struct GossipRequest {
     /// own clock, or runs version 0.3.0 or older.
     #[prost(uint64, optional, tag = "14")]
     pub time_bound_ms: ::core::option::Option<u64>,
+    /// The state of the sender's copies; absent if it runs version 0.3.0 or older.
+    #[prost(message, optional, tag = "15")]
+    pub vitals: ::core::option::Option<Vitals>,
 }
 /// See LocationPeerService.Gossip.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

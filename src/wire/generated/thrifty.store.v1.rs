@@ -735,6 +735,9 @@ pub struct ScrubResponse {
     /// Whether this is the last message.
     #[prost(bool, tag = "7")]
     pub done: bool,
+    /// Whether the scrub waits, because another owner heals or may be about to.
+    #[prost(bool, tag = "8")]
+    pub waits: bool,
 }
 /// A version of a key: a value, or a tombstone that marks the key as deleted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

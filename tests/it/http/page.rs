@@ -31,13 +31,13 @@ fn page_follows_a_join_a_crash_and_a_lost_quorum() {
         ends(&nodes[0], &format!("GET {file}"), &[], "", 200);
     }
     let events = open(&nodes[0]);
-    shows(&nodes[0], "start 1 more node for 3 copies of each");
+    shows(&nodes[0], "fewer than 3 good copies: start 1 more node");
     let third = rig.node("3", &rig.any_port(), &["--peer", &nodes[0].address()]);
     shows(&nodes[0], &format!("{} joins the ring", third.address()));
     shows(&nodes[0], "3 nodes, 3 replicas, 1 more may fail");
     let killed = nodes[1].address();
     nodes[1].kill();
-    shows(&nodes[0], "all keys can be used, but 1 node is away");
+    shows(&nodes[0], "all keys can be used, but 64 of 64 segments have fewer than 3 good copies");
     shows(&nodes[0], &format!("{killed} does not answer"));
     let address = third.address();
     drop(third);

@@ -129,7 +129,7 @@ impl Node<'_> {
     /// Stops it without leaving the ring, and waits until it has ended.
     #[track_caller]
     pub(crate) fn stop(&mut self) {
-        self.rig.tool("storectl", &["--peer", &self.address(), "shutdown"]).silent();
+        self.rig.tool("storectl", &["--peer", &self.address(), "shutdown"]).ok();
         self.ends_well();
     }
 

@@ -33,6 +33,7 @@ mod forget;
 use crate::mutants::{Mutant, planted};
 use crate::record::intent::is_decision;
 use crate::record::{Record, Version};
+use crate::replica::engine::SlotStats;
 use crate::ring::layout::{Cell, Layout, Phase};
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Segment};
@@ -44,6 +45,9 @@ const CALL_BYTES: usize = 256 << 10;
 
 /// The size of a record in a list, in addition to its key.
 const DEAD_BYTES: usize = 64;
+
+/// More garbage than this is worth collecting on a node of any size.
+const LITTLE_GARBAGE: u64 = 64 << 20;
 
 /// The most records in one request.
 pub const MAX_LISTED: usize = CALL_BYTES / DEAD_BYTES;
@@ -59,6 +63,23 @@ pub type DeadKeys = Vec<(Bytes, Version)>;
 pub fn unless_written(dead: &DeadKeys, held: Vec<bool>, is_written: impl Fn(&Bytes) -> bool) -> Vec<bool> {
     let is_free = |key| !is_written(key) || planted(Mutant::LateAfterCollection);
     dead.iter().zip(held).map(|((key, _), held)| held && is_free(key)).collect()
+}
+
+/// The most space that garbage can take among these records. Only a search tells which values have expired.
+pub fn most_garbage(held: &SlotStats) -> u64 {
+    held.bytes + held.records * DEAD_BYTES as u64
+}
+
+/// The space that the tombstones among these records take.
+pub fn tombstone_bytes(records: &[(Bytes, Record)]) -> u64 {
+    let tombstones = records.iter().filter(|(_, record)| record.value.is_none());
+    tombstones.map(|(key, _)| (key.len() + DEAD_BYTES) as u64).sum()
+}
+
+/// Whether garbage threatens to fill a node that has `held` bytes, and `room` until it refuses values. It does when it
+/// has taken a third of the room. A little garbage beside much data doesn't count, since collecting it would not help.
+pub fn threatens_to_fill(garbage: u64, held: u64, room: u64) -> bool {
+    garbage >= room / 2 && garbage >= (held / 16).clamp(1 << 20, LITTLE_GARBAGE)
 }
 
 impl Layout {

@@ -21,7 +21,7 @@ use crate::mutants::{Mutant, planted};
 use crate::request::quorum::majority;
 use crate::ring::layout::{Layout, Pull};
 use crate::ring::node::NodeId;
-use crate::ring::token::{Epoch, Slot};
+use crate::ring::token::{Epoch, Segment, Slot};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,6 +86,13 @@ impl<E: Engine> Replica<E> {
     /// Whether it has lost a segment that it owns now.
     pub fn is_healing(&self) -> bool {
         self.heals_at(&self.layout())
+    }
+
+    /// These segments.
+    pub fn lost_segments(&self) -> BTreeSet<Segment> {
+        let (lost, layout) = (self.lost(), self.layout());
+        let owned = lost.slots.iter().filter(|slot| layout.slot(self.me, slot.segment) == Some(**slot));
+        owned.map(|slot| slot.segment).collect()
     }
 
     fn heals_at(&self, layout: &Layout) -> bool {

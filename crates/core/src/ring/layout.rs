@@ -26,6 +26,7 @@ mod valid;
 
 use crate::mutants::{Mutant, planted};
 use crate::request::quorum::{OwnerSet, OwnerSets, Owners, majority};
+use crate::ring::census::{Census, Copies};
 use crate::ring::node::{Address, NodeId, RingId};
 use crate::ring::protocol::Protocols;
 use crate::ring::token::{Epoch, Segment, SegmentCount, Slot, Token};
@@ -503,9 +504,9 @@ impl Layout {
 
     /// The same for one segment.
     pub fn can_be_copied(&self, segment: Segment, alive: impl Fn(NodeId) -> bool) -> bool {
-        let old: Vec<_> = self.current_owners(segment).collect();
-        let there = old.iter().filter(|id| alive(**id)).count();
-        !self.needs_old_owners() || there > old.len() - majority(old.len())
+        let owners = || self.current_owners(segment);
+        let copies = Copies { owners: owners().count(), good: owners().filter(|id| alive(*id)).count() };
+        !self.needs_old_owners() || copies.can_be_copied()
     }
 
     /// Whether the change that this Dual begins can finish while the nodes in `down` are down and those in `frozen`
@@ -532,13 +533,7 @@ impl Layout {
     /// How many more nodes may fail, in the worst case, before some segment lacks a quorum. For each set of owners this
     /// is the number of owners that are up beyond a majority; the smallest one counts.
     pub fn may_lose(&self, up: impl Fn(NodeId) -> bool) -> usize {
-        let up: Vec<bool> = self.ids().map(up).collect();
-        let spare = |row: &[Cell]| {
-            let there = row.iter().filter(|cell| up[usize::from(cell.member)]).count();
-            there.saturating_sub(majority(row.len()))
-        };
-        let rows = self.current.rows().chain(self.next.iter().flat_map(Table::rows));
-        rows.map(spare).min().unwrap_or(0)
+        Census::default().without(self.ids().filter(|id| !up(*id))).redundancy(self).may_lose
     }
 
     /// Whether `joiner` may ask to join again with the same id. It was joining in this layout, but is no member of the

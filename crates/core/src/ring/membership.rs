@@ -16,6 +16,7 @@
 use crate::mutants::{Mutant, planted};
 use crate::replica::collection::Found;
 use crate::ring::ballot::{Ballot, Mandate, Proposal, Vote};
+use crate::ring::census::Vitals;
 use crate::ring::layout::{Layout, Member};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -248,6 +249,11 @@ impl Membership {
     /// Sets whether this node has no space left for more segments.
     pub fn full(&mut self, full: bool) {
         self.report.full = full;
+    }
+
+    /// Sets what a member, which may be this node, has last said about its copies.
+    pub fn hear_vitals(&mut self, from: NodeId, vitals: Option<Vitals>) {
+        self.planner.hear_vitals(from, vitals);
     }
 
     /// Sets the change that this node needs until it has a layout after some epoch. It proposes that change even if it

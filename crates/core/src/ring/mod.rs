@@ -5,15 +5,18 @@
 //! layout by a [`ballot`], which [`membership`] drives. [`discovery`] decides how a new node gets in, and [`resume`]
 //! whether a member serves again after a restart. [`second_ring`] says what a node does when it meets another ring.
 //! [`protocol`] and [`users`] are in the layout, too.
-//! [`readiness`] and [`obstacle`] say what the state of the ring means for health checks and for people.
+//! A [`census`] counts the good copies of each segment. [`readiness`], [`leave`] and [`obstacle`] say what the state of
+//! the ring means for health checks, for a node that leaves, and for people.
 //!
 //! Programs that use the ring to divide work follow their [`ownership`], and find each other's services by their
 //! [`announcement`]s.
 
 pub mod announcement;
 pub mod ballot;
+pub mod census;
 pub mod discovery;
 pub mod layout;
+pub mod leave;
 pub mod membership;
 pub mod node;
 pub mod obstacle;

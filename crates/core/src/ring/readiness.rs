@@ -3,6 +3,9 @@
 //! A node is *live* as long as its process works. It is *ready* while it is a member of a ring, stays one, and is in
 //! contact with a majority of the members. Without the majority most requests would fail here, though they may succeed
 //! at a node on the other side of a partition.
+//!
+//! A node is also not ready while it [heals](super::census::Vitals::heals), so that a rolling restart waits for it. It is
+//! never unready for a copy that another member lacks: all nodes would be, and load balancers would use none of them.
 
 use super::layout::{Layout, Standing};
 use super::node::NodeId;
@@ -11,7 +14,7 @@ use crate::request::quorum::majority;
 /// Why a node is not ready.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotReady {
-    /// It has no layout, or is no member in it.
+    /// It has no layout, or is no member in it. Or it heals, and so has no part in some quorums yet.
     #[error("this node is not yet part of a ring")]
     NoRing,
     /// It is leaving the ring.

@@ -34,9 +34,9 @@
 //! never report again. So while too few old owners report, the claimant regularly proposes [`RingChange::Learn`], which
 //! finds a layout that was chosen already.
 //!
-//! **A member in trouble does not delay the others.** A member is *frozen* while it is down, suspected, full, or has
-//! just failed to gather its segments. The next table leaves a frozen member what it owns and gives it nothing new. If
-//! a change is not possible that way, the claimant tries more, in this order:
+//! **A member in trouble does not delay the others.** A member is *frozen* while it is full, is not
+//! [whole](Census::is_whole), or has just failed to gather its segments. The next table leaves a frozen member what it
+//! owns and gives it nothing new. If a change is not possible that way, the claimant tries more, in this order:
 //!
 //! 1. If a segment or the ring would have no quorum afterwards, the same change removes the members that a majority
 //!    considers down.
@@ -44,10 +44,13 @@
 //!    members give up the segments that they would have to gather. These segments have fewer owners for a while.
 //! 3. Otherwise the wish waits. It does not delay wishes that can be fulfilled.
 //!
-//! The table is balanced again once no member is frozen.
+//! The table is balanced again once no member is frozen. `copies` has the rules for changes that cost copies.
+
+mod copies;
 
 use crate::mutants::{Mutant, planted};
 use crate::replica::collection::Found;
+use crate::ring::census::{Census, Vitals};
 use crate::ring::layout::{Kind, Layout, Member, Phase, Standing};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -119,6 +122,7 @@ pub struct Patience {
     pub pull_timeout: Duration,
     /// A member is removed after it was down for this long without a break. The default value stands for five minutes,
     /// or for five seconds while the ring [keeps no data](Layout::keeps_data). Any other value counts in both cases.
+    /// A store keeps a member with a disk for longer, until others can take its copies.
     pub remove_after: Duration,
     /// The time between two collections of deleted and expired records. They come sooner if there are more records than
     /// fit one list. After a node's start, the first one comes after a tenth of this.
@@ -192,6 +196,12 @@ pub struct Wishes {
 }
 
 impl Wishes {
+    /// No wishes yet, in a ring with this census and these members without space.
+    pub fn none(layout: &Layout, census: &Census, full: BTreeSet<NodeId>) -> Self {
+        let frozen = layout.ids().filter(|id| !census.is_whole(*id) || full.contains(id)).collect();
+        Wishes { down: census.down.clone(), frozen, full, ..Wishes::default() }
+    }
+
     /// Whether the members stay as they are.
     fn is_empty(&self) -> bool {
         self.joins.is_empty() && self.leaves.is_empty() && self.removals.is_empty()
@@ -312,6 +322,7 @@ struct BackOff {
 pub struct ChangePlanner {
     patience: Patience,
     reports: BTreeMap<NodeId, Heard<Report>>,
+    vitals: BTreeMap<NodeId, Vitals>,
     joins: BTreeMap<NodeId, Heard<Member>>,
     users: Option<Heard<Arc<Users>>>,
     /// The members that are down, since when this node has seen that without a break.
@@ -337,6 +348,7 @@ impl ChangePlanner {
         ChangePlanner {
             patience,
             reports: BTreeMap::new(),
+            vitals: BTreeMap::new(),
             joins: BTreeMap::new(),
             users: None,
             down_since: BTreeMap::new(),
@@ -391,6 +403,14 @@ impl ChangePlanner {
         self.reports.insert(from, Heard { what: report, at: now, moved });
     }
 
+    /// What a member has last said about its copies; `None` if its program says nothing.
+    pub fn hear_vitals(&mut self, from: NodeId, vitals: Option<Vitals>) {
+        match vitals {
+            Some(vitals) => self.vitals.insert(from, vitals),
+            None => self.vitals.remove(&from),
+        };
+    }
+
     /// A node asks to join, or a member asks for another zone or weight.
     pub fn hear_join(&mut self, member: Member, now: Moment) {
         self.joins.retain(|_, heard| now.saturating_sub(heard.at) < FORGET);
@@ -423,6 +443,7 @@ impl ChangePlanner {
         self.joins.retain(|id, heard| !layout.is_member(*id) && fits(heard));
         self.users.take_if(|heard| heard.what.revision <= layout.users.revision);
         self.reports.retain(|id, _| layout.is_member(*id));
+        self.vitals.retain(|id, _| layout.is_member(*id));
         self.down_since.retain(|id, _| layout.is_member(*id));
         if layout.collected > before.collected {
             self.collected = Some(now);
@@ -575,26 +596,24 @@ impl ChangePlanner {
         let replaced = layout.members.iter().filter(replaced).map(|m| m.id);
         let wished =
             layout.ids().filter_map(|id| self.report(id, now)).flat_map(|r| r.removals.iter().copied());
-        let mut removals: BTreeSet<_> = expired.chain(replaced).chain(wished).collect();
-        removals.retain(|id| liveness(*id) == Liveness::Down && layout.is_member(*id));
+        let census = Census::new(layout, liveness, self.vitals.clone());
+        let removals = &replaced.chain(wished).collect::<BTreeSet<_>>() & &census.down;
+        let expired = &expired.collect::<BTreeSet<_>>() & &census.down;
         let full: BTreeSet<_> =
             layout.ids().filter(|id| self.report(*id, now).is_some_and(|report| report.full)).collect();
-        let frozen = |id: &NodeId| liveness(*id) != Liveness::Up || backs_off(*id) || full.contains(id);
-        let wishes = Wishes {
-            down: layout.ids().filter(|id| liveness(*id) == Liveness::Down).collect(),
-            frozen: layout.ids().filter(frozen).collect(),
-            full,
-            joins,
-            leaves,
-            removals,
-        };
-        if wishes.is_empty() && !self.is_uneven(layout, &wishes) {
+        let mut wishes = Wishes { joins, leaves, removals, ..Wishes::none(layout, &census, full) };
+        wishes.frozen.extend(layout.ids().filter(|id| backs_off(*id)));
+        if wishes.is_empty() && expired.is_empty() && !self.is_uneven(layout, &wishes) {
             self.wished_since = None;
             return self.collects(layout, now, liveness).then_some(RingChange::Collect);
         }
         if now.saturating_sub(*self.wished_since.get_or_insert(now)) < SETTLE {
             return None;
         }
+        if self.delays_leaves(&wishes, layout, &census, now) {
+            wishes.leaves.clear();
+        }
+        wishes.remove_expired(layout, &census, &expired);
         if wishes.dual(layout, &wishes.down).is_none() {
             self.put_off(now);
             return None;
@@ -664,12 +683,19 @@ impl ChangePlanner {
                 && !planted(Mutant::JoinerNotHeard)
         };
         let unheard = layout.members.iter().filter(unheard).map(|m| m.id);
-        let missing: BTreeSet<NodeId> =
-            pullers.iter().copied().chain(leavers).chain(unheard).filter(|id| !synced(id)).collect();
+        let checkers = copies::checkers(layout, &Census::new(layout, liveness, self.vitals.clone()));
+        let missing: BTreeSet<NodeId> = pullers
+            .union(&checkers)
+            .copied()
+            .chain(leavers)
+            .chain(unheard)
+            .filter(|id| !synced(id))
+            .collect();
         for &id in &missing {
             let why = match (liveness(id), pullers.contains(&id)) {
                 (Liveness::Down, _) => "it is down",
                 (_, true) if failed(id) => "it could not gather its segments",
+                _ if failed(id) && checkers.contains(&id) => "it could not check its copies",
                 (_, false) if failed(id) => "it could not hand over all its keys",
                 _ if stuck(id) => NO_PROGRESS,
                 _ => continue,

@@ -26,6 +26,7 @@ use thrifty_core::replica::collection;
 use thrifty_core::replica::digest::{Digest, Parts};
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::request::question::{Answer, Ask};
+use thrifty_core::ring::census::Vitals;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::node::{Moment, NodeId, RingId};
@@ -243,6 +244,8 @@ pub(crate) struct Env {
     pub(crate) progress: BTreeMap<Index, Vec<Micros>>,
     /// The newest epoch that each node has installed.
     pub(crate) reached: BTreeMap<NodeId, Epoch>,
+    /// The vitals of each node at its last tick. Its reports carry them.
+    pub(crate) vitals: BTreeMap<NodeId, Vitals>,
     /// The writes that were acknowledged at `ONE`. Perhaps only one owner has each of them.
     pub(crate) one_has: BTreeSet<Version>,
     /// The running reads of a watch, with what they have found.
@@ -284,6 +287,7 @@ impl Env {
             fate,
             progress: BTreeMap::new(),
             reached: BTreeMap::new(),
+            vitals: BTreeMap::new(),
             one_has: BTreeSet::new(),
             watched: BTreeMap::new(),
             counts: Counts::default(),

@@ -77,6 +77,10 @@ impl Process {
                 rests_until: 0,
             })
         } else if pulls.is_empty() {
+            // A simulated engine knows its damage without a check.
+            if layout.checks(self.id).next().is_some() {
+                self.membership.pull_ended(layout.epoch, true);
+            }
             return;
         } else if let Some(leftovers) = self.replica.leftovers(env.plan.page_bytes) {
             Part::Compare(leftovers, 0, 0)

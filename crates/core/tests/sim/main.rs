@@ -23,6 +23,7 @@
 //! | `env`, `gossip` | time, network and event queue; which nodes are thought to be alive |
 //! | `faults`, `strikes`, `forcing`, `client`, `programs` | which faults strike, what they do, and the load |
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
+//! | `one_fault` | every key keeps its quorum while one node fails at a time |
 //! | `long_lived` | what users rely on in a ring that lives for days |
 //! | `no_data` | rings that keep no data, and lose members for good |
 //! | `locks` | keys as locks while one clock is wrong |
@@ -52,6 +53,7 @@ mod locks;
 mod long_lived;
 mod no_data;
 mod node;
+mod one_fault;
 mod programs;
 mod renewals;
 mod repair;

@@ -26,6 +26,7 @@ use thrifty_core::replica::digest::Digest;
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::replica::{Handled, Refusal, Replica};
 use thrifty_core::request::question::{Answer, Question};
+use thrifty_core::ring::census::Vitals;
 use thrifty_core::ring::layout::{Layout, Member, Phase};
 use thrifty_core::ring::membership::{Membership, Message, Output};
 use thrifty_core::ring::node::{Liveness, NodeId, RingId};
@@ -256,6 +257,9 @@ impl Process {
         self.membership.found(self.collecting.found(epoch));
         self.membership.needs_layout(self.replica.needs_layout());
         self.membership.full(self.replica.is_full());
+        let vitals = Vitals { lost: self.replica.lost_segments().into(), ..Vitals::default() };
+        self.membership.hear_vitals(self.id, Some(vitals.clone()));
+        env.vitals.insert(self.id, vitals);
         let outputs = self.membership.tick(env.moment(), &|id| view.of(id));
         self.carry_out(outputs, env);
         // Gossip carries the epoch to any node, so that nodes that are behind find out.
@@ -298,6 +302,9 @@ impl Process {
             Packet::Forced(forced) => self.survive(forced, env),
             Packet::Layout(theirs) if theirs.ring != layout.ring => self.meet_other_ring(theirs, env),
             Packet::Membership(message) => {
+                if let Message::Report(_) = message {
+                    self.membership.hear_vitals(sender, env.vitals.get(&sender).cloned());
+                }
                 env.gossip.called_down(self.index, self.membership.layout().epoch, env.now);
                 let view = env.gossip.view(self.index, env.now);
                 let outputs = self.membership.handle(sender, message, env.moment(), &|id| view.of(id));

@@ -44,7 +44,7 @@ impl Cluster {
         self.read_every_key()
     }
 
-    fn read_every_key(&mut self) -> Result<(), String> {
+    pub(crate) fn read_every_key(&mut self) -> Result<(), String> {
         (0..self.env.plan.keys.len()).try_for_each(|key| self.read_at_last(key))
     }
 

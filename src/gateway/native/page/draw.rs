@@ -2,12 +2,13 @@
 
 use super::can_be_typed;
 use super::sampler::{Group, Point, Sample};
+use crate::core::ring::census::Redundancy;
 use crate::core::ring::layout::{Layout, Phase};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Segment, Token};
 use crate::gateway::activity::Activity;
-use crate::gateway::doctor::{UNFINISHED, examine};
-use crate::gateway::json::{id, phase, state, without_quorum};
+use crate::gateway::doctor::{UNFINISHED, examine, shortage};
+use crate::gateway::json::{id, phase, redundancy, state};
 use crate::gateway::text::{counted, now_ms};
 use crate::wire::location::NodeStatus;
 use maud::{Markup, html};
@@ -49,26 +50,18 @@ impl Mood {
 /// One line that says how the ring is doing.
 pub(super) fn headline(sample: &Sample) -> Markup {
     let status = &sample.seen.status;
-    let stuck = without_quorum(status, &sample.layout);
-    let away = status.nodes.iter().filter(|node| node.clock_ms.is_none()).count();
-    let wanted = if status.replicas == 0 { status.nodes.len() } else { status.replicas as usize };
-    let replicas = wanted.min(status.nodes.len());
-    let (mood, says) = match () {
-        () if stuck > 0 => (
-            Mood::Bad,
-            format!("{stuck} of {} segments have no quorum: bring their nodes back", status.segments),
-        ),
-        () if away > 0 => (Mood::Fair, format!("all keys can be used, but {} away", are(away))),
-        () if phase(status) != Phase::Stable => {
+    let Redundancy { without_quorum, replicas, .. } = redundancy(status, &sample.layout);
+    let replicas = replicas.min(status.nodes.len());
+    let (mood, says) = match shortage(status, &sample.layout) {
+        Some(shortage) if without_quorum > 0 => (Mood::Bad, shortage),
+        Some(shortage) => (Mood::Fair, format!("all keys can be used, but {shortage}")),
+        None if phase(status) != Phase::Stable => {
             (Mood::Good, "all keys can be used, and some are moving".into())
         }
-        () if replicas < wanted => {
-            let more = counted((wanted - replicas) as u64, "more node");
-            (Mood::Good, format!("all keys can be used; start {more} for {wanted} copies of each"))
-        }
-        () => (Mood::Good, "all is well".into()),
+        None => (Mood::Good, "all is well".into()),
     };
     let may_fail = match status.may_lose {
+        _ if without_quorum > 0 => "keys are unavailable".to_owned(),
         0 => "no further node may fail".to_owned(),
         1 => "1 more may fail".to_owned(),
         count => format!("{count} more may fail"),
@@ -79,10 +72,6 @@ pub(super) fn headline(sample: &Sample) -> Markup {
             span { (says) }
         }
     }
-}
-
-fn are(count: usize) -> String {
-    format!("{} {}", counted(count as u64, "node"), if count == 1 { "is" } else { "are" })
 }
 
 /// The colour of a node. Successive ones differ clearly, also if there are many. None is red, which would look like

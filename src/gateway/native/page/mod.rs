@@ -85,8 +85,7 @@ fn part(
     access: &Access,
 ) -> String {
     let Some(sample) = sample else {
-        let why =
-            location.readiness().err().map_or("the ring does not answer yet".into(), |why| why.to_string());
+        let why = location.why_not_ready().unwrap_or_else(|| "the ring does not answer yet".into());
         let waits = html! { p class="headline fair" { strong { "Not ready" } span { (why) } } };
         return if name == "headline" { waits.into_string() } else { String::new() };
     };

@@ -7,6 +7,7 @@ use crate::cli::text::counted;
 use crate::cli::{self, Exit, Failure};
 use crate::client::Client;
 use crate::core::ring::node::Address;
+use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::store::{ScrubRequest, ScrubResponse};
 use clap::Args;
@@ -83,10 +84,16 @@ fn not_scrubbed(address: &Address, status: &Status) -> Failure {
 
 async fn scrub_node(client: &Client, address: &Address, bar: &ProgressBar) -> Result<ScrubResponse, Status> {
     let mut progress = client.store_at(address).scrub(ScrubRequest {}).await?.into_inner();
+    let mut has_waited = false;
     while let Some(Ok(said)) = progress.next().await {
         bar.set_length(said.segments.max(1));
         bar.set_position(said.scrubbed);
         bar.set_message(bytes(said.bytes));
+        if said.waits && !std::mem::replace(&mut has_waited, true) {
+            bar.suspend(|| {
+                cli::notice(TOOL, &format!("{address} waits while another owner heals or restarts"))
+            });
+        }
         if said.done {
             return Ok(said);
         }

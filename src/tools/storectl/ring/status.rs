@@ -4,12 +4,13 @@ use crate::cli::options::Care;
 use crate::cli::text::counted;
 use crate::cli::{self, Exit, Failure, notice, text};
 use crate::client::{ScanOptions, Scanned};
-use crate::core::ring::layout::Phase;
-use crate::gateway::doctor::UNFINISHED;
-use crate::gateway::json::{self as told, from_median, id, phase, state, without_quorum};
+use crate::core::ring::layout::{Layout, Phase};
+use crate::gateway::doctor::{UNFINISHED, shortage};
+use crate::gateway::json::{self as told, from_median, id, phase, redundancy, state};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::keys::ls;
 use crate::tools::storectl::shared::target::Target;
+use crate::wire::convert;
 use crate::wire::location::{NodeStatus, StatusResponse};
 use clap::Args;
 use comfy_table::{Cell, CellAlignment, Color, Table, presets};
@@ -51,7 +52,6 @@ impl Status {
         let mut status = client.status().await?;
         from_median(&mut status.nodes);
         let layout = client.layout();
-        let (stuck, short) = (without_quorum(&status, &layout), layout.short());
         let open = |address: &str| match address.parse::<SocketAddr>() {
             Ok(address) => !address.ip().is_loopback(),
             Err(_) => !address.starts_with("localhost:"),
@@ -67,7 +67,7 @@ impl Status {
         }
         match self.json {
             true => cli::print(told::status(&status, &layout))?,
-            false => cli::print(format!("{}\n{}", headline(&status, stuck, short), table(&status)))?,
+            false => cli::print(report(&status, &layout))?,
         }
         if !self.json
             && std::io::stdout().is_terminal()
@@ -84,7 +84,7 @@ impl Status {
             let achieved = ls::list(client.scan(options), u64::MAX, line).await?;
             self.care.must_be_complete(achieved)?;
         }
-        match stuck {
+        match redundancy(&status, &layout).without_quorum {
             0 => Ok(()),
             _ if !layout.keeps_data() => Err(Failure::new(
                 Exit::Unavailable,
@@ -92,7 +92,8 @@ impl Status {
             )),
             _ if status.nodes.iter().all(|node| node.clock_ms.is_some()) => Err(Failure::new(
                 Exit::Unavailable,
-                "some keys have no quorum, because their owners have lost data: `storectl doctor` says what to do",
+                "some keys have no quorum, because their owners have lost data or their disks hang: `storectl doctor` \
+                 says what to do",
             )),
             _ => Err(Failure::new(
                 Exit::Unavailable,
@@ -100,6 +101,17 @@ impl Status {
             )),
         }
     }
+}
+
+/// The headline, the table, and a line each for missing copies and for nodes that leave.
+fn report(status: &StatusResponse, layout: &Layout) -> String {
+    let mut lines = vec![headline(status, layout), table(status).to_string()];
+    lines.extend(shortage(status, layout));
+    for node in &status.nodes {
+        let sent = node.sent.filter(|sent| sent.all_bytes > 0).map(convert::sent);
+        lines.extend(sent.map(|sent| format!("node {:.8} is leaving: {sent}", id(node))));
+    }
+    lines.join("\n")
 }
 
 /// An empty table in the style that all tools use.
@@ -111,7 +123,8 @@ pub(crate) fn fresh_table(header: &[&str]) -> Table {
 }
 
 /// A summary of the ring's state in one line.
-pub(crate) fn headline(status: &StatusResponse, stuck: usize, short: usize) -> String {
+pub(crate) fn headline(status: &StatusResponse, layout: &Layout) -> String {
+    let (stuck, short) = (redundancy(status, layout).without_quorum, layout.short());
     let nodes = counted(status.nodes.len() as u64, "node");
     let replicas = match status.replicas {
         0 => "a replica on every node".to_owned(),
@@ -189,7 +202,7 @@ fn table(status: &StatusResponse) -> Table {
 /// The state of a node, as a table cell.
 pub(crate) fn colored_state(node: &NodeStatus) -> Cell {
     let color = match state(node) {
-        "up" if !node.full && !told::is_healing(node) => Color::Green,
+        "up" if !node.full && !told::is_healing(node) && !told::disk_hangs(node) => Color::Green,
         "down" => Color::Red,
         _ => Color::Yellow,
     };
@@ -216,6 +229,9 @@ fn cache(node: &NodeStatus) -> Option<String> {
 /// What a node knows about its disk; `None` if nothing yet.
 fn disk(node: &NodeStatus, segments: u32) -> Option<String> {
     let disk = node.disk()?;
+    if told::disk_hangs(node) {
+        return Some("hangs".into());
+    }
     if disk.lost_segments > 0 {
         return Some(format!("healing, {} left", counted(disk.lost_segments, "segment")));
     }

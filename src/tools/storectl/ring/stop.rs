@@ -1,15 +1,21 @@
 //! `storectl leave` and `storectl shutdown`: both send a request to the node itself.
 
+use super::remove::confirm;
 use crate::cli::{self, Exit, Failure};
 use crate::client::{Client, ClientError};
 use crate::core::ring::layout::Kind;
 use crate::core::ring::node::Address;
+use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::node_name::{self, NodeName};
 use crate::tools::storectl::shared::target::Target;
-use crate::wire::location::{LeaveRequest, ShutdownRequest};
+use crate::wire::convert;
+use crate::wire::location::{LeaveRequest, ShutdownRequest, StatusRequest};
 use bytes::Bytes;
 use clap::Args;
+use rustix::process::getpid;
+use rustix::termios::tcgetpgrp;
 use serde_json::json;
+use std::io::{IsTerminal, stdin};
 use tonic::Request;
 
 #[derive(Args)]
@@ -42,10 +48,20 @@ impl Leave {
 }
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  storectl shutdown 3fa9\n  storectl --peer 127.0.0.1:9901 shutdown")]
+#[command(after_help = "\
+Examples:
+  storectl shutdown 3fa9
+  storectl --peer 127.0.0.1:9901 shutdown
+
+If keys lose their quorum by this, the tool warns. Typed on a terminal, it then asks for confirmation. In a script it
+goes on.")]
 pub(crate) struct Shutdown {
     /// The node; without it, the one at --peer
     node: Option<NodeName>,
+
+    /// Don't ask for confirmation
+    #[arg(long)]
+    yes: bool,
 
     /// Print JSON
     #[arg(long)]
@@ -56,6 +72,12 @@ impl Shutdown {
     /// Stops a node.
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let (client, address, id) = node_meant(target, self.node.as_ref(), "shutdown").await?;
+        if let Some(warning) = warning(target, &client, &address).await {
+            cli::notice(TOOL, &warning);
+            if !self.yes && is_typed() {
+                confirm(&mut stdin().lock())?;
+            }
+        }
         let request = timed(target, ShutdownRequest { id });
         let asked = client.location_at(&address).shutdown(request).await;
         asked.map_err(|status| unanswered(&address, status))?;
@@ -65,6 +87,33 @@ impl Shutdown {
         let keeps = if client.layout().kind == Kind::Store { " and keeps its keys" } else { "" };
         cli::print(format!("{address} is stopping: it stays a member{keeps}"))
     }
+}
+
+/// The warning if keys lose their quorum without the node at this address. The only node of a ring needs none. A node
+/// that can't tell its status can still be stopped.
+async fn warning(target: &Target, client: &Client, address: &Address) -> Option<String> {
+    let layout =
+        Some(client.layout()).filter(|layout| layout.kind == Kind::Store && layout.members.len() > 1)?;
+    let ask = async |local| {
+        let answer = client.location_at(address).status(timed(target, StatusRequest { local })).await;
+        Some(answer.ok()?.into_inner().nodes)
+    };
+    // The address may be another name for the node. In a local status, only the node itself has a clock.
+    let id = ask(true).await?.iter().find(|node| node.clock_ms.is_some()).map(node_name::id)?;
+    let census = convert::census(&ask(false).await?);
+    let before = census.redundancy(&layout).without_quorum;
+    let (after, all) = (census.without([id]).redundancy(&layout).without_quorum, layout.segments.get());
+    (after > before).then(|| {
+        format!(
+            "warning: without {address}, {after} of {all} segments have no quorum, so their keys can't be used until \
+             it is back. To keep them, stop a node only while `storectl status` says \"may lose 1\""
+        )
+    })
+}
+
+/// Whether a person has typed this command. A script may have a terminal, too, but then it leads the foreground job.
+fn is_typed() -> bool {
+    stdin().is_terminal() && tcgetpgrp(stdin()).ok().is_none_or(|leader| leader == getpid())
 }
 
 /// The node's address, and its id if it was named and not just addressed.

@@ -4,7 +4,7 @@ use super::status::{bytes, colored_state, fresh_table, headline, right};
 use crate::cli::{Failure, Lines, duration, reader_left, text};
 use crate::core::ring::layout::Layout;
 use crate::gateway::activity::{Activity, Seen};
-use crate::gateway::json::{phase, state, without_quorum};
+use crate::gateway::json::{phase, state};
 use crate::tools::storectl::shared::keyboard::{interrupted, q_pressed};
 use crate::tools::storectl::shared::node_name;
 use crate::tools::storectl::shared::progress::time_left;
@@ -90,8 +90,8 @@ impl Top {
 }
 
 fn picture(before: &Seen, seen: &Seen, layout: &Layout) -> String {
-    let (stuck, now) = (without_quorum(&seen.status, layout), text::utc(text::now_ms()));
-    format!("{now}  {}\n{}", headline(&seen.status, stuck, layout.short()), table(before, seen))
+    let now = text::utc(text::now_ms());
+    format!("{now}  {}\n{}", headline(&seen.status, layout), table(before, seen))
 }
 
 fn table(before: &Seen, seen: &Seen) -> Table {

@@ -294,3 +294,11 @@ fn locked_records_are_unlocked_and_not_collected() {
         [CollectionTask::Confirm(NodeId(1), Segment(0), vec![("b".into(), version(8))])]
     );
 }
+
+#[test]
+fn garbage_is_a_threat_well_before_it_fills_a_node_but_not_if_values_do() {
+    let threatens =
+        |garbage: u64, held: u64, room: u64| threatens_to_fill(garbage << 20, held << 20, room << 20);
+    assert!(!threatens(300, 1_000_000, 700) && threatens(340, 1_000_000, 660));
+    assert!(!threatens(2, 1_000, 0) && !threatens(0, 0, 0) && threatens(2, 3, 4));
+}

@@ -1,0 +1,245 @@
+//! How many good copies each segment has, and so what the ring can spare.
+//!
+//! A copy is *good* if it counts in a quorum now: its owner answers, has a disk that works, and has not lost the segment.
+//! A [`Census`] has these facts about all members, and [`Census::copies`] is the one place that counts. The status, the
+//! metrics, readiness, leaves, removals and scrubs all go by it.
+//!
+//! A node takes its census from gossip, which carries the [`Vitals`] of its sender. A status asks each member instead,
+//! because gossip is some seconds late.
+
+use crate::request::quorum::majority;
+use crate::ring::layout::{Layout, Replicas};
+use crate::ring::node::{Liveness, NodeId};
+use crate::ring::token::Segment;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// What a node says about its own copies.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Vitals {
+    /// The segments that it has to [heal](crate::replica::healing).
+    pub lost: Arc<BTreeSet<Segment>>,
+    /// Whether that can't finish without help.
+    pub is_stuck: bool,
+    /// Whether its disk hangs or has failed.
+    pub disk_hangs: bool,
+    /// Whether garbage that waits for a member [threatens to fill it](crate::replica::collection::threatens_to_fill).
+    pub needs_collection: bool,
+    /// Grows while it copies, sends, checks or heals segments.
+    pub steps: u64,
+}
+
+impl Vitals {
+    /// Whether the node heals, and will finish by itself.
+    pub fn heals(&self) -> bool {
+        !self.lost.is_empty() && !self.is_stuck
+    }
+}
+
+/// What is known about the members of a ring. The default is a ring in which all is well.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Census {
+    /// The members that are down.
+    pub down: BTreeSet<NodeId>,
+    /// The members that don't answer, and are not known to be down.
+    pub silent: BTreeSet<NodeId>,
+    /// What the members have said last. Those of version 0.3.0 and older say nothing.
+    pub vitals: BTreeMap<NodeId, Vitals>,
+}
+
+/// The copies of a segment in one owner set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Copies {
+    /// All owners.
+    pub owners: usize,
+    /// Those with a good copy.
+    pub good: usize,
+}
+
+impl Copies {
+    /// How many of them may fail before the quorum is lost; `None` if it is lost already.
+    pub fn spare(self) -> Option<usize> {
+        self.good.checked_sub(majority(self.owners))
+    }
+
+    /// Whether they include one of every quorum, so that a new copy of them has every acknowledged write.
+    pub fn can_be_copied(self) -> bool {
+        self.good + majority(self.owners) > self.owners
+    }
+}
+
+/// The copies of all segments, summed up. What is unknown counts as missing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Redundancy {
+    /// How many more nodes may fail, in the worst case, before some segment has no quorum.
+    pub may_lose: usize,
+    /// The segments without a quorum.
+    pub without_quorum: usize,
+    /// The copies that each segment should have, also if the ring has fewer members.
+    pub replicas: usize,
+    /// The segments with fewer good copies than that.
+    pub lacking: usize,
+    /// The members whose state is unknown.
+    pub unknown: usize,
+}
+
+impl Census {
+    /// The census by gossip.
+    pub fn new(
+        layout: &Layout,
+        liveness: impl Fn(NodeId) -> Liveness,
+        vitals: BTreeMap<NodeId, Vitals>,
+    ) -> Self {
+        let those = |state| layout.ids().filter(|id| liveness(*id) == state).collect();
+        Census { down: those(Liveness::Down), silent: those(Liveness::Suspect), vitals }
+    }
+
+    /// The census after these members have stopped.
+    pub fn without(mut self, members: impl IntoIterator<Item = NodeId>) -> Self {
+        self.down.extend(members);
+        self
+    }
+
+    /// Counts the good copies of a segment among these owners.
+    pub fn copies(&self, segment: Segment, owners: impl IntoIterator<Item = NodeId>) -> Copies {
+        let lacks = |vitals: &Vitals| vitals.disk_hangs || vitals.lost.contains(&segment);
+        let mut copies = Copies { owners: 0, good: 0 };
+        for id in owners {
+            copies.owners += 1;
+            copies.good += usize::from(self.answers(id) && !self.vitals.get(&id).is_some_and(lacks));
+        }
+        copies
+    }
+
+    /// Sums up all segments. During a transition, both owner sets need a quorum. But a new owner counts as a copy only
+    /// when it answers reads.
+    pub fn redundancy(&self, layout: &Layout) -> Redundancy {
+        let replicas = match layout.replicas {
+            Replicas::Count(count) if layout.keeps_data() => usize::from(count),
+            replicas => replicas.of(layout.voters().len()),
+        };
+        // A minority can't tell whether the others are down, or serve on the other side of a partition.
+        let is_cut_off = !layout.has_majority(|id| self.answers(id));
+        let unknown = if is_cut_off { self.silent.union(&self.down).count() } else { self.silent.len() };
+        let mut all = Redundancy { may_lose: usize::MAX, replicas, unknown, ..Redundancy::default() };
+        for segment in layout.segments.all() {
+            let sets = layout.owner_sets(segment);
+            let spares = sets.iter().map(|set| self.copies(segment, set.owners().iter().copied()).spare());
+            let spare = spares.min().flatten();
+            all.may_lose = all.may_lose.min(spare.unwrap_or(0));
+            all.without_quorum += usize::from(spare.is_none());
+            all.lacking += usize::from(self.copies(segment, layout.read_owners(segment)).good < replicas);
+        }
+        all
+    }
+
+    /// Whether a new copy of a segment can be made. A silent owner may be back in a moment, so it counts here.
+    pub fn can_copy(&self, layout: &Layout, segment: Segment) -> bool {
+        let Copies { owners, good } = self.copies(segment, layout.current_owners(segment));
+        let silent = layout.current_owners(segment).filter(|id| self.silent.contains(id)).count();
+        !layout.keeps_data() || Copies { owners, good: good + silent }.can_be_copied()
+    }
+
+    /// Whether a member answers, and all its copies are good.
+    pub fn is_whole(&self, id: NodeId) -> bool {
+        self.answers(id) && self.vitals.get(&id).is_none_or(|it| !it.disk_hangs && it.lost.is_empty())
+    }
+
+    /// Whether a member lacks copies that may soon be good again, so that it is worth waiting for.
+    pub fn may_recover(&self, id: NodeId) -> bool {
+        self.silent.contains(&id) || self.answers(id) && self.vitals.get(&id).is_some_and(Vitals::heals)
+    }
+
+    /// Whether that is true of another owner of one of this node's segments.
+    pub fn recovers_beside(&self, layout: &Layout, me: NodeId) -> bool {
+        let owns = |id, segment| layout.slot(id, segment).is_some();
+        let shares = |id| layout.segments.all().any(|segment| owns(me, segment) && owns(id, segment));
+        layout.ids().any(|id| id != me && self.may_recover(id) && shares(id))
+    }
+
+    /// Whether garbage threatens to fill a member.
+    pub fn needs_collection(&self) -> bool {
+        self.vitals.iter().any(|(id, vitals)| vitals.needs_collection && self.answers(*id))
+    }
+
+    fn answers(&self, id: NodeId) -> bool {
+        !self.down.contains(&id) && !self.silent.contains(&id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{member, ring_of};
+
+    fn down(ids: &[u128]) -> Census {
+        Census::default().without(ids.iter().copied().map(NodeId))
+    }
+
+    fn healing(lost: &[(u128, &[u16])]) -> Census {
+        let vitals = |(id, lost): &(u128, &[u16])| {
+            let lost = Arc::new(lost.iter().copied().map(Segment).collect());
+            (NodeId(*id), Vitals { lost, ..Vitals::default() })
+        };
+        Census { vitals: lost.iter().map(vitals).collect(), ..Census::default() }
+    }
+
+    /// `expected` is: may lose, segments without a quorum, segments that lack a copy, unknown members.
+    #[track_caller]
+    fn check(layout: &Layout, census: Census, expected: [usize; 4]) {
+        let Redundancy { may_lose, without_quorum, lacking, unknown, .. } = census.redundancy(layout);
+        assert_eq!([may_lose, without_quorum, lacking, unknown], expected);
+    }
+
+    #[test]
+    fn owners_that_are_missing_down_or_have_a_hanging_disk_count_alike() {
+        let ring = ring_of(3, 3, 8);
+        check(&ring, down(&[]), [1, 0, 0, 0]);
+        check(&ring, down(&[3]), [0, 0, 8, 0]);
+        check(&ring_of(2, 3, 8), down(&[]), [0, 0, 8, 0]);
+        let vitals = [(NodeId(3), Vitals { disk_hangs: true, ..Vitals::default() })].into();
+        check(&ring, Census { vitals, ..Census::default() }, [0, 0, 8, 0]);
+    }
+
+    #[test]
+    fn a_healing_owner_lacks_only_its_lost_segments() {
+        let ring = ring_of(3, 3, 8);
+        check(&ring, healing(&[(1, &[0]), (2, &[5])]), [0, 0, 2, 0]);
+        check(&ring, healing(&[(1, &[0, 5]), (2, &[5])]), [0, 1, 2, 0]);
+        check(&ring, healing(&[(1, &[0, 5])]).without([NodeId(3)]), [0, 2, 8, 0]);
+    }
+
+    #[test]
+    fn silent_members_are_unknown_and_so_are_all_that_a_minority_does_not_reach() {
+        let ring = ring_of(3, 3, 8);
+        check(&ring, Census { silent: [NodeId(3)].into(), ..Census::default() }, [0, 0, 8, 1]);
+        check(&ring, down(&[2, 3]), [0, 8, 8, 2]);
+    }
+
+    #[test]
+    fn a_new_owner_counts_as_a_copy_when_it_answers_reads() {
+        let dual = ring_of(2, 3, 8).dual(&[member(3)], &BTreeSet::new()).unwrap();
+        check(&dual, down(&[]), [0, 0, 8, 0]);
+        check(&dual.read_new(), down(&[]), [0, 0, 0, 0]);
+        check(&ring_of(4, 3, 8).dual(&[], &[NodeId(4)].into()).unwrap(), down(&[]), [1, 0, 0, 0]);
+    }
+
+    #[test]
+    fn a_node_waits_only_for_another_owner_that_can_heal() {
+        let waits =
+            |census: &Census, replicas, me| census.recovers_beside(&ring_of(3, replicas, 8), NodeId(me));
+        let mut census = healing(&[(1, &[0])]);
+        assert!(waits(&census, 3, 2) && !waits(&census, 3, 1) && !waits(&census, 1, 2));
+        assert!(!waits(&census.clone().without([NodeId(1)]), 3, 2));
+        census.vitals.values_mut().for_each(|vitals| vitals.is_stuck = true);
+        assert!(!waits(&census, 3, 2));
+    }
+
+    #[test]
+    fn a_segment_can_be_copied_from_one_of_every_quorum() {
+        let can = |nodes, census: Census| census.can_copy(&ring_of(nodes, 3, 8), Segment(0));
+        let one = || healing(&[(1, &[0])]);
+        assert!(can(3, one()) && can(2, one()) && can(3, Census { silent: [NodeId(2)].into(), ..one() }));
+        assert!(!can(3, one().without([NodeId(2)])) && !can(3, healing(&[(1, &[0]), (2, &[0])])));
+    }
+}

@@ -1,0 +1,129 @@
+//! How long a leaving node waits for the others, and how far its handoff is.
+
+use crate::ring::census::Census;
+use crate::ring::node::{Moment, NodeId};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+/// How long a leave may make no progress by default. In this time the claimant notices a handoff that is stuck, and
+/// begins another one.
+const STALL: Duration = Duration::from_secs(60);
+
+/// The timeout that stands for the default: the node stays while the handoff makes progress. Programs may read it as a
+/// minute. The extra nanosecond tells it from a minute that a user has set.
+pub const WHILE_PROGRESSING: Duration = STALL.saturating_add(Duration::from_nanos(1));
+
+/// Says when a leaving node gives up.
+#[derive(Clone, Debug)]
+pub struct LeaveTimer {
+    timeout: Duration,
+    since: Moment,
+    steps: BTreeMap<NodeId, u64>,
+}
+
+impl LeaveTimer {
+    /// The timer of a node that is asked to leave now. Any timeout but [`WHILE_PROGRESSING`] limits the whole leave.
+    pub fn new(timeout: Duration, now: Moment) -> Self {
+        LeaveTimer { timeout, since: now, steps: BTreeMap::new() }
+    }
+
+    /// Whether the time is over. The work of any member is progress, because the leave may have to wait for an earlier
+    /// change of the ring, or for an owner that heals.
+    pub fn is_over(&mut self, census: &Census, now: Moment) -> bool {
+        for (id, vitals) in &census.vitals {
+            let has_moved = self.steps.insert(*id, vitals.steps).is_some_and(|before| before < vitals.steps);
+            if has_moved && self.timeout == WHILE_PROGRESSING {
+                self.since = now;
+            }
+        }
+        now.saturating_sub(self.since) >= self.timeout
+    }
+}
+
+/// Says when the node gives up, as the end of a sentence.
+impl fmt::Display for LeaveTimer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.timeout {
+            WHILE_PROGRESSING => write!(f, "after {STALL:?} without progress"),
+            timeout => write!(f, "{timeout:?} after it was asked to leave (--leave-timeout)"),
+        }
+    }
+}
+
+/// What a leaving node has sent of the segments that get a new owner.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Sent {
+    /// The keys so far.
+    pub keys: u64,
+    /// The bytes of keys and values so far.
+    pub bytes: u64,
+    /// The keys that these segments had when the handoff began.
+    pub all_keys: u64,
+    /// Their bytes.
+    pub all_bytes: u64,
+    /// The time since then.
+    pub took: Duration,
+}
+
+impl Sent {
+    /// The time for the rest at the rate so far; `None` before the first byte and after the last one.
+    pub fn time_left(&self) -> Option<Duration> {
+        let rest = self.all_bytes.checked_sub(self.bytes).filter(|rest| *rest > 0)?;
+        Duration::try_from_secs_f64(self.took.as_secs_f64() * rest as f64 / self.bytes as f64).ok()
+    }
+}
+
+impl fmt::Display for Sent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Clients may have written more meanwhile.
+        let (all_keys, all_bytes) = (self.all_keys.max(self.keys), self.all_bytes.max(self.bytes));
+        let (unit, name) = if all_bytes >= 1 << 30 { (1 << 30, "GiB") } else { (1 << 20, "MiB") };
+        let [bytes, all_bytes] = [self.bytes, all_bytes].map(|bytes| bytes as f64 / f64::from(unit));
+        write!(f, "sent {} of {all_keys} keys, {bytes:.1} of {all_bytes:.1} {name}", self.keys)?;
+        match self.time_left().map(|left| left.as_secs()) {
+            None => Ok(()),
+            Some(seconds @ ..120) => write!(f, ", about {} s left", seconds.max(1)),
+            Some(seconds) => write!(f, ", about {} min left", seconds / 60),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ring::census::Vitals;
+
+    /// The second at which a node gives up, if another one has made so many steps by each second.
+    fn gives_up(timeout: Duration, steps: impl Fn(u64) -> u64) -> Option<u64> {
+        let mut timer = LeaveTimer::new(timeout, Moment::ZERO);
+        (0..10_000).find(|at| {
+            let vitals = [(NodeId(2), Vitals { steps: steps(*at), ..Vitals::default() })].into();
+            timer.is_over(&Census { vitals, ..Census::default() }, Duration::from_secs(*at))
+        })
+    }
+
+    #[test]
+    fn a_leaving_node_stays_while_the_handoff_makes_progress() {
+        assert_eq!(gives_up(WHILE_PROGRESSING, |at| at / 50), None);
+        assert_eq!(gives_up(WHILE_PROGRESSING, |at| at.min(1_000)), Some(1_061));
+        assert_eq!(gives_up(WHILE_PROGRESSING, |_| 7), Some(61));
+    }
+
+    #[test]
+    fn a_timeout_that_was_set_limits_the_whole_leave() {
+        assert_eq!(gives_up(Duration::from_secs(60), |at| at), Some(60));
+        assert_eq!(gives_up(Duration::ZERO, |at| at), Some(0));
+    }
+
+    #[test]
+    fn progress_has_keys_bytes_and_the_time_left() {
+        let took = Duration::from_secs(100);
+        let said =
+            |keys| Sent { keys, bytes: keys << 30, all_keys: 10, all_bytes: 10 << 30, took }.to_string();
+        assert_eq!(said(0), "sent 0 of 10 keys, 0.0 of 10.0 GiB");
+        assert_eq!(said(1), "sent 1 of 10 keys, 1.0 of 10.0 GiB, about 15 min left");
+        assert_eq!(said(8), "sent 8 of 10 keys, 8.0 of 10.0 GiB, about 25 s left");
+        assert_eq!(said(11), "sent 11 of 11 keys, 11.0 of 11.0 GiB");
+    }
+}

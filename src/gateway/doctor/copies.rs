@@ -1,0 +1,72 @@
+//! Says in words which copies are missing, and what the ring and its operator do about it.
+
+use crate::core::ring::census::Redundancy;
+use crate::core::ring::layout::{Kind, Layout, Phase};
+use crate::core::ring::transition::Wishes;
+use crate::gateway::json::{disk_hangs, id, is_healing, redundancy};
+use crate::gateway::text::counted;
+use crate::wire::convert;
+use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
+
+/// What is missing, and the remedy; `None` if every segment has all its copies. `status`, `doctor` and the page all
+/// say this.
+pub fn shortage(status: &StatusResponse, layout: &Layout) -> Option<String> {
+    let Redundancy { without_quorum, lacking, replicas, unknown, .. } = redundancy(status, layout);
+    let (nodes, all) = (&status.nodes, status.segments);
+    let mut what = match (without_quorum, lacking) {
+        (0, 0) => return None,
+        (0, _) => format!("{lacking} of {all} segments have fewer than {replicas} good copies"),
+        _ => format!("{without_quorum} of {all} segments have no quorum"),
+    };
+    if unknown > 0 {
+        what +=
+            &format!(" as seen from here, and the state of {} is unknown", counted(unknown as u64, "node"));
+    }
+    let is_away = nodes.iter().any(|node| node.clock_ms.is_none() && node.state() != NodeState::Joining);
+    let healing = nodes.iter().filter(|node| is_healing(node)).count();
+    let remedy = match () {
+        () if is_away && without_quorum > 0 => {
+            "bring their nodes back, or, if their data is lost, run `storectl remove ID --force`"
+        }
+        () if is_away => "bring all nodes back",
+        () if nodes.iter().any(disk_hangs) => "repair the disk that hangs",
+        () if healing > 1 && without_quorum > 0 => {
+            "several owners have lost their data, so start one of the nodes that heal with --salvage"
+        }
+        () if nodes.iter().any(|node| node.full && is_healing(node)) => {
+            "free some space on the node that heals"
+        }
+        () if healing > 0 => "stop no node until all have healed",
+        () if nodes.len() < replicas => {
+            &format!("start {}", counted((replicas - nodes.len()) as u64, "more node"))
+        }
+        () if nodes.iter().any(|node| node.full) => "free some space, or start another node",
+        () => "the ring is making new ones",
+    };
+    Some(format!("{what}: {remedy}"))
+}
+
+/// Whether a store will remove this member by itself, and why; `None` unless it is down.
+pub(super) fn fate(node: &NodeStatus, status: &StatusResponse, layout: &Layout) -> Option<String> {
+    if node.state() != NodeState::Down || layout.kind != Kind::Store || layout.phase != Phase::Stable {
+        return None;
+    }
+    let census = convert::census(&status.nodes);
+    let wishes = Wishes::none(layout, &census, status.nodes.iter().filter(|it| it.full).map(id).collect());
+    let may_remove = |members: &_| wishes.may_remove(layout, &census, members);
+    let (alone, has_majority) = ([id(node)].into(), layout.has_majority(|id| !census.down.contains(&id)));
+    let can_change = has_majority && layout.segments.all().all(|segment| census.can_copy(layout, segment));
+    Some(match can_change.then(|| may_remove(&alone) || may_remove(&census.down)) {
+        None => "The ring keeps it, because too few nodes are left to take over".into(),
+        Some(true) if census.needs_collection() => {
+            "The ring removes it after --remove-after, because deleted keys that wait for it threaten to fill a node"
+                .into()
+        }
+        Some(true) => "The ring removes it after --remove-after".into(),
+        Some(false) => format!(
+            "The ring keeps it, because no other node can take its copies. If it is gone for good, start another \
+             node, or run `storectl remove {:.8}`",
+            id(node)
+        ),
+    })
+}

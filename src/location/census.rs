@@ -1,0 +1,53 @@
+//! Keeps what the members say about their copies, and takes the core's [`Census`] from it.
+
+use super::{Layout, Location, NodeId};
+use crate::core::ring::census::{Census, Vitals};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{MutexGuard, PoisonError};
+
+impl Location {
+    /// The state of this node's copies.
+    pub(crate) fn vitals(&self) -> Vitals {
+        let mut vitals = self.shared.holdings.0.upgrade().map(|host| host.vitals()).unwrap_or_default();
+        let gathered = self.progress().map_or(0, |progress| progress.steps.load(Ordering::Relaxed));
+        vitals.steps = vitals.steps.saturating_add(gathered);
+        vitals
+    }
+
+    /// The census by gossip.
+    pub(crate) fn census(&self, layout: &Layout) -> Census {
+        let mut vitals = self.heard_vitals().clone();
+        vitals.retain(|id, _| layout.is_member(*id));
+        vitals.insert(self.me(), self.vitals());
+        Census::new(layout, |id| self.liveness(id), vitals)
+    }
+
+    /// The census by the answers that the members give now. Those that went down within `lately` count as silent,
+    /// because they may be restarting.
+    #[cfg(feature = "store")]
+    pub(crate) async fn ask_census(&self, layout: &Layout, lately: std::time::Duration) -> Census {
+        let nodes = super::service::Service::new(self.clone()).ask_all(layout).await;
+        let (mut census, members) = (crate::wire::convert::census(&nodes), self.shared.members.load());
+        let was_heard = |id: &NodeId| members.last_heard(*id).is_some_and(|at| at.elapsed() < lately);
+        census.silent.extend(census.down.iter().copied().filter(was_heard));
+        census.down = &census.down - &census.silent;
+        census
+    }
+
+    /// Keeps what a member has said with its gossip.
+    pub(super) fn hear_vitals(&self, layout: &Layout, from: NodeId, vitals: Option<Vitals>) {
+        let mut heard = self.heard_vitals();
+        match vitals {
+            Some(vitals) => heard.insert(from, vitals),
+            None => heard.remove(&from),
+        };
+        if heard.len() >= layout.members.len() {
+            heard.retain(|id, _| layout.is_member(*id));
+        }
+    }
+
+    fn heard_vitals(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vitals>> {
+        self.shared.vitals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,73 @@
+//! What nodes say about their copies, and the census in a status.
+
+use super::node_id;
+use crate::core::ring::census::{Census, Vitals};
+use crate::core::ring::leave::Sent;
+use crate::core::ring::token::Segment;
+use crate::wire::location as pb;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// What a node says about its copies. Bits beyond the last possible segment are ignored.
+pub fn vitals(vitals: &pb::Vitals) -> Vitals {
+    let pb::Vitals { ref lost, stuck, disk_hangs, needs_collection, steps } = *vitals;
+    let bits = lost.iter().flat_map(|byte| (0..8).map(move |bit| byte >> bit & 1 == 1));
+    let lost = bits.zip(0..=u16::MAX).filter_map(|(is_lost, at)| is_lost.then_some(Segment(at)));
+    Vitals { lost: Arc::new(lost.collect()), is_stuck: stuck, disk_hangs, needs_collection, steps }
+}
+
+/// The protobuf form.
+pub fn vitals_to(vitals: &Vitals) -> pb::Vitals {
+    let Vitals { ref lost, is_stuck, disk_hangs, needs_collection, steps } = *vitals;
+    let mut bits = vec![0u8; lost.last().map_or(0, |last| last.index() / 8 + 1)];
+    lost.iter().for_each(|segment| bits[segment.index() / 8] |= 1 << (segment.index() % 8));
+    pb::Vitals { lost: bits.into(), stuck: is_stuck, disk_hangs, needs_collection, steps }
+}
+
+/// How far the handoff of a leaving node is.
+pub fn sent(sent: pb::Sent) -> Sent {
+    let pb::Sent { keys, bytes, all_keys, all_bytes, took_ms } = sent;
+    Sent { keys, bytes, all_keys, all_bytes, took: Duration::from_millis(took_ms) }
+}
+
+/// The protobuf form.
+pub fn sent_to(sent: Sent) -> pb::Sent {
+    let Sent { keys, bytes, all_keys, all_bytes, took } = sent;
+    pb::Sent { keys, bytes, all_keys, all_bytes, took_ms: took.as_millis() as u64 }
+}
+
+/// The census in a status for which all nodes were asked.
+pub fn census(nodes: &[pb::NodeStatus]) -> Census {
+    let mut census = Census::default();
+    for (id, node) in nodes.iter().filter_map(|node| Some((node_id(&node.id).ok()?, node))) {
+        let is_unknown = match node.clock_ms {
+            // An older program doesn't say which segments it has lost.
+            Some(_) => node.vitals.is_none() && node.disk().is_some_and(|disk| disk.lost_segments > 0),
+            // A joining node can't answer before it has the layout.
+            None => node.state() != pb::NodeState::Joining,
+        };
+        if node.state() == pb::NodeState::Down {
+            census.down.insert(id);
+        } else if is_unknown {
+            census.silent.insert(id);
+        }
+        census.vitals.extend(node.vitals.as_ref().map(|said| (id, vitals(said))));
+    }
+    census
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_segments_arrive_as_they_were_sent() {
+        for lost in [&[][..], &[0], &[7, 8, 1023], &[u16::MAX]] {
+            let said =
+                Vitals { lost: Arc::new(lost.iter().copied().map(Segment).collect()), ..Vitals::default() };
+            assert_eq!(vitals(&vitals_to(&said)), said);
+        }
+        let too_long = pb::Vitals { lost: vec![0xff; 1 << 20].into(), ..pb::Vitals::default() };
+        assert_eq!(vitals(&too_long).lost.len(), 1 << 16);
+    }
+}
