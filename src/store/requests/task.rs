@@ -35,6 +35,9 @@ const MOST_EVENTS: usize = 256;
 /// A step begins when it has so many requests and answers. More would not fit into the processor's cache.
 const STEP_ITEMS: usize = 64;
 
+/// So many bytes that a program has made count as one of these. A step copies them for each owner.
+const ITEM_BYTES: usize = 16 << 10;
+
 /// Other tasks run when the steps have taken so long together. If this node answers all questions itself, the steps
 /// of a large transaction follow each other without a pause.
 const BUSY: Duration = Duration::from_millis(5);
@@ -119,7 +122,10 @@ impl Task<'_> {
             Input::Answers(_, all) => self.items += all.len(),
             Input::Results(_, all) => self.items += all.len(),
             Input::Provided(need) => self.needs.retain(|other| other != need),
-            Input::Judged(..) | Input::Ran(..) | Input::Tick => {}
+            Input::Judged(_, judged) => {
+                self.items += judged.record.value.as_ref().map_or(0, |value| value.len() / ITEM_BYTES)
+            }
+            Input::Ran(..) | Input::Tick => {}
         }
         self.inputs.push(input);
     }
