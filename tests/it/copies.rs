@@ -34,7 +34,7 @@ fn all_agree(rig: &Rig, node: &Node<'_>, numbers: [u32; 3], words: &str) {
         let texts = [printed(ctl(rig, node, &["status"])), printed(ctl(rig, node, &["doctor"])), page];
         let agree =
             counted == [numbers.map(|it| Some(it.into())); 2] && texts.iter().all(|it| it.contains(words));
-        if agree { Ok(()) } else { Err((counted, texts)) }
+        if agree { Ok(()) } else { Err(format!("{counted:?} {texts:?}")) }
     });
 }
 
