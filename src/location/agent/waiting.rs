@@ -80,7 +80,7 @@ impl Agent {
         let timer = &mut self.leaving.as_mut()?.timer;
         let late = timer.is_over(&census, now).then(|| format!("this node gives up its handoff {timer}"));
         if self.host.keeps_data() {
-            let late = late.filter(|_| !self.has_data_in_memory())?;
+            let late = late.filter(|_| !self.has_data_in_memory() && !self.has_to_stay())?;
             return Some(format!("{late}. {}. It keeps its data: start it again", self.risk(census)));
         }
         // It has nothing to hand over, so it doesn't wait for members to come back.
@@ -88,6 +88,13 @@ impl Agent {
             Some(obstacle) => Some(format!("this node can't leave, and stays a member: {obstacle}")),
             None => late.map(|late| format!("{late}. It stays a member")),
         }
+    }
+
+    fn has_to_stay(&self) -> bool {
+        let (layout, me) = (self.membership.layout(), self.state.id);
+        self.leaving
+            .as_ref()
+            .is_some_and(|it| it.timer.has_to_stay(&self.location.census(layout), layout, me))
     }
 
     /// What it costs the ring if this node stops now.
@@ -124,6 +131,12 @@ impl Agent {
                 self.name_of(*id)
             ));
         }
+        if let Some((id, _)) = census.vitals.iter().find(|(id, vitals)| up(**id) && vitals.disk_hangs) {
+            return Some(format!(
+                "the disk of {} hangs. Repair it, or start another node",
+                self.name_of(*id)
+            ));
+        }
         let full = layout.ids().filter(|id| up(*id) && self.full.contains(id)).map(|id| self.name_of(id));
         let full: Vec<String> = full.collect();
         Some(match full.is_empty() {
@@ -140,6 +153,11 @@ impl Agent {
             Some(_) if self.has_data_in_memory() => {
                 ". This node keeps serving until then, because its data is in memory only: press Ctrl-C again to stop \
                  it and lose the data"
+                    .into()
+            }
+            Some(_) if self.has_to_stay() => {
+                ". This node keeps serving until then, because keys would lose their quorum: press Ctrl-C again or run \
+                 `storectl shutdown` to stop it all the same"
                     .into()
             }
             Some(Leaving { timer, .. }) if self.host.keeps_data() => {

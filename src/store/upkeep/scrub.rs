@@ -9,7 +9,6 @@
 use super::Upkeep;
 use super::mend::{self, Mended};
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::Liveness;
 use crate::core::ring::token::Segment;
 use crate::location::Progress;
 use crate::storage::StorageError;
@@ -43,7 +42,7 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
 /// A node that stops waits for the end of a pause.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a scrub waits for other owners in all. Damage that nobody looks for is a risk, too.
+/// How long a scrub waits for other owners in all. Damage that stays unnoticed is a risk, too.
 const LONGEST_WAIT: Duration = Duration::from_secs(900);
 
 /// How often it asks them meanwhile.
@@ -181,9 +180,7 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
         let rate = if request.is_some() || finds { u64::MAX } else { in_time.max(RATE) };
         let before = upkeep.values_mended.load(Ordering::Relaxed);
         if number == 0 {
-            mend_state(upkeep).await;
-            let files = upkeep.owner.with_replica(|replica| Ok(replica.engine().mend_files()?)).await?;
-            upkeep.values_mended.fetch_add(files, Ordering::Relaxed);
+            mend_files(upkeep).await?;
         }
         let pause = move |bytes, took| pause_after(bytes, took, rate);
         let (bytes, Mended { left, .. }) = scrub_segment(upkeep, Segment(number as u16), pause).await?;
@@ -230,26 +227,29 @@ async fn another_recovers(upkeep: &Upkeep, asks: bool) -> Result<bool, StoreErro
     Ok(census.recovers_beside(&layout, upkeep.ring.me))
 }
 
-/// Reads and mends the segments that have fewer copies after this Dual, while their other owners still have them.
-/// Returns `false` if one of those may have a good copy that this node lacks.
+/// Scrubs at full speed if segments have fewer copies after this Dual, while their other owners still have them. It
+/// reads all segments, because they share files. Returns `false` if another owner may have a copy that this node needs.
 pub(super) async fn check(upkeep: &Upkeep, dual: &Layout, progress: &Arc<Progress>) -> bool {
-    // A member that is removed has nothing to give.
-    let is_up = |id| upkeep.ring.location().liveness(id) != Liveness::Down;
-    let gives = |at: &Segment| {
-        dual.current_owners(*at).any(|id| is_up(id) && dual.next_owners(*at).all(|it| it != id))
-    };
-    let segments: Vec<Segment> = dual.checks(upkeep.ring.me).filter(gives).collect();
-    if segments.is_empty() || upkeep.owner.space.folder().is_none() {
+    let census = upkeep.ring.location().census(dual);
+    let is_needed = dual.checks(upkeep.ring.me).any(|segment| dual.loses_live_copy(segment, &census));
+    if !is_needed || upkeep.owner.space.folder().is_none() {
         return true;
     }
-    progress.total.fetch_add(segments.len() as u64, Ordering::Relaxed);
-    for segment in segments {
+    if mend_files(upkeep).await.is_err() {
+        return false;
+    }
+    progress.total.fetch_add(dual.segments.get() as u64, Ordering::Relaxed);
+    for segment in dual.segments.all() {
         let reading = progress.clone();
         let no_pause = move |_, _| {
             reading.step();
             Duration::ZERO
         };
         if !scrub_segment(upkeep, segment, no_pause).await.is_ok_and(|(_, mended)| mended.all_answered) {
+            tracing::warn!(
+                target: "thrifty::news",
+                "a leave has to wait, because this node could not mend its damaged data: see `storectl doctor`"
+            );
             return false;
         }
         progress.step();
@@ -258,8 +258,8 @@ pub(super) async fn check(upkeep: &Upkeep, dual: &Layout, progress: &Arc<Progres
     true
 }
 
-/// Writes the damaged files of the node's own state again. Each counts as a mended value.
-async fn mend_state(upkeep: &Upkeep) {
+/// Writes the damaged files of the node's own state again, and the engine's small ones. Each counts as a mended value.
+async fn mend_files(upkeep: &Upkeep) -> Result<(), StoreError> {
     match upkeep.owner.blocking(|owner| Ok(owner.vault.mend())).await {
         Ok(Ok(mended)) => _ = upkeep.values_mended.fetch_add(mended, Ordering::Relaxed),
         Ok(Err(error)) => {
@@ -267,6 +267,9 @@ async fn mend_state(upkeep: &Upkeep) {
         }
         Err(_node_stops) => {}
     }
+    let files = upkeep.owner.with_replica(|replica| Ok(replica.engine().mend_files()?)).await?;
+    upkeep.values_mended.fetch_add(files, Ordering::Relaxed);
+    Ok(())
 }
 
 /// How long a scrub pauses after a read.

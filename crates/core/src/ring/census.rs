@@ -1,14 +1,14 @@
 //! How many good copies each segment has, and so what the ring can spare.
 //!
-//! A copy is *good* if it counts in a quorum now: its owner answers, has a disk that works, and has not lost the segment.
+//! A copy is *good* if it counts in a quorum now: its owner answers, has a working disk, and has not lost the segment.
 //! A [`Census`] has these facts about all members, and [`Census::copies`] is the one place that counts. The status, the
-//! metrics, readiness, leaves, removals and scrubs all go by it.
+//! metrics, readiness, leaves, removals and scrubs all use it.
 //!
 //! A node takes its census from gossip, which carries the [`Vitals`] of its sender. A status asks each member instead,
 //! because gossip is some seconds late.
 
 use crate::request::quorum::majority;
-use crate::ring::layout::{Layout, Replicas};
+use crate::ring::layout::{Kind, Layout, Replicas};
 use crate::ring::node::{Liveness, NodeId};
 use crate::ring::token::Segment;
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,6 +131,12 @@ impl Census {
             all.lacking += usize::from(self.copies(segment, layout.read_owners(segment)).good < replicas);
         }
         all
+    }
+
+    /// Whether some keys lose their quorum if this member stops.
+    pub fn needs(&self, layout: &Layout, id: NodeId) -> bool {
+        let without = self.clone().without([id]).redundancy(layout);
+        layout.kind == Kind::Store && without.without_quorum > self.redundancy(layout).without_quorum
     }
 
     /// Whether a new copy of a segment can be made. A silent owner may be back in a moment, so it counts here.

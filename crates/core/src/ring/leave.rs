@@ -1,6 +1,7 @@
 //! How long a leaving node waits for the others, and how far its handoff is.
 
 use crate::ring::census::Census;
+use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,6 +39,11 @@ impl LeaveTimer {
             }
         }
         now.saturating_sub(self.since) >= self.timeout
+    }
+
+    /// Whether the node stays although its time is over. The default timeout never costs a key its quorum.
+    pub fn has_to_stay(&self, census: &Census, layout: &Layout, me: NodeId) -> bool {
+        self.timeout == WHILE_PROGRESSING && census.needs(layout, me)
     }
 }
 
@@ -93,6 +99,7 @@ impl fmt::Display for Sent {
 mod tests {
     use super::*;
     use crate::ring::census::Vitals;
+    use crate::testing::ring_of;
 
     /// The second at which a node gives up, if another one has made so many steps by each second.
     fn gives_up(timeout: Duration, steps: impl Fn(u64) -> u64) -> Option<u64> {
@@ -114,6 +121,16 @@ mod tests {
     fn a_timeout_that_was_set_limits_the_whole_leave() {
         assert_eq!(gives_up(Duration::from_secs(60), |at| at), Some(60));
         assert_eq!(gives_up(Duration::ZERO, |at| at), Some(0));
+    }
+
+    #[test]
+    fn only_a_timeout_that_was_set_may_cost_a_quorum() {
+        let stays = |timeout, down: &[u128]| {
+            let census = Census::default().without(down.iter().copied().map(NodeId));
+            LeaveTimer::new(timeout, Moment::ZERO).has_to_stay(&census, &ring_of(3, 3, 8), NodeId(1))
+        };
+        assert!(stays(WHILE_PROGRESSING, &[2]) && !stays(STALL, &[2]));
+        assert!(!stays(WHILE_PROGRESSING, &[]) && !stays(WHILE_PROGRESSING, &[2, 3]));
     }
 
     #[test]

@@ -4,8 +4,8 @@
 //! contact with a majority of the members. Without the majority most requests would fail here, though they may succeed
 //! at a node on the other side of a partition.
 //!
-//! A node is also not ready while it [heals](super::census::Vitals::heals), so that a rolling restart waits for it. It is
-//! never unready for a copy that another member lacks: all nodes would be, and load balancers would use none of them.
+//! A node is also not ready while it [heals](super::census::Vitals::heals), so that a rolling restart waits for it. It
+//! is never unready for a copy that another member lacks: all nodes would be, and load balancers would use none.
 
 use super::layout::{Layout, Standing};
 use super::node::NodeId;

@@ -54,7 +54,7 @@ Examples:
   storectl --peer 127.0.0.1:9901 shutdown
 
 If keys lose their quorum by this, the tool warns. Typed on a terminal, it then asks for confirmation. In a script it
-goes on.")]
+goes on. As the command of `ssh -t` or `sh -c` it counts as typed: add --yes there.")]
 pub(crate) struct Shutdown {
     /// The node; without it, the one at --peer
     node: Option<NodeName>,
@@ -92,8 +92,7 @@ impl Shutdown {
 /// The warning if keys lose their quorum without the node at this address. The only node of a ring needs none. A node
 /// that can't tell its status can still be stopped.
 async fn warning(target: &Target, client: &Client, address: &Address) -> Option<String> {
-    let layout =
-        Some(client.layout()).filter(|layout| layout.kind == Kind::Store && layout.members.len() > 1)?;
+    let layout = Some(client.layout()).filter(|layout| layout.members.len() > 1)?;
     let ask = async |local| {
         let answer = client.location_at(address).status(timed(target, StatusRequest { local })).await;
         Some(answer.ok()?.into_inner().nodes)
@@ -101,9 +100,8 @@ async fn warning(target: &Target, client: &Client, address: &Address) -> Option<
     // The address may be another name for the node. In a local status, only the node itself has a clock.
     let id = ask(true).await?.iter().find(|node| node.clock_ms.is_some()).map(node_name::id)?;
     let census = convert::census(&ask(false).await?);
-    let before = census.redundancy(&layout).without_quorum;
-    let (after, all) = (census.without([id]).redundancy(&layout).without_quorum, layout.segments.get());
-    (after > before).then(|| {
+    census.needs(&layout, id).then(|| {
+        let (after, all) = (census.without([id]).redundancy(&layout).without_quorum, layout.segments.get());
         format!(
             "warning: without {address}, {after} of {all} segments have no quorum, so their keys can't be used until \
              it is back. To keep them, stop a node only while `storectl status` says \"may lose 1\""
@@ -111,7 +109,7 @@ async fn warning(target: &Target, client: &Client, address: &Address) -> Option<
     })
 }
 
-/// Whether a person has typed this command. A script may have a terminal, too, but then it leads the foreground job.
+/// Whether the user has typed this command. A script may have a terminal, too, but then it leads the foreground job.
 fn is_typed() -> bool {
     stdin().is_terminal() && tcgetpgrp(stdin()).ok().is_none_or(|leader| leader == getpid())
 }

@@ -26,6 +26,12 @@ impl Layout {
         self.current_owners(segment).filter(move |id| self.next_owners(segment).any(|next| next == *id))
     }
 
+    /// Whether an owner that is not down gives a segment up in this Dual. Only then can a check save a value.
+    pub fn loses_live_copy(&self, segment: Segment, census: &Census) -> bool {
+        let goes = |id: &NodeId| self.next_owners(segment).all(|next| next != *id);
+        self.current_owners(segment).filter(goes).any(|id| !census.down.contains(&id))
+    }
+
     /// The segments whose copies a node has to check in this Dual.
     pub fn checks(&self, me: NodeId) -> impl Iterator<Item = Segment> {
         self.shrinking().filter(move |segment| self.keepers(*segment).any(|id| id == me))
@@ -33,10 +39,14 @@ impl Layout {
 }
 
 impl Wishes {
+    /// The Dual that also removes these members; `None` if the others can't take over.
+    pub fn dual_without(&self, layout: &Layout, members: &BTreeSet<NodeId>) -> Option<Layout> {
+        Wishes { removals: &self.removals | members, ..self.clone() }.dual(layout, &self.down)
+    }
+
     /// Whether the ring may remove these members by itself in the same change, because they have been down for long.
     pub fn may_remove(&self, layout: &Layout, census: &Census, members: &BTreeSet<NodeId>) -> bool {
-        let wishes = Wishes { removals: &self.removals | members, ..self.clone() };
-        let Some(dual) = wishes.dual(layout, &self.down) else { return false };
+        let Some(dual) = self.dual_without(layout, members) else { return false };
         let is_replaced = match layout.replicas {
             // The others have all its keys. They must be enough to bear the next failure.
             Replicas::All => Census::default().redundancy(&dual.settled()).may_lose > 0,
@@ -61,7 +71,7 @@ impl Wishes {
 }
 
 impl ChangePlanner {
-    /// Whether the leaves among these wishes have to wait for a member that may recover.
+    /// Whether the leaves among these wishes have to wait for a member that may recover, or whose check has just failed.
     pub(super) fn delays_leaves(
         &self,
         wishes: &Wishes,
@@ -69,19 +79,22 @@ impl ChangePlanner {
         census: &Census,
         now: Moment,
     ) -> bool {
-        let failed_once =
-            |id| self.back_off.get(&id).is_some_and(|it| it.length == BACK_OFF && now < it.until);
+        let dual = (!wishes.leaves.is_empty()).then(|| wishes.dual(layout, &wishes.down)).flatten();
+        let Some(dual) = dual.filter(|dual| dual.shrinking().next().is_some()) else { return false };
+        let back_off = |id| self.back_off.get(&id).filter(|it| now < it.until).map(|it| it.length);
         let mut stay = layout.ids().filter(|id| !wishes.leaves.contains(id));
-        !wishes.leaves.is_empty()
-            && stay.any(|id| census.may_recover(id) || failed_once(id))
-            && wishes.dual(layout, &wishes.down).is_some_and(|dual| dual.shrinking().next().is_some())
+        stay.any(|id| census.may_recover(id) || back_off(id) == Some(BACK_OFF))
+            || checkers(&dual, census).into_iter().any(|id| back_off(id).is_some())
     }
 }
 
 /// The members whose [checks](Layout::checks) a Dual waits for. Older programs make none. Members that are down or hang
 /// are left out if the others have a quorum without them.
 pub(super) fn checkers(dual: &Layout, census: &Census) -> BTreeSet<NodeId> {
-    let keepers = dual.shrinking().flat_map(|segment| dual.keepers(segment));
+    let keepers = dual
+        .shrinking()
+        .filter(|at| dual.loses_live_copy(*at, census))
+        .flat_map(|segment| dual.keepers(segment));
     let all: BTreeSet<NodeId> = keepers.filter(|id| census.vitals.contains_key(id)).collect();
     let is_out = |id: &NodeId| census.down.contains(id) || census.vitals[id].disk_hangs;
     let out: BTreeSet<NodeId> = all.iter().copied().filter(is_out).collect();
@@ -169,6 +182,23 @@ mod tests {
             leaves(4, Liveness::Up, Vitals::default()) && leaves(6, Liveness::Suspect, Vitals::default())
         );
         assert!(!leaves(4, Liveness::Suspect, Vitals::default()) && !leaves(4, Liveness::Up, healing()));
+    }
+
+    #[test]
+    fn a_leave_is_tried_ever_less_often_while_a_check_fails() {
+        let (mut planner, mut layout) = (ChangePlanner::new(Patience::default()), ring_of(2, 3, 8));
+        planner.hear_vitals(NodeId(1), Some(Vitals::default()));
+        let mut attempts = 0;
+        for now in (0..300).map(Moment::from_secs) {
+            planner.hear_report(NodeId(1), Report { failed: layout.epoch, ..Report::default() }, now);
+            planner.hear_report(NodeId(2), Report { leaving: true, ..Report::default() }, now);
+            let Some(change) = planner.next(&layout, now, &|_| Liveness::Up) else { continue };
+            let next = change.apply(&layout, &BTreeSet::new()).unwrap();
+            planner.installed(&layout, &next, now);
+            attempts += u32::from(next.phase == Phase::Dual);
+            layout = next;
+        }
+        assert!((5..12).contains(&attempts), "{attempts}");
     }
 
     #[test]
