@@ -2,7 +2,7 @@
 
 mod copies;
 
-pub use copies::shortage;
+pub use copies::{CANNOT_TAKE_OVER, can_remove, shortage};
 
 use super::json::{disk_hangs, id, redundancy, state};
 use super::text::{counted, utc};
@@ -292,6 +292,10 @@ mod tests {
         });
         check("8 of 8 segments have fewer than 3 good copies: repair the disk", &|status| {
             status.nodes[0].vitals = Some(Vitals { disk_hangs: true, ..Vitals::default() });
+        });
+        check("free some space there", &|status| {
+            (status.nodes[0].clock_ms, status.nodes[1].full) = (None, true);
+            status.nodes[0].set_state(NodeState::Down);
         });
         check("next failure", &|status| status.may_lose = 0);
         check("off by -3.0 s", &|status| status.nodes[2].skew_ms = Some(-3_000));

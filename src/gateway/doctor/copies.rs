@@ -1,12 +1,17 @@
 //! Says in words which copies are missing, and what the ring and its operator do about it.
 
-use crate::core::ring::census::Redundancy;
+use crate::core::ring::census::{Census, Redundancy};
 use crate::core::ring::layout::{Kind, Layout, Phase};
+use crate::core::ring::node::NodeId;
 use crate::core::ring::transition::Wishes;
 use crate::gateway::json::{disk_hangs, id, is_healing, redundancy};
 use crate::gateway::text::counted;
 use crate::wire::convert;
 use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
+
+/// The reason and the remedy if a member [can't be removed](can_remove).
+pub const CANNOT_TAKE_OVER: &str =
+    "a node that has to take over is full or in trouble: free some space there, or start another node";
 
 /// What is missing, and the remedy; `None` if every segment has all its copies. `status`, `doctor` and the page all
 /// say this.
@@ -51,8 +56,7 @@ pub(super) fn fate(node: &NodeStatus, status: &StatusResponse, layout: &Layout) 
     if node.state() != NodeState::Down || layout.kind != Kind::Store || layout.phase != Phase::Stable {
         return None;
     }
-    let census = convert::census(&status.nodes);
-    let wishes = Wishes::none(layout, &census, status.nodes.iter().filter(|it| it.full).map(id).collect());
+    let (census, wishes) = planned(status, layout);
     let may_remove = |members: &_| wishes.may_remove(layout, &census, members);
     let (alone, has_majority) = ([id(node)].into(), layout.has_majority(|id| !census.down.contains(&id)));
     let can_change = has_majority && layout.segments.all().all(|segment| census.can_copy(layout, segment));
@@ -63,10 +67,24 @@ pub(super) fn fate(node: &NodeStatus, status: &StatusResponse, layout: &Layout) 
                 .into()
         }
         Some(true) => "The ring removes it after --remove-after".into(),
+        Some(false) if !can_remove(id(node), status, layout) => format!("The ring keeps it, because {CANNOT_TAKE_OVER}"),
         Some(false) => format!(
             "The ring keeps it, because no other node can take its copies. If it is gone for good, start another \
              node, or run `storectl remove {:.8}`",
             id(node)
         ),
     })
+}
+
+/// Whether the other members could take over now, if an operator asked for the removal of this one.
+pub fn can_remove(member: NodeId, status: &StatusResponse, layout: &Layout) -> bool {
+    layout.phase != Phase::Stable
+        || planned(status, layout).1.dual_without(layout, &[member].into()).is_some()
+}
+
+/// What the claimant would plan with.
+fn planned(status: &StatusResponse, layout: &Layout) -> (Census, Wishes) {
+    let census = convert::census(&status.nodes);
+    let wishes = Wishes::none(layout, &census, status.nodes.iter().filter(|it| it.full).map(id).collect());
+    (census, wishes)
 }

@@ -52,7 +52,7 @@ async fn look(upkeep: &Upkeep) -> Result<bool, StoreError> {
     if !threatens_to_fill(most_garbage(&held), held.bytes, room()) {
         return Ok(false);
     }
-    owner.free_expired().await?;
+    let _or_too_full_for_it = owner.free_expired().await;
     // The engine may need a while to give that space back.
     let left = owner.with_replica(|replica| Ok(replica.totals())).await?.bytes;
     let (mut garbage, freed) = (0, held.bytes.saturating_sub(left));

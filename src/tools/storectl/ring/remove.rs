@@ -3,6 +3,7 @@
 use crate::cli::{self, Exit, Failure};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
+use crate::gateway::doctor::{CANNOT_TAKE_OVER, can_remove};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::node_name::{self, NodeName};
 use crate::tools::storectl::shared::target::Target;
@@ -59,7 +60,12 @@ impl Remove {
                 confirm(&mut std::io::stdin().lock())?;
             }
         }
+        let is_full = status.nodes.iter().any(|node| node.full);
+        let waits = !self.force && is_full && !can_remove(id, &status, &client.layout());
         let removed = client.remove(id, self.force).await?;
+        if waits {
+            cli::notice(TOOL, &format!("the removal has to wait, because {CANNOT_TAKE_OVER}"));
+        }
         if self.json {
             let dropped: Vec<String> = removed.dropped.iter().map(NodeId::to_string).collect();
             return cli::print(
