@@ -320,7 +320,7 @@ fn replaced(directory: DataDir, of: Option<ShortId>, bootstrap: bool) -> anyhow:
         return Err(error.into());
     }
     if let Some(GaveWay { member, ring }) = GaveWay::load(&vault)
-        && of.is_none_or(|of| of.names(member))
+        && of.is_some_and(|of| of.names(member))
     {
         return start_over(directory, Some(&ring), Some(member.into()));
     }
