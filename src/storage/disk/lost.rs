@@ -16,6 +16,7 @@ use crate::storage::StorageError;
 use crate::storage::vault::{DirVault, Vault, sync_folder};
 use bytes::{Buf, BufMut};
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -212,6 +213,12 @@ fn keep_the_rest(folder: &Path, all: Option<&Lost>) -> Result<(), StorageError> 
     sync_folder(&new)
 }
 
+/// Whether the process has run out of files or memory, which says nothing about the data.
+fn lacks_resources(error: &StorageError) -> bool {
+    let StorageError::Io { source, .. } = error else { return false };
+    matches!(Errno::from_io_error(source), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+}
+
 impl DiskEngine {
     /// Sets the damaged engine in `folder` aside, and opens one that has lost the slots concerned, if any. Unless the
     /// damage is in tables, these are `all` slots of the node.
@@ -221,6 +228,7 @@ impl DiskEngine {
     pub(crate) fn give_up(folder: &Path, all: Option<&Lost>) -> Result<Option<Self>, StorageError> {
         match keep_the_rest(folder, all) {
             Ok(()) => swap(folder, DAMAGED)?,
+            Err(why) if lacks_resources(&why) => return Err(why),
             Err(why) => {
                 tracing::debug!(%why, "no part of the damaged engine is kept");
                 let Some(all) = all else { return delete(&beside(folder)).map(|_| None) };
