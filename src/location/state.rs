@@ -58,6 +58,8 @@ pub struct NodeState {
     pub expired_ms: u64,
     /// The last known addresses of the other members. They may differ from those in the layout.
     pub addresses: BTreeMap<NodeId, Address>,
+    /// The member that this node still has to replace.
+    pub(super) replaces: Option<ShortId>,
 }
 
 impl std::fmt::Debug for NodeState {
@@ -172,7 +174,19 @@ impl NodeState {
         // They are only hints, so a damaged list is left out.
         let addresses = vault.load(ADDRESSES).ok().flatten().and_then(|bytes| parse_addresses(&bytes));
         let (addresses, left) = (addresses.unwrap_or_default(), left.filter(|_| layout.is_none()));
-        Ok(NodeState { vault, id, generation, layout, left, vote, clock_mark, expired_ms, addresses })
+        let replaces = replaced(&*vault);
+        Ok(NodeState {
+            vault,
+            id,
+            generation,
+            layout,
+            left,
+            vote,
+            clock_mark,
+            expired_ms,
+            addresses,
+            replaces,
+        })
     }
 
     /// The vault that keeps this state.

@@ -8,12 +8,10 @@ use crate::location::{Location, LocationError};
 
 /// The member that this node has to replace, by its configuration or since an earlier start.
 pub(super) async fn wanted(location: &Location, state: &NodeState) -> Result<Option<ShortId>, LocationError> {
-    let (vault, given) = (state.vault(), location.shared.config.replaces);
-    let recall = move || {
-        given.map_or(Ok(()), |id| state::save_replaced(&*vault, Some(id.into())))?;
-        Ok(state::replaced(&*vault))
-    };
-    Ok(location.at_disk(recall).await?)
+    let Some(given) = location.shared.config.replaces.map(ShortId::from) else { return Ok(state.replaces) };
+    let vault = state.vault();
+    location.at_disk(move || state::save_replaced(&*vault, Some(given))).await?;
+    Ok(Some(given))
 }
 
 impl Agent {
@@ -54,7 +52,7 @@ impl Agent {
     }
 
     async fn end_replacement(&mut self) -> Result<(), LocationError> {
-        self.replaces = None;
+        (self.replaces, self.state.replaces) = (None, None);
         let vault = self.state.vault();
         Ok(self.location.at_disk(move || state::save_replaced(&*vault, None)).await?)
     }
