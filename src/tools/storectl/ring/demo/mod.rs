@@ -204,6 +204,10 @@ impl Ring {
                 address = listens.and_then(|address| address.parse().ok());
                 said = line;
             }
+            // A client can connect only when the first node has made the ring.
+            while self.nodes.is_empty() && !said.contains("started ring") {
+                said = lines.next_line().await.ok().flatten().ok_or_else(|| not_started(&said))?;
+            }
             tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
         }
         let address: Address = address.ok_or_else(|| not_started(&said))?;
