@@ -64,7 +64,10 @@ fn three_nodes_started_in_a_chain_form_one_ring() {
         assert!(listed.iter().all(|word| table.contains(word)), "{table}");
     }
     for (node, port) in nodes.iter_mut().zip(1234..) {
-        let said = machine.types("storectl", &["--peer", &format!("localhost:{port}"), "shutdown"]).silent();
+        let ran = machine.types("storectl", &["--peer", &format!("localhost:{port}"), "shutdown"]);
+        // The second one takes the quorum.
+        assert!(port != 1235 || ran.stderr.contains("no quorum"), "{ran:?}");
+        let said = ran.ok();
         assert!(said.contains(&format!("localhost:{port} is stopping")), "{said}");
         node.ends_well();
     }

@@ -83,7 +83,8 @@ fn stopping_node_reports_not_serving() {
         let watching = ALL.map(|service| (service, watched(&rig, &address, service)));
         match way {
             "interrupt" => nodes[1].interrupt(),
-            command => _ = rig.tool("storectl", &["--peer", &address, command]).silent(),
+            "leave" => _ = rig.tool("storectl", &["--peer", &address, way]).silent(),
+            _ => assert!(rig.tool("storectl", &["--peer", &address, way]).ok().contains("is stopping")),
         }
         nodes[1].ends_well();
         for (service, told) in watching {
