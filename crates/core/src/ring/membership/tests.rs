@@ -95,8 +95,8 @@ impl StandIn {
 
 #[test]
 fn a_member_that_restarts_for_the_second_time_is_not_removed() {
-    let ring = ring_of(3, 3, 8);
-    let quiet = |_| vec![(3, Report { installed: ring.epoch, ..Report::default() })];
+    let ring = ring_of(4, 3, 8);
+    let quiet = |_| [3, 4].map(|id| (id, Report { installed: ring.epoch, ..Report::default() })).to_vec();
     let mut second = StandIn::new(ring.clone());
     for (from, until, down) in [(0, 10, false), (10, 20, true), (20, 320, false), (320, 619, true)] {
         second.first_is_down = down;
@@ -110,8 +110,8 @@ fn a_member_that_restarts_for_the_second_time_is_not_removed() {
 
 #[test]
 fn a_member_that_nobody_watched_was_perhaps_up() {
-    let ring = ring_of(3, 3, 8);
-    let quiet = |_| vec![(3, Report { installed: ring.epoch, ..Report::default() })];
+    let ring = ring_of(4, 3, 8);
+    let quiet = |_| [3, 4].map(|id| (id, Report { installed: ring.epoch, ..Report::default() })).to_vec();
     let mut second = StandIn::new(ring.clone());
     second.first_is_down = true;
     assert_eq!(second.run(0, 200, &quiet), []);
