@@ -229,7 +229,7 @@ async fn take_part(
         };
         match ended {
             End::Departed(departure) => return Ok(departure),
-            End::NotTakenIn(again) => state = again,
+            End::NotTakenIn(again) => state = *again,
         }
     }
 }
@@ -239,7 +239,7 @@ enum End {
     Departed(Departure),
     /// The ring gave up the transition that would have added this node. The node asks to join again. It keeps its id,
     /// because it has not voted yet.
-    NotTakenIn(NodeState),
+    NotTakenIn(Box<NodeState>),
 }
 
 struct Agent {
@@ -369,7 +369,7 @@ impl Agent {
                 return Ok(End::Departed(departure));
             }
             if !self.membership.is_member() {
-                return self.seek_again().await.map(End::NotTakenIn);
+                return self.seek_again().await.map(Box::new).map(End::NotTakenIn);
             }
         }
     }
