@@ -168,8 +168,13 @@ mod tests {
         let installing = std::thread::spawn(move || host.install(next).unwrap());
         for _ in 0..20 {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            let read = committer.ask(request("read", Ask::Version), || Box::new(|_| ()));
-            assert_eq!(read.unwrap(), [Answer::Version(Version::ABSENT)]);
+            // On a busy machine, reads count as slow, and other threads answer them.
+            let (done, later) = std::sync::mpsc::channel();
+            let read = committer.ask(request("read", Ask::Version), || Box::new(move |it| _ = done.send(it)));
+            assert_eq!(
+                read.or_else(|| later.recv_timeout(LONG).ok()).unwrap(),
+                [Answer::Version(Version::ABSENT)]
+            );
         }
         assert!(!installing.is_finished());
         engine.dead.store(true, Ordering::Relaxed);
