@@ -208,16 +208,18 @@ languages=(python node rust)
 for language in "${languages[@]}"; do
     declare -n run=${language}_recipes
     log=$work/logs/job-$language
-    "${run[@]}" job "backup-$language" 3 >"$log" 2>&1 &
+    # This job lasts until the others have tried, however long they take to start.
+    "${run[@]}" job "long-$language" 3600 >"$log" 2>&1 &
     working=$!
     pids+=("$working")
-    token=$(says 1 'runs with token' "$log")
+    says 1 'runs with token' "$log" >/dev/null
     for other in "${languages[@]}"; do
         declare -n others=${other}_recipes
-        check "$other: a job that $language runs" 1 '' "${others[@]}" job "backup-$language" 0
+        check "$other: a job that $language runs" 1 '' "${others[@]}" job "long-$language" 0
     done
+    stop "$working" || true
     code=0
-    wait "$working" || code=$?
+    token=$("${run[@]}" job "backup-$language" 1 | sed 's/runs with token //') || code=$?
     check "$language: the job ends" 0 '' test "$code" -eq 0
     next=$("${run[@]}" job "backup-$language" 0 | sed 's/runs with token //')
     check "$language: the next token is greater" 0 '' test "$next" -gt "$token"
