@@ -12,6 +12,7 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
+//! | `blocking` | runs long computations on other threads |
 //! | `error` | says why a request failed, and whether anything was done |
 //! | `ring` | knows the layout and the members |
 //! | `calls` | has what the coordinator gets from others |
@@ -27,6 +28,7 @@
 //! | `peers` | serves other nodes |
 //! | `metrics` | reports to Prometheus |
 
+pub(crate) mod blocking;
 pub(crate) mod calls;
 pub mod commit;
 mod counters;

@@ -13,11 +13,11 @@ use crate::replica::{Handled, Replica};
 use crate::storage::StorageError;
 use crate::storage::engine::Engine;
 use crate::storage::vault::Vault;
+use crate::store::blocking;
 use crate::store::commit::disk_watchdog::DiskWatchdog;
 use crate::store::commit::free_space::SpaceGuard;
 use crate::store::commit::slow_reads::SlowReads;
 use crate::wire::budget::{Budget, Held};
-use bytes::Bytes;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -50,6 +50,9 @@ const MAX_COMMIT_BYTES: usize = 16 << 20;
 
 /// The most reads from a disk in one group. All of them wait if one has to.
 const READS_TOGETHER: usize = 16;
+
+/// About the most bytes of values that a thread of the runtime reads or writes before other tasks may run.
+pub(in crate::store) const BYTES_AT_ONCE: usize = 256 << 10;
 
 /// The engine of a running node.
 pub type AnyEngine = Arc<dyn Engine>;
@@ -193,43 +196,56 @@ impl Committer {
         })
     }
 
-    /// Asks the replica a [group](Committer::groups) of writes or of reads. Returns the answers, unless they have to
-    /// wait. Only then it calls `done`.
-    pub fn ask(&self, batch: Batch, done: impl FnOnce() -> Done) -> Option<Vec<Answer>> {
+    /// Asks the replica a [group](Committer::groups) of writes or of reads, but on this thread only up to
+    /// `BYTES_AT_ONCE`. Returns the answers to the first questions, unless they have to wait. Only then it calls
+    /// `done`, with their number. The caller asks the other questions again.
+    pub fn ask(&self, batch: Batch, done: impl FnOnce(usize) -> Done) -> Option<Vec<Answer>> {
+        let count = batch.count();
         match (&self.jobs, batch.writes()) {
             (Some(_), true) => {
-                self.commit(batch.bytes(), batch.count(), done(), |asker| Job::Write(batch, asker))
+                self.commit(batch.bytes(), count, done(count), |asker| Job::Write(batch, asker))
             }
             (Some(_), false) if self.slow_reads.expected() => {
-                let (committer, mut unused) = (self.clone(), Some(done()));
+                let (committer, mut unused) = (self.clone(), Some(done(count)));
                 self.slow_reads.run(move || {
-                    let answers =
-                        committer.read_timed(batch, || unused.take().unwrap_or_else(|| Box::new(drop)));
+                    let answers = committer
+                        .read_timed(batch, None, |_| unused.take().unwrap_or_else(|| Box::new(drop)));
                     answers.zip(unused).into_iter().for_each(|(answers, done)| done(answers));
                 });
                 None
             }
-            (Some(_), false) => self.read_timed(batch, done),
+            (Some(_), false) => self.read_timed(batch, Some(BYTES_AT_ONCE), done),
             (None, writes) => {
                 if writes {
                     self.space.look(&self.replica);
                 }
-                self.ask_here(batch, done)
+                self.ask_here(batch, Some(BYTES_AT_ONCE), done)
             }
         }
     }
 
-    fn read_timed(&self, batch: Batch, done: impl FnOnce() -> Done) -> Option<Vec<Answer>> {
-        let (begun, count) = (Instant::now(), batch.count() as u32);
-        let answers = self.ask_here(batch, done);
-        self.slow_reads.took(begun.elapsed() / count);
+    fn read_timed(
+        &self,
+        batch: Batch,
+        bytes: Option<usize>,
+        done: impl FnOnce(usize) -> Done,
+    ) -> Option<Vec<Answer>> {
+        let (begun, count) = (Instant::now(), batch.count());
+        let answers = self.ask_here(batch, bytes, done);
+        self.slow_reads.took(begun.elapsed() / answers.as_ref().map_or(count, Vec::len) as u32);
         answers
     }
 
-    /// Like [`Committer::ask`], but always on this thread, which may have to wait for the disk.
-    pub fn ask_here(&self, batch: Batch, done: impl FnOnce() -> Done) -> Option<Vec<Answer>> {
+    /// Like [`Committer::ask`], but always on this thread, which may have to wait for the disk. `bytes` limits the
+    /// values that it reads.
+    pub fn ask_here(
+        &self,
+        batch: Batch,
+        bytes: Option<usize>,
+        done: impl FnOnce(usize) -> Done,
+    ) -> Option<Vec<Answer>> {
         let count = batch.count();
-        let handled = match self.replica.answer(&[batch]) {
+        let handled = match self.replica.answer_within(&[batch], bytes) {
             Ok(handled) => handled,
             Err(error) => {
                 if error.is_fatal() {
@@ -243,13 +259,8 @@ impl Committer {
         if !waits {
             return Some(answers);
         }
-        let bytes = |answer: &Answer| match answer {
-            Answer::Record(Some(record)) => record.value.as_ref().map_or(0, Bytes::len),
-            Answer::Page(page) => page.bytes(),
-            _ => 0,
-        };
-        let bytes = answers.iter().map(bytes).sum();
-        self.commit(bytes, answers.len(), done(), |asker| Job::Hold(answers, asker))
+        let bytes = answers.iter().map(Answer::bytes).sum();
+        self.commit(bytes, answers.len(), done(answers.len()), |asker| Job::Hold(answers, asker))
     }
 
     /// Queues a job for a number of questions. `bytes` is the size of its data. If the queue is full, nothing is done,
@@ -299,10 +310,7 @@ impl Committer {
             return Ok(());
         }
         let marker = self.marker.clone();
-        match tokio::task::spawn_blocking(move || marker.raise(due)).await {
-            Ok(saved) => saved,
-            Err(panic) => std::panic::resume_unwind(panic.into_panic()),
-        }
+        blocking::run(move || marker.raise(due)).await
     }
 }
 
@@ -447,7 +455,8 @@ mod tests {
         let (done, answers) = oneshot::channel();
         let ask = Ask::Write(Record::value(Version { hlc, node: 1 }, vec![0; bytes]));
         let question = Question { epoch: committer.replica().layout().epoch, key: "k".into(), ask };
-        let asked = committer.ask(Batch::from(&question), || Box::new(move |answers| _ = done.send(answers)));
+        let asked =
+            committer.ask(Batch::from(&question), |_| Box::new(move |answers| _ = done.send(answers)));
         assert_eq!(asked, None);
         answers
     }

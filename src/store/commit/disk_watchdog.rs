@@ -4,6 +4,7 @@
 //! threads have died, the node stops, because its writes would never end.
 
 use crate::storage::StorageError;
+use crate::store::blocking;
 use crate::store::commit::committer::AnyEngine;
 use crate::store::commit::free_space::SpaceGuard;
 use crate::store::counters::Timings;
@@ -112,10 +113,8 @@ pub(in crate::store) async fn death(engine: &AnyEngine) -> StorageError {
     loop {
         tokio::time::sleep(CHECK).await;
         let engine = engine.clone();
-        match tokio::task::spawn_blocking(move || engine.check()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => return error,
-            Err(panic) => std::panic::resume_unwind(panic.into_panic()),
+        if let Err(error) = blocking::run(move || engine.check()).await {
+            return error;
         }
     }
 }
@@ -159,7 +158,7 @@ mod tests {
         let committer = store.owner.committer().unwrap();
         let request = |key: &'static str, ask| (&Question { epoch: ring.epoch, key: key.into(), ask }).into();
         let record = Record::value(Version { hlc: 1, node: 1 }, "v");
-        let write = committer.ask(request("written", Ask::Write(record)), || Box::new(|_| ()));
+        let write = committer.ask(request("written", Ask::Write(record)), |_| Box::new(|_| ()));
         assert_eq!(write, None);
         barrier.wait();
         let (host, next) = (store.clone(), Arc::new(ring.collecting()));
@@ -170,7 +169,8 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(10)).await;
             // On a busy machine, reads count as slow, and other threads answer them.
             let (done, later) = std::sync::mpsc::channel();
-            let read = committer.ask(request("read", Ask::Version), || Box::new(move |it| _ = done.send(it)));
+            let read =
+                committer.ask(request("read", Ask::Version), |_| Box::new(move |it| _ = done.send(it)));
             assert_eq!(
                 read.or_else(|| later.recv_timeout(LONG).ok()).unwrap(),
                 [Answer::Version(Version::ABSENT)]

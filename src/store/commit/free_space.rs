@@ -181,7 +181,7 @@ mod tests {
         let write = |key: u64, record| {
             let request =
                 Question { epoch: layout.epoch, key: key.to_string().into(), ask: Ask::Write(record) };
-            store.owner.committer().unwrap().ask((&request).into(), || Box::new(drop)).unwrap().remove(0)
+            store.owner.committer().unwrap().ask((&request).into(), |_| Box::new(drop)).unwrap().remove(0)
         };
         let version = |hlc| Version { hlc, node: 1 };
         let full = (0..).find(|key| write(*key, Record::value(version(1), vec![0; 1000])) == Answer::NoSpace);
@@ -206,7 +206,7 @@ mod tests {
             let record = Record::value(Version { hlc: 1, node: 1 }, vec![0; 1000]);
             let ask = Ask::Write(Record { expires_at_ms, ..record });
             let request = Question { epoch: layout.epoch, key: key.to_string().into(), ask };
-            store.owner.committer().unwrap().ask((&request).into(), || Box::new(drop)).unwrap().remove(0)
+            store.owner.committer().unwrap().ask((&request).into(), |_| Box::new(drop)).unwrap().remove(0)
         };
         (0..100).for_each(|key| assert_ne!(write(key, None), Answer::NoSpace));
         let full = (100..).find(|key| write(*key, Some(1)) == Answer::NoSpace).unwrap();
@@ -241,7 +241,7 @@ mod tests {
             let ask = Ask::Write(Record::value(version, "v"));
             let (done, answers) = oneshot::channel();
             let request = Question { epoch: layout.epoch, key: "k".into(), ask };
-            committer.ask((&request).into(), || Box::new(|answers| done.send(answers).unwrap()));
+            committer.ask((&request).into(), |_| Box::new(|answers| done.send(answers).unwrap()));
             answers.await.unwrap().remove(0)
         };
         assert_eq!(write(1).await, Answer::NoSpace);

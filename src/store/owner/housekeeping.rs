@@ -2,6 +2,7 @@
 
 use super::Owner;
 use crate::core::ring::node::NodeId;
+use crate::store::blocking;
 use crate::store::commit::disk_watchdog;
 use crate::store::error::StoreError;
 use std::sync::Arc;
@@ -59,9 +60,7 @@ impl Owner {
             let _reported = self.save_expired_soon().await;
             let (space, replica) = (self.space.clone(), committer.replica().clone());
             // On a network disk, even reading the free space may take long.
-            if let Err(panic) = tokio::task::spawn_blocking(move || space.look(&replica)).await {
-                std::panic::resume_unwind(panic.into_panic());
-            }
+            blocking::run(move || space.look(&replica)).await;
         }
     }
 

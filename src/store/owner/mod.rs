@@ -11,7 +11,7 @@ mod scans;
 pub(crate) mod segments;
 mod sending;
 
-pub(super) use questions::paired;
+pub(super) use questions::{Unasked, paired};
 
 use super::commit::committer::{AnyEngine, Committer};
 use super::commit::free_space::{FreeSpace, SpaceGuard};

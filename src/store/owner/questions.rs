@@ -4,8 +4,9 @@ use super::Owner;
 use crate::core::replica::batch::Batch;
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
-use crate::store::commit::committer::Group;
-use std::mem::take;
+use crate::store::commit::committer::{BYTES_AT_ONCE, Group};
+use std::collections::VecDeque;
+use std::mem::{replace, take};
 use std::sync::Arc;
 
 /// The most memory, in KiB, for questions that wait until this node has installed the layout of their epoch. It is
@@ -41,60 +42,99 @@ impl<T, F: Fn(Vec<(T, Answer)>)> Drop for Unanswered<T, F> {
     }
 }
 
+/// Batches that have not been asked yet, each with the tags of its questions.
+pub(in crate::store) type Unasked<T> = VecDeque<(Batch, Vec<T>)>;
+
 impl Owner {
-    /// Asks the replica the questions of the node `from`. Each has a tag, and gets exactly one answer. Those that are
-    /// ready are returned, and the others go to `later`.
+    /// Asks the replica the first questions of the node `from`, until their values have [`BYTES_AT_ONCE`]. The caller
+    /// lets other tasks run before it asks the rest. Each question has a tag, and gets exactly one answer. Those that
+    /// are ready are returned, and the others go to `later`.
     pub(in crate::store) fn ask<T: Send + 'static>(
         self: &Arc<Self>,
         from: NodeId,
-        (batch, tags): (Batch, Vec<T>),
+        unasked: &mut Unasked<T>,
         later: &(impl Fn(Vec<(T, Answer)>) + Clone + Send + 'static),
     ) -> Vec<(T, Answer)> {
-        if self.replica().is_ok_and(|replica| batch.epoch() <= replica.layout().epoch) {
-            return self.ask_now(batch, tags, later);
+        let (mut ready, mut bytes) = (Vec::new(), 0);
+        while bytes < BYTES_AT_ONCE
+            && let Some((batch, tags)) = unasked.pop_front()
+        {
+            let known = ready.len();
+            bytes += batch.bytes();
+            match self.replica().is_ok_and(|replica| batch.epoch() <= replica.layout().epoch) {
+                true => self.ask_now((batch, tags), unasked, &mut ready, later),
+                false => ready.extend(self.ask_at_its_epoch(from, (batch, tags), later.clone())),
+            }
+            bytes += ready[known..].iter().map(|(_, answer)| answer.bytes()).sum::<usize>();
         }
+        ready
+    }
+
+    /// Asks a batch when this node has its layout. Returns silence if too many wait for that.
+    fn ask_at_its_epoch<T: Send + 'static>(
+        self: &Arc<Self>,
+        from: NodeId,
+        (batch, tags): (Batch, Vec<T>),
+        later: impl Fn(Vec<(T, Answer)>) + Clone + Send + 'static,
+    ) -> Vec<(T, Answer)> {
         let weight = batch.count() * QUESTION_KIB + (batch.bytes() >> 10);
         let Ok(permit) = self.ahead.clone().try_acquire_many_owned(weight as u32) else {
             return paired(tags, Vec::new()).collect();
         };
-        let (owner, later) = (self.clone(), later.clone());
+        let owner = self.clone();
         tokio::spawn(async move {
             // Without the layout, the replica gives no answer.
             let _reached_or_not = owner.ring.reach(from, batch.epoch()).await;
-            later(owner.ask_now(batch, tags, &later));
+            let mut unasked = Unasked::from([(batch, tags)]);
+            while let Some(next) = unasked.pop_front() {
+                let mut ready = Vec::new();
+                owner.ask_now(next, &mut unasked, &mut ready, &later);
+                later(ready);
+                tokio::task::yield_now().await;
+            }
             drop(permit);
         });
         Vec::new()
     }
 
+    /// Asks the first group of a batch, as far as the committer takes it. The rest returns to `unasked`.
     fn ask_now<T: Send + 'static>(
         self: &Arc<Self>,
-        batch: Batch,
-        tags: Vec<T>,
+        (batch, tags): (Batch, Vec<T>),
+        unasked: &mut Unasked<T>,
+        ready: &mut Vec<(T, Answer)>,
         later: &(impl Fn(Vec<(T, Answer)>) + Clone + Send + 'static),
-    ) -> Vec<(T, Answer)> {
-        let Ok(committer) = self.committer() else { return paired(tags, Vec::new()).collect() };
-        let mut ready = Vec::new();
-        for (group, batch, mut tags) in committer.groups(batch, tags) {
-            let mut unanswered = || Unanswered { tags: take(&mut tags), deliver: later.clone() };
-            if let Group::Page(_) = group {
-                let (owner, mut unanswered) = (self.clone(), unanswered());
-                tokio::spawn(async move { unanswered.answer(owner.page(batch).await) });
-            } else if let Some(answers) = committer.ask(batch, || {
-                let mut unanswered = unanswered();
-                Box::new(move |answers| unanswered.answer(answers))
-            }) {
-                ready.extend(paired(tags, answers));
-            }
+    ) {
+        let Ok(committer) = self.committer() else { return ready.extend(paired(tags, Vec::new())) };
+        let mut groups = committer.groups(batch, tags).into_iter();
+        let Some((group, batch, mut tags)) = groups.next() else { return };
+        groups.rev().for_each(|(_, batch, tags)| unasked.push_front((batch, tags)));
+        if let Group::Page(_) = group {
+            let (owner, mut unanswered) = (self.clone(), Unanswered { tags, deliver: later.clone() });
+            tokio::spawn(async move { unanswered.answer(owner.page(batch).await) });
+            return;
         }
-        ready
+        let answers = committer.ask(batch.clone(), |count| {
+            let rest = tags.split_off(count);
+            let mut unanswered = Unanswered { tags: replace(&mut tags, rest), deliver: later.clone() };
+            Box::new(move |answers| unanswered.answer(answers))
+        });
+        if let Some(answers) = answers {
+            ready.extend(tags.drain(..answers.len().min(tags.len())).zip(answers));
+        }
+        if let Some(rest) = batch.last(tags.len()) {
+            unasked.push_front((rest, tags));
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::record::{Record, Version};
+    use crate::core::replica::batch::Questions;
     use crate::core::request::question::{Ask, Question};
+    use crate::core::ring::token::Token;
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
 
@@ -103,9 +143,28 @@ mod tests {
         let layout = ring_of(1, 3, 4);
         let store = member_of(layout.clone()).await;
         let batch = Batch::from(&Question { epoch: layout.epoch + 1, key: "k".into(), ask: Ask::Version });
-        let ask = |number| store.owner.ask(NodeId(2), (batch.clone(), vec![number]), &drop);
+        let ask = |number| store.owner.ask(NodeId(2), &mut [(batch.clone(), vec![number])].into(), &drop);
         let waiting = MAX_AHEAD / QUESTION_KIB;
         assert_eq!((0..=waiting).flat_map(ask).collect::<Vec<_>>(), [(waiting, Answer::Silence)]);
+    }
+
+    #[tokio::test]
+    async fn large_values_are_read_and_written_a_few_at_a_time() {
+        let layout = ring_of(1, 1, 4);
+        let store = member_of(layout.clone()).await;
+        let value = Record::value(Version { hlc: 1, node: 1 }, vec![7; BYTES_AT_ONCE / 2]);
+        for ask in [Ask::Write(value), Ask::Read, Ask::Prepare(Version { hlc: 2, node: 1 })] {
+            let mut questions = Questions::default();
+            (0..5u8)
+                .for_each(|key| questions.push(key, layout.epoch, (&[key], Token::of(&[key])), &ask, None));
+            let mut unasked = questions.into_batches().into();
+            let mut next = || {
+                let ready = store.owner.ask(NodeId(1), &mut unasked, &drop);
+                assert!(ready.iter().all(|(_, answer)| *answer != Answer::Silence), "{ready:?}");
+                ready.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
+            };
+            assert_eq!([next(), next(), next(), next()], [&[0, 1][..], &[2, 3], &[4], &[]]);
+        }
     }
 
     #[test]

@@ -28,8 +28,9 @@ impl Owner {
     pub(super) async fn page(self: &Arc<Self>, question: Batch) -> Vec<Answer> {
         let Ok(_being_read) = self.pages.try_acquire() else { return Vec::new() };
         let (done, later) = oneshot::channel();
-        let ask =
-            |owner: &Owner| Ok(owner.committer()?.ask_here(question, || Box::new(|it| _ = done.send(it))));
+        let ask = |owner: &Owner| {
+            Ok(owner.committer()?.ask_here(question, None, |_| Box::new(|it| _ = done.send(it))))
+        };
         match self.blocking(ask).await {
             Ok(Some(answers)) => answers,
             _ => later.await.unwrap_or_default(),
@@ -65,7 +66,7 @@ impl Owner {
                 let segment = stretch.segment;
                 let question = Batch::from(&Question { epoch, key: Bytes::new(), ask: Ask::Page(stretch) });
                 // A page with data that is not durable yet is left out, since its answer would come later.
-                if let Some(mut answers) = committer.ask_here(question, || Box::new(drop))
+                if let Some(mut answers) = committer.ask_here(question, None, |_| Box::new(drop))
                     && let Some(Answer::Page(page)) = answers.pop()
                 {
                     bytes += page.bytes();

@@ -11,7 +11,7 @@ use crate::store::calls::{Call, Recipient, checked, deadline_of};
 use crate::store::error::StoreError;
 use crate::store::links::messages::{answer_to, result_to};
 use crate::store::links::{older, steps};
-use crate::store::owner::paired;
+use crate::store::owner::{Unasked, paired};
 use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
 use crate::wire::budget::Held;
@@ -76,7 +76,7 @@ impl Peers {
             while answers.wait_for_capacity().await
                 && let Some(frame) = frames.message().await?
             {
-                self.answer_all(from, frame.questions, answers)?;
+                self.answer_all(from, frame.questions, answers).await?;
             }
             Ok(())
         };
@@ -96,20 +96,21 @@ impl Peers {
     }
 
     /// Begins to answer the questions of one frame.
-    fn answer_all(
+    async fn answer_all(
         &self,
         from: NodeId,
         questions: Vec<pb::Question>,
         answers: &AnswerSender,
     ) -> Result<(), StoreError> {
         let (arrived, mut calls, mut translated) = (Instant::now(), Vec::new(), Questions::default());
+        let mut batches = Vec::new();
         for pb::Question { number, ask, trace_high, trace_low } in questions {
             match ask.ok_or(Malformed::Missing("a question"))? {
                 question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value }) => {
                     let batch =
                         Batch::received(epoch, items, large_value).ok_or(Malformed::Range("a batch"))?;
                     let numbers = (0..batch.count() as u64).map(|at| number.wrapping_add(at)).collect();
-                    self.ask_replica(from, (batch, numbers), answers);
+                    batches.push((batch, numbers));
                 }
                 question::Ask::Forward(forward) => match self.call(number, forward, answers, arrived) {
                     Ok(call) => calls.push(call),
@@ -134,7 +135,7 @@ impl Peers {
                 }
             }
         }
-        translated.into_batches().into_iter().for_each(|batch| self.ask_replica(from, batch, answers));
+        batches.extend(translated.into_batches());
         match self.requests.budget.hold(calls.iter().map(|call| call.request.bytes()).sum()) {
             Ok(_) if calls.is_empty() => {}
             Ok(_held) => self.requests.begin(
@@ -146,6 +147,7 @@ impl Peers {
                 calls.iter().for_each(|call| send_result(answers, call.number, Err(full.clone().into())))
             }
         }
+        self.ask_replica(from, batches, answers).await;
         Ok(())
     }
 
@@ -175,29 +177,38 @@ impl Peers {
         }
     }
 
-    /// Has this node's replica answer a batch, whose questions have these numbers.
-    fn ask_replica(&self, from: NodeId, (batch, numbers): (Batch, Vec<u64>), answers: &AnswerSender) {
-        let (latest, answers) = (self.ring.location().clocks().latest_accepted(), answers.clone());
+    /// Has this node's replica answer batches, whose questions have these numbers. Large values wait until the other
+    /// node has read those before them.
+    async fn ask_replica(&self, from: NodeId, batches: Vec<(Batch, Vec<u64>)>, answers: &AnswerSender) {
+        let (latest, sender) = (self.ring.location().clocks().latest_accepted(), answers.clone());
         let send = move |given: Vec<(u64, Answer)>| {
             given
                 .into_iter()
-                .for_each(|(number, it)| answers.send(pb::Answer { number, answer: Some(answer_to(it)) }));
+                .for_each(|(number, it)| sender.send(pb::Answer { number, answer: Some(answer_to(it)) }));
         };
-        let groups = batch.split(numbers, |item| {
-            if let (Some(trace), Some(what)) = (item.trace, asked_of_replica(item.kind)) {
-                Trace::from(trace).say(format_args!("node {from:.8} asks this one to {what}"));
-            }
-            if matches!(item.kind, Kind::Write | Kind::WriteBack) {
-                self.requests.cache.forget(&item.shared_key());
-            }
-            convert::stamp(item.newest_stamp(), latest).is_ok()
-        });
-        for (is_credible, batch, numbers) in groups {
-            // Only the questions whose stamps are too far ahead get no answer, because the link serves many others.
-            send(match is_credible {
-                true => self.owner.ask(from, (batch, numbers), &send),
-                false => paired(numbers, Vec::new()).collect(),
+        let mut unasked = Unasked::new();
+        for (batch, numbers) in batches {
+            let groups = batch.split(numbers, |item| {
+                if let (Some(trace), Some(what)) = (item.trace, asked_of_replica(item.kind)) {
+                    Trace::from(trace).say(format_args!("node {from:.8} asks this one to {what}"));
+                }
+                if matches!(item.kind, Kind::Write | Kind::WriteBack) {
+                    self.requests.cache.forget(&item.shared_key());
+                }
+                convert::stamp(item.newest_stamp(), latest).is_ok()
             });
+            for (is_credible, batch, numbers) in groups {
+                // Only the questions whose stamps are too far ahead get no answer, because the link serves many others.
+                match is_credible {
+                    true => unasked.push_back((batch, numbers)),
+                    false => send(paired(numbers, Vec::new()).collect()),
+                }
+            }
+        }
+        send(self.owner.ask(from, &mut unasked, &send));
+        while !unasked.is_empty() && answers.wait_for_capacity().await {
+            tokio::task::yield_now().await;
+            send(self.owner.ask(from, &mut unasked, &send));
         }
     }
 }
@@ -237,7 +248,7 @@ mod tests {
         let (epoch, written) = (layout.epoch, Some(record.clone()));
         let ask = pb::WriteQuestion { epoch, key: "k".into(), record: written, write_back: false };
         let question = pb::Question { number: 1, ask: Some(question::Ask::Write(ask)), ..Default::default() };
-        store.peers.answer_all(NodeId(2), vec![question], &sender).unwrap();
+        store.peers.answer_all(NodeId(2), vec![question], &sender).await.unwrap();
         let answer = answers.next().await.unwrap().unwrap().answers.remove(0).answer;
         assert!(matches!(answer, Some(answer::Answer::Silence(_))), "{answer:?}");
         let version = record.version.unwrap();

@@ -2,11 +2,12 @@
 //!
 //! In each step it gives the coordinator all that has arrived, and carries out what comes back. So under load, the
 //! requests of many clients share frames, syncs and readings of the clocks. The task decides nothing, and never waits:
-//! what takes time runs beside it, and reports to its inbox.
+//! what takes time runs beside it, and reports to its inbox. Only the steps themselves can't: while they may be long,
+//! the whole task moves to a blocking thread for them.
 
 use super::Requests;
 use crate::core::coordinator::{
-    Coordinator, Ended, Failure, Frame, Input, Need, Note, Now, Operation, Outputs, RequestKind,
+    Coordinator, Ended, Failure, Input, Need, Note, Now, Operation, Outputs, Request, RequestKind, Ticket,
 };
 use crate::core::record::database::is_internal;
 use crate::core::ring::layout::Layout;
@@ -14,9 +15,11 @@ use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Epoch;
 use crate::location::wall_ms;
 use crate::replica::Replica;
+use crate::store::blocking;
 use crate::store::calls::{Caller, Event};
 use crate::store::commit::committer::AnyEngine;
 use crate::store::counters::Ending;
+use crate::store::owner::Unasked;
 use crate::store::ring::FETCH_TIMEOUT;
 use crate::wire::trace::Trace;
 use futures_util::FutureExt;
@@ -42,16 +45,29 @@ const ITEM_BYTES: usize = 16 << 10;
 /// of a large transaction follow each other without a pause.
 const BUSY: Duration = Duration::from_millis(5);
 
+/// A transaction with more keys is *large*: the steps that begin and judge it take more than a few milliseconds.
+const MANY_KEYS: usize = 2048;
+
+/// The coordinator, and the state of its task.
+struct Running {
+    coordinator: Coordinator<Caller>,
+    task: Task,
+}
+
 /// The state of the task beside the coordinator.
-struct Task<'a> {
-    requests: &'a Arc<Requests>,
-    replica: &'a Replica<AnyEngine>,
+struct Task {
+    requests: Arc<Requests>,
+    replica: Arc<Replica<AnyEngine>>,
     layout: Arc<Layout>,
     /// The inputs for the next step, and the number of requests and answers in them.
     inputs: Vec<Input<Caller>>,
     items: usize,
+    /// The questions for this node's replica.
+    unasked: Unasked<Ticket>,
     /// See [`BUSY`].
     busy: Duration,
+    /// The number of [large](MANY_KEYS) transactions in progress.
+    large: usize,
     /// What is being provided.
     needs: Vec<Need>,
     /// The epoch of the layout that is being fetched, and until when.
@@ -65,20 +81,22 @@ impl Requests {
     pub(in crate::store) async fn run(self: Arc<Self>) {
         let Some(mut inbox) = self.events.lock().take() else { return };
         let _or_stopped = self.ring.location().watch().wait_for(Option::is_some).await.is_ok();
-        let (Ok(layout), Ok(replica)) = (self.ring.layout(), self.owner.replica()) else { return };
-        let mut coordinator = Coordinator::new(self.ring.me, layout.clone(), rand::random());
-        let (inputs, needs, fetching, beside) = (Vec::new(), Vec::new(), (0, Instant::now()), JoinSet::new());
-        let mut task = Task {
-            requests: &self,
-            replica,
+        let (Ok(layout), Ok(committer)) = (self.ring.layout(), self.owner.committer()) else { return };
+        let coordinator = Coordinator::new(self.ring.me, layout.clone(), rand::random());
+        let task = Task {
+            requests: self.clone(),
+            replica: committer.replica().clone(),
             layout,
-            inputs,
+            inputs: Vec::new(),
             items: 0,
+            unasked: Unasked::new(),
             busy: Duration::ZERO,
-            needs,
-            fetching,
-            beside,
+            large: 0,
+            needs: Vec::new(),
+            fetching: (0, Instant::now()),
+            beside: JoinSet::new(),
         };
+        let mut running = Box::new(Running { coordinator, task });
         let (mut events, mut tick) = (Vec::new(), pin!(sleep_until(Instant::now())));
         loop {
             let ticks = tokio::select! {
@@ -90,24 +108,24 @@ impl Requests {
                 // Answers that have arrived in time must count before the tick ends their requests.
                 events.extend((0..inbox.len()).filter_map(|_| inbox.try_recv().ok()));
                 events.push(Event::Input(Input::Tick));
-                while task.beside.try_join_next().is_some() {}
+                while running.task.beside.try_join_next().is_some() {}
             }
             for event in events.drain(..) {
                 match event {
-                    Event::Input(input) => task.take(input),
+                    Event::Input(input) => running.task.take(input),
                     Event::Written(mut keys, done) => {
                         // The answer covers the requests that arrived before the question.
-                        task.work(&mut coordinator).await;
-                        keys.retain(|key| coordinator.is_written(key));
+                        running = running.work().await;
+                        keys.retain(|key| running.coordinator.is_written(key));
                         let _asker_is_gone = done.send(keys);
                     }
                 }
-                if task.items >= STEP_ITEMS {
-                    task.work(&mut coordinator).await;
+                if running.task.items >= STEP_ITEMS {
+                    running = running.work().await;
                 }
             }
-            task.work(&mut coordinator).await;
-            let next = Instant::now() + coordinator.tick_every();
+            running = running.work().await;
+            let next = Instant::now() + running.coordinator.tick_every();
             if ticks || next < tick.deadline() {
                 tick.as_mut().reset(next);
             }
@@ -115,10 +133,49 @@ impl Requests {
     }
 }
 
-impl Task<'_> {
+impl Running {
+    /// Gives the coordinator its inputs and carries out what it says, until nothing more follows at once.
+    async fn work(mut self: Box<Self>) -> Box<Self> {
+        self.task.items = 0;
+        while !(self.task.inputs.is_empty() && self.task.unasked.is_empty()) {
+            if self.task.large > 0 {
+                self = blocking::run(move || self.step()).await;
+                continue;
+            }
+            let began = Instant::now();
+            self = self.step();
+            self.task.busy += began.elapsed();
+            if self.task.busy >= BUSY {
+                self.task.busy = Duration::ZERO;
+                tokio::task::yield_now().await;
+            }
+        }
+        self
+    }
+
+    fn step(mut self: Box<Self>) -> Box<Self> {
+        let Running { coordinator, task } = &mut *self;
+        task.requests.ring.layout().into_iter().for_each(|layout| task.layout = layout);
+        let outputs = task.step(coordinator);
+        task.carry_out(outputs);
+        self
+    }
+}
+
+/// The number of keys of a request.
+fn keys(request: &Request) -> usize {
+    if let Operation::Transact(transaction) = &request.operation { transaction.keys().len() } else { 1 }
+}
+
+impl Task {
     fn take(&mut self, input: Input<Caller>) {
         match &input {
-            Input::Requests(all) => self.items += all.len(),
+            Input::Requests(all) => {
+                for keys in all.iter().map(|it| keys(&it.request)) {
+                    self.items += keys.max(1);
+                    self.large += usize::from(keys > MANY_KEYS);
+                }
+            }
             Input::Answers(_, all) => self.items += all.len(),
             Input::Results(_, all) => self.items += all.len(),
             Input::Provided(need) => self.needs.retain(|other| other != need),
@@ -128,22 +185,6 @@ impl Task<'_> {
             Input::Ran(..) | Input::Tick => {}
         }
         self.inputs.push(input);
-    }
-
-    /// Gives the coordinator its inputs and carries out what it says, until nothing more follows at once.
-    async fn work(&mut self, coordinator: &mut Coordinator<Caller>) {
-        self.items = 0;
-        while !self.inputs.is_empty() {
-            self.requests.ring.layout().into_iter().for_each(|layout| self.layout = layout);
-            let began = Instant::now();
-            let outputs = self.step(coordinator);
-            self.carry_out(outputs);
-            self.busy += began.elapsed();
-            if self.busy >= BUSY {
-                self.busy = Duration::ZERO;
-                tokio::task::yield_now().await;
-            }
-        }
     }
 
     fn step<'c>(&mut self, coordinator: &'c mut Coordinator<Caller>) -> &'c mut Outputs<Caller> {
@@ -165,7 +206,7 @@ impl Task<'_> {
     }
 
     fn carry_out(&mut self, outputs: &mut Outputs<Caller>) {
-        let requests = self.requests;
+        let requests = self.requests.clone();
         for (traces, note) in outputs.notes.drain(..) {
             traces.iter().for_each(|trace| Trace::from(*trace).say(describe(&note, traces.len())));
         }
@@ -176,7 +217,8 @@ impl Task<'_> {
         let ended = outputs.ended.len();
         outputs.ended.drain(..).for_each(|ended| self.end(ended));
         requests.in_flight.fetch_sub(ended, Ordering::AcqRel);
-        own.into_iter().for_each(|frame| self.ask_own_replica(frame));
+        self.unasked.extend(own.into_iter().flat_map(|frame| frame.questions.into_batches()));
+        self.ask_own_replica();
         for (round, judging) in outputs.judgings.drain(..) {
             self.at_once_or_beside(
                 requests.interpreter.judge(judging).map(move |it| Input::Judged(round, it)),
@@ -213,18 +255,19 @@ impl Task<'_> {
         }
     }
 
-    fn ask_own_replica(&mut self, Frame { to: me, questions, .. }: Frame) {
-        let inbox = self.requests.inbox.clone();
-        let later = move |answers| inbox.send(Input::Answers(me, answers));
-        for batch in questions.into_batches() {
-            let ready = self.requests.owner.ask(me, batch, &later);
+    fn ask_own_replica(&mut self) {
+        if !self.unasked.is_empty() {
+            let (me, inbox) = (self.requests.ring.me, self.requests.inbox.clone());
+            let later = move |answers| inbox.send(Input::Answers(me, answers));
+            let ready = self.requests.owner.ask(me, &mut self.unasked, &later);
             self.inputs.extend((!ready.is_empty()).then_some(Input::Answers(me, ready)));
         }
     }
 
     /// Counts a request that has ended, and gives its caller the result.
-    fn end(&self, Ended { request, waiter, result, took }: Ended<Caller>) {
-        let requests = self.requests;
+    fn end(&mut self, Ended { request, waiter, result, took }: Ended<Caller>) {
+        self.large -= usize::from(keys(&request) > MANY_KEYS);
+        let requests = &self.requests;
         if took.is_none() && matches!(result, Err(Failure::Overloaded)) {
             requests.refused.fetch_add(1, Ordering::Relaxed);
         }

@@ -139,6 +139,13 @@ impl Batch {
         })
     }
 
+    /// Its last items; `None` if `count` is 0.
+    pub fn last(self, count: usize) -> Option<Batch> {
+        let first = self.count.checked_sub(count).filter(|_| count > 0)?;
+        let start: usize = self.items().take(first).map(|item| item.all.len()).sum();
+        Some(Batch { count, items: self.items.slice(start..), ..self })
+    }
+
     /// Divides the items into groups, and with them their `tags`. Each group keeps the order.
     pub fn split<T, G: PartialEq>(
         self,

@@ -335,11 +335,21 @@ impl<E: Engine> Replica<E> {
     /// returns, and may block for as long as the disk stalls. An error comes from the engine and is fatal; an invalid
     /// question gets an answer instead.
     pub fn answer(&self, batches: &[Batch]) -> Result<Vec<Handled>, StorageError> {
+        self.answer_within(batches, None)
+    }
+
+    /// The same, but stops when the values that it has read have so many bytes. The other questions get no answer and
+    /// have no effect. A batch of short questions can ask for a hundred megabytes.
+    pub fn answer_within(
+        &self,
+        batches: &[Batch],
+        bytes: Option<usize>,
+    ) -> Result<Vec<Handled>, StorageError> {
         if batches.iter().any(Batch::writes) {
             let (_guard, layout) = self.guard();
-            return self.answer_at(&layout, batches);
+            return self.answer_at(&layout, batches, bytes);
         }
-        self.read_at_one_layout(|layout| self.answer_at(layout, batches))
+        self.read_at_one_layout(|layout| self.answer_at(layout, batches, bytes))
     }
 
     /// [Answers](Replica::answer) each question as a batch of one.
@@ -347,7 +357,12 @@ impl<E: Engine> Replica<E> {
         self.answer(&questions.iter().map(Batch::from).collect::<Vec<_>>())
     }
 
-    fn answer_at(&self, layout: &Layout, batches: &[Batch]) -> Result<Vec<Handled>, StorageError> {
+    fn answer_at(
+        &self,
+        layout: &Layout,
+        batches: &[Batch],
+        mut bytes_left: Option<usize>,
+    ) -> Result<Vec<Handled>, StorageError> {
         let count = batches.iter().map(Batch::count).sum();
         let (mut handled, mut entries) = (Vec::with_capacity(count), Vec::new());
         // Where in `handled` the answer for each entry belongs. It is known after the merge.
@@ -355,6 +370,9 @@ impl<E: Engine> Replica<E> {
         let lost = self.lost.load();
         let is_lost = |slot| lost.slots.contains(&slot) && !planted(Mutant::LostSegmentCounted);
         for item in batches.iter().flat_map(Batch::items) {
+            if bytes_left == Some(0) {
+                break;
+            }
             let unfenced =
                 planted(if item.kind.writes() { Mutant::UnfencedWrites } else { Mutant::UnfencedReads });
             if item.epoch() > layout.epoch && !unfenced && !planted(Mutant::NewerEpochsServed) {
@@ -385,9 +403,16 @@ impl<E: Engine> Replica<E> {
                     continue;
                 }
                 Ask::Write(record) | Ask::WriteBack(record) => Record { promised: None, ..record },
-                Ask::Prepare(version) => Record::lock(version),
+                Ask::Prepare(version) => {
+                    // A grant has the value.
+                    let value_bytes = || self.engine.head(slot, item.key).ok()??.value_bytes;
+                    bytes_left = bytes_left.map(|left| left.saturating_sub(value_bytes().unwrap_or(0)));
+                    Record::lock(version)
+                }
                 Ask::Read | Ask::Version => {
-                    handled.push(self.once_durable(token, self.read(slot, item.key, &ask)?));
+                    let answer = self.read(slot, item.key, &ask)?;
+                    bytes_left = bytes_left.map(|left| left.saturating_sub(answer.bytes()));
+                    handled.push(self.once_durable(token, answer));
                     continue;
                 }
                 Ask::Page(stretch) => {

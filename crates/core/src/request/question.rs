@@ -177,3 +177,16 @@ pub enum Answer {
     /// The question was never sent. Nothing was done.
     Unsent,
 }
+
+impl Answer {
+    /// The size of the values or the page in it.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Answer::Record(Some(record)) | Answer::Granted(_, Some(record)) => {
+                record.value.as_ref().map_or(0, Bytes::len)
+            }
+            Answer::Page(page) => page.bytes(),
+            _ => 0,
+        }
+    }
+}
