@@ -6,6 +6,7 @@ mod pipeline;
 use crate::core::coordinator::{Reply, Request as StoreRequest, RequestKind};
 use crate::core::record::FOLDER_CONTENT_TYPE;
 use crate::core::record::Record;
+use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::time_limit;
@@ -121,6 +122,11 @@ fn batched(result: Result<Reply, StoreError>) -> BatchAnswer {
     }
 }
 
+/// The [work](offload) of translating a transaction.
+fn work_of(transact: &pb::TransactRequest) -> usize {
+    (transact.conditions.len() + transact.operations.len()) * offload::KEY_WORK
+}
+
 impl Service {
     /// Carries out a request for one key.
     async fn carry_out<T, R>(&self, request: Request<T>) -> Result<Response<R>, Status>
@@ -174,7 +180,12 @@ impl StoreService for Service {
         let held = held(&request);
         let grow = |bytes| held.as_ref().map_or(Ok(()), |held| held.grow(bytes));
         grow(memory_of_items(request.get_ref())?)?;
-        let response: Response<pb::TransactResponse> = self.carry_out(request).await?;
+        let (timeout, access) = (timeout(&request), Access::of(request.extensions())?);
+        let transact = request.into_inner();
+        let work = work_of(&transact);
+        let request = offload::run(work, || transact.try_into()).await?;
+        let reply = self.store.requests.carry_out(request, timeout, &access).await?;
+        let response = Response::new(offload::run(work, || pb::TransactResponse::from(reply)).await);
         // The transaction has taken effect, so its response is sent even if the memory is used up.
         let _counted = grow(response.get_ref().encoded_len());
         Ok(response)

@@ -4,6 +4,7 @@
 //! the bytes that it will look at or make. Little work is done on the calling task, because changing threads would
 //! cost more. The rest waits for one of a few blocking threads.
 
+use crate::store::blocking;
 use rustix::time::{ClockId, clock_gettime};
 use std::num::NonZero;
 use std::sync::{Arc, LazyLock};
@@ -15,6 +16,9 @@ pub(super) const INLINE_WORK: usize = 128 << 10;
 
 /// So much work counts as one of the 128 operations after which Tokio lets other tasks run. Less is not counted.
 pub(super) const UNIT_OF_WORK: usize = 2 << 10;
+
+/// The work of a key in a request for many. Each is hashed, checked and entered into a few tables.
+pub(super) const KEY_WORK: usize = 64;
 
 /// After this time, work of many steps gives its thread to the next in the queue.
 pub(super) const SLICE: Duration = Duration::from_millis(5);
@@ -73,17 +77,12 @@ impl Threads {
     /// Waits for a thread, and computes on it.
     pub(super) async fn run<T: Send + 'static>(&self, compute: impl FnOnce() -> T + Send + 'static) -> T {
         let thread = self.free.clone().acquire_owned().await;
-        let ended = tokio::task::spawn_blocking(move || {
+        blocking::run(move || {
             // The computation goes on if its client disconnects, so the permit stays with it.
             let _thread = thread;
             compute()
-        });
-        match ended.await {
-            Ok(result) => result,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The runtime shuts down, and drops this task, too.
-            Err(_) => std::future::pending().await,
-        }
+        })
+        .await
     }
 }
 

@@ -5,6 +5,7 @@
 
 use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
 use crate::core::request::change::{Change, Edit};
+use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::{DEFAULT_TIMEOUT, Recipient, Stage, deadline_of};
@@ -184,7 +185,11 @@ async fn start_all(
                 continue;
             }
             let held = size(&request).and_then(|size| Ok(held.map(|held| held.another(size)).transpose()?));
-            match held.and_then(|held| Ok((held, timed(request, answering, arrived)?))) {
+            let timed = match held {
+                Ok(held) => timed(request, answering, arrived).await.map(|timed| (held, timed)),
+                Err(error) => Err(error),
+            };
+            match timed {
                 Ok((held, (request, deadline))) => {
                     serving.add(number, held)?;
                     calls.push(store.requests.call(number, request, deadline));
@@ -200,27 +205,27 @@ async fn start_all(
 }
 
 /// Checks a request, and gives it its deadline.
-fn timed(
+async fn timed(
     request: PipelinedRequest,
     pipe: &Answering<PipelineResponse>,
     arrived: Instant,
 ) -> Result<(Request, Instant), StoreError> {
     let PipelinedRequest { timeout_ms, deadline_us, request, .. } = request;
     let timeout = if timeout_ms == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(timeout_ms.into()) };
-    let request = checked(request)?;
+    let request = checked(request).await?;
     let late = || StoreError::unavailable("the write arrived too late for its timeout; nothing was done");
     let deadline = deadline_of(&request, pipe, (timeout, deadline_us), arrived).ok_or_else(late)?;
     Ok((request, deadline))
 }
 
-fn checked(request: Option<Pipelined>) -> Result<Request, StoreError> {
+async fn checked(request: Option<Pipelined>) -> Result<Request, StoreError> {
     let mut request: Request = match request {
         Some(Pipelined::Put(put)) => put.try_into(),
         Some(Pipelined::Get(get)) => get.try_into(),
         Some(Pipelined::Delete(delete)) => delete.try_into(),
         Some(Pipelined::Increment(increment)) => increment.try_into(),
         Some(Pipelined::Touch(touch)) => touch.try_into(),
-        Some(Pipelined::Transact(transact)) => transact.try_into(),
+        Some(Pipelined::Transact(it)) => offload::run(super::work_of(&it), || it.try_into()).await,
         None => Err(StoreError::Invalid("the request is empty; nothing was done".into())),
     }?;
     // The key and the value are parts of the buffer in which a whole message arrived. Without a copy, a small request

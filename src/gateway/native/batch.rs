@@ -26,6 +26,7 @@ use super::items::{self, Delete, Entry, Key, List, Object, Put};
 use super::query::Query;
 use super::{Holds, TIMEOUT, held, json};
 use crate::core::coordinator::{Operation, Request as StoreRequest};
+use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::checked;
@@ -80,7 +81,8 @@ pub(super) async fn batch(
         Query::of(request.uri(), &["consistency", "fallback"])?.consistency()?;
     let access = Access::of(request.extensions())?;
     let text = items::text_of("batch", request, &holds).await?;
-    let requests = batch_of(&text)?.into_iter().map(|(key, operation)| {
+    let items = offload::run(text.len(), move || batch_of(&text)).await?;
+    let requests = items.into_iter().map(|(key, operation)| {
         Ok(StoreRequest { fallback_to_one, ..checked(key, operation, consistency)? })
     });
     let ended = store.requests.batch(requests.collect(), TIMEOUT, held(&holds), &access).await?;

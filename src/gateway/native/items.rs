@@ -48,8 +48,8 @@ pub(super) fn parse<T: DeserializeOwned>(what: &str, text: &[u8]) -> Result<T, F
 
 /// The JSON with the results of all items.
 pub(super) async fn results(ended: Vec<Result<Reply, StoreError>>) -> Result<Vec<u8>, Failed> {
-    let work = ended.iter().flatten().map(|reply| work(Some(&reply.value), &reply.content_type)).sum();
-    offload::run(work, move || json_of(&ended)).await
+    let work: usize = ended.iter().flatten().map(|reply| work(Some(&reply.value), &reply.content_type)).sum();
+    offload::run(work + ended.len() * offload::KEY_WORK, move || json_of(&ended)).await
 }
 
 fn json_of(ended: &[Result<Reply, StoreError>]) -> Result<Vec<u8>, Failed> {

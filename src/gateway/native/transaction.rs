@@ -21,6 +21,7 @@ use super::text::{given, told};
 use super::{Holds, TIMEOUT, hold, json};
 use crate::core::request::change::{Change, Condition, Edit};
 use crate::core::transaction::Item;
+use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::error::StoreError;
 use crate::store::{Store, calls};
@@ -41,7 +42,9 @@ pub(super) async fn transaction(
     Query::of(request.uri(), &[])?;
     let access = Access::of(request.extensions())?;
     let text = items::text_of("transaction", request, &holds).await?;
-    let transaction = calls::transaction(transaction_of(&text)?)?;
+    let work = text.len();
+    let read = move || Ok::<_, Failed>(calls::transaction(transaction_of(&text)?)?);
+    let transaction = offload::run(work, read).await?;
     let reply = match store.requests.carry_out(transaction, TIMEOUT, &access).await {
         Ok(reply) => reply,
         Err(error) => return not_met(error),

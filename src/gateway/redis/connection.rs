@@ -6,10 +6,11 @@
 
 use super::Client;
 use super::output::{DELIVERY, Output};
-use super::pipeline::Pipeline;
+use super::pipeline::{MANY_KEYS, Pipeline};
 use super::resp::{Parser, Received, Rest};
 use super::session::{Session, Step, Task};
 use crate::core::redis::reply::Reply;
+use crate::gateway::offload;
 use crate::store::calls::Stage;
 use crate::wire::budget::Held;
 use bytes::{Bytes, BytesMut};
@@ -17,7 +18,7 @@ use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::pin::pin;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
@@ -57,10 +58,7 @@ const TOO_LARGE: &str = "ERR a command has at most 4 MiB and 131072 arguments; n
 /// Serves a connection until the client or the node ends it.
 pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
     let (mut stage, Ok(held)) = (client.store.stage.subscribe(), client.budget.hold(0)) else { return };
-    let (reader, writer) = tokio::io::split(stream);
-    let mut connection = Connection {
-        reader,
-        writer,
+    let connection = Box::new(Connection {
         pipeline: Pipeline::new(client.clone(), held.another_beyond(0)),
         output: Output::new(held),
         received: BytesMut::new(),
@@ -74,10 +72,10 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
         reads: true,
         has_sent_all: false,
         client,
-    };
+    });
     let stopping = stage.clone();
     tokio::select! {
-        _ended = connection.run(stopping) => {}
+        _ended = connection.run(stream, stopping) => {}
         () = changed(&mut stage, |stage| stage == Stage::Ended) => {}
     }
 }
@@ -87,9 +85,8 @@ async fn changed(stage: &mut watch::Receiver<Stage>, is_it: impl Fn(Stage) -> bo
     drop(stage.wait_for(|stage| is_it(*stage)).await);
 }
 
-struct Connection<S> {
-    reader: ReadHalf<S>,
-    writer: WriteHalf<S>,
+/// The state of a connection, without its socket.
+struct Connection {
     output: Output,
     /// What was received and not taken yet.
     received: BytesMut,
@@ -134,11 +131,18 @@ impl Arriving {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    async fn run(&mut self, mut stage: watch::Receiver<Stage>) -> io::Result<()> {
+impl Connection {
+    async fn run(
+        mut self: Box<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        mut stage: watch::Receiver<Stage>,
+    ) -> io::Result<()> {
+        let (mut reader, mut writer) = tokio::io::split(stream);
         let mut stopping = pin!(changed(&mut stage, |stage| stage != Stage::Open));
         loop {
-            let is_waiting = self.advance();
+            let is_waiting;
+            let work = if self.has_large_change() { usize::MAX } else { 0 };
+            (is_waiting, self) = offload::run(work, move || (self.advance(), self)).await;
             let is_paused = self.taken >= TAKEN_AT_ONCE;
             if is_paused {
                 self.taken = 0;
@@ -157,12 +161,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     arriving.make_room(self.received.len()).await;
                 }
                 self.received.reserve(READ_BYTES);
-                self.reader.read_buf(&mut self.received).await
+                reader.read_buf(&mut self.received).await
             };
             tokio::select! {
                 biased;
                 () = poll_fn(|context| self.pipeline.poll_results(context)), if is_running => {}
-                sent = self.output.send(&mut self.writer), if self.output.is_due() => sent?,
+                sent = self.output.send(&mut writer), if self.output.is_due() => sent?,
                 () = &mut stopping, if self.reads => self.reads = false,
                 received = received, if reads => self.has_sent_all = received? == 0,
                 () = async {}, if is_paused => {}
@@ -172,17 +176,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 {
                     return Err(ErrorKind::TimedOut.into());
                 }
-                else => return self.end().await,
+                else => return self.end(reader.unsplit(writer)).await,
             }
         }
     }
 
     /// Ends the connection after the last reply. What the client still sends is read and discarded. Otherwise it would
     /// see a broken connection, and not the reply that says why.
-    async fn end(&mut self) -> io::Result<()> {
-        self.writer.shutdown().await?;
+    async fn end(&mut self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+        stream.shutdown().await?;
         let discard = async {
-            while self.reader.read_buf(&mut self.received).await? > 0 {
+            while stream.read_buf(&mut self.received).await? > 0 {
                 self.received.clear();
             }
             Ok(())
@@ -190,9 +194,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         timeout(DISCARD_TIMEOUT, discard).await.unwrap_or(Ok(()))
     }
 
+    /// Whether a [large](MANY_KEYS) command or `MULTI` is arriving or running.
+    fn has_large_change(&self) -> bool {
+        self.parser.announced() > MANY_KEYS
+            || self.session.queued_bytes() > MANY_KEYS * ARGUMENT_BYTES
+            || self.pipeline.has_large_change()
+    }
+
     /// Delivers the replies that are ready, and begins the commands that have arrived. Returns whether some of them
     /// have to wait.
     fn advance(&mut self) -> bool {
+        self.pipeline.take_results();
         self.pipeline.deliver(&mut self.output);
         if self.pipeline.is_behind() {
             self.submit();

@@ -23,7 +23,7 @@ use crate::core::redis::commands::{Command, Gathered, Part};
 use crate::core::redis::reply::{Reply, Version};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
-use crate::gateway::offload::UNIT_OF_WORK;
+use crate::gateway::offload::{INLINE_WORK, KEY_WORK, UNIT_OF_WORK};
 use crate::location::access::Access;
 use crate::store::calls::{Call, Recipient, checked};
 use crate::store::error::StoreError;
@@ -56,6 +56,9 @@ const RESERVED_BYTES: usize = 64 << 10;
 
 /// The capacity for slots that an idle connection keeps.
 const IDLE_SLOTS: usize = 32;
+
+/// A command or a `MULTI` with more keys is *large*: its slots are too much work for a thread of the runtime.
+pub(super) const MANY_KEYS: usize = INLINE_WORK / KEY_WORK;
 
 /// One key of a command, or a command without keys.
 #[derive(Default)]
@@ -127,6 +130,11 @@ pub(super) struct Pipeline {
     results: mpsc::UnboundedReceiver<(u64, Result<Stored, StoreError>)>,
     /// What runs on this node, one at a time: read-only scripts, a listing, or the making of long replies.
     local: VecDeque<BoxFuture<'static, (u64, Vec<Reply>)>>,
+    /// The results and the replies that have arrived, and are not in their slots yet.
+    arrived: Vec<(u64, Result<Stored, StoreError>)>,
+    made: Vec<(u64, Vec<Reply>)>,
+    /// The number of the slot after the last [large](MANY_KEYS) change.
+    large_until: u64,
     /// The requests in flight, and the values that they may return.
     running: usize,
     values: usize,
@@ -157,6 +165,9 @@ impl Pipeline {
             recipient: Arc::new(sender),
             results,
             local: VecDeque::new(),
+            arrived: Vec::new(),
+            made: Vec::new(),
+            large_until: 0,
             running: 0,
             values: 0,
             lists: false,
@@ -175,6 +186,23 @@ impl Pipeline {
     /// Whether some commands have not begun.
     pub(super) fn is_behind(&self) -> bool {
         !self.jobs.is_empty()
+    }
+
+    /// Whether a [large](MANY_KEYS) change has slots.
+    pub(super) fn has_large_change(&self) -> bool {
+        self.first < self.large_until
+    }
+
+    /// The number of the next slot.
+    fn end(&self) -> u64 {
+        self.first + self.slots.len() as u64
+    }
+
+    /// The slots from this one on are one change.
+    fn end_change(&mut self, first: u64) {
+        if self.end() - first > MANY_KEYS as u64 {
+            self.large_until = self.end();
+        }
     }
 
     /// Reserves memory for `more` bytes.
@@ -203,7 +231,9 @@ impl Pipeline {
         if is_watch {
             self.open.clear();
         }
+        let first = self.end();
         self.add_task(task, bytes, version, &mut joining);
+        self.end_change(first);
         if is_alone {
             self.open.clear();
         }
@@ -227,7 +257,8 @@ impl Pipeline {
             self.jobs.push_back(Job::Request(first));
         }
         tasks.into_iter().for_each(|(task, bytes)| self.add_task(task, bytes, version, &mut joining));
-        let list = (count, self.first + self.slots.len() as u64 - first - 1);
+        self.end_change(first);
+        let list = (count, self.end() - first - 1);
         self.slot(first).transaction = Some(Box::new(Transaction { watched, list }));
         self.open.clear();
     }
@@ -282,7 +313,7 @@ impl Pipeline {
 
     /// Finds the request for the next slot, which gets this part. Returns what the first slot of a new request has.
     fn join(&mut self, part: &Part, joining: &mut Joining) -> (Group, Option<Box<Transaction>>) {
-        let number = self.first + self.slots.len() as u64;
+        let number = self.end();
         let is_transaction = matches!(joining, Joining::Transaction(_));
         let ((first, last), must_join) = match joining {
             Joining::ByKey { is_multi } => {
@@ -307,7 +338,7 @@ impl Pipeline {
     fn push(&mut self, slot: Slot) -> u64 {
         self.bytes += slot.bytes;
         self.slots.push_back(slot);
-        self.first + self.slots.len() as u64 - 1
+        self.end() - 1
     }
 
     fn slot(&mut self, number: u64) -> &mut Slot {
@@ -442,24 +473,26 @@ impl Pipeline {
         self.answer_later(number, ran);
     }
 
-    /// Takes in the results that have arrived. Is ready if there were any.
+    /// Is ready if there is something for [`Pipeline::take_results`].
     pub(super) fn poll_results(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let mut polled = Poll::Pending;
-        if let Poll::Ready(mut next) = self.results.poll_recv(context) {
-            while let Some((number, result)) = next {
-                self.receive(number, result);
-                (next, polled) = (self.results.try_recv().ok(), Poll::Ready(()));
-            }
-        }
-        while let Some(Poll::Ready((number, replies))) =
-            self.local.front_mut().map(|it| it.poll_unpin(context))
-        {
+        _ = self.results.poll_recv_many(context, &mut self.arrived, REQUESTS_AT_ONCE);
+        while let Some(Poll::Ready(made)) = self.local.front_mut().map(|it| it.poll_unpin(context)) {
             self.local.pop_front();
+            self.made.push(made);
+        }
+        if self.arrived.is_empty() && self.made.is_empty() { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    /// Puts what has arrived into the slots.
+    pub(super) fn take_results(&mut self) {
+        let mut arrived = take(&mut self.arrived);
+        arrived.drain(..).for_each(|(number, result)| self.receive(number, result));
+        self.arrived = arrived;
+        for (number, replies) in take(&mut self.made) {
             let mut replies = replies.into_iter();
             self.fill(number, |_| replies.next().unwrap_or(Reply::Null));
-            (self.lists, polled) = (false, Poll::Ready(()));
+            self.lists = false;
         }
-        polled
     }
 
     fn receive(&mut self, number: u64, result: Result<Stored, StoreError>) {
@@ -570,6 +603,7 @@ impl Pipeline {
             self.slots.shrink_to(IDLE_SLOTS);
             self.jobs.shrink_to(IDLE_SLOTS);
             self.open.shrink_to(IDLE_SLOTS);
+            self.arrived.shrink_to(IDLE_SLOTS);
         }
         output.end_push(is_due);
         self.held.resize(self.bytes + self.queued_bytes);

@@ -27,7 +27,7 @@ use crate::core::redis::reply::{Reply, Version, encode_command};
 use crate::core::redis::script::Script;
 use crate::core::request::judge::{Judged, Judging, Ran};
 use crate::core::transaction::{self, Program};
-use crate::gateway::offload::{self, INLINE_WORK, SLICE};
+use crate::gateway::offload::{self, INLINE_WORK, KEY_WORK, SLICE};
 use crate::store::calls::Interpreter;
 use crate::store::error::StoreError;
 use crate::wire::MAX_CONNECTION_BYTES;
@@ -70,7 +70,9 @@ impl Interpreter for Programs {
         async move {
             let (output, contents) =
                 run_on(&text, Contents::new(keys.iter().cloned(), time, Random(rand::random()))).await;
-            (output, keys.iter().map(|(key, _)| contents.as_ref()?.edit(key)).collect())
+            let work = keys.len() * KEY_WORK;
+            let edits = move || keys.iter().map(|(key, _)| contents.as_ref()?.edit(key)).collect();
+            (output, offload::run(work, edits).await)
         }
         .boxed()
     }

@@ -84,6 +84,11 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
+    /// The number of arguments of the command that is arriving.
+    pub(crate) fn announced(&self) -> usize {
+        if self.at == 0 { 0 } else { self.count }
+    }
+
     /// Takes the next command out of what was received, and puts its name and arguments into `into`.
     pub(crate) fn command(
         &mut self,
