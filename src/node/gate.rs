@@ -2,7 +2,8 @@
 //!
 //! A gate ends without losing requests:
 //!
-//! 1. It closes its listener. From then on the system refuses new clients, which can go to another gate at once.
+//! 1. It lets the handshakes end that have begun, and closes its listener. From then on the system refuses new clients,
+//!    which can go to another gate at once.
 //! 2. It still accepts the connections that were already waiting, and answers their requests.
 //! 3. Answers on HTTP/1 connections say `Connection: close`, so clients send their next request to another gate.
 //! 4. After a short wait it closes the idle connections and completes the requests in progress.
@@ -24,8 +25,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, sleep_until};
 use tonic::service::Routes;
 use tonic::transport::Error;
+
+/// How long the listener stays open for handshakes that have begun. Their clients may already be sending a request, and
+/// closing would reset them. Other systems can't keep new handshakes from beginning, so waiting gains nothing there.
+const LAST_HANDSHAKE: Duration = Duration::from_millis(if cfg!(target_os = "linux") { 100 } else { 0 });
 
 /// After the listener closes, accepted connections have this long to send a request. Clients on a busy machine may need
 /// more than a second.
@@ -58,8 +64,7 @@ pub async fn serve(
     let most = if beside_a_node { open_files::for_gate() } else { open_files::for_connections() };
     let (budgets, stop) = (Budgets::new(None), stop.boxed().shared());
     let (silent, all_accepted) = (Silent::default(), Arc::new(Notify::new()));
-    let state = Mutex::new(State { open: Some(listener), last: VecDeque::new() });
-    let listener = Closing { stop: stop.clone(), state, all_accepted: all_accepted.clone() };
+    let listener = Closing::new(listener, stop.clone(), all_accepted.clone());
     let incoming =
         connection_limits::incoming((listener, Vec::new()), None, budgets.clone(), most, silent.clone());
     // Set when all waiting connections are accepted. Before that, no connection is closed.
@@ -79,7 +84,7 @@ pub async fn serve(
     let served = super::server()
         .layer(Limits { budgets, authorizer: None })
         .serve_with_incoming_shutdown(routes, incoming, shutdown);
-    let too_late = stop.then(|()| tokio::time::sleep(LAST_REQUEST + grace));
+    let too_late = stop.then(|()| tokio::time::sleep(LAST_HANDSHAKE + LAST_REQUEST + grace));
     tokio::select! {
         served = served => served,
         () = too_late => Ok(()),
@@ -107,8 +112,17 @@ struct Closing {
 
 struct State {
     open: Option<TcpListener>,
+    /// When the listener closes. It is set at `stop`.
+    closes_at: Option<Instant>,
     /// The connections that were waiting when the listener closed.
     last: VecDeque<std::net::TcpStream>,
+}
+
+impl Closing {
+    fn new(listener: TcpListener, stop: Shared<BoxFuture<'static, ()>>, all_accepted: Arc<Notify>) -> Self {
+        let state = State { open: Some(listener), closes_at: None, last: VecDeque::new() };
+        Closing { stop, state: Mutex::new(state), all_accepted }
+    }
 }
 
 impl Listener for Closing {
@@ -116,10 +130,20 @@ impl Listener for Closing {
 
     async fn accept(&self) -> io::Result<TcpStream> {
         let mut state = self.state.lock().await;
-        if let Some(listener) = &state.open {
+        if let State { open: Some(listener), closes_at, .. } = &mut *state {
+            let listener = &*listener;
+            let closes = async {
+                self.stop.clone().await;
+                let at = closes_at.get_or_insert_with(|| {
+                    #[cfg(target_os = "linux")]
+                    let _or_a_connection_may_be_reset = ignore_new_connections(listener);
+                    Instant::now() + LAST_HANDSHAKE
+                });
+                sleep_until(*at).await;
+            };
             tokio::select! {
                 biased;
-                () = self.stop.clone() => {}
+                () = closes => {}
                 accepted = Listener::accept(listener) => return accepted,
             }
         }
@@ -139,8 +163,6 @@ impl Listener for Closing {
 /// Closes a listener, and returns the connections that were waiting in the system's queue. They have to be accepted
 /// before the listener closes, because closing resets them.
 fn close(listener: std::net::TcpListener) -> VecDeque<std::net::TcpStream> {
-    #[cfg(target_os = "linux")]
-    let _or_a_connection_may_be_reset = ignore_new_connections(&listener);
     let mut last = VecDeque::new();
     while last.len() < MOST_LAST {
         match listener.accept() {
@@ -155,37 +177,60 @@ fn close(listener: std::net::TcpListener) -> VecDeque<std::net::TcpStream> {
 /// Makes the kernel drop requests to connect. Otherwise a connection could arrive between the last `accept` and the
 /// close. Its client repeats the request after a second, and is refused then.
 #[cfg(target_os = "linux")]
-fn ignore_new_connections(listener: &std::net::TcpListener) -> io::Result<()> {
-    use socket2::{SockFilter, SockRef};
-    // Instructions of classic BPF. The filter sees a packet from its TCP header on, and returns how much of it to keep.
+fn ignore_new_connections(listener: &TcpListener) -> io::Result<()> {
+    socket2::SockRef::from(listener).attach_filter(&filter(0, u32::MAX))
+}
+
+/// A filter that keeps so many bytes of a request to connect, and so many of any other packet.
+#[cfg(target_os = "linux")]
+fn filter(of_syn: u32, of_other: u32) -> [socket2::SockFilter; 4] {
+    use socket2::SockFilter;
+    // Instructions of classic BPF. The filter sees a packet from its TCP header on.
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_SET: u16 = 0x45;
     const RETURN: u16 = 0x06;
     const FLAGS_AT: u32 = 13;
     const SYN: u32 = 2;
-    SockRef::from(listener).attach_filter(&[
+    [
         SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_AT),
         SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
-        SockFilter::new(RETURN, 0, 0, 0),
-        SockFilter::new(RETURN, 0, 0, u32::MAX),
-    ])
+        SockFilter::new(RETURN, 0, 0, of_syn),
+        SockFilter::new(RETURN, 0, 0, of_other),
+    ]
 }
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
-    use std::io::{Read, Write};
-    use std::net::{TcpListener, TcpStream};
+    use std::io::Write;
+    use std::net::TcpStream;
+    use tokio::io::AsyncReadExt;
 
-    #[test]
-    fn a_listener_that_is_about_to_close_keeps_its_connections_and_gets_no_more() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    #[tokio::test]
+    async fn a_listener_that_is_about_to_close_keeps_its_connections_and_gets_no_more() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut early = TcpStream::connect(address).unwrap();
         ignore_new_connections(&listener).unwrap();
         let late = TcpStream::connect_timeout(&address, Duration::from_millis(50));
         assert_eq!(late.unwrap_err().kind(), ErrorKind::TimedOut);
         early.write_all(b"x").unwrap();
-        listener.accept().unwrap().0.read_exact(&mut [0]).unwrap();
+        assert_eq!(listener.accept().await.unwrap().0.read_u8().await.unwrap(), b'x');
+    }
+
+    #[tokio::test]
+    async fn a_handshake_that_has_begun_at_the_stop_is_completed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        // The last packet of the handshake is lost, so only the client takes it for complete.
+        socket2::SockRef::from(&listener).attach_filter(&filter(u32::MAX, 0)).unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let listener = Closing::new(listener, async {}.boxed().shared(), Arc::default());
+        assert!(listener.accept().now_or_never().is_none());
+        client.write_all(b"x").unwrap();
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = listener.all_accepted.notified() => panic!("the listener closed without the connection"),
+        };
+        assert_eq!(accepted.unwrap().read_u8().await.unwrap(), b'x');
     }
 }
