@@ -13,25 +13,25 @@ test:
 
 # Run the integration tests with real processes.
 stories:
-    cargo test --test it
+    cargo test --test it --test thorough
 
 # Kill, pause and cut off real nodes under load, and check that no write is lost: `just torture 1000 1000000`.
 torture kills="1000" keys="1000000":
     THRIFTY_TORTURE_KILLS={{kills}} THRIFTY_TORTURE_KEYS={{keys}} \
-        cargo test --release --test it torture::torture -- --nocapture
+        cargo test --release --test thorough torture::torture -- --nocapture
 
 # Kill, pause and cut off workers of a group and their nodes, and check that no shard has two holders.
 torture-group seconds="3600":
-    THRIFTY_TORTURE_SECONDS={{seconds}} cargo test --release --test it torture::group::no_shard -- --nocapture
+    THRIFTY_TORTURE_SECONDS={{seconds}} cargo test --release --test thorough torture::group::no_shard -- --nocapture
 
 # Send generated commands to a ring and to redis-server, and compare the replies: `just compare-redis 10000 0`.
 compare-redis seeds="2000" first="0":
     THRIFTY_REDIS_SEEDS={{seeds}} THRIFTY_REDIS_FIRST_SEED={{first}} \
-        cargo test --release --test it redis::compared -- --nocapture
+        cargo test --release --test thorough redis::compared -- --nocapture
 
 # Let nodes join and leave under load, and check that no write is lost and no read is wrong: `just changes 100`.
 changes count="100":
-    THRIFTY_CHANGES={{count}} cargo test --release --test it changes:: -- --nocapture
+    THRIFTY_CHANGES={{count}} cargo test --release --test thorough changes:: -- --nocapture
 
 # Start five nodes at the same time, again and again, and check that they always form one ring: `just starts 100`.
 starts rounds="20":
@@ -44,7 +44,7 @@ heal keys="100000":
 # Kill one of three nodes under load, and measure how requests are affected and for how long.
 killed rate="2000" seconds="10":
     THRIFTY_KILLED_RATE={{rate}} THRIFTY_KILLED_SECONDS={{seconds}} \
-        cargo test --release --test it killed:: -- --nocapture
+        cargo test --release --test thorough killed:: -- --nocapture
 
 # Damage a random file of a stopped node again and again, and check that the ring heals each time: `just damage 200 1`.
 damage rounds="200" seed="1":
@@ -63,7 +63,7 @@ upgrade +commits="987de49 c5df7a2 cf34405":
         cp target/debug/storeserver target/storeserver-earlier
         git worktree remove --force target/earlier
         THRIFTY_EARLIER=$PWD/target/storeserver-earlier \
-            cargo test --test it -- --nocapture earlier::nodes_are_upgraded
+            cargo test --test thorough upgrade:: -- --ignored --nocapture
     done
 
 # Run the deterministic simulator with many seeds: `just simulate 20000 0`.
@@ -154,4 +154,4 @@ size gigabytes="20" folder=".":
 
 # Measure how much of their rate normal clients keep during attacks.
 abuse:
-    cargo test --release --test it abuse::good_clients -- --ignored --nocapture
+    cargo test --release --test thorough abuse::good_clients -- --ignored --nocapture

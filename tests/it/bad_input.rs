@@ -1,8 +1,9 @@
 //! Invalid requests over gRPC: each is refused with the right status and a clear reason, changes nothing, and leaves
 //! the node serving.
 
+use crate::rig::raw::send_raw;
 use crate::rig::{Node, Rig, addresses};
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use std::io::{Read, Write};
@@ -18,8 +19,7 @@ use thrifty::wire::location::location_peer_service_client::LocationPeerServiceCl
 use thrifty::wire::location::{self as lp, GossipRequest, PullLayoutRequest};
 use thrifty::wire::store::store_service_client::StoreServiceClient;
 use thrifty::wire::store::{DeleteRequest, GetRequest, Options, PutRequest};
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 fn connect(rig: &Rig, node: &Node<'_>) -> Channel {
     let address = node.address().parse().unwrap();
@@ -238,52 +238,6 @@ fn forged_gossip_does_not_hide_a_dead_member() {
     rig.settled(&nodes);
 }
 
-/// A codec that passes messages on as raw bytes.
-#[derive(Default, Clone, Copy)]
-struct Raw;
-
-impl Codec for Raw {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Raw;
-    type Decoder = Raw;
-
-    fn encoder(&mut self) -> Raw {
-        Raw
-    }
-
-    fn decoder(&mut self) -> Raw {
-        Raw
-    }
-}
-
-impl Encoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(item);
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::default()
-    }
-}
-
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::default()
-    }
-}
-
 /// How often every method gets a message of each kind.
 const ROUNDS: usize = 25;
 
@@ -310,21 +264,6 @@ const METHODS: [&str; 20] = [
     "/thrifty.store.v1.StorePeerService/ConfirmGarbage",
     "/thrifty.store.v1.StorePeerService/ForgetGarbage",
 ];
-
-/// Sends the bytes of one message, and reads one reply if it comes in time.
-pub(crate) async fn send_raw(channel: &Channel, method: &'static str, message: Bytes) {
-    let mut client = tonic::client::Grpc::new(channel.clone());
-    client.ready().await.unwrap();
-    let mut request = Request::new(tokio_stream::once(message));
-    request.set_timeout(Duration::from_millis(500));
-    let path = tonic::codegen::http::uri::PathAndQuery::from_static(method);
-    let talk = async {
-        if let Ok(response) = client.streaming(request, path, Raw).await {
-            let _answer_or_error = response.into_inner().message().await;
-        }
-    };
-    let _enough = tokio::time::timeout(Duration::from_millis(500), talk).await;
-}
 
 /// Valid messages of all kinds, to be damaged by [`spoilt`].
 fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Vec<Bytes> {

@@ -8,16 +8,13 @@
 
 mod late;
 mod load;
+#[path = "../rig/mod.rs"]
 mod rig;
 
-// It reads the memory use of nodes from /proc.
-#[cfg(target_os = "linux")]
-mod abuse;
 mod at_once;
 mod backup;
 mod bad_input;
 mod cache;
-mod changes;
 mod client;
 #[cfg(target_os = "linux")]
 mod clocks;
@@ -39,8 +36,6 @@ mod groups;
 mod healing;
 mod http;
 mod in_trouble;
-mod killed;
-mod kubernetes;
 mod library;
 mod logs;
 mod metrics;
@@ -62,9 +57,7 @@ mod stories_crash;
 mod stories_start;
 mod ties;
 mod tls;
-mod torture;
 mod transact_client;
 mod users;
 mod watch;
-mod web_pages;
 mod wrong_start;

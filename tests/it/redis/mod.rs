@@ -1,8 +1,6 @@
 //! Clients of Redis, as their users write programs with them.
 
-mod compared;
 mod connections;
-mod generated;
 mod keyspace;
 mod moving;
 mod transactions;

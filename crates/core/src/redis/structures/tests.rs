@@ -1,4 +1,4 @@
-//! What `tests/it/redis/compared.rs` can't compare with Redis: limits, random replies, and damage.
+//! What `tests/thorough/redis/compared.rs` can't compare with Redis: limits, random replies, and damage.
 
 use crate::record::database::Database;
 use crate::record::wall::Time;

@@ -1,7 +1,7 @@
 //! Attacks with raw HTTP/2. During and after each attack, the node must serve other clients, and its memory must not
 //! grow much.
 
-use crate::bad_input::send_raw;
+use crate::rig::raw::send_raw;
 use crate::rig::{Node, Rig, Signal, files};
 use bytes::Bytes;
 use prost::Message;

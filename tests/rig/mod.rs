@@ -1,9 +1,11 @@
 //! What every story needs: a folder and an address of its own, real processes, and waits for conditions.
 
-pub(crate) mod browser;
+#![allow(dead_code, unused_imports, reason = "each of the targets `it` and `thorough` uses a part")]
+
 pub(crate) mod http;
 mod network;
 mod node;
+pub(crate) mod raw;
 pub(crate) mod redis;
 mod tools;
 mod wait;

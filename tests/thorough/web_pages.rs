@@ -1,6 +1,6 @@
 //! A web page in a browser on a node's machine must not reach the node. The node's own page of keys works there.
 
-use crate::rig::browser::Browser;
+use crate::browser::Browser;
 use crate::rig::http::{ask, connect};
 use crate::rig::{Node, Rig, until};
 use prost::Message;

@@ -1,6 +1,6 @@
 //! Headless Chromium, which a test controls through its debugging protocol.
 
-use super::{Rig, not_tested, until};
+use crate::rig::{Rig, not_tested, until};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};

@@ -1,0 +1,4 @@
+//! Compares a ring with Redis itself.
+
+mod compared;
+mod generated;
