@@ -1,5 +1,5 @@
 //! Generates the Rust code of the protocol in `src/wire/generated`. Run it after each change in `proto`:
-//! `cargo run --package generate`.
+//! `cargo run --package generate`. With a folder as its argument, it writes there instead.
 //!
 //! The generated code is committed, so that builds of thrifty don't have to compile the generator and its dependencies.
 
@@ -11,7 +11,7 @@ include!("checksum.rs");
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let generated = root.join("src/wire/generated");
+    let generated = std::env::args_os().nth(1).map_or_else(|| root.join("src/wire/generated"), Into::into);
     // protox is written in Rust, so that no protoc has to be installed.
     let descriptors = protox::compile(FILES, [root.join("proto")])?;
     std::fs::write(generated.join("thrifty.bin"), descriptors.encode_to_vec())?;
