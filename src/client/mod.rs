@@ -54,8 +54,6 @@ pub use group::{
     Group, GroupOptions, GroupSummary, GroupTable, Hold, NotMine, Owner, Router, Shard, Worker, WorkerState,
 };
 pub use lock::{Lock, LockHolder};
-#[cfg(feature = "bin")]
-pub(crate) use scan::NOT_ORDERED;
 pub use scan::{Scan, ScanOptions, Scanned};
 pub use transact::{TransactionHandle, pause_after_conflict};
 pub use transaction::{KeyCondition, OperationResult, TransactError, Transaction};
@@ -73,6 +71,7 @@ use crate::wire::location::location_service_client::LocationServiceClient;
 use crate::wire::location::{self as pb, ProbeRequest};
 use crate::wire::store::store_service_client::StoreServiceClient;
 use crate::wire::store::{DeleteRequest, GetRequest, GetResponse, Options, PutRequest};
+use crate::wire::texts::LOST_VALUE;
 use crate::wire::tls::Tls;
 use crate::wire::{MAX_MESSAGE_BYTES, convert, status};
 use bytes::Bytes;
@@ -157,7 +156,7 @@ impl ClientError {
     /// Whether the request was [refused](ClientError::Refused) because the key's value is lost: it was damaged on a
     /// disk, and no owner that is up has a good copy. A put or a delete of the key works.
     pub fn is_value_lost(&self) -> bool {
-        matches!(self, ClientError::Refused(message) if message.starts_with(status::LOST_VALUE))
+        matches!(self, ClientError::Refused(message) if message.starts_with(LOST_VALUE))
     }
 
     /// The error of a read. A read changes nothing, so its outcome is never unknown.

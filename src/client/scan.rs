@@ -9,6 +9,7 @@ use crate::core::ring::node::Address;
 use crate::wire::channel::{self, within};
 use crate::wire::convert::{self, Cursor};
 use crate::wire::store::{ScanItem, ScanRequest, ScanResponse};
+use crate::wire::texts::NOT_ORDERED;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,9 +24,6 @@ const QUIET: Duration = Duration::from_secs(1);
 
 /// The pause after a scan has failed. Each further pause is twice as long, until a message arrives.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-
-/// How the error begins if a node has ignored the order.
-pub(crate) const NOT_ORDERED: &str = "a node of an earlier version can't list keys in order";
 
 /// Options of a scan. The default is to scan all keys with their values.
 #[derive(Clone, Debug, Default)]

@@ -2,7 +2,7 @@
 
 use crate::client::ClientError;
 use crate::core::record::Version;
-use crate::store::error::StoreError;
+use crate::store::error::{Class, Retry, StoreError};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tonic::Status;
@@ -52,28 +52,9 @@ impl Failed {
 
 impl From<StoreError> for Failed {
     fn from(error: StoreError) -> Self {
-        let code = match &error {
-            StoreError::Invalid(_) => StatusCode::BAD_REQUEST,
-            StoreError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
-            StoreError::Denied(_) => StatusCode::FORBIDDEN,
-            StoreError::NotFound | StoreError::Missing(_) => StatusCode::NOT_FOUND,
-            StoreError::ConditionNotMet(_) | StoreError::ConditionNotMetAt { .. } => {
-                StatusCode::PRECONDITION_FAILED
-            }
-            StoreError::Unsupported(_) => StatusCode::NOT_IMPLEMENTED,
-            StoreError::Impossible(_) | StoreError::ValueLost(_) => StatusCode::CONFLICT,
-            StoreError::Unavailable(_)
-            | StoreError::PassedBack(_)
-            | StoreError::PutOff
-            | StoreError::NotHeld => StatusCode::SERVICE_UNAVAILABLE,
-            StoreError::Exhausted(_) => StatusCode::TOO_MANY_REQUESTS,
-            StoreError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
-            StoreError::Aborted(_) | StoreError::TimedOut(_) => StatusCode::GATEWAY_TIMEOUT,
-            StoreError::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        let again = matches!(error, StoreError::Unavailable(_) | StoreError::Exhausted(_));
+        let Class { http: code, retry, .. } = error.class();
         let current = if let StoreError::ConditionNotMet(current) = error { current } else { None };
-        Failed { code, message: error.to_string(), again, current }
+        Failed { code, message: error.to_string(), again: retry == Retry::Safe, current }
     }
 }
 
@@ -120,6 +101,7 @@ mod tests {
         assert_eq!(code(StoreError::exhausted("too much")), (429, true));
         assert_eq!(code(StoreError::Aborted("a race".into())), (504, false));
         assert_eq!(code(StoreError::TimedOut("late".into())), (504, false));
+        assert_eq!(code(StoreError::PutOff), (503, true));
         assert_eq!(code(StoreError::NotFound), (404, false));
         let code = |error: ClientError| {
             let failed = Failed::from(error);

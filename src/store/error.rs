@@ -2,16 +2,15 @@
 //!
 //! Each error of a request says whether anything was done, because a client has to know that before it retries. It
 //! keeps this form inside the store. Where it leaves the node, it becomes a gRPC status or a part of an answer (see
-//! [`messages`](super::messages)), or an HTTP response.
+//! [`messages`](super::messages)), an HTTP response or a reply of Redis. [`StoreError::class`] is the table for all.
 
 use crate::core::record::Version;
 use crate::core::ring::token::Epoch;
 use crate::wire::convert::Malformed;
 use crate::wire::status;
+use axum::http::StatusCode;
 use bytes::Bytes;
-
-/// Other nodes tell this from a full disk by its text, so that must not change.
-pub(super) const OVERLOADED: &str = "this node is overloaded; nothing was done";
+use tonic::Code;
 
 /// See the module's documentation. The texts are for users.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -83,7 +82,54 @@ pub enum StoreError {
     Internal(String),
 }
 
+/// How the protocols report an error.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Class {
+    pub(crate) grpc: Code,
+    pub(crate) http: StatusCode,
+    /// The first word of the reply.
+    pub(crate) redis: &'static str,
+    pub(crate) retry: Retry,
+}
+
+/// What a client can expect if it sends a request again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Retry {
+    /// It fails in the same way.
+    Useless,
+    /// Nothing was done, and it may work later.
+    Safe,
+    /// It may have been done, and would then be done twice.
+    Unsafe,
+}
+
 impl StoreError {
+    pub(crate) fn class(&self) -> Class {
+        use {Retry::*, StatusCode as Http, StoreError::*};
+        let (grpc, http, redis, retry) = match self {
+            Invalid(_) => (Code::InvalidArgument, Http::BAD_REQUEST, "ERR", Useless),
+            Unauthenticated(_) => (Code::Unauthenticated, Http::UNAUTHORIZED, "NOAUTH", Useless),
+            Denied(_) => (Code::PermissionDenied, Http::FORBIDDEN, "NOPERM", Useless),
+            NotFound | Missing(_) => (Code::NotFound, Http::NOT_FOUND, "ERR", Useless),
+            ValueLost(_) => (Code::DataLoss, Http::CONFLICT, "LOST", Useless),
+            ConditionNotMet(_) | ConditionNotMetAt { .. } => {
+                (Code::FailedPrecondition, Http::PRECONDITION_FAILED, "ERR", Useless)
+            }
+            Impossible(_) => (Code::FailedPrecondition, Http::CONFLICT, "ERR", Useless),
+            Unsupported(_) => (Code::Unimplemented, Http::NOT_IMPLEMENTED, "ERR", Useless),
+            TooLarge(_) => (Code::OutOfRange, Http::PAYLOAD_TOO_LARGE, "ERR", Useless),
+            Internal(_) => (Code::Internal, Http::INTERNAL_SERVER_ERROR, "ERR", Useless),
+            Unavailable(_) | PassedBack(_) | PutOff | NotHeld => {
+                (Code::Unavailable, Http::SERVICE_UNAVAILABLE, "TRYAGAIN", Safe)
+            }
+            Exhausted(_) => (Code::ResourceExhausted, Http::TOO_MANY_REQUESTS, "OOM", Safe),
+            // No client of Redis repeats a command by itself after this word.
+            Aborted(_) => (Code::Aborted, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe),
+            TimedOut(_) => (Code::DeadlineExceeded, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe),
+        };
+        Class { grpc, http, redis, retry }
+    }
+
     /// See [`StoreError::Unavailable`].
     pub(crate) fn unavailable(why: impl Into<String>) -> Self {
         StoreError::Unavailable(why.into())
@@ -96,7 +142,7 @@ impl StoreError {
 
     /// Whether it is unknown if anything was done.
     pub(crate) fn outcome_unknown(&self) -> bool {
-        matches!(self, StoreError::Aborted(_) | StoreError::TimedOut(_))
+        self.class().retry == Retry::Unsafe
     }
 
     /// The same error of a write. If it may have been done, the text says what the client may conclude.

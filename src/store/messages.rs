@@ -218,32 +218,6 @@ impl From<TouchResponse> for Reply {
     }
 }
 
-impl StoreError {
-    /// The gRPC code.
-    pub(super) fn code(&self) -> Code {
-        match self {
-            StoreError::Invalid(_) => Code::InvalidArgument,
-            StoreError::Unauthenticated(_) => Code::Unauthenticated,
-            StoreError::Denied(_) => Code::PermissionDenied,
-            StoreError::NotFound | StoreError::Missing(_) => Code::NotFound,
-            StoreError::ValueLost(_) => Code::DataLoss,
-            StoreError::ConditionNotMet(_)
-            | StoreError::ConditionNotMetAt { .. }
-            | StoreError::Impossible(_) => Code::FailedPrecondition,
-            StoreError::Unsupported(_) => Code::Unimplemented,
-            StoreError::Unavailable(_)
-            | StoreError::PassedBack(_)
-            | StoreError::PutOff
-            | StoreError::NotHeld => Code::Unavailable,
-            StoreError::Exhausted(_) => Code::ResourceExhausted,
-            StoreError::TooLarge(_) => Code::OutOfRange,
-            StoreError::Aborted(_) => Code::Aborted,
-            StoreError::TimedOut(_) => Code::DeadlineExceeded,
-            StoreError::Internal(_) => Code::Internal,
-        }
-    }
-}
-
 impl From<StoreError> for Status {
     fn from(error: StoreError) -> Self {
         status::of_failure(error.into())
@@ -258,7 +232,7 @@ impl From<StoreError> for Failure {
             _ => (false, None, None),
         };
         Failure {
-            code: error.code().into(),
+            code: error.class().grpc.into(),
             message: error.to_string(),
             outcome_unknown: error.outcome_unknown(),
             condition_not_met,
@@ -284,6 +258,7 @@ impl From<Failure> for StoreError {
             Code::NotFound => StoreError::NotFound,
             Code::DataLoss => StoreError::ValueLost(message),
             Code::FailedPrecondition => StoreError::Impossible(message),
+            Code::Unimplemented => StoreError::Unsupported(message),
             Code::Unavailable => StoreError::Unavailable(message),
             Code::ResourceExhausted => StoreError::Exhausted(message),
             Code::OutOfRange => StoreError::TooLarge(message),
@@ -326,4 +301,35 @@ pub(crate) fn streamed<T>(
     stream: impl Stream<Item = Result<T, StoreError>> + Send + 'static,
 ) -> Response<Streamed<T>> {
     Response::new(Box::pin(stream.map(|part| part.map_err(Status::from))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_error_keeps_its_class_when_another_node_reports_it() {
+        use StoreError::*;
+        let with_text = [
+            Invalid,
+            Unauthenticated,
+            Denied,
+            Missing,
+            ValueLost,
+            Unsupported,
+            Impossible,
+            Unavailable,
+            Exhausted,
+            TooLarge,
+            Aborted,
+            TimedOut,
+            Internal,
+        ];
+        let at = ConditionNotMetAt { position: 1, key: "k".into(), current: None };
+        let others = [NotFound, ConditionNotMet(None), at, NotHeld, PassedBack(7), PutOff];
+        for error in with_text.map(|error| error("why".into())).into_iter().chain(others) {
+            assert_eq!(StoreError::from(Failure::from(error.clone())).class(), error.class(), "{error:?}");
+            assert_eq!(StoreError::from(Status::from(error.clone())).class(), error.class(), "{error:?}");
+        }
+    }
 }

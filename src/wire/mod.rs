@@ -34,6 +34,7 @@ pub mod convert;
 pub mod pipe;
 pub mod ring_header;
 pub mod status;
+pub mod texts;
 pub mod tls;
 pub mod trace;
 

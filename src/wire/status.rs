@@ -14,6 +14,7 @@
 use super::convert;
 use super::pipe::Unanswered;
 use super::store::Failure;
+use super::texts::{LOST_VALUE, MAYBE};
 use crate::core::record::Version;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::protocol::CONDITIONAL_WRITES;
@@ -95,9 +96,6 @@ pub fn quoted(key: &[u8]) -> String {
     format!("\"{:.200}\"", key.escape_ascii().to_string())
 }
 
-/// How the text for a lost value begins.
-pub const LOST_VALUE: &str = "lost the value of";
-
 /// The text for a key whose value is lost. `is_local` if only one node was asked for it.
 pub fn lost_value(key: &[u8], is_local: bool) -> String {
     let why = match is_local {
@@ -140,13 +138,13 @@ pub fn of_failure(failure: Failure) -> Status {
 }
 
 /// What a client may conclude about a write with an unknown outcome. Increments and touches count as conditional.
-pub fn after_unknown_outcome(is_conditional: bool) -> &'static str {
+pub fn after_unknown_outcome(is_conditional: bool) -> String {
     match is_conditional {
         true => {
-            "the write may or may not have happened: once its timeout has passed, read the key to see which"
+            format!("{MAYBE}: once its timeout has passed, read the key to see which")
         }
         false => {
-            "the write may or may not have happened, and may still take effect later: repeat it to be sure"
+            format!("{MAYBE}, and may still take effect later: repeat it to be sure")
         }
     }
 }

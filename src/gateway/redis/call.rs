@@ -13,7 +13,7 @@ use crate::core::request::judge::MOST_SENT;
 use crate::core::transaction::{Item, Transaction};
 use crate::store::calls::checked_transaction;
 use crate::store::error::StoreError;
-use crate::store::requests::failures::{IS_STRUCTURE, SUM_OUT_OF_RANGE};
+use crate::wire::texts::{IS_STRUCTURE, SUM_OUT_OF_RANGE};
 use bytes::Bytes;
 
 /// The most commands of a pipeline that share a request.
@@ -141,26 +141,7 @@ pub(super) fn changed(action: &Action, result: &Result<Stored, StoreError>) -> R
 
 /// An error as clients know it. Its first word says what kind of error it is.
 pub(super) fn error(error: &StoreError, reads: bool) -> Reply {
-    let word = match error {
-        StoreError::Unauthenticated(_) => "NOAUTH",
-        StoreError::Denied(_) => "NOPERM",
-        StoreError::Unavailable(_) | StoreError::PassedBack(_) | StoreError::PutOff | StoreError::NotHeld => {
-            "TRYAGAIN"
-        }
-        StoreError::Exhausted(_) => "OOM",
-        StoreError::ValueLost(_) => "LOST",
-        StoreError::Aborted(_) | StoreError::TimedOut(_) if reads => "TRYAGAIN",
-        // No client repeats a command by itself after this.
-        StoreError::Aborted(_) | StoreError::TimedOut(_) => "UNKNOWN",
-        StoreError::Invalid(_)
-        | StoreError::NotFound
-        | StoreError::Missing(_)
-        | StoreError::ConditionNotMet(_)
-        | StoreError::ConditionNotMetAt { .. }
-        | StoreError::Unsupported(_)
-        | StoreError::Impossible(_)
-        | StoreError::TooLarge(_)
-        | StoreError::Internal(_) => "ERR",
-    };
+    // A read may be repeated, whatever has become of it.
+    let word = if reads && error.outcome_unknown() { "TRYAGAIN" } else { error.class().redis };
     Reply::Error(format!("{word} {error}"))
 }

@@ -7,12 +7,13 @@ use crate::core::record::clock::Stamp;
 use crate::core::request::change::Unmet;
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
-use crate::store::error::{OVERLOADED, StoreError};
+use crate::store::error::StoreError;
 use crate::store::messages::request_to;
 use crate::wire::convert;
 use crate::wire::pipe::Unanswered;
 use crate::wire::store::answer::Answer as Wire;
 use crate::wire::store::{self as pb, question};
+use crate::wire::texts::OVERLOADED;
 use std::time::Duration;
 use tonic::Code;
 

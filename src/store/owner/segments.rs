@@ -323,7 +323,7 @@ mod tests {
         let store = member_with(ring_of(1, 3, 4), Arc::new(Unreadable), None).await;
         let epoch = store.ring.layout().unwrap().epoch;
         let error = snapshot(&store.owner, epoch, Segment(0), None).await.unwrap_err();
-        assert_eq!(error.code(), Code::Aborted, "{error}");
+        assert_eq!(error.class().grpc, Code::Aborted, "{error}");
         let why = tokio::time::timeout(Duration::from_secs(20), store.owner.failed()).await;
         assert!(why.expect("the failure is reported at once").contains("a block"));
     }
@@ -349,7 +349,7 @@ mod tests {
             for pages in &mut served {
                 pages.next().await.unwrap().unwrap();
             }
-            assert_eq!(pull().map(|_| ()).unwrap_err().code(), Code::ResourceExhausted);
+            assert_eq!(pull().map(|_| ()).unwrap_err().class().grpc, Code::ResourceExhausted);
             let free = tokio::time::timeout(Duration::from_secs(5), tokio::task::spawn_blocking(|| ()));
             free.await.expect("a thread is free").unwrap();
             drop(served);
@@ -363,7 +363,7 @@ mod tests {
     async fn a_list_of_segments_names_each_once_and_its_answer_is_counted() {
         let store = member_of(ring_of(3, 3, 4)).await;
         let epoch = store.ring.layout().unwrap().epoch;
-        let code = |error: StoreError| error.code();
+        let code = |error: StoreError| error.class().grpc;
         let told = |asked: &[u32], budget| {
             let held = Budget::new(budget).hold(0).unwrap();
             tell_digests(&store.owner, asked.to_vec(), Some(&held))

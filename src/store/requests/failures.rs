@@ -13,7 +13,8 @@ use crate::core::ring::token::Segment;
 use crate::core::transaction::{
     MAX_HELD_BYTES, MAX_KEYS, MAX_READ_BYTES, MAX_RETURNED_BYTES, MAX_USED_BYTES,
 };
-use crate::store::error::{OVERLOADED, StoreError};
+use crate::store::error::StoreError;
+use crate::wire::texts::{IS_STRUCTURE, OVERLOADED, SUM_OUT_OF_RANGE};
 use crate::wire::{status, store as pb};
 use bytes::Bytes;
 
@@ -42,11 +43,6 @@ fn too_large(excess: Excess) -> StoreError {
 
 const NOT_A_NUMBER: &str =
     "the value is not a whole number from -2^63 to 2^63-1, so it can't be incremented; nothing was done";
-
-// Only the text of an error passes between nodes, so the front end for Redis recognizes these two by it.
-pub(crate) const IS_STRUCTURE: &str =
-    "the value is a hash, a set or a sorted set, so it can't be incremented; nothing was done";
-pub(crate) const SUM_OUT_OF_RANGE: &str = "the sum would be above 2^63-1 or below -2^63; nothing was done";
 
 impl Requests {
     /// The error of a request that has failed at this layout.

@@ -3,12 +3,13 @@
 use crate::cli::key::typed;
 use crate::cli::options::Care;
 use crate::cli::{Exit, Failure, Lines, notice, text};
-use crate::client::{NOT_ORDERED, Order, Scan, ScanOptions, Scanned};
+use crate::client::{Order, Scan, ScanOptions, Scanned};
 use crate::core::record::database::Database;
 use crate::core::request::quorum::Consistency;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::database;
 use crate::tools::storectl::shared::target::Target;
+use crate::wire::texts::NOT_ORDERED;
 use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
