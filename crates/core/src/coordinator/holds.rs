@@ -131,6 +131,25 @@ impl Holds {
     }
 }
 
+#[cfg(any(test, feature = "testing"))]
+impl Holds {
+    pub(super) fn tokens(&self) -> impl Iterator<Item = Token> {
+        self.keys.keys().copied()
+    }
+
+    /// Compares the holds with their leases, and with the keys for which a round writes under a hold.
+    pub(super) fn check(&self, written: BTreeSet<Token>) -> Result<(), &'static str> {
+        use super::invariants::ensure;
+        let writing = self.keys.iter().filter(|(_, hold)| hold.writing.is_some()).map(|(token, _)| *token);
+        ensure(written == writing.collect(), "just the holds that write have a round")?;
+        let held: BTreeSet<_> = self.keys.iter().map(|(token, hold)| (hold.attempt, *token)).collect();
+        let leased = self.leases.iter().flat_map(|(of, lease)| lease.held.iter().map(|token| (*of, *token)));
+        ensure(leased.eq(held), "a lease names just the holds of its attempt")?;
+        let bytes: usize = self.keys.values().map(|hold| hold.old.value_bytes()).sum();
+        ensure(self.bytes == bytes, "the bytes of the holds are counted")
+    }
+}
+
 /// The record that replaces an intent. It needs a version of its own, because digests don't compare values. No other
 /// version lies between the two, so it needs no lock. No other node takes that version either: ids are random, so two
 /// of them are no more likely to be adjacent than to be equal.

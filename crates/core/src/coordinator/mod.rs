@@ -26,11 +26,15 @@
 //! **Waiting.** Nothing here blocks. A request that has to wait has a `Place`, and a later step moves it on. Then it
 //! shares frames with the other requests of that step. Once it may begin, it waits no longer than until its deadline.
 //!
+//! `invariants` says what holds between these parts after each step.
+//!
 //! A new kind of request is an [`Operation`]. If it asks the owners in a new way, it also gets a kind of round.
 
 mod admission;
 mod cleanup;
 mod holds;
+#[cfg(any(test, feature = "testing"))]
+mod invariants;
 mod leading;
 mod messages;
 mod own_writes;

@@ -112,6 +112,7 @@ impl Rig {
             clock: &|| self.replicas[self.me].clock(),
         };
         let out = take(self.coordinator.step([input], &now));
+        assert_eq!(self.coordinator.check(), Ok(()));
         for Frame { to, questions, forwards } in out.frames {
             self.forwards.extend(forwards.into_iter().map(|(id, request, _)| (node(to), id, request)));
             self.batches.extend(

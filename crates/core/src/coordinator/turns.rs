@@ -165,3 +165,27 @@ impl Turns {
         self.0.is_empty()
     }
 }
+
+#[cfg(any(test, feature = "testing"))]
+impl Turns {
+    /// Compares the turns with the rounds and holds that run, and with the requests that wait for a turn.
+    pub(super) fn check(
+        &self,
+        running: &std::collections::BTreeMap<Token, Vec<Turn>>,
+        mut waiting: Vec<(RequestId, Token)>,
+    ) -> Result<(), &'static str> {
+        use super::invariants::ensure;
+        ensure(self.0.len() == running.len(), "just the keys with a round or a hold have turns")?;
+        let mut queued = Vec::new();
+        for (token, turns) in running {
+            let key = self.0.get(token).ok_or("each round and hold has its turn")?;
+            let reads = turns.iter().filter(|turn| **turn == Turn::Read).count();
+            ensure(reads == turns.len() || turns.len() == 1, "a write has its key alone")?;
+            ensure((key.reading, key.is_written) == (reads, reads == 0), "a turn says what runs")?;
+            queued.extend(self.waiting(*token).map(|id| (id, *token)));
+        }
+        waiting.sort_unstable();
+        queued.sort_unstable();
+        ensure(waiting == queued, "just the requests that wait for a key are in its queue, once each")
+    }
+}

@@ -301,6 +301,9 @@ impl Process {
         }
         *stepped_at = env.now;
         let out = std::mem::take(coordinator.step(inputs.drain(..), &now));
+        if let Err(invariant) = coordinator.check() {
+            env.checker.fail(format!("the coordinator of {} breaks an invariant: {invariant}", self.index));
+        }
         let stamp = self.replica.clock().last();
         if wall_ms(stamp) > env.wall_ms(0) + DAY_MS {
             env.checker
