@@ -10,8 +10,8 @@ use std::time::Duration;
 /// Age and size limits of the cache.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Caching {
-    /// Maximum age of cached values; 0 disables the cache. It holds keys that are read often. A node uses it only for
-    /// reads at consistency ONE that it would otherwise send to another node.
+    /// Maximum age of cached values; 0 disables the cache. It holds keys that are read often. A gate uses it for all reads, and
+    /// a node only for those at consistency ONE that it would otherwise send to another node.
     #[arg(long, value_name = "TIME", default_value = "1s", env = "THRIFTY_CACHE_TTL", value_parser = ttl)]
     cache_ttl: Duration,
 

@@ -3,6 +3,7 @@
 //! `PROGRAM --generate DIRECTORY` writes manual pages and shell completions. Their paths in that directory are those
 //! under `/usr/share` or `~/.local/share`. They come from the same definitions as `--help`.
 
+use super::help::{self, Headings};
 use crate::core::record::ttl::duration_ms;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
@@ -23,6 +24,7 @@ const UNAVAILABLE: i32 = 3;
 pub(super) fn matches(
     command: Command,
     section: &str,
+    headings: &Headings,
     file: &dyn Fn(&Arg, &str) -> Option<String>,
 ) -> ArgMatches {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -34,7 +36,13 @@ pub(super) fn matches(
         std::process::exit(UNAVAILABLE);
     }
     let command = as_typed(command);
-    let matches = command.clone().try_get_matches();
+    // Few starts print the help, so only these lay it out.
+    let matches = command.clone().try_get_matches().or_else(|error| match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            help::laid_out(command.clone(), headings).try_get_matches()
+        }
+        _ => Err(error),
+    });
     matches.unwrap_or_else(|error| with_tip(with_source(error, &command, file)).exit())
 }
 
@@ -147,8 +155,7 @@ fn write_pages(command: &Command, section: &str, folder: &Path) -> io::Result<()
                 None => ("NOTES", paragraph),
             },
         };
-        // Text in columns keeps its line breaks.
-        let as_it_is = text.lines().any(|line| line.starts_with(' '));
+        let as_it_is = help::has_columns(text);
         more.control("SH", [heading]);
         if as_it_is {
             more.control("nf", []);

@@ -7,6 +7,7 @@
 pub mod caching;
 mod command_line;
 pub mod duration;
+pub mod help;
 pub mod hosts;
 pub mod key;
 pub mod listen;
@@ -90,7 +91,12 @@ impl From<ClientError> for Failure {
 
 /// Reads a tool's command line, or ends the program with a message.
 pub fn parse<T: Parser>() -> T {
-    let matches = command_line::matches(T::command(), "1", &|_, _| None);
+    parse_under(&[])
+}
+
+/// The same for a tool whose help has these headings.
+pub fn parse_under<T: Parser>(headings: &help::Headings) -> T {
+    let matches = command_line::matches(T::command(), "1", headings, &|_, _| None);
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 

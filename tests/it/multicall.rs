@@ -25,3 +25,15 @@ fn unknown_program_is_refused_with_the_known_ones() {
     let ran = Rig::new().tool("thrifty", &["server"]);
     assert!(ran.code == Some(2) && ran.stderr.contains("storeserver, storeput"), "{ran:?}");
 }
+
+#[test]
+fn the_help_fits_its_lines_and_the_short_one_a_screen() {
+    let rig = Rig::new();
+    for name in ["storeserver", "location", "storegate", "storectl", "storeput", "storeget"] {
+        let help = rig.tool(name, &["--help"]).silent();
+        assert!(help.lines().all(|line| line.chars().count() <= 120), "{help}");
+    }
+    let short = rig.tool("storeserver", &["-h"]).silent();
+    assert!(short.lines().count() <= 45 && short.contains("Finding the ring:"), "{short}");
+    assert!(rig.tool("storectl", &["-h"]).silent().contains("Nodes:\n  leave "));
+}

@@ -4,6 +4,7 @@ use super::config::Config;
 use super::limits::Limits;
 use super::{gates, ignored};
 use crate::cli::caching::Caching;
+use crate::cli::help::Headings;
 use crate::cli::hosts::AllowHosts;
 use crate::cli::logging::Logging;
 use crate::cli::setting::{List, name, path, yes};
@@ -176,8 +177,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TIME", default_value = "30s", env = "THRIFTY_PULL_TIMEOUT", value_parser = at_least::<2>)]
     pull_timeout: Duration,
 
-    /// The shortest time between two collections, in which all owners forget keys that were deleted or have expired.
-    /// The first collection runs after a tenth of this time.
+    /// The time between two collections, in which all owners forget keys that were deleted or have expired. The first
+    /// one runs after a tenth of this time. They run sooner while a node has no room, or much has changed.
     #[arg(long, value_name = "TIME", default_value = "1h", env = "THRIFTY_COLLECT_EVERY", value_parser = at_least::<1>)]
     collect_every: Duration,
 
@@ -254,6 +255,26 @@ fn segments(text: &str) -> Result<SegmentCount, String> {
     let count = text.parse::<u64>().map_err(|error| error.to_string())?;
     SegmentCount::new(count).map_err(|error| error.to_string())
 }
+
+const HEADINGS: &Headings = &[
+    ("Settings", &["config", "print_config"]),
+    ("Addresses", &["port", "listen", "advertise", "gate"]),
+    ("Security", &["tls", "insecure", "names"]),
+    ("Finding the ring", &["peer", "discover", "bootstrap", "allow_second_ring", "expect", "ring"]),
+    ("A new ring", &["replicas", "segments"]),
+    ("This node", &["zone", "weight", "service", "label", "threads"]),
+    ("Data", &["data_dir", "memory", "replace", "salvage", "disk_reserve", "max_memory"]),
+    ("Leaving", &["leave_timeout", "drain_for", "on_term"]),
+    ("Upkeep", &["remove_after", "pull_timeout", "collect_every", "scrub_every", "accept_ahead"]),
+    ("Requests", &["strict", "cache_ttl", "cache_size"]),
+    ("Logging", &["log_level", "log_format"]),
+];
+
+/// The options that `-h` shows.
+const COMMON: [&str; 11] = [
+    "place", "config", "port", "listen", "tls", "insecure", "peer", "discover", "replicas", "data_dir",
+    "memory",
+];
 
 const STORE_EXAMPLES: &str = "\
 Examples:
@@ -360,6 +381,10 @@ impl Options {
             }
         };
         let command = Options::command().name(name).about(about).after_help(examples);
+        let command = command.mut_args(|option| {
+            let is_common = COMMON.contains(&option.get_id().as_str());
+            option.hide_short_help(!is_common)
+        });
         if kind == Kind::Store {
             return command;
         }
@@ -378,8 +403,9 @@ impl Options {
         let plain = command_line::as_typed(Options::command_of(kind));
         let fail = |why| -> ! { plain.clone().error(ErrorKind::ValueValidation, why).exit() };
         let (command, config) = Config::apply(plain.clone()).unwrap_or_else(|why| fail(why));
-        let matches =
-            command_line::matches(command.clone(), "8", &|option, value| config.source(option, value));
+        let matches = command_line::matches(command.clone(), "8", HEADINGS, &|option, value| {
+            config.source(option, value)
+        });
         let options = Options::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         let print = options.print_config;
         let ignored = ignored::warnings(kind, &plain, &matches);
@@ -572,6 +598,11 @@ impl Parsed {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_option_has_a_heading() {
+        assert_eq!(cli::help::without_heading(&Options::command(), HEADINGS), [""; 0]);
+    }
 
     #[test]
     fn location_lists_no_options_of_the_store() {

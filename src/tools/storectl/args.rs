@@ -23,6 +23,7 @@ use super::ring::top::Top;
 use super::ring::upgrade::FinishUpgrade;
 use super::ring::watch::Watch;
 use super::shared::target::Target;
+use crate::cli::help::Headings;
 use crate::cli::value::{Get, Put};
 use clap::{Parser, Subcommand};
 
@@ -43,7 +44,18 @@ NODE is a node's id, its first digits (4 at least), or its HOST:PORT.
 Exit codes: 0 ok, 1 no such node or key, 2 wrong usage, 3 unavailable (nothing done), 4 refused or conflict,
 or `verify` found differences, 5 outcome unknown.";
 
-/// Inspect a ring, its keys and its nodes, and remove nodes.
+/// The help lists only the commands that are named here.
+pub(crate) const HEADINGS: &Headings = &[
+    ("Keys", &["get", "put", "del", "ls", "touch", "incr", "transact", "watch"]),
+    ("Work", &["lock", "group"]),
+    ("The state of the ring", &["status", "doctor", "top", "ring", "locate"]),
+    ("Nodes", &["leave", "shutdown", "remove", "finish-upgrade"]),
+    ("Data", &["backup", "restore", "export", "import", "verify", "repair", "scrub"]),
+    ("Security", &["tls", "user"]),
+    ("First steps", &["demo", "prime"]),
+];
+
+/// Use the keys of a ring, see its state, and administer its nodes, data and users.
 #[derive(Parser)]
 #[command(name = TOOL, version, after_help = EXAMPLES)]
 pub(crate) struct Cli {
@@ -134,4 +146,15 @@ Examples:
     User(UserCommand),
     /// Stop a node; it stays a member and keeps its keys
     Shutdown(Shutdown),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn each_command_has_a_heading() {
+        assert_eq!(crate::cli::help::without_heading(&Cli::command(), HEADINGS), [""; 0]);
+    }
 }

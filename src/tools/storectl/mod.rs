@@ -22,7 +22,7 @@ const TOOL: &str = "storectl";
 
 /// The `main` function of `storectl`.
 pub fn main() -> ExitCode {
-    cli::run(TOOL, 1, control(cli::parse()))
+    cli::run(TOOL, 1, control(cli::parse_under(args::HEADINGS)))
 }
 
 /// Carries out the command. The boxes keep the compiler from merging all commands into one function, which would take
