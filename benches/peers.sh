@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Compares thrifty with etcd, with Redis, with a server that does nothing and with an earlier build, side by side on
-# this machine. Prints a table for docs/reference/performance.md, and says which rows it has left out for lack
+# this machine. Prints the figures for docs/reference/performance.md, and says which rows it has left out for lack
 # of a program.
 #
 #   [PROGRAMS=FOLDER] [EARLIER=STORESERVER] bash benches/peers.sh [SECONDS] [ROUNDS] [ROW...]

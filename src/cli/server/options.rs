@@ -294,7 +294,7 @@ Ctrl-C hands this node's keys to the others and leaves the ring.
 If a service manager such as systemd sets NOTIFY_SOCKET, the node reports its readiness, status and liveness there.
 
 Exit codes: 0 ok, 2 wrong usage, 3 unavailable (a port or directory in use, a disk that fails), 4 conflict
-(a directory or a ring of another name, kind or format).";
+(a directory or a ring of another name, kind or format, or a second ring).";
 
 const LOCATION_EXAMPLES: &str = "\
 Examples:

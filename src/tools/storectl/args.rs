@@ -42,7 +42,7 @@ Examples:
 NODE is a node's id, its first digits (4 at least), or its HOST:PORT.
 
 Exit codes: 0 ok, 1 no such node or key, 2 wrong usage, 3 unavailable (nothing done), 4 refused or conflict,
-or `verify` found differences, 5 outcome unknown.";
+or a check found a problem, or keys were left out, 5 outcome unknown.";
 
 /// The help lists only the commands that are named here.
 pub(crate) const HEADINGS: &Headings = &[

@@ -70,13 +70,8 @@ pub struct PutRequest {
     /// After how many milliseconds the value expires: 1 to 3153600000000 (a hundred years). An expired key reads as
     /// absent. Absent = never.
     ///
-    /// The time starts at the time in the write's version. This is the coordinator's clock or, if that is behind, the
-    /// latest stamp that it has seen, but at most two hours ahead of its clock. So wrong clocks have these effects:
-    ///
-    /// * If one node's clock is ahead, values that are written after its writes live longer, by up to two hours.
-    /// * If the coordinator's clock is more than two hours behind the other nodes, its values expire earlier, by what
-    ///   exceeds the two hours.
-    /// * On a node that has just restarted, values live up to ten seconds longer.
+    /// It is measured by the ring's time, which is the median of the members' clocks. So one wrong clock makes no value
+    /// expire early. In a ring of two, it can make values live longer.
     #[prost(uint64, optional, tag = "5")]
     pub ttl_ms: ::core::option::Option<u64>,
     /// If set, the value is stored only if this holds.
@@ -1835,7 +1830,7 @@ pub mod store_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Pipeline"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Returns keys and values in the order of the ring: by segment, and within a segment by key.
+        /// Returns keys and values. Unless the request has an `order`, they come by segment, and within a segment by key.
         ///
         /// A key that exists during the whole scan is returned exactly once, even if the ring changes. A key that is created
         /// or deleted during the scan is returned once or not at all. Each value is at least as new as the last write that was
@@ -2052,7 +2047,7 @@ pub mod store_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Returns keys and values in the order of the ring: by segment, and within a segment by key.
+        /// Returns keys and values. Unless the request has an `order`, they come by segment, and within a segment by key.
         ///
         /// A key that exists during the whole scan is returned exactly once, even if the ring changes. A key that is created
         /// or deleted during the scan is returned once or not at all. Each value is at least as new as the last write that was
