@@ -6,7 +6,7 @@ use clap::builder::StyledStr;
 use clap::{Arg, Command};
 use std::io::IsTerminal;
 
-/// Headings, each with the ids of its options or the names of its commands.
+/// Headings, each with the names of its commands, or in a program without commands with the ids of its options.
 pub type Headings = [(&'static str, &'static [&'static str])];
 
 /// The width of the examples. Lines are no longer than this, also on a wider terminal or without one.
@@ -14,13 +14,16 @@ const COLUMNS: usize = 120;
 
 /// Prepares a program's command for printing its help.
 pub(super) fn laid_out(command: Command, headings: &Headings) -> Command {
-    let heading = |option: &Arg| headings.iter().position(|(_, ids)| ids.contains(&option.get_id().as_str()));
-    let command = command.mut_args(|option| match heading(&option) {
-        Some(at) => option.help_heading(headings[at].0),
-        None => option,
-    });
     let command = fitted(in_two_lengths(command));
-    if command.has_subcommands() && !headings.is_empty() { grouped(command, headings) } else { command }
+    if command.has_subcommands() && !headings.is_empty() {
+        return grouped(command, headings);
+    }
+    command.mut_args(|option| {
+        match headings.iter().find(|(_, ids)| ids.contains(&option.get_id().as_str())) {
+            Some((heading, _)) => option.help_heading(*heading),
+            None => option,
+        }
+    })
 }
 
 fn fitted(command: Command) -> Command {

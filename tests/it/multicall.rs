@@ -36,4 +36,6 @@ fn the_help_fits_its_lines_and_the_short_one_a_screen() {
     let short = rig.tool("storeserver", &["-h"]).silent();
     assert!(short.lines().count() <= 45 && short.contains("Finding the ring:"), "{short}");
     assert!(rig.tool("storectl", &["-h"]).silent().contains("Nodes:\n  leave "));
+    let of_a_command = rig.tool("storectl", &["get", "-h"]).silent();
+    assert!(!of_a_command.contains("Security:"), "`--tls` is not the command `tls`: {of_a_command}");
 }
