@@ -56,8 +56,8 @@ def pages_outside_index(files: set[Path]) -> Iterator[str]:
 
 
 def wrong_mutants() -> Iterator[str]:
-    body = read(MUTANTS_CODE).split("pub enum Mutant {")[1].split("\n}")[0]
-    variants = set(re.findall(r"^    (\w+),", body, re.MULTILINE))
+    body = read(MUTANTS_CODE).split("\nmutants! {")[1].split("\n}")[0]
+    variants = set(re.findall(r"^        (\w+),", body, re.MULTILINE))
     named = set(re.findall(r"`((?:[A-Z][a-z]+){2,})`", read(MUTANTS_PAGE))) - {"ReadNew"}  # a phase, not a bug
     for name in sorted(variants - named):
         yield f"{MUTANTS_PAGE}: say which test finds `{name}`"

@@ -3,318 +3,377 @@
 //! Each bug is a switch at the line of code that prevents the mistake. The switches are thread-local, so many
 //! simulations can run at the same time. Without the test-only feature `mutants` they are compiled to `false`.
 
-/// A planted bug.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Mutant {
-    /// A replica takes writes of another epoch.
-    UnfencedWrites,
-    /// A replica answers reads of another epoch.
-    UnfencedReads,
-    /// A source serves a snapshot before it has installed the puller's Dual. A write of the old epoch may still follow.
-    SnapshotBeforeInstall,
-    /// In a transition writes (and write-backs) go to the old owners only.
-    DualWritesOldSetOnly,
-    /// The time that a member was down counts from the first time that it was, although it has been up since.
-    OutagesAddedUp,
-    /// The ring removes a member by itself although no other one can take its copies.
-    RemovedUnreplaced,
-    /// A new claimant decides before it has heard how far a change is.
-    ClaimantUninformed,
-    /// A leave ends before the leaving node has handed over all its records.
-    LeaverNotAwaited,
-    /// Reads go to the new owners before all of these have gathered their segments.
-    ReadNewBeforeSynced,
-    /// A scan at QUORUM uses the page of only one owner.
-    PageOfOne,
-    /// A scan merges pages of two epochs.
-    PagesOfTwoEpochs,
-    /// A scan returns records beyond the end of its shortest page.
-    ShortPagesTrusted,
-    /// A node drops segments that the next table gives to others while the transition may still be aborted.
-    DroppedBeforeStable,
-    /// A read returns the newest version without making sure that a quorum holds it.
-    ReadWithoutWriteBack,
-    /// A newer copy that superseded a write counts as having accepted it.
-    SupersededCountsAsAccepted,
-    /// Accepts of an older epoch still count at the next one.
-    AcceptsAddedAcrossEpochs,
-    /// An answer contains a version that isn't durable yet.
-    UnsyncedReported,
-    /// A write that is retried at a newer layout gets a newer version.
-    RetriedUnderNewVersion,
-    /// A write is acknowledged as soon as one of the owner sets has a quorum.
-    AnySetIsEnough,
-    /// A write that one owner refused because its disk is full reports that nothing was written, though other owners
-    /// may have stored it.
-    RefusedAfterSending,
-    /// In a read, a newer copy that superseded a write-back counts as holding the target.
-    SupersededReadCounted,
-    /// Only new owners gather segments, even if a write may then be missing on a majority of the next owners. Leaving
-    /// nodes don't offer their records, because that would hide the bug.
-    NewcomersAlwaysSuffice,
-    /// A puller reads from n - W owners instead of n - W + 1.
-    OneSourceTooFew,
-    /// A puller counts a source that refused or did not answer as read.
-    SourceSkipped,
-    /// New owners don't copy tombstones.
-    TombstonesNotPulled,
-    /// `synced` of another Dual counts for this one.
-    SyncedOfAnotherDual,
-    /// A restarted clock ignores its mark.
-    ClockFromZero,
-    /// A record that was there already is accepted at once, even if it isn't durable.
-    EqualAnsweredUnsynced,
-    /// An installed layout is not made durable.
-    LayoutNotDurable,
-    /// Votes are not made durable.
-    VotesNotDurable,
-    /// A voter does not keep its promises.
-    PromiseForgotten,
-    /// A proposer ignores values that were accepted before.
-    AcceptedIgnored,
-    /// A proposer counts the first accept as a majority.
-    WonWithoutMajority,
-    /// A member is removed if only one voter considers it down.
-    RemovedByOne,
-    /// A voter votes on layouts of past epochs.
-    VotesForPastEpochs,
-    /// Owners that compare their segments never find a difference.
-    DifferencesOverlooked,
-    /// A replica serves requests of a newer epoch than the installed one.
-    NewerEpochsServed,
-    /// A read keeps the answers of an older epoch.
-    ReadKnowledgeKept,
-    /// A puller reports that it has gathered all segments before they are durable.
-    GatheredUnsynced,
-    /// In a Dual, reads go to the next owners.
-    DualReadsNextOwners,
-    /// Slots don't contain the epoch, so old records of an aborted Dual are merged.
-    LeftoversMerged,
-    /// A page that was pulled at an older epoch is merged.
-    LatePagesMerged,
-    /// An owner confirms a tombstone while it coordinates an older write, which it sends again after the collection.
-    LateAfterCollection,
-    /// A tombstone is collected although one owner does not hold it.
-    CollectedUnconfirmed,
-    /// An owner confirms a tombstone that isn't durable.
-    ConfirmedUnsynced,
-    /// A node that receives a page does not raise its clock to the sender's.
-    SendersClockIgnored,
-    /// A member follows a forced removal although its own ring has a majority.
-    MajorityGivesWay,
-    /// The ring after a forced removal uses the same epochs as the old ring.
-    LineagesShareEpochs,
-    /// Segments that have too few owners after a forced removal get no new ones.
-    RowsLeftShort,
-    /// A ReadNew ends with one old owner too few. [`AbsentByReadSet`](Mutant::AbsentByReadSet) guards against the
-    /// effect.
-    ReadNewLeftEarly,
-    /// A read returns that a key is absent if only a quorum of the read set says so.
-    AbsentByReadSet,
-    /// Both of the bugs above.
-    ReadNewLeftEarlyAndAbsentByReadSet,
-    /// [`DualReadsNextOwners`](Mutant::DualReadsNextOwners) and
-    /// [`AbsentByReadSet`](Mutant::AbsentByReadSet), for reads at QUORUM.
-    DualReadsNextOwnersAndAbsentByReadSet,
-    /// Tombstones are dropped before all members have installed the collecting layout. The guard of
-    /// [`ForgottenAtAnyLayout`](Mutant::ForgottenAtAnyLayout) hides this.
-    ForgottenUnawaited,
-    /// A replica drops tombstones at any layout.
-    ForgottenAtAnyLayout,
-    /// Both of the bugs above.
-    CollectedBeforeAllInstalled,
-    /// A record that has expired according to the first owner is collected, even if it has not according to the others.
-    ExpiredByOneClock,
-    /// A node without room frees values that have not expired yet.
-    FreedBeforeExpiry,
-    /// A value has expired if the coordinator's own clock says so.
-    ExpiredByOwnClock,
-    /// A time to live starts at the time of the coordinator's own clock.
-    TtlFromOwnClock,
-    /// A late message makes a member's clock look slow.
-    LateClocksBelieved,
-    /// A node does not save the time by which values have expired.
-    ExpiryNotDurable,
-    /// A node ignores the lower bound of the ring's time that other members send.
-    BoundNotAdopted,
-    /// A node sends the upper bound of the ring's time instead of the lower one.
-    UpperBoundSent,
-    /// A record that is copied from another owner loses its expiry.
-    ExpiryDropped,
-    /// An owner accepts records that are older than its lock.
-    WritesIgnoreLocks,
-    /// An owner locks a key for an older version than before.
-    OlderLockGranted,
-    /// In a read, a locked copy counts as holding the target.
-    LockedCounts,
-    /// A locked tombstone is collected.
-    LockedCollected,
-    /// New owners don't copy locks.
-    LocksNotPulled,
-    /// Digests don't cover locks, so owners with different ones look alike.
-    LocksNotCompared,
-    /// A conditional write begins when one owner of each set has locked the key.
-    LockOfOne,
-    /// A conditional write is judged by the first record that an owner sent, not by the newest one.
-    JudgedByFirstGrant,
-    /// A conditional write whose record was refused begins again, though some owners have taken the record.
-    UpdateBegunAgain,
-    /// A conditional write is judged by the time from before its key was locked.
-    JudgedByEarlyTime,
-    /// A conditional write is judged after its deadline.
-    JudgedAfterDeadline,
-    /// A read judges whether a value has expired by the time from after it has fetched the record.
-    ReadByLateTime,
-    /// In a shared round, only the last stamp has to be above that of the base.
-    FirstStampUnchecked,
-    /// All changes of a shared round have the same stamp.
-    StampShared,
-    /// A write waits for the next round after its own has failed, though its change was sent.
-    SentChangeRepeated,
-    /// A write whose deadline passes during a shared round hears that nothing was done.
-    RunningCalledUndone,
-    /// A write goes to the next owner when the link to its coordinator breaks.
-    LostWriteForwardedAgain,
-    /// The requests of a sequence don't wait for each other.
-    SequenceIgnored,
-    /// Pacing accepts the last request of a sequence first.
-    PacingReorders,
-    /// Pacing gives a sequence only one turn, however many of its requests wait.
-    PacingForgetsSequence,
-    /// A program is put off although its round has run it.
-    PutOffAfterRunning,
-    /// The next request of a sequence begins while the one before it is put off.
-    PutOffLosesItsPlace,
-    /// A watch relies on one owner too few, so that a quorum can do without all of them.
-    OneFeedTooFew,
-    /// The marker of a watch moves past hints that are not done.
-    MarkerTooEarly,
-    /// A watch reports a delete from a hint, without a read.
-    HintShown,
-    /// A watch goes on after a gap in an owner's log, without a listing.
-    GapOverlooked,
-    /// A watch doesn't read a key again when its value expires.
-    ExpiryUnwatched,
-    /// A ring that keeps data changes its owners without waiting for the old ones.
-    OldOwnersSkipped,
-    /// A ring that keeps no data waits for old owners that are dead.
-    OldOwnersAwaited,
-    /// A member that sends no report counts as keeping no data.
-    SilenceMeansNoData,
-    /// A ring that keeps no data takes a node in before that has said whether it keeps any.
-    JoinerNotHeard,
-    /// A node answers coordinators from a segment that it has lost.
-    LostSegmentCounted,
-    /// A node sends a segment that it has lost to other nodes.
-    LostSegmentSent,
-    /// A restarted node forgets which segments it has lost.
-    LossForgotten,
-    /// A node copies a lost segment from one owner too few.
-    HealedFromTooFew,
-    /// A node copies a lost segment at the epoch at which it lost it.
-    HealedAtSameEpoch,
-    /// A node serves a lost segment again before its copy is durable.
-    HealedUnsynced,
-    /// Tombstones are collected while an owner heals.
-    CollectedWhileHealing,
-    /// A lost value replaces a good copy of the same version.
-    LostValueWins,
-    /// A conditional write stores a lost value under a new version, which replaces the good copies of other owners.
-    LostValueRenewed,
-    /// A lost value counts as an empty one.
-    LostValueShown,
-    /// A joining node keeps what it has copied in an earlier attempt, without comparing it.
-    LeftoversTrusted,
-    /// It keeps a locked record that no owner has.
-    LockedLeftoverKept,
-    /// It uses its old slots before it is durable what it has dropped from them.
-    LeftoversUnsynced,
-    /// The disk engine defers the read of a record that may be newer than the write.
-    LoserDeferred,
-    /// The disk engine flushes a memtable before its deferred reads are done.
-    FlushedUnsettled,
-    /// Deferred reads don't correct the checkpoints that wait for their flush.
-    CheckpointsUnsettled,
-    /// Digests still cover records whose read is deferred.
-    DigestsUnsettled,
-    /// The disk engine reports a sync without doing it.
-    EngineSyncSkipped,
-    /// The folders that a new disk engine creates are not synced.
-    EngineFoldersNotSynced,
-    /// The disk engine seals a memtable before the values are durable whose places it has.
-    EngineSealedUnsynced,
-    /// The disk engine deletes a file of its journal before the changes are durable that made it unneeded.
-    EngineDeletedUnsynced,
-    /// The vault renames a file whose bytes are not synced.
-    VaultFileNotSynced,
-    /// The vault does not sync the folder after a rename.
-    VaultFolderNotSynced,
-    /// The committer sends answers without a sync.
-    AnsweredUnsynced,
-    /// A transaction writes its decision without a lock, so a read of the decision doesn't abort it.
-    DecisionUnlocked,
-    /// A key that a transaction only reads is released before its other keys are locked.
-    ReleasedBeforeAllLocks,
-    /// A transaction commits although it has lost the lock of a key that it only reads.
-    ReadKeysUnchecked,
-    /// A read at QUORUM takes an intent for its old content.
-    IntentReadAsOld,
-    /// A scan at QUORUM takes an intent for its old content.
-    IntentScannedAsOld,
-    /// A leader aborts after a commit whose outcome is unknown.
-    UnknownCommitTakenAsAbort,
-    /// A leader says that nothing was done because it finds no decision, which a sweep may have deleted.
-    MissingDecisionTakenAsAbort,
-    /// A leader believes a decision that says "aborted", although its commit may have been collected before.
-    AbortTrustedPastCollection,
-    /// A coordinator restores the old content of an intent because the leader is silent.
-    SilenceTakenAsAbort,
-    /// A leader deletes its decision before the intents are replaced.
-    DecisionDeletedEarly,
-    /// A leader deletes its decision although it has failed to replace an intent.
-    RefusedIntentLeftAlone,
-    /// A sweep deletes a decision because a scan shows no intent.
-    SweptByScanAlone,
-    /// A transaction that only reads trusts its first pass.
-    SnapshotReadsOnce,
-    /// Two reads that find no record count as equal, although the ring has collected in between.
-    SnapshotIgnoresCollection,
-    /// A former owner writes under a lock from before a collection.
-    HeldPastCollection,
-    /// A transaction keeps a key for which an older one waits.
-    YoungerKeepsKeys,
-    /// A read takes over the lock of a coordinator that is alive.
-    HeldKeyTakenOver,
-    /// A manager writes its step although the state of the group has changed.
-    StepUnconditional,
-    /// A manager counts a lease from when it first saw it, and not from its last renewal.
-    RenewalOverlooked,
-    /// A manager ends a lease after exactly its length, although the worker's clock may be slower.
-    DriftIgnored,
-    /// A revoked claim is freed before its holder has released it.
-    ReleaseNotAwaited,
-    /// A renewal releases a claim that its worker had not heard of yet.
-    UnseenClaimReleased,
-    /// A claim's key keeps its token while the shard has no holder.
-    FreedClaimKept,
-    /// A worker ends the lease of an earlier one of its name.
-    NameTakenOver,
-    /// A worker keeps its lease although it never releases a revoked shard.
-    HandoverUnlimited,
-    /// A shard that a worker gives back is not revoked, so its handover has no limit.
-    ReturnUnlimited,
-    /// The lease of a worker that exceeds its handover is ended, and not waited out.
-    EvictedAtOnce,
-    /// A worker counts its lease from when the answer arrives.
-    LeaseFromAnswer,
-    /// A worker takes each answer for a renewal.
-    RefusalTakenAsRenewal,
-    /// A worker begins a shard after its lease has ended.
-    StartedWithoutLease,
-    /// A worker begins a shard again that it has released.
-    TokenBegunTwice,
-    /// A worker gets a new lease while work under its last one has not ended.
-    RenewedWhileStuck,
+/// Defines [`Mutant`], and for each suite of tests a list of the bugs that it has to find.
+macro_rules! mutants {
+    (
+        $($(#[$of_suite:meta])* $suite:ident { $($(#[$of_bug:meta])* $bug:ident,)* })*
+        _ { $($(#[$of_other:meta])* $other:ident,)* }
+    ) => {
+        /// A planted bug.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Mutant {
+            $($($(#[$of_bug])* $bug,)*)*
+            $($(#[$of_other])* $other,)*
+        }
+
+        impl Mutant {
+            $($(#[$of_suite])* pub const $suite: [Mutant; [$(Mutant::$bug),*].len()] = [$(Mutant::$bug),*];)*
+        }
+    };
+}
+
+mutants! {
+    /// The bugs that the simulator has to find.
+    SIMULATED {
+        /// A replica takes writes of another epoch.
+        UnfencedWrites,
+        /// A replica answers reads of another epoch.
+        UnfencedReads,
+        /// A source serves a snapshot before it has installed the puller's Dual. A write of the old epoch may still
+        /// follow.
+        SnapshotBeforeInstall,
+        /// In a transition writes (and write-backs) go to the old owners only.
+        DualWritesOldSetOnly,
+        /// Reads go to the new owners before all of these have gathered their segments.
+        ReadNewBeforeSynced,
+        /// A node drops segments that the next table gives to others while the transition may still be aborted.
+        DroppedBeforeStable,
+        /// A read returns the newest version without making sure that a quorum holds it.
+        ReadWithoutWriteBack,
+        /// A newer copy that superseded a write counts as having accepted it.
+        SupersededCountsAsAccepted,
+        /// An answer contains a version that isn't durable yet.
+        UnsyncedReported,
+        /// A write that is retried at a newer layout gets a newer version.
+        RetriedUnderNewVersion,
+        /// A write is acknowledged as soon as one of the owner sets has a quorum.
+        AnySetIsEnough,
+        /// A write that one owner refused because its disk is full reports that nothing was written, though other
+        /// owners may have stored it.
+        RefusedAfterSending,
+        /// In a read, a newer copy that superseded a write-back counts as holding the target.
+        SupersededReadCounted,
+        /// Only new owners gather segments, even if a write may then be missing on a majority of the next owners.
+        /// Leaving nodes don't offer their records, because that would hide the bug.
+        NewcomersAlwaysSuffice,
+        /// A puller reads from n - W owners instead of n - W + 1.
+        OneSourceTooFew,
+        /// A puller counts a source that refused or did not answer as read.
+        SourceSkipped,
+        /// New owners don't copy tombstones.
+        TombstonesNotPulled,
+        /// `synced` of another Dual counts for this one.
+        SyncedOfAnotherDual,
+        /// A restarted clock ignores its mark.
+        ClockFromZero,
+        /// A record that was there already is accepted at once, even if it isn't durable.
+        EqualAnsweredUnsynced,
+        /// An installed layout is not made durable.
+        LayoutNotDurable,
+        /// Votes are not made durable.
+        VotesNotDurable,
+        /// A voter does not keep its promises.
+        PromiseForgotten,
+        /// A proposer ignores values that were accepted before.
+        AcceptedIgnored,
+        /// A proposer counts the first accept as a majority.
+        WonWithoutMajority,
+        /// A member is removed if only one voter considers it down.
+        RemovedByOne,
+        /// A voter votes on layouts of past epochs.
+        VotesForPastEpochs,
+        /// Owners that compare their segments never find a difference.
+        DifferencesOverlooked,
+        /// An owner confirms a tombstone while it coordinates an older write, which it sends again after the
+        /// collection.
+        LateAfterCollection,
+        /// A tombstone is collected although one owner does not hold it.
+        CollectedUnconfirmed,
+        /// A record that has expired according to the first owner is collected, even if it has not according to the
+        /// others.
+        ExpiredByOneClock,
+        /// A node without room frees values that have not expired yet.
+        FreedBeforeExpiry,
+        /// A record that is copied from another owner loses its expiry.
+        ExpiryDropped,
+        /// Slots don't contain the epoch, so old records of an aborted Dual are merged.
+        LeftoversMerged,
+        /// A joining node keeps what it has copied in an earlier attempt, without comparing it.
+        LeftoversTrusted,
+        /// A page that was pulled at an older epoch is merged.
+        LatePagesMerged,
+        /// A node that receives a page does not raise its clock to the sender's.
+        SendersClockIgnored,
+        /// A member follows a forced removal although its own ring has a majority.
+        MajorityGivesWay,
+        /// The ring after a forced removal uses the same epochs as the old ring.
+        LineagesShareEpochs,
+        /// Segments that have too few owners after a forced removal get no new ones.
+        RowsLeftShort,
+        /// A scan at QUORUM uses the page of only one owner.
+        PageOfOne,
+        /// A scan merges pages of two epochs.
+        PagesOfTwoEpochs,
+        /// A scan returns records beyond the end of its shortest page.
+        ShortPagesTrusted,
+        /// An owner accepts records that are older than its lock.
+        WritesIgnoreLocks,
+        /// An owner locks a key for an older version than before.
+        OlderLockGranted,
+        /// A locked tombstone is collected.
+        LockedCollected,
+        /// New owners don't copy locks.
+        LocksNotPulled,
+        /// A conditional write begins when one owner of each set has locked the key.
+        LockOfOne,
+        /// A conditional write is judged by the first record that an owner sent, not by the newest one.
+        JudgedByFirstGrant,
+        /// A conditional write whose record was refused begins again, though some owners have taken the record.
+        UpdateBegunAgain,
+        /// A conditional write is judged after its deadline.
+        JudgedAfterDeadline,
+        /// The time that a member was down counts from the first time that it was, although it has been up since.
+        OutagesAddedUp,
+        /// A new claimant decides before it has heard how far a change is.
+        ClaimantUninformed,
+        /// A leave ends before the leaving node has handed over all its records.
+        LeaverNotAwaited,
+        /// In a shared round, only the last stamp has to be above that of the base.
+        FirstStampUnchecked,
+        /// All changes of a shared round have the same stamp.
+        StampShared,
+        /// A write waits for the next round after its own has failed, though its change was sent.
+        SentChangeRepeated,
+        /// A write whose deadline passes during a shared round hears that nothing was done.
+        RunningCalledUndone,
+        /// A write goes to the next owner when the link to its coordinator breaks.
+        LostWriteForwardedAgain,
+        /// The requests of a sequence don't wait for each other.
+        SequenceIgnored,
+        /// Pacing accepts the last request of a sequence first.
+        PacingReorders,
+        /// Pacing gives a sequence only one turn, however many of its requests wait.
+        PacingForgetsSequence,
+        /// A program is put off although its round has run it.
+        PutOffAfterRunning,
+    }
+
+    /// The bugs that the simulator has to find while a client watches keys.
+    WATCHES {
+        /// A watch relies on one owner too few, so that a quorum can do without all of them.
+        OneFeedTooFew,
+        /// The marker of a watch moves past hints that are not done.
+        MarkerTooEarly,
+        /// A watch reports a delete from a hint, without a read.
+        HintShown,
+        /// A watch goes on after a gap in an owner's log, without a listing.
+        GapOverlooked,
+        /// A watch doesn't read a key again when its value expires.
+        ExpiryUnwatched,
+    }
+
+    /// The bugs that the simulator has to find in rings of which some or all members keep no data.
+    WITHOUT_DATA {
+        /// A ring that keeps data changes its owners without waiting for the old ones.
+        OldOwnersSkipped,
+        /// A ring that keeps no data waits for old owners that are dead.
+        OldOwnersAwaited,
+        /// A member that sends no report counts as keeping no data.
+        SilenceMeansNoData,
+        /// A ring that keeps no data takes a node in before that has said whether it keeps any.
+        JoinerNotHeard,
+    }
+
+    /// The bugs that the simulator has to find when disks lose their records.
+    ROTTING {
+        /// A node answers coordinators from a segment that it has lost.
+        LostSegmentCounted,
+        /// A node sends a segment that it has lost to other nodes.
+        LostSegmentSent,
+        /// A restarted node forgets which segments it has lost.
+        LossForgotten,
+        /// A node copies a lost segment from one owner too few.
+        HealedFromTooFew,
+        /// A node serves a lost segment again before its copy is durable.
+        HealedUnsynced,
+        /// A conditional write stores a lost value under a new version, which replaces the good copies of other owners.
+        LostValueRenewed,
+        /// A lost value counts as an empty one.
+        LostValueShown,
+    }
+
+    /// The bugs that the simulator has to find while clients send transactions.
+    TRANSACTIONS {
+        /// A transaction writes its decision without a lock, so a read of the decision doesn't abort it.
+        DecisionUnlocked,
+        /// A key that a transaction only reads is released before its other keys are locked.
+        ReleasedBeforeAllLocks,
+        /// A transaction commits although it has lost the lock of a key that it only reads.
+        ReadKeysUnchecked,
+        /// A read at QUORUM takes an intent for its old content.
+        IntentReadAsOld,
+        /// A scan at QUORUM takes an intent for its old content.
+        IntentScannedAsOld,
+        /// A leader aborts after a commit whose outcome is unknown.
+        UnknownCommitTakenAsAbort,
+        /// A coordinator restores the old content of an intent because the leader is silent.
+        SilenceTakenAsAbort,
+        /// A leader deletes its decision before the intents are replaced.
+        DecisionDeletedEarly,
+        /// A leader deletes its decision although it has failed to replace an intent.
+        RefusedIntentLeftAlone,
+        /// A transaction that only reads trusts its first pass.
+        SnapshotReadsOnce,
+        /// A leader says that nothing was done because it finds no decision, which a sweep may have deleted.
+        MissingDecisionTakenAsAbort,
+        /// A sweep deletes a decision because a scan shows no intent.
+        SweptByScanAlone,
+        /// Two reads that find no record count as equal, although the ring has collected in between.
+        SnapshotIgnoresCollection,
+        /// A former owner writes under a lock from before a collection.
+        HeldPastCollection,
+    }
+
+    /// The bugs of groups.
+    GROUPS {
+        /// A manager writes its step although the state of the group has changed.
+        StepUnconditional,
+        /// A manager counts a lease from when it first saw it, and not from its last renewal.
+        RenewalOverlooked,
+        /// A manager ends a lease after exactly its length, although the worker's clock may be slower.
+        DriftIgnored,
+        /// A revoked claim is freed before its holder has released it.
+        ReleaseNotAwaited,
+        /// A renewal releases a claim that its worker had not heard of yet.
+        UnseenClaimReleased,
+        /// A claim's key keeps its token while the shard has no holder.
+        FreedClaimKept,
+        /// A worker ends the lease of an earlier one of its name.
+        NameTakenOver,
+        /// A worker keeps its lease although it never releases a revoked shard.
+        HandoverUnlimited,
+        /// A shard that a worker gives back is not revoked, so its handover has no limit.
+        ReturnUnlimited,
+        /// The lease of a worker that exceeds its handover is ended, and not waited out.
+        EvictedAtOnce,
+        /// A worker counts its lease from when the answer arrives.
+        LeaseFromAnswer,
+        /// A worker takes each answer for a renewal.
+        RefusalTakenAsRenewal,
+        /// A worker begins a shard after its lease has ended.
+        StartedWithoutLease,
+        /// A worker begins a shard again that it has released.
+        TokenBegunTwice,
+        /// A worker gets a new lease while work under its last one has not ended.
+        RenewedWhileStuck,
+    }
+
+    /// The bugs that show when one clock is wrong.
+    CLOCKS {
+        /// A value has expired if the coordinator's own clock says so.
+        ExpiredByOwnClock,
+        /// A time to live starts at the time of the coordinator's own clock.
+        TtlFromOwnClock,
+        /// A late message makes a member's clock look slow.
+        LateClocksBelieved,
+        /// A node does not save the time by which values have expired.
+        ExpiryNotDurable,
+        /// A node ignores the lower bound of the ring's time that other members send.
+        BoundNotAdopted,
+        /// A node sends the upper bound of the ring's time instead of the lower one.
+        UpperBoundSent,
+    }
+
+    /// The bugs that show when the disk engine is compared with the one in memory.
+    DEFERRED_READS {
+        /// The disk engine defers the read of a record that may be newer than the write.
+        LoserDeferred,
+        /// The disk engine flushes a memtable before its deferred reads are done.
+        FlushedUnsettled,
+        /// Deferred reads don't correct the checkpoints that wait for their flush.
+        CheckpointsUnsettled,
+        /// Digests still cover records whose read is deferred.
+        DigestsUnsettled,
+    }
+
+    /// The bugs that only show on a disk that loses unsynced data.
+    SYNCS {
+        /// The disk engine seals a memtable before the values are durable whose places it has.
+        EngineSealedUnsynced,
+        /// The disk engine deletes a file of its journal before the changes are durable that made it unneeded.
+        EngineDeletedUnsynced,
+        /// The disk engine reports a sync without doing it.
+        EngineSyncSkipped,
+        /// The folders that a new disk engine creates are not synced.
+        EngineFoldersNotSynced,
+        /// The vault renames a file whose bytes are not synced.
+        VaultFileNotSynced,
+        /// The vault does not sync the folder after a rename.
+        VaultFolderNotSynced,
+        /// The committer sends answers without a sync.
+        AnsweredUnsynced,
+    }
+
+    // Each of these has a scenario of the model, or a test of its own.
+    _ {
+        /// The ring removes a member by itself although no other one can take its copies.
+        RemovedUnreplaced,
+        /// Accepts of an older epoch still count at the next one.
+        AcceptsAddedAcrossEpochs,
+        /// A replica serves requests of a newer epoch than the installed one.
+        NewerEpochsServed,
+        /// A read keeps the answers of an older epoch.
+        ReadKnowledgeKept,
+        /// A puller reports that it has gathered all segments before they are durable.
+        GatheredUnsynced,
+        /// In a Dual, reads go to the next owners.
+        DualReadsNextOwners,
+        /// An owner confirms a tombstone that isn't durable.
+        ConfirmedUnsynced,
+        /// A ReadNew ends with one old owner too few. [`AbsentByReadSet`](Mutant::AbsentByReadSet) guards against the
+        /// effect.
+        ReadNewLeftEarly,
+        /// A read returns that a key is absent if only a quorum of the read set says so.
+        AbsentByReadSet,
+        /// Both of the bugs above.
+        ReadNewLeftEarlyAndAbsentByReadSet,
+        /// [`DualReadsNextOwners`](Mutant::DualReadsNextOwners) and [`AbsentByReadSet`](Mutant::AbsentByReadSet), for
+        /// reads at QUORUM.
+        DualReadsNextOwnersAndAbsentByReadSet,
+        /// Tombstones are dropped before all members have installed the collecting layout. The guard of
+        /// [`ForgottenAtAnyLayout`](Mutant::ForgottenAtAnyLayout) hides this.
+        ForgottenUnawaited,
+        /// A replica drops tombstones at any layout.
+        ForgottenAtAnyLayout,
+        /// Both of the bugs above.
+        CollectedBeforeAllInstalled,
+        /// In a read, a locked copy counts as holding the target.
+        LockedCounts,
+        /// Digests don't cover locks, so owners with different ones look alike.
+        LocksNotCompared,
+        /// A conditional write is judged by the time from before its key was locked.
+        JudgedByEarlyTime,
+        /// A read judges whether a value has expired by the time from after it has fetched the record.
+        ReadByLateTime,
+        /// The next request of a sequence begins while the one before it is put off.
+        PutOffLosesItsPlace,
+        /// A node copies a lost segment at the epoch at which it lost it.
+        HealedAtSameEpoch,
+        /// Tombstones are collected while an owner heals.
+        CollectedWhileHealing,
+        /// A lost value replaces a good copy of the same version.
+        LostValueWins,
+        /// It keeps a locked record that no owner has.
+        LockedLeftoverKept,
+        /// It uses its old slots before it is durable what it has dropped from them.
+        LeftoversUnsynced,
+        /// A leader believes a decision that says "aborted", although its commit may have been collected before.
+        AbortTrustedPastCollection,
+        /// A transaction keeps a key for which an older one waits.
+        YoungerKeepsKeys,
+        /// A read takes over the lock of a coordinator that is alive.
+        HeldKeyTakenOver,
+    }
 }
 
 impl Mutant {
@@ -335,167 +394,6 @@ impl Mutant {
             _ => &[],
         }
     }
-
-    /// The bugs that the simulator has to find.
-    pub const SIMULATED: [Mutant; 63] = [
-        Mutant::UnfencedWrites,
-        Mutant::UnfencedReads,
-        Mutant::SnapshotBeforeInstall,
-        Mutant::DualWritesOldSetOnly,
-        Mutant::ReadNewBeforeSynced,
-        Mutant::DroppedBeforeStable,
-        Mutant::ReadWithoutWriteBack,
-        Mutant::SupersededCountsAsAccepted,
-        Mutant::UnsyncedReported,
-        Mutant::RetriedUnderNewVersion,
-        Mutant::AnySetIsEnough,
-        Mutant::RefusedAfterSending,
-        Mutant::SupersededReadCounted,
-        Mutant::NewcomersAlwaysSuffice,
-        Mutant::OneSourceTooFew,
-        Mutant::SourceSkipped,
-        Mutant::TombstonesNotPulled,
-        Mutant::SyncedOfAnotherDual,
-        Mutant::ClockFromZero,
-        Mutant::EqualAnsweredUnsynced,
-        Mutant::LayoutNotDurable,
-        Mutant::VotesNotDurable,
-        Mutant::PromiseForgotten,
-        Mutant::AcceptedIgnored,
-        Mutant::WonWithoutMajority,
-        Mutant::RemovedByOne,
-        Mutant::VotesForPastEpochs,
-        Mutant::DifferencesOverlooked,
-        Mutant::LateAfterCollection,
-        Mutant::CollectedUnconfirmed,
-        Mutant::ExpiredByOneClock,
-        Mutant::FreedBeforeExpiry,
-        Mutant::ExpiryDropped,
-        Mutant::LeftoversMerged,
-        Mutant::LeftoversTrusted,
-        Mutant::LatePagesMerged,
-        Mutant::SendersClockIgnored,
-        Mutant::MajorityGivesWay,
-        Mutant::LineagesShareEpochs,
-        Mutant::RowsLeftShort,
-        Mutant::PageOfOne,
-        Mutant::PagesOfTwoEpochs,
-        Mutant::ShortPagesTrusted,
-        Mutant::WritesIgnoreLocks,
-        Mutant::OlderLockGranted,
-        Mutant::LockedCollected,
-        Mutant::LocksNotPulled,
-        Mutant::LockOfOne,
-        Mutant::JudgedByFirstGrant,
-        Mutant::UpdateBegunAgain,
-        Mutant::JudgedAfterDeadline,
-        Mutant::OutagesAddedUp,
-        Mutant::ClaimantUninformed,
-        Mutant::LeaverNotAwaited,
-        Mutant::FirstStampUnchecked,
-        Mutant::StampShared,
-        Mutant::SentChangeRepeated,
-        Mutant::RunningCalledUndone,
-        Mutant::LostWriteForwardedAgain,
-        Mutant::SequenceIgnored,
-        Mutant::PacingReorders,
-        Mutant::PacingForgetsSequence,
-        Mutant::PutOffAfterRunning,
-    ];
-
-    /// The bugs that the simulator has to find while a client watches keys.
-    pub const WATCHES: [Mutant; 5] = [
-        Mutant::OneFeedTooFew,
-        Mutant::MarkerTooEarly,
-        Mutant::HintShown,
-        Mutant::GapOverlooked,
-        Mutant::ExpiryUnwatched,
-    ];
-
-    /// The bugs that the simulator has to find in rings of which some or all members keep no data.
-    pub const WITHOUT_DATA: [Mutant; 4] = [
-        Mutant::OldOwnersSkipped,
-        Mutant::OldOwnersAwaited,
-        Mutant::SilenceMeansNoData,
-        Mutant::JoinerNotHeard,
-    ];
-
-    /// The bugs that the simulator has to find when disks lose their records.
-    pub const ROTTING: [Mutant; 7] = [
-        Mutant::LostSegmentCounted,
-        Mutant::LostSegmentSent,
-        Mutant::LossForgotten,
-        Mutant::HealedFromTooFew,
-        Mutant::HealedUnsynced,
-        Mutant::LostValueRenewed,
-        Mutant::LostValueShown,
-    ];
-
-    /// The bugs that the simulator has to find while clients send transactions.
-    pub const TRANSACTIONS: [Mutant; 14] = [
-        Mutant::DecisionUnlocked,
-        Mutant::ReleasedBeforeAllLocks,
-        Mutant::ReadKeysUnchecked,
-        Mutant::IntentReadAsOld,
-        Mutant::IntentScannedAsOld,
-        Mutant::UnknownCommitTakenAsAbort,
-        Mutant::SilenceTakenAsAbort,
-        Mutant::DecisionDeletedEarly,
-        Mutant::RefusedIntentLeftAlone,
-        Mutant::SnapshotReadsOnce,
-        Mutant::MissingDecisionTakenAsAbort,
-        Mutant::SweptByScanAlone,
-        Mutant::SnapshotIgnoresCollection,
-        Mutant::HeldPastCollection,
-    ];
-
-    /// The bugs of groups.
-    pub const GROUPS: [Mutant; 15] = [
-        Mutant::StepUnconditional,
-        Mutant::RenewalOverlooked,
-        Mutant::DriftIgnored,
-        Mutant::ReleaseNotAwaited,
-        Mutant::UnseenClaimReleased,
-        Mutant::FreedClaimKept,
-        Mutant::NameTakenOver,
-        Mutant::HandoverUnlimited,
-        Mutant::ReturnUnlimited,
-        Mutant::EvictedAtOnce,
-        Mutant::LeaseFromAnswer,
-        Mutant::RefusalTakenAsRenewal,
-        Mutant::StartedWithoutLease,
-        Mutant::TokenBegunTwice,
-        Mutant::RenewedWhileStuck,
-    ];
-
-    /// The bugs that show when one clock is wrong.
-    pub const CLOCKS: [Mutant; 6] = [
-        Mutant::ExpiredByOwnClock,
-        Mutant::TtlFromOwnClock,
-        Mutant::LateClocksBelieved,
-        Mutant::ExpiryNotDurable,
-        Mutant::BoundNotAdopted,
-        Mutant::UpperBoundSent,
-    ];
-
-    /// The bugs that show when the disk engine is compared with the one in memory.
-    pub const DEFERRED_READS: [Mutant; 4] = [
-        Mutant::LoserDeferred,
-        Mutant::FlushedUnsettled,
-        Mutant::CheckpointsUnsettled,
-        Mutant::DigestsUnsettled,
-    ];
-
-    /// The bugs that only show on a disk that loses unsynced data.
-    pub const SYNCS: [Mutant; 7] = [
-        Mutant::EngineSealedUnsynced,
-        Mutant::EngineDeletedUnsynced,
-        Mutant::EngineSyncSkipped,
-        Mutant::EngineFoldersNotSynced,
-        Mutant::VaultFileNotSynced,
-        Mutant::VaultFolderNotSynced,
-        Mutant::AnsweredUnsynced,
-    ];
 }
 
 #[cfg(feature = "mutants")]
