@@ -25,7 +25,7 @@ pub(super) const SLICE: Duration = Duration::from_millis(5);
 
 static THREADS: LazyLock<Threads> = LazyLock::new(|| Threads::new(cores()));
 
-/// Does a computation of so much work.
+/// Does a computation. `work` is the estimate of its bytes.
 pub(super) async fn run<T: Send + 'static>(work: usize, compute: impl FnOnce() -> T + Send + 'static) -> T {
     if work > INLINE_WORK {
         return THREADS.run(compute).await;

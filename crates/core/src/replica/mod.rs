@@ -338,7 +338,7 @@ impl<E: Engine> Replica<E> {
         self.answer_within(batches, None)
     }
 
-    /// The same, but stops when the values that it has read have so many bytes. The other questions get no answer and
+    /// The same, but stops when it has read values of `bytes` in all. The other questions get no answer and
     /// have no effect. A batch of short questions can ask for a hundred megabytes.
     pub fn answer_within(
         &self,
