@@ -53,6 +53,9 @@ pub mod storage;
 pub mod store;
 #[cfg(feature = "store")]
 pub mod testing;
+#[cfg(feature = "location")]
+#[doc(hidden)]
+pub mod text;
 #[cfg(feature = "bin")]
 #[doc(hidden)]
 pub mod tools;

@@ -1,6 +1,7 @@
 //! A key on a command line.
 
-use super::{Exit, Failure, text};
+use super::{Exit, Failure};
+use crate::text;
 use crate::wire::convert;
 use bytes::Bytes;
 use clap::Args;

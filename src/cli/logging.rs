@@ -1,6 +1,6 @@
 //! What the servers log on stderr.
 
-use super::text::one_line;
+use crate::text::one_line;
 use clap::{Args, ValueEnum};
 use std::fmt;
 use std::io::IsTerminal;

@@ -16,7 +16,6 @@ pub mod options;
 pub mod server;
 pub mod setting;
 pub(crate) mod socket;
-pub mod text;
 pub mod value;
 
 use crate::client::ClientError;
@@ -64,7 +63,7 @@ impl Failure {
 
     /// The key has no value.
     pub fn no_value(key: &[u8]) -> Self {
-        Failure::new(Exit::NotFound, format!("no value under \"{}\"", text::escape(key)))
+        Failure::new(Exit::NotFound, format!("no value under \"{}\"", crate::text::escape(key)))
     }
 }
 
@@ -132,7 +131,7 @@ pub fn run(tool: &str, threads: usize, work: impl Future<Output = Result<(), Fai
 
 /// Prints one line on stderr. If stderr is closed, the line is lost, which is no reason to fail.
 pub fn notice(tool: &str, message: &str) {
-    let line = text::one_line(&message.split_whitespace().collect::<Vec<_>>().join(" "));
+    let line = crate::text::one_line(&message.split_whitespace().collect::<Vec<_>>().join(" "));
     let _ = writeln!(std::io::stderr(), "{tool}: {line}");
 }
 

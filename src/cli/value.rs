@@ -2,12 +2,13 @@
 
 use super::key::Key;
 use super::options::{Care, Connect};
-use super::{Exit, Failure, Lines, text, write_out};
+use super::{Exit, Failure, Lines, write_out};
 use crate::client::{Client, Found, Order, PutOptions, ScanOptions, Scanned};
 use crate::core::record::ttl::Ttl;
 use crate::core::record::{MAX_VALUE_BYTES, Version};
 use crate::core::request::change::Condition;
 use crate::gateway::json::structures::readable;
+use crate::text;
 use crate::wire::convert;
 use bytes::Bytes;
 use clap::Args;
@@ -81,7 +82,7 @@ impl Get {
         {
             let line = if self.json {
                 let mut object = json!({ "version": version.to_string() });
-                text::insert(&mut object, "key", &key);
+                text::bytes::insert(&mut object, "key", &key);
                 with_value(object, &value, &content_type, expires_at_ms).to_string()
             } else {
                 format!("{}\t{}", text::escape(&key), text::escape(&readable(&value, &content_type)))
@@ -106,7 +107,7 @@ pub(crate) fn as_json(found: &Found) -> Value {
 }
 
 fn with_value(mut object: Value, value: &Bytes, content_type: &str, expires_at_ms: Option<u64>) -> Value {
-    text::insert(&mut object, "value", &readable(value, content_type));
+    text::bytes::insert(&mut object, "value", &readable(value, content_type));
     if let Some(at) = expires_at_ms {
         object["expires_at_ms"] = at.into();
     }

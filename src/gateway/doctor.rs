@@ -5,9 +5,9 @@ mod copies;
 pub use copies::{CANNOT_TAKE_OVER, can_remove, shortage};
 
 use super::json::{disk_hangs, id, redundancy, state};
-use super::text::{counted, utc};
 use crate::core::ring::census::Census;
 use crate::core::ring::layout::{Kind, Layout};
+use crate::text::{counted, utc};
 use crate::wire::location::{Disk, Health, NodeStatus, StatusResponse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -74,10 +74,8 @@ impl Examined<'_> {
     fn known(&mut self, problems: Vec<String>, well: &str, unknown: usize) {
         match unknown {
             0 => self.one(problems, well),
-            _ => self.one(
-                problems,
-                &format!("{well}, except for {} that did not say", counted(unknown as u64, "node")),
-            ),
+            _ => self
+                .one(problems, &format!("{well}, except for {} that did not say", counted(unknown, "node"))),
         }
     }
 
@@ -114,7 +112,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
         };
         weak.push(format!("{why}: {how}"));
     }
-    let may_fail = counted(status.may_lose.into(), "node");
+    let may_fail = counted(status.may_lose, "node");
     all.one(weak, &format!("{may_fail} may fail without any effect on requests"));
 
     all.each("the clocks agree", |node, _| {

@@ -10,10 +10,9 @@ use crate::core::ring::layout::{Layout, Phase, Standing, Table};
 use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::protocol::TRANSACTIONS;
 use crate::core::ring::token::Token;
+use crate::text::bytes::base64;
 use crate::wire::convert;
 use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -112,7 +111,7 @@ pub fn located(
     };
     let (name, text) = match std::str::from_utf8(key) {
         Ok(text) => ("key", text.to_owned()),
-        Err(_) => ("key_base64", STANDARD.encode(key)),
+        Err(_) => ("key_base64", base64(key)),
     };
     let segment = layout.segment(key);
     json!({

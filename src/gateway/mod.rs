@@ -5,7 +5,7 @@
 //! - [`gate`] is a separate frontend without data. It speaks the [`dialects`] of three older stores.
 //! - `redis` is for clients of Redis, also on that port.
 //!
-//! The web page and `storectl` share [`activity`], [`doctor`] and [`text`]. Long computations go through `offload`.
+//! The web page and `storectl` share [`activity`] and [`doctor`]. Long computations go through `offload`.
 
 pub mod activity;
 mod body;
@@ -18,5 +18,5 @@ pub(crate) mod grpc;
 pub mod json;
 pub mod native;
 mod offload;
+mod percent;
 pub(crate) mod redis;
-pub mod text;

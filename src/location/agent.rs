@@ -26,6 +26,7 @@ use crate::core::ring::node::{Address, Generation, Liveness, Moment, NodeId};
 use crate::core::ring::second_ring::OtherRing;
 use crate::core::ring::token::Epoch;
 use crate::core::ring::users::Users;
+use crate::text::counted;
 use bytes::Bytes;
 use foca::Timer;
 pub(super) use second_ring::Stranger;
@@ -208,8 +209,11 @@ async fn take_part(
                     location.at_disk(move || state::save_removal(&*vault, &layout)).await?;
                     return Ok(Departure::Removed);
                 }
-                let (count, s) = (layout.members.len(), if layout.members.len() == 1 { "" } else { "s" });
-                news!("resuming as a member of ring {} ({count} member{s})", layout.name);
+                news!(
+                    "resuming as a member of ring {} ({})",
+                    layout.name,
+                    counted(layout.members.len(), "member")
+                );
                 resume::warn_of_ignored_options(&location.shared.config, &layout);
                 (layout, false)
             }
@@ -487,8 +491,7 @@ impl Agent {
         let is_up = |id: &NodeId| self.members.liveness(*id) != Liveness::Down;
         let others = self.membership.layout().ids().filter(|id| *id != self.state.id && is_up(id)).count();
         if others > 0 {
-            let nodes = if others == 1 { "node" } else { "nodes" };
-            news!("leaving: handing over to {others} other {nodes}");
+            news!("leaving: handing over to {}", counted(others, "other node"));
         }
     }
 

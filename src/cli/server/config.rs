@@ -4,7 +4,7 @@
 //! command line wins over the environment, and both win over the file. So a setting in the file is ignored if an option
 //! is given that can't be combined with it.
 
-use crate::cli::text::excerpt;
+use crate::text::excerpt;
 use clap::builder::OsStr;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};

@@ -2,7 +2,6 @@
 //!
 //! Damaged records don't concern this module: the [store](crate::node::StoreSettings::on_disk) gets them back itself.
 
-use crate::cli::text::{counted, escape};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
 use crate::location::LocationError;
@@ -12,6 +11,7 @@ use crate::storage::StorageError;
 use crate::storage::data_dir::DataDir;
 use crate::storage::disk::{DiskEngine, Salvaged};
 use crate::storage::engine::Engine;
+use crate::text::{counted, escape};
 use anyhow::Context;
 use std::sync::Arc;
 
@@ -90,7 +90,7 @@ fn losses(Salvaged { lost_keys, lost_batches, gaps, lost_records, .. }: &Salvage
     if !lost_keys.is_empty() {
         let named: Vec<_> = lost_keys.iter().take(MOST_NAMED).map(|key| escape(key)).collect();
         let more = if lost_keys.len() > MOST_NAMED { ", ..." } else { "" };
-        let keys = counted(lost_keys.len() as u64, "key");
+        let keys = counted(lost_keys.len(), "key");
         lost.push(format!("the last write of {keys} ({}{more}; see {LOST_KEYS})", named.join(", ")));
     }
     if *lost_batches > 0 {

@@ -1,30 +1,9 @@
 //! Decodes keys and values in paths, queries and forms.
 
 use super::super::failed::Failed;
+use super::super::percent::{decoded, decoded_field};
 use axum::http::Uri;
 use bytes::Bytes;
-
-/// Decodes %XX, and + as a space if `plus_is_space` is set.
-fn decoded(text: &[u8], plus_is_space: bool) -> Result<Vec<u8>, Failed> {
-    let digit = |at: usize| text.get(at).and_then(|byte| char::from(*byte).to_digit(16));
-    let (mut bytes, mut at) = (Vec::with_capacity(text.len()), 0);
-    while let Some(&byte) = text.get(at) {
-        match (byte, digit(at + 1), digit(at + 2)) {
-            (b'%', Some(high), Some(low)) => {
-                bytes.push((high << 4 | low) as u8);
-                at += 3;
-                continue;
-            }
-            (b'%', ..) => {
-                return Err(Failed::bad("two hexadecimal digits must follow a %: write % itself as %25"));
-            }
-            (b'+', ..) if plus_is_space => bytes.push(b' '),
-            _ => bytes.push(byte),
-        }
-        at += 1;
-    }
-    Ok(bytes)
-}
 
 /// A key, if it is text. The gate checks its length.
 pub(super) fn key(bytes: Vec<u8>) -> Result<Bytes, Failed> {
@@ -46,7 +25,7 @@ pub(super) fn path_key(uri: &Uri, before: &str) -> Result<Bytes, Failed> {
     if !written.is_empty() && written.split('/').any(means_another) {
         return Err(Failed::bad("a path can't have empty, . or .. parts: write a / in a key as %2F"));
     }
-    key(decoded(written.as_bytes(), false)?)
+    key(decoded(written.as_bytes(), "the key")?)
 }
 
 /// Keys, one per line. Bytes that are not text, control characters and % are written as %XX.
@@ -75,7 +54,7 @@ pub(super) fn pairs(form: &[u8]) -> Result<Vec<Pair>, Failed> {
     let pair = |pair: &[u8]| {
         let end = pair.iter().position(|&byte| byte == b'=').unwrap_or(pair.len());
         let value = pair.get(end + 1..).unwrap_or_default();
-        Ok((decoded(&pair[..end], true)?, decoded(value, true)?))
+        Ok((decoded_field(&pair[..end], "a name")?, decoded_field(value, "a value")?))
     };
     form.split(|&byte| byte == b'&').filter(|part| !part.is_empty()).map(pair).collect()
 }
@@ -158,7 +137,8 @@ mod tests {
         #[test]
         fn decoding_reverses_encoding(bytes in proptest::collection::vec(any::<u8>(), 0..64), plus: bool) {
             let encoded: String = bytes.iter().map(|byte| format!("%{byte:02X}")).collect();
-            prop_assert_eq!(decoded(encoded.as_bytes(), plus).unwrap(), bytes);
+            let decode = if plus { decoded_field } else { decoded };
+            prop_assert_eq!(decode(encoded.as_bytes(), "it").unwrap(), bytes);
         }
 
         #[test]

@@ -5,7 +5,7 @@ use crate::core::ring::layout::{Kind, Layout, Phase};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::transition::Wishes;
 use crate::gateway::json::{disk_hangs, id, is_healing, redundancy};
-use crate::gateway::text::counted;
+use crate::text::counted;
 use crate::wire::convert;
 use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
 
@@ -24,8 +24,7 @@ pub fn shortage(status: &StatusResponse, layout: &Layout) -> Option<String> {
         _ => format!("{without_quorum} of {all} segments have no quorum"),
     };
     if unknown > 0 {
-        what +=
-            &format!(" as seen from here, and the state of {} is unknown", counted(unknown as u64, "node"));
+        what += &format!(" as seen from here, and the state of {} is unknown", counted(unknown, "node"));
     }
     let is_away = nodes.iter().any(|node| node.clock_ms.is_none() && node.state() != NodeState::Joining);
     let healing = nodes.iter().filter(|node| is_healing(node)).count();

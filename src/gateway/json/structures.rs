@@ -1,8 +1,7 @@
 //! The hashes, sets and sorted sets of Redis as JSON, for HTTP and the tools.
 
 use crate::core::record::structure::{Entry, Kind, Structure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use crate::text::bytes::base64;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
@@ -29,7 +28,7 @@ pub fn readable(value: &Bytes, content_type: &str) -> Bytes {
 }
 
 fn text(bytes: &[u8]) -> Value {
-    str::from_utf8(bytes).map_or_else(|_| json!({ "base64": STANDARD.encode(bytes) }), Value::from)
+    str::from_utf8(bytes).map_or_else(|_| json!({ "base64": base64(bytes) }), Value::from)
 }
 
 /// JSON has no infinite numbers, so those are texts.

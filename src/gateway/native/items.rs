@@ -3,15 +3,16 @@
 use super::super::body::{BODY_TIMEOUT, body};
 use super::super::failed::Failed;
 use super::conditions::{of_item, of_write};
-use super::text::{given, told_value, work};
+use super::text::{told_value, work};
 use super::{Holds, hold};
 use crate::core::coordinator::{Reply, RequestKind};
 use crate::core::record::Version;
 use crate::core::record::ttl::{BadTtl, Ttl};
 use crate::core::request::change::{Change, Edit};
 use crate::gateway::offload;
-use crate::gateway::text::excerpt;
 use crate::store::error::StoreError;
+use crate::text::bytes::given;
+use crate::text::excerpt;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use bytes::Bytes;

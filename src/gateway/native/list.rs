@@ -78,7 +78,7 @@ pub(super) struct Listed<'a> {
 }
 
 pub(super) fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Listed<'a> {
-    let (key, key_base64) = text::told(key);
+    let (key, key_base64) = crate::text::bytes::told(key);
     let folder = record.content_type == FOLDER_CONTENT_TYPE;
     let values = values && !folder;
     let (value, value_base64) = match &record.value {

@@ -1,6 +1,7 @@
 //! Reads a request's path and query: the key and the parameters.
 
 use super::super::failed::Failed;
+use super::super::percent::{decoded, decoded_field};
 use crate::core::record::ttl::{BadTtl, Ttl};
 use crate::core::request::quorum::Consistency;
 use crate::wire::convert;
@@ -37,27 +38,6 @@ pub(super) fn key(uri: &Uri, query: &Query) -> Result<Bytes, Failed> {
     Ok(key)
 }
 
-/// Decodes %XX. `what` names the text in errors.
-fn decoded(raw: &[u8], what: &str) -> Result<Vec<u8>, Failed> {
-    let mut bytes = Vec::with_capacity(raw.len());
-    let mut rest = raw.iter();
-    while let Some(&byte) = rest.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let mut digit = || rest.next().and_then(|&digit| char::from(digit).to_digit(16));
-        match (digit(), digit()) {
-            (Some(high), Some(low)) => bytes.push((high << 4 | low) as u8),
-            _ => {
-                let message = format!("{what} has a % without two hexadecimal digits; write % itself as %25");
-                return Err(Failed::bad(message));
-            }
-        }
-    }
-    Ok(bytes)
-}
-
 /// The parameters of a request, each at most once.
 #[derive(Debug)]
 pub(super) struct Query(Vec<(&'static str, Vec<u8>)>);
@@ -80,7 +60,7 @@ impl Query {
             if given.iter().any(|(other, _)| *other == name) {
                 return Err(Failed::bad(format!("{name} is given twice")));
             }
-            let value = decoded(value.replace('+', " ").as_bytes(), name)?;
+            let value = decoded_field(value.as_bytes(), name)?;
             given.push((name, value));
         }
         Ok(Query(given))

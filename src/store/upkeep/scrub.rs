@@ -14,6 +14,7 @@ use crate::location::Progress;
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
 use crate::store::error::StoreError;
+use crate::text::counted;
 use crate::wire::store::ScrubResponse;
 use futures_util::{Stream, StreamExt};
 use std::sync::Arc;
@@ -207,11 +208,8 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
         show(shown);
     }
     if scrubs.found > 0 {
-        let (found, left) = (scrubs.found, shown.damaged);
-        let s = if found == 1 { "" } else { "s" };
-        news!(
-            "a scrub has found {found} damaged value{s}, {left} without a good copy: the disk may be failing"
-        );
+        let (found, left) = (counted(scrubs.found, "damaged value"), shown.damaged);
+        news!("a scrub has found {found}, {left} without a good copy: the disk may be failing");
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use crate::core::ring::token::{Segment, Token};
 use crate::gateway::activity::Activity;
 use crate::gateway::doctor::{UNFINISHED, examine, shortage};
 use crate::gateway::json::{id, phase, redundancy, state};
-use crate::gateway::text::{counted, now_ms};
+use crate::text::{counted, now_ms};
 use crate::wire::location::NodeStatus;
 use maud::{Markup, html};
 use std::f64::consts::TAU;
@@ -68,7 +68,7 @@ pub(super) fn headline(sample: &Sample) -> Markup {
     };
     html! {
         p class={"headline " (mood.class())} {
-            strong { (counted(status.nodes.len() as u64, "node")) ", " (counted(replicas as u64, "replica")) ", " (may_fail) }
+            strong { (counted(status.nodes.len(), "node")) ", " (counted(replicas, "replica")) ", " (may_fail) }
             span { (says) }
         }
     }
@@ -313,7 +313,7 @@ pub(super) fn doctor(sample: &Sample) -> Markup {
             @for problem in &problems { li class="problem" { (problem.text) } }
             @if sample.layout.lacks_transactions() { li { (UNFINISHED) } }
         }
-        p { small { (counted(passed.len() as u64, "check")) " passed; " code { "storectl doctor" } " lists them." } }
+        p { small { (counted(passed.len(), "check")) " passed; " code { "storectl doctor" } " lists them." } }
     }
 }
 

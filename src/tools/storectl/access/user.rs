@@ -2,11 +2,12 @@
 
 use super::tls::{AUTHORITY_KEY, write};
 use crate::cli::setting::path;
-use crate::cli::{self, Exit, Failure, notice, text};
+use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, ClientError};
 use crate::core::record::database::Database;
 use crate::core::ring::users::{self, CERTIFIED, MAX_RIGHTS, MAX_TOKENS, User, Users};
 use crate::location::access::hash;
+use crate::text;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::ring::status::fresh_table;
 use crate::tools::storectl::shared::database;
@@ -361,7 +362,7 @@ fn list(users: &Users, json: bool) -> Result<(), Failure> {
         let right = |right: &users::Right| {
             let mut told = json!({ "right": right.level.name() });
             let (database, prefix) = right.place();
-            text::insert(&mut told, "prefix", prefix);
+            text::bytes::insert(&mut told, "prefix", prefix);
             if let Some(database) = database.filter(|_| prefix != right.prefix) {
                 told["database"] = database.number().into();
             }

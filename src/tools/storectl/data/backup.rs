@@ -16,12 +16,12 @@ use super::line::Line;
 use super::{line, lost, note, private};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
-use crate::cli::text::{self, counted};
 use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, ScanOptions};
 use crate::core::request::quorum::majority;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::token::Segment;
+use crate::text::{self, counted};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::access::user;
 use crate::tools::storectl::ring::compare::{ASK_TIMEOUT, members};
@@ -124,7 +124,7 @@ impl Part {
     }
 
     fn lost(&self) -> impl Iterator<Item = Bytes> {
-        self.lost_base64.iter().filter_map(|key| text::from_base64(key).ok())
+        self.lost_base64.iter().filter_map(|key| text::bytes::from_base64(key).ok())
     }
 
     /// Calls `each` with every line, and with its place in the file.
@@ -158,7 +158,7 @@ impl Writing {
     fn begin(folder: &Path, number: usize, digests: Option<&[u8]>) -> Self {
         // Never the name of an existing file: a copy of the folder may share it.
         let file = format!("{number:03}.{:016x}{SUFFIX}", rand::random::<u64>());
-        let digests_base64 = digests.map(text::base64).unwrap_or_default();
+        let digests_base64 = digests.map(text::bytes::base64).unwrap_or_default();
         let (path, part) = (folder.join(&file), Part { file, digests_base64, ..Part::default() });
         Writing { path, file: None, crc32: crc32fast::Hasher::new(), part, earlier: None }
     }
@@ -195,7 +195,7 @@ impl Writing {
         };
         let Some((part, at)) = earlier.zip(places.get(key).copied()) else {
             lost::report(key, NOT_SAVED);
-            self.part.lost_base64.push(text::base64(key));
+            self.part.lost_base64.push(text::bytes::base64(key));
             return Ok(());
         };
         lost::report(key, "the backup keeps the value that it had");
@@ -339,7 +339,9 @@ impl Backup {
         index.tidy(folder).map_err(unwritable)?;
         let (read, lost) = self.update(&client, &mut index).await?;
         index.users_base64 = match user::read(&client).await {
-            Ok(users) => Some(text::base64(&prost::Message::encode_to_vec(&convert::users_to(&users)))),
+            Ok(users) => {
+                Some(text::bytes::base64(&prost::Message::encode_to_vec(&convert::users_to(&users))))
+            }
             Err(why) if why.exit == Exit::Conflict => {
                 notice(TOOL, &format!("the backup is without the users of the ring: {}", why.message));
                 None
@@ -360,7 +362,7 @@ impl Backup {
         let agreed = agreed_digests(client, &layout).await;
         let digests: Vec<_> = (0..index.parts.len()).map(|number| index.digests(number, &agreed)).collect();
         let as_before = |part: &Part, digests: &Option<Vec<u8>>| {
-            digests.as_ref().is_some_and(|digests| part.digests_base64 == text::base64(digests))
+            digests.as_ref().is_some_and(|digests| part.digests_base64 == text::bytes::base64(digests))
                 && part.damage(folder).is_none()
         };
         let changed =

@@ -9,11 +9,12 @@ use super::{line, lost, private};
 use crate::cli::key::typed;
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
-use crate::cli::{self, Exit, Failure, Lines, text};
+use crate::cli::{self, Exit, Failure, Lines};
 use crate::client::{Client, ClientError, Scan, ScanOptions, Scanned};
 use crate::core::record::database::Database;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
+use crate::text;
 use crate::tools::storectl::shared::database;
 use crate::tools::storectl::shared::progress::Progress;
 use crate::tools::storectl::shared::target::Target;
@@ -119,7 +120,7 @@ impl Export {
         let path = &path.canonicalize().unwrap_or_else(|_none_yet| path.clone());
         let fresh = self.fresh(&client, &prefix);
         let mut part = Part::open(path, fresh, self.resume, &client.layout(), &care)?;
-        let page_token = text::from_base64(&part.note.page_token_base64);
+        let page_token = text::bytes::from_base64(&part.note.page_token_base64);
         let page_token = page_token.map_err(|error| Failure::new(Exit::Conflict, error))?;
         let earlier = part.keys;
         let mut scan = self.scan(&client, prefix, page_token);
@@ -193,7 +194,7 @@ impl Export {
     fn fresh(&self, client: &Client, prefix: &[u8]) -> Note {
         Note {
             ring: client.layout().ring.to_string(),
-            prefix_base64: text::base64(prefix),
+            prefix_base64: text::bytes::base64(prefix),
             database: self.database.map(Database::number),
             versions: self.versions,
             page_token_base64: String::new(),
@@ -326,7 +327,7 @@ impl Part {
     fn note_down(&mut self, scan: &Scan<'_>) -> io::Result<()> {
         self.file.flush()?;
         self.file.get_ref().sync_data()?;
-        self.note.page_token_base64 = text::base64(&scan.page_token());
+        self.note.page_token_base64 = text::bytes::base64(&scan.page_token());
         (self.note.bytes, self.note.keys) = (self.bytes, self.keys);
         self.note.consistency = self.achieved(scan).into();
         note::write(&self.note_path, &self.note)?;

@@ -1,9 +1,9 @@
 //! A key and its value as a line of JSON, as `storectl export` writes it and `storectl import` reads it.
 
-use crate::cli::text;
 use crate::client::{Found, Scanned};
 use crate::core::record::database::Database;
 use crate::core::record::{MAX_KEY_BYTES, Version};
+use crate::text::bytes::{given, told};
 use crate::wire::convert;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -54,7 +54,7 @@ pub(crate) fn named(database: u64, key: &[u8]) -> String {
     let (shown, rest) = key.split_at(key.len().min(SHOWN_BYTES));
     let rest = if rest.is_empty() { "" } else { "..." };
     let place = if database == 0 { String::new() } else { format!(" of database {database}") };
-    format!("the key \"{}{rest}\"{place}", text::escape(shown))
+    format!("the key \"{}{rest}\"{place}", crate::text::escape(shown))
 }
 
 impl Line {
@@ -81,9 +81,9 @@ impl Line {
 
 /// Writes a line, without the line break.
 pub(crate) fn write(found: &Scanned, versions: bool) -> Result<String, serde_json::Error> {
-    let either = |bytes| match text::text_or_base64(bytes) {
-        Ok(text) => (Some(Cow::Borrowed(text)), None),
-        Err(base64) => (None, Some(base64)),
+    let either = |bytes| {
+        let (text, base64) = told(bytes);
+        (text.map(Cow::Borrowed), base64)
     };
     let (database, key) = Database::of(&found.key);
     let ((key, key_base64), (value, value_base64)) = (either(key), either(&found.value));
@@ -106,12 +106,12 @@ pub(crate) fn read(line: &[u8]) -> Result<Line, String> {
         return Err("it is not a JSON object like {\"key\":\"a\",\"value\":\"apple\"}".into());
     }
     let fields: Fields<'_> = serde_json::from_slice(line).map_err(|error| {
-        let said = crate::cli::text::excerpt(&error);
+        let said = crate::text::excerpt(&error);
         let said = said.rsplit_once(" at line ").map_or(said.as_str(), |(said, _where)| said);
         format!("{said}, at column {}", error.column())
     })?;
-    let key = one("key", fields.key, fields.key_base64)?;
-    let value = one("value", fields.value, fields.value_base64)?;
+    let key = given("key", fields.key.map(Cow::into_owned), fields.key_base64)?;
+    let value = given("value", fields.value.map(Cow::into_owned), fields.value_base64)?;
     let line = Line::new(fields.database.unwrap_or(0), key, value, &fields.content_type)?;
     let version = fields.version.as_deref().map(version).transpose()?;
     let expires_at_ms = fields.expires_at_ms.as_ref().map(milliseconds).transpose()?;
@@ -130,15 +130,6 @@ fn milliseconds(number: &Number) -> Result<u64, String> {
         _ => return Ok(at),
     };
     Err(format!("expires_at_ms seems to be in {unit}, and milliseconds since 1970 are needed: {at}"))
-}
-
-fn one(name: &str, text: Option<Cow<'_, str>>, base64: Option<String>) -> Result<Bytes, String> {
-    match (text, base64) {
-        (Some(text), None) => Ok(text.into_owned().into()),
-        (None, Some(base64)) => text::from_base64(&base64).map_err(|error| format!("{name}_base64: {error}")),
-        (None, None) => Err(format!("it has no `{name}` (nor `{name}_base64`)")),
-        (Some(_), Some(_)) => Err(format!("it has both `{name}` and `{name}_base64`")),
-    }
 }
 
 /// Reads a [`Version`] as it is printed.
@@ -186,8 +177,8 @@ mod tests {
     fn errors_say_why_a_line_is_invalid() {
         let long = format!(r#"{{"key":"{}","value":""}}"#, "k".repeat(4097));
         for (line, words) in [
-            (&br#"{"key":"a"}"#[..], "no `value`"),
-            (br#"{"value":"a"}"#, "no `key`"),
+            (&br#"{"key":"a"}"#[..], "neither value"),
+            (br#"{"value":"a"}"#, "neither key"),
             (br#"{"key":"a","value":"b","value_base64":"YQ=="}"#, "both"),
             (br#"{"key":"a","valeu":"b"}"#, "unknown field `valeu`"),
             (br#"{"key":"a","key":"b","value":""}"#, "duplicate field"),

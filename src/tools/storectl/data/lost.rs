@@ -1,7 +1,7 @@
 //! The keys that an export or a backup could not read, because their values are lost.
 
-use crate::cli::text::{counted, escape};
 use crate::cli::{Exit, Failure, notice};
+use crate::text::{counted, escape};
 use crate::tools::storectl::TOOL;
 
 /// Names a key whose value is lost. `instead` says what was saved for it.

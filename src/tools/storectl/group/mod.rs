@@ -6,10 +6,10 @@ use super::TOOL;
 use super::shared::target::Target;
 use crate::cli::key::Key;
 use crate::cli::options::must_store;
-use crate::cli::text::counted;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, GroupTable, WorkerState};
 use crate::gateway::json::groups as told;
+use crate::text::counted;
 use clap::Subcommand;
 use comfy_table::{Table, presets};
 use std::sync::Arc;
@@ -97,7 +97,7 @@ fn columns<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String
     table
         .load_style(presets::NOTHING)
         .set_header(header)
-        .add_rows(rows.map(|row| row.map(|cell| cli::text::one_line(&cell))));
+        .add_rows(rows.map(|row| row.map(|cell| crate::text::one_line(&cell))));
     table.trim_fmt()
 }
 

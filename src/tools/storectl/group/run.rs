@@ -1,9 +1,9 @@
 //! `storectl group run`: runs a command for the shards of a worker, and restarts it when they change.
 
-use crate::cli::text::counted;
 use crate::cli::{Exit, Failure, duration, notice};
 use crate::client::{Client, Group, GroupOptions, GroupTable, Hold, WorkerState};
 use crate::core::group::{LEAST_LEASE, LONGEST_TIME};
+use crate::text::counted;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::child::{Child, Signals, exit_as};
 use clap::Args;
@@ -146,7 +146,7 @@ impl Run {
                 return Ok(0);
             }
             let holds: Vec<_> = group.shards().iter().filter_map(|shard| shard.hold()).collect();
-            notice(TOOL, &format!("{} holds {}", self.name, counted(holds.len() as u64, "shard")));
+            notice(TOOL, &format!("{} holds {}", self.name, counted(holds.len(), "shard")));
             let Some(first) = holds.first() else {
                 match signals.unless_stopped(gained.changed()).await {
                     Some(_gained) => continue,

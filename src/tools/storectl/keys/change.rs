@@ -3,12 +3,12 @@
 use super::del_prefix;
 use crate::cli::key::Key;
 use crate::cli::options::{Care, must_store};
-use crate::cli::text::counted;
 use crate::cli::value::IfThere;
 use crate::cli::{self, Failure};
 use crate::client::ClientError;
 use crate::core::record::ttl::{BadTtl, Ttl};
-use crate::gateway::text::of_step;
+use crate::text::counted;
+use crate::text::of_step;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::target::Target;
 use clap::Args;

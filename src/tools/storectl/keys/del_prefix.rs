@@ -1,9 +1,9 @@
 //! `storectl del --prefix`: counts the keys with a prefix, asks, and deletes them.
 
-use crate::cli::text::{counted, escape};
 use crate::cli::{Exit, Failure, notice};
 use crate::client::{Client, ClientError, ScanOptions};
-use crate::gateway::text::of_step;
+use crate::text::of_step;
+use crate::text::{counted, escape};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::ring::remove::confirm;
 use crate::tools::storectl::shared::progress::Progress;

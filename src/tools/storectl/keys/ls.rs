@@ -2,10 +2,11 @@
 
 use crate::cli::key::typed;
 use crate::cli::options::Care;
-use crate::cli::{Exit, Failure, Lines, notice, text};
+use crate::cli::{Exit, Failure, Lines, notice};
 use crate::client::{Order, Scan, ScanOptions, Scanned};
 use crate::core::record::database::Database;
 use crate::core::request::quorum::Consistency;
+use crate::text;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::database;
 use crate::tools::storectl::shared::target::Target;
@@ -169,7 +170,7 @@ pub(crate) fn object(key: &Scanned) -> Value {
         true => json!({ "folder": true }),
         false => json!({ "version": key.version.to_string(), "written_at": written_at }),
     };
-    text::insert(&mut object, "key", &key.key);
+    text::bytes::insert(&mut object, "key", &key.key);
     if let Some(at) = key.expires_at_ms {
         object["expires_at_ms"] = at.into();
     }

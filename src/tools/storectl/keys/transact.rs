@@ -4,9 +4,10 @@ mod script;
 pub(super) mod words;
 
 use crate::cli::options::must_store;
-use crate::cli::{Exit, Failure, Lines, text};
+use crate::cli::{Exit, Failure, Lines};
 use crate::client::{OperationResult, TransactError};
 use crate::gateway::json::structures::readable;
+use crate::text;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::{MAX_MESSAGE_BYTES, status};
 use clap::Args;
@@ -110,6 +111,6 @@ fn as_json(key: &[u8], result: OperationResult) -> Value {
         }
         OperationResult::Written(written) => json!({ "version": written.version.to_string() }),
     };
-    text::insert(&mut object, "key", key);
+    text::bytes::insert(&mut object, "key", key);
     object
 }

@@ -5,8 +5,9 @@ mod changes;
 use super::ls;
 use crate::cli::key::typed;
 use crate::cli::options::must_store;
-use crate::cli::{Exit, Failure, Lines, notice, text};
+use crate::cli::{Exit, Failure, Lines, notice};
 use crate::client::{Found, Scanned, Scope, WatchOptions};
+use crate::text;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::target::Target;
 use bytes::Bytes;
@@ -99,12 +100,12 @@ impl WatchKeys {
 
     fn object(&self, key: Bytes, change: Change) -> String {
         let (name, mut object) = (change.name(), json!({}));
-        text::insert(&mut object, "key", &key);
+        text::bytes::insert(&mut object, "key", &key);
         if let Change::Put(Found { value, version, content_type, expires_at_ms, .. }) = change {
             let found = Scanned { key, value, version, content_type, expires_at_ms };
             object = ls::object(&found);
             if !self.keys_only {
-                text::insert(&mut object, "value", &found.value);
+                text::bytes::insert(&mut object, "value", &found.value);
             }
         }
         object["event"] = name.into();

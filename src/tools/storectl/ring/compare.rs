@@ -1,12 +1,12 @@
 //! `storectl verify` and `storectl repair`: compare the data of all owners, and make them copy what they lack.
 
 use crate::cli::options::{must_store, seconds};
-use crate::cli::text::counted;
 use crate::cli::{self, Exit, Failure};
 use crate::client::Client;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::token::Segment;
+use crate::text::counted;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::convert;
 use crate::wire::location::{GetLayoutRequest, NodeStatus};
@@ -88,7 +88,7 @@ impl Verify {
             let have = if short == 1 { "has" } else { "have" };
             let few = format!("; {short} of them {have} too few owners, as few as {least}");
             let few = if short > 0 { few } else { String::new() };
-            let nodes = counted(nodes as u64, "node");
+            let nodes = counted(nodes, "node");
             cli::print(format!("identical: all owners of all {segments} segments, on {nodes}{few}"))?;
         }
         if differing.is_empty() {

@@ -1,9 +1,9 @@
 //! `storectl doctor`: looks for what will cause trouble later.
 
-use crate::cli::text::now_ms;
 use crate::cli::{self, Exit, Failure};
 use crate::gateway::doctor::{Finding, UNFINISHED, examine, expires_soon};
 use crate::gateway::json::from_median;
+use crate::text::now_ms;
 use crate::tools::storectl::shared::target::Target;
 use clap::Args;
 use serde_json::json;

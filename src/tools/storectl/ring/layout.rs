@@ -3,12 +3,13 @@
 
 use super::status::fresh_table;
 use crate::cli::key::Key;
-use crate::cli::{self, Failure, text};
+use crate::cli::{self, Failure};
 use crate::client::{Client, ClientError};
 use crate::core::ring::announcement::Announcement;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::Token;
 use crate::gateway::json::{self as told, primaries, standing};
+use crate::text;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::convert;
 use clap::Args;
@@ -51,12 +52,9 @@ impl Ring {
         let (name, phase, epoch, count) =
             (text::one_line(&layout.name), layout.phase.name(), layout.epoch, layout.segments.get());
         let replicas = convert::replicas_to(layout.replicas);
-        let replicas = if replicas == 0 {
-            "a replica on every node".into()
-        } else {
-            text::counted(replicas.into(), "replica")
-        };
-        let segments = text::counted(count as u64, "segment");
+        let replicas =
+            if replicas == 0 { "a replica on every node".into() } else { text::counted(replicas, "replica") };
+        let segments = text::counted(count, "segment");
         cli::print(format!("ring {name}: {segments}, {replicas}, epoch {epoch}, {phase}\n{table}"))
     }
 }

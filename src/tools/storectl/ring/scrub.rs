@@ -3,10 +3,10 @@
 use super::compare::members;
 use super::status::bytes;
 use crate::cli::options::must_store;
-use crate::cli::text::counted;
 use crate::cli::{self, Exit, Failure};
 use crate::client::Client;
 use crate::core::ring::node::Address;
+use crate::text::counted;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::store::{ScrubRequest, ScrubResponse};

@@ -1,12 +1,13 @@
 //! `storectl status`: one line about the ring, and a table of its nodes.
 
 use crate::cli::options::Care;
-use crate::cli::text::counted;
-use crate::cli::{self, Exit, Failure, notice, text};
+use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{ScanOptions, Scanned};
 use crate::core::ring::layout::{Layout, Phase};
 use crate::gateway::doctor::{UNFINISHED, shortage};
 use crate::gateway::json::{self as told, from_median, id, phase, redundancy, state};
+use crate::text;
+use crate::text::counted;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::keys::ls;
 use crate::tools::storectl::shared::target::Target;
@@ -125,14 +126,14 @@ pub(crate) fn fresh_table(header: &[&str]) -> Table {
 /// A summary of the ring's state in one line.
 pub(crate) fn headline(status: &StatusResponse, layout: &Layout) -> String {
     let (stuck, short) = (redundancy(status, layout).without_quorum, layout.short());
-    let nodes = counted(status.nodes.len() as u64, "node");
+    let nodes = counted(status.nodes.len(), "node");
     let replicas = match status.replicas {
         0 => "a replica on every node".to_owned(),
-        n => counted(n.into(), "replica"),
+        n => counted(n, "replica"),
     };
     let mut line = format!(
         "ring {}: {nodes}, {replicas}, may lose {}",
-        crate::cli::text::one_line(&status.ring),
+        crate::text::one_line(&status.ring),
         status.may_lose
     );
     let have = |n| if n == 1 { "has" } else { "have" };

@@ -1,10 +1,11 @@
 //! `storectl top`: shows the activity of all nodes, updated at an interval.
 
 use super::status::{bytes, colored_state, fresh_table, headline, right};
-use crate::cli::{Failure, Lines, duration, reader_left, text};
+use crate::cli::{Failure, Lines, duration, reader_left};
 use crate::core::ring::layout::Layout;
 use crate::gateway::activity::{Activity, Seen};
 use crate::gateway::json::{phase, state};
+use crate::text;
 use crate::tools::storectl::shared::keyboard::{interrupted, q_pressed};
 use crate::tools::storectl::shared::node_name;
 use crate::tools::storectl::shared::progress::time_left;

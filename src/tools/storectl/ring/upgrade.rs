@@ -39,7 +39,7 @@ impl FinishUpgrade {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let client = target.client().await?;
         let layout = client.layout();
-        let ring = cli::text::one_line(&layout.name);
+        let ring = crate::text::one_line(&layout.name);
         if layout.kind == Kind::Location {
             return cli::print(format!("ring {ring} stores no keys, so there is nothing to finish"));
         }

@@ -1,10 +1,11 @@
 //! `storectl watch`: prints each new layout of a ring when it is installed, and members that stop answering.
 //! With a key, it [watches that](crate::tools::storectl::keys::watch) instead.
 
-use crate::cli::{Exit, Failure, Lines, reader_left, text};
+use crate::cli::{Exit, Failure, Lines, reader_left};
 use crate::client::Client;
 use crate::core::ring::layout::{Layout, Member, Standing};
 use crate::core::ring::node::{Address, NodeId};
+use crate::text;
 use crate::tools::storectl::keys::watch::WatchKeys;
 use crate::tools::storectl::shared::keyboard::interrupted;
 use crate::tools::storectl::shared::node_name;
@@ -222,7 +223,7 @@ impl News {
 
     fn line(&self, layout: &Layout, now: &str) -> String {
         let (epoch, phase) = (layout.epoch, layout.phase.name());
-        let members = text::counted(layout.members.len() as u64, "member");
+        let members = text::counted(layout.members.len(), "member");
         let mut line = format!("{now}  epoch {epoch}  {phase:PHASE_WIDTH$}  {members}");
         for (ids, what) in [
             (&self.joining, "joins"),

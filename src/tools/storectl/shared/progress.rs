@@ -71,8 +71,8 @@ impl Drop for Progress {
 /// The number of keys, the rate, and the time left.
 fn summary(keys: u64, part: Option<f64>, began_at: f64, elapsed: Duration) -> String {
     let rate = keys as f64 / elapsed.as_secs_f64().max(0.001);
-    let what = if keys == 1 { "key" } else { "keys" };
-    let mut text = format!("{} {what}, {}/s", HumanCount(keys), HumanCount(rate as u64));
+    let mut text =
+        format!("{}, {}/s", crate::text::counted(HumanCount(keys), "key"), HumanCount(rate as u64));
     let Some(part) = part else { return text };
     text += &format!(", {:.0} %", part * 100.0);
     if let Some(left) = time_left(part - began_at, 1.0 - part, elapsed) {

@@ -2,11 +2,11 @@
 
 use super::{CARE, INDEX, Index, NOT_SAVED, Part, RETRY_FOR, lock};
 use crate::cli::setting::path;
-use crate::cli::text::{self, counted};
 use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, ScanOptions};
 use crate::core::ring::token::{SegmentCount, Token};
-use crate::gateway::text::of_step;
+use crate::text::of_step;
+use crate::text::{self, counted};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::access::user;
 use crate::tools::storectl::data::export::next;
@@ -95,7 +95,7 @@ impl Restore {
         let what = format!(
             "{} has {keys} of ring {}, as of {as_of}",
             folder.display(),
-            crate::cli::text::one_line(&index.ring)
+            crate::text::one_line(&index.ring)
         );
         let lost = index.parts.iter().flatten().flat_map(Part::lost);
         let lost = lost.inspect(|key| lost::report(key, NOT_SAVED)).count() as u64;
@@ -211,7 +211,7 @@ impl Restore {
     /// Gives the users to a ring that has none.
     async fn restore_users(&self, client: &Client, users: &str) -> Result<(), Failure> {
         let damaged = |why: String| Failure::new(Exit::Conflict, format!("the users in the backup: {why}"));
-        let bytes = text::from_base64(users).map_err(damaged)?;
+        let bytes = text::bytes::from_base64(users).map_err(damaged)?;
         let users = prost::Message::decode(&bytes[..]).map_err(|error| damaged(error.to_string()))?;
         let users = convert::users(users).map_err(|error| damaged(error.to_string()))?;
         if users.all.is_empty() {

@@ -2,12 +2,12 @@
 
 use super::chunks::{Chunk, LinePosition, Unit};
 use crate::cli::Failure;
-use crate::cli::text::{counted, now_ms};
 use crate::client::{Client, ClientError, Done, Item, PutOptions, ScanOptions};
 use crate::core::record::database::Database;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
 use crate::core::request::quorum::Consistency;
+use crate::text::{counted, now_ms};
 use crate::tools::storectl::data::line::{Line, named};
 use crate::tools::storectl::data::lost;
 use crate::wire::convert::{self, Cursor};

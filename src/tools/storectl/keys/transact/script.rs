@@ -1,8 +1,8 @@
 //! Reads a transaction from lines of text: one condition or operation in each.
 
 use super::words;
-use crate::cli::text;
 use crate::client::{KeyCondition, PutOptions, Transaction};
+use crate::text;
 use crate::tools::storectl::keys::change::{Expiry, whole_number};
 use crate::wire::convert;
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! The words of a line, and their quoting. The escapes are those of `storectl ls`, and `\"`.
 
-use crate::cli::text;
+use crate::text;
 use bytes::Bytes;
 
 /// Splits a line at spaces and tabs. Quotes count only at the start of a word, so JSON without spaces needs none.

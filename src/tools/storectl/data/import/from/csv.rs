@@ -133,7 +133,7 @@ mod tests {
             (b"key,value,value\n", "one `value`"),
             (b"key,value,note\n", "\"note\" would be lost"),
             (b"key,value\na,1,5\n", "row 2: it has more cells"),
-            (b"key,value\na\n", "row 2: it has no `value`"),
+            (b"key,value\na\n", "row 2: it has neither value"),
             (b"key,value\na,1\nb,\"2\nc,3\n", "row 3 has a quote"),
             (endless.as_bytes(), "row 2 has a quote"),
             (b"key,value\na,Gr\xf6\xdfe\n", "row 2: it is no text in UTF-8"),

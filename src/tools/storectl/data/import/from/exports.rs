@@ -1,8 +1,8 @@
 //! The exports of etcd and Consul. Each is one JSON document, which is read entry by entry because it may be large.
 
 use super::{add, wrong};
-use crate::cli::text::{counted, from_base64};
 use crate::cli::{Exit, Failure, notice};
+use crate::text::{bytes::from_base64, counted};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::data::import::chunks::Chunks;
 use crate::tools::storectl::data::import::lines::{BYTE_ORDER_MARK, MAX_LINE_BYTES};

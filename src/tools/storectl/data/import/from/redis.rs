@@ -1,10 +1,10 @@
 //! A running Redis or Valkey. The import only reads, and never asks for much more of a key than the ring can store.
 
 use super::{add, wrong};
-use crate::cli::text::now_ms;
 use crate::cli::{Exit, Failure};
 use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::record::structure::{Entry, Kind, Structure};
+use crate::text::now_ms;
 use crate::tools::storectl::data::import::chunks::Chunks;
 use crate::tools::storectl::data::line::Line;
 use bytes::Bytes;
