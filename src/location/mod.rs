@@ -73,7 +73,7 @@ use refusals::Refusals;
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{mpsc, watch};
@@ -222,23 +222,7 @@ pub enum Departure {
     Stopped,
 }
 
-/// The progress of a handoff to this node, shared with the agent.
-#[derive(Debug, Default)]
-pub struct Progress {
-    /// Segments that are complete.
-    pub done: AtomicU64,
-    /// Segments to gather in all.
-    pub total: AtomicU64,
-    /// Pages received so far. While it grows, the handoff is slow but not stuck.
-    pub steps: AtomicU64,
-}
-
-impl Progress {
-    /// Counts one more page.
-    pub fn step(&self) {
-        self.steps.fetch_add(1, Ordering::Relaxed);
-    }
-}
+pub use crate::core::upkeep::Progress;
 
 /// A future in a box.
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;

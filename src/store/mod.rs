@@ -51,6 +51,7 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::leave::Sent;
 use crate::core::ring::token::Epoch;
 use crate::core::ring::transition::RingChange;
+use crate::core::upkeep::handoff;
 use crate::location::state::NodeState;
 use crate::location::{Boxed, DiskState, Holdings, Location, Progress, RequestCounts, SegmentHost};
 use crate::storage::{Batches, StorageError};
@@ -68,7 +69,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use upkeep::{Upkeep, handoff};
+use upkeep::Upkeep;
 use watches::Watches;
 
 /// One node's share of the store: its parts, put together. Cheap to clone.
@@ -161,7 +162,7 @@ impl SegmentHost for Store {
 
     fn gather(&self, _: Location, layout: Arc<Layout>, progress: Arc<Progress>) -> Boxed<bool> {
         let upkeep = self.upkeep.clone();
-        Box::pin(async move { handoff::gather(&upkeep, &layout, &progress).await })
+        Box::pin(async move { handoff::gather(&*upkeep, &layout, &progress).await })
     }
 
     fn holdings(&self) -> Option<Holdings> {

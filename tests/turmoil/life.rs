@@ -1,18 +1,13 @@
 //! A host's disk as seen by one run of its node. A killed process takes its threads with it. Here the threads may
 //! continue for a moment, and must not overwrite what the next run of the node writes.
 
-use bytes::Bytes;
 use std::io;
-use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
-use thrifty::core::record::Record;
-use thrifty::core::record::clock::Stamp;
-use thrifty::core::ring::token::Slot;
 use thrifty::storage::StorageError;
-use thrifty::storage::engine::codec::Head;
+use thrifty::storage::engine::hooked::{Call, Hook};
 use thrifty::storage::engine::memory::MemoryEngine;
-use thrifty::storage::engine::{Dead, Engine, Entry, Merged, SlotStats};
+use thrifty::storage::engine::{Dead, Engine};
 use thrifty::storage::vault::{MemoryVault, Vault};
 
 /// How many tombstones the hosts of all seeds have collected.
@@ -61,62 +56,24 @@ impl Vault for InLife<MemoryVault> {
     }
 }
 
-impl Engine for InLife<MemoryEngine> {
-    fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
-        self.on_disk.get(slot, key)
-    }
-
-    fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<Head>, StorageError> {
-        self.on_disk.head(slot, key)
-    }
-
-    fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
-        self.life.change(|| self.on_disk.merge(entries))
-    }
-
-    fn sync(&self) -> Result<(), StorageError> {
-        self.life.change(|| self.on_disk.sync())
-    }
-
-    fn scan(
+/// The hook of a host's engine in one run of its node.
+impl Hook for InLife<MemoryEngine> {
+    fn around<T>(
         &self,
-        slot: Slot,
-        from: Bound<&[u8]>,
-        max_bytes: usize,
-    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        self.on_disk.scan(slot, from, max_bytes)
-    }
-
-    fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {
-        self.life.change(|| self.on_disk.drop_slot(slot))
-    }
-
-    fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
-        self.life.change(|| {
+        call: Call<'_>,
+        run: impl FnOnce() -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        if let Call::Forget(dead) = call {
             for Dead { slot, key, version, .. } in dead {
                 if let Some(record) = self.on_disk.get(*slot, key)?.filter(|it| it.version == *version) {
-                    let deleted = record.value.is_none();
-                    let count = if deleted { &DELETES_FORGOTTEN } else { &EXPIRED_FORGOTTEN };
+                    let count = if record.value.is_none() { &DELETES_FORGOTTEN } else { &EXPIRED_FORGOTTEN };
                     count.fetch_add(1, Ordering::Relaxed);
                 }
             }
-            self.on_disk.forget(dead)
-        })
-    }
-
-    fn slots(&self) -> Vec<(Slot, SlotStats)> {
-        self.on_disk.slots()
-    }
-
-    fn stats(&self, slot: Slot) -> SlotStats {
-        self.on_disk.stats(slot)
-    }
-
-    fn newest_at_open(&self) -> Stamp {
-        self.on_disk.newest_at_open()
-    }
-
-    fn needs_sync(&self) -> bool {
-        self.on_disk.needs_sync()
+        }
+        match call {
+            Call::Get | Call::Scan(_) | Call::Check => run(),
+            Call::Merge | Call::Sync | Call::DropSlot | Call::Forget(_) => self.life.change(run),
+        }
     }
 }

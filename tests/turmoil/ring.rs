@@ -22,6 +22,7 @@ use thrifty::location::state::NodeState;
 use thrifty::location::{Departure, Location, LocationConfig};
 use thrifty::node::{self, Command, Listener, Node, Role, StoreSettings};
 use thrifty::storage::engine::Engine;
+use thrifty::storage::engine::hooked::Hooked;
 use thrifty::storage::engine::memory::MemoryEngine;
 use thrifty::storage::vault::MemoryVault;
 use thrifty::wire::channel::{self, Stream};
@@ -298,7 +299,8 @@ impl Ring {
             host.life = Life::default();
             let life = || host.life.clone();
             let vault = InLife { on_disk: host.vault.clone(), life: life() };
-            (Arc::new(vault), Arc::new(InLife { on_disk: host.engine.clone(), life: life() }))
+            let hook = InLife { on_disk: host.engine.clone(), life: life() };
+            (Arc::new(vault), Arc::new(Hooked { engine: host.engine.clone(), hook }))
         };
         let state = NodeState::open(vault)?;
         let others = (0..self.len()).filter(|other| *other != host);

@@ -1,9 +1,9 @@
 //! Every decision of the system, as plain values and functions.
 //!
-//! This layer has no clock, no randomness, no I/O, no async code and no threads. Time and random numbers are
-//! arguments. Effects are return values, which a thin driver performs: `location` and `store` in a server, or the
-//! simulator in tests. So the simulator runs the same code as a server, many thousand times, and repeats any run from
-//! its seed.
+//! This layer has no clock, no randomness, no I/O, no runtime and no threads. Time and random numbers are arguments.
+//! Effects are return values, which a thin driver performs: `location` and `store` in a server, or the simulator in
+//! tests. Only [`upkeep`] calls its driver instead, and awaits the result. So the simulator runs the same code as a
+//! server, many thousand times, and repeats any run from its seed.
 //!
 //! These are the modules in reading order:
 //!
@@ -15,6 +15,7 @@
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
 //! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
 //! | [`coordinator`] | where and when a client's request runs, and what the client is told |
+//! | [`upkeep`] | when and in which order a node copies, mends and collects records in the background |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //! | [`group`] | which worker holds which shard, and when a lease has ended |
 //! | `redis` | what the commands of Redis do with keys |
@@ -36,6 +37,7 @@ pub mod ring;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod transaction;
+pub mod upkeep;
 pub mod watch;
 
 // The paths of version 0.1.0, for programs that were written for it. Types with a new name have their old one, too.

@@ -156,6 +156,8 @@ mutants! {
         PacingForgetsSequence,
         /// A program is put off although its round has run it.
         PutOffAfterRunning,
+        /// A puller reports that it has gathered all segments before they are durable.
+        GatheredUnsynced,
     }
 
     /// The bugs that the simulator has to find while a client watches keys.
@@ -324,8 +326,6 @@ mutants! {
         NewerEpochsServed,
         /// A read keeps the answers of an older epoch.
         ReadKnowledgeKept,
-        /// A puller reports that it has gathered all segments before they are durable.
-        GatheredUnsynced,
         /// In a Dual, reads go to the next owners.
         DualReadsNextOwners,
         /// An owner confirms a tombstone that isn't durable.
@@ -363,7 +363,21 @@ mutants! {
         CollectedWhileHealing,
         /// A lost value replaces a good copy of the same version.
         LostValueWins,
-        /// It keeps a locked record that no owner has.
+        /// A segment whose fingerprints take several requests is copied with the last one only.
+        OnlyLastPartsPulled,
+        /// A segment counts as copied although a full node has refused some of its pages.
+        RefusedPagesOverlooked,
+        /// A new owner keeps a lost value that a read has written back to it, although an old owner has not answered.
+        WrittenBackLossKept,
+        /// A new owner takes a lost value from one old owner, without asking the others for a good copy.
+        LostValuesHandedOver,
+        /// A new owner takes a lost value while an owner is down that will delete its copy.
+        GiverNotAwaited,
+        /// A node leaves before the owners that stay have checked their copies.
+        KeptCopiesUnchecked,
+        /// A node that heals deletes its damaged files before the other owners have answered.
+        DamagedFilesDeletedEarly,
+        /// A joining node keeps a locked leftover that no owner has.
         LockedLeftoverKept,
         /// It uses its old slots before it is durable what it has dropped from them.
         LeftoversUnsynced,

@@ -78,10 +78,7 @@ impl Agent {
         self.location.shared.layout.store(Some(layout.clone()));
         self.location.shared.layouts.send_replace(Some(layout.clone()));
 
-        let me = self.state.id;
-        let leaving = layout.member(me).is_some_and(|m| m.standing == Standing::Leaving);
-        let checks = layout.checks(me).next().is_some();
-        if layout.phase == Phase::Dual && (leaving || checks || layout.all_pullers().contains(&me)) {
+        if layout.awaits_gathering(self.state.id) {
             let progress = Arc::new(Progress::default());
             self.location.shared.progress.store(Some(progress.clone()));
             let gathering = self.host.gather(self.location.clone(), layout.clone(), progress);

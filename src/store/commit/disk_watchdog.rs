@@ -126,7 +126,7 @@ mod tests {
     use crate::core::request::question::{Answer, Ask, Question};
     use crate::core::testing::ring_of;
     use crate::location::SegmentHost;
-    use crate::storage::engine::faulty::FaultyEngine;
+    use crate::storage::engine::hooked::FaultyEngine;
     use crate::store::tests::member_with;
     use std::sync::atomic::Ordering;
     use std::sync::{Arc, Barrier};
@@ -152,7 +152,7 @@ mod tests {
     async fn a_node_with_a_hanging_disk_serves_reads_and_stops_when_its_engine_dies() {
         let ring = ring_of(1, 1, 4);
         let (engine, barrier) = (Arc::new(FaultyEngine::default()), Arc::new(Barrier::new(2)));
-        engine.barrier.set(barrier.clone()).unwrap();
+        engine.hook.barrier.set(barrier.clone()).unwrap();
         let store = member_with(ring.clone(), engine.clone(), None).await;
         tokio::spawn(store.clone().housekeeping());
         let committer = store.owner.committer().unwrap();
@@ -177,7 +177,7 @@ mod tests {
             );
         }
         assert!(!installing.is_finished());
-        engine.dead.store(true, Ordering::Relaxed);
+        engine.hook.dead.store(true, Ordering::Relaxed);
         let why = tokio::time::timeout(Duration::from_secs(10), store.owner.failed()).await.expect("it ends");
         assert!(why.contains("has free space"), "{why}");
         barrier.wait();

@@ -19,7 +19,6 @@ use super::error::StoreError;
 use super::ring::{Ring, no_member};
 use crate::core::record::clock::Clock;
 use crate::core::ring::layout::Layout;
-use crate::core::ring::token::Slot;
 use crate::location::state::NodeState;
 use crate::replica::{Refusal, Replica};
 use crate::storage::StorageError;
@@ -140,31 +139,6 @@ impl Owner {
     pub(super) async fn cover_clock(&self) -> Result<(), StoreError> {
         let covered = self.committer()?.cover_clock().await;
         covered.map_err(|error| self.storage_error(&error))
-    }
-
-    /// Makes records from other nodes durable.
-    pub(super) async fn sync_pulled(self: &Arc<Self>) -> Result<(), StoreError> {
-        self.with_replica(|replica| Ok(replica.sync()?)).await
-    }
-
-    /// The same, and saves the clock's mark, because those records may have raised the clock.
-    pub(super) async fn keep_pulled(self: &Arc<Self>) -> Result<(), StoreError> {
-        self.sync_pulled().await?;
-        self.cover_clock().await
-    }
-
-    /// Serves those of these slots again that were lost. They have been copied completely.
-    pub(super) async fn healed(
-        self: &Arc<Self>,
-        slots: impl Iterator<Item = Slot>,
-    ) -> Result<(), StoreError> {
-        let lost = self.replica()?.lost();
-        let healed: Vec<Slot> = slots.filter(|slot| lost.slots.contains(slot)).collect();
-        if healed.is_empty() {
-            return Ok(());
-        }
-        self.cover_clock().await?;
-        self.with_replica(move |replica| Ok(replica.healed(&healed)?)).await
     }
 
     /// Makes all writes durable. Blocks.

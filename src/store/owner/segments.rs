@@ -6,7 +6,6 @@ use crate::core::replica::digest::{Digest, PartSet};
 use crate::core::replica::handoff::Wanted;
 use crate::core::replica::repair::MAX_COMPARED;
 use crate::core::ring::token::{Epoch, Segment};
-use crate::replica::SnapshotPage;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use crate::wire::convert::{self, id_bytes};
@@ -76,8 +75,11 @@ pub(crate) fn tell_digests(
         false => listed(asked.into_iter(), layout.segments.get())?,
     };
     held.map_or(Ok(()), |held| held.grow(segments.len() * LISTED_DIGEST_BYTES))?;
-    let whole = |segment| owner.replica()?.digest(layout.epoch, segment).map_err(|it| owner.refused(&it));
-    Ok(DigestsResponse { epoch: layout.epoch, segments: digests(segments, whole)? })
+    let replica = owner.replica()?;
+    let digests =
+        segments.into_iter().map(|it| replica.digest(layout.epoch, it).map(|digest| digest_to(it, digest)));
+    let segments = digests.collect::<Result<_, _>>().map_err(|refusal| owner.refused(&refusal))?;
+    Ok(DigestsResponse { epoch: layout.epoch, segments })
 }
 
 /// Says which of these segments differ from this node's. May block.
@@ -103,31 +105,9 @@ pub(in crate::store) fn compare(
     Ok(response)
 }
 
-/// The digests of what this node has so far of these segments, for a request of its own.
-pub(in crate::store) async fn own_digests(
-    owner: &Arc<Owner>,
-    epoch: Epoch,
-    segments: Vec<Segment>,
-) -> Result<Vec<SegmentDigest>, StoreError> {
-    let so_far = move |owner: &Owner, segment| {
-        owner.replica()?.digest_so_far(epoch, segment).map_err(|refusal| owner.refused(&refusal))
-    };
-    owner.blocking(move |owner| digests(segments, |segment| so_far(owner, segment))).await
-}
-
-/// The digests of these segments, as they are sent.
-fn digests(
-    segments: Vec<Segment>,
-    of: impl Fn(Segment) -> Result<Digest, StoreError>,
-) -> Result<Vec<SegmentDigest>, StoreError> {
-    let digest = |segment: Segment| {
-        Ok(SegmentDigest {
-            segment: segment.0.into(),
-            digest: id_bytes(of(segment)?.0),
-            ..SegmentDigest::default()
-        })
-    };
-    segments.into_iter().map(digest).collect()
+/// The protobuf form of a segment's digest.
+pub(in crate::store) fn digest_to(segment: Segment, digest: Digest) -> SegmentDigest {
+    SegmentDigest { segment: segment.0.into(), digest: id_bytes(digest.0), ..SegmentDigest::default() }
 }
 
 /// Sends segments to a puller, page by page, as fast as it takes them. No thread waits for a slow puller. Fails if
@@ -169,6 +149,12 @@ pub(in crate::store) fn serve(
 fn wanted(asked: SegmentDigest) -> Result<Wanted, convert::Malformed> {
     let missing = (asked.parts != 0).then(|| (PartSet(asked.parts), asked.has.into_iter().collect()));
     Ok(Wanted { segment: convert::segment(asked.segment)?, digest: convert::digest(&asked.digest)?, missing })
+}
+
+/// The protobuf form.
+pub(in crate::store) fn wanted_to(Wanted { segment, digest, missing }: Wanted) -> SegmentDigest {
+    let (parts, has) = missing.map(|(parts, held)| (parts.0, Vec::from_iter(held))).unwrap_or_default();
+    SegmentDigest { parts, has, ..digest_to(segment, digest) }
 }
 
 type Pages = mpsc::Sender<Result<PullSegmentResponse, StoreError>>;
@@ -222,41 +208,14 @@ fn size(record: &KeyedRecord) -> usize {
     1 + length_delimiter_len(len) + len
 }
 
-/// Reads the page of a segment that follows a key.
-pub(in crate::store) async fn snapshot(
-    owner: &Arc<Owner>,
-    epoch: Epoch,
-    segment: Segment,
-    after: Option<Bytes>,
-) -> Result<SnapshotPage, StoreError> {
-    owner
-        .with_replica(move |replica| replica.snapshot(epoch, segment, after.as_deref(), READ_PAGE_BYTES))
-        .await
-}
-
-/// The same with empty values.
-pub(in crate::store) async fn outline(
-    owner: &Arc<Owner>,
-    epoch: Epoch,
-    segment: Segment,
-    after: Option<Bytes>,
-) -> Result<SnapshotPage, StoreError> {
-    owner
-        .with_replica(move |replica| replica.outline(epoch, segment, after.as_deref(), READ_PAGE_BYTES))
-        .await
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::record::clock::Stamp;
     use crate::core::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
     use crate::core::ring::node::NodeId;
-    use crate::core::ring::token::Slot;
     use crate::core::testing::ring_of;
-    use crate::storage::StorageError;
-    use crate::storage::engine::codec::Head;
-    use crate::storage::engine::{Dead, Engine, Entry, Merged, SlotStats};
+    use crate::replica::SnapshotPage;
+    use crate::storage::engine::hooked::FaultyEngine;
     use crate::store::tests::{member_of, member_with};
     use crate::wire::MAX_MESSAGE_BYTES;
     use crate::wire::budget::Budget;
@@ -264,65 +223,14 @@ mod tests {
     use std::sync::Arc;
     use tonic::Code;
 
-    /// An engine that finds its records unreadable only when it scans them.
-    struct Unreadable;
-
-    impl Engine for Unreadable {
-        fn get(&self, _: Slot, _: &[u8]) -> Result<Option<Record>, StorageError> {
-            Ok(None)
-        }
-
-        fn head(&self, _: Slot, _: &[u8]) -> Result<Option<Head>, StorageError> {
-            Ok(None)
-        }
-
-        fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
-            Ok(vec![Merged::Newer; entries.len()])
-        }
-
-        fn sync(&self) -> Result<(), StorageError> {
-            Ok(())
-        }
-
-        fn scan(
-            &self,
-            _: Slot,
-            _: std::ops::Bound<&[u8]>,
-            _: usize,
-        ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-            Err(StorageError::corrupt("a block"))
-        }
-
-        fn drop_slot(&self, _: Slot) -> Result<(), StorageError> {
-            Ok(())
-        }
-
-        fn forget(&self, _: &[Dead]) -> Result<(), StorageError> {
-            Ok(())
-        }
-
-        fn slots(&self) -> Vec<(Slot, SlotStats)> {
-            Vec::new()
-        }
-
-        fn stats(&self, _: Slot) -> SlotStats {
-            SlotStats::default()
-        }
-
-        fn newest_at_open(&self) -> Stamp {
-            0
-        }
-
-        fn needs_sync(&self) -> bool {
-            false
-        }
-    }
-
     #[tokio::test]
     async fn an_unreadable_record_found_by_a_scan_stops_the_node() {
-        let store = member_with(ring_of(1, 3, 4), Arc::new(Unreadable), None).await;
+        let mut engine = FaultyEngine::default();
+        engine.hook.is_unreadable = true;
+        let store = member_with(ring_of(1, 3, 4), Arc::new(engine), None).await;
         let epoch = store.ring.layout().unwrap().epoch;
-        let error = snapshot(&store.owner, epoch, Segment(0), None).await.unwrap_err();
+        let page = store.owner.with_replica(move |replica| replica.snapshot(epoch, Segment(0), None, 1));
+        let error = page.await.unwrap_err();
         assert_eq!(error.class().grpc, Code::Aborted, "{error}");
         let why = tokio::time::timeout(Duration::from_secs(20), store.owner.failed()).await;
         assert!(why.expect("the failure is reported at once").contains("a block"));

@@ -78,7 +78,7 @@ impl StorePeerService for Peers {
         let request = request.into_inner();
         let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
         self.ring.reach(from, request.epoch).await?;
-        self.upkeep.forget_garbage(request.epoch, request.garbage).await?;
+        self.upkeep.forget_garbage(request.epoch, request.garbage.map(convert::garbage).transpose()?).await?;
         Ok(Response::new(pb::ForgetGarbageResponse {}))
     }
 

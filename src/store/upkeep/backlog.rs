@@ -7,7 +7,7 @@ use super::Upkeep;
 use crate::core::replica::collection::{most_garbage, threatens_to_fill, tombstone_bytes};
 use crate::core::ring::transition::COLLECTIONS;
 use crate::store::error::StoreError;
-use crate::store::owner::segments;
+use crate::store::owner::segments::READ_PAGE_BYTES;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -57,9 +57,12 @@ async fn look(upkeep: &Upkeep) -> Result<bool, StoreError> {
     let left = owner.with_replica(|replica| Ok(replica.totals())).await?.bytes;
     let (mut garbage, freed) = (0, held.bytes.saturating_sub(left));
     for slot in layout.slots(upkeep.ring.me) {
-        let mut after = None;
+        let mut after = None::<bytes::Bytes>;
         loop {
-            let page = segments::outline(owner, layout.epoch, slot.segment, after).await?;
+            let (epoch, segment) = (layout.epoch, slot.segment);
+            let page =
+                owner.with_replica(move |it| it.outline(epoch, segment, after.as_deref(), READ_PAGE_BYTES));
+            let page = page.await?;
             garbage += tombstone_bytes(&page.records);
             let Some((last, _)) = page.records.last() else { break };
             after = Some(last.clone());

@@ -1,17 +1,16 @@
 //! What keeps the owners of a segment in sync, in the background.
 //!
-//! [`handoff`] copies segments to their new owners. [`repair`] lets the owners of a segment copy from each other what
-//! they lack. `collection` removes tombstones and expired records that are no longer needed. [`scrub`] looks for
-//! damage on the disk. `mend` replaces damaged values, and `heal` whole segments. `backlog` watches the garbage that
-//! waits for a member that is down.
+//! The core's [`upkeep`](crate::core::upkeep) hands off, heals, repairs, mends and collects. `driver` gives it the
+//! clock, the disk and the network, and `events` logs what it reports. `garbage` serves the nodes that collect.
+//!
+//! The rest watches this node's own disk: [`scrub`] looks for damage, `healing` notices when healing is stuck, and
+//! `backlog` watches the garbage that waits for a member that is down.
 
 mod backlog;
-mod collection;
-pub(super) mod handoff;
-mod heal;
-mod leftovers;
-mod mend;
-mod obstacles;
+mod driver;
+mod events;
+mod garbage;
+mod healing;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 
@@ -22,7 +21,8 @@ use super::ring::Ring;
 use crate::core::replica::collection::Found;
 use crate::core::replica::repair::RepairProgress;
 use crate::core::ring::token::Epoch;
-use crate::location::Progress;
+use crate::core::upkeep::repair::Repair;
+use crate::core::upkeep::{Progress, collection, mend};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -34,10 +34,10 @@ pub(crate) struct Upkeep {
     owner: Arc<Owner>,
     links: Arc<Links>,
     requests: Arc<Requests>,
+    clients: driver::Clients,
     /// Which garbage this node has found, and the epoch at which it waits to collect it.
     pub(super) found: watch::Sender<(Epoch, Found)>,
-    /// The connections that repair uses. One repair round runs at a time, and holds this lock.
-    repairing: tokio::sync::Mutex<handoff::Clients>,
+    repair: Repair,
     /// The progress of the running round of repair, or of the last one.
     pub(super) repaired: Mutex<RepairProgress>,
     /// The keys that repair has copied since the start.
@@ -60,15 +60,16 @@ impl Upkeep {
         links: Arc<Links>,
         requests: Arc<Requests>,
     ) -> Self {
-        let (found, repairing, repaired, keys_repaired, values_mended) = Default::default();
+        let (clients, found, repair, repaired, keys_repaired, values_mended) = Default::default();
         let scrubber = scrub::Scrubber::new(&*owner.vault);
         Upkeep {
             ring,
             owner,
             links,
             requests,
+            clients,
             found,
-            repairing,
+            repair,
             repaired,
             keys_repaired,
             values_mended,
@@ -79,15 +80,19 @@ impl Upkeep {
         }
     }
 
-    /// Does all this for as long as the node runs.
+    /// Does all this for as long as the node runs, once it has a layout.
     pub(super) async fn run(&self) {
+        if self.ring.location().watch().wait_for(Option::is_some).await.is_err() {
+            return;
+        }
         tokio::join!(
-            repair::run(self),
+            self.repair.run(self),
             collection::run(self),
-            backlog::run(self),
             mend::run(self),
-            heal::run(self),
-            scrub::run(self)
+            healing::run(self),
+            backlog::run(self),
+            scrub::run(self),
+            self.clients.run(self.ring.location()),
         );
     }
 }

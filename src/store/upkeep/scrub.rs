@@ -1,16 +1,14 @@
 //! Scrubs: reads all of this node's data now and then, so that damage is found while the other owners have good copies.
 //!
-//! A scrub goes through the segments in order. After each one, it [mends](super::mend) the values that were damaged. If
-//! records are lost, the engine fails, and the node [heals](super::heal) after its next start. How far the scrub has
+//! A scrub goes through the segments in order. After each one, it [mends](mend) the values that were damaged. If
+//! records are lost, the engine fails, and the node [heals](super::healing) after its next start. How far the scrub has
 //! come is saved, so it goes on after a restart.
 //!
 //! Finding damage takes this node out of some quorums. So a scrub waits while another owner heals.
 
 use super::Upkeep;
-use super::mend::{self, Mended};
-use crate::core::ring::layout::Layout;
 use crate::core::ring::token::Segment;
-use crate::location::Progress;
+use crate::core::upkeep::mend;
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
 use crate::store::error::StoreError;
@@ -122,7 +120,7 @@ pub(super) async fn run(upkeep: &Upkeep) {
     let (scrubber, location) = (&upkeep.scrubber, upkeep.ring.location());
     let mut asked = scrubber.asked.subscribe();
     let (mut served, mut from_start) = (0, upkeep.owner.engine.misses_values());
-    if upkeep.owner.space.folder().is_none() || location.watch().wait_for(Option::is_some).await.is_err() {
+    if upkeep.owner.space.folder().is_none() {
         return;
     }
     loop {
@@ -180,12 +178,9 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
         may_wait = may_wait.saturating_sub(began.elapsed());
         let rate = if request.is_some() || finds { u64::MAX } else { in_time.max(RATE) };
         let before = upkeep.values_mended.load(Ordering::Relaxed);
-        if number == 0 {
-            mend_files(upkeep).await?;
-        }
         let pause = move |bytes, took| pause_after(bytes, took, rate);
-        let (bytes, Mended { left, .. }) = scrub_segment(upkeep, Segment(number as u16), pause).await?;
-        let left = left.len() as u64;
+        let bytes = read(upkeep, Segment(number as u16), pause).await?;
+        let left = mend::mend_segment(upkeep, Segment(number as u16)).await.left.len() as u64;
         let mended = upkeep.values_mended.load(Ordering::Relaxed);
         finds = mended > before;
         (scrubs.done, scrubs.found_so_far) = (Some(number + 1), scrubs.found_so_far + mended - before + left);
@@ -225,37 +220,6 @@ async fn another_recovers(upkeep: &Upkeep, asks: bool) -> Result<bool, StoreErro
     Ok(census.recovers_beside(&layout, upkeep.ring.me))
 }
 
-/// Scrubs at full speed if segments have fewer copies after this Dual, while their other owners still have them. It
-/// reads all segments, because they share files. Returns `false` if another owner may have a copy that this node needs.
-pub(super) async fn check(upkeep: &Upkeep, dual: &Layout, progress: &Arc<Progress>) -> bool {
-    let census = upkeep.ring.location().census(dual);
-    let is_needed = dual.checks(upkeep.ring.me).any(|segment| dual.loses_live_copy(segment, &census));
-    if !is_needed || upkeep.owner.space.folder().is_none() {
-        return true;
-    }
-    if mend_files(upkeep).await.is_err() {
-        return false;
-    }
-    progress.total.fetch_add(dual.segments.get() as u64, Ordering::Relaxed);
-    for segment in dual.segments.all() {
-        let reading = progress.clone();
-        let no_pause = move |_, _| {
-            reading.step();
-            Duration::ZERO
-        };
-        if !scrub_segment(upkeep, segment, no_pause).await.is_ok_and(|(_, mended)| mended.all_answered) {
-            tracing::warn!(
-                target: "thrifty::news",
-                "a leave has to wait, because this node could not mend its damaged data: see `storectl doctor`"
-            );
-            return false;
-        }
-        progress.step();
-        progress.done.fetch_add(1, Ordering::Relaxed);
-    }
-    true
-}
-
 /// Writes the damaged files of the node's own state again, and the engine's small ones. Each counts as a mended value.
 async fn mend_files(upkeep: &Upkeep) -> Result<(), StoreError> {
     match upkeep.owner.blocking(|owner| Ok(owner.vault.mend())).await {
@@ -276,13 +240,16 @@ fn pause_after(bytes: u64, took: Duration, rate: u64) -> Duration {
     for_rate.max(took * PAUSE_PER_READ).min(LONGEST_PAUSE)
 }
 
-/// Reads a segment and mends it. Returns the bytes that it has read, too. `pause_after` gets the bytes and the time of
-/// each read.
-async fn scrub_segment(
+/// Reads a segment, so that the engine finds its damage, and with the first one the small files. Returns the bytes that
+/// it has read. `pause_after` gets the bytes and the time of each read.
+pub(super) async fn read(
     upkeep: &Upkeep,
     segment: Segment,
     pause_after: impl Fn(u64, Duration) -> Duration + Send + 'static,
-) -> Result<(u64, Mended), StoreError> {
+) -> Result<u64, StoreError> {
+    if segment == Segment(0) {
+        mend_files(upkeep).await?;
+    }
     let (_ends_the_read_when_dropped, mut is_dropped) = oneshot::channel::<()>();
     let read = upkeep.owner.with_replica(move |replica| {
         let (mut since, mut pause, mut all) = (std::time::Instant::now(), Duration::ZERO, 0);
@@ -296,12 +263,9 @@ async fn scrub_segment(
             is_dropped.try_recv() == Err(oneshot::error::TryRecvError::Empty)
         };
         replica.engine().scrub(segment, &mut goes_on)?;
-        let mut damaged = replica.engine().damaged();
-        damaged.retain(|(slot, _)| slot.segment == segment);
-        Ok((all, damaged))
+        Ok(all)
     });
-    let (bytes, damaged) = read.await?;
-    Ok((bytes, mend::mend(upkeep, damaged).await))
+    read.await
 }
 
 /// Begins a scrub now, and returns its progress. It goes on if the client stops reading that.

@@ -153,14 +153,14 @@ impl Fingerprints {
         self.after = records.last().map(|(key, _)| key.clone()).or(self.after.take());
     }
 
-    /// Puts the parts into as few requests as they fit in.
-    pub fn into_batches(self) -> Vec<(PartSet, Vec<u64>)> {
+    /// Puts the parts into as few requests as they fit in, each with at most `most` fingerprints.
+    pub fn into_batches(self, most: usize) -> Vec<(PartSet, Vec<u64>)> {
         let mut batches: Vec<(PartSet, Vec<u64>)> = Vec::new();
         for (part, mut list) in self.by_part {
             // The owner then also sends the records that are left out, which does no harm.
-            list.truncate(MAX_FINGERPRINTS);
+            list.truncate(most);
             match batches.last_mut() {
-                Some((parts, last)) if last.len() + list.len() <= MAX_FINGERPRINTS => {
+                Some((parts, last)) if last.len() + list.len() <= most => {
                     parts.0 |= 1 << part;
                     last.append(&mut list);
                 }
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn many_fingerprints_are_sent_in_several_requests() {
         let by_part = BTreeMap::from([(0, vec![1; 1000]), (3, vec![2; MAX_FINGERPRINTS + 1]), (5, vec![3])]);
-        let batches = Fingerprints { by_part, after: None }.into_batches();
+        let batches = Fingerprints { by_part, after: None }.into_batches(MAX_FINGERPRINTS);
         let sizes: Vec<_> = batches.iter().map(|(parts, list)| (parts.0, list.len())).collect();
         assert_eq!(sizes, [(1, 1000), (1 << 3, MAX_FINGERPRINTS), (1 << 5, 1)]);
     }

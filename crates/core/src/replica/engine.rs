@@ -34,7 +34,7 @@ pub mod codec;
 pub mod conformance;
 mod error;
 #[cfg(any(test, feature = "testing"))]
-pub mod faulty;
+pub mod hooked;
 pub mod memory;
 pub mod simulated;
 pub mod table;
@@ -331,129 +331,51 @@ pub trait Engine: Send + Sync + 'static {
     }
 }
 
+/// Implements methods by calling those of `self.$inner()`. A method with `=> call` goes through `self.hook`.
+macro_rules! forward {
+    ($inner:ident: $($name:ident($($arg:ident: $type:ty),*) -> $result:ty $(=> $call:expr)?;)*) => {$(
+        fn $name(&self, $($arg: $type),*) -> $result {
+            forward!(@call self, self.$inner().$name($($arg),*) $(, $call)?)
+        }
+    )*};
+    (@call $this:ident, $run:expr) => { $run };
+    (@call $this:ident, $run:expr, $call:expr) => { $this.hook.around($call, || $run) };
+}
+#[cfg(any(test, feature = "testing"))]
+use forward;
+
 /// Lets the program choose the kind of engine when it starts.
-impl Engine for Arc<dyn Engine> {
-    fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
-        (**self).get(slot, key)
-    }
-
-    fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError> {
-        (**self).head(slot, key)
-    }
-
-    fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
-        (**self).merge(entries)
-    }
-
-    fn sync(&self) -> Result<(), StorageError> {
-        (**self).sync()
-    }
-
-    fn batches(&self) -> Batches {
-        (**self).batches()
-    }
-
-    fn scan(
-        &self,
-        slot: Slot,
-        from: Bound<&[u8]>,
-        max_bytes: usize,
-    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        (**self).scan(slot, from, max_bytes)
-    }
-
-    fn outline(
-        &self,
-        slot: Slot,
-        from: Bound<&[u8]>,
-        max_bytes: usize,
-    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        (**self).outline(slot, from, max_bytes)
-    }
-
-    fn outline_backward(
-        &self,
-        slot: Slot,
-        from: Bound<&[u8]>,
-        max_bytes: usize,
-    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        (**self).outline_backward(slot, from, max_bytes)
-    }
-
-    fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {
-        (**self).drop_slot(slot)
-    }
-
-    fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
-        (**self).forget(dead)
-    }
-
-    fn slots(&self) -> Vec<(Slot, SlotStats)> {
-        (**self).slots()
-    }
-
-    fn estimates(&self) -> Vec<(Slot, SlotStats)> {
-        (**self).estimates()
-    }
-
-    fn stats(&self, slot: Slot) -> SlotStats {
-        (**self).stats(slot)
-    }
-
-    fn digests(&self, slot: Slot) -> Result<Parts, StorageError> {
-        (**self).digests(slot)
-    }
-
-    fn newest_at_open(&self) -> Stamp {
-        (**self).newest_at_open()
-    }
-
-    fn needs_sync(&self) -> bool {
-        (**self).needs_sync()
-    }
-
-    fn check(&self) -> Result<(), StorageError> {
-        (**self).check()
-    }
-
-    fn damaged(&self) -> Vec<(Slot, Bytes)> {
-        (**self).damaged()
-    }
-
-    fn may_recover(&self) -> bool {
-        (**self).may_recover()
-    }
-
-    fn scrub(&self, segment: Segment, goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
-        (**self).scrub(segment, goes_on)
-    }
-
-    fn mend_files(&self) -> Result<u64, StorageError> {
-        (**self).mend_files()
-    }
-
-    fn misses_values(&self) -> bool {
-        (**self).misses_values()
-    }
-
-    fn lost(&self) -> Lost {
-        (**self).lost()
-    }
-
-    fn healed(&self, slots: &[Slot]) -> Result<(), StorageError> {
-        (**self).healed(slots)
-    }
-
-    fn delete_damaged_files(&self) -> Result<bool, StorageError> {
-        (**self).delete_damaged_files()
-    }
-
-    fn delete_unneeded_files(&self, free: u64) -> Result<(), StorageError> {
-        (**self).delete_unneeded_files(free)
-    }
-
-    fn reclaim(&self, free: u64) -> Result<(), StorageError> {
-        (**self).reclaim(free)
+#[deny(clippy::missing_trait_methods)]
+impl<E: Engine + ?Sized> Engine for Arc<E> {
+    forward! {
+        as_ref:
+        get(slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError>;
+        head(slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError>;
+        merge(entries: &[Entry]) -> Result<Vec<Merged>, StorageError>;
+        sync() -> Result<(), StorageError>;
+        batches() -> Batches;
+        scan(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
+        outline(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
+        outline_backward(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
+        drop_slot(slot: Slot) -> Result<(), StorageError>;
+        forget(dead: &[Dead]) -> Result<(), StorageError>;
+        slots() -> Vec<(Slot, SlotStats)>;
+        estimates() -> Vec<(Slot, SlotStats)>;
+        stats(slot: Slot) -> SlotStats;
+        digests(slot: Slot) -> Result<Parts, StorageError>;
+        newest_at_open() -> Stamp;
+        needs_sync() -> bool;
+        check() -> Result<(), StorageError>;
+        damaged() -> Vec<(Slot, Bytes)>;
+        may_recover() -> bool;
+        scrub(segment: Segment, goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError>;
+        mend_files() -> Result<u64, StorageError>;
+        misses_values() -> bool;
+        lost() -> Lost;
+        healed(slots: &[Slot]) -> Result<(), StorageError>;
+        delete_damaged_files() -> Result<bool, StorageError>;
+        delete_unneeded_files(free: u64) -> Result<(), StorageError>;
+        reclaim(free: u64) -> Result<(), StorageError>;
     }
 }
 

@@ -141,7 +141,7 @@ mod tests {
     use crate::mutants::plant;
     use crate::record::clock::Clock;
     use crate::replica::change_log::ChangeLog;
-    use crate::replica::engine::faulty::FaultyEngine;
+    use crate::replica::engine::simulated::SimulatedEngine;
     use crate::ring::transition::RingChange;
     use crate::testing::ring_of;
     use crate::watch::hint::{Poll, RING_START, Scope};
@@ -149,9 +149,10 @@ mod tests {
     const ME: NodeId = NodeId(1);
 
     /// A replica that has lost everything, at the collecting layout after that.
-    fn healing() -> Replica<FaultyEngine> {
+    fn healing() -> Replica<SimulatedEngine> {
         let layout = ring_of(3, 3, 4);
-        let engine = FaultyEngine { lost: Lost::all(&layout, ME).unwrap(), ..FaultyEngine::default() };
+        let engine = SimulatedEngine::new();
+        engine.lose(Lost::all(&layout, ME).unwrap());
         Replica::new(ME, engine, Arc::new(layout.collecting()), Clock::resume(0)).unwrap()
     }
 
@@ -164,7 +165,8 @@ mod tests {
     #[test]
     fn a_node_heals_only_at_an_epoch_at_which_no_write_with_its_old_answer_can_succeed() {
         let layout = Arc::new(ring_of(3, 3, 4));
-        let engine = FaultyEngine { lost: Lost::all(&layout, ME).unwrap(), ..FaultyEngine::default() };
+        let engine = SimulatedEngine::new();
+        engine.lose(Lost::all(&layout, ME).unwrap());
         let replica = Replica::new(ME, engine, layout.clone(), Clock::resume(0)).unwrap();
         let heals = || replica.healer(Duration::ZERO).is_some();
         assert_eq!((heals(), replica.needs_layout()), (false, Some((layout.epoch, RingChange::Renew))));

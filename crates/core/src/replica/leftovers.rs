@@ -14,10 +14,10 @@ use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::request::question::{Answer, Ask, Direction, Question, ScanPage, Stretch};
 use crate::ring::layout::{Layout, Phase, Standing};
-use crate::ring::node::{Liveness, NodeId};
+use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Slot, Token};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Arc, PoisonError};
 
@@ -65,11 +65,11 @@ impl Leftovers {
         }
     }
 
-    fn ask(&self, slot: Slot, liveness: &dyn Fn(NodeId) -> Liveness) -> NextStep {
+    fn ask(&self, slot: Slot, down: &BTreeSet<NodeId>) -> NextStep {
         let mut owners: Vec<NodeId> = self.layout.current_owners(slot.segment).collect();
         let turn = self.failures % owners.len();
         owners.rotate_left(turn);
-        owners.sort_by_key(|id| liveness(*id) == Liveness::Down);
+        owners.sort_by_key(|id| down.contains(id));
         let (epoch, ask) = (self.layout.epoch, Ask::Page(self.stretch(slot)));
         NextStep::Ask(owners[0], Question { epoch, key: Bytes::new(), ask })
     }
@@ -98,13 +98,13 @@ impl<E: Engine> Replica<E> {
         is_any.then_some(Leftovers { layout, acquired, useless, left, after, failures: 0, page_bytes })
     }
 
-    /// Compares one page, or drops one slot. `answer` is for the question of the last step. Fails if another layout is
-    /// installed.
+    /// Compares one page, or drops one slot. `answer` is for the question of the last step. Owners that are `down` are
+    /// asked last. Fails if another layout is installed.
     pub fn compare_leftovers(
         &self,
         leftovers: &mut Leftovers,
         answer: Option<Answer>,
-        liveness: &dyn Fn(NodeId) -> Liveness,
+        down: &BTreeSet<NodeId>,
     ) -> Result<NextStep, Refusal> {
         // The next layout may give this node these slots.
         let (_guard, layout) = self.guard();
@@ -121,7 +121,7 @@ impl<E: Engine> Replica<E> {
             return Ok(NextStep::Again);
         }
         if let Some(slot) = leftovers.left.last() {
-            return Ok(leftovers.ask(*slot, liveness));
+            return Ok(leftovers.ask(*slot, down));
         }
         let Some(acquired) = leftovers.acquired else { return Ok(NextStep::Gather) };
         if !planted(Mutant::LeftoversUnsynced) {
@@ -211,7 +211,7 @@ mod tests {
         let mut answer = Some(Answer::Silence);
         loop {
             assert_eq!(joiner.needs_layout(), None);
-            answer = match joiner.compare_leftovers(&mut leftovers, answer, &|_| Liveness::Up).unwrap() {
+            answer = match joiner.compare_leftovers(&mut leftovers, answer, &BTreeSet::new()).unwrap() {
                 NextStep::Again => None,
                 NextStep::Ask(_, question) => owner.handle(&[question]).unwrap().pop().map(Answer::from),
                 NextStep::Resume | NextStep::Gather => break,

@@ -208,6 +208,11 @@ impl<E: Engine> Replica<E> {
         })
     }
 
+    /// Its node.
+    pub fn id(&self) -> NodeId {
+        self.me
+    }
+
     /// The engine.
     pub fn engine(&self) -> &E {
         &self.engine

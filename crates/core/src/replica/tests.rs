@@ -5,7 +5,7 @@
 use super::*;
 use crate::mutants::plant;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, Record, Version};
-use crate::replica::engine::faulty::FaultyEngine;
+use crate::replica::engine::hooked::FaultyEngine;
 use crate::request::question::{Direction, Stretch};
 use crate::testing::ring_of;
 use std::sync::atomic::Ordering;
@@ -54,7 +54,7 @@ fn owners_notice_that_only_one_of_them_has_a_lock() {
 fn a_sync_does_not_cover_merges_in_progress() {
     let replica = alone();
     let barrier = Arc::new(Barrier::new(2));
-    replica.engine.barrier.set(barrier.clone()).unwrap();
+    replica.engine.hook.barrier.set(barrier.clone()).unwrap();
     std::thread::scope(|scope| {
         let merging = scope.spawn(|| absorb(&replica, "k", written(5)));
         barrier.wait();
@@ -77,7 +77,7 @@ fn a_stalled_write_blocks_the_next_layout_but_no_reads() {
     replica.sync().unwrap();
     let (old, next) = (replica.layout(), Arc::new(replica.layout().collecting()));
     let barrier = Arc::new(Barrier::new(2));
-    replica.engine.barrier.set(barrier.clone()).unwrap();
+    replica.engine.hook.barrier.set(barrier.clone()).unwrap();
     let writer = replica.clone();
     let writing = std::thread::spawn(move || absorb(&writer, "k", written(5)));
     barrier.wait();
@@ -118,7 +118,7 @@ fn a_read_starts_again_if_a_layout_is_installed_meanwhile() {
         installer.install(installed.clone());
         installer.engine.drop_slot(slot).unwrap();
     };
-    *replica.engine.during_read.lock().unwrap() = Some(Box::new(during));
+    *replica.engine.hook.during_read.lock().unwrap() = Some(Box::new(during));
     let request = Question { epoch: old.epoch, key: "k".into(), ask: Ask::Read };
     assert_eq!(replica.handle(&[request]).unwrap(), [Handled::Now(Answer::Stale(next.epoch))]);
 }
@@ -242,8 +242,8 @@ fn a_page_without_matching_keys_reads_almost_nothing() {
         };
         let request = Question { epoch: layout.epoch, key: Bytes::new(), ask: Ask::Page(stretch) };
         replica.handle(&[request]).unwrap();
-        replica.engine.scanned.swap(0, Ordering::Relaxed)
+        replica.engine.hook.scanned.swap(0, Ordering::Relaxed)
     };
-    assert!(ask("a") <= 1 && ask("z") == 0);
-    assert!(ask("m") >= 50);
+    // A scan of no bytes returns one record.
+    assert_eq!([ask("a"), ask("z"), ask("m")], [0, 0, 1 << 16]);
 }

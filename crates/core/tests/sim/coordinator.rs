@@ -13,6 +13,7 @@ use crate::scans::Scan;
 use crate::stragglers::Straggler;
 use crate::transactions;
 use bytes::Bytes;
+use futures_channel::oneshot;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,14 +53,15 @@ pub(crate) enum Caller {
     /// A node that has forwarded it under this id.
     Node(Index, u64),
     Scan(Box<Scan>),
-    Collector,
+    /// Upkeep, which goes on when this is dropped.
+    Upkeep(oneshot::Sender<()>),
     /// A client that has sent the [deal](crate::transactions) with this number.
     Deal(u64),
 }
 
 impl Caller {
     pub(crate) fn submits(self, request: Request, deadline: Moment) -> Submitted<Self> {
-        let is_routed = matches!(self, Caller::Node(..) | Caller::Collector);
+        let is_routed = matches!(self, Caller::Node(..) | Caller::Upkeep(_));
         Submitted { request, waiter: self, is_routed, sequence: None, limit: Limit::Deadline(deadline) }
     }
 }
@@ -228,12 +230,18 @@ impl Process {
         }
     }
 
-    /// Unlocks or sweeps a key that the collector has found.
-    pub(crate) fn clean_up(&mut self, key: Bytes, operation: Operation, env: &mut Env) {
+    /// Unlocks or sweeps a key that upkeep has found.
+    pub(crate) fn clean_up(
+        &mut self,
+        key: Bytes,
+        operation: Operation,
+        done: oneshot::Sender<()>,
+        env: &mut Env,
+    ) {
         let Some(key) = env.plan.keys.iter().position(|known| *known == key) else {
             let deadline = env.moment() + Duration::from_micros(UNLOCKED_WITHIN);
             let request = Request::new(key, operation, Consistency::Quorum);
-            return self.requests.submit(Caller::Collector.submits(request, deadline));
+            return self.requests.submit(Caller::Upkeep(done).submits(request, deadline));
         };
         let (consistency, patience) = (Consistency::Quorum, UNLOCKED_WITHIN);
         let (number, wish) = (env.fresh(), Wish::Unlock);
@@ -241,7 +249,7 @@ impl Process {
         let request = command.request(command.operation(None), env);
         let deadline = env.moment() + Duration::from_micros(patience);
         env.results.submitted(number, request.operation.clone(), None);
-        self.requests.follow(command, Caller::Collector.submits(request, deadline), env);
+        self.requests.follow(command, Caller::Upkeep(done).submits(request, deadline), env);
     }
 
     /// The time by which values have expired. It is durable before this node shows that one has.
@@ -269,8 +277,10 @@ impl Process {
 
     /// Handles all queued inputs and their consequences, until none is left.
     pub(crate) fn drain(&mut self, env: &mut Env) {
+        self.keep_up(env);
         while !self.requests.inputs.is_empty() && !self.has_failed() {
             self.step(env);
+            self.keep_up(env);
         }
         self.release_polls(env);
         self.schedule_deadline_check(env);
@@ -407,7 +417,8 @@ impl Process {
             }
             Caller::Scan(scan) => self.continue_scan(scan, result, env),
             Caller::Deal(id) => transactions::hears(id, &request, &result, env),
-            Caller::Collector => {
+            Caller::Upkeep(done) => {
+                drop(done);
                 env.counts.add(Kind::Swept, (request.operation == Operation::Sweep && result.is_ok()).into());
             }
         }

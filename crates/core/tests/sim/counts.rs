@@ -52,6 +52,7 @@ kinds! {
     Rotted = "disks that lost their records",
     ValueLost = "requests that found no good copy of a value",
     Healed = "lost segments copied again",
+    Mended = "damaged values replaced by a good copy",
     Join = "joins requested",
     Leave = "leaves requested",
     Removal = "removals requested",
@@ -75,7 +76,7 @@ kinds! {
     PullDone = "handoffs done",
     Resumed = "joins that kept what an earlier attempt had copied",
     PullAgain = "handoffs begun again after a crash",
-    PullLate = "pages too late for a puller",
+    UpkeepLate = "requests of upkeep that timed out",
     Offered = "records offered by a leaving node",
     Compared = "comparisons of a segment with another owner",
     Differing = "comparisons that found a difference",
@@ -150,7 +151,7 @@ impl Kind {
         [Kind::Committed, Kind::Snapshot, Kind::TransactionUnmet, Kind::Undone, Kind::Undecided, Kind::Swept];
 
     /// The events that need disks that rot.
-    pub(crate) const OF_ROT: [Kind; 3] = [Kind::Rotted, Kind::ValueLost, Kind::Healed];
+    pub(crate) const OF_ROT: [Kind; 4] = [Kind::Rotted, Kind::ValueLost, Kind::Healed, Kind::Mended];
 
     /// The events that need a ring without data.
     pub(crate) const WITHOUT_DATA: [Kind; 3] = [Kind::WithoutOldOwners, Kind::DataAgain, Kind::BeyondRepair];

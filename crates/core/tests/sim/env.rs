@@ -22,7 +22,7 @@ use std::sync::Arc;
 use thrifty_core::coordinator::{LeadId, Need, RoundId};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::SnapshotPage;
-use thrifty_core::replica::collection;
+use thrifty_core::replica::collection::DeadKeys;
 use thrifty_core::replica::digest::{Digest, Parts};
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::request::question::{Answer, Ask};
@@ -59,15 +59,6 @@ pub(crate) fn index_of(id: NodeId) -> Index {
     (id.0 & 0xffff) as Index - 1
 }
 
-/// Why a page was not served.
-#[derive(Clone, Debug)]
-pub(crate) enum PageRefused {
-    /// The source has a newer layout.
-    Stale(Epoch),
-    /// The source does not hold the segment.
-    NotHeld,
-}
-
 /// A message between nodes.
 #[derive(Clone, Debug)]
 pub(crate) enum Packet {
@@ -87,16 +78,18 @@ pub(crate) enum Packet {
     Answer { ask_id: u64, answer: Answer },
     /// Asks for the records of a segment after a key.
     GetPage { ask_id: u64, epoch: Epoch, wanted: Wanted, after: Option<Bytes> },
-    /// The reply to `GetPage`.
-    Page { ask_id: u64, page: Result<SnapshotPage, PageRefused> },
+    /// The reply to `GetPage`; `None` for a refusal.
+    Page { ask_id: u64, page: Option<SnapshotPage> },
     /// Asks which of these segments differ from the receiver's.
     Compare { ask_id: u64, epoch: Epoch, segments: Vec<(Segment, Digest)> },
     /// The segments that differ, with the digests of their parts.
     Compared { ask_id: u64, differing: Vec<(Segment, Parts)> },
-    /// A request of a node that collects dead records.
-    Collect { ask_id: u64, epoch: Epoch, ask: collection::CollectionTask },
-    /// Its reply.
-    Collected { ask_id: u64, answer: collection::CollectionResult },
+    /// Asks which of these dead records the receiver holds.
+    Confirm { ask_id: u64, epoch: Epoch, garbage: (Segment, DeadKeys) },
+    /// Asks it to remove them, or only whether it has installed the collecting layout.
+    Forget { ask_id: u64, epoch: Epoch, garbage: Option<(Segment, DeadKeys)> },
+    /// The reply to both; `None` for a refusal.
+    Collected { ask_id: u64, held: Option<Vec<bool>> },
     /// A watch asks an owner for hints.
     Poll { ask_id: u64, poll: Poll },
     /// Its reply.
@@ -116,7 +109,7 @@ pub(crate) enum Timer {
     Sync,
     /// Segments that other nodes own are dropped.
     Tidy,
-    /// Requests and handoffs check their deadlines.
+    /// Requests and upkeep check their deadlines.
     Deadlines,
     /// The node has got what requests wait for.
     Provide(Need),

@@ -87,7 +87,7 @@ pub(crate) struct Gossip {
 }
 
 /// What one node believes about the others at one moment.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct View {
     up: u32,
     suspect: u32,

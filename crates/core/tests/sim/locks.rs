@@ -95,7 +95,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn pass(&mut self, time: Micros) -> Result<(), String> {
+    pub(crate) fn pass(&mut self, time: Micros) -> Result<(), String> {
         let until = self.env.now + time;
         self.run_until(|cluster| cluster.env.now >= until)
     }

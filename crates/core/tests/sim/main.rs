@@ -19,11 +19,12 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `cluster`, `rest` | all nodes together, and the phases of a run |
-//! | `node`, `coordinator`, `scans`, `handoff`, `repair`, `transfer`, `collection`, `disk` | one node with the core |
+//! | `node`, `coordinator`, `scans`, `upkeep`, `collection`, `disk` | one node with the core |
 //! | `env`, `gossip` | time, network and event queue; which nodes are thought to be alive |
 //! | `faults`, `strikes`, `forcing`, `client`, `programs` | which faults strike, what they do, and the load |
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
 //! | `one_fault` | every key keeps its quorum while one node fails at a time |
+//! | `rot`, `last_copy` | disks that lose segments and values |
 //! | `long_lived` | what users rely on in a ring that lives for days |
 //! | `no_data` | rings that keep no data, and lose members for good |
 //! | `locks` | keys as locks while one clock is wrong |
@@ -47,7 +48,7 @@ mod env;
 mod faults;
 mod forcing;
 mod gossip;
-mod handoff;
+mod last_copy;
 mod linear;
 mod locks;
 mod long_lived;
@@ -56,7 +57,6 @@ mod node;
 mod one_fault;
 mod programs;
 mod renewals;
-mod repair;
 mod rest;
 mod results;
 mod rng;
@@ -69,8 +69,8 @@ mod shrink;
 mod stragglers;
 mod strikes;
 mod transactions;
-mod transfer;
 mod trouble;
+mod upkeep;
 mod watches;
 
 use cluster::Cluster;
@@ -256,8 +256,9 @@ fn schedules_that_failed_once_pass() {
 fn shrunk_schedule_fails_only_with_the_planted_bug() {
     use thrifty_core::mutants::{Mutant, plant};
     plant(Some(Mutant::DualWritesOldSetOnly));
-    let mut seeds = (0..100).map(|seed| run(&Schedule::of(seed), false));
-    let (_, whole) = seeds.find(|(result, _)| result.is_err()).expect("one of 100 seeds fails");
+    let runs = (0..20).map(|seed| run(&Schedule::of(seed), false));
+    let failed = runs.filter(|(result, whole)| result.is_err() && whole.struck.len() >= 4);
+    let (_, whole) = failed.min_by_key(|(_, whole)| whole.env.now).expect("one of 20 seeds fails");
     let fails = |schedule: &Schedule| run(schedule, false).0.is_err();
     let short = Shrinker::shrink(whole.happened(), fails);
     let kept = Schedule::parse(&short.to_string()).expect("a schedule");

@@ -4,17 +4,13 @@
 //! strictly in order, makes state durable before it sends messages that depend on it, and holds replies back until
 //! their writes are synced. A crash loses everything in [`Process`] that is not in [`Disk`].
 
-use crate::collection::Collecting;
 use crate::coordinator::Requests;
 use crate::counts::Kind;
 use crate::disk::{Disk, SharedEngine};
-use crate::env::{Env, Event, Index, MS, Micros, Packet, PageRefused, Timer, index_of};
-use crate::handoff::Handoff;
+use crate::env::{Env, Event, Index, MS, Micros, Packet, Timer, index_of};
 use crate::long_lived;
 use crate::no_data::{self, Host};
-use crate::repair::Repair;
-use crate::rot::Healing;
-use crate::transfer::Transfer;
+use crate::upkeep::Upkeep;
 use crate::watches::Waiting;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -36,7 +32,7 @@ use thrifty_core::ring::transition::NO_PROGRESS;
 /// How long a node waits for a layout that it requested before it asks again.
 const FETCH_TIMEOUT: Micros = 150 * MS;
 
-/// How often requests and handoffs check their deadlines.
+/// How often requests and upkeep check their deadlines.
 const DEADLINE_CHECK: Micros = 15 * MS;
 
 /// Why a process ended by itself.
@@ -66,13 +62,9 @@ pub(crate) struct Process {
     pub(crate) wall: WallClock,
     pub(crate) disk: Disk,
     pub(crate) membership: Membership,
-    pub(crate) replica: Replica<SharedEngine>,
+    pub(crate) replica: Arc<Replica<SharedEngine>>,
     pub(crate) requests: Requests,
-    pub(crate) handoff: Option<Handoff>,
-    /// Requests for segments that may still get one more page, although a newer layout is installed.
-    pub(crate) overtaken: Vec<Transfer>,
-    pub(crate) healing: Option<Healing>,
-    pub(crate) repair: Option<Repair>,
+    pub(crate) upkeep: Upkeep,
     pub(crate) leaving: bool,
     /// If it leaves: what it had when the others took over.
     pub(crate) legacy: Vec<(Bytes, Version)>,
@@ -83,9 +75,8 @@ pub(crate) struct Process {
     pub(crate) slow: (u64, Micros),
     /// How many more writes become durable before the disk fails.
     pub(crate) fails_after: Option<u32>,
-    /// When the next repair round starts.
-    pub(crate) repair_at: Micros,
-    pub(crate) collecting: Collecting,
+    /// When it frees expired values the next time.
+    pub(crate) frees_at: Micros,
     pub(crate) polls: Vec<Waiting>,
     sync_due: bool,
     deadline_check_due: bool,
@@ -112,8 +103,8 @@ impl Process {
         let vote = disk.vote.clone().map(|(epoch, vote)| layout.recalls(epoch + 1, vote)).unwrap_or_default();
         let clock = Clock::resume(disk.mark);
         env.checker.installed(&layout, &env.gossip, &mut env.counts);
-        let replica = Replica::new(member.id, disk.engine.clone(), layout.clone(), clock)
-            .expect("no engine fails here");
+        let replica = Replica::new(member.id, disk.engine.clone(), layout.clone(), clock);
+        let replica = Arc::new(replica.expect("no engine fails here"));
         replica.tidy(&replica.layout()).expect("no engine fails here");
         let mut process = Process {
             index,
@@ -123,20 +114,16 @@ impl Process {
             wall: WallClock::new(env.wall_ms(skew_ms), env.moment(), wall_ms(disk.mark), disk.expired_ms),
             requests: Requests::new(member.id, life, layout.clone()),
             membership: Membership::new(member.id, layout, vote, env.plan.patience),
+            upkeep: Upkeep::new(replica.clone(), env),
             replica,
             disk,
-            handoff: None,
-            overtaken: Vec::new(),
-            healing: None,
-            repair: None,
             leaving: false,
             legacy: Vec::new(),
             ended: None,
             held: Vec::new(),
             slow: (1, 0),
             fails_after: None,
-            repair_at: 0,
-            collecting: Collecting::default(),
+            frees_at: 0,
             polls: Vec::new(),
             sync_due: false,
             deadline_check_due: false,
@@ -209,9 +196,8 @@ impl Process {
         match timer {
             Timer::Tick => {
                 self.tick(env);
-                self.heal(env);
-                self.repair(env);
-                self.collect(env);
+                self.upkeep.check_deadlines(env);
+                self.free_expired(env);
                 self.requests.beat(env);
             }
             Timer::Tidy => self.replica.tidy(&self.replica.layout()).expect("no engine fails here"),
@@ -225,8 +211,7 @@ impl Process {
             Timer::Deadlines => {
                 self.deadline_check_due = false;
                 self.requests.tick(env.now);
-                self.continue_handoff(env);
-                self.heal(env);
+                self.upkeep.check_deadlines(env);
                 self.fetch_wanted(env);
             }
         }
@@ -235,10 +220,7 @@ impl Process {
 
     /// Schedules the next check of deadlines while anything has one.
     pub(crate) fn schedule_deadline_check(&mut self, env: &mut Env) {
-        let busy = !self.requests.is_idle()
-            || self.handoff.is_some()
-            || self.healing.is_some()
-            || self.wanted.is_some();
+        let busy = !self.requests.is_idle() || self.upkeep.is_busy(env.now) || self.wanted.is_some();
         if busy && !self.deadline_check_due {
             self.deadline_check_due = true;
             self.wake_after(DEADLINE_CHECK, Timer::Deadlines, env);
@@ -254,7 +236,7 @@ impl Process {
         self.wall.review(env.wall_ms(self.skew_ms), env.moment(), last_ms, &others);
         let view = env.gossip.view(self.index, env.now);
         let epoch = self.membership.layout().epoch;
-        self.membership.found(self.collecting.found(epoch));
+        self.membership.found(self.upkeep.found(epoch));
         self.membership.needs_layout(self.replica.needs_layout());
         self.membership.full(self.replica.is_full());
         let vitals = Vitals { lost: self.replica.lost_segments().into(), ..Vitals::default() };
@@ -328,38 +310,21 @@ impl Process {
             Packet::Ask { ask_id, epoch, key, ask } => {
                 self.serve(from, ask_id, Question { epoch, key, ask }, env)
             }
-            Packet::Answer { ask_id, answer } => {
-                if self.answer_for_handoff(ask_id, &answer, env) {
-                    self.continue_handoff(env);
-                } else {
+            Packet::Answer { ask_id, .. }
+            | Packet::Page { ask_id, .. }
+            | Packet::Compared { ask_id, .. }
+            | Packet::Collected { ask_id, .. } => {
+                if let Some(Packet::Answer { answer, .. }) = self.upkeep.replied(ask_id, packet) {
                     self.requests.answered(ask_id, answer);
                 }
             }
             Packet::GetPage { ask_id, epoch, wanted, after } => {
                 self.serve_page(from, ask_id, epoch, wanted, after, env)
             }
-            Packet::Page { ask_id, page } => {
-                if self.page_for_handoff(from, ask_id, &page, env) {
-                    self.continue_handoff(env);
-                } else if self.page_for_healing(ask_id, &page, env) {
-                    self.heal(env);
-                } else {
-                    self.page_for_repair(ask_id, page.ok(), env);
-                }
-            }
             Packet::Compare { ask_id, epoch, segments } => {
                 self.serve_compare(from, ask_id, epoch, segments, env)
             }
-            Packet::Compared { ask_id, differing } => {
-                let segments: Vec<Segment> = differing.iter().map(|(segment, _)| *segment).collect();
-                if self.compared_for_handoff(ask_id, &segments) {
-                    self.continue_handoff(env);
-                } else {
-                    self.compared_for_repair(ask_id, differing, env);
-                }
-            }
-            Packet::Collect { ask_id, epoch, ask } => self.serve_collector(from, ask_id, epoch, ask, env),
-            Packet::Collected { ask_id, answer } => self.collected(ask_id, answer, env),
+            Packet::Confirm { .. } | Packet::Forget { .. } => self.serve_collector(from, packet, env),
             Packet::Poll { ask_id, poll } => self.serve_poll(from, ask_id, poll, env),
             Packet::Hints { .. } => unreachable!("the cluster gives them to the watch"),
             Packet::Forward(forward) => self.forwarded(from, forward, env),
@@ -552,9 +517,8 @@ impl Process {
         env: &mut Env,
     ) {
         let page = match self.replica.page_for(epoch, &wanted, after.as_deref(), env.plan.page_bytes) {
-            Ok(page) => Ok(page),
-            Err(Refusal::Stale(epoch)) => Err(PageRefused::Stale(epoch)),
-            Err(Refusal::NotHeld(_) | Refusal::Lost(_)) => Err(PageRefused::NotHeld),
+            Ok(page) => Some(page),
+            Err(Refusal::Stale(_) | Refusal::NotHeld(_) | Refusal::Lost(_)) => None,
             Err(Refusal::Behind(epoch)) => {
                 env.count(Kind::Behind);
                 self.early.push(Early::Page { from, ask_id, epoch, wanted, after });
@@ -626,11 +590,11 @@ impl Process {
 
     /// Kills the process. Chance decides how many of the unsynced operations reached the disk.
     pub(crate) fn crash(self, env: &mut Env) -> Disk {
-        let unsynced = self.disk.engine.0.unsynced() as u64;
+        let unsynced = self.disk.engine.unsynced() as u64;
         let keep = env.rng.below(unsynced + 1);
         env.counts.add(Kind::OperationsLost, unsynced - keep);
         env.counts.add(Kind::AnswersLost, self.held.len() as u64);
-        self.disk.engine.0.crash(keep as usize).expect("no engine fails here");
+        self.disk.engine.crash(keep as usize).expect("no engine fails here");
         self.disk
     }
 }

@@ -3,30 +3,21 @@
 //! The design promises that while the other owners have their data. So one disk rots at a time, and only while each
 //! segment has another owner and will keep one.
 //!
-//! Single values rot, too, on any number of nodes. They stay [lost](Record::lost) until the faults end.
+//! Single values rot, too, on any number of nodes. Those without a good copy stay [lost](Record::lost) until the faults
+//! end.
 
 use crate::cluster::{Cluster, Seat};
 use crate::counts::Kind;
 use crate::disk::{Disk, SharedEngine};
-use crate::env::{Env, Index, MS, PageRefused};
+use crate::env::{Index, MS};
 use crate::faults::{Fault, Plan, Theme};
-use crate::handoff::RETRY_AFTER;
-use crate::node::{Ended, Process};
 use crate::rng::Rng;
-use crate::transfer::Transfer;
 use bytes::Bytes;
 use thrifty_core::record::Record;
-use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::engine::Engine;
-use thrifty_core::replica::healing::{Healer, Lost};
+use thrifty_core::replica::healing::Lost;
 use thrifty_core::ring::layout::Replicas;
 use thrifty_core::ring::token::{Segment, Slot};
-
-/// What a node does to heal.
-pub(crate) struct Healing {
-    healer: Healer,
-    transfers: Vec<Transfer>,
-}
 
 impl Plan {
     /// A ring with the usual faults, whose disks also rot.
@@ -50,6 +41,10 @@ impl Plan {
         }
         plan
     }
+
+    pub(crate) fn rots_values(&self) -> bool {
+        self.weights.iter().any(|(fault, _)| *fault == Fault::RotValues)
+    }
 }
 
 impl Seat {
@@ -59,7 +54,7 @@ impl Seat {
     }
 
     /// Its disk, whether it runs or not.
-    fn any_disk(&self) -> Option<&Disk> {
+    pub(crate) fn any_disk(&self) -> Option<&Disk> {
         self.process.as_ref().map(|process| &process.disk).or(self.disk.as_ref())
     }
 }
@@ -72,7 +67,7 @@ impl Cluster {
         for (engine, slot, record) in self.copies_of(&key) {
             if record.value.is_some() && self.env.rng.chance(share) {
                 self.env.checker.damaged.insert(record.version);
-                engine.0.replace(slot, &key, &record.lost()).expect("no engine fails here");
+                engine.replace(slot, &key, &record.lost()).expect("no engine fails here");
             }
         }
     }
@@ -84,12 +79,12 @@ impl Cluster {
                 self.copies_of(key).into_iter().filter(|(.., record)| record.is_lost())
             {
                 let good = self.env.checker.written(number, lost.version).expect("only those rot").clone();
-                engine.0.replace(slot, key, &good.with_lock(lost.promised)).expect("no engine fails here");
+                engine.replace(slot, key, &good.with_lock(lost.promised)).expect("no engine fails here");
             }
         }
     }
 
-    fn copies_of(&self, key: &Bytes) -> Vec<(SharedEngine, Slot, Record)> {
+    pub(crate) fn copies_of(&self, key: &Bytes) -> Vec<(SharedEngine, Slot, Record)> {
         let mut copies = Vec::new();
         for Disk { engine, .. } in self.seats.iter().filter_map(Seat::any_disk) {
             for (slot, _) in engine.slots() {
@@ -112,7 +107,7 @@ impl Cluster {
             && !self.seats.iter().enumerate().any(|(other, seat)| other != index && seat.is_healing())
             && newest.segments.all().all(has_others);
         let lost = process.disk.layout.as_ref().and_then(|layout| Lost::all(layout, process.id));
-        let Some(lost) = lost.filter(|_| bears) else { return };
+        let Some(mut lost) = lost.filter(|_| bears) else { return };
         let count = newest.segments.get() as u64;
         self.env.count(Kind::Rotted);
         let [one, other] = [(); 2].map(|()| Segment(self.env.rng.below(count) as u16));
@@ -121,52 +116,12 @@ impl Cluster {
         } else {
             Segment(0)..=Segment(u16::MAX)
         };
-        self.env.note(|| format!("{index} loses {segments:?} of {lost:?}"));
+        lost.slots.retain(|slot| segments.contains(&slot.segment));
+        self.env.note(|| format!("{index} loses {lost:?}"));
         self.crash(index);
-        self.seats[index].disk.as_ref().expect("no process has it").engine.lose(lost, segments);
+        self.seats[index].disk.as_ref().expect("no process has it").engine.lose(lost);
         // Messages to its former life may still be on their way.
         let within = self.env.rng.pick(&[10 * MS, self.env.plan.down]);
         self.restart_later(index, within);
-    }
-}
-
-impl Process {
-    /// Begins or continues to heal, after time has passed or a page has arrived.
-    pub(crate) fn heal(&mut self, env: &mut Env) {
-        let layout = self.layout();
-        let healing = self.healing.take().filter(|healing| healing.healer.fits(&layout));
-        let begin = || Some(Healing { healer: self.replica.healer(RETRY_AFTER)?, transfers: Vec::new() });
-        let Some(mut healing) = healing.or_else(begin) else { return };
-        let (lost, puller) = (self.replica.lost(), &mut healing.healer.puller);
-        let healed: Vec<_> = puller.completed().filter(|slot| lost.slots.contains(slot)).collect();
-        if !healed.is_empty() {
-            if self.disk_fails() {
-                return;
-            }
-            env.note(|| format!("{} has healed {healed:?}", self.index));
-            env.counts.add(Kind::Healed, healed.len() as u64);
-            self.replica.healed(&healed).expect("no engine fails here");
-            if !env.healed && env.rng.chance(100) {
-                return self.ended = Some(Ended::DiskFailed);
-            }
-        }
-        if !puller.is_complete() {
-            self.start_transfers(puller, &mut healing.transfers, env);
-            self.healing = Some(healing);
-        }
-    }
-
-    /// Handles a page or its refusal. Returns false if this node didn't ask for it to heal.
-    pub(crate) fn page_for_healing(
-        &mut self,
-        ask_id: u64,
-        page: &Result<SnapshotPage, PageRefused>,
-        env: &mut Env,
-    ) -> bool {
-        let Some(mut healing) = self.healing.take() else { return false };
-        let found =
-            self.page_for_puller((&mut healing.healer.puller, &mut healing.transfers), ask_id, page, env);
-        self.healing = Some(healing);
-        found.is_some()
     }
 }

@@ -25,10 +25,11 @@ use crate::record::clock::Stamp;
 use crate::replica::engine::memory::SlotRecords;
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, check};
 use crate::replica::engine::{StorageError, codec};
+use crate::replica::healing::Lost;
 use crate::request::question::Direction;
-use crate::ring::token::{Slot, Token};
+use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -56,6 +57,10 @@ struct Replaced {
 struct State {
     slots: BTreeMap<Slot, Table>,
     unsynced: Vec<Undo>,
+    lost: Lost,
+    has_damaged_files: bool,
+    /// The keys whose values have rotted, and that no read or scrub has met since.
+    unnoticed: BTreeSet<(Slot, Bytes)>,
 }
 
 impl State {
@@ -108,19 +113,28 @@ impl SimulatedEngine {
         Ok(())
     }
 
-    /// Simulates damage to the disk: all records of these slots are lost, even durable ones. The others are durable
+    /// Simulates damage to the disk: all records of these segments are lost, even durable ones. The others are durable
     /// then.
-    pub fn lose(&self, is_lost: impl Fn(Slot) -> bool) {
+    pub fn lose(&self, mut lost: Lost) {
         let mut state = self.state();
-        state.slots.retain(|slot, _| !is_lost(*slot));
+        state.slots.retain(|slot, _| lost.slots.iter().all(|lost| lost.segment != slot.segment));
         state.unsynced.clear();
+        lost.slots.append(&mut state.lost.slots);
+        (state.lost, state.has_damaged_files) = (lost, true);
+    }
+
+    /// Whether the files of such a loss are still there.
+    pub fn has_damaged_files(&self) -> bool {
+        self.state().has_damaged_files
     }
 
     /// Replaces a record as it is, for a value that rots.
     pub fn replace(&self, slot: Slot, key: &[u8], record: &Record) -> Result<(), StorageError> {
         let mut encoded = Vec::new();
         codec::encode(record, &mut encoded);
-        self.state().slots.entry(slot).or_default().put(Token::of(key), key, Some(&encoded))
+        let mut state = self.state();
+        state.unnoticed.insert((slot, Bytes::copy_from_slice(key)));
+        state.slots.entry(slot).or_default().put(Token::of(key), key, Some(&encoded))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -131,7 +145,8 @@ impl SimulatedEngine {
 
 impl Engine for SimulatedEngine {
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
-        let state = self.state();
+        let mut state = self.state();
+        state.unnoticed.retain(|(at, rotten)| (*at, &rotten[..]) != (slot, key));
         let Some(table) = state.slots.get(&slot) else { return Ok(None) };
         table.parts(key)?.map(codec::Parts::to_record).transpose()
     }
@@ -226,6 +241,35 @@ impl Engine for SimulatedEngine {
     fn needs_sync(&self) -> bool {
         true
     }
+
+    fn damaged(&self) -> Vec<(Slot, Bytes)> {
+        let (state, mut damaged) = (self.state(), Vec::new());
+        for (slot, table) in &state.slots {
+            let records =
+                table.scan(Direction::Forward, Bound::Unbounded, usize::MAX, true).into_iter().flatten();
+            damaged.extend(records.filter(|(_, record)| record.is_lost()).map(|(key, _)| (*slot, key)));
+        }
+        damaged.retain(|key| !state.unnoticed.contains(key));
+        damaged
+    }
+
+    fn scrub(&self, segment: Segment, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
+        self.state().unnoticed.retain(|(slot, _)| slot.segment != segment);
+        Ok(())
+    }
+
+    fn lost(&self) -> Lost {
+        self.state().lost.clone()
+    }
+
+    fn healed(&self, slots: &[Slot]) -> Result<(), StorageError> {
+        self.state().lost.slots.retain(|slot| !slots.contains(slot));
+        Ok(())
+    }
+
+    fn delete_damaged_files(&self) -> Result<bool, StorageError> {
+        Ok(std::mem::take(&mut self.state().has_damaged_files))
+    }
 }
 
 #[cfg(test)]
@@ -251,7 +295,7 @@ mod tests {
         assert_eq!((engine.unsynced(), engine.stats(slot(1)).records), (0, 2));
         engine.crash(0).unwrap();
         assert_eq!(engine.stats(slot(1)).records, 2);
-        engine.lose(|_| true);
+        engine.lose(Lost { epoch: 1, slots: [slot(1)].into() });
         assert_eq!(engine.slots(), []);
     }
 

@@ -3,7 +3,7 @@
 //! Owners fail for different reasons at the same time, and only one of these may tell the operator what to do. So each
 //! reason gets its line, once.
 
-use crate::core::ring::node::{Moment, NodeId};
+use crate::ring::node::{Moment, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -1,0 +1,59 @@
+//! Logs and counts what upkeep reports.
+
+use super::Upkeep;
+use crate::core::replica::repair::RepairProgress;
+use crate::core::upkeep::Event;
+use crate::text::counted;
+use std::sync::atomic::Ordering;
+
+/// The most keys in the line about values that can't be mended.
+const MOST_NAMED: usize = 10;
+
+pub(super) fn report(upkeep: &Upkeep, event: Event<'_>) {
+    match event {
+        Event::Failed(step, error) => tracing::debug!(%error, "{step} has failed"),
+        Event::Hindered(source, why) => {
+            news!("taking over segments from node {source:.8} has to wait: {why}")
+        }
+        Event::ComparesLeftovers => {
+            news!("comparing the keys that this node has from an earlier attempt to join")
+        }
+        Event::Received { keys, sources: sources @ 1.. } => {
+            news!("received {} from {}", counted(keys, "key"), counted(sources, "node"));
+        }
+        Event::CheckFailed => tracing::warn!(
+            target: "thrifty::news",
+            "a leave has to wait, because this node could not mend its damaged data: see `storectl doctor`"
+        ),
+        Event::DamagedFilesDeleted => {
+            news!("deleted the damaged files to free space: the other owners have all their keys");
+        }
+        Event::Mended(values) => _ = upkeep.values_mended.fetch_add(values, Ordering::Relaxed),
+        Event::MendedAfterReads(values) => {
+            news!("replaced {} with a good copy", counted(values, "damaged value"));
+            // Damage seldom comes alone.
+            upkeep.scrubber.begin_soon();
+        }
+        Event::Unmended(left) => {
+            let named = left.iter().take(MOST_NAMED).map(|(_, key)| format!("\"{}\"", key.escape_ascii()));
+            tracing::error!(
+                target: "thrifty::news",
+                "no other owner has sent a good copy of some damaged values, {} in all, such as those of {}: if all \
+                 owners are up, put these keys again, or delete them with `storectl del`",
+                left.len(),
+                named.collect::<Vec<_>>().join(", ")
+            );
+        }
+        Event::Repairs(progress, keys) => {
+            upkeep.keys_repaired.fetch_add(keys, Ordering::Relaxed);
+            *upkeep.repaired.lock() = progress;
+        }
+        Event::Repaired(RepairProgress { keys: keys @ 1.., bytes, .. }) => {
+            news!("caught up on {}: {} KiB compared and pulled", counted(keys, "key"), bytes >> 10);
+        }
+        Event::Found(epoch, found) => _ = upkeep.found.send_replace((epoch, found)),
+        Event::Forgot(keys @ 1..) => news!("forgot {}", counted(keys, "deleted or expired key")),
+        Event::KeepsLeftovers | Event::Healed(_) => {}
+        Event::Received { .. } | Event::Repaired(_) | Event::Forgot(_) => {}
+    }
+}
