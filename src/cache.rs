@@ -37,9 +37,10 @@ use crate::client::{Client, Found, OperationResult, TransactError, Transaction, 
 use crate::core::request::quorum::Consistency;
 use bytes::Bytes;
 use moka::sync::Cache as Kept;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -282,7 +283,7 @@ impl Cache {
     }
 
     fn loads(&self) -> MutexGuard<'_, HashMap<Bytes, Load>> {
-        self.loads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.loads.lock()
     }
 
     fn is_fresh(&self, began: Instant) -> bool {

@@ -15,8 +15,9 @@ use crate::wire::store::{
 };
 use crate::wire::tls::Tls;
 use crate::wire::{channel, status};
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::codegen::http::HeaderValue;
@@ -94,7 +95,7 @@ impl Connection {
     }
 
     fn pipelines(&self) -> MutexGuard<'_, Pipelines> {
-        self.pipelines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pipelines.lock()
     }
 
     /// The token that this program sends, if it has one.
@@ -114,7 +115,7 @@ impl Connection {
             Pipe::open(|frames| async move {
                 let opened = client.pipeline(frames).await;
                 let why = opened.as_ref().err().filter(|status| is_denied(status)).cloned();
-                *denied.lock().unwrap_or_else(PoisonError::into_inner) = why;
+                *denied.lock() = why;
                 opened
             })
         })
@@ -153,7 +154,7 @@ impl Connection {
 
     async fn pipelined_once(&self, request: Request, timeout: Duration) -> Result<Response, Status> {
         let (began, mut asked) = (Instant::now(), self.ask(request.clone(), timeout));
-        let denied = || self.denied.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let denied = || self.denied.lock().clone();
         let answer = async {
             loop {
                 match (&mut asked).await {

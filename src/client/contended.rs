@@ -5,8 +5,8 @@
 //! of their arrival. This only saves work: the ring still checks every commit.
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 /// For each key that has a queue, a channel that closes when its last function leaves.
@@ -42,7 +42,7 @@ impl Contended {
     }
 
     fn queues(&self) -> MutexGuard<'_, HashMap<Bytes, watch::Receiver<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

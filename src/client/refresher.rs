@@ -1,7 +1,8 @@
 //! The background task that keeps a client's layout current.
 
 use super::routes::Ring;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -35,7 +36,7 @@ impl Refresher {
     }
 
     fn begin(&self, ring: &Arc<Ring>, epoch: u64, have_epoch: u64, apart: Duration) -> watch::Receiver<()> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         let does = |last: &&Refresh| !last.task.is_finished() || last.began.elapsed() < apart;
         if let Some(last) = last.as_ref().filter(does) {
             return last.ended.clone();
@@ -53,7 +54,7 @@ impl Refresher {
 
 impl Drop for Refresher {
     fn drop(&mut self) {
-        let under_way = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let under_way = self.0.get_mut();
         if let Some(refresh) = under_way {
             refresh.task.abort();
         }

@@ -14,9 +14,10 @@ use crate::wire::location::GetLayoutRequest;
 use crate::wire::tls::Tls;
 use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, PIPELINED_BYTES, channel, convert, status};
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -229,7 +230,7 @@ impl Ring {
     }
 
     pub(super) fn node(&self, address: &Address) -> Arc<Node> {
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.nodes.lock();
         let ring = self.routes.load().layout.ring;
         if let Some(node) = nodes.get(address).filter(|node| node.ring == ring) {
             return node.clone();
@@ -241,7 +242,7 @@ impl Ring {
 
     /// A connection that has room for another watch. The watch counts until the result is dropped.
     pub(super) fn watch_channel(&self, node: &Node) -> Arc<Channel> {
-        let mut all = node.for_watches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = node.for_watches.lock();
         all.iter().find(|channel| Arc::strong_count(channel) <= WATCHES as usize).cloned().unwrap_or_else(
             || {
                 let new =

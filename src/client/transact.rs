@@ -15,8 +15,9 @@ use crate::core::record::{Record, Version};
 use crate::core::request::change::{Change, Edit, Unmet};
 use crate::core::request::quorum::Consistency;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::Instant;
 
@@ -217,7 +218,7 @@ impl TransactionHandle<'_> {
     }
 
     fn run(&self) -> MutexGuard<'_, Run> {
-        self.run.lock().unwrap_or_else(PoisonError::into_inner)
+        self.run.lock()
     }
 }
 

@@ -33,8 +33,8 @@ pub(super) use second_ring::Stranger;
 use second_ring::Surveys;
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
@@ -318,7 +318,7 @@ impl Agent {
             location,
         };
         agent.apply(layout.clone()).await?;
-        *agent.location.shared.stage.lock().unwrap_or_else(PoisonError::into_inner) = Stage::Member;
+        *agent.location.shared.stage.lock() = Stage::Member;
         // Scripts wait for this line, so the node must serve by now.
         if is_new_ring {
             let replicas = resume::as_option(layout.replicas);
@@ -382,8 +382,7 @@ impl Agent {
     async fn seek_again(mut self) -> Result<NodeState, LocationError> {
         news!("the ring gave up the change that would have added this node: asking to join again");
         self.abort_gathering();
-        *self.location.shared.stage.lock().unwrap_or_else(PoisonError::into_inner) =
-            Stage::Seeking(Vec::new());
+        *self.location.shared.stage.lock() = Stage::Seeking(Vec::new());
         let (mut state, last) = (self.state, self.membership.layout().clone());
         state.left = Some(last.clone());
         let begin_again = move || {

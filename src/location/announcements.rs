@@ -4,8 +4,9 @@ use super::{Announcement, Location, NodeId};
 use crate::core::ring::announcement::{Announcements, Inquiry};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::MutexGuard;
 use std::convert::Infallible;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -27,7 +28,7 @@ impl Location {
     }
 
     fn announcements(&self) -> MutexGuard<'_, Announcements> {
-        self.shared.announcements.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.announcements.lock()
     }
 }
 

@@ -2,9 +2,9 @@
 
 use super::{Layout, Location, NodeId};
 use crate::core::ring::census::{Census, Vitals};
+use parking_lot::MutexGuard;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError};
 
 impl Location {
     /// The state of this node's copies.
@@ -48,6 +48,6 @@ impl Location {
     }
 
     fn heard_vitals(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vitals>> {
-        self.shared.vitals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.vitals.lock()
     }
 }

@@ -15,8 +15,8 @@ use crate::wire::location::ProbeResponse;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -55,7 +55,7 @@ impl Clocks {
     }
 
     fn wall(&self) -> MutexGuard<'_, WallClock> {
-        self.wall.lock().unwrap_or_else(PoisonError::into_inner)
+        self.wall.lock()
     }
 
     /// The node's time, in milliseconds since 1970.
@@ -223,7 +223,7 @@ impl Location {
     /// Saves the ring's time, if the saved one is earlier than `at_ms`. Blocks.
     pub(crate) fn save_expired(&self, at_ms: u64, vault: &dyn Vault) -> Result<(), StorageError> {
         let clocks = self.clocks();
-        let _one_by_one = clocks.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_by_one = clocks.saving.lock();
         // Another thread may have saved it while this one waited for the lock.
         if clocks.must_save(at_ms) {
             let now_ms = self.ring_time().now_ms;

@@ -24,7 +24,6 @@ use crate::wire::status;
 use crate::wire::tls::{self, Tls};
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -201,7 +200,7 @@ pub(super) async fn seek(
     }
     let mut surroundings = Surroundings::new(config, lan)?;
     let mut said = Instant::now();
-    *shared.asked.lock().unwrap_or_else(PoisonError::into_inner) = config.peers.clone();
+    *shared.asked.lock() = config.peers.clone();
     let elects = known.is_none() && replaces.is_none();
     shared.elects.store(elects, Ordering::Release);
     let of_replaced = replaces.map(|member| {
@@ -220,7 +219,7 @@ pub(super) async fn seek(
         let (mut answers, missing) = ask_peers(shared, &request).await?;
         let (mut others, unheard) = surroundings.nearby()?;
         // The lower seekers for which this node waits may have made a ring by now.
-        others.extend(probed_by(&mut shared.stage.lock().unwrap_or_else(PoisonError::into_inner)));
+        others.extend(probed_by(&mut shared.stage.lock()));
         others.extend(known.iter().flat_map(|ring| &ring.members).cloned());
         let (more, silent) = ask(&others, config.tls.as_ref(), &request).await;
         answers.extend(more);
@@ -230,7 +229,7 @@ pub(super) async fn seek(
         // The decision and the new stage share one lock, because a lower seeker may probe this node at any time. It is
         // either counted in this decision, or gets the new stage as its answer.
         let found = {
-            let mut stage = shared.stage.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut stage = shared.stage.lock();
             let probed_by = probed_by(&mut stage);
             let seeker = Seeker {
                 me: &shared.address,
@@ -375,7 +374,7 @@ async fn ask_peers(
         }
         if std::mem::take(&mut named) {
             check_peers(config, &answers)?;
-            *shared.asked.lock().unwrap_or_else(PoisonError::into_inner) = names;
+            *shared.asked.lock() = names;
         }
         for further in further {
             if known.contains(&further) {

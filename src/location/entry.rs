@@ -15,7 +15,7 @@ use crate::core::ring::token::SegmentCount;
 use crate::wire::convert;
 use crate::wire::location::{JoinRequest, Settings};
 use std::collections::VecDeque;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -51,7 +51,7 @@ pub(super) async fn enter_ring(
         }
         // All members are gone. They may come back, and their ring may have data, so this node makes no other ring.
         known = Some(ring);
-        *location.shared.stage.lock().unwrap_or_else(PoisonError::into_inner) = Stage::Seeking(Vec::new());
+        *location.shared.stage.lock() = Stage::Seeking(Vec::new());
     }
 }
 

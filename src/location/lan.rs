@@ -31,10 +31,11 @@ use crate::wire::tls::Tls;
 use mdns_sd::{
     DaemonEvent, IfKind, Metrics, Receiver, ServiceDaemon, ServiceEvent, ServiceInfo, TryRecvError,
 };
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -249,7 +250,7 @@ impl Lan {
     pub(super) async fn keep_small(&self) -> Infallible {
         loop {
             tokio::time::sleep(LOOK_AGAIN).await;
-            let mut announcer = self.announcer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut announcer = self.announcer.lock();
             if announcer.is_spent() {
                 match self.another() {
                     Ok(another) => *announcer = another,
@@ -290,7 +291,7 @@ impl Lan {
 
 impl Drop for Lan {
     fn drop(&mut self) {
-        let announcer = self.announcer.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let announcer = self.announcer.get_mut();
         if let Ok(ended) = announcer.daemon.shutdown() {
             let _too_late_or_gone = ended.recv_timeout(GOODBYE);
         }

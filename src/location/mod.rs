@@ -68,13 +68,14 @@ use crate::wire::tls::Tls;
 use arc_swap::{ArcSwap, ArcSwapOption};
 pub(crate) use clocks::Clocks;
 use gossip::Members;
+use parking_lot::{Mutex, MutexGuard};
 use peers::Peers;
 use refusals::Refusals;
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -423,7 +424,7 @@ struct Shared {
 
 impl Shared {
     fn written(&self) -> MutexGuard<'_, HashMap<NodeId, u64>> {
-        self.written.lock().unwrap_or_else(PoisonError::into_inner)
+        self.written.lock()
     }
 }
 
@@ -495,8 +496,7 @@ impl Location {
     /// If this node has asked to join a ring, waits until it is a member, but not longer than `patience`. The others
     /// have the new layout first, and may already ask this node.
     pub async fn taken_in(&self, patience: Duration) {
-        let joins =
-            matches!(*self.shared.stage.lock().unwrap_or_else(PoisonError::into_inner), Stage::Waiting);
+        let joins = matches!(*self.shared.stage.lock(), Stage::Waiting);
         if joins {
             let mut layouts = self.watch();
             let _in_time = tokio::time::timeout(patience, layouts.wait_for(Option::is_some)).await;
@@ -592,7 +592,7 @@ impl Location {
     /// The node to ask now for a layout that `from` mentioned. The first try asks `from`; retries alternate between the
     /// other members and `from`. `None` if another request has just asked.
     fn member_to_ask(&self, from: NodeId, epoch: Epoch, now: Instant) -> Option<NodeId> {
-        let mut fetches = self.shared.fetches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fetches = self.shared.fetches.lock();
         fetches.retain(|_, fetch| now < fetch.asked + 2 * FETCH_AGAIN);
         let Some(fetch) = fetches.get_mut(&from).filter(|fetch| fetch.epoch >= epoch) else {
             fetches.insert(from, Fetch { epoch, asked: now, tries: 0 });
@@ -647,6 +647,6 @@ mod tests {
         assert_eq!(ask(at, 2, 10), Some(2));
         let at = at + 2 * FETCH_AGAIN;
         assert_eq!(ask(at, 2, 10), Some(2), "an old fetch does not count");
-        assert_eq!(location.shared.fetches.lock().unwrap().len(), 1, "old fetches are dropped");
+        assert_eq!(location.shared.fetches.lock().len(), 1, "old fetches are dropped");
     }
 }

@@ -20,8 +20,8 @@ use crate::wire::location::{
 use crate::wire::status;
 use crate::wire::tls::Tls;
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tonic::{Request, Status};
 
@@ -93,7 +93,7 @@ impl Peers {
 
     /// The connection to an address.
     pub fn channel(&self, address: &Address) -> Channel {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return channel.clone();
         }

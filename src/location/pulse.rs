@@ -8,7 +8,6 @@ use crate::core::ring::node::Liveness;
 use crate::core::ring::readiness::{NotReady, readiness};
 use crate::storage::StorageError;
 use std::convert::Infallible;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -37,7 +36,7 @@ impl Location {
     /// What this node is doing.
     pub fn doing(&self) -> Doing {
         let Shared { me, stage, .. } = &*self.shared;
-        if let Stage::Seeking(_) = &*stage.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Stage::Seeking(_) = &*stage.lock() {
             return Doing::Seeking;
         }
         let member = self.layout().and_then(|layout| layout.member(*me).map(|member| member.standing));

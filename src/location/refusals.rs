@@ -1,7 +1,7 @@
 //! Logs who was refused, without letting anybody fill the log.
 
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// There is at most one line in this time for each sender and each thing that it tried.
@@ -25,7 +25,7 @@ impl Refusals {
     /// Logs that `who` was refused `what`. `origin` is only shown. It doesn't count as a part of the sender, because
     /// each connection has another one.
     pub(crate) fn say(&self, who: &str, origin: &str, what: &str, why: &str) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.len() >= REMEMBERED {
             all.retain(|_, refused| refused.said.elapsed() < SAY_EVERY);
         }

@@ -9,8 +9,9 @@
 
 use crate::wire::budget::Held;
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use parking_lot::Mutex;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -47,12 +48,12 @@ impl Delivery {
 
     /// Whether the client has read nothing for too long, although there was something to read.
     pub(super) fn is_stalled(&self) -> bool {
-        let sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        let sent = self.sent.lock();
         sent.parts > 0 && sent.progress.elapsed() >= DELIVERY
     }
 
     fn count(&self, count: impl FnOnce(usize) -> usize) {
-        let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sent = self.sent.lock();
         let parts = count(sent.parts);
         if sent.parts == 0 || parts < sent.parts {
             sent.progress = Instant::now();

@@ -19,8 +19,9 @@ use crate::wire::budget::{Budget, Held};
 use crate::wire::trace::{TRACEPARENT, Trace};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use parking_lot::{Mutex, MutexGuard};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tonic::body::Body;
@@ -119,7 +120,7 @@ impl Budgets {
     }
 
     fn answers(&self) -> MutexGuard<'_, Vec<Weak<Delivery>>> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.answers.lock()
     }
 
     /// The memory for a client of Redis, and what it has before it says who it is.

@@ -11,12 +11,13 @@ use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::budget::Held;
 use crate::wire::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
 use crate::wire::store::{Answer, LinkResponse};
+use parking_lot::Mutex;
 use prost::Message;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -110,7 +111,7 @@ impl<F: Frame> Answering<F> {
 
     /// Ends the stream with this error after the last answer.
     pub fn fail(&self, status: Status) {
-        *self.unread.failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+        *self.unread.failed.lock() = Some(status);
     }
 
     /// Waits until more questions may be taken. Returns `false` if the pipe is closed. Only one task may call it.
@@ -171,7 +172,7 @@ impl<F: Frame> Stream for Answers<F> {
             }
             if this.small.is_empty() && this.large.is_empty() {
                 // The queue is empty, so this is either "pending" or the end.
-                let failed = || this.unread.failed.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let failed = || this.unread.failed.lock().take();
                 return came.map(|_none| failed().map(Err));
             }
         }

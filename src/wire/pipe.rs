@@ -21,11 +21,12 @@
 //! [deadlines](crate::core::request::deadline) in that clock.
 
 use crate::core::request::deadline::PeerClock;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -245,7 +246,7 @@ impl<P: Protocol> std::fmt::Debug for Pipe<P> {
 
 impl<P: Protocol> Shared<P> {
     fn lock(&self) -> MutexGuard<'_, Option<State<P>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Changes the state, and wakes the request stream.

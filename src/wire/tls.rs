@@ -18,12 +18,13 @@ use super::bearer::BearerToken;
 use arc_swap::ArcSwap;
 pub use files::{AUTHORITY, BadTls, CERTIFICATE, KEY, TOKEN};
 use files::{Files, Own, bad, read};
+use parking_lot::{Mutex, MutexGuard};
 pub use reasons::why_failed;
 use reasons::{FAILED, cause, explained, over_http1, over_http2};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio_rustls::rustls::client::Resumption;
@@ -127,7 +128,7 @@ type NodeTime = Box<dyn Fn() -> Option<Duration> + Send>;
 
 impl Clock {
     fn now(&self) -> Duration {
-        let node = self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().and_then(|time| time());
+        let node = self.0.lock().as_ref().and_then(|time| time());
         node.unwrap_or_else(|| SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
     }
 }
@@ -336,7 +337,7 @@ impl Tls {
 
     /// Checks certificates by the time of a node from now on. The node may ignore a wrong wall clock.
     pub fn follow(&self, time: impl Fn() -> Option<Duration> + Send + 'static) {
-        *self.0.clock.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(time));
+        *self.0.clock.0.lock() = Some(Box::new(time));
     }
 
     /// What this program is; `None` if it has a token and no certificate.
@@ -365,7 +366,7 @@ impl Tls {
     }
 
     fn last(&self) -> MutexGuard<'_, LastTimes> {
-        self.0.last.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.last.lock()
     }
 
     /// Whether it is time to read the files again. The caller then has to do it.

@@ -4,8 +4,8 @@
 //! the request logs what it does, together with the id in this header. Nodes pass the id on in their own messages.
 
 use crate::core::coordinator::TraceId;
+use parking_lot::Mutex;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tonic::codegen::http::HeaderMap;
 
@@ -82,7 +82,7 @@ impl Trace {
     /// Logs what this node does for a request.
     pub fn say(self, what: impl fmt::Display) {
         static LINES: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
-        let mut lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = LINES.lock();
         let (since, count) = lines.get_or_insert_with(|| (Instant::now(), 0));
         if since.elapsed() >= Duration::from_secs(1) {
             (*since, *count) = (Instant::now(), 0);

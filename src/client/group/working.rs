@@ -13,10 +13,11 @@ use crate::wire::group::{self as pb, Join, WorkRequest, WorkResponse};
 use crate::wire::{convert, status};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
+use parking_lot::RwLock;
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -56,12 +57,12 @@ impl Shared {
     }
 
     pub(super) fn shards(&self) -> Vec<Shard> {
-        let all = self.shards.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.shards.read();
         all.values().filter(|shard| shard.is_kept()).cloned().collect()
     }
 
     fn shard(&self, number: Segment) -> Option<Shard> {
-        self.shards.read().unwrap_or_else(PoisonError::into_inner).get(&number.0.into()).cloned()
+        self.shards.read().get(&number.0.into()).cloned()
     }
 }
 
@@ -171,11 +172,7 @@ impl Working {
             Order::Abandon(number) => _ = self.shared.shard(number).map(|shard| shard.reach(Stage::Gone)),
             Order::Start(number, token) => {
                 let shard = Shard::new(self.shared.clone(), number.0.into(), token, self.claims.clone());
-                self.shared
-                    .shards
-                    .write()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .insert(shard.number(), shard.clone());
+                self.shared.shards.write().insert(shard.number(), shard.clone());
                 self.running.spawn(shard.work(self.run.clone()));
             }
         }
@@ -252,7 +249,7 @@ impl Working {
             self.running.spawn(shard.work(None));
         } else {
             shard.reach(Stage::Gone);
-            self.shared.shards.write().unwrap_or_else(PoisonError::into_inner).remove(&shard.number());
+            self.shared.shards.write().remove(&shard.number());
             self.worker.finished(number);
         }
     }

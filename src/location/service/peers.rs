@@ -14,8 +14,8 @@ use crate::wire::convert::{self, Malformed, id_bytes};
 use crate::wire::location as pb;
 use crate::wire::location::location_peer_service_server::LocationPeerService;
 use crate::wire::status;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -32,7 +32,7 @@ impl LocationPeerService for Service {
         let same = request.ring_name == shared.config.ring_name
             && request.kind == convert::kind_to(shared.config.kind);
         let (stage, seekers) = {
-            let mut stage = shared.stage.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut stage = shared.stage.lock();
             if let (Stage::Seeking(by), Ok(seeker), true) =
                 (&mut *stage, request.seeker_address.parse::<Address>(), same)
             {
@@ -46,7 +46,7 @@ impl LocationPeerService for Service {
             }
             match (&*stage, &layout) {
                 (Stage::Seeking(by), _) => {
-                    let asked = shared.asked.lock().unwrap_or_else(PoisonError::into_inner);
+                    let asked = shared.asked.lock();
                     let seekers = asked.iter().chain(by.iter().map(|(address, _)| address));
                     (pb::Stage::Seeking, seekers.map(Address::to_string).collect())
                 }

@@ -10,11 +10,11 @@
 
 use super::journal::is_damage;
 use crate::storage::{StorageError, medium};
+use parking_lot::Mutex;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Seek, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// The file's name.
 pub(super) const NAME: &str = "synced";
@@ -59,7 +59,7 @@ impl Synced {
     /// Replaces the file if it is damaged on the disk. Returns whether it was.
     pub(super) fn mend(&self, folder: &Path) -> std::io::Result<bool> {
         let path = folder.join(NAME);
-        let (last, file) = &mut *self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let (last, file) = &mut *self.last.lock();
         let is_damaged =
             medium::read(&path).map_or_else(|error| is_damage(&error), |it| parse(&it).is_none());
         if is_damaged {
@@ -75,7 +75,7 @@ impl Synced {
 
     /// Saves that all batches up to this one are durable.
     pub(super) fn note(&self, number: u64) -> std::io::Result<()> {
-        let mut noted = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.last.lock();
         let (last, file) = &mut *noted;
         if number > *last {
             file.rewind()?;

@@ -4,8 +4,9 @@ use super::cleaner::clean;
 use super::data::Data;
 use super::space::shrink;
 use crate::storage::StorageError;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{JoinHandle, available_parallelism};
 use std::time::Duration;
 
@@ -51,8 +52,8 @@ impl Workers {
         Workers { data: data.clone(), threads: Mutex::default() }
     }
 
-    fn threads(&self) -> std::sync::MutexGuard<'_, Vec<JoinHandle<Result<(), StorageError>>>> {
-        self.threads.lock().unwrap_or_else(PoisonError::into_inner)
+    fn threads(&self) -> parking_lot::MutexGuard<'_, Vec<JoinHandle<Result<(), StorageError>>>> {
+        self.threads.lock()
     }
 
     /// Returns the error that has ended a thread, if any.

@@ -18,8 +18,9 @@ use crate::store::commit::disk_watchdog::DiskWatchdog;
 use crate::store::commit::free_space::SpaceGuard;
 use crate::store::commit::slow_reads::SlowReads;
 use crate::wire::budget::{Budget, Held};
+use parking_lot::Mutex;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 
@@ -100,7 +101,7 @@ impl Marker {
         if due(&self.replica.clock()).is_none() {
             return Ok(());
         }
-        let _one_by_one = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_by_one = self.saving.lock();
         // Another thread may have saved a high enough mark while this one waited for the lock.
         let mark = due(&self.replica.clock());
         if let Some(mark) = mark {
@@ -415,7 +416,7 @@ mod tests {
         }
 
         fn save(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
-            let first = self.first.lock().unwrap().take();
+            let first = self.first.lock().take();
             match first {
                 Some((begun, overtaken)) => {
                     begun.send(()).unwrap();
@@ -425,7 +426,7 @@ mod tests {
                 }
                 None => {
                     self.vault.save(name, bytes)?;
-                    let overtaken = self.second.lock().unwrap().take();
+                    let overtaken = self.second.lock().take();
                     let _in_turn = overtaken.map(|overtaken| overtaken.send(()));
                     Ok(())
                 }
@@ -466,7 +467,7 @@ mod tests {
         let (go_on, hangs) = std::sync::mpsc::channel::<()>();
         let hangs = Mutex::new(hangs);
         let (committer, _) = committer(move || {
-            let _until_dropped = hangs.lock().unwrap().recv();
+            let _until_dropped = hangs.lock().recv();
             u64::MAX
         });
         let most = QUEUE_BYTES >> 20;

@@ -8,8 +8,8 @@ use crate::store::blocking;
 use crate::store::commit::committer::AnyEngine;
 use crate::store::commit::free_space::SpaceGuard;
 use crate::store::counters::Timings;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How often the engine's threads are checked.
@@ -102,8 +102,8 @@ impl DiskWatchdog {
         }
     }
 
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> parking_lot::MutexGuard<'_, State> {
+        self.state.lock()
     }
 }
 

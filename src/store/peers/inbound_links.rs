@@ -9,8 +9,9 @@
 
 use crate::core::ring::node::NodeId;
 use crate::store::error::StoreError;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// The most links of one member. It has up to three. After they fail, it may open new ones before this node notices
@@ -43,7 +44,7 @@ pub(in crate::store) struct InboundLink {
 
 impl InboundLinks {
     fn links(&self) -> MutexGuard<'_, Links> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Registers a link of a member, or of a stranger. Closes the oldest link of the same group if there are too many.

@@ -8,8 +8,8 @@ use crate::core::redis::reply::Reply;
 use crate::core::redis::script::Script;
 use crate::gateway::offload::processor_time;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The most bytes of scripts that a node remembers. Then it forgets all, and clients send theirs again.
@@ -37,7 +37,7 @@ impl Scripts {
     /// Remembers a script, and returns its hash.
     fn add(&self, source: &Bytes) -> String {
         let name = sha1_hex(source);
-        let mut all = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.sources.lock();
         if !all.contains_key(&name) {
             if all.len() >= REMEMBERED
                 || all.values().map(Bytes::len).sum::<usize>() + source.len() > REMEMBERED_BYTES
@@ -52,8 +52,7 @@ impl Scripts {
     /// Carries out `SCRIPT LOAD`. If there is no time to compile a script, its errors show when it runs.
     fn load(&self, source: &Bytes) -> Result<String, String> {
         shebang::flags(source)?;
-        let (now, compiling) =
-            (Instant::now(), || self.compiling.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, compiling) = (Instant::now(), || self.compiling.lock());
         if compiling().is_none_or(|until| until < now + COMPILING_AHEAD) {
             let (began, checked) = (processor_time(), check(source));
             let mut until = compiling();
@@ -67,7 +66,7 @@ impl Scripts {
 
     fn named(&self, name: &[u8]) -> Option<Bytes> {
         let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner).get(&name).cloned()
+        self.sources.lock().get(&name).cloned()
     }
 
     /// Reads the arguments of `EVAL` or `EVALSHA`.
@@ -106,7 +105,7 @@ impl Scripts {
                 Reply::List(rest.iter().map(exists).collect())
             }
             (b"flush", [] | [_]) => {
-                self.sources.lock().unwrap_or_else(PoisonError::into_inner).clear();
+                self.sources.lock().clear();
                 Reply::OK
             }
             _ => return Err("ERR unknown subcommand or wrong number of arguments for 'script'".into()),

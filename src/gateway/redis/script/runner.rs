@@ -6,8 +6,9 @@ use crate::core::redis::contents::Contents;
 use crate::core::redis::reply::Reply;
 use crate::core::redis::script::Script;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use tokio::sync::OwnedMutexGuard;
 
 /// Shares the processors among the scripts of this process.
@@ -37,7 +38,7 @@ impl Runner {
         client: &[u8],
     ) -> OwnedMutexGuard<Author> {
         let lock = {
-            let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut clients = self.clients.lock();
             if clients.len() == clients.capacity() {
                 clients.retain(|_, lock| lock.strong_count() > 0);
             }

@@ -14,7 +14,8 @@ use crate::wire::store::store_service_client::StoreServiceClient;
 use crate::wire::store::{GetRequest, Options, PutRequest};
 use bytes::Bytes;
 use futures_util::future::try_join;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::{Code, Request, Status};
 
@@ -34,7 +35,7 @@ pub(crate) async fn call(
         let ended = caller.carry_out(workload.ask(turn.number, &mut random), &workload, &mut random).await;
         now = Instant::now();
         let latency = now.saturating_duration_since(turn.start);
-        tally.lock().unwrap_or_else(PoisonError::into_inner).ended(now, latency, ended);
+        tally.lock().ended(now, latency, ended);
     }
 }
 

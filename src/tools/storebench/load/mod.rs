@@ -15,8 +15,9 @@ use crate::tools::storebench::report::tally::Tally;
 use crate::tools::storebench::report::{self, Outcome};
 use caller::{Caller, call};
 use options::Load;
+use parking_lot::Mutex;
 use schedule::{Extent, Schedule};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 use tokio::task::{JoinHandle, JoinSet};
 use workload::{Mode, Workload};
@@ -44,7 +45,7 @@ pub(crate) async fn run(load: Load, mode: Mode) -> Result<(), Failure> {
         sampling.abort();
         // The nodes have counted more requests since the last look.
         nodes::look(&client, &history, began).await;
-        let history = history.lock().unwrap_or_else(PoisonError::into_inner);
+        let history = history.lock();
         report::write(path, &load, mode, nodes, &outcome, &history)?;
     }
     if outcome.tally.answered() == 0 {
@@ -118,7 +119,7 @@ impl Phase {
 
     /// How many requests have succeeded up to now.
     pub(crate) fn answered(&self) -> u64 {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner).answered()
+        self.tally.lock().answered()
     }
 
     /// Waits for the last answer.
@@ -126,10 +127,7 @@ impl Phase {
         while let Some(one) = self.callers.join_next().await {
             one.map_err(|error| Failure::new(Exit::Unknown, format!("a caller failed: {error}")))?;
         }
-        let tally = std::mem::replace(
-            &mut *self.tally.lock().unwrap_or_else(PoisonError::into_inner),
-            Tally::new(None),
-        );
+        let tally = std::mem::replace(&mut *self.tally.lock(), Tally::new(None));
         let elapsed = self.schedule.began().elapsed();
         self.shown.abort();
         // Waiting for the aborted task makes sure that it has cleared its progress bar.

@@ -2,8 +2,9 @@
 
 use crate::client::Client;
 use crate::wire::location::{NodeState, StatusResponse};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often the nodes are asked.
@@ -69,7 +70,7 @@ fn nodes(status: StatusResponse) -> BTreeMap<String, Node> {
 /// Adds the present state of the nodes to the history. If no node answers, the next look shows what has changed.
 pub(crate) async fn look(client: &Client, history: &Mutex<History>, began: Instant) {
     if let Ok(status) = client.status().await {
-        let mut history = history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = history.lock();
         history.add(began.elapsed().as_secs_f64(), nodes(status));
     }
 }

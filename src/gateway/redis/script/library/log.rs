@@ -3,7 +3,7 @@
 use super::super::failure::Failure;
 use super::super::values;
 use mlua::{Lua, MultiValue, Value};
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 use tracing::{Level, debug, enabled, info, warn};
 
@@ -31,7 +31,7 @@ pub(super) fn log(_: &Lua, (level, words): (Value, MultiValue)) -> mlua::Result<
         Some(0..=3) => return Ok(()),
         Some(_) => return fail("ERR Invalid debug level."),
     };
-    let line = QUOTA.lock().unwrap_or_else(PoisonError::into_inner).count(Instant::now());
+    let line = QUOTA.lock().count(Instant::now());
     if line > LINES {
         return Ok(());
     }

@@ -14,12 +14,13 @@ use crate::tools::storectl::TOOL;
 use clap::Args;
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use judge::{Journal, Tally};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -268,11 +269,11 @@ impl Stage {
     }
 
     fn count(&self, count: impl FnOnce(&mut Tally)) {
-        count(&mut self.tally.lock().unwrap_or_else(PoisonError::into_inner));
+        count(&mut self.tally.lock());
     }
 
     fn tally(&self) -> Tally {
-        *self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.tally.lock()
     }
 
     fn summary(&self) -> String {
