@@ -15,6 +15,7 @@ mod waiting;
 use super::gossip::{Gossip, Identity, Members};
 use super::lan::Lan;
 use super::peers::{Peers, Reply};
+use super::search::Search;
 use super::state::{self, NodeState};
 use super::{
     Clocks, Departure, HoldingsSource, Location, LocationConfig, LocationError, SegmentHost, Shared, Stage,
@@ -116,7 +117,6 @@ pub fn start(
     host: Arc<dyn SegmentHost>,
 ) -> (Location, impl Future<Output = Result<Departure, LocationError>> + Send) {
     let (events, inbox) = mpsc::channel(EVENTS);
-    let stage = state.layout.clone().map_or(Stage::Seeking(Vec::new()), Stage::Resuming);
     let shared = Shared {
         me: state.id,
         life: rand::random(),
@@ -131,12 +131,8 @@ pub fn start(
         announcement: Default::default(),
         announcements: Default::default(),
         ended: Default::default(),
-        stage: stage.into(),
-        asked: Default::default(),
-        elects: Default::default(),
-        strict: Default::default(),
-        allows_second_ring: Default::default(),
-        scrub_every: Default::default(),
+        search: Search::new(state.layout.clone()).into(),
+        options: Default::default(),
         progress: Default::default(),
         holdings: HoldingsSource(Arc::downgrade(&host)),
         fetches: Default::default(),
@@ -318,7 +314,7 @@ impl Agent {
             location,
         };
         agent.apply(layout.clone()).await?;
-        *agent.location.shared.stage.lock() = Stage::Member;
+        agent.location.shared.search.lock().stage = Stage::Member;
         // Scripts wait for this line, so the node must serve by now.
         if is_new_ring {
             let replicas = resume::as_option(layout.replicas);
@@ -382,7 +378,7 @@ impl Agent {
     async fn seek_again(mut self) -> Result<NodeState, LocationError> {
         news!("the ring gave up the change that would have added this node: asking to join again");
         self.abort_gathering();
-        *self.location.shared.stage.lock() = Stage::Seeking(Vec::new());
+        self.location.shared.search.lock().stage = Stage::Seeking(Vec::new());
         let (mut state, last) = (self.state, self.membership.layout().clone());
         state.left = Some(last.clone());
         let begin_again = move || {

@@ -24,7 +24,6 @@ use crate::wire::status;
 use crate::wire::tls::{self, Tls};
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -33,9 +32,6 @@ const MAX_ASKED: usize = 64;
 
 /// The pause between two rounds of probes.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
-
-/// How long a probe by another seeker counts: several of its rounds.
-const SEEKER_FORGET: Duration = Duration::from_secs(3);
 
 /// How often the log says what a seeker waits for. The first time is after one such interval.
 const SAY_EVERY: Duration = Duration::from_secs(5);
@@ -200,9 +196,9 @@ pub(super) async fn seek(
     }
     let mut surroundings = Surroundings::new(config, lan)?;
     let mut said = Instant::now();
-    *shared.asked.lock() = config.peers.clone();
+    shared.search.lock().asked = config.peers.clone();
     let elects = known.is_none() && replaces.is_none();
-    shared.elects.store(elects, Ordering::Release);
+    shared.search.lock().elects = elects;
     let of_replaced = replaces.map(|member| {
         format!(
             "the ring of node {member}, which this node replaces: name one of its members with --peer. Only if that \
@@ -219,7 +215,7 @@ pub(super) async fn seek(
         let (mut answers, missing) = ask_peers(shared, &request).await?;
         let (mut others, unheard) = surroundings.nearby()?;
         // The lower seekers for which this node waits may have made a ring by now.
-        others.extend(probed_by(&mut shared.stage.lock()));
+        others.extend(shared.search.lock().probed_by());
         others.extend(known.iter().flat_map(|ring| &ring.members).cloned());
         let (more, silent) = ask(&others, config.tls.as_ref(), &request).await;
         answers.extend(more);
@@ -229,8 +225,8 @@ pub(super) async fn seek(
         // The decision and the new stage share one lock, because a lower seeker may probe this node at any time. It is
         // either counted in this decision, or gets the new stage as its answer.
         let found = {
-            let mut stage = shared.stage.lock();
-            let probed_by = probed_by(&mut stage);
+            let mut search = shared.search.lock();
+            let probed_by = search.probed_by();
             let seeker = Seeker {
                 me: &shared.address,
                 ring_name: &config.ring_name,
@@ -242,8 +238,8 @@ pub(super) async fn seek(
             };
             let found = decide(&seeker, &answers)?;
             match found {
-                Found::Nobody => *stage = Stage::Member,
-                Found::Ring(_) => *stage = Stage::Waiting,
+                Found::Nobody => search.stage = Stage::Member,
+                Found::Ring(_) => search.stage = Stage::Waiting,
                 Found::Wait(_) => {}
             }
             found
@@ -312,17 +308,6 @@ fn refused_by(known: &Known, ring: &str, silent: &[Silent]) -> Option<String> {
     Some(format!("ring {ring} (id {id:.8}), of which this node knows the node at {address}: {why}"))
 }
 
-/// The other seekers that have probed this node in the last seconds.
-fn probed_by(stage: &mut Stage) -> Vec<Address> {
-    match stage {
-        Stage::Seeking(by) => {
-            by.retain(|(_, at)| at.elapsed() < SEEKER_FORGET);
-            by.iter().map(|(address, _)| address.clone()).collect()
-        }
-        Stage::Waiting | Stage::Resuming(_) | Stage::Member => Vec::new(),
-    }
-}
-
 /// Asks the named peers, and the nodes that seekers among them know. Returns the answers, and the nodes that did not
 /// answer or aren't seekers.
 async fn ask_peers(
@@ -374,7 +359,7 @@ async fn ask_peers(
         }
         if std::mem::take(&mut named) {
             check_peers(config, &answers)?;
-            *shared.asked.lock() = names;
+            shared.search.lock().asked = names;
         }
         for further in further {
             if known.contains(&further) {

@@ -51,7 +51,7 @@ pub(super) async fn enter_ring(
         }
         // All members are gone. They may come back, and their ring may have data, so this node makes no other ring.
         known = Some(ring);
-        *location.shared.stage.lock() = Stage::Seeking(Vec::new());
+        location.shared.search.lock().stage = Stage::Seeking(Vec::new());
     }
 }
 

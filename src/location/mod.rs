@@ -18,6 +18,8 @@
 //! - [`agent`]: the event loop
 //! - [`discovery`]: finds a ring, or finds that there is none
 //! - [`lan`]: finds nodes by announcements on the local network (optional)
+//! - `search`: how far the node is on its way into a ring
+//! - `fetches`: fetches a newer layout that another node has mentioned
 //! - `entry`: joins a ring or makes a new one
 //! - `resume`: returns to the ring after a restart
 //! - [`gossip`]: the failure detector (SWIM, by the `foca` crate)
@@ -38,6 +40,7 @@ mod census;
 mod clocks;
 pub mod discovery;
 mod entry;
+mod fetches;
 pub mod gossip;
 pub mod lan;
 mod ownership;
@@ -45,6 +48,7 @@ pub mod peers;
 pub mod pulse;
 mod refusals;
 mod resume;
+mod search;
 pub mod service;
 pub mod state;
 
@@ -67,10 +71,12 @@ use crate::wire::convert::Malformed;
 use crate::wire::tls::Tls;
 use arc_swap::{ArcSwap, ArcSwapOption};
 pub(crate) use clocks::Clocks;
+use fetches::Fetches;
 use gossip::Members;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use peers::Peers;
 use refusals::Refusals;
+use search::{Search, Stage};
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::pin::Pin;
@@ -160,13 +166,6 @@ impl Default for LocationConfig {
 
 /// Default number of owners per segment: the smallest number that keeps a majority after one failure.
 pub const DEFAULT_REPLICAS: Replicas = Replicas::Count(3);
-
-/// How long a request waits for a missing layout before it asks again.
-const FETCH_AGAIN: Duration = Duration::from_millis(250);
-
-/// The shortest time between two fetches of one layout, over all requests that wait for it. A fetch may bring an
-/// older layout than a request needs, so the next one has to follow soon.
-const FETCH_APART: Duration = Duration::from_millis(20);
 
 /// A fatal error: the node has to stop.
 #[derive(Debug, thiserror::Error)]
@@ -363,17 +362,15 @@ impl SegmentHost for NoSegments {
     }
 }
 
-/// How far a node is on its way into a ring. Nodes that probe it get this as the answer.
-#[derive(Debug, Clone)]
-enum Stage {
-    /// It looks for a ring. The list has other nodes that also look for one and have probed this node, and when.
-    Seeking(Vec<(Address, Instant)>),
-    /// It has asked to join a ring.
-    Waiting,
-    /// It was a member with this layout before its restart, and asks the others whether the ring has changed.
-    Resuming(Arc<Layout>),
-    /// It is a member.
-    Member,
+/// Settings that came after [`LocationConfig`] was released.
+#[derive(Debug, Default)]
+struct Options {
+    /// Whether requests never use fewer owners than they ask for.
+    strict: AtomicBool,
+    /// Whether this node keeps serving at the address of another ring's member.
+    allows_second_ring: AtomicBool,
+    /// The time between two scrubs, unless it is the default.
+    scrub_every: OnceLock<Duration>,
 }
 
 #[derive(Debug)]
@@ -383,13 +380,8 @@ struct Shared {
     life: u64,
     address: Address,
     config: LocationConfig,
+    options: Options,
     durable: bool,
-    /// Whether requests never use fewer owners than they ask for.
-    strict: AtomicBool,
-    /// Whether this node keeps serving at the address of another ring's member.
-    allows_second_ring: AtomicBool,
-    /// The time between two scrubs, unless it is the default.
-    scrub_every: OnceLock<Duration>,
     clocks: Clocks,
     layout: ArcSwapOption<Layout>,
     layouts: watch::Sender<Option<Arc<Layout>>>,
@@ -400,16 +392,11 @@ struct Shared {
     announcements: Mutex<Announcements>,
     /// Whether the agent has ended. The node then owns nothing, whatever its last layout says.
     ended: watch::Sender<bool>,
-    stage: Mutex<Stage>,
-    /// While it looks for a ring: the nodes that it asks, at the addresses that they give as their own.
-    asked: Mutex<Vec<Address>>,
-    /// While it looks for a ring: whether it may make one if its address is the lowest. If not, it waits for a ring
-    /// that it knows.
-    elects: AtomicBool,
+    search: Mutex<Search>,
     progress: ArcSwapOption<Progress>,
     holdings: HoldingsSource,
     peers: Peers,
-    fetches: Mutex<HashMap<NodeId, Fetch>>,
+    fetches: Mutex<Fetches>,
     events: mpsc::Sender<agent::Input>,
     /// How many durable batches each member has written, as it last reported.
     written: Mutex<HashMap<NodeId, u64>>,
@@ -420,20 +407,6 @@ struct Shared {
     /// When this node was first asked to leave or stop.
     going: OnceLock<Instant>,
     refusals: Refusals,
-}
-
-impl Shared {
-    fn written(&self) -> MutexGuard<'_, HashMap<NodeId, u64>> {
-        self.written.lock()
-    }
-}
-
-/// The fetch of a newer layout that a node mentioned. All requests that wait for the layout share it.
-#[derive(Debug)]
-struct Fetch {
-    epoch: Epoch,
-    asked: Instant,
-    tries: usize,
 }
 
 /// Weak, because hosts keep their [`Location`], which would be a reference cycle.
@@ -496,7 +469,7 @@ impl Location {
     /// If this node has asked to join a ring, waits until it is a member, but not longer than `patience`. The others
     /// have the new layout first, and may already ask this node.
     pub async fn taken_in(&self, patience: Duration) {
-        let joins = matches!(*self.shared.stage.lock(), Stage::Waiting);
+        let joins = matches!(self.shared.search.lock().stage, Stage::Waiting);
         if joins {
             let mut layouts = self.watch();
             let _in_time = tokio::time::timeout(patience, layouts.wait_for(Option::is_some)).await;
@@ -530,18 +503,18 @@ impl Location {
 
     /// Makes the node refuse to use a single owner for a request that needs more, even if the client allows it.
     pub fn always_strict(&self) {
-        self.shared.strict.store(true, Ordering::Relaxed);
+        self.shared.options.strict.store(true, Ordering::Relaxed);
     }
 
     /// Whether requests never use fewer owners than they ask for.
     pub fn is_strict(&self) -> bool {
-        self.shared.strict.load(Ordering::Relaxed)
+        self.shared.options.strict.load(Ordering::Relaxed)
     }
 
     /// Lets the node keep serving a [second ring](crate::core::ring::second_ring) that it has made at the address of
     /// another ring's member. Otherwise it ends with [`LocationError::Refused`]. Call this before the node runs.
     pub fn allow_second_ring(&self) {
-        self.shared.allows_second_ring.store(true, Ordering::Relaxed);
+        self.shared.options.allows_second_ring.store(true, Ordering::Relaxed);
     }
 
     /// The shortest time between two collections of deleted and expired records.
@@ -551,12 +524,12 @@ impl Location {
 
     /// Sets how often a store reads all its data to find damage. Only the first call counts.
     pub fn set_scrub_every(&self, every: Duration) {
-        self.shared.scrub_every.get_or_init(|| every);
+        self.shared.options.scrub_every.get_or_init(|| every);
     }
 
     /// How often a store reads all its data to find damage. The default is a week.
     pub fn scrub_every(&self) -> Duration {
-        self.shared.scrub_every.get().copied().unwrap_or(Duration::from_secs(7 * 86_400))
+        self.shared.options.scrub_every.get().copied().unwrap_or(Duration::from_secs(7 * 86_400))
     }
 
     /// The progress of the handoff to this node, if one is under way.
@@ -569,48 +542,6 @@ impl Location {
         &self.shared.peers
     }
 
-    /// Waits until a layout of at least this epoch is installed here. It is fetched from the node that mentioned the
-    /// epoch, and from other members if that one fails. `None` after the deadline.
-    pub async fn catch_up(&self, from: NodeId, epoch: Epoch, deadline: Instant) -> Option<Arc<Layout>> {
-        let mut layouts = self.watch();
-        while Instant::now() < deadline {
-            if self.layout().is_none_or(|layout| layout.epoch < epoch)
-                && let Some(member) = self.member_to_ask(from, epoch, Instant::now())
-            {
-                let ask = self.shared.events.send(agent::Event::Pull(member).into());
-                tokio::time::timeout_at(deadline, ask).await.ok()?.ok()?;
-            }
-            let there = layouts.wait_for(|layout| layout.as_ref().is_some_and(|l| l.epoch >= epoch));
-            let again = deadline.min(Instant::now() + FETCH_AGAIN);
-            if let Ok(layout) = tokio::time::timeout_at(again, there).await {
-                return layout.ok()?.clone();
-            }
-        }
-        None
-    }
-
-    /// The node to ask now for a layout that `from` mentioned. The first try asks `from`; retries alternate between the
-    /// other members and `from`. `None` if another request has just asked.
-    fn member_to_ask(&self, from: NodeId, epoch: Epoch, now: Instant) -> Option<NodeId> {
-        let mut fetches = self.shared.fetches.lock();
-        fetches.retain(|_, fetch| now < fetch.asked + 2 * FETCH_AGAIN);
-        let Some(fetch) = fetches.get_mut(&from).filter(|fetch| fetch.epoch >= epoch) else {
-            fetches.insert(from, Fetch { epoch, asked: now, tries: 0 });
-            return Some(from);
-        };
-        if now < fetch.asked + FETCH_APART {
-            return None;
-        }
-        *fetch = Fetch { epoch: fetch.epoch, asked: now, tries: fetch.tries + 1 };
-        let layout = self.layout()?;
-        let other = |id: &NodeId| *id != self.me() && *id != from && self.liveness(*id) != Liveness::Down;
-        let others: Vec<NodeId> = layout.ids().filter(other).collect();
-        match fetch.tries % 2 {
-            1 if !others.is_empty() => Some(others[fetch.tries / 2 % others.len()]),
-            _ => Some(from),
-        }
-    }
-
     /// Asks the ring to remove this node. The node keeps serving until other nodes have its segments, and then ends.
     pub async fn leave(&self) {
         self.go(agent::Event::Leave).await;
@@ -619,34 +550,5 @@ impl Location {
     /// Stops this node. It stays a member of the ring.
     pub async fn stop(&self) {
         self.go(agent::Event::Stop).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::core::testing::ring_of;
-    use crate::storage::vault::MemoryVault;
-
-    #[test]
-    fn waiting_requests_share_one_layout_fetch_and_retries_ask_other_members() {
-        let mut state = state::NodeState::open(Arc::new(MemoryVault::new())).unwrap();
-        state.id = NodeId(1);
-        let address = "127.0.0.1:1".parse().unwrap();
-        let (location, _agent) =
-            agent::start(address, LocationConfig::default(), state, false, Arc::new(NoSegments));
-        location.shared.layout.store(Some(Arc::new(ring_of(3, 3, 4))));
-        let start = Instant::now();
-        let ask = |at, from, epoch| location.member_to_ask(NodeId(from), epoch, start + at).map(|id| id.0);
-        let at = Duration::ZERO;
-        assert_eq!((ask(at, 2, 9), ask(at, 2, 9), ask(at, 2, 8)), (Some(2), None, None));
-        assert_eq!((ask(at, 3, 9), ask(at, 2, 10)), (Some(3), Some(2)), "a newer epoch is a new fetch");
-        let at = at + FETCH_APART;
-        assert_eq!((ask(at, 2, 10), ask(at, 2, 10)), (Some(3), None), "the retry asks another member");
-        let at = at + FETCH_AGAIN;
-        assert_eq!(ask(at, 2, 10), Some(2));
-        let at = at + 2 * FETCH_AGAIN;
-        assert_eq!(ask(at, 2, 10), Some(2), "an old fetch does not count");
-        assert_eq!(location.shared.fetches.lock().len(), 1, "old fetches are dropped");
     }
 }

@@ -35,8 +35,8 @@ pub enum Doing {
 impl Location {
     /// What this node is doing.
     pub fn doing(&self) -> Doing {
-        let Shared { me, stage, .. } = &*self.shared;
-        if let Stage::Seeking(_) = &*stage.lock() {
+        let Shared { me, search, .. } = &*self.shared;
+        if let Stage::Seeking(_) = search.lock().stage {
             return Doing::Seeking;
         }
         let member = self.layout().and_then(|layout| layout.member(*me).map(|member| member.standing));

@@ -50,7 +50,7 @@ impl Agent {
             address: self.location.address(),
             layout: self.membership.layout(),
             always_alone: self.always_alone,
-            stays: self.location.shared.allows_second_ring.load(Ordering::Relaxed),
+            stays: self.location.shared.options.allows_second_ring.load(Ordering::Relaxed),
         }
     }
 
@@ -129,7 +129,7 @@ async fn ring_at(location: &Location, address: &Address, probes: bool) -> Option
 
 /// Fails if this node has given way to another ring before its restart.
 pub(super) async fn may_resume(location: &Location, state: &NodeState) -> Result<(), LocationError> {
-    let stays = location.shared.allows_second_ring.load(Ordering::Relaxed);
+    let stays = location.shared.options.allows_second_ring.load(Ordering::Relaxed);
     let Some(layout) = state.layout.clone().filter(|_| !stays) else { return Ok(()) };
     let vault = state.vault();
     let load = move || Ok(GaveWay::load(&*vault).filter(|_| founder::was_always_alone(&*vault, &layout)));

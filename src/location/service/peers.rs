@@ -15,13 +15,8 @@ use crate::wire::location as pb;
 use crate::wire::location::location_peer_service_server::LocationPeerService;
 use crate::wire::status;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-
-/// The most other seekers that a seeker remembers: more than the loopback range has ports.
-const MAX_SEEKERS: usize = 64;
 
 #[tonic::async_trait]
 impl LocationPeerService for Service {
@@ -31,29 +26,21 @@ impl LocationPeerService for Service {
         let mut layout = self.location.layout();
         let same = request.ring_name == shared.config.ring_name
             && request.kind == convert::kind_to(shared.config.kind);
-        let (stage, seekers) = {
-            let mut stage = shared.stage.lock();
-            if let (Stage::Seeking(by), Ok(seeker), true) =
-                (&mut *stage, request.seeker_address.parse::<Address>(), same)
-            {
-                by.retain(|(address, _)| *address != seeker);
-                if by.len() < MAX_SEEKERS && seeker != shared.address {
-                    by.push((seeker, Instant::now()));
-                }
+        let mut search = shared.search.lock();
+        if let Some(seeker) = request.seeker_address.parse().ok().filter(|it| same && *it != shared.address) {
+            search.probed(seeker);
+        }
+        if let Stage::Resuming(saved) = &search.stage {
+            layout = Some(saved.clone());
+        }
+        let (stage, seekers) = match (&search.stage, &layout) {
+            (Stage::Seeking(by), _) => {
+                let seekers = search.asked.iter().chain(by.iter().map(|(address, _)| address));
+                (pb::Stage::Seeking, seekers.map(Address::to_string).collect())
             }
-            if let Stage::Resuming(saved) = &*stage {
-                layout = Some(saved.clone());
-            }
-            match (&*stage, &layout) {
-                (Stage::Seeking(by), _) => {
-                    let asked = shared.asked.lock();
-                    let seekers = asked.iter().chain(by.iter().map(|(address, _)| address));
-                    (pb::Stage::Seeking, seekers.map(Address::to_string).collect())
-                }
-                (Stage::Member, Some(_)) => (pb::Stage::Member, Vec::new()),
-                (Stage::Waiting | Stage::Resuming(_), _) | (Stage::Member, None) => {
-                    (pb::Stage::Waiting, Vec::new())
-                }
+            (Stage::Member, Some(_)) => (pb::Stage::Member, Vec::new()),
+            (Stage::Waiting | Stage::Resuming(_), _) | (Stage::Member, None) => {
+                (pb::Stage::Waiting, Vec::new())
             }
         };
         let asks = convert::node_id(&request.member_id).ok();
@@ -69,14 +56,14 @@ impl LocationPeerService for Service {
             former_ring_ids: layout
                 .map_or(Vec::new(), |layout| layout.former.iter().map(|ring| id_bytes(ring.0)).collect()),
             seekers,
-            elects: shared.elects.load(Ordering::Acquire),
+            elects: search.elects,
             life: shared.life,
             known_at: asks
                 .and_then(|id| self.location.address_of(id))
                 .map(|at| at.to_string())
                 .unwrap_or_default(),
             known_generation: asks.and_then(|id| members.seen.get(&id)).map_or(0, |seen| seen.generation),
-            known_written: asks.and_then(|id| shared.written().get(&id).copied()).unwrap_or_default(),
+            known_written: asks.and_then(|id| shared.written.lock().get(&id).copied()).unwrap_or_default(),
             clock_ms: Some(wall_ms()),
             time_bound_ms: self.location.time_bound_ms(),
             announcement: self.announced(shared.me),
@@ -120,7 +107,7 @@ impl LocationPeerService for Service {
         self.location.hear_vitals(&layout, from, request.vitals.as_ref().map(convert::vitals));
         // A member that has just restarted sends 0 until it knows how much of its data is durable.
         if request.written > 0 && layout.is_member(from) {
-            let mut written = shared.written();
+            let mut written = shared.written.lock();
             written.insert(from, request.written);
             if written.len() > layout.members.len() {
                 written.retain(|id, _| layout.is_member(*id));
