@@ -118,6 +118,10 @@ impl std::fmt::Debug for Cache {
 
 impl Cache {
     /// An empty cache.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "this cache is in a client; that of a node has `with_clock`"
+    )]
     pub fn new(config: CacheConfig) -> Self {
         Cache::with_clock(config, || {
             SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()

@@ -33,6 +33,7 @@ macro_rules! news {
 }
 
 #[cfg(feature = "client")]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod cache;
 #[cfg(feature = "bin")]
 #[doc(hidden)]
@@ -43,13 +44,18 @@ pub mod client;
 #[doc(hidden)]
 pub mod fuzzing;
 #[cfg(feature = "store")]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod gateway;
 #[cfg(feature = "location")]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod location;
 #[cfg(feature = "location")]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod node;
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod storage;
 #[cfg(feature = "store")]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod store;
 #[cfg(feature = "store")]
 pub mod testing;
@@ -61,6 +67,7 @@ pub mod text;
 pub mod tools;
 #[cfg(feature = "client")]
 #[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod wire;
 
 #[cfg(feature = "client")]

@@ -156,13 +156,13 @@ pub fn start_with(
     extras: Extras,
     commands: mpsc::Receiver<Command>,
 ) -> (Location, impl Future<Output = Result<Departure, NodeError>>) {
-    let Extras { announcement, host, redis_gates } = extras;
+    let Extras { announcement, host, sources, redis_gates } = extras;
     assert!(host.is_none() || matches!(node.role, Role::Location), "a host needs the role `Role::Location`");
     let Node { address, state, durable, config, role, allow_hosts } = node;
     let config = LocationConfig { kind: role.kind(), ..config };
     let extension = role.open(&state);
     let host = host.unwrap_or_else(|| extension.segments());
-    let (location, agent) = agent::start(address, config, state, durable, host);
+    let (location, agent) = agent::start_with(address, config, state, durable, host, sources);
     location.announce(announcement);
     extension.attach(&location);
     let serving =

@@ -2,7 +2,8 @@
 
 use crate::core::request::latency::quantile;
 use crate::wire::location::{NodeStatus, StatusResponse};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// If a node's clock disagrees by more than this about the time between two reports, it was set in between.
 const CLOCK_OFF: Duration = Duration::from_secs(2);

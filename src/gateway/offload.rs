@@ -4,6 +4,8 @@
 //! the bytes that it will look at or make. Little work is done on the calling task, because changing threads would
 //! cost more. The rest waits for one of a few blocking threads.
 
+#![expect(clippy::disallowed_methods, reason = "it divides the real time of threads")]
+
 use crate::store::blocking;
 use rustix::time::{ClockId, clock_gettime};
 use std::num::NonZero;

@@ -12,6 +12,7 @@ mod replace;
 mod second_ring;
 mod waiting;
 
+use super::Sources;
 use super::gossip::{Gossip, Identity, Members};
 use super::lan::Lan;
 use super::peers::{Peers, Reply};
@@ -116,13 +117,25 @@ pub fn start(
     durable: bool,
     host: Arc<dyn SegmentHost>,
 ) -> (Location, impl Future<Output = Result<Departure, LocationError>> + Send) {
+    start_with(address, config, state, durable, host, Sources::default())
+}
+
+/// Like [`start`], with other sources of time and randomness.
+pub(crate) fn start_with(
+    address: Address,
+    config: LocationConfig,
+    state: NodeState,
+    durable: bool,
+    host: Arc<dyn SegmentHost>,
+    sources: Sources,
+) -> (Location, impl Future<Output = Result<Departure, LocationError>> + Send) {
     let (events, inbox) = mpsc::channel(EVENTS);
     let shared = Shared {
         me: state.id,
-        life: rand::random(),
+        life: sources.random(),
         address,
-        clocks: Clocks::new(&state, config.accept_ahead),
-        peers: Peers::new(config.tls.clone()),
+        clocks: Clocks::new(&state, config.accept_ahead, sources.clone()),
+        peers: Peers::with_sources(config.tls.clone(), sources),
         config,
         durable,
         layout: Default::default(),
@@ -294,7 +307,7 @@ impl Agent {
             membership.keep_no_data();
         }
         let mut agent = Agent {
-            gossip: Gossip::new(identity, rand::random()),
+            gossip: Gossip::new(identity, location.sources().random()),
             membership,
             members: Members { addresses: state.addresses.clone(), ..Members::default() },
             host,

@@ -2,11 +2,11 @@
 //! whether the machine's wall clock can be trusted, and what the time of the ring is.
 
 use super::state::{NodeState, save_expired};
-use super::{Location, resume, wall_ms};
+use super::{Location, Sources, resume};
 use crate::core::record::clock::{self, Stamp};
 use crate::core::record::wall::{Time, WallClock};
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::{Moment, NodeId};
+use crate::core::ring::node::NodeId;
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
 use crate::wire::channel;
@@ -27,6 +27,7 @@ const ASK_FOR: Duration = Duration::from_millis(500);
 /// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Clocks {
+    sources: Sources,
     wall: Mutex<WallClock>,
     /// Whether the log says that the wall clock is ignored. Any reading of the time may end that, not only a review.
     is_reported: AtomicBool,
@@ -41,10 +42,12 @@ pub(crate) struct Clocks {
 
 impl Clocks {
     /// The clocks of a node that starts now with this state.
-    pub(super) fn new(state: &NodeState, accept_ahead: Duration) -> Self {
+    pub(super) fn new(state: &NodeState, accept_ahead: Duration, sources: Sources) -> Self {
         let resumed_at = state.clock_mark;
-        let wall = WallClock::new(wall_ms(), steady(), clock::wall_ms(resumed_at), state.expired_ms);
+        let wall =
+            WallClock::new(sources.wall_ms(), sources.steady(), clock::wall_ms(resumed_at), state.expired_ms);
         Clocks {
+            sources,
             wall: Mutex::new(wall),
             is_reported: AtomicBool::new(false),
             saving: Mutex::default(),
@@ -60,7 +63,7 @@ impl Clocks {
 
     /// The node's time, in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.wall().time_ms(wall_ms(), steady())
+        self.wall().time_ms(self.sources.wall_ms(), self.sources.steady())
     }
 
     /// Whether the ring's time has to be saved before this node says that a value has expired that expires at `at_ms`.
@@ -77,9 +80,9 @@ impl Clocks {
     /// node's last stamp, and `others` are the other members.
     pub(crate) fn review(&self, last: Stamp, others: &[NodeId]) {
         let mut wall = self.wall();
-        let shown = wall_ms();
-        wall.review(shown, steady(), clock::wall_ms(last), others);
-        let time_ms = wall.time_ms(shown, steady());
+        let shown = self.sources.wall_ms();
+        wall.review(shown, self.sources.steady(), clock::wall_ms(last), others);
+        let time_ms = wall.time_ms(shown, self.sources.steady());
         match (self.is_reported.swap(wall.is_ignored(), Ordering::Relaxed), wall.is_ignored()) {
             (false, true) => {
                 let off = if shown > time_ms { "ahead of" } else { "behind" };
@@ -100,27 +103,13 @@ impl Clocks {
 
     /// How far the wall clock is ahead of those of the other members, in milliseconds.
     pub(crate) fn ahead_of_others_ms(&self) -> Option<i64> {
-        self.wall().ahead_of_peers_ms(wall_ms(), steady())
+        self.wall().ahead_of_peers_ms(self.sources.wall_ms(), self.sources.steady())
     }
 
     /// Whether this node ignores its wall clock, because it is wrong.
     pub(super) fn is_wall_ignored(&self) -> bool {
         self.wall().is_ignored()
     }
-}
-
-/// The steady clock. While the machine is suspended, it goes on like the clocks of the other members.
-#[cfg(target_os = "linux")]
-fn steady() -> Moment {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
-}
-
-/// The steady clock.
-#[cfg(not(target_os = "linux"))]
-fn steady() -> Moment {
-    static ZERO: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
-    ZERO.elapsed()
 }
 
 /// A duration of more than an hour, for messages.
@@ -133,6 +122,11 @@ fn length(ms: u64) -> String {
 }
 
 impl Location {
+    /// Where this node gets the time and its random numbers.
+    pub(crate) fn sources(&self) -> &Sources {
+        &self.clocks().sources
+    }
+
     /// This node's time.
     pub(crate) fn clocks(&self) -> &Clocks {
         &self.shared.clocks
@@ -142,9 +136,9 @@ impl Location {
     pub(super) fn hear_clock(&self, layout: &Layout, node: NodeId, clock_ms: u64, bound_ms: Option<u64>) {
         if node != self.me() && layout.is_member(node) {
             let mut wall = self.clocks().wall();
-            wall.heard(node, clock_ms, steady());
+            wall.heard(node, clock_ms, self.sources().steady());
             if let Some(bound_ms) = bound_ms {
-                wall.heard_bound(bound_ms, steady());
+                wall.heard_bound(bound_ms, self.sources().steady());
             }
         }
     }
@@ -165,13 +159,13 @@ impl Location {
     /// The ring's time, as far as this node knows it.
     pub(crate) fn ring_time(&self) -> Time {
         let alone = self.is_only_member();
-        self.clocks().wall().time(wall_ms(), steady(), alone)
+        self.clocks().wall().time(self.sources().wall_ms(), self.sources().steady(), alone)
     }
 
     /// The lower bound of the ring's time that this node sends with its wall clock.
     pub(super) fn time_bound_ms(&self) -> Option<u64> {
         let alone = self.is_only_member();
-        self.clocks().wall().bound_ms(wall_ms(), steady(), alone)
+        self.clocks().wall().bound_ms(self.sources().wall_ms(), self.sources().steady(), alone)
     }
 
     fn is_only_member(&self) -> bool {

@@ -69,7 +69,7 @@ pub(super) async fn stop_requested(inbox: &mut mpsc::Receiver<Input>) {
 fn make_ring(location: &Location) -> Arc<Layout> {
     let config = &location.shared.config;
     Arc::new(Layout::first(
-        RingId(rand::random()),
+        RingId(location.sources().random()),
         config.ring_name.clone(),
         config.kind,
         config.replicas.unwrap_or(DEFAULT_REPLICAS),

@@ -27,6 +27,7 @@
 //! - [`service`]: the gRPC services
 //! - [`state`]: what a node has to remember across restarts
 //! - [`access`]: what the sender of a request may do
+//! - `sources`: the machine's clocks and random numbers, or those of a test
 //! - `clocks`: the node's time, and the limit for stamps of other nodes
 //! - `census`: what the members say about their copies
 //! - [`pulse`]: status, liveness and readiness
@@ -50,6 +51,7 @@ mod refusals;
 mod resume;
 mod search;
 pub mod service;
+mod sources;
 pub mod state;
 
 pub use crate::core::ring::announcement::{Announcement, BadAnnouncement};
@@ -77,19 +79,15 @@ use parking_lot::Mutex;
 use peers::Peers;
 use refusals::Refusals;
 use search::{Search, Stage};
+pub(crate) use sources::Sources;
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-
-/// Milliseconds since 1970 by this machine's clock.
-pub(crate) fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
 
 /// How a node takes part in a ring.
 #[derive(Clone, Debug)]

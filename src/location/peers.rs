@@ -1,7 +1,7 @@
 //! Calls to other nodes. There is one connection per address, opened by the first call.
 
+use super::Sources;
 use super::gossip::Packet;
-use super::wall_ms;
 use crate::core::ring::announcement::Announcement;
 use crate::core::ring::census::Vitals;
 use crate::core::ring::layout::Layout;
@@ -39,6 +39,7 @@ const MAX_CONNECTIONS: usize = 8192;
 #[derive(Debug)]
 pub struct Peers {
     tls: Option<Tls>,
+    sources: Sources,
     channels: Mutex<HashMap<Address, Channel>>,
     /// What gossip says of this node's copies. [`Sender`] is released, and can't get a field for it.
     vitals: ArcSwapOption<Vitals>,
@@ -83,7 +84,11 @@ fn malformed(error: impl std::fmt::Display) -> Status {
 impl Peers {
     /// Starts without connections.
     pub fn new(tls: Option<Tls>) -> Self {
-        Peers { tls, channels: Mutex::default(), vitals: ArcSwapOption::empty() }
+        Peers::with_sources(tls, Sources::default())
+    }
+
+    pub(super) fn with_sources(tls: Option<Tls>, sources: Sources) -> Self {
+        Peers { tls, sources, channels: Mutex::default(), vitals: ArcSwapOption::empty() }
     }
 
     /// Sets what gossip says of this node's copies from now on.
@@ -225,7 +230,7 @@ impl Peers {
             vitals: self.vitals.load().as_deref().map(convert::vitals_to),
             packets: vec![packet.bytes],
             suspected: packet.suspected.map(u32::from),
-            clock_ms: Some(wall_ms()),
+            clock_ms: Some(self.sources.wall_ms()),
             time_bound_ms,
             ..Default::default()
         };

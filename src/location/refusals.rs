@@ -2,7 +2,8 @@
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// There is at most one line in this time for each sender and each thing that it tried.
 const SAY_EVERY: Duration = Duration::from_secs(10);

@@ -137,12 +137,20 @@ impl NodeState {
     /// Loads the state of the vault's node and raises its generation, which is durable on return. If the vault is
     /// empty, or its node left the ring, this makes a new node with a new id.
     pub fn open(vault: Arc<dyn Vault>) -> Result<Self, LocationError> {
-        let state = NodeState::read(vault)?;
+        NodeState::open_as(vault, NodeId(super::Sources::default().random()))
+    }
+
+    /// Like [`NodeState::open`], for a test that chooses the id of a new node. No other node may ever have that id.
+    pub fn open_as(vault: Arc<dyn Vault>, new_id: NodeId) -> Result<Self, LocationError> {
+        let mut state = NodeState::read(vault)?;
+        if state.layout.is_none() {
+            state.id = new_id;
+        }
         state.save_identity()?;
         Ok(state)
     }
 
-    /// The same without saving anything.
+    /// Loads the state without saving anything. A new node has no id yet.
     pub(crate) fn read(vault: Arc<dyn Vault>) -> Result<Self, LocationError> {
         let layout = installed(&*vault)?;
         let left = load_layout(&*vault, LEFT)?;
@@ -154,7 +162,7 @@ impl NodeState {
         let (id, generation) = match (identity, &layout) {
             (Some((id, generation)), Some(_)) => (id, generation + 1),
             (None, Some(_)) => return Err(Malformed::Missing("the node's identity").into()),
-            (_, None) => (NodeId(rand::random()), 1),
+            (_, None) => (NodeId(0), 1),
         };
         let vote = match (&layout, vault.load(VOTE)?) {
             (Some(layout), Some(bytes)) => {

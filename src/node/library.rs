@@ -3,7 +3,7 @@
 use super::{Node, NodeError, Role, start_with};
 use crate::location::lan::own_address;
 use crate::location::state::NodeState;
-use crate::location::{Announcement, Departure, Location, LocationConfig, SegmentHost};
+use crate::location::{Announcement, Departure, Location, LocationConfig, SegmentHost, Sources};
 use crate::storage::vault::MemoryVault;
 use crate::wire::channel::LOOPBACK_PORTS;
 use std::io;
@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 pub struct Extras {
     pub(super) announcement: Announcement,
     pub(super) host: Option<Arc<dyn SegmentHost>>,
+    pub(super) sources: Sources,
     pub(super) redis_gates: Vec<Arc<TcpListener>>,
 }
 
@@ -31,6 +32,17 @@ impl Extras {
     /// node gains.
     pub fn host(self, host: Arc<dyn SegmentHost>) -> Self {
         Extras { host: Some(host), ..self }
+    }
+
+    /// Replaces the machine's wall clock with this one, which shows milliseconds since 1970. Any thread may call it.
+    /// The node then measures durations by the clock of the current tokio runtime, which a test can simulate.
+    pub fn clock(self, wall_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+        Extras { sources: self.sources.with_clock(Arc::new(wall_ms)), ..self }
+    }
+
+    /// Derives the node's random numbers from this seed, for tests. Each start of each node needs another one.
+    pub fn seed(self, seed: u64) -> Self {
+        Extras { sources: self.sources.with_seed(seed), ..self }
     }
 
     /// Lets a node of the store also serve clients of Redis at these listeners. They may use all keys.

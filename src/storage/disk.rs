@@ -53,6 +53,11 @@
 //! if a bit is damaged in the middle, all changes after it are missing. Opening then fails, because the numbers of the
 //! batches have a gap, or because `synced` has a higher one.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "its threads work in real time, and a real disk has no simulation"
+)]
+
 mod checkpoint;
 mod cleaner;
 mod counts;

@@ -40,6 +40,7 @@ impl<'a> BearerToken<'a> {
 
     /// Makes a new token. Its secret has 256 random bits.
     pub fn generate(ring: &str, user: &str) -> String {
+        #[expect(clippy::disallowed_methods, reason = "no seed may determine a secret")]
         let secret: [u128; 2] = rand::random();
         format!("{ring}~{user}~{:032x}{:032x}", secret[0], secret[1])
     }

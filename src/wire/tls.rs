@@ -25,8 +25,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::time::Instant;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -127,6 +128,10 @@ struct Clock(Arc<Mutex<Option<NodeTime>>>);
 type NodeTime = Box<dyn Fn() -> Option<Duration> + Send>;
 
 impl Clock {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "only clients, and nodes before their start, have no clock of their own"
+    )]
     fn now(&self) -> Duration {
         let node = self.0.lock().as_ref().and_then(|time| time());
         node.unwrap_or_else(|| SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())

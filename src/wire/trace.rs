@@ -6,7 +6,8 @@
 use crate::core::coordinator::TraceId;
 use parking_lot::Mutex;
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::codegen::http::HeaderMap;
 
 /// The name of the header.

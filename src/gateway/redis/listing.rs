@@ -238,11 +238,12 @@ impl Lister<'_> {
     /// A key of the first segment that has any, after a random place.
     async fn any(&self, database: Database) -> Result<Reply, StoreError> {
         let segments = self.store.ring.layout()?.segments.get();
-        for segment in [rand::random_range(0..segments) as u16, 0] {
+        let below = |end: usize| self.store.ring.location().sources().random::<u32>() as usize % end;
+        for segment in [below(segments) as u16, 0] {
             let mut parts = self.keys(database.prefix().into(), Segment(segment), 1).await?;
             while let Some(part) = parts.try_next().await? {
                 if !part.items.is_empty() {
-                    return Ok(Reply::Text(named(&part.items[rand::random_range(0..part.items.len())].0)));
+                    return Ok(Reply::Text(named(&part.items[below(part.items.len())].0)));
                 }
             }
         }

@@ -154,9 +154,9 @@ impl Pipeline {
         let (sender, results) = mpsc::unbounded_channel();
         Pipeline {
             sequence: client.store.requests.new_sequence(),
+            id: client.store.ring.location().sources().random(),
             client,
             access: None,
-            id: rand::random(),
             slots: VecDeque::new(),
             first: 0,
             filled: 0,

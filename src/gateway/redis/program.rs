@@ -13,6 +13,11 @@
 //!
 //! **Threads.** Commands run on the calling task as long as their [work](offload) is little, and then on other threads.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "programs have limits in real time, and pick members at random"
+)]
+
 use super::pipeline::TIMEOUT;
 use super::resp::{Parser, Received};
 use super::script::{RUNNER, run_quickly};

@@ -37,6 +37,7 @@ enum Source {
 }
 
 impl Replies {
+    #[expect(clippy::disallowed_methods, reason = "it only decides which member a command picks")]
     pub(super) fn of_read(there: Option<Record>, time: Time) -> Self {
         Replies { own: None, source: Source::Read(there, time, Workspace::new(Random(rand::random()))) }
     }

@@ -5,9 +5,9 @@ use crate::core::ring::layout::{Layout, Member, Phase, Standing};
 use crate::core::ring::node::{Liveness, NodeId, RingId};
 use crate::core::ring::token::{Epoch, Token};
 use crate::core::ring::users::Level;
+use crate::location::Holdings;
 use crate::location::access::Access;
 use crate::location::agent::Event;
-use crate::location::{Holdings, wall_ms};
 use crate::wire::channel::within;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location as pb;
@@ -288,7 +288,7 @@ impl Service {
             entry.cache_hits = cache_hits;
             entry.cache_misses = cache_misses;
             entry.last_heard_ms = Some(0);
-            entry.clock_ms = Some(wall_ms());
+            entry.clock_ms = Some(self.location.sources().wall_ms());
             entry.skew_ms = Some(0);
             entry.clock_ignored = shared.clocks.is_wall_ignored();
             if let (Phase::Dual, Some(progress)) = (layout.phase, self.location.progress()) {
@@ -306,9 +306,9 @@ impl Service {
         let mut client = pb::location_service_client::LocationServiceClient::new(channel);
         let mut request = Request::new(pb::StatusRequest { local: true });
         request.set_timeout(timeout);
-        let asked = wall_ms();
+        let asked = self.location.sources().wall_ms();
         let answer = tokio::time::timeout(timeout, client.status(request)).await.ok()?.ok()?;
-        let half_way = asked.midpoint(wall_ms());
+        let half_way = asked.midpoint(self.location.sources().wall_ms());
         let mut nodes = answer.into_inner().nodes.into_iter();
         // Another node may have taken the address. It also lists this member, but without the time of its clock.
         let mut node = nodes.find(|node| node.id == id_bytes(member.id.0) && node.clock_ms.is_some())?;
@@ -350,7 +350,7 @@ impl Service {
         let answers: BTreeMap<NodeId, Option<Epoch>> =
             others.iter().map(|member| member.id).zip(answers).collect();
         let gone = layout.unreachable(me, |id| answers.get(&id).copied().flatten()).ok_or_else(changing)?;
-        let forced = layout.forced(RingId(rand::random()), &gone);
+        let forced = layout.forced(RingId(self.location.sources().random()), &gone);
         let forced = Arc::new(forced.ok_or_else(|| Status::failed_precondition("no member would remain"))?);
         self.tell_forced(forced.clone()).await?;
         for member in forced.members.iter().filter(|m| m.id != me) {

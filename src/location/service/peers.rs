@@ -9,7 +9,7 @@ use crate::core::ring::protocol::Protocols;
 use crate::location::agent::{Event, Input, Stranger};
 use crate::location::gossip::sender_of;
 use crate::location::peers::Reply;
-use crate::location::{LocationError, Stage, wall_ms};
+use crate::location::{LocationError, Stage};
 use crate::wire::convert::{self, Malformed, id_bytes};
 use crate::wire::location as pb;
 use crate::wire::location::location_peer_service_server::LocationPeerService;
@@ -64,7 +64,7 @@ impl LocationPeerService for Service {
                 .unwrap_or_default(),
             known_generation: asks.and_then(|id| members.seen.get(&id)).map_or(0, |seen| seen.generation),
             known_written: asks.and_then(|id| shared.written.lock().get(&id).copied()).unwrap_or_default(),
-            clock_ms: Some(wall_ms()),
+            clock_ms: Some(self.location.sources().wall_ms()),
             time_bound_ms: self.location.time_bound_ms(),
             announcement: self.announced(shared.me),
         }))

@@ -4,6 +4,8 @@
 //! writes before the disk or the memory is full. `disk_watchdog` reports a disk that hangs. `slow_reads` keeps reads
 //! from the disk away from the threads that serve all requests.
 
+#![expect(clippy::disallowed_methods, reason = "its threads measure how long the real disk takes")]
+
 pub mod committer;
 pub(super) mod disk_watchdog;
 pub mod free_space;

@@ -81,7 +81,6 @@ mod tests {
     use crate::core::record::Version;
     use crate::core::testing::ring_of;
     use crate::location::state::NodeState;
-    use crate::location::wall_ms;
     use crate::store::tests::member_of;
 
     #[tokio::test]
@@ -92,7 +91,7 @@ mod tests {
             ..Record::value(Version { hlc: 1, node: 1 }, "x")
         };
         let saved = || NodeState::open(store.owner.vault.clone()).unwrap().expired_ms;
-        let now_ms = wall_ms();
+        let now_ms = crate::text::now_ms();
         assert!(store.owner.time_for(None, [&value(now_ms + 60_000)]).await.unwrap() >= now_ms);
         assert_eq!(saved(), 0);
         store.owner.time_for(None, [&value(now_ms)]).await.unwrap();

@@ -17,8 +17,9 @@ use bytes::Bytes;
 use prost::{Message, length_delimiter_len};
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// The size of a page that is sent to another node. It is large enough to be worth a message, and small enough that

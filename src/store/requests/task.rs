@@ -13,7 +13,6 @@ use crate::core::record::database::is_internal;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Epoch;
-use crate::location::wall_ms;
 use crate::replica::Replica;
 use crate::store::blocking;
 use crate::store::calls::{Caller, Event};
@@ -82,7 +81,8 @@ impl Requests {
         let Some(mut inbox) = self.events.lock().take() else { return };
         let _or_stopped = self.ring.location().watch().wait_for(Option::is_some).await.is_ok();
         let (Ok(layout), Ok(committer)) = (self.ring.layout(), self.owner.committer()) else { return };
-        let coordinator = Coordinator::new(self.ring.me, layout.clone(), rand::random());
+        let coordinator =
+            Coordinator::new(self.ring.me, layout.clone(), self.ring.location().sources().random());
         let task = Task {
             requests: self.clone(),
             replica: committer.replica().clone(),
@@ -196,7 +196,7 @@ impl Task {
             knows_time: location.knows_time(),
             time: location.ring_time(),
             node_ms: location.clocks().now_ms(),
-            wall_ms: wall_ms(),
+            wall_ms: location.sources().wall_ms(),
             moment: self.requests.ring.now(),
             must_save: &|at_ms| location.clocks().must_save(at_ms),
             liveness: &|id| *seen.borrow_mut().entry(id).or_insert_with(|| location.liveness(id)),

@@ -242,6 +242,7 @@ fn pause_after(bytes: u64, took: Duration, rate: u64) -> Duration {
 
 /// Reads a segment, so that the engine finds its damage, and with the first one the small files. Returns the bytes that
 /// it has read. `pause_after` gets the bytes and the time of each read.
+#[expect(clippy::disallowed_methods, reason = "it paces a thread by the time that the real disk takes")]
 pub(super) async fn read(
     upkeep: &Upkeep,
     segment: Segment,

@@ -51,7 +51,9 @@ impl Watches {
         let (replica, mut stage) = (self.owner.replica().ok()?, self.stage.subscribe());
         let _held = self.polls.hold(POLL_BYTES + poll.scope.bytes().len()).ok()?;
         *self.last_poll.lock() = Instant::now();
-        replica.change_log().get_or_insert_with(|| ChangeLog::new(rand::random(), LOG_BYTES));
+        replica
+            .change_log()
+            .get_or_insert_with(|| ChangeLog::new(self.ring.location().sources().random(), LOG_BYTES));
         if poll.list_after.is_some()
             && let Ok(_turn) = timeout(LISTING_WAIT, self.listings.acquire()).await
         {

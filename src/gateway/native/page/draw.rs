@@ -9,7 +9,7 @@ use crate::core::ring::token::{Segment, Token};
 use crate::gateway::activity::Activity;
 use crate::gateway::doctor::{UNFINISHED, examine, shortage};
 use crate::gateway::json::{id, phase, redundancy, state};
-use crate::text::{counted, now_ms};
+use crate::text::counted;
 use crate::wire::location::NodeStatus;
 use maud::{Markup, html};
 use std::f64::consts::TAU;
@@ -306,7 +306,7 @@ pub(super) fn events(sample: &Sample) -> Markup {
 
 /// What `storectl doctor` finds.
 pub(super) fn doctor(sample: &Sample) -> Markup {
-    let found = examine(&sample.seen.status, &sample.layout, now_ms());
+    let found = examine(&sample.seen.status, &sample.layout, sample.wall_ms);
     let (passed, problems): (Vec<_>, Vec<_>) = found.into_iter().partition(|finding| finding.ok);
     html! {
         ul {

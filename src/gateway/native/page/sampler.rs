@@ -14,8 +14,9 @@ use crate::wire::location::StatusRequest;
 use crate::wire::location::location_service_server::LocationService as _;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio::time::{sleep_until, timeout, timeout_at};
 use tonic::Request;
 
@@ -47,6 +48,8 @@ const HOLDERS: usize = 8;
 #[derive(Debug)]
 pub(super) struct Sample {
     pub(super) seen: Seen,
+    /// What this node's wall clock showed then.
+    pub(super) wall_ms: u64,
     pub(super) layout: Arc<Layout>,
     /// The number of each member's colour. It stays the same while other members come and go.
     pub(super) colours: BTreeMap<NodeId, usize>,
@@ -127,7 +130,7 @@ impl Task {
         }
         let mut is_wanted = false;
         loop {
-            let began = tokio::time::Instant::now();
+            let began = Instant::now();
             is_wanted |= self.samples.receiver_count() > 0;
             if is_wanted || self.location.layout().is_some_and(|it| it.members.len() <= IDLE_MEMBERS) {
                 self.samples.send_replace(self.sample(is_wanted).await.map(Arc::new));
@@ -165,7 +168,8 @@ impl Task {
         let (seen, layout) = (Seen { at: Instant::now(), status }, self.location.layout()?);
         let colours = colours(last.as_ref().map(|last| &last.colours), &layout);
         let (nodes, history, events, drawn) = Default::default();
-        let mut sample = Sample { seen, layout, colours, nodes, history, events, groups, drawn };
+        let wall_ms = self.location.sources().wall_ms();
+        let mut sample = Sample { seen, wall_ms, layout, colours, nodes, history, events, groups, drawn };
         last.inspect(|last| sample.follow(last));
         Some(sample)
     }

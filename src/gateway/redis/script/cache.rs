@@ -1,5 +1,7 @@
 //! The scripts that a node remembers, so that clients can name them by their hashes.
 
+#![expect(clippy::disallowed_methods, reason = "compiling has a limit in real time")]
+
 use super::shebang::{self, Flags};
 use super::{check, sha1_hex};
 use crate::core::record::database::Database;

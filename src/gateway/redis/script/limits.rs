@@ -4,6 +4,8 @@
 //! limits, which are enough for nearly all. One that exceeds them begins again with the full limits, in another queue.
 //! So slow scripts wait for each other, and hardly delay the quick ones.
 
+#![expect(clippy::disallowed_methods, reason = "a script has a limit in real time")]
+
 use super::failure::Failure;
 use crate::gateway::offload::{Threads, cores, processor_time};
 use mlua::Lua;

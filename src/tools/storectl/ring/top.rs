@@ -16,7 +16,8 @@ use comfy_table::{Cell, Table};
 use indicatif::{HumanCount, HumanDuration};
 use serde_json::{Value, json};
 use std::io::IsTerminal;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Moves the cursor to the upper left corner and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";

@@ -31,6 +31,7 @@ pub(super) fn log(_: &Lua, (level, words): (Value, MultiValue)) -> mlua::Result<
         Some(0..=3) => return Ok(()),
         Some(_) => return fail("ERR Invalid debug level."),
     };
+    #[expect(clippy::disallowed_methods, reason = "scripts run on threads of their own")]
     let line = QUOTA.lock().count(Instant::now());
     if line > LINES {
         return Ok(());
