@@ -401,6 +401,7 @@ impl Mutant {
             Mutant::DualReadsNextOwnersAndAbsentByReadSet => {
                 &[Mutant::DualReadsNextOwners, Mutant::AbsentByReadSet]
             }
+            Mutant::LostValuesHandedOver => &[Mutant::WrittenBackLossKept],
             Mutant::ReleasedBeforeAllLocks => &[Mutant::ReadKeysUnchecked],
             Mutant::CollectedBeforeAllInstalled => {
                 &[Mutant::ForgottenUnawaited, Mutant::ForgottenAtAnyLayout]

@@ -12,7 +12,8 @@ const MOST_NAMED: usize = 10;
 pub(super) fn report(upkeep: &Upkeep, event: Event<'_>) {
     match event {
         Event::Failed(step, error) => tracing::debug!(%error, "{step} has failed"),
-        Event::Hindered(source, why) => {
+        Event::Hindered(None, why) => news!("taking over segments has to wait: {why}"),
+        Event::Hindered(Some(source), why) => {
             news!("taking over segments from node {source:.8} has to wait: {why}")
         }
         Event::ComparesLeftovers => {

@@ -3,11 +3,11 @@
 //! [`Puller`] decides which owner is asked for which segments, and [`Leaver`] what is offered to whom. The driver drops
 //! [`gather`] when another layout is installed.
 
+use super::obstacles::Obstacles;
 use super::pull::{Gathered, differing, pull_all};
 use super::{Driver, Event, Progress, Setback, keep_pulled, mend, sleep};
 use crate::coordinator::Operation;
 use crate::mutants::{Mutant, planted};
-use crate::replica::engine::Engine;
 use crate::replica::handoff::{Leaver, Offer, Puller};
 use crate::replica::leftovers::NextStep;
 use crate::request::question::{Answer, Question};
@@ -45,8 +45,16 @@ pub async fn gather(node: &impl Driver, layout: &Layout, progress: &Arc<Progress
         return false;
     }
     let Gathered { sources, keys } = pull_all(node, layout, &mut puller, progress).await;
-    // Reads may have written lost values back to this node. The old owners are about to delete their copies.
-    mend::mend(node, node.replica().engine().damaged()).await;
+    let (slots, mut obstacles) = (puller.completed().collect(), Obstacles::default());
+    while let Err(setback) = mend::mend_gathered(node, layout, &slots).await {
+        if node.replica().is_full() {
+            return false;
+        }
+        if obstacles.failed(me, setback.to_string(), node.now()) {
+            node.report(Event::Hindered(None, &setback));
+        }
+        sleep(node, node.settings().retry_after).await;
+    }
     // If this node is full, the proposer completes the change without giving it more segments.
     let kept = puller.is_complete() && (planted(Mutant::GatheredUnsynced) || keep_pulled(node).await.is_ok());
     if kept {

@@ -17,6 +17,7 @@ use crate::ring::node::Liveness;
 use crate::ring::token::{Epoch, Segment, Slot};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The pause is at least so many times as long as the last attempt. Values without a good copy are tried forever.
@@ -24,6 +25,9 @@ const PAUSE_SHARE: u32 = 10;
 
 /// So many values are asked for at once. That is up to as many megabytes.
 const AT_ONCE: usize = 32;
+
+const AWAITS_COPY: &str =
+    "a value is lost, and an owner that may have a good copy is down or silent: start it, or remove it";
 
 /// Mends the values that reads have found damaged, for as long as the node runs.
 pub async fn run(node: &impl Driver) {
@@ -60,7 +64,7 @@ pub async fn mend_segment(node: &impl Driver, segment: Segment) -> Mended {
 }
 
 /// Copies these values from the first owners that have them.
-pub(super) async fn mend(node: &impl Driver, damaged: Vec<(Slot, Bytes)>) -> Mended {
+async fn mend(node: &impl Driver, damaged: Vec<(Slot, Bytes)>) -> Mended {
     let (mut mended, mut left, mut all_answered) = (0, Vec::new(), true);
     for some in damaged.chunks(AT_ONCE) {
         let (layout, mut copies) = (node.replica().layout(), Vec::new());
@@ -93,22 +97,38 @@ pub(super) async fn copy_lost(
 ) -> Result<(), Setback> {
     let is_copied = !planted(Mutant::LostValuesHandedOver);
     let lost: Vec<_> = page.records.iter().filter(|(_, record)| record.is_lost() && is_copied).collect();
-    let is_down = |owner| node.liveness(owner) == Liveness::Down && !planted(Mutant::GiverNotAwaited);
     for some in lost.chunks(AT_ONCE) {
         let mut copies = Vec::new();
         for (key, record) in some {
             copies.push(copy(node, layout, slot, key, record.version));
         }
         let copied = join_all(copies).await;
-        let awaits_one = copied.contains(&Copied::NoGoodCopy) && layout.givers(slot.segment).any(is_down);
+        let awaits_one = copied.contains(&Copied::NoGoodCopy) && is_giver_down(node, layout, slot);
         if awaits_one || copied.contains(&Copied::Unanswered) {
-            return Err(
-                "a value is lost, and an owner that may have a good copy is down or silent: start it, or remove it"
-                    .into(),
-            );
+            return Err(AWAITS_COPY.into());
         }
     }
     Ok(())
+}
+
+/// The same for lost values that reads have written back to slots which this node gathers. Pages leave these out,
+/// because the node has their versions.
+pub(super) async fn mend_gathered(
+    node: &impl Driver,
+    layout: &Layout,
+    slots: &BTreeSet<Slot>,
+) -> Result<(), Setback> {
+    let mut damaged = node.replica().engine().damaged();
+    damaged.retain(|(slot, _)| slots.contains(slot));
+    let Mended { left, all_answered, .. } = mend(node, damaged).await;
+    let awaits_one = !all_answered || left.iter().any(|(slot, _)| is_giver_down(node, layout, *slot));
+    if awaits_one && !planted(Mutant::WrittenBackLossKept) { Err(AWAITS_COPY.into()) } else { Ok(()) }
+}
+
+/// Whether an owner is down that will delete its copy of this segment.
+fn is_giver_down(node: &impl Driver, layout: &Layout, slot: Slot) -> bool {
+    layout.givers(slot.segment).any(|id| node.liveness(id) == Liveness::Down)
+        && !planted(Mutant::GiverNotAwaited)
 }
 
 /// What came of the search for a good copy.

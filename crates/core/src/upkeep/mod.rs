@@ -194,8 +194,8 @@ impl From<&str> for Setback {
 pub enum Event<'a> {
     /// This step has failed, which is normal now and then.
     Failed(&'static str, &'a Setback),
-    /// This owner has failed to send segments for a while, for a reason that was not reported yet.
-    Hindered(NodeId, &'a Setback),
+    /// Taking over segments, from this owner or from any, has failed for a while. Each reason is reported once.
+    Hindered(Option<NodeId>, &'a Setback),
     /// The node compares what it has copied in an earlier attempt to join.
     ComparesLeftovers,
     /// It has compared that, and waits for the layout with its old slots.

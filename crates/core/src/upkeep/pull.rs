@@ -78,7 +78,7 @@ pub(super) async fn pull_all(
         };
         node.report(Event::Failed("reading segments from another owner", &setback));
         if obstacles.failed(source, setback.to_string(), node.now()) {
-            node.report(Event::Hindered(source, &setback));
+            node.report(Event::Hindered(Some(source), &setback));
         }
     }
     gathered
