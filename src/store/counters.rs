@@ -60,7 +60,9 @@ impl Ending {
                 StoreError::NotFound
                 | StoreError::ConditionNotMet(_)
                 | StoreError::ConditionNotMetAt { .. }
-                | StoreError::Impossible(_),
+                | StoreError::Impossible(_)
+                | StoreError::IsStructure
+                | StoreError::SumOutOfRange,
             ) => Ending::Answered,
             Err(StoreError::Internal(_)) if !request.reads() => Ending::Unknown,
             Err(error) if !request.reads() && error.outcome_unknown() => Ending::Unknown,

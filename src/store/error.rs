@@ -8,6 +8,7 @@ use crate::core::record::Version;
 use crate::core::ring::token::Epoch;
 use crate::wire::convert::Malformed;
 use crate::wire::status;
+use crate::wire::texts::{IS_STRUCTURE, OVERLOADED, SUM_OUT_OF_RANGE};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use tonic::Code;
@@ -55,6 +56,12 @@ pub enum StoreError {
     /// The key's value, or this node's layout, does not allow it. Nothing was done.
     #[error("{0}")]
     Impossible(String),
+    /// An increment has found a structure of Redis. Nothing was done.
+    #[error("{IS_STRUCTURE}")]
+    IsStructure,
+    /// The sum of an increment would overflow. Nothing was done.
+    #[error("{SUM_OUT_OF_RANGE}")]
+    SumOutOfRange,
     /// It is possible later, perhaps at once. Nothing was done.
     #[error("{0}")]
     Unavailable(String),
@@ -68,6 +75,9 @@ pub enum StoreError {
     /// The node is overloaded, or has no space. Nothing was done, and an immediate retry would make it worse.
     #[error("{0}")]
     Exhausted(String),
+    /// This node has more requests than it can carry out in time. Nothing was done.
+    #[error("{OVERLOADED}")]
+    Overloaded,
     /// The request or its answer is too large.
     #[error("{0}")]
     TooLarge(String),
@@ -115,14 +125,16 @@ impl StoreError {
             ConditionNotMet(_) | ConditionNotMetAt { .. } => {
                 (Code::FailedPrecondition, Http::PRECONDITION_FAILED, "ERR", Useless)
             }
-            Impossible(_) => (Code::FailedPrecondition, Http::CONFLICT, "ERR", Useless),
+            Impossible(_) | IsStructure | SumOutOfRange => {
+                (Code::FailedPrecondition, Http::CONFLICT, "ERR", Useless)
+            }
             Unsupported(_) => (Code::Unimplemented, Http::NOT_IMPLEMENTED, "ERR", Useless),
             TooLarge(_) => (Code::OutOfRange, Http::PAYLOAD_TOO_LARGE, "ERR", Useless),
             Internal(_) => (Code::Internal, Http::INTERNAL_SERVER_ERROR, "ERR", Useless),
             Unavailable(_) | PassedBack(_) | PutOff | NotHeld => {
                 (Code::Unavailable, Http::SERVICE_UNAVAILABLE, "TRYAGAIN", Safe)
             }
-            Exhausted(_) => (Code::ResourceExhausted, Http::TOO_MANY_REQUESTS, "OOM", Safe),
+            Exhausted(_) | Overloaded => (Code::ResourceExhausted, Http::TOO_MANY_REQUESTS, "OOM", Safe),
             // No client of Redis repeats a command by itself after this word.
             Aborted(_) => (Code::Aborted, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe),
             TimedOut(_) => (Code::DeadlineExceeded, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe),

@@ -11,13 +11,14 @@ use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
 use crate::wire::budget::Held;
 use crate::wire::convert;
-use crate::wire::status;
+use crate::wire::store::Reason;
 use crate::wire::store::forwarded_request::Request as Forwarded;
 use crate::wire::store::{
     DeleteRequest, DeleteResponse, Failure, GetRequest, GetResponse, IncrementRequest, IncrementResponse,
     Options, PutRequest, PutResponse, TouchRequest, TouchResponse, Version,
 };
 use crate::wire::trace::Trace;
+use crate::wire::{status, texts};
 use bytes::Bytes;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -231,7 +232,14 @@ impl From<StoreError> for Failure {
             StoreError::ConditionNotMetAt { position, current, .. } => (true, current, Some(position as u32)),
             _ => (false, None, None),
         };
+        let reason = match error {
+            StoreError::Overloaded => Reason::Overloaded,
+            StoreError::IsStructure => Reason::IsStructure,
+            StoreError::SumOutOfRange => Reason::SumOutOfRange,
+            _ => Reason::Unspecified,
+        };
         Failure {
+            reason: reason.into(),
             code: error.class().grpc.into(),
             message: error.to_string(),
             outcome_unknown: error.outcome_unknown(),
@@ -245,6 +253,12 @@ impl From<StoreError> for Failure {
 
 impl From<Failure> for StoreError {
     fn from(failure: Failure) -> Self {
+        match texts::reason(&failure) {
+            Reason::Overloaded => return StoreError::Overloaded,
+            Reason::IsStructure => return StoreError::IsStructure,
+            Reason::SumOutOfRange => return StoreError::SumOutOfRange,
+            Reason::Unspecified => {}
+        }
         let Failure { message, outcome_unknown, condition_not_met, current, .. } = failure;
         match Code::from_i32(failure.code) {
             _ if condition_not_met => {
@@ -281,8 +295,7 @@ impl From<Status> for StoreError {
             outcome_unknown: status::outcome_unknown(&status),
             condition_not_met: not_met.is_some(),
             current: not_met.flatten().map(convert::version_to),
-            node_stops: false,
-            position: None,
+            ..Failure::default()
         }
         .into()
     }
@@ -330,6 +343,15 @@ mod tests {
         for error in with_text.map(|error| error("why".into())).into_iter().chain(others) {
             assert_eq!(StoreError::from(Failure::from(error.clone())).class(), error.class(), "{error:?}");
             assert_eq!(StoreError::from(Status::from(error.clone())).class(), error.class(), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn a_reason_crosses_a_link_with_any_text_and_its_text_alone_does_too() {
+        for error in [StoreError::Overloaded, StoreError::IsStructure, StoreError::SumOutOfRange] {
+            let sent = Failure::from(error.clone());
+            assert_eq!(StoreError::from(Failure { message: "reworded".into(), ..sent.clone() }), error);
+            assert_eq!(StoreError::from(Failure { reason: 0, ..sent }), error);
         }
     }
 }

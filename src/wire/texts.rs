@@ -1,4 +1,7 @@
-//! Texts by which programs recognise an error. Released nodes and clients compare them, so they never change.
+//! Texts by which programs recognise an error. Released nodes and clients compare them, so they never change. A new
+//! error gets a [`Reason`] instead.
+
+use super::store::{Failure, Reason};
 
 /// A node is overloaded. Other nodes tell this from a full disk, which has the same code.
 pub const OVERLOADED: &str = "this node is overloaded; nothing was done";
@@ -22,6 +25,16 @@ pub const EMPTY: &str = "the request is empty";
 
 /// A part of the text for an unknown outcome. The clients for Python and Node add it where it is missing.
 pub const MAYBE: &str = "the write may or may not have happened";
+
+/// The reason of a failure. A node before version 0.4.0 sends only the text.
+pub fn reason(failure: &Failure) -> Reason {
+    match (failure.reason(), &failure.message[..]) {
+        (Reason::Unspecified, OVERLOADED) => Reason::Overloaded,
+        (Reason::Unspecified, IS_STRUCTURE) => Reason::IsStructure,
+        (Reason::Unspecified, SUM_OUT_OF_RANGE) => Reason::SumOutOfRange,
+        (reason, _) => reason,
+    }
+}
 
 #[cfg(test)]
 mod tests {

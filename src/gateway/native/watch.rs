@@ -69,7 +69,9 @@ pub(super) fn respond(request: &Request, started: Result<Parts, StoreError>) -> 
     let is_browser = request.headers().get(header::ACCEPT).is_some_and(|kind| kind == EVENT_STREAM);
     let parts = match started {
         // After any status but 200, an `EventSource` never tries again.
-        Err(error @ (StoreError::Unavailable(_) | StoreError::Exhausted(_))) if is_browser => {
+        Err(error @ (StoreError::Unavailable(_) | StoreError::Exhausted(_) | StoreError::Overloaded))
+            if is_browser =>
+        {
             stream::iter([Err(error)]).boxed()
         }
         started => started?,

@@ -13,7 +13,6 @@ use crate::core::request::judge::MOST_SENT;
 use crate::core::transaction::{Item, Transaction};
 use crate::store::calls::checked_transaction;
 use crate::store::error::StoreError;
-use crate::wire::texts::{IS_STRUCTURE, SUM_OUT_OF_RANGE};
 use bytes::Bytes;
 
 /// The most commands of a pipeline that share a request.
@@ -128,12 +127,10 @@ pub(super) fn changed(action: &Action, result: &Result<Stored, StoreError>) -> R
         Ok(Stored { kind: RequestKind::Increment, sum, .. }) => Reply::Integer(*sum),
         Ok(_) => says.reply(true, None),
         Err(StoreError::ConditionNotMet(_)) => says.reply(false, None),
-        Err(StoreError::Impossible(why)) if matches!(action, Action::Increment(_)) => {
-            Reply::Error(match &why[..] {
-                IS_STRUCTURE => WRONG_TYPE.into(),
-                SUM_OUT_OF_RANGE => OVERFLOW.into(),
-                _ => NOT_AN_INTEGER.into(),
-            })
+        Err(StoreError::IsStructure) => Reply::Error(WRONG_TYPE.into()),
+        Err(StoreError::SumOutOfRange) => Reply::Error(OVERFLOW.into()),
+        Err(StoreError::Impossible(_)) if matches!(action, Action::Increment(_)) => {
+            Reply::Error(NOT_AN_INTEGER.into())
         }
         Err(why) => error(why, false),
     }

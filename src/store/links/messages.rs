@@ -13,7 +13,7 @@ use crate::wire::convert;
 use crate::wire::pipe::Unanswered;
 use crate::wire::store::answer::Answer as Wire;
 use crate::wire::store::{self as pb, question};
-use crate::wire::texts::OVERLOADED;
+use crate::wire::texts;
 use std::time::Duration;
 use tonic::Code;
 
@@ -139,19 +139,17 @@ pub(super) fn result(
     })
 }
 
-fn reported(
-    pb::Failure { code, message, outcome_unknown, condition_not_met, current, .. }: pb::Failure,
-) -> Failure {
-    if condition_not_met {
-        Failure::Unmet(Unmet::Condition, current.map(|version| convert::version(Some(version))))
-    } else if code == Code::NotFound as i32 {
-        Failure::NotFound
-    } else if code == Code::DataLoss as i32 {
-        Failure::ValueLost
-    } else if message == OVERLOADED {
-        Failure::CoordinatorOverloaded
-    } else {
-        Failure::Reported { code, message, is_unknown: outcome_unknown }
+fn reported(failure: pb::Failure) -> Failure {
+    let (reason, current) = (texts::reason(&failure), failure.current.map(|it| convert::version(Some(it))));
+    let pb::Failure { code, message, outcome_unknown, condition_not_met, .. } = failure;
+    match (reason, Code::from_i32(code)) {
+        _ if condition_not_met => Failure::Unmet(Unmet::Condition, current),
+        (pb::Reason::Overloaded, _) => Failure::CoordinatorOverloaded,
+        (pb::Reason::IsStructure, _) => Failure::Unmet(Unmet::Structure, None),
+        (pb::Reason::SumOutOfRange, _) => Failure::Unmet(Unmet::Overflow, None),
+        (_, Code::NotFound) => Failure::NotFound,
+        (_, Code::DataLoss) => Failure::ValueLost,
+        _ => Failure::Reported { code, message, is_unknown: outcome_unknown },
     }
 }
 

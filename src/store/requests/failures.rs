@@ -14,7 +14,6 @@ use crate::core::transaction::{
     MAX_HELD_BYTES, MAX_KEYS, MAX_READ_BYTES, MAX_RETURNED_BYTES, MAX_USED_BYTES,
 };
 use crate::store::error::StoreError;
-use crate::wire::texts::{IS_STRUCTURE, OVERLOADED, SUM_OUT_OF_RANGE};
 use crate::wire::{status, store as pb};
 use bytes::Bytes;
 
@@ -67,8 +66,8 @@ impl Requests {
             ),
             Failure::Unmet(Unmet::Condition, current) => StoreError::ConditionNotMet(current),
             Failure::Unmet(Unmet::NotANumber, _) => StoreError::Impossible(NOT_A_NUMBER.into()),
-            Failure::Unmet(Unmet::Structure, _) => StoreError::Impossible(IS_STRUCTURE.into()),
-            Failure::Unmet(Unmet::Overflow, _) => StoreError::Impossible(SUM_OUT_OF_RANGE.into()),
+            Failure::Unmet(Unmet::Structure, _) => StoreError::IsStructure,
+            Failure::Unmet(Unmet::Overflow, _) => StoreError::SumOutOfRange,
             Failure::UnmetAt(position, why, current) => {
                 let Operation::Transact(it) = &request.operation else { unreachable!("only it has items") };
                 let key = it.keys()[it.items()[position].0].key.clone();
@@ -80,7 +79,7 @@ impl Requests {
             Failure::Undone(key, why) => match self.of_key(key, *why, layout) {
                 (StoreError::Aborted(_) | StoreError::TimedOut(_), text) => nothing_done(&text),
                 (StoreError::Unavailable(_), text) => StoreError::Unavailable(text),
-                (StoreError::Exhausted(_), text) => StoreError::Exhausted(text),
+                (StoreError::Exhausted(_) | StoreError::Overloaded, text) => StoreError::Exhausted(text),
                 (StoreError::ValueLost(why), _) if !request.reads() => {
                     StoreError::ValueLost(format!("{why}, without other keys; nothing was done"))
                 }
@@ -97,7 +96,7 @@ impl Requests {
                  client's requests"
             )),
             Failure::NoTransactions => StoreError::Unsupported(NO_TRANSACTIONS.into()),
-            Failure::Overloaded => StoreError::exhausted(OVERLOADED),
+            Failure::Overloaded => StoreError::Overloaded,
             Failure::CoordinatorOverloaded => {
                 StoreError::exhausted("the key's coordinator is overloaded; nothing was done")
             }

@@ -1304,6 +1304,9 @@ pub struct Failure {
     /// With `condition_not_met`, for a transaction: what has failed. Its conditions count from 0, and then its operations.
     #[prost(uint32, optional, tag = "7")]
     pub position: ::core::option::Option<u32>,
+    /// Tells apart errors that have the same code. Nodes before version 0.4.0 leave it out.
+    #[prost(enumeration = "Reason", tag = "8")]
+    pub reason: i32,
 }
 /// See StorePeerService.PullSegment.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1542,6 +1545,43 @@ impl Consistency {
             "CONSISTENCY_ONE" => Some(Self::One),
             "CONSISTENCY_QUORUM" => Some(Self::Quorum),
             "CONSISTENCY_ALL" => Some(Self::All),
+            _ => None,
+        }
+    }
+}
+/// See Failure.reason. More reasons may be added: treat an unknown one like REASON_UNSPECIFIED.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Reason {
+    /// The code says all that a program needs.
+    Unspecified = 0,
+    /// With RESOURCE_EXHAUSTED: the coordinator is overloaded. Its disk is not the cause.
+    Overloaded = 1,
+    /// With FAILED_PRECONDITION: an increment has found a hash, a set or a sorted set.
+    IsStructure = 2,
+    /// With FAILED_PRECONDITION: the sum of an increment would not fit into 64 bits.
+    SumOutOfRange = 3,
+}
+impl Reason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REASON_UNSPECIFIED",
+            Self::Overloaded => "REASON_OVERLOADED",
+            Self::IsStructure => "REASON_IS_STRUCTURE",
+            Self::SumOutOfRange => "REASON_SUM_OUT_OF_RANGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REASON_UNSPECIFIED" => Some(Self::Unspecified),
+            "REASON_OVERLOADED" => Some(Self::Overloaded),
+            "REASON_IS_STRUCTURE" => Some(Self::IsStructure),
+            "REASON_SUM_OUT_OF_RANGE" => Some(Self::SumOutOfRange),
             _ => None,
         }
     }
