@@ -1,7 +1,6 @@
 //! Reads at `ONE` from a node's cache: how old the values may be, and what invalidates them.
 
-use crate::client::keys_of;
-use crate::rig::{Node, Rig, until};
+use crate::rig::{Node, Rig, keys_of, until};
 use std::time::{Duration, Instant};
 use thrifty::client::{Client, ClientConfig};
 use thrifty::core::request::quorum::Consistency;

@@ -57,23 +57,6 @@ fn restarted_node_catches_up_by_itself() {
 }
 
 #[test]
-fn writes_accepted_by_one_owner_alone_reach_the_others() {
-    let rig = Rig::new();
-    let mut nodes = rig.ring_of(3);
-    let alone = nodes[0].address();
-    let mut away: Vec<_> = nodes.drain(1..).collect();
-    for node in &mut away {
-        node.kill();
-        rig.sees_down(&alone, &node.address());
-    }
-    write(&rig, &nodes, "alone", 50);
-    nodes.extend(away.into_iter().map(Node::start_again));
-    rig.settled(&nodes);
-    let said = rig.identical(&alone);
-    assert!(said.contains("identical"), "{said}");
-}
-
-#[test]
 fn damaged_value_is_copied_from_another_owner() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(2);
@@ -88,6 +71,7 @@ fn damaged_value_is_copied_from_another_owner() {
     let exported = rig.tool("storectl", &["--peer", &peer, "export"]).ok();
     assert!(exported.contains(&value), "{exported}");
     nodes[1].says("replaced 1 damaged value with a good copy");
+    rig.tool("storectl", &["--peer", &peer, "scrub"]).ok();
     nodes[0].kill();
     let config = ClientConfig { consistency: Consistency::One, ..ClientConfig::default() };
     let found = rig.wait(rig.client_with(&[nodes[1].address()], config).get("k")).unwrap().unwrap();

@@ -6,7 +6,6 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests are tests")]
 
-mod late;
 mod load;
 #[path = "../rig/mod.rs"]
 mod rig;
@@ -15,7 +14,6 @@ mod at_once;
 mod backup;
 mod bad_input;
 mod cache;
-mod client;
 #[cfg(target_os = "linux")]
 mod clocks;
 mod collection;
@@ -57,7 +55,7 @@ mod stories_crash;
 mod stories_start;
 mod ties;
 mod tls;
-mod transact_client;
+mod transactions;
 mod users;
 mod watch;
 mod wrong_start;

@@ -1,7 +1,7 @@
 //! A node that is paused for a while, and the requests that it receives meanwhile.
 
 use crate::rig::http::{ask, connect};
-use crate::rig::{Node, Rig, Signal, until};
+use crate::rig::{Node, Rig, Signal, addresses, keys_of, until};
 use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
@@ -164,4 +164,20 @@ fn conditional_writes_succeed_beside_a_paused_node_and_it_cannot_undo_them() {
         let found = ask(&nodes[0].address(), &format!("GET /v1/kv/{key}"), &[], b"").unwrap();
         assert_eq!(found.text(), "new", "{key}");
     }
+}
+
+#[test]
+fn tools_work_around_a_hanging_node() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    let client = rig.client(&addresses(&nodes));
+    // Scans start at the member with the lowest id.
+    let hangs = nodes.iter().min_by_key(|node| node.id()).unwrap();
+    let peer = nodes.iter().find(|node| node.id() != hangs.id()).unwrap().address();
+    let key = keys_of(&client, hangs, 1).remove(0);
+    hangs.signal(Signal::STOP);
+    let tool = |name, arguments: &[&str]| rig.tool(name, &[&["--peer", &peer], arguments].concat()).silent();
+    tool("storeput", &[&key, "apple"]);
+    assert_eq!(tool("storeget", &[&key]), "apple");
+    assert_eq!(tool("storectl", &["ls"]), format!("{key}\n"));
 }

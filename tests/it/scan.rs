@@ -1,8 +1,7 @@
 //! Scans and batches, in a quiet ring and during changes.
 
-use crate::client::keys_of;
 use crate::rig::http::ask;
-use crate::rig::{LONGEST, Node, Rig, Signal, addresses, until};
+use crate::rig::{LONGEST, Node, Rig, Signal, addresses, keys_of, until};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -329,28 +328,6 @@ fn batch_reports_the_outcome_of_each_item_within_its_deadline() {
     assert!(results[1..].iter().all(failed), "{results:?}");
     let Some(batch_result::Result::Failure(last)) = &results[5].result else { unreachable!() };
     assert!(!last.outcome_unknown && last.code == i32::from(Code::Unavailable), "never begun: {last:?}");
-}
-
-#[test]
-fn scan_waits_for_a_slow_reader() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(3);
-    let client = rig.client(&addresses(&nodes));
-    rig.wait(async {
-        let put = |n: usize| Item::Put(name(n).into(), vec![1; 100_000].into(), PutOptions::default());
-        assert!(client.batch((0..400).map(put).collect()).await.iter().all(Result::is_ok));
-        let address = nodes[0].address().parse().unwrap();
-        let mut node = client.store_at(&address);
-        let mut messages = node.scan(ScanRequest::default()).await.unwrap().into_inner();
-        let mut count = messages.message().await.unwrap().unwrap().items.len();
-        // This is longer than the timeout of a stretch. The server must wait, because the connection's buffers are
-        // full.
-        tokio::time::sleep(Duration::from_secs(6)).await;
-        while let Some(message) = messages.message().await.unwrap() {
-            count += message.items.len();
-        }
-        assert_eq!(count, 400);
-    });
 }
 
 #[test]

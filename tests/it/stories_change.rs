@@ -5,7 +5,7 @@ use crate::rig::{Node, Rig, addresses};
 
 /// Asserts that these nodes form a settled ring, and that their shares differ by at most one segment.
 #[track_caller]
-pub(crate) fn balanced(rig: &Rig, nodes: &[Node<'_>]) {
+fn balanced(rig: &Rig, nodes: &[Node<'_>]) {
     let status = rig.settled(nodes);
     let shares: Vec<u32> = status.nodes.iter().map(|node| node.segments).collect();
     assert!(shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 1, "{shares:?}");

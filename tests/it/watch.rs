@@ -1,8 +1,7 @@
 //! Watches of keys: from Rust, over HTTP, and with `storectl`.
 
-use crate::client::keys_of;
 use crate::rig::http::{ask, connect};
-use crate::rig::{LONGEST, Node, Rig, Signal, addresses, until};
+use crate::rig::{LONGEST, Node, Rig, Signal, addresses, keys_of, until};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};

@@ -11,7 +11,7 @@ mod tools;
 mod wait;
 
 pub(crate) use network::Network;
-pub(crate) use node::Node;
+pub(crate) use node::{Node, keys_of};
 pub(crate) use rustix::process::Signal;
 use rustix::process::{Resource, Rlimit};
 use std::fs::File;

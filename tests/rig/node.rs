@@ -152,3 +152,13 @@ impl Drop for Node<'_> {
         }
     }
 }
+
+/// Some keys whose first coordinator is this node.
+pub(crate) fn keys_of(client: &thrifty::Client, node: &Node<'_>, count: usize) -> Vec<String> {
+    let (layout, address) = (client.layout(), node.address());
+    let keys = (0..).map(|n| format!("key {n}")).filter(|key| {
+        let first = layout.coordinators(layout.segment(key.as_bytes()))[0];
+        layout.member(first).unwrap().address.as_str() == address
+    });
+    keys.take(count).collect()
+}

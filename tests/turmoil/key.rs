@@ -14,8 +14,8 @@
 //! time: a simulated second takes some real milliseconds.
 
 use crate::linear::{self, Operation, Value, Verdict, What};
+use crate::ring::wall_ms;
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 use thrifty::client::Found;
 use thrifty::core::record::Version;
 use thrifty::core::record::ttl::Ttl;
@@ -88,10 +88,6 @@ pub(crate) struct Key {
     /// The versions that made conditions fail, and when these requests began and ended.
     unmet: Vec<(Version, u64, u64)>,
     time: u64,
-}
-
-fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 impl Key {

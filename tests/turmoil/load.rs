@@ -27,8 +27,8 @@ const EXPIRING: usize = 2;
 const SHARED: usize = LASTING + EXPIRING;
 const KEYS: usize = SHARED + WORKERS;
 
-/// The time to live of expiring values. It is real time, which corresponds to a few simulated seconds.
-const TTL_MS: u64 = 20;
+/// The time to live of expiring values.
+const TTL_MS: u64 = 2_000;
 
 /// The number of tasks that send requests. Each waits for its results before it sends more.
 const WORKERS: usize = 4;
@@ -79,7 +79,7 @@ struct Load {
     ring: Rc<Ring>,
     client: Client,
     /// Idle connections for commands of Redis.
-    connections: RefCell<Vec<redis::Connection>>,
+    connections: RefCell<Vec<crate::redis::Connection>>,
     keys: RefCell<Vec<Key>>,
     tallies: RefCell<Vec<Tally>>,
     watched: RefCell<watch::Watched>,

@@ -18,8 +18,8 @@
 //! - No request takes longer than its timeout.
 //! - Nothing panics.
 //!
-//! A seed determines only the schedule of faults. Hash maps, the runtime and the nodes' own random numbers differ from
-//! run to run, so a failure repeats often but not always. The simulator in `tests/sim` is fully deterministic.
+//! A seed determines the faults, and the nodes' ids and random numbers. Hash maps, the runtime and the client's random
+//! numbers differ from run to run, so a failure repeats often but not always. The simulator in `tests/sim` is fully deterministic.
 //!
 //! More seeds: `THRIFTY_TURMOIL_SEEDS=5000 THRIFTY_TURMOIL_FIRST_SEED=1000 cargo test --release --test turmoil`.
 //! With `THRIFTY_TURMOIL_MUTANT=JudgedByFirstGrant`, the nodes have this planted bug, and the test should fail.
@@ -28,19 +28,26 @@
 //! | --- | --- |
 //! | `ring` | the hosts, their disks, the network |
 //! | `life` | a disk that a dead node can no longer change |
+//! | `rig`, `stories`, `redis` | scripted runs, each of one behaviour |
 //! | `strikes` | the faults |
 //! | `load` | the client: requests for values, for counters and logs, commands of Redis, and a watch |
 //! | `key`, `linear` | what is known about a key, and which results are allowed |
 //! | `tally` | the same for a counter or a log |
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod key;
 mod life;
 #[path = "../../crates/core/tests/sim/linear.rs"]
 mod linear;
 mod load;
+mod panics;
+mod redis;
+mod rig;
 mod ring;
 #[path = "../../crates/core/tests/sim/rng.rs"]
 mod rng;
+mod stories;
 mod strikes;
 mod tally;
 
@@ -54,9 +61,6 @@ use thrifty::core::mutants::{self, Mutant};
 
 /// How often each event has happened, by name.
 type Counts = BTreeMap<&'static str, u64>;
-
-/// A panic in a task of a runtime would go unnoticed. So every panic is counted here.
-static PANICS: AtomicU64 = AtomicU64::new(0);
 
 /// How many seeds run. Unoptimized code is slow.
 const SEEDS: u64 = if cfg!(debug_assertions) { 4 } else { 200 };
@@ -88,12 +92,6 @@ fn run(seed: u64) -> (Counts, Result<(), String>) {
 #[test]
 fn rings_recover_from_faults_on_a_simulated_network() {
     let (first, many) = (setting("THRIFTY_TURMOIL_FIRST_SEED", 0), setting("THRIFTY_TURMOIL_SEEDS", SEEDS));
-    let usual = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        PANICS.fetch_add(1, Ordering::Relaxed);
-        usual(panic);
-    }));
-    ring::simulate_connections();
     let begun = Instant::now();
     let next = AtomicU64::new(first);
     let found = Mutex::new((Counts::new(), None::<String>));
@@ -140,7 +138,6 @@ fn rings_recover_from_faults_on_a_simulated_network() {
 /// Requests that wait for a connection to the same silent host queue up, and must still end in time.
 #[test]
 fn requests_to_silent_hosts_end_in_time() {
-    ring::simulate_connections();
     if let Err(why) = strikes::all_silent() {
         panic!("{why}");
     }
@@ -148,7 +145,6 @@ fn requests_to_silent_hosts_end_in_time() {
 
 #[test]
 fn watch_notices_a_dead_connection() {
-    ring::simulate_connections();
     if let Err(why) = strikes::watch_cut_off() {
         panic!("{why}");
     }
@@ -157,7 +153,6 @@ fn watch_notices_a_dead_connection() {
 /// The client and the other nodes must not keep sending requests to a node that has ended instead of its successor.
 #[test]
 fn restarted_node_receives_requests_again() {
-    ring::simulate_connections();
     if let Err(why) = strikes::all_stopped_in_turn() {
         panic!("{why}");
     }
@@ -166,7 +161,6 @@ fn restarted_node_receives_requests_again() {
 /// Requests wait for the answers of a new member, so it has to know at once that it is one.
 #[test]
 fn new_member_gets_its_layout_at_once() {
-    ring::simulate_connections();
     if let Err(why) = strikes::formed() {
         panic!("{why}");
     }
@@ -175,7 +169,6 @@ fn new_member_gets_its_layout_at_once() {
 /// A restarted node has to learn the ring's time before it can tell whether values have expired.
 #[test]
 fn node_that_restarts_alone_finds_no_expired_values() {
-    ring::simulate_connections();
     if let Err(why) = strikes::restarted_alone() {
         panic!("{why}");
     }

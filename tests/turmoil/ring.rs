@@ -1,8 +1,9 @@
 //! The hosts of a ring. Each has a disk that survives its crashes.
 
 use crate::life::{InLife, Life};
+use crate::rng::Rng;
 use crate::strikes::Strike;
-use crate::{Counts, PANICS};
+use crate::{Counts, panics};
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -10,7 +11,6 @@ use std::io;
 use std::ops::Bound;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use thrifty::cache::CacheConfig;
 use thrifty::core::record::{Record, Version};
@@ -20,16 +20,33 @@ use thrifty::core::ring::token::{Segment, SegmentCount};
 use thrifty::core::ring::transition::Patience;
 use thrifty::location::state::NodeState;
 use thrifty::location::{Departure, Location, LocationConfig};
-use thrifty::node::{self, Command, Listener, Node, Role, StoreSettings};
+use thrifty::node::{self, Command, Extras, Listener, Node, Role, StoreSettings};
 use thrifty::storage::engine::Engine;
 use thrifty::storage::engine::hooked::Hooked;
 use thrifty::storage::engine::memory::MemoryEngine;
 use thrifty::storage::vault::MemoryVault;
 use thrifty::wire::channel::{self, Stream};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
+use turmoil::Sim;
 use turmoil::net::{TcpListener, TcpStream};
 
 pub(crate) const PORT: u16 = 9900;
+
+/// The host of the client.
+pub(crate) const CLIENT: &str = "client";
+
+/// One step of the simulation. All timers and delays are rounded to it.
+const STEP: Duration = Duration::from_millis(5);
+
+/// The usual maximum latency.
+pub(crate) const LATENCY: Duration = Duration::from_millis(10);
+
+/// The limit of simulated time. A run that reaches it is stuck.
+const TOO_LONG: Duration = Duration::from_secs(1800);
+
+/// The wall clocks start on a day in 2027, in milliseconds since 1970.
+const WALL_START_MS: u64 = 1_800_000_000_000;
 
 /// Short times, so that removals and collections happen within a seed's run.
 const PATIENCE: Patience = Patience {
@@ -44,12 +61,51 @@ pub(crate) const COLLECTING: &str = "collecting layouts";
 /// The time before a stopped host starts again.
 const REST: Duration = Duration::from_millis(500);
 
-/// Makes all connections of this process use the simulated network.
-pub(crate) fn simulate_connections() {
+/// What a right wall clock shows, in milliseconds since 1970. Only the thread of the simulation may call it.
+pub(crate) fn wall_ms() -> u64 {
+    WALL_START_MS + turmoil::sim_elapsed().unwrap_or_default().as_millis() as u64
+}
+
+/// A simulation without hosts. From now on, all connections of this process use simulated networks.
+pub(crate) fn simulation(seed: u64) -> Sim<'static> {
     channel::connect_by(|to| {
         let to = (to.host().unwrap_or_default().to_owned(), to.port_u16().unwrap_or_default());
         Box::pin(async move { Ok(Box::new(TcpStream::connect(to).await?) as Box<dyn Stream>) })
     });
+    turmoil::Builder::new()
+        .tick_duration(STEP)
+        .simulation_duration(TOO_LONG)
+        .max_message_latency(LATENCY)
+        .tcp_capacity(4096)
+        .enable_random_order()
+        .rng_seed(seed)
+        .build()
+}
+
+/// What all nodes have in common.
+pub(crate) fn config() -> LocationConfig {
+    LocationConfig {
+        ring_name: "r".into(),
+        replicas: Some(Replicas::Count(3)),
+        segments: Some(SegmentCount::new(16).expect("a power of two")),
+        patience: PATIENCE,
+        ..LocationConfig::default()
+    }
+}
+
+/// How a host starts its node.
+#[derive(Clone)]
+pub(crate) struct Setup {
+    pub(crate) config: LocationConfig,
+    pub(crate) program: Program,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Program {
+    Store,
+    Location,
+    /// It accepts connections and never answers, like a process that is paused.
+    Silent,
 }
 
 struct Simulated(TcpListener);
@@ -67,6 +123,11 @@ struct Host {
     vault: Arc<MemoryVault>,
     engine: Arc<MemoryEngine>,
     life: Life,
+    /// `None` for a node that knows all other hosts, and starts again when it has ended by itself.
+    setup: Option<Setup>,
+    /// Whether it starts no node.
+    is_idle: bool,
+    departure: Option<Departure>,
     location: Option<Location>,
     commands: Option<mpsc::Sender<Command>>,
 }
@@ -74,6 +135,8 @@ struct Host {
 /// See the module's documentation.
 pub(crate) struct Ring {
     hosts: Vec<RefCell<Host>>,
+    /// The ids and the seeds of the nodes.
+    rng: RefCell<Rng>,
     layouts: RefCell<HashMap<(RingId, u64), Arc<Layout>>>,
     panics_before: u64,
     log: RefCell<Vec<String>>,
@@ -100,11 +163,12 @@ fn versions(records: &[(Bytes, Record)]) -> Vec<(&Bytes, Version)> {
 }
 
 impl Ring {
-    pub(crate) fn new(hosts: usize) -> Self {
+    pub(crate) fn new(hosts: usize, seed: u64) -> Self {
         Ring {
             hosts: (0..hosts).map(|_| RefCell::default()).collect(),
+            rng: RefCell::new(Rng::new(!seed)),
             layouts: RefCell::default(),
-            panics_before: PANICS.load(Ordering::Relaxed),
+            panics_before: panics::so_far(),
             log: RefCell::default(),
             wrong: RefCell::default(),
             counts: RefCell::default(),
@@ -115,6 +179,27 @@ impl Ring {
 
     pub(crate) fn len(&self) -> usize {
         self.hosts.len()
+    }
+
+    pub(crate) fn set_up(&self, host: usize, setup: Setup) {
+        self.hosts[host].borrow_mut().setup = Some(setup);
+    }
+
+    pub(crate) fn set_idle(&self, host: usize, is_idle: bool) {
+        self.hosts[host].borrow_mut().is_idle = is_idle;
+    }
+
+    pub(crate) fn location(&self, host: usize) -> Option<Location> {
+        self.hosts[host].borrow().location.clone()
+    }
+
+    /// How the last node of a host has ended by itself.
+    pub(crate) fn departure(&self, host: usize) -> Option<Departure> {
+        self.hosts[host].borrow().departure
+    }
+
+    pub(crate) fn records(&self, host: usize) -> u64 {
+        self.hosts[host].borrow().engine.slots().iter().map(|(_, stats)| stats.records).sum()
     }
 
     /// Adds a line to the log, which is printed if the seed fails.
@@ -158,18 +243,23 @@ impl Ring {
                 self.fail(format!("two layouts of epoch {}: {known:?} and {layout:?}", layout.epoch));
             }
         }
-        if PANICS.load(Ordering::Relaxed) > self.panics_before {
-            self.fail("a panic, see above (of this seed, or of one beside it)".into());
+        if panics::so_far() > self.panics_before {
+            self.fail("a panic, see above".into());
         }
         self.wrong.borrow().clone().map_or(Ok(()), Err)
     }
 
     /// The reason why the ring has not settled with every host in it; `None` if it has.
     pub(crate) fn unrest(&self) -> Option<String> {
+        self.unrest_of(&Vec::from_iter(0..self.len()))
+    }
+
+    /// The same for a ring of these hosts.
+    pub(crate) fn unrest_of(&self, hosts: &[usize]) -> Option<String> {
         let mut locations: Vec<Location> = Vec::new();
         let mut layouts: Vec<Arc<Layout>> = Vec::new();
-        for (host, state) in self.hosts.iter().enumerate() {
-            let state = state.borrow();
+        for &host in hosts {
+            let state = self.hosts[host].borrow();
             let Some(location) = &state.location else { return Some(format!("{} is down", name(host))) };
             let Some(layout) = location.layout() else {
                 return Some(format!("{} looks for a ring{}", name(host), self.views()));
@@ -198,13 +288,13 @@ impl Ring {
 
     /// The first difference between the hosts and what they should hold in a settled ring: the same records for all
     /// owners of a segment, and no other segments.
-    pub(crate) fn difference(&self) -> Option<String> {
-        if let Some(unrest) = self.unrest() {
+    pub(crate) fn difference_of(&self, hosts: &[usize]) -> Option<String> {
+        if let Some(unrest) = self.unrest_of(hosts) {
             return Some(unrest);
         }
         let mut held: HashMap<Segment, (NodeId, Vec<(Bytes, Record)>)> = HashMap::new();
-        for host in &self.hosts {
-            let host = host.borrow();
+        for host in hosts {
+            let host = self.hosts[*host].borrow();
             let (me, layout) = host.location.as_ref().and_then(|it| Some((it.me(), it.layout()?)))?;
             let slots = layout.slots(me);
             if let Some((slot, _)) = host.engine.slots().into_iter().find(|(slot, _)| !slots.contains(slot)) {
@@ -271,7 +361,7 @@ impl Ring {
 
     /// The program of a host.
     pub(crate) async fn live(self: Rc<Self>, host: usize) -> turmoil::Result {
-        loop {
+        while !self.hosts[host].borrow().is_idle {
             let departure = self.one_life(host).await.map_err(|why| format!("{}: {why}", name(host)));
             match departure {
                 Ok(departure) => {
@@ -281,7 +371,10 @@ impl Ring {
                         Departure::Stopped => Strike::Stop.name(),
                         Departure::Removed => "removed",
                     });
+                    let restarts = self.hosts[host].borrow().setup.is_none();
                     self.crashed(host, departure == Departure::Removed);
+                    self.hosts[host].borrow_mut().departure = Some(departure);
+                    self.set_idle(host, !restarts);
                     tokio::time::sleep(REST).await;
                 }
                 Err(why) => {
@@ -290,6 +383,7 @@ impl Ring {
                 }
             }
         }
+        std::future::pending().await
     }
 
     async fn one_life(&self, host: usize) -> Result<Departure, Box<dyn std::error::Error>> {
@@ -302,22 +396,37 @@ impl Ring {
             let hook = InLife { on_disk: host.engine.clone(), life: life() };
             (Arc::new(vault), Arc::new(Hooked { engine: host.engine.clone(), hook }))
         };
-        let state = NodeState::open(vault)?;
-        let others = (0..self.len()).filter(|other| *other != host);
-        let config = LocationConfig {
-            ring_name: "r".into(),
-            replicas: Some(Replicas::Count(3)),
-            segments: Some(SegmentCount::new(16)?),
-            peers: others.map(address).collect(),
-            bootstrap: host == 0 && self.layouts.borrow().is_empty(),
-            patience: PATIENCE,
-            ..LocationConfig::default()
+        let [high, low, seed] = [(); 3].map(|()| self.rng.borrow_mut().next());
+        let state = NodeState::open_as(vault, NodeId(u128::from(high) << 64 | u128::from(low)))?;
+        let Setup { config, program } = self.hosts[host].borrow().setup.clone().unwrap_or_else(|| {
+            let peers = (0..self.len()).filter(|other| *other != host).map(address).collect();
+            let bootstrap = host == 0 && self.layouts.borrow().is_empty();
+            Setup { config: LocationConfig { peers, bootstrap, ..config() }, program: Program::Store }
+        });
+        let store = StoreSettings { engine, free_space: None, cache: CacheConfig::default() };
+        let role = match program {
+            Program::Store => Role::Store(store),
+            Program::Location => Role::Location,
+            Program::Silent => {
+                let mut open = Vec::new();
+                loop {
+                    open.push(listener.accept().await?);
+                }
+            }
         };
-        let role = Role::Store(StoreSettings { engine, free_space: None, cache: CacheConfig::default() });
-        let node =
-            Node { address: address(host), state, durable: true, config, role, allow_hosts: Vec::new() };
+        let node = Node {
+            address: address(host),
+            state,
+            durable: program == Program::Store,
+            config,
+            role,
+            allow_hosts: Vec::new(),
+        };
+        let (began_ms, began) = (wall_ms(), Instant::now());
+        let extras =
+            Extras::default().seed(seed).clock(move || began_ms + began.elapsed().as_millis() as u64);
         let (commands, inbox) = mpsc::channel(4);
-        let (location, running) = node::start(listener, node, inbox);
+        let (location, running) = node::start_with(listener, node, extras, inbox);
         {
             let mut host = self.hosts[host].borrow_mut();
             (host.location, host.commands) = (Some(location), Some(commands));

@@ -1,6 +1,6 @@
 //! The faults that strike the hosts, one after the other, and the phases of a seed's run.
 
-use crate::ring::{Ring, name};
+use crate::ring::{CLIENT, LATENCY, Ring, name, simulation};
 use crate::rng::Rng;
 use crate::{Counts, UNPOISONED, load};
 use std::rc::Rc;
@@ -9,12 +9,6 @@ use std::time::Duration;
 use thrifty::core::record::ttl::Ttl;
 use thrifty::node::Command;
 use turmoil::Sim;
-
-/// One step of the simulation. All timers and delays are rounded to it.
-const STEP: Duration = Duration::from_millis(5);
-
-/// The usual maximum latency.
-const LATENCY: Duration = Duration::from_millis(10);
 
 /// How long the ring may take to settle after the last fault. Some transitions may be aborted and tried again
 /// meanwhile.
@@ -26,11 +20,6 @@ const TO_AGREE: Duration = Duration::from_secs(60);
 
 /// How long the client's last requests may take to end, in milliseconds.
 const LAST_REQUESTS: u64 = 2_500;
-
-/// The limit of simulated time. A seed that reaches it is stuck.
-const TOO_LONG: Duration = Duration::from_secs(1800);
-
-const CLIENT: &str = "client";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Strike {
@@ -90,13 +79,13 @@ impl Strike {
     }
 }
 
-struct Run<'a> {
-    sim: Sim<'a>,
+struct Run {
+    sim: Sim<'static>,
     ring: Rc<Ring>,
     rng: Rng,
 }
 
-impl Run<'_> {
+impl Run {
     /// Takes one step. Returns whether the client has finished.
     fn step(&mut self) -> Result<bool, String> {
         let stepped = self.sim.step().map_err(|error| error.to_string());
@@ -125,7 +114,7 @@ impl Run<'_> {
 
     fn agree(&mut self) -> Result<(), String> {
         let end = self.sim.elapsed() + TO_AGREE;
-        while let Some(difference) = self.ring.difference() {
+        while let Some(difference) = self.ring.difference_of(&Vec::from_iter(0..self.ring.len())) {
             if self.sim.elapsed() > end {
                 return Err(format!("the replicas of a settled ring differ: {difference}"));
             }
@@ -230,25 +219,18 @@ impl Run<'_> {
     }
 }
 
-fn prepare<'a>(seed: u64) -> Run<'a> {
+fn prepare(seed: u64) -> Run {
     prepare_with(seed, |ring| load::run(ring.clone(), seed))
 }
 
 /// The hosts of a ring, and a client that does this.
-fn prepare_with<'a, F>(seed: u64, client: impl FnOnce(&Rc<Ring>) -> F) -> Run<'a>
+fn prepare_with<F>(seed: u64, client: impl FnOnce(&Rc<Ring>) -> F) -> Run
 where
     F: Future<Output = turmoil::Result> + 'static,
 {
     let mut rng = Rng::new(seed);
-    let ring = Rc::new(Ring::new(rng.range(3, 6) as usize));
-    let mut sim = turmoil::Builder::new()
-        .tick_duration(STEP)
-        .simulation_duration(TOO_LONG)
-        .max_message_latency(LATENCY)
-        .tcp_capacity(4096)
-        .enable_random_order()
-        .rng_seed(seed)
-        .build();
+    let ring = Rc::new(Ring::new(rng.range(3, 6) as usize, seed));
+    let mut sim = simulation(seed);
     for host in 0..ring.len() {
         let ring = ring.clone();
         sim.host(name(host), move || ring.clone().live(host));
@@ -318,7 +300,7 @@ pub(crate) fn all_stopped_in_turn() -> Result<(), String> {
             run.pass(5_000)?;
             run.rest()?;
         }
-        let count = |run: &Run<'_>, what| run.ring.counts().get(what).copied();
+        let count = |run: &Run, what| run.ring.counts().get(what).copied();
         run.rest()?;
         let unknown = count(&run, load::UNKNOWN);
         run.pass(5_000)?;
@@ -364,7 +346,7 @@ pub(crate) fn restarted_alone() -> Result<(), String> {
         others.iter().for_each(|other| run.sim.partition(name(0), &**other));
         run.sim.crash(name(0));
         run.ring.crashed(0, false);
-        std::thread::sleep(Duration::from_millis(ttl.as_ms()));
+        run.pass(ttl.as_ms())?;
         run.sim.bounce(name(0));
         run.pass(3_000)?;
         others.iter().for_each(|other| run.sim.repair(name(0), &**other));

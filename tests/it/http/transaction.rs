@@ -2,7 +2,6 @@
 
 use super::hostile::unharmed;
 use super::{ends, told};
-use crate::rig::http::ask;
 use crate::rig::{Node, Rig};
 use serde_json::{Value, json};
 use thrifty::core::record::MAX_VALUE_BYTES;
@@ -118,34 +117,6 @@ fn an_invalid_transaction_does_nothing() {
     ends(&nodes[0], &format!("{POST}?consistency=one"), &[], &valid, 400);
     ends(&nodes[0], "PUT /v1/transaction", &[], &valid, 405);
     unharmed(&nodes[0]);
-}
-
-#[test]
-fn readers_see_the_same_sum_during_transfers() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(3);
-    transact(&nodes[0], &json!({ "items": [put("x", "100"), put("y", "0")] }), 200);
-    let both = json!({ "items": [{ "get": { "key": "x" } }, { "get": { "key": "y" } }] });
-    let balances = || {
-        let values = each(&transact(&nodes[2], &both, 200), "value");
-        [0, 1].map(|at| values[at].as_str().unwrap().parse::<i64>().unwrap())
-    };
-    let transfers = |at: usize, from: &str, to: &str, amount: i64| {
-        let (address, transfer) =
-            (nodes[at].address(), json!({ "items": [add(from, -amount), add(to, amount)] }));
-        std::thread::spawn(move || {
-            for _ in 0..30 {
-                let answer = ask(&address, POST, &[], transfer.to_string().as_bytes()).unwrap();
-                assert_eq!(answer.status, 200, "{}", answer.text());
-            }
-        })
-    };
-    let writers = [transfers(0, "x", "y", 3), transfers(1, "y", "x", 1)];
-    while !writers.iter().all(|writer| writer.is_finished()) {
-        assert_eq!(balances().iter().sum::<i64>(), 100);
-    }
-    writers.into_iter().for_each(|writer| writer.join().unwrap());
-    assert_eq!(balances(), [40, 60]);
 }
 
 #[test]

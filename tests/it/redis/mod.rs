@@ -296,25 +296,6 @@ fn at_once(
 }
 
 #[test]
-fn a_rate_limiter_on_one_key_counts_each_of_many_clients() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(3);
-    let script = "local n = redis.call('incr', KEYS[1]) redis.call('expire', KEYS[1], 60) return {n, 1}";
-    let replies = at_once(&nodes, 400, |client| {
-        let mut limiter = pipe();
-        match client % 2 {
-            0 => limiter.cmd("MULTI").incr("hits", 1).expire("hits", 60).cmd("EXEC"),
-            _ => limiter.cmd("EVAL").arg(&[script, "1", "hits"]),
-        };
-        limiter
-    });
-    let mut counts: Vec<(i64, i64)> =
-        replies.into_iter().map(|it| redis::from_redis_value(it).unwrap()).collect();
-    counts.sort_unstable();
-    assert_eq!(counts, (1..=400).map(|count| (count, 1)).collect::<Vec<_>>());
-}
-
-#[test]
 fn clients_that_load_keys_with_large_pipelines_get_no_errors() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);

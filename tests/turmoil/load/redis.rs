@@ -1,11 +1,11 @@
-//! A client of Redis, which sends pipelines to any node.
+//! Sends pipelines of Redis to any node.
 
 use super::{Failure, Load};
+use crate::redis::{Command, Connection, Reply, exchange};
 use crate::ring::{PORT, name};
 use crate::rng::Rng;
-use std::io;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::BufReader;
 use turmoil::net::TcpStream;
 
 /// How long the client waits for a pipeline. It is longer than the timeout of a command, so that errors arrive.
@@ -13,24 +13,6 @@ const TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// How often a good connection is closed, in a thousand pipelines. So all nodes get commands.
 const CLOSED: u64 = 100;
-
-pub(super) type Connection = BufReader<TcpStream>;
-
-/// The name of a command and its arguments.
-pub(super) type Command = Vec<Vec<u8>>;
-
-pub(super) fn command(words: &[&dyn AsRef<[u8]>]) -> Command {
-    words.iter().map(|word| word.as_ref().to_vec()).collect()
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Reply {
-    Status(String),
-    Error(String),
-    Integer(i64),
-    Text(Option<Vec<u8>>),
-    List(Vec<Reply>),
-}
 
 impl Load {
     /// Sends a pipeline, and returns the replies for each of its parts. A part with several commands is a transaction.
@@ -85,55 +67,4 @@ impl Load {
             }
         }
     }
-}
-
-/// Returns the last reply of each part.
-async fn exchange(connection: &mut Connection, parts: &[Vec<Command>]) -> io::Result<Vec<Reply>> {
-    let (multi, exec) = ([command(&[b"MULTI"])], [command(&[b"EXEC"])]);
-    let whole =
-        |part: &Vec<Command>| if part.len() > 1 { [&multi[..], part, &exec].concat() } else { part.clone() };
-    let parts: Vec<_> = parts.iter().map(whole).collect();
-    let mut bytes = Vec::new();
-    for command in parts.iter().flatten() {
-        bytes.extend_from_slice(format!("*{}\r\n", command.len()).as_bytes());
-        for word in command {
-            bytes.extend_from_slice(&[format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
-        }
-    }
-    connection.write_all(&bytes).await?;
-    let mut replies = Vec::new();
-    for part in parts {
-        for _queued in 1..part.len() {
-            read(connection).await?;
-        }
-        replies.push(read(connection).await?);
-    }
-    Ok(replies)
-}
-
-async fn read(connection: &mut Connection) -> io::Result<Reply> {
-    let mut line = String::new();
-    connection.read_line(&mut line).await?;
-    let (kind, rest) = line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?.split_at(1);
-    let number = || rest.parse::<i64>().expect("a number");
-    Ok(match kind {
-        "+" => Reply::Status(rest.into()),
-        "-" => Reply::Error(rest.into()),
-        ":" => Reply::Integer(number()),
-        "$" if number() < 0 => Reply::Text(None),
-        "$" => {
-            let mut text = vec![0; number() as usize];
-            connection.read_exact(&mut text).await?;
-            connection.read_exact(&mut [0; 2]).await?;
-            Reply::Text(Some(text))
-        }
-        "*" => {
-            let mut replies = Vec::new();
-            for _ in 0..number() {
-                replies.push(Box::pin(read(connection)).await?);
-            }
-            Reply::List(replies)
-        }
-        _ => panic!("{line:?} is no reply"),
-    })
 }

@@ -1,8 +1,8 @@
 //! Requests for counters and logs: increments, appends, conditional puts, transactions and scripts, all on the same
 //! keys. [`crate::tally`] checks their results.
 
-use super::redis::{Command, Reply, command};
 use super::{Failure, Load, SLACK, TIMEOUT};
+use crate::redis::{Command, Reply, command};
 use crate::ring::address;
 use crate::rng::Rng;
 use crate::tally::{Begun, Kind, Seen, Set, Tally};

@@ -1,10 +1,10 @@
 //! Requests for keys whose values are replaced: puts and deletes with and without conditions, and gets. They come
 //! alone, in batches, or in pipelines of Redis. [`crate::key`] checks their results.
 
-use super::redis::{Command, Reply, command};
 use super::{Failure, Load, SHARED, TIMEOUT};
 use crate::key::{Begun, Key, Write};
 use crate::linear::Value;
+use crate::redis::{Command, Reply, command};
 use crate::rng::Rng;
 use thrifty::client::{ClientError, Done, Found, Item, PutOptions};
 use thrifty::core::record::Version;

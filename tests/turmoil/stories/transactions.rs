@@ -1,6 +1,6 @@
-//! Transactions through the Rust client and the tools. With five nodes, none of them owns all keys.
+//! Transactions through the Rust client. With five nodes, none of them owns all keys.
 
-use crate::rig::{Rig, Signal, addresses, until};
+use crate::rig::story;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use std::sync::Arc;
@@ -29,20 +29,20 @@ async fn values(client: &Client, keys: &[&'static str]) -> String {
 /// Runs the cases on one ring, because five nodes take long to start.
 #[test]
 fn transactions_work_on_five_nodes() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(5);
-    let config = ClientConfig { timeout: Duration::from_secs(20), ..ClientConfig::default() };
-    let client = &Arc::new(rig.client_with(&addresses(&nodes), config));
-    rig.wait(operations_run_in_order(client));
-    rig.wait(a_failed_condition_names_its_key_and_nothing_is_done(client));
-    rig.wait(too_many_keys_are_refused_with_the_limit(client));
-    rig.wait(a_function_sees_its_own_writes(client));
-    rig.wait(a_function_that_fails_writes_nothing(client));
-    rig.wait(contradicting_reads_never_reach_the_caller(client));
-    rig.wait(readers_see_the_same_sum_during_transfers(client));
-    rig.wait(the_largest_values_replace_each_other(client));
-    rig.wait(a_former_holder_cannot_write(client));
-    rig.wait(the_cache_forgets_written_keys(client));
+    story(async |rig| {
+        let config = ClientConfig { timeout: Duration::from_secs(20), ..ClientConfig::default() };
+        let client = &Arc::new(rig.client_with(&rig.ring_of(5).await, config).await);
+        operations_run_in_order(client).await;
+        a_failed_condition_names_its_key_and_nothing_is_done(client).await;
+        too_many_keys_are_refused_with_the_limit(client).await;
+        a_function_sees_its_own_writes(client).await;
+        a_function_that_fails_writes_nothing(client).await;
+        contradicting_reads_never_reach_the_caller(client).await;
+        readers_see_the_same_sum_during_transfers(client).await;
+        the_largest_values_replace_each_other(client).await;
+        a_former_holder_cannot_write(client).await;
+        the_cache_forgets_written_keys(client).await;
+    });
 }
 
 async fn operations_run_in_order(client: &Client) {
@@ -231,89 +231,30 @@ async fn the_cache_forgets_written_keys(client: &Client) {
 
 #[test]
 fn a_function_is_not_run_again_after_an_unknown_outcome() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(1);
-    let client = rig.client_with(&addresses(&nodes), ClientConfig::default());
-    // On a busy machine, the client may notice that the node hangs before it sends the commit.
-    until("the outcome of a commit is unknown", || {
-        let runs = AtomicU32::new(0);
-        let ended = rig.wait(client.transact(async |tx| {
+    story(async |rig| {
+        let (client, runs) = (rig.client(&rig.ring_of(1).await).await, AtomicU32::new(0));
+        let function = client.transact(async |tx| {
             runs.fetch_add(1, Ordering::Relaxed);
             tx.put("a", text(tx.get("a").await?) + "more");
-            nodes[0].signal(Signal::STOP);
+            rig.pause(0);
             Ok(())
-        }));
-        nodes[0].signal(Signal::CONT);
+        });
+        let ended = function.await;
+        assert!(matches!(ended, Err(ClientError::OutcomeUnknown(_))), "{ended:?}");
         assert_eq!(runs.into_inner(), 1);
-        matches!(ended, Err(ClientError::OutcomeUnknown(_))).then_some(())
     });
 }
 
 #[test]
 fn a_function_gives_up_if_its_key_always_changes() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(1);
-    let client = rig.client_with(&addresses(&nodes), ClientConfig::default());
-    until("the function gives up", || {
-        let ended = rig.wait(client.transact(async |tx| {
+    story(async |rig| {
+        let client = rig.client(&rig.ring_of(1).await).await;
+        let function = client.transact(async |tx| {
             tx.put("copy", text(tx.get("busy").await?));
             client.put("busy", "again").await.map(drop)
-        }));
-        let error = ended.unwrap_err();
-        matches!(&error, ClientError::Unavailable(why) if why.contains("last \"busy\""))
-            .then_some(())
-            .ok_or(error)
+        });
+        let error = function.await.unwrap_err();
+        assert!(matches!(&error, ClientError::Unavailable(why) if why.contains("last \"busy\"")), "{error}");
+        assert_eq!(values(&client, &["copy"]).await, "-");
     });
-    assert_eq!(rig.wait(values(&client, &["copy"])), "-");
-}
-
-#[test]
-fn the_tools_run_transactions() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(1);
-    let peer = nodes[0].address();
-    let storectl = |arguments: &[&str], input: &str| {
-        rig.tool_fed("storectl", &[&["--peer", &peer], arguments].concat(), input.as_bytes())
-    };
-    let pay = "\u{feff}# once\r\nif absent paid\r\nput paid \"by Ann\"\r\n\
-               incr ann -30\r\nincr 'b b' 30\r\nget paid\r\nget x";
-    assert_eq!(storectl(&["transact"], pay).silent(), "ann -30\n\"b b\" 30\npaid \"by Ann\"\nx\n");
-    std::fs::write(rig.folder().join("pay"), pay).unwrap();
-    storectl(&["transact", "pay"], "").fails(4, &["line 2", "\"paid\"", "nothing was done"]);
-    storectl(&["transact"], "del ann\ntouch x 1h").fails(4, &["line 2", "no value"]);
-    storectl(&["transact"], "del ann\nput a b c").fails(2, &["line 2", "quotes"]);
-    storectl(&["transact", "missing"], "").fails(2, &["can't read missing"]);
-    let ann = storectl(&["transact", "--json"], "get ann").json();
-    assert_eq!((&ann["key"], &ann["value"]), (&"ann".into(), &"-30".into()));
-    storectl(&["transact"], &format!("if version ann {}\ndel ann", ann["version"])).silent();
-
-    let locked = |command: &[&str]| {
-        storectl(&[&["lock", "--text", "Ann's \"job\"", "job", "--"], command].concat(), "")
-    };
-    let program = crate::rig::program("storectl");
-    let write = r#"printf '%s\nincr runs' "$THRIFTY_LOCK_CONDITION" | tee late | "$0" --peer "$1" transact"#;
-    assert_eq!(locked(&["sh", "-c", write, program, &peer]).silent(), "runs 1\n");
-    storectl(&["transact", "late"], "").fails(4, &["line 1", "\"job\""]);
-    locked(&[program, "--peer", &peer, "lock", "--no-wait", "job", "--", "true"])
-        .fails(4, &["held by Ann's"]);
-
-    let client = rig.client(&addresses(&nodes));
-    for way in ["--preload", "--increments"] {
-        let load = [
-            "transfer",
-            way,
-            "--keys=3",
-            "--key-bytes=1",
-            "--callers=4",
-            "--requests=50",
-            "--warmup=0",
-            "--json",
-        ];
-        let report = rig.tool("storebench", &[&load[..], &["--peer", &peer]].concat()).json();
-        assert_eq!(report["errors"]["invalid"], 0, "{report}");
-        assert_eq!(
-            rig.wait(client.get_many(["0", "1", "2"])).unwrap().into_iter().map(number).sum::<i64>(),
-            0
-        );
-    }
 }

@@ -20,46 +20,6 @@ fn ring_of<'r>(rig: &'r Rig, count: usize, replicas: &str) -> Vec<Node<'r>> {
     nodes
 }
 
-/// Kills members that own all copies of a segment. The others take over, and then nodes join and leave.
-fn goes_on_without_all_owners_of_a_segment(members: usize, replicas: &str) {
-    let rig = Rig::new();
-    let mut nodes = ring_of(&rig, members, replicas);
-    let layout = rig.layout(&nodes[0].address()).unwrap();
-    for owner in layout.current_owners(layout.segment(b"billing")) {
-        let address = layout.member(owner).unwrap().address.to_string();
-        let at = nodes.iter().position(|node| node.address() == address).unwrap();
-        nodes.remove(at).kill();
-    }
-    rig.settled(&nodes);
-    nodes.push(location(&rig, &rig.any_port(), &["--peer", &nodes[0].address()]));
-    rig.settled(&nodes);
-    let mut leaver = nodes.remove(0);
-    leaver.interrupt();
-    leaver.ends_well();
-    rig.settled(&nodes);
-}
-
-#[test]
-fn ring_with_one_replica_goes_on_after_a_crash() {
-    goes_on_without_all_owners_of_a_segment(3, "1");
-}
-
-#[test]
-fn ring_with_three_replicas_goes_on_after_three_crashes() {
-    goes_on_without_all_owners_of_a_segment(7, "3");
-}
-
-#[test]
-fn process_that_restarts_at_once_takes_the_place_of_its_former_self() {
-    let rig = Rig::new();
-    let mut nodes = ring_of(&rig, 3, "1");
-    let address = nodes[2].address();
-    nodes[2].kill();
-    nodes[2] = location(&rig, &address, &["--peer", &nodes[0].address()]);
-    nodes[2].says(&format!("joined ring {} of 3", rig.ring()));
-    rig.settled(&nodes);
-}
-
 #[test]
 fn paused_member_is_removed_and_joins_again() {
     let rig = Rig::new();

@@ -1,0 +1,198 @@
+//! What the Rust client does in the background, and how long its callers wait.
+
+use crate::rig::{setup, silent, story, until_true};
+use crate::ring::address;
+use futures_util::future::{join, join_all};
+use std::time::Duration;
+use thrifty::client::{Client, ClientConfig, ClientError, Done, Item, PutOptions, ScanOptions};
+use thrifty::wire::location::GetLayoutRequest;
+use thrifty::wire::store::ScanRequest;
+use tokio::time::{Instant, sleep};
+
+fn within(ms: u64) -> ClientConfig {
+    ClientConfig { timeout: Duration::from_millis(ms), ..ClientConfig::default() }
+}
+
+async fn count_keys(client: &Client) -> usize {
+    let (mut scan, mut count) = (client.scan(ScanOptions::default()), 0);
+    while scan.next().await.transpose().unwrap().is_some() {
+        count += 1;
+    }
+    count
+}
+
+#[test]
+fn client_fetches_newer_layouts_in_the_background() {
+    story(async |rig| {
+        rig.ring_of(1).await;
+        // The client asks this address for layouts first, and never gets a reply.
+        let client = rig.client(&[rig.start(silent()).await, 0]).await;
+        let before = client.layout().epoch;
+        rig.settled(&[0, rig.start(setup(&[0])).await]).await;
+        client.put("a", "apple").await.unwrap();
+        assert_eq!(client.layout().epoch, before, "the request did not wait for the layout");
+        until_true("the client learns the layout", || client.layout().epoch > before).await;
+    });
+}
+
+#[test]
+fn request_ends_in_time_if_no_layout_can_be_fetched() {
+    story(async |rig| {
+        let nodes = rig.ring_of(2).await;
+        let seeds = [join_all((0..10).map(|_| rig.start(silent()))).await, nodes].concat();
+        let client = rig.client_with(&seeds, within(200)).await;
+        rig.crash(1).await;
+        rig.sees_down(0, 1).await;
+        let asked = GetLayoutRequest { have_epoch: u64::MAX, ..Default::default() };
+        let told = client.location_at(&address(0)).get_layout(asked).await.unwrap().into_inner();
+        assert_eq!(
+            (told.layout, told.unresponsive.len()),
+            (None, 1),
+            "they are listed without a layout, too"
+        );
+        // The other owner refuses at once. Fetching a layout would take a second for each silent address.
+        let began = Instant::now();
+        let refused = client.put(rig.keys_of(0).next().unwrap(), "value").await.unwrap_err();
+        assert!(began.elapsed() < Duration::from_millis(300), "{:?} for {refused}", began.elapsed());
+    });
+}
+
+#[test]
+fn write_that_reached_no_node_is_reported_as_not_done() {
+    story(async |rig| {
+        let client = rig.client_with(&rig.ring_of(1).await, within(200)).await;
+        rig.crash(0).await;
+        let refused = client.put("a", "apple").await.unwrap_err();
+        assert!(matches!(refused, ClientError::Unavailable(_)), "{refused:?}");
+    });
+}
+
+#[test]
+fn read_is_retried_on_another_node_when_its_connection_breaks() {
+    story(async |rig| {
+        let client = rig.client(&rig.ring_of(3).await).await;
+        let keys: Vec<_> = rig.keys_of(0).take(40).collect();
+        join_all(keys.iter().map(|key| client.put(key.clone(), "apple"))).await;
+        rig.pause(0);
+        let reads = join_all(keys[..20].iter().map(|key| client.get(key.clone())));
+        let writes = join_all(keys[20..].iter().map(|key| client.put(key.clone(), "pear")));
+        let dies = async {
+            sleep(Duration::from_millis(20)).await;
+            rig.crash(0).await;
+            rig.resume(0);
+        };
+        let ((reads, writes), ()) = join(join(reads, writes), dies).await;
+        reads.into_iter().for_each(|found| assert_eq!(found.unwrap().unwrap().value, "apple"));
+        for written in writes.into_iter().map(Result::unwrap_err) {
+            assert!(
+                matches!(&written, ClientError::OutcomeUnknown(why) if why.contains("broke")),
+                "{written:?}"
+            );
+        }
+    });
+}
+
+#[test]
+fn client_reports_the_nodes_reason_for_a_missing_quorum() {
+    story(async |rig| {
+        let client = rig.client_with(&rig.ring_of(3).await, within(2_000)).await;
+        [1, 2].into_iter().for_each(|host| rig.pause(host));
+        let refused = client.get(rig.keys_of(0).next().unwrap()).await.unwrap_err();
+        assert!(
+            matches!(&refused, ClientError::Unavailable(why) if why.contains("too few owners")),
+            "{refused:?}"
+        );
+    });
+}
+
+#[test]
+fn reads_and_scans_go_around_a_node_that_hangs() {
+    story(async |rig| {
+        let nodes = rig.ring_of(3).await;
+        let [client, scans] = [rig.client(&nodes).await, rig.client(&nodes).await];
+        // Scans start at the member with the lowest id.
+        let hangs = nodes.into_iter().min_by_key(|host| rig.node(*host).me()).unwrap();
+        let key = rig.keys_of(hangs).next().unwrap();
+        client.put(key.clone(), "apple").await.unwrap();
+        rig.pause(hangs);
+        let began = Instant::now();
+        let (found, count) = join(client.get(key), count_keys(&scans)).await;
+        assert_eq!((found.unwrap().unwrap().value, count), ("apple".into(), 1));
+        assert!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
+    });
+}
+
+#[test]
+fn connecting_waits_for_a_busy_node() {
+    story(async |rig| {
+        let nodes = rig.ring_of(1).await;
+        rig.pause(0);
+        let goes_on = async {
+            // Longer than a single question may take.
+            sleep(Duration::from_millis(2_500)).await;
+            rig.resume(0);
+        };
+        let (client, ()) = join(rig.client_with(&nodes, within(20_000)), goes_on).await;
+        assert_eq!(client.layout().members.len(), 1);
+    });
+}
+
+#[test]
+fn client_avoids_another_ring_at_the_address_of_a_member() {
+    story(async |rig| {
+        let nodes = rig.ring_of(3).await;
+        let [client, scans, batches] =
+            [rig.client(&nodes).await, rig.client(&nodes).await, rig.client(&nodes).await];
+        let (ring, keys) = (client.layout().ring, Vec::from_iter(rig.keys_of(0).take(20)));
+        client.put(keys[0].clone(), "old").await.unwrap();
+        rig.replace(0, setup(&[])).await;
+        rig.settled(&[0]).await;
+        rig.node(0).allow_second_ring();
+        for key in &keys {
+            client.put(key.clone(), "new").await.unwrap();
+        }
+        assert_eq!(rig.records(0), 0, "writes went to the other ring");
+        let found = batches.batch(vec![Item::Get(keys[0].clone().into())]).await;
+        assert!(matches!(found[..], [Ok(Done::Got(Some(_)))]), "{found:?}");
+        // Scans go to the members in turn.
+        for _ in &nodes {
+            assert_eq!(count_keys(&scans).await, keys.len());
+        }
+        assert_eq!(client.layout().ring, ring);
+    });
+}
+
+#[test]
+fn client_moves_to_a_new_ring_only_when_its_own_is_gone() {
+    story(async |rig| {
+        let nodes = rig.ring_of(2).await;
+        let (client, impatient) = (rig.client(&nodes).await, rig.client_with(&nodes, within(4_000)).await);
+        rig.replace(1, silent()).await;
+        rig.replace(0, setup(&[])).await;
+        rig.settled(&[0]).await;
+        let refused = impatient.get("a").await.unwrap_err();
+        assert!(matches!(refused, ClientError::Unavailable(_)), "{refused:?}");
+        rig.crash(1).await;
+        client.put("a", "apple").await.unwrap();
+        assert_eq!(client.layout().ring, rig.node(0).layout().unwrap().ring);
+    });
+}
+
+#[test]
+fn scan_waits_for_a_slow_reader() {
+    story(async |rig| {
+        let client = rig.client(&rig.ring_of(1).await).await;
+        let put =
+            |key: usize| Item::Put(key.to_string().into(), vec![1; 100_000].into(), PutOptions::default());
+        assert!(client.batch((0..200).map(put).collect()).await.iter().all(Result::is_ok));
+        let mut messages =
+            client.store_at(&address(0)).scan(ScanRequest::default()).await.unwrap().into_inner();
+        let mut count = messages.message().await.unwrap().unwrap().items.len();
+        // This is longer than the timeout of a stretch. The node must wait, because the connection's buffers are full.
+        sleep(Duration::from_secs(6)).await;
+        while let Some(message) = messages.message().await.unwrap() {
+            count += message.items.len();
+        }
+        assert_eq!(count, 200);
+    });
+}

@@ -1,0 +1,9 @@
+//! Stories that depend on time, on contention or on a broken network. Each runs whole nodes in the [rig](crate::rig).
+
+mod changes;
+mod client;
+mod contention;
+mod late;
+mod no_data;
+mod transactions;
+mod upkeep;
