@@ -35,11 +35,11 @@ changes count="100":
 
 # Start five nodes at the same time, again and again, and check that they always form one ring: `just starts 100`.
 starts rounds="20":
-    THRIFTY_STARTS={{rounds}} cargo test --release --test it five_nodes_started_at_once -- --nocapture
+    THRIFTY_STARTS={{rounds}} cargo test --release --test thorough five_nodes_started_at_once -- --nocapture
 
 # Cut a node off while keys are written, and measure how fast and with how much traffic it catches up.
 heal keys="100000":
-    THRIFTY_HEAL_KEYS={{keys}} cargo test --release --test it partition:: -- --nocapture
+    THRIFTY_HEAL_KEYS={{keys}} cargo test --release --test thorough partition:: -- --nocapture
 
 # Kill one of three nodes under load, and measure how requests are affected and for how long.
 killed rate="2000" seconds="10":
@@ -49,7 +49,7 @@ killed rate="2000" seconds="10":
 # Damage a random file of a stopped node again and again, and check that the ring heals each time: `just damage 200 1`.
 damage rounds="200" seed="1":
     THRIFTY_DAMAGE_ROUNDS={{rounds}} THRIFTY_DAMAGE_SEED={{seed}} \
-        cargo test --release --test it damage::ring_heals -- --nocapture
+        cargo test --release --test thorough damage::ring_heals -- --nocapture
 
 # Replace the nodes of a ring under load, from each released version or from other commits: `just upgrade HEAD~10`.
 upgrade +commits="987de49 c5df7a2 cf34405":

@@ -1,31 +1,12 @@
 //! The metrics for Prometheus.
 
-use crate::rig::http::ask;
+use crate::rig::http::{ask, metrics};
 use crate::rig::{Node, Rig, not_tested, until};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-/// The metrics of a node by name and labels. Checks that each has a description and a type.
-pub(crate) fn metrics(node: &Node<'_>) -> BTreeMap<String, f64> {
-    let answer = ask(&node.address(), "GET /metrics", &[], b"").unwrap();
-    assert_eq!((answer.status, answer.header("content-type")), (200, Some("text/plain; version=0.0.4")));
-    let (mut values, mut described) = (BTreeMap::new(), "");
-    for line in answer.text().lines() {
-        if let Some(help) = line.strip_prefix("# HELP ") {
-            described = help.split_once(' ').expect("a description").0;
-        } else if let Some(kind) = line.strip_prefix("# TYPE ") {
-            assert_eq!(kind.split_once(' ').expect("a type").0, described);
-        } else {
-            let (name, value) = line.rsplit_once(' ').expect("a value");
-            assert!(name.starts_with(described), "{line}");
-            assert_eq!(values.insert(name.to_owned(), value.parse().expect("a number")), None, "{line}");
-        }
-    }
-    values
-}
 
 #[test]
 fn metrics_follow_what_happens() {

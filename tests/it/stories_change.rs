@@ -1,6 +1,6 @@
 //! Nodes join and leave in the normal way, under a continuous load.
 
-use crate::load::Load;
+use crate::rig::load::Load;
 use crate::rig::{Node, Rig, addresses};
 
 /// Asserts that these nodes form a settled ring, and that their shares differ by at most one segment.

@@ -1,6 +1,6 @@
 //! How a ring starts when its nodes get no flags.
 
-use crate::load::Load;
+use crate::rig::load::Load;
 use crate::rig::{Node, Rig, until};
 use serde_json::json;
 use std::collections::BTreeSet;

@@ -1,6 +1,7 @@
 //! HTTP/1.1 by hand, so that tests control every byte.
 
-use super::LONGEST;
+use super::{LONGEST, Node};
+use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::TcpStream;
 
@@ -80,4 +81,23 @@ pub(crate) fn ask(address: &str, request: &str, headers: &[&str], body: &[u8]) -
         }
         _ => answer(stream),
     }
+}
+
+/// The metrics of a node by name and labels. Checks that each has a description and a type.
+pub(crate) fn metrics(node: &Node<'_>) -> BTreeMap<String, f64> {
+    let answer = ask(&node.address(), "GET /metrics", &[], b"").unwrap();
+    assert_eq!((answer.status, answer.header("content-type")), (200, Some("text/plain; version=0.0.4")));
+    let (mut values, mut described) = (BTreeMap::new(), "");
+    for line in answer.text().lines() {
+        if let Some(help) = line.strip_prefix("# HELP ") {
+            described = help.split_once(' ').expect("a description").0;
+        } else if let Some(kind) = line.strip_prefix("# TYPE ") {
+            assert_eq!(kind.split_once(' ').expect("a type").0, described);
+        } else {
+            let (name, value) = line.rsplit_once(' ').expect("a value");
+            assert!(name.starts_with(described), "{line}");
+            assert_eq!(values.insert(name.to_owned(), value.parse().expect("a number")), None, "{line}");
+        }
+    }
+    values
 }

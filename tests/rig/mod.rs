@@ -2,7 +2,9 @@
 
 #![allow(dead_code, unused_imports, reason = "each of the targets `it` and `thorough` uses a part")]
 
+pub(crate) mod gates;
 pub(crate) mod http;
+pub(crate) mod load;
 mod network;
 mod node;
 pub(crate) mod raw;

@@ -91,3 +91,21 @@ impl ConnectionLike for Connection {
         true
     }
 }
+
+/// Sends a pipeline on a connection for each client, all before the first reply is read. Returns the last replies.
+pub(crate) fn at_once(
+    nodes: &[Node<'_>],
+    clients: usize,
+    commands: impl Fn(usize) -> redis::Pipeline,
+) -> Vec<redis::Value> {
+    let mut all: Vec<_> = (0..clients).map(|at| (connect(&nodes[at % nodes.len()]), commands(at))).collect();
+    for (redis, commands) in &mut all {
+        redis.send_packed_command(&commands.get_packed_pipeline()).unwrap();
+    }
+    let last = |(redis, commands): &mut (Connection, redis::Pipeline)| {
+        let mut reply = || redis.recv_response().unwrap().extract_error().unwrap();
+        (1..commands.len()).for_each(|_| drop(reply()));
+        reply()
+    };
+    all.iter_mut().map(last).collect()
+}

@@ -1,6 +1,6 @@
 //! Forced removals: rings that lost a majority continue with the survivors.
 
-use crate::load::Load;
+use crate::rig::load::Load;
 use crate::rig::{Rig, Signal, addresses, until};
 use std::time::Duration;
 use thrifty::client::{ClientConfig, ClientError};

@@ -1,6 +1,6 @@
 //! Gates and rings that start, stop and restart while clients use them.
 
-use super::{get, is, post, ready, storegate};
+use crate::rig::gates::{get, is, post, ready, storegate};
 use crate::rig::http::{Answer, answer, ask, connect};
 use crate::rig::{Node, Ran, Rig, Signal, addresses, until};
 use std::io::{ErrorKind, Write};
@@ -190,7 +190,7 @@ fn gate_waits_for_its_ring_and_reconnects_after_it_was_down() {
 fn stopping_gate_finishes_running_requests_within_a_time_limit() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
-    let (mut frontend, gate) = super::before(&rig, "velour", &nodes);
+    let (mut frontend, gate) = crate::rig::gates::before(&rig, "velour", &nodes);
     let begin = |key: &str| {
         let mut stream = connect(&gate).unwrap();
         let head = format!("POST /{key} HTTP/1.1\r\nhost: {gate}\r\ncontent-length: 5\r\n\r\nap");

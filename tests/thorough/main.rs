@@ -1,4 +1,5 @@
-//! Stories like those of `tests/it` that put a ring under load or attack, or need a browser or Redis beside it.
+//! Stories like those of `tests/it` that take long: faults of all kinds, load and attacks. Some need a browser or
+//! Redis beside the ring.
 //!
 //! `cargo test` neither builds nor runs them. `cargo test --test thorough` and `.ci/run` do.
 
@@ -11,10 +12,29 @@ mod rig;
 // It reads the memory use of nodes from /proc.
 #[cfg(target_os = "linux")]
 mod abuse;
+mod at_once;
 mod changes;
+#[cfg(target_os = "linux")]
+mod clocks;
+mod comes_back;
+mod copies;
+mod damage;
+#[cfg(target_os = "linux")]
+mod discover;
+mod examples;
+mod forced_removal;
+mod gates;
+mod in_trouble;
 mod killed;
 mod kubernetes;
+mod no_data;
+mod one_ring;
+mod partition;
 mod redis;
+mod released;
+mod removal;
+mod stories_crash;
+mod ties;
 mod torture;
 mod upgrade;
 mod web_pages;

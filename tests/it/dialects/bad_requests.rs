@@ -1,7 +1,7 @@
 //! Gates refuse invalid and malicious requests: each gets the right status and a line that says why, and nothing is
 //! stored.
 
-use super::{get, post, storegate};
+use crate::rig::gates::{get, post, storegate};
 use crate::rig::http::{Answer, answer, ask, connect};
 use crate::rig::{Node, Rig, addresses};
 use std::io::Write;

@@ -1,38 +1,10 @@
 //! Gates: frontends that speak the protocols of older stores. Each test uses one as its manual says.
 
 mod bad_requests;
-mod frontends;
 
-use crate::rig::http::{Answer, ask};
-use crate::rig::{Node, Rig, addresses, until};
-
-/// Does what `curl ADDRESS PATH` does.
-#[track_caller]
-fn get(gate: &str, path: &str) -> Answer {
-    ask(gate, &format!("GET {path}"), &[], b"").unwrap()
-}
-
-/// Does what `curl -d BODY ADDRESS PATH` does.
-#[track_caller]
-fn post(gate: &str, path: &str, body: &[u8]) -> Answer {
-    ask(gate, &format!("POST {path}"), &["content-type: application/x-www-form-urlencoded"], body).unwrap()
-}
-
-/// Asserts that the response has exactly this status and body.
-#[track_caller]
-fn is(answer: &Answer, status: u16, text: &str) {
-    assert_eq!((answer.status, answer.text()), (status, text));
-}
-
-/// Waits until a gate has found its ring.
-#[track_caller]
-fn ready(gate: &str) {
-    let path = "/get/nothing-is-here";
-    until(format!("the gate at {gate} has found its ring"), || {
-        let answer = ask(gate, &format!("GET {path}"), &[], b"").ok()?;
-        (answer.status != 503).then_some(())
-    });
-}
+use crate::rig::gates::{before, get, is, post, ready};
+use crate::rig::http::ask;
+use crate::rig::{Rig, addresses, until};
 
 #[test]
 fn simplestore_nodes_that_name_each_other_in_a_circle_form_one_ring() {
@@ -187,19 +159,4 @@ fn gate_caches_frequently_read_values_for_the_cache_ttl() {
     gate.interrupt();
     gate.says("of 11 reads 1 were answered from the cache");
     gate.ends_well();
-}
-
-/// Starts a gate in front of these nodes, and waits until it listens.
-fn before<'r>(rig: &'r Rig, dialect: &str, nodes: &[Node<'_>]) -> (Node<'r>, String) {
-    let at = rig.at(8000);
-    let mut gate = storegate(rig, dialect, &at, &addresses(nodes));
-    gate.says("gate listens on");
-    (gate, at)
-}
-
-/// Starts a gate.
-fn storegate<'r>(rig: &'r Rig, dialect: &str, at: &str, peers: &[String]) -> Node<'r> {
-    let mut arguments = vec!["--dialect", dialect, "--listen", at, "--ring", rig.ring()];
-    peers.iter().for_each(|peer| arguments.extend(["--peer", peer]));
-    rig.spawn("storegate", &arguments)
 }

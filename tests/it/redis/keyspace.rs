@@ -85,7 +85,7 @@ fn more_clients_may_list_keys_than_a_node_runs_scans() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
     connect(&nodes[0]).set::<_, _, ()>("a", 1).unwrap();
-    let replies = super::at_once(&nodes, 200, |_| pipe().keys("*").clone());
+    let replies = crate::rig::redis::at_once(&nodes, 200, |_| pipe().keys("*").clone());
     assert!(replies.into_iter().all(|keys| redis::from_redis_value(keys) == Ok(vec!["a".to_owned()])));
 }
 
@@ -93,7 +93,7 @@ fn more_clients_may_list_keys_than_a_node_runs_scans() {
 fn a_hash_keeps_the_changes_of_all_clients_through_a_crash_of_all_nodes() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
-    super::at_once(&nodes, 60, |client| {
+    crate::rig::redis::at_once(&nodes, 60, |client| {
         pipe().hincr("hash", client % 3, 1).zincr("ranking", "all", 0.5).clone()
     });
     nodes.iter_mut().for_each(Node::kill);

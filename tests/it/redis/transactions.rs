@@ -59,31 +59,6 @@ fn commands_for_several_keys_reply_as_in_redis() {
 }
 
 #[test]
-fn readers_see_two_keys_equal_while_clients_set_both() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(5);
-    let [mut one, mut other, mut reader] = [0, 1, 2].map(|at| connect(&nodes[at]));
-    let is_over = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
-                let (x, y): (Option<i64>, Option<i64>) = reader.mget(&["x", "y"]).unwrap();
-                assert_eq!(x, y);
-            }
-        });
-        let writers = [
-            scope.spawn(|| {
-                (0..50).try_for_each(|it| pipe().atomic().set("x", it).set("y", it).exec(&mut one))
-            }),
-            scope.spawn(|| (50..100).try_for_each(|it| other.mset::<_, _, ()>(&[("y", it), ("x", it)]))),
-        ];
-        let ended = writers.map(|writer| writer.join());
-        is_over.store(true, Ordering::Relaxed);
-        assert!(ended.iter().all(|ended| matches!(ended, Ok(Ok(())))), "{ended:?}");
-    });
-}
-
-#[test]
 fn scans_and_watches_show_only_what_large_transactions_have_committed() {
     const KEYS: usize = 3000;
     let rig = Rig::new();

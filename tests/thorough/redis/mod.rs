@@ -1,4 +1,5 @@
-//! Compares a ring with Redis itself.
+//! Compares a ring with Redis itself, and puts its clients under load.
 
 mod compared;
 mod generated;
+mod under_load;

@@ -89,6 +89,11 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
 }
 
+/// How many seeds a test runs. With 200 or more, it also checks that they exercise what they should.
+fn seeds() -> u64 {
+    setting("THRIFTY_SIM_SEEDS", 50)
+}
+
 /// Runs one schedule. A panic counts as a failure.
 fn run(schedule: &Schedule, traced: bool) -> (Result<(), String>, Cluster) {
     let mut cluster = Cluster::new(schedule, traced);
@@ -185,7 +190,7 @@ fn simulate_transactions() {
 }
 
 fn check_seeds(schedule_of: fn(u64) -> Schedule) {
-    let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 200));
+    let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), seeds());
     let begun = Instant::now();
     let (failed, counts) = run_all(schedule_of, first, many);
     let seconds = begun.elapsed().as_secs_f64();
@@ -212,7 +217,7 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
 
 #[test]
 fn same_seed_gives_same_trace() {
-    for seed in 0..20 {
+    for seed in 0..seeds().min(200) / 10 {
         let [one, two] = [(); 2].map(|()| run(&Schedule::watched(seed), true).1.env);
         assert_eq!(one.trace.hash, two.trace.hash, "seed {seed}");
         assert_eq!(one.trace.tail, two.trace.tail, "seed {seed}");

@@ -79,7 +79,7 @@ fn runs() -> impl Iterator<Item = Result<(), String>> {
 
 #[test]
 fn every_key_has_a_quorum_while_one_node_fails_at_a_time() {
-    let many = crate::setting("THRIFTY_SIM_SEEDS", 200) as usize / FAULTS;
+    let many = crate::seeds() as usize / FAULTS;
     assert_eq!(runs().take(many).find_map(Result::err), None);
 }
 

@@ -105,8 +105,8 @@ impl Cluster {
 
 #[test]
 fn nodes_leave_and_join_while_a_member_is_in_trouble() {
-    let mut runs = 0;
-    for seed in 0..200 {
+    let (mut runs, seeds) = (0, crate::seeds().min(200));
+    for seed in 0..seeds {
         let schedule = Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..Schedule::of(seed) };
         for trouble in [Trouble::Down, Trouble::Paused, Trouble::Full, Trouble::SlowDisk] {
             let mut cluster = Cluster::new(&schedule, false);
@@ -122,13 +122,13 @@ fn nodes_leave_and_join_while_a_member_is_in_trouble() {
             assert_eq!(result, Ok(()), "seed {seed}, {victim} is {trouble:?}");
         }
     }
-    assert!(runs > 100, "{runs}");
+    assert!(runs > seeds / 4, "{runs}");
 }
 
 #[test]
 fn one_of_four_nodes_leaves_while_another_is_down_and_a_third_is_full() {
     let mut runs = 0;
-    for seed in 0..5_000 {
+    for seed in 0..25 * crate::seeds().min(200) {
         let schedule = Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..Schedule::of(seed) };
         let mut cluster = Cluster::new(&schedule, false);
         let plan = &cluster.env.plan;

@@ -4,7 +4,7 @@
 //! version, and all writes with unknown outcomes. A later read must return that write, or a greater version of a write
 //! with an unknown outcome. The reader checks this for all keys while the writes continue.
 
-use crate::rig::{Rig, until};
+use super::{Rig, until};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,6 +1,6 @@
 //! Nodes are killed, paused, moved and restarted. No acknowledged write may be lost.
 
-use crate::load::Load;
+use crate::rig::load::Load;
 use crate::rig::{Node, Rig, Signal, addresses, until};
 use bytes::Bytes;
 use rand::seq::SliceRandom;

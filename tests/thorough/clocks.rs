@@ -26,7 +26,7 @@ impl<'r> Clocks<'r> {
     /// Compiles the library. Prints a note and returns `None` where there is no C compiler.
     fn new(rig: &'r Rig) -> Option<Self> {
         let library = rig.folder().join("fake_clock.so");
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/fake_clock.c");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/thorough/fake_clock.c");
         let made = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).status();
         match made {
             Ok(status) => assert!(status.success(), "{source} does not compile"),

@@ -65,7 +65,7 @@ fn megabytes(bytes: impl Display, text: &str) -> String {
 }
 
 #[test]
-fn node_catches_up_after_a_partition_quickly_and_with_little_traffic() {
+fn node_catches_up_after_a_partition() {
     let Some(network) = Network::make(3) else { return };
     let (asked, rig) = (setting("HEAL_KEYS"), Rig::new());
     let keys = asked.unwrap_or(2_000) as usize;

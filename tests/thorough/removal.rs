@@ -1,6 +1,6 @@
 //! Removed members, and what happens when they return.
 
-use crate::load::Load;
+use crate::rig::load::Load;
 use crate::rig::{Node, Rig, Signal, addresses, until};
 use std::fs;
 use std::path::PathBuf;

@@ -19,7 +19,7 @@ impl Sectors {
             return None;
         }
         let (library, list) = (rig.folder().join("sectors.so"), rig.folder().join("sectors"));
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/damage/sectors.c");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/thorough/damage/sectors.c");
         let made = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).status();
         assert!(made.unwrap().success(), "{source} does not compile");
         rig.give_servers([("LD_PRELOAD", library), ("BAD_SECTORS", list.clone())]);

@@ -1,8 +1,8 @@
 //! Everyday acts cost no copy that the ring can't spare, and all reports agree on the copies that it has.
 
 use crate::damage::flip_text;
-use crate::metrics::metrics;
 use crate::rig::http::ask;
+use crate::rig::http::metrics;
 use crate::rig::{Node, Ran, Rig, Signal, addresses, not_tested, until};
 use futures_util::future::join_all;
 use serde_json::Value;
