@@ -1,15 +1,10 @@
 //! The ring as a library: owners of keys, what members announce, and programs with data of their own.
 
-use crate::rig::http::{ask, connect};
-use crate::rig::{LONGEST, Node, Rig, Signal, not_tested, until};
+use crate::rig::http::ask;
+use crate::rig::{Node, Rig, until};
 use futures_util::FutureExt;
-use rustix::process::{Pid, kill_process};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::path::Path;
-use std::process::Child;
-use std::sync::mpsc;
 use thrifty::location::{Announcement, Departure, OwnershipChanges, Segment};
 use thrifty::node::{self, Extras, NodeError};
 use thrifty::wire::channel;

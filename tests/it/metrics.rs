@@ -3,7 +3,7 @@
 use crate::rig::http::{ask, metrics};
 use crate::rig::{Node, Rig, not_tested, until};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

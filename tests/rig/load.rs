@@ -1,16 +1,13 @@
 //! A continuous load of writes and reads, which checks every result.
 //!
-//! Each key is written by one task, so its writes never overlap. The task records the last acknowledged write with its
-//! version, and all writes with unknown outcomes. A later read must return that write, or a greater version of a write
-//! with an unknown outcome. The reader checks this for all keys while the writes continue.
+//! Each key is written by one task, and a reader reads all keys meanwhile. [`Key`] judges the results.
 
 use super::{Rig, until};
-use std::collections::BTreeSet;
+use check::key::Key;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use thrifty::client::{Client, ClientConfig, ClientError, Found};
-use thrifty::core::record::Version;
 use thrifty::core::request::quorum::Consistency;
 use tokio::task::JoinHandle;
 
@@ -29,17 +26,10 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// The time between two attempts of a request.
 const PAUSE: Duration = Duration::from_millis(20);
 
-#[derive(Default)]
-struct History {
-    attempts: u64,
-    newest: Option<(Version, u64)>,
-    unknown: BTreeSet<u64>,
-}
-
 /// What is known about the writes.
 #[derive(Default)]
 pub(crate) struct Ledger {
-    keys: Vec<Mutex<History>>,
+    keys: Vec<Mutex<Key>>,
     writes: AtomicU64,
     reads: AtomicU64,
     cured: AtomicU64,
@@ -78,26 +68,27 @@ impl Ledger {
         assert_eq!(count, 0, "after {} writes and {} reads: {some:#?}", self.writes(), self.reads());
     }
 
-    /// Checks the result of a read. `floor` is the newest write that was acknowledged before the read began.
-    fn judge(&self, at: usize, floor: Option<(Version, u64)>, found: Option<&Found>) -> Result<(), String> {
-        let key = key(at);
-        let Some((least, number)) = floor else { return Ok(()) };
-        let Some(found) = found else {
-            return Err(format!("{key}: write {number} ({least}) was acknowledged, but the key is absent"));
-        };
-        let text = String::from_utf8_lossy(&found.value);
-        let Some(read) = text.strip_prefix(&format!("{key} ")).and_then(|n| n.parse::<u64>().ok()) else {
-            return Err(format!("{key}: {text:?} was never written"));
-        };
-        let history = self.keys[at].lock().unwrap();
-        let ours =
-            if found.version == least { read == number } else { read <= history.attempts && read != number };
-        match found.version >= least && ours {
-            true => Ok(()),
-            false => Err(format!(
-                "{key}: write {number} ({least}) was acknowledged, and write {read} ({}) was read",
-                found.version
-            )),
+    /// Reads a key. The inner error is a wrong result.
+    async fn read(&self, client: &Client, at: usize) -> Result<Result<(), String>, ClientError> {
+        let begun = self.keys[at].lock().unwrap().begins();
+        let found = client.get(key(at)).await?;
+        let mut known = self.keys[at].lock().unwrap();
+        let Some(Found { value, version, .. }) = found else { return Ok(known.read(None, begun)) };
+        let text = String::from_utf8_lossy(&value);
+        let number = text.strip_prefix(&format!("{} ", key(at))).and_then(|number| number.parse().ok());
+        Ok(known.found(number.unwrap_or(0), version, None, begun))
+    }
+
+    /// Writes a key. The inner error is a wrong result.
+    async fn write(&self, client: &Client, at: usize) -> Result<Result<(), String>, ClientError> {
+        let (write, begun) = self.keys[at].lock().unwrap().writes(false);
+        let written = client.put(key(at), format!("{} {}", key(at), write.number)).await;
+        let mut known = self.keys[at].lock().unwrap();
+        match written {
+            Ok(it) if it.consistency < Consistency::Quorum => Ok(Err("written without a quorum".into())),
+            Ok(it) => Ok(known.acknowledged(write, begun, Some(it.version))),
+            Err(error @ ClientError::OutcomeUnknown(_)) => Err(error),
+            Err(error) => known.refused(write).map_or_else(|why| Ok(Err(why)), |()| Err(error)),
         }
     }
 
@@ -105,25 +96,10 @@ impl Ledger {
     #[track_caller]
     pub(crate) fn nothing_missing(&self, rig: &Rig, seeds: &[String]) {
         let client = rig.client(seeds);
-        let mut wrong = Vec::new();
-        for (at, history) in self.keys.iter().enumerate() {
-            let (newest, unknown) = {
-                let history = history.lock().unwrap();
-                (history.newest, history.unknown.clone())
-            };
-            let found = until(format!("{} can be read", key(at)), || rig.wait(client.get(key(at))).ok());
-            let known = |found: &Found| {
-                let is = |n: u64| found.value == format!("{} {n}", key(at));
-                newest.is_some_and(|(version, n)| version == found.version && is(n))
-                    || unknown.iter().any(|n| is(*n))
-            };
-            if let Err(why) = self.judge(at, newest, found.as_ref()) {
-                wrong.push(why);
-            } else if found.as_ref().is_some_and(|found| !known(found)) {
-                wrong.push(format!("{}: {found:?} was never attempted after {newest:?}", key(at)));
-            }
+        for at in 0..KEYS {
+            let judged = until(format!("{} can be read", key(at)), || rig.wait(self.read(&client, at)));
+            assert_eq!(judged, Ok(()), "{} after {} acknowledged writes", key(at), self.writes());
         }
-        assert!(wrong.is_empty(), "after {} acknowledged writes: {wrong:#?}", self.writes());
     }
 }
 
@@ -139,13 +115,12 @@ impl Load {
     pub(crate) fn start(rig: &Rig, seeds: &[String]) -> Self {
         let (ledger, stop) = (Arc::new(Ledger::new()), Arc::new(AtomicBool::new(false)));
         let client = || rig.client_with(seeds, ClientConfig { timeout: TRY, ..ClientConfig::default() });
-        let writer = |first| rig.runtime().spawn(write(first, client(), ledger.clone(), stop.clone()));
-        let mut tasks: Vec<_> = (0..WRITERS).map(writer).collect();
-        tasks.push(rig.runtime().spawn(read(client(), ledger.clone(), stop.clone())));
+        let start = |writer| rig.runtime().spawn(work(writer, client(), ledger.clone(), stop.clone()));
+        let tasks = (0..WRITERS).map(Some).chain([None]).map(start).collect();
         let load = Load { ledger, stop, tasks };
         load.goes_on(KEYS as u64);
         // One writer may lag behind the others. Its keys would keep the values of an earlier load.
-        let is_written = |history: &Mutex<History>| history.lock().unwrap().newest.is_some();
+        let is_written = |key: &Mutex<Key>| key.lock().unwrap().newest().is_some();
         until("each key is written", || load.ledger.keys.iter().all(is_written).then_some(()));
         load
     }
@@ -181,103 +156,34 @@ impl Drop for Load {
     }
 }
 
-async fn write(first: usize, client: Client, ledger: Arc<Ledger>, stop: Arc<AtomicBool>) {
-    for at in (first..KEYS).step_by(WRITERS).cycle() {
+/// Writes the keys of one writer again and again, or reads all keys. Repeats each request until its deadline.
+async fn work(writer: Option<usize>, client: Client, ledger: Arc<Ledger>, stop: Arc<AtomicBool>) {
+    let keys = writer.map_or((0..KEYS).step_by(1), |first| (first..KEYS).step_by(WRITERS));
+    for at in keys.cycle() {
         let end = Instant::now() + DEADLINE;
-        let mut tries = 0;
-        loop {
+        for tries in 1.. {
             if stop.load(Ordering::Relaxed) {
                 return;
             }
-            tries += 1;
-            let number = {
-                let mut history = ledger.keys[at].lock().unwrap();
-                history.attempts += 1;
-                history.attempts
+            let (ended, count) = match writer {
+                Some(_) => (ledger.write(&client, at).await, &ledger.writes),
+                None => (ledger.read(&client, at).await, &ledger.reads),
             };
-            match client.put(key(at), format!("{} {number}", key(at))).await {
-                Ok(written) => {
-                    let mut history = ledger.keys[at].lock().unwrap();
-                    if written.consistency < Consistency::Quorum {
-                        ledger.fail(format!("{}: written at {}", key(at), written.consistency.name()));
-                    }
-                    if history.newest.is_some_and(|(version, _)| version >= written.version) {
-                        ledger.fail(format!("{}: {} follows {:?}", key(at), written.version, history.newest));
-                    }
-                    history.newest = Some((written.version, number));
-                    ledger.writes.fetch_add(1, Ordering::Relaxed);
+            match ended {
+                Ok(Ok(())) => {
+                    count.fetch_add(1, Ordering::Relaxed);
                     ledger.cured.fetch_add(u64::from(tries > 1), Ordering::Relaxed);
-                    break;
                 }
-                Err(error) => {
-                    // With any other error, nothing was done.
-                    if matches!(error, ClientError::OutcomeUnknown(_)) {
-                        ledger.keys[at].lock().unwrap().unknown.insert(number);
-                    }
-                    if Instant::now() >= end {
-                        ledger.fail(format!("{}: failed after {tries} attempts to write: {error}", key(at)));
-                        break;
-                    }
-                    tokio::time::sleep(PAUSE).await;
-                }
-            }
-        }
-    }
-}
-
-async fn read(client: Client, ledger: Arc<Ledger>, stop: Arc<AtomicBool>) {
-    for at in (0..KEYS).cycle() {
-        let end = Instant::now() + DEADLINE;
-        let mut tries = 0;
-        loop {
-            if stop.load(Ordering::Relaxed) {
-                return;
-            }
-            tries += 1;
-            let floor = ledger.keys[at].lock().unwrap().newest;
-            match client.get(key(at)).await {
-                Ok(found) => {
-                    if let Err(why) = ledger.judge(at, floor, found.as_ref()) {
-                        ledger.fail(why);
-                    }
-                    ledger.reads.fetch_add(1, Ordering::Relaxed);
-                    ledger.cured.fetch_add(u64::from(tries > 1), Ordering::Relaxed);
-                    break;
-                }
+                Ok(Err(why)) => ledger.fail(format!("{}: {why}", key(at))),
                 Err(error) if Instant::now() >= end => {
-                    ledger.fail(format!("{}: failed after {tries} attempts to read: {error}", key(at)));
-                    break;
+                    ledger.fail(format!("{}: failed after {tries} attempts: {error}", key(at)));
                 }
-                Err(_) => tokio::time::sleep(PAUSE).await,
+                Err(_) => {
+                    tokio::time::sleep(PAUSE).await;
+                    continue;
+                }
             }
+            break;
         }
     }
-}
-
-#[test]
-fn ledger_distinguishes_lost_writes_from_valid_reads() {
-    let ledger = Ledger::new();
-    ledger.keys[0].lock().unwrap().attempts = 5;
-    let version = |hlc| Version { hlc, node: 1 };
-    let floor = Some((version(30), 3));
-    let check = |hlc, number: u64, good: bool| {
-        let value = format!("{} {number}", key(0)).into();
-        let found = Found {
-            value,
-            version: version(hlc),
-            content_type: String::new(),
-            expires_at_ms: None,
-            consistency: Consistency::Quorum,
-        };
-        let judged = ledger.judge(0, floor, Some(&found));
-        assert_eq!(judged.is_ok(), good, "write {number} under {hlc}: {judged:?}");
-    };
-    check(30, 3, true);
-    check(40, 4, true);
-    check(20, 2, false);
-    check(30, 4, false);
-    check(40, 3, false);
-    check(40, 6, false);
-    assert!(ledger.judge(0, floor, None).is_err());
-    assert!(ledger.judge(0, None, None).is_ok());
 }

@@ -8,13 +8,12 @@ mod library_0_2_0;
 #[path = "../released/0.3.0/library.rs"]
 mod library_0_3_0;
 
+use crate::rig::Rig;
 use crate::rig::http::{ask, connect};
-use crate::rig::{Rig, Signal, not_tested};
-use rustix::process::{Pid, kill_process};
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::path::{Path, PathBuf};
+use std::io::{Read, Write};
+use std::path::PathBuf;
 
 /// The released versions.
 const VERSIONS: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];

@@ -5,10 +5,10 @@ mod tallies;
 mod values;
 mod watch;
 
-use crate::key::Key;
-use crate::ring::{Ring, address};
-use crate::rng::Rng;
+use crate::ring::{Ring, address, wall_ms};
 use crate::tally::{Kind, Tally};
+use check::key::Key;
+use check::rng::Rng;
 use futures_util::future::join_all;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -210,8 +210,10 @@ pub(crate) async fn watched(ring: Rc<Ring>) -> turmoil::Result {
 /// The whole run of the client.
 pub(crate) async fn run(ring: Rc<Ring>, seed: u64) -> turmoil::Result {
     let client = connect(&ring).await;
-    let ttl = |key| (LASTING..SHARED).contains(&key).then(|| Ttl::from_ms(TTL_MS)).transpose();
-    let keys = (0..KEYS).map(|key| ttl(key).map(Key::new)).collect::<Result<_, _>>()?;
+    let ttl = Ttl::from_ms(TTL_MS)?;
+    let key =
+        |key| if (LASTING..SHARED).contains(&key) { Key::expiring(ttl, wall_ms) } else { Key::default() };
+    let keys = (0..KEYS).map(key).collect();
     let load = Rc::new(Load {
         ring: ring.clone(),
         client,

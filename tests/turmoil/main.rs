@@ -31,22 +31,16 @@
 //! | `rig`, `stories`, `redis` | scripted runs, each of one behaviour |
 //! | `strikes` | the faults |
 //! | `load` | the client: requests for values, for counters and logs, commands of Redis, and a watch |
-//! | `key`, `linear` | what is known about a key, and which results are allowed |
-//! | `tally` | the same for a counter or a log |
+//! | `tally` | what is known about a counter or a log, and which results are allowed |
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
-mod key;
 mod life;
-#[path = "../../crates/core/tests/sim/linear.rs"]
-mod linear;
 mod load;
 mod panics;
 mod redis;
 mod rig;
 mod ring;
-#[path = "../../crates/core/tests/sim/rng.rs"]
-mod rng;
 mod stories;
 mod strikes;
 mod tally;

@@ -1,10 +1,10 @@
 //! The hosts of a ring. Each has a disk that survives its crashes.
 
 use crate::life::{InLife, Life};
-use crate::rng::Rng;
 use crate::strikes::Strike;
 use crate::{Counts, panics};
 use bytes::Bytes;
+use check::rng::Rng;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::io;

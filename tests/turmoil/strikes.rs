@@ -1,8 +1,8 @@
 //! The faults that strike the hosts, one after the other, and the phases of a seed's run.
 
 use crate::ring::{CLIENT, LATENCY, Ring, name, simulation};
-use crate::rng::Rng;
 use crate::{Counts, UNPOISONED, load};
+use check::rng::Rng;
 use std::rc::Rc;
 use std::sync::Mutex;
 use std::time::Duration;

@@ -13,7 +13,6 @@ use redis::{Commands, ErrorKind, RedisResult, pipe};
 use rustix::process::Signal;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::atomic::{AtomicI64, Ordering};
 
 #[test]
 fn keys_are_the_same_through_all_protocols() {

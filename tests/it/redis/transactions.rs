@@ -3,7 +3,6 @@
 use crate::rig::redis::{Connection, connect};
 use crate::rig::{Rig, addresses, until};
 use redis::{Commands, Value, pipe};
-use std::sync::atomic::{AtomicBool, Ordering};
 use thrifty::client::Event;
 use thrifty::core::record::{MAX_VALUE_BYTES, RESERVED_KEY};
 

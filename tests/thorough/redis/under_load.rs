@@ -1,7 +1,7 @@
 //! Clients of Redis under load, and while nodes fail.
 
 use crate::rig::redis::{Connection, at_once, connect};
-use crate::rig::{Node, Rig, Signal, until};
+use crate::rig::{Rig, Signal, until};
 use redis::{Commands, pipe};
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,16 +1,14 @@
 //! Checks a history: every key must be linearizable, and no acknowledged write may be missing.
 //!
-//! The versions in the replies give the order in which the ring claims to have applied the writes of a key. So no
-//! search is needed. The judge only checks that this order agrees with the times. Clients of Redis get no versions, but
-//! each value was written once, so the replies to others say which version it has. A conditional write must directly
-//! follow the version in its condition.
+//! [`check::key`] judges the writes and reads by their versions. Clients of Redis get no versions, but each value was
+//! written once, so the replies to others say which version it has.
 //!
 //! The sums of a counter and the tokens of a lock must grow: each is greater than all that were known before its
 //! request began. In the end, a counter has counted every acknowledged increment.
 
-use crate::torture::history::show;
+use check::key::{Begun, Write};
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::io::BufRead;
 use thrifty::core::record::Version;
 
@@ -44,34 +42,10 @@ pub(crate) struct Verdict {
     pub(crate) wrong: Vec<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Outcome {
-    Open,
-    Ok,
-    Fail,
-    Unknown,
-}
-
-/// A write or a delete.
-struct Write {
-    key: usize,
-    /// The version that a conditional write replaces. It is [`Version::ABSENT`] if the key must have no value.
-    base: Option<Version>,
-    /// The newest version that was known when it began.
-    floor: Version,
-    outcome: Outcome,
-    /// Its version, once it is known.
-    version: Option<Version>,
-}
-
 #[derive(Default)]
 struct Key {
     name: String,
-    /// The newest version that was acknowledged or read.
-    newest: Version,
-    /// The newest acknowledged delete, and the deletes with unknown outcomes.
-    deleted: Version,
-    perhaps_deleted: BTreeSet<u64>,
+    known: check::key::Key,
     acknowledged: bool,
     read_back: bool,
     /// The sums of a counter, or the tokens of a lock.
@@ -84,15 +58,14 @@ struct Key {
 struct Judge {
     keys: Vec<Key>,
     by_name: HashMap<String, usize>,
-    /// By value, which is unique to each write.
-    writes: HashMap<u64, Write>,
-    values: HashMap<(usize, Version), u64>,
+    /// By value, which is unique to each write: its key, and what was known when it began.
+    writes: HashMap<u64, (usize, Write, Begun)>,
     /// The version of each value, as far as any reply has told it.
     known: HashMap<u64, Version>,
-    /// The acknowledged deletes.
-    deletes: BTreeSet<u64>,
-    /// For each running read, the newest version that was known when it began.
-    reads: HashMap<u64, Version>,
+    /// The writes that ended with an unknown outcome.
+    unknown: Vec<u64>,
+    /// The running reads.
+    reads: HashMap<u64, Begun>,
     /// For each running increment and lock, the greatest number that was known when it began.
     floors: HashMap<u64, u64>,
     healed: bool,
@@ -108,7 +81,15 @@ pub(crate) fn judge<R: BufRead>(history: impl Fn() -> R) -> Verdict {
         lines().filter(|line| !line["key"].as_str().is_some_and(|key| key.starts_with("n/")));
     let mut judge = Judge { known: lines_with_values.filter_map(known).collect(), ..Judge::default() };
     lines().for_each(|line| judge.line(&line));
-    judge.conditions();
+    for key in 0..judge.keys.len() {
+        match judge.keys[key].known.check_bases() {
+            Ok(count) => judge.verdict.replaced += count,
+            Err(why) => judge.wrong(key, why),
+        }
+    }
+    let is_known = |(key, write, _): &(usize, Write, Begun)| judge.keys[*key].known.is_known(*write);
+    judge.verdict.came_to_light =
+        judge.unknown.iter().filter(|id| is_known(&judge.writes[id])).count() as u64;
     let missing: Vec<_> =
         judge.keys.iter().filter(|key| key.acknowledged && !key.read_back).map(|key| &key.name).collect();
     if let Some(first) = missing.first() {
@@ -118,8 +99,6 @@ pub(crate) fn judge<R: BufRead>(history: impl Fn() -> R) -> Verdict {
     judge.verdict.keys = judge.keys.iter().filter(|key| key.acknowledged).count() as u64;
     judge.verdict.read_back =
         judge.keys.iter().filter(|key| key.acknowledged && key.read_back).count() as u64;
-    judge.verdict.unknown +=
-        judge.writes.values().filter(|write| write.outcome == Outcome::Open).count() as u64;
     judge.verdict
 }
 
@@ -131,80 +110,70 @@ impl Judge {
             return;
         }
         let (id, key) = (line["id"].as_u64().unwrap(), self.key(line["key"].as_str().unwrap()));
-        match (line["op"].as_str().unwrap(), kind) {
-            (op @ ("write" | "replace" | "delete"), "invoke") => {
-                if op == "delete" {
-                    self.keys[key].perhaps_deleted.insert(id);
-                } else {
-                    assert_eq!(line["value"], id.to_string(), "a write writes its own number");
-                }
-                let base = (op == "replace").then(|| version_in(&line["base"]));
-                let floor = self.keys[key].newest;
-                self.writes.insert(id, Write { key, base, floor, outcome: Outcome::Open, version: None });
+        let judged = match line["op"].as_str().unwrap() {
+            "add" | "lock" => return self.number(key, id, kind, line),
+            "read" if kind == "ok" && self.keys[key].name.starts_with("n/") => {
+                return self.read_sum(key, id, line);
             }
-            ("add" | "lock", kind) => self.number(key, id, kind, line),
-            ("read", "ok") if self.keys[key].name.starts_with("n/") => self.read_sum(key, id, line),
-            ("read", "invoke") => {
-                self.reads.insert(id, self.keys[key].newest);
-            }
-            (op @ ("write" | "replace" | "delete"), "ok") => {
-                if op == "delete" {
-                    self.verdict.deletes += 1;
-                    self.deletes.insert(id);
-                    self.keys[key].perhaps_deleted.remove(&id);
-                    self.keys[key].deleted = self.keys[key].deleted.max(version(line));
-                }
-                self.verdict.acknowledged += 1;
-                self.end_write(id, Outcome::Ok);
-                self.keys[key].acknowledged = true;
-                self.seen(key, id, self.version(line));
-            }
-            ("write" | "replace" | "delete", "unknown") => {
-                self.verdict.unknown += 1;
-                self.end_write(id, Outcome::Unknown);
-            }
-            ("write" | "replace" | "delete", "fail") => {
-                self.verdict.failed += 1;
-                self.keys[key].perhaps_deleted.remove(&id);
-                self.end_write(id, Outcome::Fail);
-                if let Some(version) = self.writes[&id].version {
-                    self.wrong(key, format!("write {id} failed and yet was read ({})", show(version)));
-                }
-            }
-            ("read", "ok") => {
-                self.verdict.reads += 1;
-                let floor = self.reads.remove(&id).unwrap();
-                self.keys[key].read_back |= self.healed;
-                let of = &self.keys[key];
-                let found = match line["value"].is_null() {
-                    // The read may have found one of these deletes.
-                    true if !of.perhaps_deleted.is_empty() => floor,
-                    true => of.deleted,
-                    // Without a version, only clients of Redis have ever seen this value.
-                    false => self.version(line).unwrap_or(floor),
-                };
-                if found < floor {
-                    let what = format!(
-                        "read {id} found {} ({}) where {} was known before",
-                        line["value"],
-                        show(found),
-                        show(floor)
-                    );
-                    self.wrong(key, what);
-                }
-                if let Some(value) = line["value"].as_str() {
-                    match value.parse() {
-                        Ok(value) => self.seen(key, value, self.version(line)),
-                        Err(_) => {
-                            self.wrong(key, format!("read {id} found {value:?}, which was never written"))
-                        }
-                    }
-                }
-            }
-            ("read", "fail") => {
-                self.reads.remove(&id);
-            }
+            "read" => self.read(key, id, kind, line),
+            "write" | "replace" | "delete" => self.write(key, id, kind, line),
             _ => panic!("not a line of a history: {line}"),
+        };
+        judged.unwrap_or_else(|why| self.wrong(key, format!("request {id}: {why}")));
+    }
+
+    fn write(&mut self, key: usize, id: u64, kind: &str, line: &Value) -> Result<(), String> {
+        let (version, of) = (self.version(line), &mut self.keys[key]);
+        if kind == "invoke" {
+            let (write, begun) = of.known.writes(line["op"] == "delete");
+            assert!(
+                write.deletes || line["value"] == id.to_string().as_str(),
+                "a write writes its own number"
+            );
+            if line["op"] == "replace" {
+                of.known.is_based_on(write, version_in(&line["base"]));
+            }
+            self.writes.insert(id, (key, write, begun));
+            // Until it has another outcome.
+            self.verdict.unknown += 1;
+            return Ok(());
+        }
+        let (_, write, begun) = self.writes[&id];
+        self.verdict.unknown -= u64::from(kind != "unknown");
+        match kind {
+            "ok" => {
+                self.verdict.acknowledged += 1;
+                self.verdict.deletes += u64::from(write.deletes);
+                of.acknowledged = true;
+                of.known.acknowledged(write, begun, version)
+            }
+            "fail" => {
+                self.verdict.failed += 1;
+                of.known.refused(write)
+            }
+            _ => {
+                self.unknown.push(id);
+                Ok(())
+            }
+        }
+    }
+
+    fn read(&mut self, key: usize, id: u64, kind: &str, line: &Value) -> Result<(), String> {
+        let (version, of) = (self.version(line), &mut self.keys[key]);
+        if kind == "invoke" {
+            self.reads.insert(id, of.known.begins());
+            return Ok(());
+        }
+        let Some(begun) = self.reads.remove(&id).filter(|_| kind == "ok") else { return Ok(()) };
+        self.verdict.reads += 1;
+        of.read_back |= self.healed;
+        let Some(value) = line["value"].as_str() else { return of.known.read(None, begun) };
+        let write = value.parse().ok().and_then(|id| self.writes.get(&id)).filter(|(its, ..)| *its == key);
+        let (_, write, _) = write.ok_or_else(|| format!("{value:?} was never written there"))?;
+        match version {
+            Some(version) => of.known.found(write.number, version, None, begun),
+            // Only clients of Redis have ever seen this value.
+            None => of.known.read(Some(write.number), begun),
         }
     }
 
@@ -252,40 +221,6 @@ impl Judge {
         }
     }
 
-    /// Checks that no version that took effect is between a conditional write and its base.
-    fn conditions(&mut self) {
-        let mut versions: HashMap<usize, BTreeMap<Version, u64>> = HashMap::new();
-        for Write { key, .. } in self.writes.values().filter(|write| write.base.is_some()) {
-            versions.entry(*key).or_default();
-        }
-        for ((key, version), id) in &self.values {
-            if let Some(versions) = versions.get_mut(key) {
-                versions.insert(*version, *id);
-            }
-        }
-        let mut wrong = Vec::new();
-        for (id, Write { key, base, version, .. }) in &self.writes {
-            let (Some(base), Some(version)) = (*base, *version) else { continue };
-            self.verdict.replaced += 1;
-            let before = versions[key].range(..version).next_back();
-            let followed = match before {
-                None => base == Version::ABSENT,
-                // Deletes have no value, and one that ended with an unknown outcome may have no version either.
-                Some((_, before)) if base == Version::ABSENT => {
-                    self.deletes.contains(before) || !self.keys[*key].perhaps_deleted.is_empty()
-                }
-                Some((before, _)) => *before == base,
-            };
-            if !followed {
-                let before = before.map(|(before, _)| show(*before)).unwrap_or_default();
-                wrong.push((*key, format!("write {id} replaced {before}, not {}", show(base))));
-            }
-        }
-        for (key, what) in wrong {
-            self.wrong(key, what);
-        }
-    }
-
     fn key(&mut self, name: &str) -> usize {
         if let Some(key) = self.by_name.get(name) {
             return *key;
@@ -293,38 +228,6 @@ impl Judge {
         self.keys.push(Key { name: name.to_owned(), ..Key::default() });
         self.by_name.insert(name.to_owned(), self.keys.len() - 1);
         self.keys.len() - 1
-    }
-
-    fn end_write(&mut self, id: u64, outcome: Outcome) {
-        self.writes.get_mut(&id).unwrap().outcome = outcome;
-    }
-
-    /// Records that a value was read or acknowledged, with its version if that is known.
-    fn seen(&mut self, key: usize, value: u64, version: Option<Version>) {
-        self.keys[key].newest = self.keys[key].newest.max(version.unwrap_or_default());
-        let shown = version.map(show).unwrap_or_default();
-        let Some(write) = self.writes.get_mut(&value).filter(|write| write.key == key) else {
-            return self.wrong(key, format!("{value} ({shown}) was never written there"));
-        };
-        if write.outcome == Outcome::Fail {
-            return self.wrong(key, format!("write {value} failed and yet was read ({shown})"));
-        }
-        let Some(version) = version else { return };
-        if let Some(other) = write.version {
-            if other != version {
-                self.wrong(key, format!("write {value} has two versions, {} and {shown}", show(other)));
-            }
-            return;
-        }
-        write.version = Some(version);
-        self.verdict.came_to_light += u64::from(write.outcome == Outcome::Unknown);
-        if version <= write.floor {
-            let floor = show(write.floor);
-            self.wrong(key, format!("write {value} ({shown}) is older than the known version {floor}"));
-        }
-        if let Some(other) = self.values.insert((key, version), value) {
-            self.wrong(key, format!("version {shown} has two values, {other} and {value}"));
-        }
     }
 
     fn wrong(&mut self, key: usize, what: String) {
@@ -439,7 +342,7 @@ mod tests {
             "1 write a; 1 ok 5; 2 write a; 2 ok 6; 3 read a; 3 ok ? 1; healed; 4 read a; 4 ok 6 2",
             "known before",
         );
-        wrong("1 write a; 1 fail; 2 read a; 2 ok ? 1", "failed and yet");
+        wrong("1 write a; 1 fail; 2 read a; 2 ok ? 1", "and yet");
     }
 
     #[test]
@@ -456,21 +359,18 @@ mod tests {
     fn judge_reports_violations() {
         let stored = "1 write a; 1 ok 5; healed";
         wrong(stored, "1 keys were not read back");
-        wrong(&format!("{stored}; 2 read a; 2 ok"), "where 0000000000000005-0000000000000001 was known");
-        wrong(&format!("{stored}; 3 read b; 2 read a; 3 ok 4 1; 2 ok 5 1"), "b: 1 (0");
+        wrong(&format!("{stored}; 2 read a; 2 ok"), "nothing was found");
+        wrong(&format!("{stored}; 3 read b; 2 read a; 3 ok 4 1; 2 ok 5 1"), "b: request 3");
         wrong(&format!("{stored}; 2 read a; 2 ok 5 2"), "never written there");
         wrong(&format!("{stored}; 2 read a; 2 ok 6 1"), "two versions");
-        wrong(&format!("{stored}; 2 read a; 2 ok 5 1; 3 write a; 3 ok 4"), "older than the known version");
+        wrong(&format!("{stored}; 2 read a; 2 ok 5 1; 3 write a; 3 ok 4"), "older than the known");
         wrong("1 write a; 2 write a; 1 ok 5; 2 ok 5; healed; 3 read a; 3 ok 5 1", "two values");
-        wrong("1 write a; 1 fail; 2 read a; 2 ok 5 1", "failed and yet");
-        wrong("1 write a; 2 read a; 2 ok 5 1; 1 fail", "failed and yet");
+        wrong("1 write a; 1 fail; 2 read a; 2 ok 5 1", "and yet");
+        wrong("1 write a; 2 read a; 2 ok 5 1; 1 fail", "and yet");
         wrong("1 write a; 2 read a; 2 ok 5 1; 3 read a; 3 ok", "was known before");
         wrong("1 write a; 1 ok 5; 2 delete a; 2 ok 6; healed; 3 read a; 3 ok 5 1", "was known before");
         wrong("1 delete a; 1 ok 6; 2 write a; 2 ok 7; healed; 3 read a; 3 ok", "was known before");
         wrong("1 write a; 1 ok 5; 2 delete a; 2 fail; healed; 3 read a; 3 ok", "was known before");
-        wrong(
-            "1 write a; 1 ok 5; 2 delete a; 2 ok 4; healed; 3 read a; 3 ok 5 1",
-            "older than the known version",
-        );
+        wrong("1 write a; 1 ok 5; 2 delete a; 2 ok 4; healed; 3 read a; 3 ok 5 1", "older than the known");
     }
 }

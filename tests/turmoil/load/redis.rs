@@ -3,7 +3,7 @@
 use super::{Failure, Load};
 use crate::redis::{Command, Connection, Reply, exchange};
 use crate::ring::{PORT, name};
-use crate::rng::Rng;
+use check::rng::Rng;
 use std::time::Duration;
 use tokio::io::BufReader;
 use turmoil::net::TcpStream;

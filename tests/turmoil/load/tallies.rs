@@ -4,8 +4,8 @@
 use super::{Failure, Load, SLACK, TIMEOUT};
 use crate::redis::{Command, Reply, command};
 use crate::ring::address;
-use crate::rng::Rng;
 use crate::tally::{Begun, Kind, Seen, Set, Tally};
+use check::rng::Rng;
 use thrifty::client::{ClientError, Found, PutOptions};
 use thrifty::core::request::change::Condition;
 use thrifty::wire::convert;

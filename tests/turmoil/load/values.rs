@@ -1,11 +1,11 @@
 //! Requests for keys whose values are replaced: puts and deletes with and without conditions, and gets. They come
-//! alone, in batches, or in pipelines of Redis. [`crate::key`] checks their results.
+//! alone, in batches, or in pipelines of Redis. [`check::key`] checks their results.
 
 use super::{Failure, Load, SHARED, TIMEOUT};
-use crate::key::{Begun, Key, Write};
-use crate::linear::Value;
 use crate::redis::{Command, Reply, command};
-use crate::rng::Rng;
+use check::key::{Begun, Key, Write};
+use check::linear::Value;
+use check::rng::Rng;
 use thrifty::client::{ClientError, Done, Found, Item, PutOptions};
 use thrifty::core::record::Version;
 use thrifty::core::request::change::Condition;
@@ -215,7 +215,7 @@ impl Load {
         let Some(write) = write else {
             count(if matches!(ended, Ended::Failed(_)) { "gets failed" } else { "gets answered" });
             return match ended {
-                Ended::Found(number, found) => known.found(number, &found, begun),
+                Ended::Found(number, found) => known.found(number, found.version, found.expires_at_ms, begun),
                 Ended::Was(value) => known.read(value, begun),
                 Ended::Failed(_) => Ok(()),
                 Ended::Written(_) | Ended::Unmet(_) => Err(format!("a get ended with {ended:?}")),

@@ -1,9 +1,9 @@
 //! A watch of all keys. It reports only values that were written, never goes back, and ends with the last ones.
 
 use super::{Load, values};
-use crate::key::Key;
-use crate::rng::Rng;
 use crate::tally;
+use check::key::Key;
+use check::rng::Rng;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;

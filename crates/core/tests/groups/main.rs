@@ -16,8 +16,6 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod faults;
-#[path = "../sim/rng.rs"]
-mod rng;
 mod store;
 mod stories;
 mod world;

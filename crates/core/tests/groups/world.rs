@@ -1,8 +1,8 @@
 //! The nodes, the workers, and the messages between them. It checks the invariant after each write and each start.
 
-use crate::rng::Rng;
 use crate::store::Store;
 use bytes::Bytes;
+use check::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -41,8 +41,8 @@
 use crate::counts::{Counts, Kind};
 use crate::env::Index;
 use crate::gossip::Gossip;
-use crate::linear::{self, Operation, Verdict, What};
 use bytes::Bytes;
+use check::linear::{self, Operation, Verdict, What};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;

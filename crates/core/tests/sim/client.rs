@@ -6,7 +6,7 @@
 use crate::coordinator::Outcome;
 use crate::counts::Kind;
 use crate::env::{Env, Event, Index, MS, Micros};
-use crate::rng::Rng;
+use check::rng::Rng;
 use thrifty_core::coordinator::{Failure, Operation, Request};
 use thrifty_core::record::Version;
 use thrifty_core::record::ttl::Ttl;

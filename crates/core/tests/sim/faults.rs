@@ -6,9 +6,9 @@
 
 use crate::env::{HOUR, MS, Micros, SECOND};
 use crate::no_data::Host;
-use crate::rng::Rng;
 use crate::stragglers::Straggler;
 use bytes::Bytes;
+use check::rng::Rng;
 use std::time::Duration;
 use thrifty_core::ring::layout::Replicas;
 use thrifty_core::ring::transition::Patience;

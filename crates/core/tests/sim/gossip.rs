@@ -6,7 +6,7 @@
 
 use crate::counts::Kind;
 use crate::env::{Index, MS, Micros, index_of};
-use crate::rng::Rng;
+use check::rng::Rng;
 use std::collections::BTreeMap;
 use thrifty_core::ring::node::{Liveness, NodeId, RingId};
 use thrifty_core::ring::token::Epoch;

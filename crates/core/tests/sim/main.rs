@@ -32,7 +32,7 @@
 //! | `watches` | a client that watches keys, and what it must get |
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
-//! | `rounds`, `checker`, `linear`, `results`, `counts` | what must hold, and what must have happened |
+//! | `rounds`, `checker`, `results`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
 //!
 //! gRPC, files and threads are left out on purpose: other tests cover them with real processes.
@@ -49,7 +49,6 @@ mod faults;
 mod forcing;
 mod gossip;
 mod last_copy;
-mod linear;
 mod locks;
 mod long_lived;
 mod no_data;
@@ -59,7 +58,6 @@ mod programs;
 mod renewals;
 mod rest;
 mod results;
-mod rng;
 mod rot;
 mod rounds;
 mod scans;

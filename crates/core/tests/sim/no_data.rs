@@ -14,7 +14,7 @@ use crate::counts::Kind;
 use crate::env::{Env, Index, index_of};
 use crate::faults::{Plan, Theme};
 use crate::node::Process;
-use crate::rng::Rng;
+use check::rng::Rng;
 use std::sync::Arc;
 use thrifty_core::request::quorum::majority;
 use thrifty_core::ring::layout::{Layout, Member, Phase, Standing};

@@ -7,8 +7,8 @@
 use crate::cluster::Cluster;
 use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
 use crate::faults::{CALMED, Theme};
-use crate::rng::Rng;
 use crate::schedule::Schedule;
+use check::rng::Rng;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::request::quorum::{Consistency, all_meet};
 use thrifty_core::ring::layout::Replicas;

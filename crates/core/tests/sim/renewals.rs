@@ -4,9 +4,9 @@
 use crate::client::{Command, Wish, choose};
 use crate::cluster::Cluster;
 use crate::env::{Event, MS, Micros};
-use crate::rng::Rng;
 use crate::schedule::Schedule;
 use crate::setting;
+use check::rng::Rng;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::request::quorum::Consistency;

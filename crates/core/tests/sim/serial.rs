@@ -1,7 +1,7 @@
 //! Checks strict serializability: is there one order of all operations on several keys that agrees with real time and
 //! explains every result?
 //!
-//! This is the search of [`linear`](crate::linear) with the values of all keys as its state. No value is written twice,
+//! This is the search of [`linear`](check::linear) with the values of all keys as its state. No value is written twice,
 //! which keeps the search short:
 //!
 //! - An operation with an unknown outcome has taken effect if another one that has taken effect has read its value. If
@@ -9,8 +9,8 @@
 //! - No value is replaced while an operation that has read it is still to come.
 //! - An operation that only reads comes next as soon as it can.
 
-use crate::linear::{Value, Verdict};
-use crate::rng::Rng;
+use check::linear::{Value, Verdict};
+use check::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// The number of keys.

@@ -3,8 +3,8 @@
 
 use crate::env::{Env, Index, MS, Micros, Packet, SECOND};
 use crate::faults::{Fault, Plan, Theme};
-use crate::rng::Rng;
 use crate::transactions::Sort;
+use check::rng::Rng;
 use std::time::Duration;
 use thrifty_core::coordinator::Operation;
 use thrifty_core::record::Record;

@@ -18,11 +18,11 @@
 use std::collections::HashSet;
 
 /// A value; `None` is absence.
-pub(crate) type Value = Option<u64>;
+pub type Value = Option<u64>;
 
 /// What an operation did, and with which value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum What {
+pub enum What {
     /// It wrote this value. No value is written twice, but a key may be deleted more than once.
     Write(Value),
     /// It replaced the first value by the second one, and only that one.
@@ -44,16 +44,16 @@ impl What {
 
 /// One operation on the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Operation {
-    pub(crate) begun: u64,
+pub struct Operation {
+    pub begun: u64,
     /// `None` if the outcome is unknown.
-    pub(crate) ended: Option<u64>,
-    pub(crate) what: What,
+    pub ended: Option<u64>,
+    pub what: What,
 }
 
 /// The result of the search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     Linearizable,
     Not,
     /// The search reached its limit.
@@ -71,7 +71,7 @@ struct State {
 }
 
 /// Searches for an order in at most `most_steps` steps. The key is absent at first.
-pub(crate) fn check(history: &[Operation], most_steps: usize) -> Verdict {
+pub fn check(history: &[Operation], most_steps: usize) -> Verdict {
     let mut certain: Vec<Operation> = history.iter().copied().filter(|op| op.ended.is_some()).collect();
     certain.sort_by_key(|operation| operation.begun);
     let mut uncertain: Vec<Operation> = history.iter().copied().filter(|op| op.ended.is_none()).collect();
