@@ -294,6 +294,10 @@ impl Connection {
                         self.pipeline.queued_bytes = self.session.queued_bytes();
                         self.pipeline.deliver(&mut self.output);
                     }
+                    // The rest of this command may need that memory, and would wait for it for ever.
+                    if self.received.len() + READ_BYTES > READ_AHEAD {
+                        self.pipeline.release_reserve();
+                    }
                     let strangers = self.client.strangers.as_ref().filter(|_| !self.session.is_known());
                     let arriving = || {
                         let held = strangers.unwrap_or(&self.client.budget).hold(0).ok()?;

@@ -213,6 +213,11 @@ impl Pipeline {
         }
     }
 
+    /// Gives back what was [reserved](Pipeline::reserve) for further commands.
+    pub(super) fn release_reserve(&self) {
+        self.held.resize(self.bytes + self.queued_bytes);
+    }
+
     /// The following commands have these rights.
     pub(super) fn log_in(&mut self, access: Access) {
         self.open.clear();
@@ -606,7 +611,7 @@ impl Pipeline {
             self.arrived.shrink_to(IDLE_SLOTS);
         }
         output.end_push(is_due);
-        self.held.resize(self.bytes + self.queued_bytes);
+        self.release_reserve();
     }
 
     /// The client has all its replies and has sent nothing more. Its next values may have another size.

@@ -135,7 +135,9 @@ async fn a_transaction_without_one_of_its_commands_is_not_carried_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_transaction_that_exceeds_the_memory_of_its_connection_hears_the_limit() {
-    for (size, count) in [(1, 2000), (300_000, 5)] {
+    // The limit is reached at many places of a command that is still arriving.
+    let large = (0..8).map(|step| (300_000 + 700 * step, 5));
+    for (size, count) in large.chain([(1, 2000)]) {
         let set = format!("SET k {}", "x".repeat(size));
         let commands = [&["MULTI"][..], &vec![&*set; count], &["EXEC", "GET k", "QUIT"]].concat();
         let replies = replies(1 << 20, &commands).await;
