@@ -66,6 +66,21 @@ upgrade +commits="987de49 c5df7a2 cf34405":
             cargo test --test thorough upgrade:: -- --ignored --nocapture
     done
 
+# Compare the Rust API with that of each released version. Changes in `store` and `gateway` are allowed.
+api +commits="987de49 c5df7a2 cf34405":
+    #!/usr/bin/env bash
+    set -euo pipefail
+    command -v cargo-semver-checks >/dev/null || cargo install cargo-semver-checks --locked
+    for commit in {{commits}}; do
+        cargo semver-checks --package thrifty --default-features --baseline-rev "$commit" --release-type minor \
+            >target/api.log 2>&1 || true
+        grep Summary target/api.log || { cat target/api.log; exit 1; }
+        # The tool doesn't follow exports from `thrifty-core`, such as `Progress`. tests/released covers these.
+        if sed -n '/^Failed in:/,/^$/p' target/api.log | grep '^  ' | grep -vE 'src/(store|gateway)/|::Progress,'; then
+            exit 1
+        fi
+    done
+
 # Run the deterministic simulator with many seeds: `just simulate 20000 0`.
 simulate seeds="20000" first="0":
     THRIFTY_SIM_SEEDS={{seeds}} THRIFTY_SIM_FIRST_SEED={{first}} \
