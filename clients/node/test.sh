@@ -36,7 +36,7 @@ done
 
 # The lock file pins the dependencies of the package here, too.
 cd "$work/test"
-cp "$package"/{test/*,.npmrc,package-lock.json} "$root/testdata/ring_vectors.json" .
+cp "$package"/{test/*,.npmrc,package-lock.json} "$root"/testdata/* .
 echo '{ "private": true }' > package.json
 npm install ./thrifty-kv-*.tgz
 tsc

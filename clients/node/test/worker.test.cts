@@ -1,62 +1,43 @@
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import type { Assignment, Order } from "./node_modules/thrifty-kv/dist/group/worker.js";
 
 // The package doesn't export this module.
 const { Worker } = require("./node_modules/thrifty-kv/dist/group/worker.js");
 
-/** A worker with a lease until 1000, which holds shard 0 with the token 5. A step returns the types of its orders. */
-function holder() {
-  const worker = new Worker(1000);
-  const step = (now: number, changes?: object) => {
-    const out: { type: string }[] = [];
-    const grants = [{ shard: 0, token: 5, revoked: false }];
-    if (changes) worker.assigned({ answersMs: 0, renewed: true, revision: 5, grants, ...changes }, now, out);
-    worker.advance(now, out);
-    return out.map(({ type }) => type).join(" ");
+function assignment([answersMs, renewed, revision, ...grants]: string[]): Assignment {
+  const grant = (text: string) => {
+    const [shard = 0, token = 0, revoked] = text.split(":").map(Number);
+    return { shard, token, revoked: revoked === 1 };
   };
-  worker.connected(0);
-  assert.deepEqual([step(0), step(100, {})], ["send", "start"]);
-  return { worker, step };
+  return { answersMs: Number(answersMs), renewed: renewed === "1", revision: Number(revision), grants: grants.map(grant) };
 }
 
-test("a lease counts from the request, and a refusal renews nothing", () => {
-  const { worker, step } = holder();
-  assert.deepEqual([step(200), step(300, { answersMs: 200, renewed: false }), worker.until], ["send", "", 1000]);
-});
+function shown(order: Order): string {
+  if (order.type === "reconnect") return order.type;
+  if (order.type === "start") return `start ${order.shard} ${order.token}`;
+  if (order.type !== "send") return `${order.type === "handOver" ? "hand_over" : order.type} ${order.shard}`;
+  const { sentMs, revision, leaving, holding, returning } = order.renewal;
+  return `send ${sentMs} ${revision} ${Number(leaving)} [${holding.sort().join(" ")}] [${returning.sort().join(" ")}]`;
+}
 
-test("a renewal without an answer leads to another node", () => {
-  const { step } = holder();
-  assert.deepEqual([step(200), step(300, {}), step(400)], ["send", "", "reconnect"]);
-});
-
-test("an older revision is ignored", () => {
-  assert.equal(holder().step(150, { revision: 4, grants: [] }), "");
-});
-
-test("a shard that is revoked is handed over, and one with another token is abandoned", () => {
-  const { step } = holder();
-  assert.equal(step(150, { revision: 6, grants: [{ shard: 0, token: 5, revoked: true }] }), "handOver");
-  assert.equal(step(160, { revision: 7, grants: [{ shard: 0, token: 7, revoked: false }] }), "abandon");
-});
-
-test("a late renewal doesn't bring a shard back, and no token begins twice", () => {
-  const { worker, step } = holder();
-  assert.deepEqual([step(200), step(1000, { answersMs: 200 })], ["send", "abandon"]);
-  worker.finished(0);
-  assert.deepEqual([step(1010, { answersMs: 200 }), worker.until], ["send", 1200]);
-});
-
-test("a worker without a lease sends nothing until its work has ended", () => {
-  const { worker, step } = holder();
-  assert.deepEqual([step(1000), step(5000)], ["abandon", ""]);
-  worker.finished(0);
-  assert.equal(step(5000), "send");
-});
-
-test("a worker that leaves releases new grants at once", () => {
-  const { worker, step } = holder();
-  worker.leave([]);
-  worker.finished(0);
-  const grants = [{ shard: 1, token: 6, revoked: false }];
-  assert.deepEqual([step(110), step(120, { revision: 6, grants })], ["send", "send"]);
+// crates/core/tests/groups/traces.rs describes the file.
+test("a worker does what that of the Rust core has done", () => {
+  let worker = new Worker(0);
+  for (const line of readFileSync("worker_traces.txt", "utf8").trimEnd().split("\n")) {
+    const [input = "", expected] = line.split(" => ");
+    const [time, call, ...words] = input.split(" ");
+    const [now, first, out] = [Number(time), Number(words[0]), [] as Order[]];
+    if (call === "new") worker = new Worker(first);
+    if (call === "connected") worker.connected(now);
+    if (call === "assigned") worker.assigned(assignment(words), now, out);
+    if (call === "finished") worker.finished(first);
+    if (call === "give_back") worker.giveBack(first);
+    if (call === "leave") worker.leave(out);
+    if (expected === undefined) continue;
+    const next = worker.advance(now, out);
+    const orders = out.map(shown).sort().join(", ");
+    assert.equal(`${orders}; ${worker.until}; ${next === Infinity ? "never" : next}`, expected, line);
+  }
 });

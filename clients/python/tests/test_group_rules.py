@@ -1,105 +1,62 @@
 """The rules of a worker, and its settings. They need no node."""
 
 import math
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from thrifty import Client, InvalidError, Owner, Worker
 from thrifty._core.group.table import Table
-from thrifty._core.group.worker import Abandon, HandOver, Reconnect, Rules, Send, Start
+from thrifty._core.group.worker import Abandon, HandOver, Order, Reconnect, Rules, Send, Start
 from thrifty.group.v1 import group_pb2 as pb
 
-LEASE = 1000
+
+def response(answers: str, renewed: str, revision: str, *grants: str) -> pb.WorkResponse:
+    numbers = (map(int, grant.split(":")) for grant in grants)
+    granted = [pb.Grant(shard=shard, token=token, revoked=bool(revoked)) for shard, token, revoked in numbers]
+    return pb.WorkResponse(answers_ms=int(answers), renewed=renewed == "1", revision=int(revision), grants=granted)
 
 
-def response(answers: int, revision: int, *grants: tuple[int, int, bool], renewed: bool = True) -> pb.WorkResponse:
-    granted = [pb.Grant(shard=shard, token=token, revoked=revoked) for shard, token, revoked in grants]
-    return pb.WorkResponse(answers_ms=answers, renewed=renewed, revision=revision, grants=granted)
+def shown(order: Order) -> str:
+    match order:
+        case Send(sent, revision, holding, is_leaving, returning):
+            lists = " ".join(f"[{' '.join(map(str, sorted(shards)))}]" for shards in (holding, returning))
+            return f"send {sent} {revision} {is_leaving:d} {lists}"
+        case Reconnect():
+            return "reconnect"
+        case Start(shard, token):
+            return f"start {shard} {token}"
+        case HandOver(shard):
+            return f"hand_over {shard}"
+        case Abandon(shard):
+            return f"abandon {shard}"
 
 
-@pytest.fixture
-def rules() -> Rules:
-    """Has asked at 100, and works on shard 7 with token 5."""
-    rules = Rules(LEASE)
-    rules.connected(100)
-    assert rules.advance(100) == ([Send(100, 0, (), False)], 2100)
-    assert rules.assigned(response(100, 5, (7, 5, False)), 150) == [Start(7, 5)]
-    return rules
-
-
-def test_lease_counts_from_before_the_request(rules: Rules) -> None:
-    assert rules.until == 100 + LEASE
-
-
-def test_renewals_are_regular_and_silence_leads_to_another_node(rules: Rules) -> None:
-    assert rules.advance(299) == ([], 300)
-    assert rules.advance(300) == ([Send(300, 5, (7,), False)], 500)
-    assert rules.assigned(response(100, 5, (7, 5, False)), 400) == []  # It answers the request before.
-    assert rules.advance(500) == ([Reconnect()], 1100)
-    assert rules.advance(600) == ([], 1100)
-    rules.connected(700)
-    assert rules.advance(700) == ([Send(700, 5, (7,), False)], 900)
-
-
-@pytest.mark.parametrize("ignored", [response(300, 5, (7, 5, False), renewed=False), response(300, 4)])
-def test_refusal_or_older_revision_renews_nothing(rules: Rules, ignored: pb.WorkResponse) -> None:
-    assert rules.assigned(ignored, 350) == []
-    assert rules.until == 1100
-
-
-def test_worker_without_a_lease_is_silent_until_its_work_has_ended(rules: Rules) -> None:
-    assert rules.advance(1100) == ([Abandon(7)], math.inf)
-    assert rules.advance(1200) == ([], math.inf)
-    rules.finished(7)
-    assert rules.advance(1300) == ([Send(1300, 5, (), False)], 3300)
-    assert rules.advance(3300) == ([Reconnect()], math.inf)
-
-
-def test_late_renewal_does_not_bring_a_shard_back(rules: Rules) -> None:
-    assert rules.assigned(response(900, 5, (7, 5, False)), 1100) == [Abandon(7)]
-    assert rules.until == 1100  # It is ignored while the work has not ended.
-    rules.finished(7)
-    assert rules.assigned(response(900, 6, (7, 5, False)), 1150) == []
-    assert rules.assigned(response(900, 8, (7, 8, False)), 1200) == [Start(7, 8)]
-
-
-def test_grant_without_a_lease_waits_for_one() -> None:
-    rules = Rules(LEASE)
-    assert rules.assigned(response(100, 5, (7, 5, False)), 1100) == []
-    assert rules.assigned(response(1100, 5, (7, 5, False)), 1150) == [Start(7, 5)]
-
-
-def test_revoked_shard_is_released_when_it_is_finished(rules: Rules) -> None:
-    assert rules.assigned(response(100, 6, (7, 5, True)), 160) == [HandOver(7)]
-    assert rules.assigned(response(100, 6, (7, 5, True)), 170) == []
-    rules.finished(7)
-    assert rules.advance(180) == ([Send(180, 6, (), False)], 300)
-
-
-def test_shard_is_listed_as_returning_until_it_is_revoked(rules: Rules) -> None:
-    rules.give_back(7)
-    assert rules.assigned(response(100, 5, (7, 5, False)), 160) == []
-    assert rules.advance(160) == ([Send(160, 5, (7,), False, returning=(7,))], 300)
-    assert rules.assigned(response(160, 6, (7, 5, True)), 170) == [HandOver(7)]
-    assert rules.advance(300) == ([Send(300, 6, (7,), False)], 500)
-
-
-@pytest.mark.parametrize("grants", [[], [(7, 6, False)]])
-def test_shard_whose_token_is_not_granted_is_abandoned(rules: Rules, grants: list[tuple[int, int, bool]]) -> None:
-    assert rules.assigned(response(100, 6, *grants), 160) == [Abandon(7)]
-    assert rules.leave() == []
-
-
-def test_grant_that_arrives_revoked_is_released_at_once(rules: Rules) -> None:
-    assert rules.assigned(response(100, 7, (7, 5, False), (8, 6, True)), 160) == []
-    assert rules.advance(160) == ([Send(160, 7, (7,), False)], 300)
-
-
-def test_worker_that_leaves_begins_nothing(rules: Rules) -> None:
-    assert rules.leave() == [HandOver(7)]
-    assert rules.assigned(response(100, 6, (7, 5, False), (8, 6, False)), 160) == []
-    assert rules.advance(160) == ([Send(160, 6, (7,), True)], 300)
+def test_worker_does_what_that_of_the_rust_core_has_done() -> None:
+    """crates/core/tests/groups/traces.rs describes the file."""
+    rules = Rules(0)
+    for line in (Path(__file__).parents[3] / "testdata/worker_traces.txt").read_text().splitlines():
+        given, _, expected = line.partition(" => ")
+        time, *call = given.split()
+        now, orders = int(time), list[Order]()
+        match call:
+            case ["new", lease]:
+                rules = Rules(int(lease))
+                continue
+            case ["connected"]:
+                rules.connected(now)
+            case ["assigned", *words]:
+                orders = rules.assigned(response(*words), now)
+            case ["finished", shard]:
+                rules.finished(int(shard))
+            case ["give_back", shard]:
+                rules.give_back(int(shard))
+            case ["leave"]:
+                orders = rules.leave()
+        more, due = rules.advance(now)
+        done = ", ".join(sorted(map(shown, orders + more)))
+        assert f"{done}; {rules.until}; {'never' if due == math.inf else due}" == expected, line
 
 
 def test_table_follows_changes_and_earlier_tables_stay() -> None:

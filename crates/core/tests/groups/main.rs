@@ -12,12 +12,14 @@
 //! | `store` | the keys, and what must hold after each write |
 //! | `faults` | a run with random faults, and what must hold after them |
 //! | `stories` | runs without faults: how many shards move, and how fast |
+//! | `traces` | what a worker does, for the tests of the other clients |
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod faults;
 mod store;
 mod stories;
+mod traces;
 mod world;
 
 use thrifty_core::mutants::{Mutant, plant};
