@@ -1,4 +1,4 @@
-//! Layouts for tests.
+//! Layouts for tests, and what the checks of invariants share.
 
 #![allow(clippy::unwrap_used, reason = "only tests use it")]
 
@@ -7,6 +7,11 @@ use crate::ring::node::{NodeId, RingId};
 use crate::ring::protocol::{CONDITIONAL_WRITES, Protocols};
 use crate::ring::token::SegmentCount;
 use std::collections::BTreeSet;
+
+/// Fails with the invariant unless it holds.
+pub(crate) fn ensure(holds: bool, invariant: &'static str) -> Result<(), &'static str> {
+    if holds { Ok(()) } else { Err(invariant) }
+}
 
 /// A member with this id, which listens on the port of the same number.
 pub fn member(id: u128) -> Member {

@@ -139,7 +139,7 @@ impl Holds {
 
     /// Compares the holds with their leases, and with the keys for which a round writes under a hold.
     pub(super) fn check(&self, written: BTreeSet<Token>) -> Result<(), &'static str> {
-        use super::invariants::ensure;
+        use crate::testing::ensure;
         let writing = self.keys.iter().filter(|(_, hold)| hold.writing.is_some()).map(|(token, _)| *token);
         ensure(written == writing.collect(), "just the holds that write have a round")?;
         let held: BTreeSet<_> = self.keys.iter().map(|(token, hold)| (hold.attempt, *token)).collect();

@@ -4,12 +4,8 @@ use super::rounds::Task;
 use super::turns::Turn;
 use super::{Coordinator, Place, RequestId};
 use crate::ring::token::Token;
+use crate::testing::ensure;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Fails with the invariant unless it holds.
-pub(super) fn ensure(holds: bool, invariant: &'static str) -> Result<(), &'static str> {
-    if holds { Ok(()) } else { Err(invariant) }
-}
 
 impl<W> Coordinator<W> {
     /// Returns the first invariant that doesn't hold. It looks at all requests, so servers don't call it.

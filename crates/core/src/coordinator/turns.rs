@@ -174,7 +174,7 @@ impl Turns {
         running: &std::collections::BTreeMap<Token, Vec<Turn>>,
         mut waiting: Vec<(RequestId, Token)>,
     ) -> Result<(), &'static str> {
-        use super::invariants::ensure;
+        use crate::testing::ensure;
         ensure(self.0.len() == running.len(), "just the keys with a round or a hold have turns")?;
         let mut queued = Vec::new();
         for (token, turns) in running {

@@ -454,3 +454,16 @@ impl Manager {
 fn unchanged(result: Option<&Option<(Version, Bytes)>>) -> Condition {
     result.and_then(Option::as_ref).map_or(Condition::Absent, |(version, _)| Condition::Version(*version))
 }
+
+#[cfg(any(test, feature = "testing"))]
+impl Manager {
+    /// Returns the first invariant that doesn't hold. It looks at all shards, so servers don't call it.
+    pub fn check(&self) -> Result<(), &'static str> {
+        use crate::testing::ensure;
+        let Table { revision, workers, targets, claims } = &*self.table;
+        ensure(targets.len() == claims.len(), "each shard has a place for its target and for its claim")?;
+        ensure(targets.iter().flatten().all(|id| workers.contains_key(id)), "a target is a worker")?;
+        ensure(claims.iter().flatten().all(|claim| claim.fence <= *revision), "a token is a past revision")?;
+        ensure(self.grants == self.table.grants(), "the grants are those of the table")
+    }
+}

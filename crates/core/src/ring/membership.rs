@@ -623,5 +623,21 @@ impl Membership {
     }
 }
 
+#[cfg(any(test, feature = "testing"))]
+impl Membership {
+    /// Returns the first invariant that doesn't hold. Only tests call it.
+    pub fn check(&self) -> Result<(), &'static str> {
+        use crate::testing::ensure;
+        ensure(self.report.installed == self.layout.epoch, "a node reports the layout that it has")?;
+        if let Some((ballot, layout)) = &self.vote.accepted {
+            ensure(*ballot <= self.vote.promised, "a voter has promised what it has accepted")?;
+            ensure(layout.validate().is_ok(), "a proposed layout is valid")?;
+        }
+        let Some(Attempt { proposal, .. }) = &self.attempt else { return Ok(()) };
+        ensure(proposal.ballot().round <= self.highest_round, "the next ballot is a new one")?;
+        ensure(proposal.voters().iter().eq(&self.layout.voters()), "a proposal asks the voters of its layout")
+    }
+}
+
 #[cfg(test)]
 mod tests;

@@ -360,3 +360,29 @@ impl Pending {
         self.pause
     }
 }
+
+#[cfg(any(test, feature = "testing"))]
+impl Keys {
+    /// See [`Watch::check`](super::Watch::check).
+    pub(super) fn check(&self) -> Result<(), &'static str> {
+        use crate::testing::ensure;
+        let (mut queues, mut expiries) = (<[BTreeSet<_>; 2]>::default(), BTreeSet::new());
+        let (mut awaited, mut bytes) = (0, 0);
+        for (at, Key { known, pending }) in &self.all {
+            bytes += KEY_BYTES + at.1.len() + pending.as_ref().map_or(0, |_| PENDING_BYTES);
+            if let Known::Value { expires_at_ms: Some(at_ms), .. } = known {
+                expiries.insert((*at_ms, at.clone()));
+            }
+            let Some(pending) = pending else { continue };
+            ensure(
+                pending.queued.is_some() != pending.reading.is_some(),
+                "a pending key is queued or being read",
+            )?;
+            pending.queued.inspect(|(reason, due)| _ = queues[*reason as usize].insert((*due, at.clone())));
+            awaited += usize::from(pending.is_awaited);
+        }
+        ensure(queues == self.queues, "the queues have the keys that know their places")?;
+        ensure(expiries == &self.expiring | &self.expired, "each value that expires is listed")?;
+        ensure((awaited, bytes) == (self.awaited, self.bytes), "the counts are those of the keys")
+    }
+}

@@ -354,5 +354,13 @@ fn owners(scope: &Scope, layout: &Layout) -> (BTreeSet<Owners>, BTreeMap<NodeId,
     (read_sets, acquired)
 }
 
+#[cfg(any(test, feature = "testing"))]
+impl Watch {
+    /// Returns the first invariant that doesn't hold. It looks at all keys, so servers don't call it.
+    pub fn check(&self) -> Result<(), &'static str> {
+        self.keys.check()
+    }
+}
+
 #[cfg(test)]
 mod tests;

@@ -356,6 +356,7 @@ impl World {
             }
         }
         let next = manager.advance(now, self.now / MS + *ahead_ms, &mut actions).map(|next| clock.when(next));
+        assert_eq!(manager.check(), Ok(()));
         let has_stalled = has_failed && manager.has_stalled();
         if let Some(next) = next.filter(|next| next < due) {
             *due = next;

@@ -335,6 +335,9 @@ impl Process {
 
     /// Carries out the outputs of the membership core, in order.
     pub(crate) fn carry_out(&mut self, outputs: Vec<Output>, env: &mut Env) {
+        if let Err(invariant) = self.membership.check() {
+            env.checker.fail(format!("the membership of {} breaks an invariant: {invariant}", self.index));
+        }
         for output in outputs {
             if self.has_failed() {
                 return;

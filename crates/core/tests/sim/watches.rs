@@ -226,6 +226,9 @@ impl Cluster {
         session.watch.installed(process.layout());
         let reads = if session.watch.has_events() { 0 } else { 4 - session.reads.len() };
         session.watch.advance(env.moment(), process.time(env).now_ms, reads, &mut actions);
+        if let Err(invariant) = session.watch.check() {
+            env.checker.fail(format!("the watch breaks an invariant: {invariant}"));
+        }
         for action in actions {
             match action {
                 WatchAction::Poll(to, number, poll) => {
