@@ -10,6 +10,7 @@ use crate::core::coordinator::{
     Coordinator, Ended, Failure, Input, Need, Note, Now, Operation, Outputs, Request, RequestKind, Ticket,
 };
 use crate::core::record::database::is_internal;
+use crate::core::request::machine::Outcome;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Epoch;
@@ -319,6 +320,11 @@ fn describe(note: &Note, requests: usize) -> String {
         Note::Sent { record, base: Some(base), .. } => {
             format!("this node has locked the key at version {base}, and writes version {}", record.version)
         }
-        Note::Ended { outcome, .. } => format!("the owners have answered: {:?}", outcome.as_ref().map(drop)),
+        Note::Ended { outcome, .. } => match outcome {
+            Outcome::Done(_, consistency) => {
+                format!("the owners have answered: done at {}", consistency.name())
+            }
+            failed => format!("the owners have answered: {:?}", failed.as_ref().map(drop)),
+        },
     }
 }
