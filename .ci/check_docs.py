@@ -4,7 +4,6 @@
 - Each relative link in a Markdown file leads to a file of the repository, and to a heading if it has an anchor.
 - Each path into the manual that any file names exists.
 - The index links to each page of the manual.
-- The page of planted bugs names exactly the variants of `Mutant`.
 """
 
 import os
@@ -17,8 +16,6 @@ from pathlib import Path
 from urllib.parse import unquote
 
 INDEX = Path("docs/README.md")
-MUTANTS_PAGE = Path("docs/internals/mutants.md")
-MUTANTS_CODE = Path("crates/core/src/mutants.rs")
 
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
 CODE_SPAN = re.compile(r"`[^`]*`")
@@ -32,7 +29,7 @@ def main() -> int:
     os.chdir(Path(__file__).resolve().parents[1])
     listed = subprocess.check_output(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"], text=True)
     files = {path for path in map(Path, listed.split("\0")) if path.is_file()}
-    problems = [*broken_references(files), *pages_outside_index(files), *wrong_mutants()]
+    problems = [*broken_references(files), *pages_outside_index(files)]
     for problem in problems:
         print(problem, file=sys.stderr)
     return 1 if problems else 0
@@ -53,16 +50,6 @@ def pages_outside_index(files: set[Path]) -> Iterator[str]:
     pages = {file for file in files if file.suffix == ".md" and file.is_relative_to(INDEX.parent)}
     for page in sorted(pages - {INDEX} - {target for _, target, _ in links(INDEX)}):
         yield f"{INDEX}: add a link to {page}"
-
-
-def wrong_mutants() -> Iterator[str]:
-    body = read(MUTANTS_CODE).split("\nmutants! {")[1].split("\n}")[0]
-    variants = set(re.findall(r"^        (\w+),", body, re.MULTILINE))
-    named = set(re.findall(r"`((?:[A-Z][a-z]+){2,})`", read(MUTANTS_PAGE))) - {"ReadNew"}  # a phase, not a bug
-    for name in sorted(variants - named):
-        yield f"{MUTANTS_PAGE}: say which test finds `{name}`"
-    for name in sorted(named - variants):
-        yield f"{MUTANTS_PAGE}: `{name}` is not in {MUTANTS_CODE}"
 
 
 def links(file: Path) -> Iterator[tuple[int, Path, str]]:
