@@ -369,6 +369,8 @@ mutants! {
         RefusedPagesOverlooked,
         /// A new owner keeps a lost value that a read has written back to it, although an old owner has not answered.
         WrittenBackLossKept,
+        /// A new owner keeps a lost value that it got before its restart, without asking for a good copy.
+        ListedLossKept,
         /// A new owner takes a lost value from one old owner, without asking the others for a good copy.
         LostValuesHandedOver,
         /// A new owner takes a lost value while an owner is down that will delete its copy.
@@ -401,7 +403,8 @@ impl Mutant {
             Mutant::DualReadsNextOwnersAndAbsentByReadSet => {
                 &[Mutant::DualReadsNextOwners, Mutant::AbsentByReadSet]
             }
-            Mutant::LostValuesHandedOver => &[Mutant::WrittenBackLossKept],
+            Mutant::LostValuesHandedOver => &[Mutant::ListedLossKept, Mutant::WrittenBackLossKept],
+            Mutant::KeptCopiesUnchecked => &[Mutant::ListedLossKept],
             Mutant::ReleasedBeforeAllLocks => &[Mutant::ReadKeysUnchecked],
             Mutant::CollectedBeforeAllInstalled => {
                 &[Mutant::ForgottenUnawaited, Mutant::ForgottenAtAnyLayout]

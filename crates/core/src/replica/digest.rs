@@ -129,12 +129,17 @@ pub const MAX_FINGERPRINTS: usize = 256 << 10;
 pub struct Fingerprints {
     by_part: BTreeMap<usize, Vec<u64>>,
     after: Option<Bytes>,
+    /// The records among them whose values are [lost](Record::lost). A good copy has the same fingerprint.
+    pub lost: Vec<(Bytes, Version)>,
 }
 
 impl Fingerprints {
     /// An empty list for these parts.
     pub fn of(parts: PartSet) -> Self {
-        Fingerprints { by_part: parts.iter().map(|part| (part, Vec::new())).collect(), after: None }
+        Fingerprints {
+            by_part: parts.iter().map(|part| (part, Vec::new())).collect(),
+            ..Fingerprints::default()
+        }
     }
 
     /// The last key so far.
@@ -148,6 +153,7 @@ impl Fingerprints {
             let token = Token::of(key);
             if let Some(list) = self.by_part.get_mut(&part_of(token)) {
                 list.push(fingerprint(token, record));
+                self.lost.extend(record.is_lost().then(|| (key.clone(), record.version)));
             }
         }
         self.after = records.last().map(|(key, _)| key.clone()).or(self.after.take());
@@ -245,7 +251,7 @@ mod tests {
     #[test]
     fn many_fingerprints_are_sent_in_several_requests() {
         let by_part = BTreeMap::from([(0, vec![1; 1000]), (3, vec![2; MAX_FINGERPRINTS + 1]), (5, vec![3])]);
-        let batches = Fingerprints { by_part, after: None }.into_batches(MAX_FINGERPRINTS);
+        let batches = Fingerprints { by_part, ..Fingerprints::default() }.into_batches(MAX_FINGERPRINTS);
         let sizes: Vec<_> = batches.iter().map(|(parts, list)| (parts.0, list.len())).collect();
         assert_eq!(sizes, [(1, 1000), (1 << 3, MAX_FINGERPRINTS), (1 << 5, 1)]);
     }

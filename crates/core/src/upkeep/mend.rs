@@ -58,7 +58,8 @@ pub struct Mended {
 
 /// Mends what a scrub has found in a segment.
 pub async fn mend_segment(node: &impl Driver, segment: Segment) -> Mended {
-    let mut damaged = node.replica().engine().damaged();
+    let damaged = node.with_replica(|replica| Ok(replica.engine().damaged())).await;
+    let Ok(mut damaged) = damaged else { return Mended { mended: 0, left: Vec::new(), all_answered: false } };
     damaged.retain(|(slot, _)| slot.segment == segment);
     mend(node, damaged).await
 }
@@ -87,20 +88,18 @@ async fn mend(node: &impl Driver, damaged: Vec<(Slot, Bytes)>) -> Mended {
     Mended { mended, left, all_answered }
 }
 
-/// Copies good values for the lost ones in a page of another node, before that page is merged. Otherwise a handoff
-/// could end before they are mended, and the owner with the last good copy would delete it.
+/// Copies good values for lost ones of these versions, which this node has of a segment or is about to get. Otherwise a
+/// handoff could end before they are mended, and the owner with the last good copy would delete it.
 pub(super) async fn copy_lost(
     node: &impl Driver,
     layout: &Layout,
     slot: Slot,
-    page: &SnapshotPage,
+    lost: &[(Bytes, Version)],
 ) -> Result<(), Setback> {
-    let is_copied = !planted(Mutant::LostValuesHandedOver);
-    let lost: Vec<_> = page.records.iter().filter(|(_, record)| record.is_lost() && is_copied).collect();
     for some in lost.chunks(AT_ONCE) {
         let mut copies = Vec::new();
-        for (key, record) in some {
-            copies.push(copy(node, layout, slot, key, record.version));
+        for (key, version) in some {
+            copies.push(copy(node, layout, slot, key, *version));
         }
         let copied = join_all(copies).await;
         let awaits_one = copied.contains(&Copied::NoGoodCopy) && is_giver_down(node, layout, slot);
@@ -111,14 +110,13 @@ pub(super) async fn copy_lost(
     Ok(())
 }
 
-/// The same for lost values that reads have written back to slots which this node gathers. Pages leave these out,
-/// because the node has their versions.
+/// The same for lost values that reads have written back to slots which this node gathers, after it listed them.
 pub(super) async fn mend_gathered(
     node: &impl Driver,
     layout: &Layout,
     slots: &BTreeSet<Slot>,
 ) -> Result<(), Setback> {
-    let mut damaged = node.replica().engine().damaged();
+    let mut damaged = node.with_replica(|replica| Ok(replica.engine().damaged())).await?;
     damaged.retain(|(slot, _)| slots.contains(slot));
     let Mended { left, all_answered, .. } = mend(node, damaged).await;
     let awaits_one = !all_answered || left.iter().any(|(slot, _)| is_giver_down(node, layout, *slot));

@@ -50,7 +50,7 @@ pub trait Driver: Sync {
     /// The engine of the replica.
     type Engine: Engine;
 
-    /// This node's replica, for calls that never block.
+    /// This node's replica, for calls that don't wait for the disk.
     fn replica(&self) -> &Replica<Self::Engine>;
 
     /// The pauses and sizes to use.
@@ -114,13 +114,14 @@ pub trait Driver: Sync {
         digests: Vec<(Segment, Digest)>,
     ) -> impl Future<Output = Result<Vec<(Segment, Parts)>, Setback>> + Send;
 
-    /// Asks another owner for [pages](Replica::page_for) of segments. An error is the last item.
+    /// Asks another owner for [pages](Replica::page_for) of segments. Each item has those that have arrived since
+    /// the last one. An error comes last.
     fn pull(
         &self,
         owner: NodeId,
         layout: &Layout,
         wanted: Vec<Wanted>,
-    ) -> impl Stream<Item = Result<Page, Setback>> + Send;
+    ) -> impl Stream<Item = Vec<Result<Page, Setback>>> + Send;
 
     /// Asks an owner, which may be this node, which of these records it [confirms](Replica::confirm).
     fn confirm(

@@ -8,7 +8,7 @@ use super::{Driver, Event, Page, Progress, Setback, mend, sleep};
 use crate::mutants::{Mutant, planted};
 use crate::replica::digest::{Digest, Fingerprints, PartSet, Parts};
 use crate::replica::handoff::{PullTask, Puller, Wanted};
-use crate::ring::layout::Layout;
+use crate::ring::layout::{Layout, Phase};
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Segment, Slot};
 use futures_util::StreamExt;
@@ -18,10 +18,6 @@ use std::collections::BTreeSet;
 use std::mem::take;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-
-/// The most pages that are merged at once. Most pages are small, and on a busy machine each merge waits long for a
-/// thread.
-const PAGES_AT_ONCE: usize = 32;
 
 /// Pulled records are synced each time they have this many bytes. Otherwise they would delay the sync of a client's
 /// write.
@@ -141,7 +137,12 @@ impl<'a, D: Driver> Transfer<'a, D> {
     pub(super) async fn copy(&mut self, segments: Vec<Segment>, parts: PartSet) -> Result<(), Setback> {
         let (mut request, mut listed, most) = (Vec::new(), 0, self.node.settings().max_fingerprints);
         for (segment, digest) in own_digests(self.node, self.layout.epoch, segments).await? {
-            let mut batches = self.fingerprints(segment, parts).await?.into_batches(most);
+            let held = self.fingerprints(segment, parts).await?;
+            // No page will have these keys, and the engine may have forgotten in a restart that they are damaged.
+            if self.layout.phase == Phase::Dual && !planted(Mutant::ListedLossKept) {
+                mend::copy_lost(self.node, self.layout, self.slot(segment)?, &held.lost).await?;
+            }
+            let mut batches = held.into_batches(most);
             self.bytes += batches.iter().map(|(_, held)| size_of_val(&held[..]) as u64).sum::<u64>();
             let wanted = |(parts, held): (PartSet, Vec<u64>)| {
                 // Earlier versions send a whole segment faster if it is asked for without parts.
@@ -182,7 +183,7 @@ impl<'a, D: Driver> Transfer<'a, D> {
 
     /// Sends one request, and merges its pages.
     async fn request(&mut self, wanted: Vec<Wanted>) -> Result<(), Setback> {
-        let mut pages = pin!(self.node.pull(self.source, self.layout, wanted).ready_chunks(PAGES_AT_ONCE));
+        let mut pages = pin!(self.node.pull(self.source, self.layout, wanted));
         let (mut full, mut synced) = (None, self.bytes);
         while let Some(some) = pages.next().await {
             let ended = some.iter().find_map(|page| page.as_ref().err().cloned());
@@ -212,12 +213,22 @@ impl<'a, D: Driver> Transfer<'a, D> {
         full.map_or(Ok(()), Err)
     }
 
+    fn slot(&self, segment: Segment) -> Result<Slot, Setback> {
+        self.layout
+            .slot(self.node.replica().id(), segment)
+            .ok_or_else(|| "this node doesn't own the segment".into())
+    }
+
     async fn merge(&self, pages: Vec<Page>) -> Result<Vec<Result<u64, Setback>>, Setback> {
         let mut checked = Vec::with_capacity(pages.len());
         for Page { segment, content, .. } in pages {
-            let slot = self.layout.slot(self.node.replica().id(), segment);
-            let slot = slot.ok_or("the owner has sent a segment that wasn't asked for")?;
-            mend::copy_lost(self.node, self.layout, slot, &content).await?;
+            let lost = content
+                .records
+                .iter()
+                .filter(|(_, it)| it.is_lost() && !planted(Mutant::LostValuesHandedOver));
+            let (slot, lost) =
+                (self.slot(segment)?, Vec::from_iter(lost.map(|(key, it)| (key.clone(), it.version))));
+            mend::copy_lost(self.node, self.layout, slot, &lost).await?;
             checked.push((slot, content));
         }
         self.node.absorb(self.layout.epoch, checked).await

@@ -4,6 +4,7 @@
 //! arrange that.
 
 use crate::cluster::Cluster;
+use crate::disk::SharedEngine;
 use crate::env::{Env, Event, Index, MS, Micros, SECOND, index_of};
 use crate::faults::{CALMED, Theme};
 use crate::node::Process;
@@ -14,6 +15,7 @@ use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::ring::layout::{Layout, Phase, Replicas};
+use thrifty_core::ring::node::NodeId;
 
 /// The time limit of each step. A change may be aborted first, and wait for its next attempt.
 const WITHIN: Micros = 120 * SECOND;
@@ -32,8 +34,10 @@ enum Story {
     GiverDown,
     /// The same, but that owner only answers no questions.
     GiverSilent,
-    /// The same, and a read has written the lost values back to the joining node.
-    WrittenBack,
+    /// The same, and a read has written the lost values back to the joining node before its last restart.
+    WrittenBackEarly,
+    /// The same for newer values that only that owner has, after the joining node has listed its records.
+    WrittenBackLate,
     /// The node with the good copies leaves.
     Leave,
     /// Each key has one owner. The joining node has old records, whose fingerprints need several requests.
@@ -63,22 +67,24 @@ impl Cluster {
         self.pass(8 * SECOND)
     }
 
-    /// Stores a record at some owners of a key in the next table. Only the joining node notices if it is lost.
-    fn plant_at(&self, key: &Bytes, record: &Record, is_wanted: impl Fn(Index) -> bool) {
-        let (dual, segment) = (self.newest(), self.newest().segment(key));
-        for owner in dual.next_owners(segment).filter(|id| is_wanted(index_of(*id))) {
-            let engine = &self.seats[index_of(owner)].any_disk().expect("a member has one").engine;
-            let slot = dual.slot(owner, segment).expect("an owner has one");
-            engine.replace(slot, key, record).expect("no engine fails here");
-            if index_of(owner) == JOINER {
-                engine.get(slot, key).expect("no engine fails here");
-            }
-        }
+    /// Stores a record at an owner, whose engine doesn't notice yet if the value is lost.
+    fn plant_at(&self, owner: NodeId, key: &Bytes, record: &Record) -> &SharedEngine {
+        let engine = &self.seats[index_of(owner)].any_disk().expect("a member has one").engine;
+        let slot = self.newest().slot(owner, self.newest().segment(key));
+        slot.inspect(|slot| engine.replace(*slot, key, record).expect("no engine fails here"));
+        engine
     }
 
     /// Arranges a story in a Dual that has just begun. `values` has the record of each key that has a value.
-    fn arrange(&mut self, story: Story, values: &[(Bytes, Record)]) -> Result<(), String> {
+    fn arrange(&mut self, story: Story, values: &mut [(Bytes, Record)]) -> Result<(), String> {
         let (dual, mut givers) = (self.newest().clone(), Vec::new());
+        let joiner = self.seats.last().expect("a ring has members").member.id;
+        if matches!(story, Story::FullInBetween | Story::WrittenBackLate) {
+            let has_asked = |it: &Process| it.layout().epoch >= dual.epoch;
+            self.wait_for("the pull", |cluster| {
+                cluster.seats[JOINER].process.as_ref().is_some_and(has_asked)
+            })?;
+        }
         for (key, record) in values {
             let segment = dual.segment(key);
             let goes = |id: &_| dual.next_owners(segment).all(|next| next != *id);
@@ -87,8 +93,19 @@ impl Cluster {
             self.env.checker.damaged.insert(record.version);
             match story {
                 Story::ManyFingerprints | Story::FullInBetween => {}
-                _ => self
-                    .plant_at(key, &record.clone().lost(), |at| at != JOINER || story == Story::WrittenBack),
+                Story::WrittenBackLate => {
+                    *record =
+                        Record::value(Version { hlc: record.version.hlc + 1, ..record.version }, "newer");
+                    self.plant_at(giver, key, record);
+                    let engine = self.plant_at(joiner, key, &record.clone().lost());
+                    engine.scrub(segment, &mut |_| true).expect("no engine fails here");
+                }
+                _ => {
+                    let has_it = |id: &NodeId| index_of(*id) != JOINER || story == Story::WrittenBackEarly;
+                    for owner in dual.next_owners(segment).filter(has_it) {
+                        self.plant_at(owner, key, &record.clone().lost());
+                    }
+                }
             }
         }
         match (story, givers.first()) {
@@ -96,20 +113,16 @@ impl Cluster {
                 self.crash(giver);
                 self.env.after(TROUBLE, Event::Restart(giver));
             }
-            (Story::GiverSilent | Story::WrittenBack, Some(giver)) => {
+            (Story::GiverSilent | Story::WrittenBackEarly | Story::WrittenBackLate, Some(giver)) => {
                 self.env.gossip.numb(1 << giver, self.env.now + TROUBLE);
                 self.env.healed = false;
             }
             (Story::ManyFingerprints, _) => {
                 for key in (0..50).map(|number| Bytes::from(format!("old {number}"))) {
-                    self.plant_at(&key, &Record::tombstone(OLDEST), |at| at == JOINER);
+                    self.plant_at(joiner, &key, &Record::tombstone(OLDEST));
                 }
             }
             (Story::FullInBetween, _) => {
-                let has_asked = |it: &Process| it.layout().epoch >= dual.epoch;
-                self.wait_for("the pull", |cluster| {
-                    cluster.seats[JOINER].process.as_ref().is_some_and(has_asked)
-                })?;
                 self.seats[JOINER].process.as_ref().expect("it runs").replica.set_full(true);
                 self.env.after(TROUBLE, Event::DiskEmptied(JOINER));
             }
@@ -121,7 +134,7 @@ impl Cluster {
     fn change_with_one_good_copy(&mut self, story: Story) -> Result<(), String> {
         let value =
             |key: &Bytes| Some((key.clone(), self.copies_of(key).pop()?.2)).filter(|it| it.1.value.is_some());
-        let values: Vec<_> = self.env.plan.keys.iter().filter_map(value).collect();
+        let mut values: Vec<_> = self.env.plan.keys.iter().filter_map(value).collect();
         let members = if story == Story::Leave { 2 } else { 4 };
         if story == Story::Leave {
             self.leave(0)
@@ -129,7 +142,7 @@ impl Cluster {
             self.join()
         }
         self.wait_for("a Dual", |cluster| cluster.newest().phase == Phase::Dual)?;
-        self.arrange(story, &values)?;
+        self.arrange(story, &mut values)?;
         let has_ended = |layout: &Layout| layout.phase == Phase::Stable && layout.members.len() == members;
         self.wait_for("the end of the change", |cluster| has_ended(cluster.newest()))?;
         let layout = self.newest();
@@ -169,10 +182,15 @@ fn first_failure(story: Story) -> Option<String> {
     let calm = |seed| Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..Schedule::of(seed) };
     let fits = |schedule: &Schedule| {
         let plan = Env::new(schedule, false).plan;
-        let replicas = if matches!(story, Story::ManyFingerprints | Story::FullInBetween) { 1 } else { 3 };
+        let replicas = match story {
+            Story::ManyFingerprints | Story::FullInBetween => 1,
+            // The joining node reads only one owner, so it lists its records once.
+            Story::WrittenBackLate => 2,
+            _ => 3,
+        };
         (plan.nodes, plan.replicas) == (3, Replicas::Count(replicas))
             && (story != Story::ManyFingerprints || plan.page_bytes == FEW_FINGERPRINTS)
-            && (replicas > 1 || plan.segments >= 4)
+            && (replicas == 3 || plan.segments >= 4)
             && plan.theme != Theme::Veterans
             && plan.patience.remove_after.as_secs() > 200
     };
@@ -197,7 +215,8 @@ fn check(story: Story, mutant: Mutant) {
 #[test]
 fn a_new_owner_gets_the_last_good_copy() {
     check(Story::GiverSilent, Mutant::LostValuesHandedOver);
-    check(Story::WrittenBack, Mutant::WrittenBackLossKept);
+    check(Story::WrittenBackEarly, Mutant::ListedLossKept);
+    check(Story::WrittenBackLate, Mutant::WrittenBackLossKept);
 }
 
 #[test]

@@ -452,11 +452,11 @@ impl Driver for Shell {
         owner: NodeId,
         layout: &Layout,
         wanted: Vec<Wanted>,
-    ) -> impl Stream<Item = Result<Page, Setback>> + Send {
+    ) -> impl Stream<Item = Vec<Result<Page, Setback>>> + Send {
         stream::unfold((VecDeque::from(wanted), None), move |(mut left, after)| async move {
             let page = self.next_page((owner, layout.epoch), &mut left, after).await?;
             let after = page.as_ref().ok().and_then(|page| page.content.next.clone());
-            Some((page, (left, after)))
+            Some((vec![page], (left, after)))
         })
     }
 

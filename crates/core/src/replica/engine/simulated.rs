@@ -59,11 +59,21 @@ struct State {
     unsynced: Vec<Undo>,
     lost: Lost,
     has_damaged_files: bool,
-    /// The keys whose values have rotted, and that no read or scrub has met since.
+    /// The keys whose values have rotted, and that no read or scrub has met since then, or since the last crash.
     unnoticed: BTreeSet<(Slot, Bytes)>,
 }
 
 impl State {
+    fn lost_values(&self) -> Vec<(Slot, Bytes)> {
+        let mut lost = Vec::new();
+        for (slot, table) in &self.slots {
+            let records =
+                table.scan(Direction::Forward, Bound::Unbounded, usize::MAX, true).into_iter().flatten();
+            lost.extend(records.filter(|(_, record)| record.is_lost()).map(|(key, _)| (*slot, key)));
+        }
+        lost
+    }
+
     fn undo(&mut self, undo: Undo) -> Result<(), StorageError> {
         match undo {
             Undo::Restore(replaced) => {
@@ -110,6 +120,7 @@ impl SimulatedEngine {
             }
         }
         state.unsynced.clear();
+        state.unnoticed = state.lost_values().into_iter().collect();
         Ok(())
     }
 
@@ -243,12 +254,8 @@ impl Engine for SimulatedEngine {
     }
 
     fn damaged(&self) -> Vec<(Slot, Bytes)> {
-        let (state, mut damaged) = (self.state(), Vec::new());
-        for (slot, table) in &state.slots {
-            let records =
-                table.scan(Direction::Forward, Bound::Unbounded, usize::MAX, true).into_iter().flatten();
-            damaged.extend(records.filter(|(_, record)| record.is_lost()).map(|(key, _)| (*slot, key)));
-        }
+        let state = self.state();
+        let mut damaged = state.lost_values();
         damaged.retain(|key| !state.unnoticed.contains(key));
         damaged
     }
