@@ -19,22 +19,27 @@ use crate::store::links::client;
 use crate::store::owner::segments::{self, READ_PAGE_BYTES};
 use crate::wire::channel::Channel;
 use crate::wire::convert::{self, Malformed, id_bytes};
+use crate::wire::status;
 use crate::wire::store as pb;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
 use bytes::Bytes;
-use futures_util::{Stream, TryFutureExt, stream};
+use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, stream};
 use parking_lot::Mutex;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 /// How long a call may take, which may include an fsync. For a stream, it is the time until the next page.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a node looks whether there is something to do.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// The most pages that are merged by one blocking task. Most pages are small, and on a busy machine each task waits long
+/// for a thread.
+const PAGES_AT_ONCE: usize = 32;
 
 type Client = StorePeerServiceClient<Channel>;
 
@@ -62,17 +67,20 @@ impl Clients {
         Ok(known.1.clone())
     }
 
-    /// Waits for a reply. The connection may be the cause of a failure, so the next call opens a new one.
+    /// Waits for a reply. Unless a failure is the node's refusal, the connection may be its cause, so the next call opens
+    /// a new one.
     async fn reply<T>(
         &self,
         node: NodeId,
         reply: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Setback> {
-        let replied = match tokio::time::timeout(CALL_TIMEOUT, reply).await {
-            Ok(replied) => replied.map_err(|status| Setback::Other(StoreError::from(status).to_string())),
-            Err(_late) => Err("no answer came in time".into()),
-        };
-        replied.inspect_err(|_| _ = self.0.lock().remove(&node))
+        let late = |_| Err(Status::deadline_exceeded("no answer came in time"));
+        tokio::time::timeout(CALL_TIMEOUT, reply).await.unwrap_or_else(late).map_err(|status| {
+            if status.code() != Code::FailedPrecondition && !status::nothing_done(&status) {
+                self.0.lock().remove(&node);
+            }
+            Setback::Other(status.message().to_owned())
+        })
     }
 }
 
@@ -240,18 +248,23 @@ impl Driver for Upkeep {
         owner: NodeId,
         layout: &Layout,
         wanted: Vec<Wanted>,
-    ) -> impl Stream<Item = Result<Page, Setback>> + Send {
+    ) -> impl Stream<Item = Vec<Result<Page, Setback>>> + Send {
         let (epoch, ring_id, from, to) = self.envelope(layout, owner);
         let segments = wanted.into_iter().map(segments::wanted_to).collect();
         let request = pb::PullSegmentRequest { epoch, ring_id, from, to, segments };
         let opened = async move {
             let pages = self.clients.reply(owner, self.client(owner)?.pull_segment(request)).await?;
-            Ok(stream::try_unfold(pages.into_inner(), move |mut pages| async move {
-                let Some(page) = self.clients.reply(owner, pages.message()).await? else { return Ok(None) };
-                Ok(Some((self.page(page).map_err(malformed)?, pages)))
+            let pages = pages.into_inner().ready_chunks(PAGES_AT_ONCE);
+            // The time for the next pages begins when the last ones are merged.
+            Ok(stream::try_unfold(pages, move |mut pages| async move {
+                Ok(self.clients.reply(owner, pages.next().map(Ok)).await?.map(|some| (some, pages)))
             }))
         };
-        opened.try_flatten_stream()
+        let checked = |page: Result<_, Status>| self.page(page.map_err(StoreError::from)?).map_err(malformed);
+        opened.try_flatten_stream().map(move |some| match some {
+            Ok(some) => some.into_iter().map(checked).collect(),
+            Err(setback) => vec![Err(setback)],
+        })
     }
 
     async fn confirm(
