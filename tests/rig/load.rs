@@ -116,12 +116,13 @@ impl Load {
         let (ledger, stop) = (Arc::new(Ledger::new()), Arc::new(AtomicBool::new(false)));
         let client = || rig.client_with(seeds, ClientConfig { timeout: TRY, ..ClientConfig::default() });
         let start = |writer| rig.runtime().spawn(work(writer, client(), ledger.clone(), stop.clone()));
-        let tasks = (0..WRITERS).map(Some).chain([None]).map(start).collect();
-        let load = Load { ledger, stop, tasks };
-        load.goes_on(KEYS as u64);
-        // One writer may lag behind the others. Its keys would keep the values of an earlier load.
+        let mut tasks: Vec<_> = (0..WRITERS).map(Some).map(start).collect();
+        // Until then, a key may have a value of an earlier load.
         let is_written = |key: &Mutex<Key>| key.lock().unwrap().newest().is_some();
-        until("each key is written", || load.ledger.keys.iter().all(is_written).then_some(()));
+        until("each key is written", || ledger.keys.iter().all(is_written).then_some(()));
+        tasks.push(start(None));
+        let load = Load { ledger, stop, tasks };
+        load.goes_on(1);
         load
     }
 

@@ -1,8 +1,9 @@
 //! Several starts, joins and leaves at the same time.
 
 use crate::rig::{Rig, setup, story, until_true};
+use check::key::Key;
 use futures_util::future::{join, join_all};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use thrifty::client::{ClientConfig, ClientError};
 use thrifty::core::ring::layout::Phase;
@@ -11,6 +12,9 @@ use tokio::time::{Instant, sleep};
 
 /// The keys of the load: enough to have some in segments of every owner.
 const KEYS: usize = 60;
+
+/// Each writes its own keys in turn, and reads each meanwhile.
+const WORKERS: usize = 6;
 
 /// Repeats a request like the tools, for five seconds.
 async fn insist<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> T {
@@ -29,18 +33,32 @@ fn change_under_load(change: impl AsyncFnOnce(&Rig) -> Vec<usize> + 'static) {
     story(async |rig| {
         let config = ClientConfig { timeout: Duration::from_secs(2), ..ClientConfig::default() };
         let (client, has_ended) = (rig.client_with(&rig.ring_of(3).await, config).await, Cell::new(false));
-        let load = async |key: usize| {
-            for round in 0.. {
-                let is_last = has_ended.get();
-                insist(async || client.put(key.to_string(), round.to_string()).await).await;
-                sleep(Duration::from_millis(500 + key as u64 * 10)).await;
-                assert_eq!(
-                    insist(async || client.get(key.to_string()).await).await.unwrap().value,
-                    round.to_string()
-                );
-                if is_last {
-                    return;
+        let (known, in_transition) =
+            (RefCell::new(Vec::from_iter((0..KEYS).map(|_| Key::default()))), Cell::new(0));
+        let write = async |key: usize| {
+            let (write, begun) = known.borrow_mut()[key].writes(false);
+            let version = client.put(key.to_string(), write.number.to_string()).await?.version;
+            known.borrow_mut()[key].acknowledged(write, begun, Some(version)).unwrap();
+            in_transition
+                .set(in_transition.get() + u32::from(rig.node(1).layout().unwrap().phase != Phase::Stable));
+            Ok(())
+        };
+        let read = async |key: usize| {
+            let begun = known.borrow_mut()[key].begins();
+            let found = client.get(key.to_string()).await?;
+            let known = &mut known.borrow_mut()[key];
+            match found {
+                Some(it) => {
+                    known.found(str::from_utf8(&it.value).unwrap().parse().unwrap(), it.version, None, begun)
                 }
+                None => known.read(None, begun),
+            }
+            .unwrap();
+            Ok(())
+        };
+        let work = async |first: usize| {
+            for key in (first..KEYS).step_by(WORKERS).cycle().take_while(|_| !has_ended.get()) {
+                join(insist(async || write(key).await), insist(async || read(key).await)).await;
             }
         };
         let changes = async {
@@ -48,10 +66,16 @@ fn change_under_load(change: impl AsyncFnOnce(&Rig) -> Vec<usize> + 'static) {
             let members = change(rig).await;
             rig.settled(&members).await;
             has_ended.set(true);
-            rig.node(members[0]).layout().unwrap().shares()
+            rig.node(members[0]).layout().unwrap()
         };
-        let (_, shares) = join(join_all((0..KEYS).map(load)), changes).await;
-        assert!(shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 1, "{shares:?}");
+        let (_, layout) = join(join_all((0..WORKERS).map(work)), changes).await;
+        join_all((0..KEYS).map(async |key| insist(async || read(key).await).await)).await;
+        assert!(in_transition.get() > 0, "no write has met the change");
+        let shares = layout.shares();
+        assert!(
+            layout.short() == 0 && shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 1,
+            "{shares:?}"
+        );
     });
 }
 

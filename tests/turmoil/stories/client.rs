@@ -181,7 +181,7 @@ fn client_moves_to_a_new_ring_only_when_its_own_is_gone() {
 #[test]
 fn scan_waits_for_a_slow_reader() {
     story(async |rig| {
-        let client = rig.client(&rig.ring_of(1).await).await;
+        let client = rig.client(&rig.ring_of(3).await).await;
         let put =
             |key: usize| Item::Put(key.to_string().into(), vec![1; 100_000].into(), PutOptions::default());
         assert!(client.batch((0..200).map(put).collect()).await.iter().all(Result::is_ok));
