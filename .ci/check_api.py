@@ -22,7 +22,9 @@ DECLARATION = re.compile(r'<pre class="rust item-decl">(.*?)</pre>', re.DOTALL)
 HEADER = re.compile(r'<h4 class="code-header">(.*?)</h4>', re.DOTALL)
 LINK = re.compile(r'href="([\w./]+\.html)')
 # What follows is not the item's own.
-FOREIGN = re.compile(r'id="(?:deref-methods|trait-implementations|synthetic-implementations|foreign-impls|implementors)')
+FOREIGN = re.compile(
+    r'id="(?:deref-methods|trait-implementations|synthetic-implementations|foreign-impls|implementors)'
+)
 
 
 def main() -> int:

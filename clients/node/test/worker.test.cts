@@ -11,7 +11,12 @@ function assignment([answersMs, renewed, revision, ...grants]: string[]): Assign
     const [shard = 0, token = 0, revoked] = text.split(":").map(Number);
     return { shard, token, revoked: revoked === 1 };
   };
-  return { answersMs: Number(answersMs), renewed: renewed === "1", revision: Number(revision), grants: grants.map(grant) };
+  return {
+    answersMs: Number(answersMs),
+    renewed: renewed === "1",
+    revision: Number(revision),
+    grants: grants.map(grant),
+  };
 }
 
 function shown(order: Order): string {
