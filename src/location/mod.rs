@@ -31,6 +31,9 @@
 //! - `clocks`: the node's time, and the limit for stamps of other nodes
 //! - `census`: what the members say about their copies
 //! - [`pulse`]: status, liveness and readiness
+//!
+//! `agent`, `gossip` and `peers` are deprecated for use outside this crate. They stay public because version 0.1.0 has
+//! released them, and get nothing new. Use [`Location`] instead.
 
 pub mod access;
 pub mod agent;
