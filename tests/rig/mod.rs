@@ -144,6 +144,7 @@ impl Rig {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         wait::count_as_program(&runtime);
+        runtime.block_on(tools::catch_ignored_signals());
         Rig {
             folder: tempfile::tempdir().unwrap(),
             ip,

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// The path of a program of this version, or the given path.
 pub(crate) fn program(name: &str) -> &str {
@@ -38,6 +39,19 @@ pub(super) fn command(name: &str, folder: &Path, namespace: Option<&str>) -> Com
     }
     command.env("THRIFTY_LOG_FORMAT", "plain");
     command
+}
+
+/// Programs inherit the signals that the tests were started to ignore, as by `nohup`. A signal that the tests catch and
+/// drop instead has its usual effect on these programs.
+pub(super) async fn catch_ignored_signals() {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let ignored = mask.map_or(0, |mask| u64::from_str_radix(mask.trim(), 16).unwrap());
+    for kind in [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::quit()] {
+        if ignored >> (kind.as_raw_value() - 1) & 1 == 1 {
+            drop(signal(kind).unwrap());
+        }
+    }
 }
 
 /// Starts a tool with pipes for stdin, stdout and stderr.
