@@ -42,7 +42,8 @@ const LIST_PAGES: usize = 100;
 /// collecting layouts would follow each other for a minute, and each would end the rounds of repair.
 const DECISIONS_BYTES: usize = 8 << 10;
 
-/// In runs with pages of this size, a request has at most two fingerprints.
+/// In runs with pages of this size, a request has at most two fingerprints. Runs with transactions allow 200, because
+/// each request pages through the whole segment, and their segments have thousands of decisions.
 pub(crate) const FEW_FINGERPRINTS: usize = 100;
 
 type Task = Box<dyn FnOnce(&mut Process, &mut Env) + Send>;
@@ -99,7 +100,11 @@ impl Upkeep {
             repair_every: Duration::ZERO,
             collect_every: plan.patience.collect_every,
             page_bytes: plan.page_bytes,
-            max_fingerprints: if plan.page_bytes == FEW_FINGERPRINTS { 2 } else { MAX_FINGERPRINTS },
+            max_fingerprints: match (plan.page_bytes, plan.transacts) {
+                (FEW_FINGERPRINTS, false) => 2,
+                (FEW_FINGERPRINTS, true) => 200,
+                _ => MAX_FINGERPRINTS,
+            },
             garbage_bytes: LIST_PAGES * plan.page_bytes + usize::from(plan.transacts) * DECISIONS_BYTES,
         };
         let state = State { settings, now: env.now, time_ms: 0, view: View::default(), tasks: Vec::new() };
