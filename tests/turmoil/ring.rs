@@ -75,6 +75,8 @@ pub(crate) fn simulation(seed: u64) -> Sim<'static> {
     turmoil::Builder::new()
         .tick_duration(STEP)
         .simulation_duration(TOO_LONG)
+        // The hosts take turns in a step. A message within one could arrive before the time at which it was sent.
+        .min_message_latency(Duration::from_millis(1))
         .max_message_latency(LATENCY)
         .tcp_capacity(4096)
         .enable_random_order()
