@@ -190,8 +190,6 @@ mutants! {
     ROTTING {
         /// A node answers coordinators from a segment that it has lost.
         LostSegmentCounted,
-        /// A node sends a segment that it has lost to other nodes.
-        LostSegmentSent,
         /// A restarted node forgets which segments it has lost.
         LossForgotten,
         /// A node copies a lost segment from one owner too few.
@@ -361,6 +359,8 @@ mutants! {
         HealedAtSameEpoch,
         /// Tombstones are collected while an owner heals.
         CollectedWhileHealing,
+        /// A node sends a segment that it has lost to other nodes.
+        LostSegmentSent,
         /// A lost value replaces a good copy of the same version.
         LostValueWins,
         /// A segment whose fingerprints take several requests is copied with the last one only.

@@ -38,6 +38,8 @@ enum Story {
     WrittenBackEarly,
     /// The same for newer values that only that owner has, after the joining node has listed its records.
     WrittenBackLate,
+    /// A node joins. Two owners have newer values. One is down for a while, and the other loses segments.
+    KeeperRotted,
     /// The node with the good copies leaves.
     Leave,
     /// Each key has one owner. The joining node has old records, whose fingerprints need several requests.
@@ -75,6 +77,12 @@ impl Cluster {
         engine
     }
 
+    fn plant_newer_at(&self, owner: NodeId, key: &Bytes, Record { version, .. }: &Record) -> Record {
+        let newer = Record::value(Version { hlc: version.hlc + 1, ..*version }, "newer");
+        self.plant_at(owner, key, &newer);
+        newer
+    }
+
     /// Arranges a story in a Dual that has just begun. `values` has the record of each key that has a value.
     fn arrange(&mut self, story: Story, values: &mut [(Bytes, Record)]) -> Result<(), String> {
         let (dual, mut givers) = (self.newest().clone(), Vec::new());
@@ -93,10 +101,13 @@ impl Cluster {
             self.env.checker.damaged.insert(record.version);
             match story {
                 Story::ManyFingerprints | Story::FullInBetween => {}
+                Story::KeeperRotted if givers.last() != givers.first() => {}
+                Story::KeeperRotted => {
+                    *record = self.plant_newer_at(giver, key, record);
+                    self.plant_at(self.seats[(index_of(giver) + 1) % JOINER].member.id, key, record);
+                }
                 Story::WrittenBackLate => {
-                    *record =
-                        Record::value(Version { hlc: record.version.hlc + 1, ..record.version }, "newer");
-                    self.plant_at(giver, key, record);
+                    *record = self.plant_newer_at(giver, key, record);
                     let engine = self.plant_at(joiner, key, &record.clone().lost());
                     engine.scrub(segment, &mut |_| true).expect("no engine fails here");
                 }
@@ -109,7 +120,10 @@ impl Cluster {
             }
         }
         match (story, givers.first()) {
-            (Story::GiverDown, Some(&giver)) => {
+            (Story::GiverDown | Story::KeeperRotted, Some(&giver)) => {
+                if story == Story::KeeperRotted {
+                    self.rot((giver + 1) % JOINER);
+                }
                 self.crash(giver);
                 self.env.after(TROUBLE, Event::Restart(giver));
             }
@@ -222,6 +236,7 @@ fn a_new_owner_gets_the_last_good_copy() {
 #[test]
 fn a_join_waits_for_an_owner_that_may_have_the_last_good_copy() {
     check(Story::GiverDown, Mutant::GiverNotAwaited);
+    check(Story::KeeperRotted, Mutant::LostSegmentSent);
 }
 
 #[test]
