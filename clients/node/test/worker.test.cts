@@ -1,12 +1,11 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import type { Assignment, Order } from "./node_modules/thrifty-kv/dist/group/worker.js";
 
-// The package doesn't export this module.
+// The package exports neither this module nor its types.
 const { Worker } = require("./node_modules/thrifty-kv/dist/group/worker.js");
 
-function assignment([answersMs, renewed, revision, ...grants]: string[]): Assignment {
+function assignment([answersMs, renewed, revision, ...grants]: string[]): object {
   const grant = (text: string) => {
     const [shard = 0, token = 0, revoked] = text.split(":").map(Number);
     return { shard, token, revoked: revoked === 1 };
@@ -19,10 +18,13 @@ function assignment([answersMs, renewed, revision, ...grants]: string[]): Assign
   };
 }
 
+type Renewal = { sentMs: number; revision: number; leaving: boolean; holding: number[]; returning: number[] };
+type Order = { type: string; shard?: number; token?: number; renewal?: Renewal };
+
 function shown(order: Order): string {
   if (order.type === "reconnect") return order.type;
   if (order.type === "start") return `start ${order.shard} ${order.token}`;
-  if (order.type !== "send") return `${order.type === "handOver" ? "hand_over" : order.type} ${order.shard}`;
+  if (!order.renewal) return `${order.type === "handOver" ? "hand_over" : order.type} ${order.shard}`;
   const { sentMs, revision, leaving, holding, returning } = order.renewal;
   return `send ${sentMs} ${revision} ${Number(leaving)} [${holding.sort().join(" ")}] [${returning.sort().join(" ")}]`;
 }
