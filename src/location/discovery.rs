@@ -391,7 +391,7 @@ pub(super) async fn ask(
 ) -> (Vec<ProbeResponse>, Vec<Silent>) {
     let addresses: BTreeSet<&Address> = addresses.iter().collect();
     let probes = addresses.into_iter().map(|address| async move {
-        let probe = channel::probe(address, tls, request.clone());
+        let (probe, began) = (channel::probe(address, tls, request.clone()), Instant::now());
         let why = match tokio::time::timeout(SILENT_AFTER, probe).await {
             Ok(Ok(answer)) => return Ok(answer),
             Err(_elapsed) => None,
@@ -401,7 +401,8 @@ pub(super) async fn ask(
                 Some(why) if tls.is_none() || is_node(address, request).await => Some(why),
                 // The TLS handshake succeeded, so this is a node of this ring. It may refuse this node's certificate.
                 _ if tls.is_some() && !status::never_sent(&status) => None,
-                _ if channel::hangs_up(address).await => None,
+                // After a stall of this process, the timeouts of a connection look like refusals.
+                _ if channel::hangs_up(address).await || began.elapsed() >= SILENT_AFTER => None,
                 _ => return Err(None),
             },
         };
@@ -450,6 +451,28 @@ mod tests {
 
     fn at(port: u16) -> Address {
         format!("127.0.0.1:{port}").parse().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_node_counts_as_silent_if_the_seeker_was_stalled_during_its_probe() {
+        use tokio::io::AsyncWriteExt;
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (node, request) = ([listener.local_addr().unwrap().into()], ProbeRequest::default());
+        let stall_and_serve = async {
+            let mut open = vec![listener.accept().await.unwrap().0];
+            tokio::time::pause();
+            tokio::time::advance(2 * SILENT_AFTER).await;
+            tokio::time::resume();
+            loop {
+                let mut next = listener.accept().await.unwrap().0;
+                next.write_all(&[0]).await.unwrap();
+                open.push(next);
+            }
+        };
+        tokio::select! {
+            (_, silent) = ask(&node, None, &request) => assert_eq!(silent.len(), 1),
+            () = stall_and_serve => unreachable!(),
+        }
     }
 
     fn member(port: u16, ring: u8) -> ProbeResponse {
