@@ -2,13 +2,14 @@
 """Checks that `.ci/api.txt` lists the Rust API that later versions have to keep: `python3 .ci/check_api.py [--write]`.
 
 So each addition and each removal shows in a diff. The API is the crate's root, its promised modules, and the types of
-`core` that these show. The names come from the pages that `cargo doc --workspace --no-deps` has written. A struct or an
-enum is marked `closed` if programs can name all its parts, so that it can't get another one.
+`core` that these show. The names come from the workspace's documentation, which this script builds. A struct or an enum
+is marked `closed` if programs can name all its parts, so that it can't get another one.
 """
 
 import difflib
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,6 +30,10 @@ FOREIGN = re.compile(
 
 def main() -> int:
     os.chdir(Path(__file__).resolve().parents[1])
+    # rustdoc links only to a crate whose pages exist already, and `--no-deps` documents crates in any order.
+    for packages in (["--package", "thrifty-core"], ["--workspace", "--exclude", "thrifty-core"]):
+        if subprocess.run(["cargo", "doc", "--no-deps", "--quiet", *packages], check=False).returncode:
+            return 1
     docs = Path(os.environ.get("CARGO_TARGET_DIR", "target"), "doc").resolve()
     lines = sorted(set(listing(docs)))
     if sys.argv[1:] == ["--write"]:
