@@ -136,8 +136,8 @@ container_image() {
 # tests/run.sh compiles them.
 crates() {
   local log=$stage/crates.log
-  cargo package --workspace --locked --no-verify --allow-dirty --color never --target-dir "$stage" 2>"$log" ||
-    fail "$(cat "$log")"
+  cargo package --package thrifty-core --package thrifty --locked --no-verify --allow-dirty --color never \
+    --target-dir "$stage" 2>"$log" || fail "$(cat "$log")"
   if grep ^warning "$log" | grep -v 'has no documentation, homepage or repository'; then fail "cargo package warns"; fi
   cp "$stage"/package/thrifty-*.crate "$out"
 }

@@ -8,7 +8,7 @@ files=target/release-files unfinished=target/release-files.unfinished
 rm -rf "$files" "$unfinished"
 
 step "each crate builds from its package"
-cargo package --workspace --locked --quiet
+cargo package --package thrifty-core --package thrifty --locked --quiet
 
 built=()
 for processor in "${!architectures[@]}"; do
