@@ -96,7 +96,7 @@ turmoil seeds="5000" first="0":
     THRIFTY_TURMOIL_SEEDS={{seeds}} THRIFTY_TURMOIL_FIRST_SEED={{first}} \
         cargo test --release --package thrifty --no-default-features --features store --test turmoil -- --nocapture
 
-# Count how many seeds the simulator needs to find each planted bug.
+# Find each planted bug with the simulator, within so many seeds.
 mutants seeds="3000":
     THRIFTY_SIM_MUTANT_SEEDS={{seeds}} \
         cargo test --release --package thrifty-core --test sim -- --nocapture --include-ignored mutant

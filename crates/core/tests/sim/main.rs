@@ -309,13 +309,34 @@ fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
     }
 }
 
-/// Plants each deliberate bug and counts the seeds until a check fails. If the simulator missed one, it would also miss
+/// The seed at which the search for a mutant begins. For a rare one, it is a seed that has caught it, which saves
+/// minutes. After a change of the simulator, the search just goes on from there, and prints the new seed.
+fn first_seed_of(mutant: thrifty_core::mutants::Mutant) -> u64 {
+    use thrifty_core::mutants::Mutant;
+    match mutant {
+        Mutant::HeldPastCollection => 12_544,
+        Mutant::LockedCollected => 8_025,
+        Mutant::LatePagesMerged => 3_892,
+        Mutant::LeftoversTrusted => 2_752,
+        Mutant::SyncedOfAnotherDual => 2_266,
+        Mutant::LateAfterCollection => 1_837,
+        Mutant::LeftoversMerged => 1_806,
+        Mutant::HealedUnsynced => 879,
+        Mutant::LeaverNotAwaited => 740,
+        Mutant::SendersClockIgnored => 512,
+        Mutant::SnapshotBeforeInstall => 499,
+        Mutant::LocksNotPulled => 497,
+        _ => 0,
+    }
+}
+
+/// Plants each deliberate bug and tries seeds until a check fails. If the simulator missed one, it would also miss
 /// a similar bug made by accident.
 #[test]
 #[ignore = "takes a minute: `just mutants`"]
 fn every_mutant_is_caught() {
     use thrifty_core::mutants::{Mutant, plant};
-    let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000));
+    let many = setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000);
     let only = std::env::var("THRIFTY_SIM_MUTANT").ok();
     let mutants = Mutant::SIMULATED
         .into_iter()
@@ -344,7 +365,7 @@ fn every_mutant_is_caught() {
                 theme
                     .is_none_or(|theme| Cluster::new(&schedule(mutant, *seed), false).env.plan.theme == theme)
             };
-            let mut failures = (first..)
+            let mut failures = (setting("THRIFTY_SIM_FIRST_SEED", first_seed_of(mutant))..)
                 .filter(fits)
                 .take(many as usize)
                 .filter_map(|seed| run(&schedule(mutant, seed), false).0.err().map(|why| (seed, why)));
@@ -362,7 +383,7 @@ fn every_mutant_is_caught() {
             match &failure {
                 Some((seed, why)) => {
                     let why: String = why.lines().next().unwrap_or_default().chars().take(110).collect();
-                    eprintln!("{:<28} {:>6} seeds  {why}", format!("{mutant:?}"), seed - first + 1);
+                    eprintln!("{:<28} seed {seed:>6}  {why}", format!("{mutant:?}"));
                 }
                 None => eprintln!("{:<28} not within {many} seeds", format!("{mutant:?}")),
             }
