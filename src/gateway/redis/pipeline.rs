@@ -470,7 +470,7 @@ impl Pipeline {
     fn run_here(&mut self, number: u64, text: Bytes, there: Option<Record>, time: Time, denied: String) {
         let key = self.slot(number).part.as_ref().map(|part| part.key.clone()).unwrap_or_default();
         let ran = async move {
-            match program::run(&text, &key, there.as_ref(), time).await {
+            match program::run(&text, &key, there.as_ref(), time).await.0 {
                 (output, None) => Replies::of_program(output),
                 (_, Some(_)) => Replies::all(Reply::Error(denied)),
             }

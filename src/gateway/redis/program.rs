@@ -24,7 +24,7 @@ use super::script::{RUNNER, run_quickly};
 use crate::core::record::Record;
 use crate::core::record::database::Database;
 use crate::core::record::wall::Time;
-use crate::core::redis::action::Action;
+use crate::core::redis::action::{Action, Workspace};
 use crate::core::redis::commands::{Known, Part};
 use crate::core::redis::contents::Contents;
 use crate::core::redis::number::{Random, integer};
@@ -73,10 +73,10 @@ impl Interpreter for Programs {
 
     fn run(&self, Program { text, keys, time }: Program) -> BoxFuture<'static, transaction::Ran> {
         async move {
-            let (output, contents) =
-                run_on(&text, Contents::new(keys.iter().cloned(), time, Random(rand::random()))).await;
-            let work = keys.len() * KEY_WORK;
-            let edits = move || keys.iter().map(|(key, _)| contents.as_ref()?.edit(key)).collect();
+            let (output, mut contents) =
+                run_on(&text, Contents::new(keys.iter().cloned(), time, new_workspace())).await;
+            let work = keys.len() * KEY_WORK + contents.as_ref().map_or(0, Contents::unencoded_bytes);
+            let edits = move || keys.iter().map(|(key, _)| contents.as_mut()?.edit(key)).collect();
             (output, offload::run(work, edits).await)
         }
         .boxed()
@@ -102,27 +102,48 @@ async fn judge(judging: Arc<Judging>) -> Judged {
     offload::run(usize::MAX, move || judge_after(first, &judging, usize::MAX)).await
 }
 
-/// Judges on this thread, with the result of the first program. The others may take so much work together.
-fn judge_after(first: Ran, judging: &Judging, mut work: usize) -> Judged {
+/// Judges on this thread, with the result of the first program. The others may take so much work together. Each gets
+/// the workspace of the one before, so a structure is decoded once.
+fn judge_after(
+    (first, mut workspace): (Ran, Option<Workspace>),
+    judging: &Judging,
+    mut work: usize,
+) -> Judged {
     let (mut first, until) = (Some(first), Instant::now() + OTHERS);
-    judging
-        .judge(|program, there| first.take().or_else(|| run_until(program, judging, there, until, &mut work)))
+    judging.judge(|program, there| {
+        first.take().or_else(|| {
+            let contents = contents_of(&judging.key, there, judging.time, workspace.take());
+            let ran;
+            (ran, workspace) = of_key(run_until(program, contents, until, &mut work)?, &judging.key);
+            Some(ran)
+        })
+    })
 }
 
 /// Runs a program on a key with this record.
-pub(super) async fn run(program: &Bytes, key: &Bytes, there: Option<&Record>, time: Time) -> Ran {
-    of_key(run_on(program, contents_of(key, there, time)).await, key)
+pub(super) async fn run(
+    program: &Bytes,
+    key: &Bytes,
+    there: Option<&Record>,
+    time: Time,
+) -> (Ran, Option<Workspace>) {
+    of_key(run_on(program, contents_of(key, there, time, None)).await, key)
 }
 
-fn contents_of(key: &Bytes, there: Option<&Record>, time: Time) -> Contents {
-    Contents::new([(key.clone(), there.cloned())], time, Random(rand::random()))
+fn contents_of(key: &Bytes, there: Option<&Record>, time: Time, workspace: Option<Workspace>) -> Contents {
+    Contents::new([(key.clone(), there.cloned())], time, workspace.unwrap_or_else(new_workspace))
+}
+
+fn new_workspace() -> Workspace {
+    Workspace::new(Random(rand::random()))
 }
 
 /// The output of a program, and what its keys have afterwards unless it has failed as a whole.
 type Ended = (Bytes, Option<Contents>);
 
-fn of_key((output, contents): Ended, key: &[u8]) -> Ran {
-    (output, contents.and_then(|contents| contents.edit(key)))
+fn of_key((output, mut contents): Ended, key: &[u8]) -> (Ran, Option<Workspace>) {
+    let edit = contents.as_mut().and_then(|contents| contents.edit(key));
+    ((output, edit), contents.map(Contents::into_workspace))
 }
 
 /// Runs a program. Its scripts and its long commands wait for other threads.
@@ -161,16 +182,9 @@ async fn run_on(program: &Bytes, contents: Contents) -> Ended {
 }
 
 /// Runs a program on this thread. Returns `None` if it needs more time or memory, or more work than is left.
-fn run_until(
-    program: &Bytes,
-    judging: &Judging,
-    there: Option<&Record>,
-    until: Instant,
-    work: &mut usize,
-) -> Option<Ran> {
+fn run_until(program: &Bytes, contents: Contents, until: Instant, work: &mut usize) -> Option<Ended> {
     *work = work.checked_sub(program.len())?;
-    let contents = contents_of(&judging.key, there, judging.time);
-    let (mut running, ran) = (Running::new(program, contents), |ended| Some(of_key(ended, &judging.key)));
+    let mut running = Running::new(program, contents);
     running.client();
     while Instant::now() < until {
         let reply = match running.next() {
@@ -181,11 +195,11 @@ fn run_until(
                 *work = work.checked_sub(running.work(&part))?;
                 running.contents.act(&part.key, &part.action)
             }
-            Ok(None) => return ran(running.end()),
-            Err(why) => return ran(failed(why)),
+            Ok(None) => return Some(running.end()),
+            Err(why) => return Some(failed(why)),
         };
         if let Err(why) = running.reply(reply) {
-            return ran(failed(why));
+            return Some(failed(why));
         }
     }
     None

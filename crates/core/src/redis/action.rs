@@ -309,7 +309,6 @@ impl Action {
         match self {
             Action::Get | Action::GetIfString => only_reply(value(there.filter(|_| kind.is_none()))),
             Action::Read(kind, read) => only_reply(structures::read(*kind, read, there, workspace)?),
-            Action::Write(kind, write) => structures::write(*kind, write, there, now_ms, workspace),
             Action::Length => only_reply(Reply::Integer(bytes().len() as i64)),
             Action::Part(first, last) => only_reply(Reply::Text(part(&bytes(), *first, *last))),
             Action::Exists => only_reply(Reply::Integer(there.is_some().into())),
@@ -380,7 +379,9 @@ impl Action {
                 });
                 only_reply(Reply::OK)
             }
-            Action::Run(_) | Action::Across(_) => unreachable!("these may concern several keys"),
+            Action::Write(..) | Action::Run(_) | Action::Across(_) => {
+                unreachable!("`Contents` carries these out")
+            }
         }
     }
 }

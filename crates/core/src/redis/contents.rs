@@ -1,9 +1,8 @@
 //! What keys have while several commands work on them as one change, and the commands whose keys depend on each other.
 
 use super::action::{Action, Workspace, keeping_expiry};
-use super::number::Random;
 use super::reply::Reply;
-use super::structures::{Combination, Indexed, Output, Range, Read, Shown, Splice, Write};
+use super::structures::{Combination, Indexed, Output, Range, Read, Shown, Write};
 use crate::record::structure::Kind;
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
@@ -11,10 +10,15 @@ use crate::request::change::{Change, Edit};
 use crate::transaction::Usage;
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The most bytes that one change adds to the values of its keys. It is twice what its commands can carry, but a short
 /// command can make a large value.
 pub const MAX_GROWTH_BYTES: usize = 64 << 20;
+
+/// The most bytes of structures that wait to be encoded, because each keeps its index. Further ones are encoded after
+/// each change.
+const MAX_UNENCODED_BYTES: usize = 8 << 20;
 
 const GROWN_TOO_MUCH: &str =
     "OOM the commands of one change add at most 64 MiB to their values; nothing was done: send fewer at once";
@@ -88,20 +92,49 @@ pub struct Contents {
     workspace: Workspace,
     /// How many bytes the values have gained.
     growth: isize,
+    /// The size of the structures that wait to be encoded.
+    unencoded_bytes: usize,
 }
 
 #[derive(Clone)]
 struct Content {
     /// `None` if the key has no value.
     record: Option<Record>,
+    /// Its structure, if that has changed since it was encoded. The record then has an empty value.
+    unencoded: Option<Arc<Indexed>>,
     has_changed: bool,
+}
+
+impl Content {
+    fn unencoded_bytes(&self) -> usize {
+        self.unencoded.as_ref().map_or(0, |structure| structure.bytes())
+    }
+
+    fn value_bytes(&self) -> usize {
+        self.record.as_ref().map_or(0, Record::value_bytes) + self.unencoded_bytes()
+    }
+
+    fn unencoded(&self, kind: Kind) -> Option<&Arc<Indexed>> {
+        self.unencoded.as_ref().filter(|structure| structure.kind() == kind)
+    }
 }
 
 impl Contents {
     /// These keys, each with its record if it has a value.
-    pub fn new(keys: impl IntoIterator<Item = (Bytes, Option<Record>)>, time: Time, random: Random) -> Self {
-        let keys = keys.into_iter().map(|(key, record)| (key, Content { record, has_changed: false }));
-        Contents { keys: keys.collect(), time, workspace: Workspace::new(random), growth: 0 }
+    pub fn new(
+        keys: impl IntoIterator<Item = (Bytes, Option<Record>)>,
+        time: Time,
+        workspace: Workspace,
+    ) -> Self {
+        let keys = keys
+            .into_iter()
+            .map(|(key, record)| (key, Content { record, unencoded: None, has_changed: false }));
+        Contents { keys: keys.collect(), time, workspace, growth: 0, unencoded_bytes: 0 }
+    }
+
+    /// With this, later commands needn't decode the same structures again.
+    pub fn into_workspace(self) -> Workspace {
+        self.workspace
     }
 
     pub fn has(&self, key: &[u8]) -> bool {
@@ -117,18 +150,24 @@ impl Contents {
     /// Takes back a [part](Contents::part).
     pub fn merge(&mut self, part: Contents) {
         self.keys.extend(part.keys);
-        (self.workspace, self.growth) = (part.workspace, part.growth);
+        (self.workspace, self.growth, self.unencoded_bytes) =
+            (part.workspace, part.growth, part.unencoded_bytes);
     }
 
     /// The [work](Action::work) of an action.
     pub fn work(&self, key: &[u8], action: &Action) -> usize {
-        let bytes = |key: &[u8]| self.there(key).ok().flatten().map_or(0, Record::value_bytes);
+        let bytes = |key: &[u8]| self.keys.get(key).map_or(0, Content::value_bytes);
         action.work(match action {
             Action::Across(across) => {
                 across.keys().iter().map(|(key, _)| bytes(key)).fold(0, usize::saturating_add)
             }
             _ => bytes(key),
         })
+    }
+
+    /// The work that is left for all [edits](Contents::edit).
+    pub fn unencoded_bytes(&self) -> usize {
+        self.unencoded_bytes
     }
 
     /// Fails if the values have grown by more than [`MAX_GROWTH_BYTES`]. The whole change must fail then.
@@ -144,16 +183,57 @@ impl Contents {
     /// Carries out an action other than a script. If it fails, nothing changes.
     pub fn act(&mut self, key: &[u8], action: &Action) -> Result<Reply, String> {
         self.check_growth()?;
-        if let Action::Across(across) = action {
-            return self.across(across);
+        match action {
+            Action::Across(across) => self.across(across),
+            Action::Write(kind, write) => self.write(key, *kind, write),
+            _ => {
+                let (reply, edit) = self.judge(key, action)?;
+                self.apply(key, edit).map(|()| reply)
+            }
         }
-        let (reply, edit) = self.judge(key, action)?;
-        self.apply(key, edit)?;
+    }
+
+    fn write(&mut self, key: &[u8], kind: Kind, write: &Write) -> Result<Reply, String> {
+        let content = self.keys.get(key).ok_or(UNDECLARED)?;
+        let mut structure = match content.unencoded(kind) {
+            Some(structure) => structure.clone(),
+            None => self.workspace.indexes.of(kind, content.record.as_ref())?,
+        };
+        let (reply, plan) = write.plan(&structure, &mut self.workspace.random)?;
+        let Some(plan) = plan else { return Ok(reply) };
+        let expires_at_ms = content.record.as_ref().and_then(|record| record.expires_at_ms);
+        // Without these two references, the structure changes in place.
+        self.workspace.indexes.forget(&structure);
+        self.set(key, None);
+        Arc::make_mut(&mut structure).apply(plan);
+        if structure.len() > 0 {
+            let content_type = kind.content_type().into();
+            let record =
+                Record { content_type, expires_at_ms, ..Record::value(Version::ABSENT, Bytes::new()) };
+            self.replace(key, Some(record), Some(structure));
+        }
+        if self.unencoded_bytes > MAX_UNENCODED_BYTES {
+            self.encode(key);
+        }
         Ok(reply)
+    }
+
+    /// Gives the record of a key its value, if that waits to be encoded.
+    fn encode(&mut self, key: &[u8]) {
+        let Some(Content { record: Some(record), unencoded, .. }) = self.keys.get_mut(key) else { return };
+        let Some(mut structure) = unencoded.take() else { return };
+        record.value = Some(Arc::make_mut(&mut structure).encode());
+        self.unencoded_bytes -= structure.bytes();
+        self.workspace.indexes.keep(structure);
     }
 
     fn judge(&mut self, key: &[u8], action: &Action) -> Result<(Reply, Option<Edit>), String> {
         let content = self.keys.get(key).ok_or(UNDECLARED)?;
+        if let Action::Read(kind, read) = action
+            && let Some(structure) = content.unencoded(*kind)
+        {
+            return Ok((read.reply(structure, &mut self.workspace.random)?, None));
+        }
         action.judge(content.record.as_ref(), self.time, &mut self.workspace)
     }
 
@@ -167,7 +247,13 @@ impl Contents {
     }
 
     fn across(&mut self, across: &Across) -> Result<Reply, String> {
-        across.keys().iter().try_for_each(|(key, _)| self.there(key).map(drop))?;
+        for (key, _) in across.keys() {
+            self.there(&key)?;
+            // The others use whole values.
+            if !matches!(across, Across::MoveMember { .. }) {
+                self.encode(&key);
+            }
+        }
         let as_number = |is_done: bool| Reply::Integer(is_done.into());
         match across {
             Across::SetAllIfAbsent(pairs) => {
@@ -190,9 +276,9 @@ impl Contents {
             Across::StoreRange { from, to, range } => {
                 let there = self.there(from)?.cloned();
                 let source = self.workspace.indexes.of(Kind::SortedSet, there.as_ref())?;
-                let chosen = range.select(&source).map(|at| Splice::Add(source.entry(at)));
-                let result = Indexed::empty(Kind::SortedSet).spliced(chosen);
-                self.apply(to, Some(result.edit(None, 0)?)).map(|()| Reply::count(result.len()))
+                let chosen = range.select(&source).map(|at| source.entry(at));
+                let (count, edit) = Indexed::edit(Kind::SortedSet, chosen)?;
+                self.apply(to, Some(edit)).map(|()| Reply::count(count))
             }
             Across::Combine(combination) => {
                 let sources = combination.sources.iter().map(|(key, _)| self.keys.get(key)?.record.as_ref());
@@ -236,8 +322,8 @@ impl Contents {
             // Adding comes first, because only that can fail.
             let add =
                 Write::Put { entries: vec![(member.clone(), Bytes::new())], replaces: false, says_ok: false };
-            self.act(to, &Action::Write(Kind::Set, Box::new(add)))?;
-            self.act(from, &Action::Write(Kind::Set, Box::new(Write::Remove(vec![member.clone()]))))?;
+            self.write(to, Kind::Set, &add)?;
+            self.write(from, Kind::Set, &Write::Remove(vec![member.clone()]))?;
         }
         Ok(reply)
     }
@@ -247,15 +333,23 @@ impl Contents {
     }
 
     fn set(&mut self, key: &[u8], record: Option<Record>) {
+        // Of the commands that leave a structure unencoded, only a new expiry keeps the type of the value.
+        let kind = record.as_ref().and_then(|record| Kind::of(&record.content_type));
+        let unencoded = kind.and_then(|kind| self.keys.get(key)?.unencoded(kind).cloned());
+        self.replace(key, record, unencoded);
+    }
+
+    fn replace(&mut self, key: &[u8], record: Option<Record>, unencoded: Option<Arc<Indexed>>) {
         if let Some(content) = self.keys.get_mut(key) {
-            let bytes = |record: &Option<Record>| record.as_ref().map_or(0, Record::value_bytes) as isize;
-            self.growth += bytes(&record) - bytes(&content.record);
-            *content = Content { record, has_changed: true };
+            let old = std::mem::replace(content, Content { record, unencoded, has_changed: true });
+            self.growth += content.value_bytes() as isize - old.value_bytes() as isize;
+            self.unencoded_bytes = self.unencoded_bytes + content.unencoded_bytes() - old.unencoded_bytes();
         }
     }
 
     /// The change of a key that has the same result, if there was any.
-    pub fn edit(&self, key: &[u8]) -> Option<Edit> {
+    pub fn edit(&mut self, key: &[u8]) -> Option<Edit> {
+        self.encode(key);
         let record = self.keys.get(key).filter(|content| content.has_changed)?.record.clone();
         let ttl = keeping_expiry(record.as_ref(), self.time.now_ms);
         Some(match record {
@@ -265,7 +359,8 @@ impl Contents {
     }
 
     #[cfg(feature = "testing")]
-    pub fn value(&self, key: &str) -> Option<Bytes> {
+    pub fn value(&mut self, key: &str) -> Option<Bytes> {
+        self.encode(key.as_bytes());
         self.there(key.as_bytes()).ok()??.value.clone()
     }
 }

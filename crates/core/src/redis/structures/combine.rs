@@ -1,6 +1,6 @@
 //! Unions, intersections and differences of sets and sorted sets.
 
-use super::{Indexed, Indexes, Shown, Splice, Texts};
+use super::{Indexed, Indexes, Shown, Texts};
 use crate::record::Record;
 use crate::record::structure::{Entry, Kind, Structure};
 use crate::redis::reply::Reply;
@@ -89,12 +89,12 @@ impl Combination {
             Output::Reply(shown) => {
                 let mut result = Structure { kind: self.kind, entries: entries.collect() };
                 result.sort();
-                (shown.all(result.entries.into_iter(), Texts(None)), None)
+                (shown.all(result.entries.into_iter(), &Texts::default()), None)
             }
             Output::Count(most) => (Reply::count(entries.len().min(most)), None),
             Output::Store(_) => {
-                let result = Indexed::empty(self.kind).spliced(entries.map(Splice::Add));
-                (Reply::count(result.len()), Some(result.edit(None, 0)?))
+                let (count, edit) = Indexed::edit(self.kind, entries)?;
+                (Reply::count(count), Some(edit))
             }
         })
     }

@@ -1,16 +1,19 @@
 //! What commands do with hashes, sets and sorted sets.
 //!
-//! The first command for a [structure](crate::record::structure) builds an index of it, which the next ones reuse. A
-//! key without a value counts as an empty structure, and one that becomes empty is deleted.
+//! The first command for a [structure](crate::record::structure) builds an index of it, which the next ones reuse.
+//! Changes edit that index, and the value is encoded after the last one. A key without a value counts as an empty
+//! structure, and one that becomes empty is deleted.
 
 mod combine;
 mod indexed;
+mod indexes;
 mod range;
 mod read;
 mod write;
 
 pub use combine::{Aggregate, Combination, Operation, Output};
-pub(super) use indexed::{Indexed, Indexes, Splice};
+pub(super) use indexed::Indexed;
+pub(super) use indexes::Indexes;
 pub use range::{By, Range};
 pub use read::{Read, Shown};
 pub use write::{Scoring, Write};
@@ -20,8 +23,9 @@ use super::number::Random;
 use super::reply::Reply;
 use crate::record::Record;
 use crate::record::structure::Kind;
-use crate::request::change::Edit;
 use bytes::Bytes;
+use indexed::{Plan, Splice};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 /// The most memory of a reply. It is enough for all entries of any structure, but a command may repeat them.
@@ -36,38 +40,36 @@ pub(super) fn read(
     there: Option<&Record>,
     Workspace { random, indexes }: &mut Workspace,
 ) -> Result<Reply, String> {
-    let reply = read.reply(&*indexes.of(kind, there)?, Texts::of(there), random)?;
-    if reply.bytes() > MAX_REPLY_BYTES { Err(REPLY_TOO_LARGE.into()) } else { Ok(reply) }
+    if let Read::One(name, shown) = read
+        && let Some(value) = indexes.first_use(kind, there)?
+    {
+        return Ok(shown.one(indexes::search(kind, value, name)?, &Texts::of(value)));
+    }
+    read.reply(&*indexes.of(kind, there)?, random)
 }
 
-/// The reply to a command that may change the structure, and that change.
-pub(super) fn write(
-    kind: Kind,
-    write: &Write,
-    there: Option<&Record>,
-    now_ms: u64,
-    Workspace { random, indexes }: &mut Workspace,
-) -> Result<(Reply, Option<Edit>), String> {
-    let old = indexes.of(kind, there)?;
-    let (reply, new) = write.apply(&old, Texts::of(there), random)?;
-    let Some(new) = new else { return Ok((reply, None)) };
-    let edit = new.edit(there, now_ms)?;
-    indexes.replace(&old, new);
-    Ok((reply, Some(edit)))
+/// Makes the texts of one reply from the names and values of entries.
+#[derive(Default)]
+struct Texts {
+    stored: Bytes,
+    copied: Cell<usize>,
 }
 
-/// Makes replies from the names and values of entries.
-#[derive(Clone, Copy)]
-struct Texts<'a>(Option<&'a Bytes>);
-
-impl<'a> Texts<'a> {
-    /// For the entries of this record. Their replies share its value, so repeating one takes little memory.
-    fn of(there: Option<&'a Record>) -> Self {
-        Texts(there.and_then(|record| record.value.as_ref()))
+impl Texts {
+    /// Texts that are a part of this value share its memory, so repeating one costs little. Others are copied.
+    fn of(stored: &Bytes) -> Self {
+        Texts { stored: stored.clone(), copied: Cell::new(0) }
     }
 
-    fn reply(self, text: &[u8]) -> Reply {
-        Reply::Text(self.0.map_or_else(|| Bytes::copy_from_slice(text), |value| value.slice_ref(text)))
+    fn reply(&self, text: &[u8]) -> Reply {
+        if self.stored.as_ptr_range().contains(&text.as_ptr()) {
+            return Reply::Text(self.stored.slice_ref(text));
+        }
+        // Such a reply is refused anyway.
+        let is_too_large = self.copied.get() > MAX_REPLY_BYTES;
+        let copy = if is_too_large { Bytes::new() } else { Bytes::copy_from_slice(text) };
+        self.copied.set(self.copied.get() + copy.len());
+        Reply::Text(copy)
     }
 }
 

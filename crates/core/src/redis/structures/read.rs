@@ -47,7 +47,7 @@ pub enum Shown {
 
 impl Shown {
     /// For an entry that may be missing. Of a pair, this is the second half.
-    fn one(self, entry: Option<Entry<'_>>, texts: Texts<'_>) -> Reply {
+    pub(super) fn one(self, entry: Option<Entry<'_>>, texts: &Texts) -> Reply {
         match (self, entry) {
             (Shown::Presence, _) => Reply::Integer(entry.is_some().into()),
             (Shown::Length, _) => Reply::count(entry.map_or(0, |entry| entry.value.len())),
@@ -58,7 +58,7 @@ impl Shown {
         }
     }
 
-    pub(super) fn all<'a>(self, entries: impl Iterator<Item = Entry<'a>>, texts: Texts<'_>) -> Reply {
+    pub(super) fn all<'a>(self, entries: impl Iterator<Item = Entry<'a>>, texts: &Texts) -> Reply {
         let one = |entry| self.one(Some(entry), texts);
         match self {
             Shown::NameAndValue | Shown::NameAndScore => {
@@ -90,12 +90,13 @@ impl Read {
         }
     }
 
-    pub(super) fn reply(
-        &self,
-        structure: &Indexed,
-        texts: Texts<'_>,
-        random: &mut Random,
-    ) -> Result<Reply, String> {
+    pub(in crate::redis) fn reply(&self, structure: &Indexed, random: &mut Random) -> Result<Reply, String> {
+        let reply = self.reply_of_any_size(structure, random)?;
+        if reply.bytes() > MAX_REPLY_BYTES { Err(REPLY_TOO_LARGE.into()) } else { Ok(reply) }
+    }
+
+    fn reply_of_any_size(&self, structure: &Indexed, random: &mut Random) -> Result<Reply, String> {
+        let texts = &Texts::of(structure.stored());
         let (entries, entry) = (structure.len(), |at| structure.entry(at));
         Ok(match self {
             Read::Count => Reply::count(entries),

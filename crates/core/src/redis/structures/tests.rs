@@ -3,16 +3,18 @@
 use crate::record::database::Database;
 use crate::record::wall::Time;
 use crate::record::{MAX_VALUE_BYTES, Record, Version};
+use crate::redis::action::Workspace;
 use crate::redis::commands::Known;
 use crate::redis::contents::Contents;
 use crate::redis::number::Random;
 use crate::redis::reply::Reply;
 use bytes::Bytes;
+use proptest::prelude::*;
 use std::collections::BTreeSet;
 
 /// The keys `a` and `b`, of which the first has this record.
 fn contents(record: Option<Record>) -> Contents {
-    Contents::new([("a".into(), record), ("b".into(), None)], Time::default(), Random(1))
+    Contents::new([("a".into(), record), ("b".into(), None)], Time::default(), Workspace::new(Random(1)))
 }
 
 /// Carries out a command, of which each word is an argument.
@@ -78,5 +80,58 @@ fn a_lost_structure_is_not_taken_for_an_empty_one() {
     let mut contents = contents(Some(Record::value(Version::ABSENT, "").lost()));
     for command in ["HSET a 1 2", "SCARD a", "ZUNIONSTORE b 1 a", "SMOVE a b x"] {
         assert!(run(&mut contents, command).unwrap_err().starts_with("LOST"), "{command}");
+    }
+}
+
+#[test]
+fn a_fill_is_encoded_at_its_end_also_with_reads_and_expiries_in_between() {
+    let mut contents = contents(None);
+    for number in 1..=100 {
+        for command in
+            [&format!("ZADD a {number} {number:03}"), "ZSCORE a 001", "EXPIRE a 9", "PEXPIREAT a 9"]
+        {
+            run(&mut contents, command).unwrap();
+            assert_eq!(contents.unencoded_bytes(), 1 + 12 * number, "{command}");
+        }
+    }
+    assert_eq!((contents.value("a").unwrap().len(), contents.unencoded_bytes()), (1201, 0));
+}
+
+#[test]
+fn only_a_few_large_structures_wait_to_be_encoded() {
+    let keys = || (0..20).map(|number: u8| number.to_string());
+    let mut contents =
+        Contents::new(keys().map(|key| (key.into(), None)), Time::default(), Workspace::default());
+    for key in keys() {
+        run(&mut contents, &format!("SADD {key} {}", "x".repeat(1_000_000))).unwrap();
+    }
+    assert_eq!(contents.unencoded_bytes() / 1_000_000, 8);
+    assert!(keys().all(|key| contents.value(&key).unwrap().len() > 1_000_000));
+}
+
+/// In each, `K` and `L` stand for keys, and `N` for a number.
+const COMMANDS: &str = "SADD K N,SADD K N 7,SREM K N,SPOP K,SMEMBERS K,SISMEMBER K N,SMOVE K L N,SUNIONSTORE K K L,\
+    SINTER K L,ZADD K N 1N,ZINCRBY K N 11,ZPOPMIN K,ZRANGE K 0 -1,ZRANGESTORE K L 0 N,HSET K N N,HINCRBY K N 1,HDEL K N,\
+    HGETALL K,HGET K N,EXPIRE K N,PEXPIREAT K N,PERSIST K,PTTL K,TYPE K,COPY K L REPLACE,RENAME K L,SET K N,GET K,DEL K";
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1000))]
+    #[test]
+    fn no_result_depends_on_when_a_structure_is_encoded(
+        steps in prop::collection::vec(
+            (prop::sample::select(COMMANDS.split(',').collect::<Vec<_>>()), any::<bool>(), 0..4_u8),
+            1..40,
+        ),
+    ) {
+        let (mut late, mut early) = (contents(None), contents(None));
+        for (command, is_swapped, number) in steps {
+            let (k, l) = if is_swapped { (" b", " a") } else { (" a", " b") };
+            let (name, arguments) = command.split_at(command.find(' ').unwrap());
+            let arguments = arguments.replace(" K", k).replace(" L", l).replace('N', &number.to_string());
+            let command = format!("{name}{arguments}");
+            prop_assert_eq!(run(&mut late, &command), run(&mut early, &command), "{}", command);
+            _ = (early.edit(b"a"), early.edit(b"b"));
+        }
+        prop_assert_eq!((late.edit(b"a"), late.edit(b"b")), (early.edit(b"a"), early.edit(b"b")));
     }
 }

@@ -1,6 +1,6 @@
 //! Commands that change one structure.
 
-use super::{By, Indexed, Range, Shown, Splice, Texts, sample};
+use super::{By, Indexed, Plan, Range, Shown, Splice, Texts, sample};
 use crate::record::structure::Entry;
 use crate::redis::number::{OVERFLOW, Random, decimal_sum, float, integer, score_text};
 use crate::redis::reply::Reply;
@@ -53,33 +53,33 @@ impl Write {
         matches!(self, Write::PopRandom(_) | Write::Pop { .. })
     }
 
-    /// Returns the reply, and the new structure if it has changed.
-    pub(super) fn apply(
+    /// Returns the reply, and the changes to make, if any.
+    pub(in crate::redis) fn plan(
         &self,
         old: &Indexed,
-        texts: Texts<'_>,
         random: &mut Random,
-    ) -> Result<(Reply, Option<Indexed>), String> {
+    ) -> Result<(Reply, Option<Plan>), String> {
+        let texts = &Texts::of(old.stored());
         let entry = |at: &usize| old.entry(*at);
         let value = |name: &Bytes| old.position(name).map_or(&b"0"[..], |at| old.entry(at).value);
         let counted = |removed: Vec<usize>| (Reply::count(removed.len()), removed);
         let (reply, removed) = match self {
             Write::Put { entries, replaces, says_ok } => {
-                let new = put(old, entries, *replaces);
-                let added = new.as_ref().map_or(0, |new| new.len() - old.len());
+                let new = put(old, entries, *replaces)?;
+                let added = new.as_ref().map_or(0, |new| new.entries - old.len());
                 return Ok((if *says_ok { Reply::OK } else { Reply::count(added) }, new));
             }
             Write::Increment(name, by) => {
                 let before = integer(value(name)).map_err(|_not_one| "ERR hash value is not an integer")?;
                 let sum = before.checked_add(*by).ok_or(OVERFLOW)?;
-                return Ok((Reply::Integer(sum), put(old, &[(name.clone(), sum.to_string().into())], true)));
+                return Ok((Reply::Integer(sum), put(old, &[(name.clone(), sum.to_string().into())], true)?));
             }
             Write::IncrementDecimal(name, by) => {
                 float(value(name)).ok_or("ERR hash value is not a float")?;
                 let sum = decimal_sum(value(name), by)?;
-                return Ok((Reply::Text(sum.clone()), put(old, &[(name.clone(), sum)], true)));
+                return Ok((Reply::Text(sum.clone()), put(old, &[(name.clone(), sum)], true)?));
             }
-            Write::Score(scores, scoring) => return scoring.apply(old, scores),
+            Write::Score(scores, scoring) => return scoring.plan(old, scores),
             Write::Remove(names) => counted(old.positions(names).into_values().collect()),
             Write::RemoveRange(range) => counted(range.select(old).collect()),
             Write::PopRandom(count) => {
@@ -103,12 +103,13 @@ impl Write {
                 (reply, chosen)
             }
         };
-        Ok((reply, (!removed.is_empty()).then(|| old.spliced(removed.into_iter().map(Splice::Remove)))))
+        let plan = (!removed.is_empty()).then(|| old.plan(removed.into_iter().map(Splice::Remove)));
+        Ok((reply, plan.transpose()?))
     }
 }
 
 impl Scoring {
-    fn apply(self, old: &Indexed, scores: &[(Bytes, f64)]) -> Result<(Reply, Option<Indexed>), String> {
+    fn plan(self, old: &Indexed, scores: &[(Bytes, f64)]) -> Result<(Reply, Option<Plan>), String> {
         let mut puts = Puts::new(old, scores.iter().map(|(name, _)| name));
         let (mut added, mut changed, mut last) = (0, 0, None);
         for (name, score) in scores {
@@ -136,18 +137,18 @@ impl Scoring {
             true => last.map_or(Reply::Null, |score| Reply::Score(score_text(score))),
             false => Reply::count(if self.counts_changed { added + changed } else { added }),
         };
-        Ok((reply, (added + changed > 0).then(|| puts.apply())))
+        Ok((reply, (added + changed > 0).then(|| puts.plan()).transpose()?))
     }
 }
 
-fn put(old: &Indexed, entries: &[(Bytes, Bytes)], replaces: bool) -> Option<Indexed> {
+fn put(old: &Indexed, entries: &[(Bytes, Bytes)], replaces: bool) -> Result<Option<Plan>, String> {
     let mut puts = Puts::new(old, entries.iter().map(|(name, _)| name));
     for (name, value) in entries {
         if replaces || puts.get(name).is_none() {
             puts.put(Entry { value, ..Entry::named(name) });
         }
     }
-    (!puts.new.is_empty()).then(|| puts.apply())
+    (!puts.new.is_empty()).then(|| puts.plan()).transpose()
 }
 
 /// The entries that one command adds or replaces. It may name one several times.
@@ -177,10 +178,10 @@ impl<'a> Puts<'a> {
         }
     }
 
-    fn apply(self) -> Indexed {
+    fn plan(self) -> Result<Plan, String> {
         let splice = |new: Entry<'a>| {
             self.in_old.get(new.name).map_or(Splice::Add(new), |at| Splice::Replace(*at, new))
         };
-        self.old.spliced(self.new.into_iter().map(splice))
+        self.old.plan(self.new.into_iter().map(splice))
     }
 }
