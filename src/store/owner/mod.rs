@@ -42,8 +42,10 @@ pub(crate) struct Owner {
     ahead: Arc<Semaphore>,
     /// Limits the nodes that read segments from this one at the same time.
     pullers: Arc<Semaphore>,
-    /// Limits the pages of scans that are read at the same time.
+    /// Limits the pages of scans that are read or wait for a thread.
     pages: Semaphore,
+    /// Limits the threads that read them.
+    page_readers: Semaphore,
     pub(super) sending: sending::Sending,
     /// Why the storage failed, once it has.
     failed: watch::Sender<Option<String>>,
@@ -67,6 +69,7 @@ impl Owner {
             ahead: Arc::new(Semaphore::new(questions::MAX_AHEAD)),
             pullers: Arc::new(Semaphore::new(segments::MAX_PULLERS)),
             pages: Semaphore::new(scans::MAX_PAGES),
+            page_readers: Semaphore::new(scans::PAGE_READERS),
             sending: sending::Sending::default(),
             failed: watch::Sender::default(),
         }

@@ -11,8 +11,11 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::{TryAcquireError, oneshot};
 
-/// The most pages that are read at the same time. Each needs one of the runtime's blocking threads.
+/// The most pages that are read or wait for a thread.
 pub(super) const MAX_PAGES: usize = 64;
+
+/// The most threads that read pages. The allocator keeps some megabytes for each thread that has done so.
+pub(super) const PAGE_READERS: usize = 8;
 
 /// An owner answers a question for the pages of many segments when it has read this many bytes, and leaves out the
 /// other segments.
@@ -23,6 +26,15 @@ fn busy(_none_left: TryAcquireError) -> StoreError {
 }
 
 impl Owner {
+    /// Reads pages on a blocking thread, as soon as fewer than [`PAGE_READERS`] do.
+    async fn read_pages<T: Send + 'static>(
+        self: &Arc<Self>,
+        read: impl FnOnce(&Owner) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let _never_closed = self.page_readers.acquire().await;
+        self.blocking(read).await
+    }
+
     /// Answers a question for a page, perhaps from disk. Returns nothing if too many pages are being read: the asking
     /// node retries.
     pub(super) async fn page(self: &Arc<Self>, question: Batch) -> Vec<Answer> {
@@ -31,7 +43,7 @@ impl Owner {
         let ask = |owner: &Owner| {
             Ok(owner.committer()?.ask_here(question, None, |_| Box::new(|it| _ = done.send(it))))
         };
-        match self.blocking(ask).await {
+        match self.read_pages(ask).await {
             Ok(Some(answers)) => answers,
             _ => later.await.unwrap_or_default(),
         }
@@ -60,7 +72,7 @@ impl Owner {
     ) -> Result<Vec<(Segment, ScanPage)>, StoreError> {
         let _being_read = self.pages.try_acquire().map_err(busy)?;
         self.ring.reach(from, epoch).await?;
-        self.blocking(move |owner| {
+        self.read_pages(move |owner| {
             let (committer, mut pages, mut bytes) = (owner.committer()?, Vec::new(), 0);
             for stretch in stretches {
                 let segment = stretch.segment;

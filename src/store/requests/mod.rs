@@ -60,6 +60,8 @@ pub(crate) struct Requests {
     sequences: AtomicU64,
     /// Limits the scans that run at the same time.
     scans: Arc<Semaphore>,
+    /// Limits the groups of first pages that all scans read at the same time.
+    scan_groups: Semaphore,
 }
 
 /// The results of calls, with their numbers.
@@ -126,6 +128,7 @@ impl Requests {
             in_flight: AtomicUsize::new(0),
             sequences: AtomicU64::new(0),
             scans: Arc::new(Semaphore::new(scan::MAX_SCANS)),
+            scan_groups: Semaphore::new(scan::MAX_GROUPS),
         }
     }
 

@@ -30,6 +30,7 @@ use crate::wire::status;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::Either;
+use futures_util::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,6 +54,10 @@ const FIRST_GROUP: usize = 4;
 
 /// The timeout of a call that reads first pages. If an owner exceeds it, the rest of the scan asks it last.
 const GROUP_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The most groups that all scans of a node read at the same time. More would make the owners exceed [`GROUP_TIMEOUT`],
+/// and reading the same pages one by one costs several times as much.
+pub(super) const MAX_GROUPS: usize = 4;
 
 /// The most scans that a node serves at the same time. A slow caller keeps its scan running, and each scan may hold a
 /// few megabytes if values are large.
@@ -532,6 +537,7 @@ impl Requests {
         group: &[Stretch],
         silent: &mut BTreeSet<NodeId>,
     ) -> Result<HashMap<Segment, Vec<Given>>, StoreError> {
+        let mut permit = self.scan_groups.acquire().await.ok();
         let (layout, now, liveness) =
             (self.ring.layout()?, self.ring.now(), |id| self.ring.location().liveness(id));
         let terms = Terms::new(wanted.consistency, wanted.fallback_to_one, now, now + GROUP_TIMEOUT);
@@ -554,7 +560,10 @@ impl Requests {
             (node, tokio::time::timeout(GROUP_TIMEOUT, pages).await)
         });
         let mut read: HashMap<Segment, Vec<Given>> = HashMap::new();
-        for (node, pages) in futures_util::future::join_all(asked).await {
+        let mut asked: FuturesUnordered<_> = asked.collect();
+        while let Some((node, pages)) = asked.next().await {
+            // The quickest other owner sets the pace, so that one which hangs holds up no other scan.
+            permit.take_if(|_| node != self.ring.me);
             match pages {
                 Ok(Ok(pages)) => {
                     for (segment, page) in pages {

@@ -196,3 +196,25 @@ fn scan_waits_for_a_slow_reader() {
         assert_eq!(count, 200);
     });
 }
+
+#[test]
+fn scans_at_once_do_not_wait_in_turn_for_a_hanging_owner() {
+    story(async |rig| {
+        let client = rig.client(&rig.ring_of(3).await).await;
+        client.put("a", "apple").await.unwrap();
+        rig.pause(2);
+        let list = async |_| {
+            let request = ScanRequest { order: Some(Default::default()), ..ScanRequest::default() };
+            let mut messages = client.store_at(&address(0)).scan(request).await.unwrap().into_inner();
+            let mut count = 0;
+            while let Some(message) = messages.message().await.unwrap() {
+                count += message.items.len();
+            }
+            count
+        };
+        let began = Instant::now();
+        assert_eq!(join_all((0..12).map(list)).await, [1; 12]);
+        // Each waits for 200 ms. Four at a time would need three times as long.
+        assert!(began.elapsed() < Duration::from_millis(600), "{:?}", began.elapsed());
+    });
+}
