@@ -58,6 +58,7 @@
     reason = "its threads work in real time, and a real disk has no simulation"
 )]
 
+mod cache;
 mod checkpoint;
 mod cleaner;
 mod counts;

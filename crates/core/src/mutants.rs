@@ -285,7 +285,7 @@ mutants! {
     }
 
     /// The bugs that show when the disk engine is compared with the one in memory.
-    DEFERRED_READS {
+    COMPARED_ENGINES {
         /// The disk engine defers the read of a record that may be newer than the write.
         LoserDeferred,
         /// The disk engine flushes a memtable before its deferred reads are done.
@@ -294,6 +294,8 @@ mutants! {
         CheckpointsUnsettled,
         /// Digests still cover records whose read is deferred.
         DigestsUnsettled,
+        /// A flush leaves the older copies of its records in the cache.
+        CachedRecordKept,
     }
 
     /// The bugs that only show on a disk that loses unsynced data.

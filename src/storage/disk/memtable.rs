@@ -46,6 +46,12 @@ impl Memtable {
         self.bytes >= most_bytes || self.received >= REWRITES * most_bytes
     }
 
+    pub(super) fn stored_keys(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.tables.iter().flat_map(|(slot, table)| {
+            table.sorted(Direction::Forward, Bound::Unbounded).map(|(key, _)| stored_key(*slot, key))
+        })
+    }
+
     /// All records as the tree takes them, in the order of their stored keys.
     pub(super) fn sorted(&self, seqno: SeqNo) -> impl Iterator<Item = InternalValue> {
         self.tables.iter().flat_map(move |(slot, table)| {

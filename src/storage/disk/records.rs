@@ -4,7 +4,7 @@
 //! journal, and the record says where.
 //!
 //! A flush adds the records to the tree before it drops their memtable. So readers look at the memtables first, and
-//! then at the tree. No thread waits for the disk while it has the memtables locked.
+//! then at the tree or its [cache](super::cache). No thread waits for the disk while it has the memtables locked.
 //!
 //! # Deferred reads
 //!
@@ -17,6 +17,7 @@
 //! - A flush settles first, and settling also corrects the checkpoints that wait. So those on the disk are exact.
 //! - Digests are settled before they are compared, and the cleaner settles before it calls a file damaged.
 
+use super::cache::RecordCache;
 use super::checkpoint::{self, Checkpoint};
 use super::counts::{Counts, Known};
 use super::journal::{Found, Position, ValuePointer};
@@ -160,6 +161,7 @@ impl Recent {
 /// See the module's documentation.
 pub(super) struct Records {
     pub(super) tree: Tree,
+    cache: RecordCache,
     recent: RwLock<Recent>,
     /// Locked while a slot is being settled.
     settling: Mutex<()>,
@@ -168,8 +170,8 @@ pub(super) struct Records {
 impl Records {
     /// Opens or creates the tree in a folder. Returns it with the state of the last checkpoint.
     pub(super) fn open(folder: &Path) -> Result<(Self, Writer), StorageError> {
-        let (recent, settling) = Default::default();
-        let records = Records { tree: Tree::open(folder)?, recent, settling };
+        let (cache, recent, settling) = Default::default();
+        let records = Records { tree: Tree::open(folder)?, cache, recent, settling };
         let Checkpoint { batches, end, newest, counts } = records.last_checkpoint()?;
         *records.counts_mut() = counts;
         Ok((
@@ -204,7 +206,8 @@ impl Records {
         if let Some(record) = self.recent.read().get(slot, key) {
             return (!record.is_empty()).then(|| parse(record)).transpose();
         }
-        self.tree.get(&stored_key(slot, key))?.map(|record| parse(&record)).transpose()
+        let stored = stored_key(slot, key);
+        self.cache.get(&stored, || self.tree.get(&stored))?.map(|record| parse(&record)).transpose()
     }
 
     /// What is known of a record.
@@ -432,6 +435,7 @@ impl Records {
                 InternalValue::from_components(checkpoint::KEY, checkpoint.encode(), seqno, ValueType::Value);
             once(first).chain(memtable.sorted(seqno))
         })?;
+        self.cache.flushed(memtable.stored_keys());
         checkpoint.save_spare(self.tree.folder());
         // `memtable` is the last reference, so the records are freed after the lock is released.
         self.recent.write().sealed.pop_front();

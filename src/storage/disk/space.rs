@@ -8,7 +8,8 @@
 //! same for a node that gets few writes.
 
 use super::data::Data;
-use super::{counts::Counts, journal, tree::Shape};
+use super::journal::{self, Position};
+use super::{counts::Counts, tree::Shape};
 use crate::storage::StorageError;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -37,6 +38,12 @@ const TABLES_PER_COMPACTION: u64 = 13;
 
 /// How often the engine looks for wasted space.
 const SHRINK_EVERY: Duration = Duration::from_secs(5);
+
+/// An engine is *busy* if its journal grows by more than this between two looks.
+const BUSY_BYTES: u32 = 1 << 20;
+
+/// It stays busy for so many looks, a minute.
+const BUSY_LOOKS: u32 = 12;
 
 /// Less waste than this in the journal or in the tree is not worth freeing.
 const LITTLE_WASTE: u64 = 4 << 20;
@@ -120,13 +127,45 @@ impl Needed {
     }
 }
 
-/// Frees wasted space, and then waits until it is time to look again.
-pub(super) fn shrink(data: &Data) -> Result<bool, StorageError> {
-    let again = Instant::now() + SHRINK_EVERY;
-    while Instant::now() < again && !data.is_stopped() {
-        data.wait(again.saturating_duration_since(Instant::now()));
+/// Tells when to shrink. The flushes of a busy engine free its space anyway. Further ones would only move the keys that
+/// are in use out of the memtable, so they wait unless much was deleted.
+pub(super) struct Lull {
+    /// The end of the journal at the last look.
+    end: Position,
+    busy_looks: u32,
+    /// The most bytes of keys and values so far.
+    most: u64,
+}
+
+impl Lull {
+    /// `live` is the size of all keys and values.
+    pub(super) fn new(end: Position, live: u64) -> Self {
+        Lull { end, busy_looks: 0, most: live }
     }
-    shrink_now(data).map(|()| true)
+
+    /// Looks at the engine. Returns whether it should shrink now.
+    pub(super) fn has_come(&mut self, end: Position, live: u64) -> bool {
+        let grown = if end.file == self.end.file { end.at.saturating_sub(self.end.at) } else { end.at };
+        let is_busy = grown > BUSY_BYTES || end.file > self.end.file + 1;
+        self.busy_looks = if is_busy { BUSY_LOOKS } else { self.busy_looks.saturating_sub(1) };
+        (self.end, self.most) = (end, self.most.max(live));
+        self.busy_looks == 0 || live < LITTLE_WASTE.max(self.most / 2)
+    }
+}
+
+/// Waits for a [`Lull`], and then frees wasted space.
+pub(super) fn shrink(data: &Data) -> Result<bool, StorageError> {
+    let live = || Needed::of(&data.records.counts()).data;
+    let mut lull = Lull::new(data.journal.end(), live());
+    loop {
+        let again = Instant::now() + SHRINK_EVERY;
+        while Instant::now() < again && !data.is_stopped() {
+            data.wait(again.saturating_duration_since(Instant::now()));
+        }
+        if data.is_stopped() || lull.has_come(data.journal.end(), live()) {
+            return shrink_now(data).map(|()| true);
+        }
+    }
 }
 
 pub(super) fn shrink_now(data: &Data) -> Result<(), StorageError> {

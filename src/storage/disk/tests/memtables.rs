@@ -60,8 +60,8 @@ fn no_result_depends_on_whether_records_are_active_sealed_or_flushed() {
 }
 
 #[test]
-fn the_comparison_finds_each_planted_bug_of_deferred_reads() {
-    for mutant in Mutant::DEFERRED_READS {
+fn the_comparison_finds_each_planted_bug() {
+    for mutant in Mutant::COMPARED_ENGINES {
         plant(Some(mutant));
         let compared = std::panic::catch_unwind(compare_with_memory);
         plant(None);

@@ -1,7 +1,8 @@
 //! How much of the disk the engine takes.
 
 use super::*;
-use crate::storage::disk::space::{Sizes, shrink_now};
+use crate::storage::disk::journal::Position;
+use crate::storage::disk::space::{Lull, Sizes, shrink_now};
 
 /// An engine as on a large disk.
 fn on_large_disk(folder: &Path) -> DiskEngine {
@@ -52,6 +53,21 @@ fn space_comes_back_without_further_writes() {
         drop(engine);
         assert_eq!(all(&on_large_disk(folder.path()), slot(1), 1 << 20).len(), 10);
     }
+}
+
+#[test]
+fn a_busy_engine_shrinks_after_a_quiet_minute_or_when_half_of_its_data_is_deleted() {
+    let (end, live) = (|mebibytes: u32| Position { file: 1, at: mebibytes << 20 }, 100 << 20);
+    assert!(Lull::new(end(0), live).has_come(end(1), live));
+    let busy = || {
+        let mut lull = Lull::new(end(0), live);
+        assert!(!lull.has_come(end(2), live));
+        lull
+    };
+    let mut lull = busy();
+    assert_eq!((1..100).find(|_| lull.has_come(end(2), live)), Some(12));
+    assert!(!busy().has_come(end(4), live / 2));
+    assert!(busy().has_come(end(4), live / 3));
 }
 
 #[test]
