@@ -98,12 +98,16 @@ impl Config {
             text.parse().map_err(|error: toml::de::Error| wrong(explained(&error, text, &command)))?;
         let mut settings = BTreeMap::new();
         for (name, value) in &table {
-            let named = |option: &&Arg| option.get_long() == Some(name) && is_setting(option);
-            let Some(option) = command.get_arguments().find(named) else {
+            let Some(option) = command.get_arguments().find(|option| option.get_long() == Some(name)) else {
                 return Err(wrong(format!(
                     "there is no setting called {name:?}: see the long options in --help"
                 )));
             };
+            if !is_setting(option) {
+                return Err(wrong(format!(
+                    "{name:?} is for one start only: give --{name} on the command line"
+                )));
+            }
             if !option.get_action().takes_values() && !value.is_bool() {
                 return Err(wrong(format!("{name} has to be true or false")));
             }
@@ -227,7 +231,7 @@ mod tests {
         for (text, why) in [
             ("lsten = 'x'", "\"lsten\""),
             (&format!("{} = 1", "x".repeat(10_000)), "x…x"),
-            ("bootstrap = true", "\"bootstrap\""),
+            ("bootstrap = true", "\"bootstrap\" is for one start only"),
             ("memory = 'yes'", "memory has to be true or false"),
             ("ring = { a = 1 }", "ring has to be"),
             ("x = [", "line 1, x: unclosed"),
