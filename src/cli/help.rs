@@ -35,7 +35,8 @@ fn fitted(command: Command) -> Command {
 }
 
 fn in_two_lengths(command: Command) -> Command {
-    let notes = command.get_after_help().map(|notes| reflowed(&notes.to_string()));
+    let width = rustix::termios::tcgetwinsize(std::io::stdout()).map_or(COLUMNS, |size| size.ws_col.into());
+    let notes = command.get_after_help().map(|notes| reflowed(&notes.to_string(), width));
     let hides_some = command.get_arguments().any(Arg::is_hide_short_help_set);
     let command = match notes {
         Some(notes) if hides_some => {
@@ -61,9 +62,22 @@ pub(super) fn has_columns(paragraph: &str) -> bool {
 }
 
 /// Joins the lines of each paragraph of prose, which would be ragged if they were broken once more.
-fn reflowed(text: &str) -> String {
-    let joined = |it: &str| if has_columns(it) { it.to_owned() } else { it.replace('\n', " ") };
+fn reflowed(text: &str, width: usize) -> String {
+    let joined = |it: &str| if has_columns(it) { narrowed(it, width) } else { it.replace('\n', " ") };
     text.split("\n\n").map(joined).collect::<Vec<_>>().join("\n\n")
+}
+
+/// If examples are too wide, moves each explanation below its command. Broken where it is, it would look like one.
+fn narrowed(paragraph: &str, width: usize) -> String {
+    if !paragraph.starts_with("Example") || paragraph.lines().all(|line| line.chars().count() <= width) {
+        return paragraph.to_owned();
+    }
+    let moved = |line: &str| match line.trim_start().split_once("  ") {
+        _ if line.starts_with("      ") => format!("      {}", line.trim_start()),
+        Some((command, explanation)) => format!("  {command}\n      {}", explanation.trim_start()),
+        None => line.to_owned(),
+    };
+    paragraph.lines().map(moved).collect::<Vec<_>>().join("\n")
 }
 
 /// Lists the subcommands under headings. Clap has only one heading for them, so each list is the help of a command of
@@ -94,4 +108,19 @@ pub(crate) fn without_heading(command: &Command, headings: &Headings) -> Vec<Str
     };
     let has_none = |name: &&str| headings.iter().all(|(_, all)| !all.contains(name));
     names.into_iter().filter(has_none).map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_narrow_terminal_has_the_explanations_below_the_examples() {
+        let wide = "Examples:\n  tool a    does this\n  tool b --long\n            does that";
+        assert_eq!(reflowed(wide, 21), wide);
+        assert_eq!(
+            reflowed(wide, 20),
+            "Examples:\n  tool a\n      does this\n  tool b --long\n      does that"
+        );
+    }
 }

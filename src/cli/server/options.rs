@@ -50,7 +50,7 @@ pub(crate) struct Options {
     #[arg(long)]
     print_config: bool,
 
-    /// The port to listen on. With two arguments, the first is a node of the ring to join.
+    /// The port to listen on, after a node of the ring to join if there are two arguments.
     #[arg(value_name = "[PEER] PORT", num_args = 0..=2)]
     place: Vec<String>,
 
@@ -67,8 +67,9 @@ pub(crate) struct Options {
     #[arg(long, value_name = "HOST:PORT", env = "THRIFTY_ADVERTISE")]
     pub(crate) advertise: Option<Address>,
 
-    /// Encrypt all traffic, and serve only programs that have a certificate of the ring. DIR has the certificate of
-    /// this node, for example DIR/node of `storectl tls init DIR`. All nodes of a ring need this option, or none.
+    /// Encrypt all traffic, and serve only programs that have a certificate of the ring or a user's token. DIR has the
+    /// certificate of this node, for example DIR/node of `storectl tls init DIR`. All nodes of a ring need this option,
+    /// or none.
     #[arg(long, value_name = "DIR", env = "THRIFTY_TLS", value_parser = path().try_map(|folder| Tls::open(&folder)))]
     pub(crate) tls: Option<Tls>,
 
@@ -271,9 +272,9 @@ const HEADINGS: &Headings = &[
 ];
 
 /// The options that `-h` shows.
-const COMMON: [&str; 11] = [
-    "place", "config", "port", "listen", "tls", "insecure", "peer", "discover", "replicas", "data_dir",
-    "memory",
+const COMMON: [&str; 12] = [
+    "place", "config", "port", "listen", "tls", "insecure", "peer", "discover", "expect", "replicas",
+    "data_dir", "memory",
 ];
 
 const STORE_EXAMPLES: &str = "\
