@@ -92,7 +92,9 @@ impl Alone {
     fn new() -> Self {
         static TURN: Mutex<()> = Mutex::new(());
         let process = lock(&TURN);
-        let machine = File::create(std::env::temp_dir().join("thrifty-it-ports.lock")).unwrap();
+        // The file may belong to another user, who has run the tests before.
+        let path = std::env::temp_dir().join("thrifty-it-ports.lock");
+        let machine = File::open(&path).or_else(|_missing| File::create(&path)).unwrap();
         machine.lock().unwrap();
         until("ports 9900 to 9925 are free (stop the programs that use them)", || {
             channel::LOOPBACK_PORTS
