@@ -2,8 +2,8 @@
 //!
 //! A gate ends without losing requests:
 //!
-//! 1. It lets the handshakes end that have begun, and closes its listener. From then on the system refuses new clients,
-//!    which can go to another gate at once.
+//! 1. The system refuses new clients, which can go to another gate at once. The gate lets the handshakes end that have
+//!    begun, and closes its listener.
 //! 2. It still accepts the connections that were already waiting, and answers their requests.
 //! 3. Answers on HTTP/1 connections say `Connection: close`, so clients send their next request to another gate.
 //! 4. After a short wait it closes the idle connections and completes the requests in progress.
@@ -136,7 +136,7 @@ impl Listener for Closing {
                 self.stop.clone().await;
                 let at = closes_at.get_or_insert_with(|| {
                     #[cfg(target_os = "linux")]
-                    let _or_a_connection_may_be_reset = ignore_new_connections(listener);
+                    let _or_a_connection_may_be_reset = refuse_new_connections(listener);
                     Instant::now() + LAST_HANDSHAKE
                 });
                 sleep_until(*at).await;
@@ -174,34 +174,20 @@ fn close(listener: std::net::TcpListener) -> VecDeque<std::net::TcpStream> {
     last
 }
 
-/// Makes the kernel drop requests to connect. Otherwise a connection could arrive between the last `accept` and the
-/// close. Its client repeats the request after a second, and is refused then.
+/// Makes the kernel refuse requests to connect, but complete the handshakes that have begun. Otherwise a connection
+/// could arrive between the last `accept` and the close.
+///
+/// It binds the listener to an interface that doesn't exist. Unlike a packet filter, that needs no privileges since
+/// Linux 5.7. Despite its name, the call also works for IPv6 there.
 #[cfg(target_os = "linux")]
-fn ignore_new_connections(listener: &TcpListener) -> io::Result<()> {
-    socket2::SockRef::from(listener).attach_filter(&filter(0, u32::MAX))
-}
-
-/// A filter that keeps so many bytes of a request to connect, and so many of any other packet.
-#[cfg(target_os = "linux")]
-fn filter(of_syn: u32, of_other: u32) -> [socket2::SockFilter; 4] {
-    use socket2::SockFilter;
-    // Instructions of classic BPF. The filter sees a packet from its TCP header on.
-    const LOAD_BYTE: u16 = 0x30;
-    const JUMP_IF_SET: u16 = 0x45;
-    const RETURN: u16 = 0x06;
-    const FLAGS_AT: u32 = 13;
-    const SYN: u32 = 2;
-    [
-        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_AT),
-        SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
-        SockFilter::new(RETURN, 0, 0, of_syn),
-        SockFilter::new(RETURN, 0, 0, of_other),
-    ]
+fn refuse_new_connections(listener: &TcpListener) -> io::Result<()> {
+    socket2::SockRef::from(listener).bind_device_by_index_v4(std::num::NonZeroU32::new(i32::MAX as u32))
 }
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+    use socket2::{Domain, Socket, Type};
     use std::io::Write;
     use std::net::TcpStream;
     use tokio::io::AsyncReadExt;
@@ -211,9 +197,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut early = TcpStream::connect(address).unwrap();
-        ignore_new_connections(&listener).unwrap();
-        let late = TcpStream::connect_timeout(&address, Duration::from_millis(50));
-        assert_eq!(late.unwrap_err().kind(), ErrorKind::TimedOut);
+        refuse_new_connections(&listener).unwrap();
+        assert_eq!(TcpStream::connect(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
         early.write_all(b"x").unwrap();
         assert_eq!(listener.accept().await.unwrap().0.read_u8().await.unwrap(), b'x');
     }
@@ -221,9 +206,10 @@ mod tests {
     #[tokio::test]
     async fn a_handshake_that_has_begun_at_the_stop_is_completed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        // The last packet of the handshake is lost, so only the client takes it for complete.
-        socket2::SockRef::from(&listener).attach_filter(&filter(u32::MAX, 0)).unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        // The last packet of the handshake waits for the first data, so only the client takes it for complete.
+        let mut client = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        client.set_tcp_quickack(false).unwrap();
+        client.connect(&listener.local_addr().unwrap().into()).unwrap();
         let listener = Closing::new(listener, async {}.boxed().shared(), Arc::default());
         assert!(listener.accept().now_or_never().is_none());
         client.write_all(b"x").unwrap();
