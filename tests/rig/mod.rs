@@ -92,7 +92,7 @@ impl Alone {
     fn new() -> Self {
         static TURN: Mutex<()> = Mutex::new(());
         let process = lock(&TURN);
-        // The file may belong to another user, who has run the tests before.
+        // Another user may own the file. A lock needs only the right to read it.
         let path = std::env::temp_dir().join("thrifty-it-ports.lock");
         let machine = File::open(&path).or_else(|_missing| File::create(&path)).unwrap();
         machine.lock().unwrap();

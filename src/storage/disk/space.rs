@@ -42,7 +42,7 @@ const SHRINK_EVERY: Duration = Duration::from_secs(5);
 /// An engine is *busy* if its journal grows by more than this between two looks.
 const BUSY_BYTES: u32 = 1 << 20;
 
-/// It stays busy for so many looks, a minute.
+/// The number of quiet looks after which an engine is no longer busy. They take a minute.
 const BUSY_LOOKS: u32 = 12;
 
 /// Less waste than this in the journal or in the tree is not worth freeing.

@@ -202,7 +202,7 @@ impl Contents {
         let (reply, plan) = write.plan(&structure, &mut self.workspace.random)?;
         let Some(plan) = plan else { return Ok(reply) };
         let expires_at_ms = content.record.as_ref().and_then(|record| record.expires_at_ms);
-        // Without these two references, the structure changes in place.
+        // The workspace and the key drop their references, so that `make_mut` needs no copy.
         self.workspace.indexes.forget(&structure);
         self.set(key, None);
         Arc::make_mut(&mut structure).apply(plan);
@@ -249,7 +249,7 @@ impl Contents {
     fn across(&mut self, across: &Across) -> Result<Reply, String> {
         for (key, _) in across.keys() {
             self.there(&key)?;
-            // The others use whole values.
+            // `SMOVE` edits the indexes. All other commands need the encoded values.
             if !matches!(across, Across::MoveMember { .. }) {
                 self.encode(&key);
             }

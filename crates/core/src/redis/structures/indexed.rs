@@ -18,7 +18,7 @@ const FEW_NAMES: usize = 64;
 /// So many hashes are compared at a time, which the compiler does with vector instructions.
 const HASHES_AT_ONCE: usize = 256;
 
-/// After so many changes, a structure is worth a [filter](Indexed::filter).
+/// The number of changes after which a structure gets a [filter](Indexed::filter).
 const MANY_CHANGES: usize = 64;
 
 /// A structure is encoded early if its buffer exceeds twice its size by this much. That drops the replaced entries.
