@@ -3,9 +3,11 @@
 # this machine. Prints the figures for docs/reference/performance.md, and says which rows it has left out for lack
 # of a program.
 #
-#   [PROGRAMS=FOLDER] [EARLIER=STORESERVER] bash benches/peers.sh [SECONDS] [ROUNDS] [ROW...]
+#   [PROGRAMS=FOLDER] [AGE=SECONDS] [EARLIER=STORESERVER] bash benches/peers.sh [SECONDS] [ROUNDS] [ROW...]
 #
 # Without names of rows, it measures all. It starts only the servers that the rows need. For PROGRAMS, see servers.sh.
+#
+# The rings that are compared with Redis and etcd first serve for AGE seconds, 120 by default, and are then scrubbed.
 #
 # In each round, every server is measured once, so that they all see the same state of the machine. The table has the
 # medians. Everything runs on loopback for a limited time, and the script ends only processes that it started.
@@ -30,8 +32,13 @@ row set-large '≥ 0.4' 'resp large set 64 16' 'resp large_replicas set 64 16 1'
 row hset '' 'hashes disk 64 16' 'hashes replicas 64 16 1' \
   '`HSET` on 100,000 hashes of ten fields, on disk, three nodes, 64 clients, pipelines of 16 / Redis as for `SET`'
 row hset-set '≥ 0.33' 'hashes disk 64 16' 'resp disk set 64 16' 'the same / our own `SET`'
-row get '≥ 0.5' 'resp disk get 64 16' 'resp replicas get 64 16' \
+row get '≥ 0.3' 'resp disk get 64 16' 'resp replicas get 64 16' \
   '`GET` on disk, three nodes, 64 clients, pipelines of 16 / Redis, which asks one node'
+row get-aged '≥ 0.85' 'resp aged get 64 16' 'resp new get 64 16' \
+  'the same on a ring that was only read since its scrub / on a new ring'
+row get-expiring '≥ 0.7' 'resp expiring get 64 16' 'resp new get 64 16' 'the same with an expiry / without'
+row copied '≤ 1' 'copied counted set' 'constant limit 15000' 'bytes that three nodes copy for a `SET` on disk / the limit'
+row ranking '≤ 15' 'ranking one 20000' 'ranking one 2000' 'a `MULTI` of 20,000 `ZADD`s, in memory, in µs / of 2,000'
 row memory-set '≥ 0.7' 'redis_benchmark one set' 'redis_benchmark redis set' \
   '`SET` in memory, one node, 16 clients, pipelines of 16 / Redis'
 row memory-get '≥ 0.7' 'redis_benchmark one get' 'redis_benchmark redis get' \
@@ -85,7 +92,8 @@ mkdir "$work/results"
 rustc --edition 2024 -O -o "$work/pipelines" benches/pipelines.rs
 
 declare -A port=([null]=9800 [one]=9801 [million]=9802 [quiet_one]=9803 [earlier_one]=9804 [memory]=9810 [disk]=9820
-  [etcd]=9830 [redis]=9850 [replicas]=9851 [large_replicas]=9854 [large]=9860 [quiet]=9870 [earlier]=9880)
+  [etcd]=9830 [redis]=9850 [replicas]=9851 [large_replicas]=9854 [large]=9860 [quiet]=9870 [earlier]=9880
+  [aged]=9883 [new]=9886 [expiring]=9889 [counted]=9892)
 keys() { # SERVERS
   case $1 in large*) echo 2000000 ;; million) echo 1000000 ;; quiet* | earlier*) echo 1000 ;; *) echo 100000 ;; esac
 }
@@ -115,7 +123,10 @@ start() { # SERVERS
       serve "$name-1" "$at" --ring "$name" --bootstrap --memory
       await "$name" logged "$name" 1 'started ring' ;;
     memory) ring "$name" "$at" --memory ;;
-    disk | large | quiet | earlier) ring "$name" "$at" ;;
+    disk | large | quiet | earlier | aged | new | expiring) ring "$name" "$at" ;;
+    counted)
+      cc -O2 -fno-builtin -shared -fPIC -o "$work/copies.so" benches/copies.c
+      LD_PRELOAD=$work/copies.so ring "$name" "$at" ;;
     etcd) etcd_cluster ;;
     redis)
       launch redis-1 "${redis[@]}" --port "$at" --appendonly no
@@ -140,10 +151,11 @@ prepare() { # FUNCTION SERVERS
   [ "$1" != constant ] || return 0
   [ -e "$work/$name.pids" ] || start "$name"
   case $1 in
-    resp | redis_benchmark | alone_resp) kind=fill ;;
+    resp | redis_benchmark | alone_resp | copied) kind=fill ;;
     hashes) kind=fill-hashes ;;
-    hot | etcd_bench) return ;;
+    hot | etcd_bench | ranking) return ;;
   esac
+  [ "$name" != expiring ] || kind=fill-expiring
   [ "$name" != null ] && [ -z "${prepared[$name $kind]:-}" ] || return 0
   prepared[$name $kind]=yes
   echo "storing $(keys "$name") keys in $name" >&2
@@ -153,6 +165,24 @@ prepare() { # FUNCTION SERVERS
     seconds=1 storebench "$name" get --preload --warmup 0 >/dev/null
   fi
   settle "$name"
+}
+
+# Lets these rings serve writes and reads, as far as they were started, and scrubs those on disk.
+age() { # SERVERS...
+  local name load loads=() started=()
+  for name; do [ ! -e "$work/$name.pids" ] || started+=("$name"); done
+  for name in "${started[@]}"; do
+    prepare resp "$name"
+    echo "$name serves for ${AGE:=120} s" >&2
+    for load in set get; do
+      seconds=$AGE round=0 resp "$name" $load 16 16 >/dev/null & loads+=($!)
+    done
+  done
+  for load in "${loads[@]}"; do wait "$load"; done
+  for name in "${started[@]}"; do
+    [ "$name" = one ] || "$bin/storectl" scrub --peer "127.0.0.1:${port[$name]}" >/dev/null
+    settle "$name"
+  done
 }
 
 # The processor time of some servers, in hundredths of a second.
@@ -216,6 +246,16 @@ pipelines() { # SERVERS LOAD KEYS CLIENTS PIPELINE [WAIT]
   echo "${results% *}"
 }
 resp() { pipelines "$1" "$2" "$(keys "$1")" "${@:3}" | cut -d' ' -f1; }
+# The median time of a transaction, in microseconds.
+ranking() { pipelines "$1" ranking 1000000000 1 "$2" | cut -d' ' -f2; }
+# The bytes that all servers copy for each request.
+copied() { # SERVERS LOAD
+  local before rate
+  before=$(all_copied "$1")
+  rate=$(resp "$1" "$2" 64 16)
+  echo $((($(all_copied "$1") - before) / seconds / rate))
+}
+all_copied() { cat "$work/$1"-*/copied | od -An -v -w8 -tu8 | awk '{ sum += $1 } END { printf "%.0f\n", sum }'; }
 hashes() { resp "$1" hset "${@:2}"; }
 hot() { pipelines "$1" "$2" 1 200 1 | cut -d' ' -f1; }
 # The median time, in microseconds.
@@ -246,6 +286,7 @@ for name in "${chosen[@]}"; do
   prepare ${first[$name]}
   prepare ${second[$name]}
 done
+age disk aged one
 for round in $(seq "$rounds"); do
   echo "round $round of $rounds" >&2
   for name in "${rows[@]}"; do

@@ -9,6 +9,8 @@
 //! | `set`, `get` | writes or reads a random key, with a value of 100 bytes |
 //! | `multi` | like `set`, and each pipeline is one transaction |
 //! | `fill` | writes the next key, until all are there; `SECONDS` is the limit |
+//! | `fill-expiring` | the same, and the values expire after a day |
+//! | `ranking` | adds a member to a sorted set; each pipeline is one transaction, which begins with an empty set |
 //! | `hset` | writes a random one of the ten fields of a hash, with a value of 10 bytes |
 //! | `fill-hashes` | like `fill`, for those hashes |
 //! | `incr` | increments a counter |
@@ -61,6 +63,8 @@ impl Load<'_> {
         let [key, counter, hash] = &[b"key:", b"sum:", b"map:"].map(|prefix| key(prefix, number % self.keys));
         let commands: &[&[&[u8]]] = match self.name {
             "set" | "fill" | "multi" => &[&[b"SET", key, &VALUE]],
+            "fill-expiring" => &[&[b"SET", key, &VALUE, b"EX", b"86400"]],
+            "ranking" => &[&[b"ZADD", b"ranking", &counter[4..], key]],
             "get" => &[&[b"GET", key]],
             "hset" => &[&[b"HSET", hash, field, value]],
             "fill-hashes" => &[&[[b"HSET", &hash[..]]]
@@ -94,7 +98,11 @@ impl Load<'_> {
                 break;
             }
             pipeline.clear();
-            let (mut commands, is_transaction) = (0, self.name == "multi");
+            let (mut commands, is_transaction) = (0, matches!(self.name, "multi" | "ranking"));
+            if self.name == "ranking" {
+                stream.write_all(b"DEL ranking\r\n").unwrap();
+                assert!(replies.are_good(1), "DEL failed");
+            }
             if is_transaction {
                 command(&mut pipeline, &[b"MULTI"]);
             }

@@ -1,13 +1,13 @@
 # For benchmarks: builds the programs, and has functions that start servers on loopback. These end with the script.
 #
-# With PROGRAMS=FOLDER, cargo builds nothing. The folder must have storeserver and storebench. Comparisons with etcd
-# also need the program of benches/etcd, which `cargo bench --no-run --bench etcd` puts into target/release/deps.
+# With PROGRAMS=FOLDER, cargo builds nothing. The folder must have storeserver, storebench and storectl. Comparisons
+# with etcd also need the program of benches/etcd, which `cargo bench --no-run --bench etcd` puts into target/release/deps.
 if [ -n "${PROGRAMS:-}" ]; then
   bin=$(realpath "$PROGRAMS") deps=$bin/deps
 else
   # This comes first, because it also builds the servers, with features for tests.
   cargo bench --quiet --no-run --bench etcd
-  cargo build --quiet --profile "${PROFILE:=dist}" --bin storeserver --bin storebench
+  cargo build --quiet --profile "${PROFILE:=dist}" --bin storeserver --bin storebench --bin storectl
   target=$(realpath "${CARGO_TARGET_DIR:-target}")
   bin=$target/$PROFILE deps=$target/release/deps
 fi
