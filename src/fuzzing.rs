@@ -29,7 +29,7 @@ use crate::storage::vault::{self, MemoryVault, Vault};
 use crate::storage::{StorageError, disk};
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::links::{messages, older};
+use crate::store::links::{flat, messages, older};
 use crate::store::messages::request_to;
 use crate::store::watches::messages as watches;
 use crate::wire::convert::{self, Malformed};
@@ -213,6 +213,7 @@ pub fn store_messages(bytes: &[u8]) {
         3 => decoded(bytes, link_request),
         4 => decoded(bytes, |link: sp::LinkResponse| {
             link.answers.into_iter().filter_map(|answer| answer.answer).for_each(link_answer);
+            flat::items(link.flat).flatten().for_each(|(_, item)| flat_answer(&item));
             Ok(())
         }),
         5 => decoded(bytes, |page: sp::PullSegmentResponse| {
@@ -324,6 +325,10 @@ fn link_request(link: sp::LinkRequest) -> Result<(), Malformed> {
     if let Some(hello) = link.hello {
         ids([&hello.from, &hello.to, &hello.ring_id])?;
     }
+    for forward in flat::items(link.flat).flatten().filter_map(|(_, item)| item.request().ok()) {
+        let again = flat_item(|out| _ = flat::put_request(0, &forward, out));
+        assert!(again.is_none_or(|item| item.request().is_ok_and(|again| again.request == forward.request)));
+    }
     link.questions.into_iter().filter_map(|question| question.ask).try_for_each(|ask| match ask {
         question::Ask::Batch(sp::BatchQuestion { epoch, items, large_value }) => {
             let batch = Batch::received(epoch, items, large_value).ok_or(Malformed::Range("a batch"))?;
@@ -341,6 +346,24 @@ fn link_request(link: sp::LinkRequest) -> Result<(), Malformed> {
 fn survives_a_batch(question: Question) {
     let batch = Batch::from(&question);
     assert!(batch.items().all(|item| item.ask().is_none_or(|ask| ask == question.ask)));
+}
+
+/// The item that `write` appends, if it appends one.
+fn flat_item(write: impl FnOnce(&mut Vec<u8>)) -> Option<flat::Item> {
+    let mut out = Vec::new();
+    write(&mut out);
+    flat::items(out.into()).flatten().map(|(_, item)| item).next()
+}
+
+fn flat_answer(item: &flat::Item) {
+    if let Some(answer) = item.answer(LATEST) {
+        let again = flat::answer_to(0, &answer).and_then(flat_item);
+        assert!(again.is_none_or(|item| item.answer(LATEST) == Some(answer.clone())));
+    }
+    if let Some(Ok(reply)) = item.result() {
+        let again = flat::result_to(0, &mut Ok(reply.clone())).and_then(flat_item);
+        assert!(again.is_none_or(|item| item.result() == Some(Ok(reply))));
+    }
 }
 
 fn link_answer(answer: WireAnswer) {

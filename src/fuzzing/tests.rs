@@ -68,6 +68,20 @@ fn layouts_of_the_oldest_programs_can_be_read() {
     assert_eq!(convert::layout_bytes(&ring), old);
 }
 
+/// Flat buffers with this request, and with an answer and a result.
+fn flat_buffers(put: sp::PutRequest) -> (Bytes, Bytes) {
+    use crate::core::coordinator::{Reply, Request, RequestKind};
+    let (mut requests, mut answers) = (Vec::new(), Vec::new());
+    let request =
+        Request { trace: None, ..sp::PutRequest { expires_at_ms: None, ..put }.try_into().unwrap() };
+    let reply = Reply::new(RequestKind::Get, record().version, request.consistency, 5);
+    let forward = crate::store::links::Forward { request: request.into(), timeout_ms: 900, deadline_us: 1 };
+    assert!(flat::put_request(1, &forward, &mut requests));
+    flat::answer_to(2, &Answer::Granted(record().version, Some(record().into()))).unwrap()(&mut answers);
+    flat::result_to(3, &mut Ok(reply.into())).unwrap()(&mut answers);
+    (requests.into(), answers.into())
+}
+
 type Seed = (&'static str, String, Vec<u8>);
 
 fn seeds() -> Vec<Seed> {
@@ -234,7 +248,13 @@ fn store_seeds() -> Vec<Seed> {
     };
     let condition = convert::condition_to(Condition::Version(record().version));
     let questions = sp::LinkRequest {
-        hello: Some(sp::LinkHello { from: id_bytes(1), to: id_bytes(2), ring_id: id_bytes(3) }),
+        hello: Some(sp::LinkHello {
+            from: id_bytes(1),
+            to: id_bytes(2),
+            ring_id: id_bytes(3),
+            takes_flat: false,
+        }),
+        flat: Bytes::new(),
         questions: vec![
             ask(
                 1,
@@ -262,6 +282,7 @@ fn store_seeds() -> Vec<Seed> {
     let held = locked();
     let changes = sp::LinkRequest {
         hello: None,
+        flat: Bytes::new(),
         questions: vec![
             ask(1, question::Ask::Prepare(sp::PrepareQuestion { epoch: 5, key: key(), version: version() })),
             ask(2, forwarded(Request::Put(sp::PutRequest { condition: Some(condition), ..put.clone() }))),
@@ -345,14 +366,17 @@ fn store_seeds() -> Vec<Seed> {
         request: Some(request),
     });
     let pipeline = sp::PipelineRequest { requests: pipelined.collect(), cancelled: vec![7] };
+    let (flat_requests, flat_answers) = flat_buffers(put.clone());
     let all = [
         ("put", told(0, &put)),
         ("get", told(1, &sp::GetRequest { key: key(), options, local: false })),
         ("delete", told(2, &sp::DeleteRequest { key: key(), options, condition: None })),
         ("questions", told(3, &questions)),
-        ("answers", told(4, &sp::LinkResponse { answers: answers.collect(), age_us: 0 })),
+        ("answers", told(4, &sp::LinkResponse { answers: answers.collect(), ..Default::default() })),
         ("changes", told(3, &changes)),
-        ("locks", told(4, &sp::LinkResponse { answers: locks.collect(), age_us: 0 })),
+        ("locks", told(4, &sp::LinkResponse { answers: locks.collect(), ..Default::default() })),
+        ("flat-requests", told(3, &sp::LinkRequest { flat: flat_requests, ..Default::default() })),
+        ("flat-answers", told(4, &sp::LinkResponse { flat: flat_answers, ..Default::default() })),
         ("page", told(5, &page)),
         ("pull", told(6, &pull)),
         ("got", told(7, &got)),

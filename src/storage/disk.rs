@@ -83,6 +83,7 @@ mod values;
 mod workers;
 
 use crate::core::mutants::{Mutant, planted};
+use crate::core::quick::QuickMap;
 use crate::core::record::Record;
 use crate::core::record::clock::Stamp;
 use crate::core::replica::digest::Parts;
@@ -90,6 +91,7 @@ use crate::core::replica::healing::Lost;
 use crate::core::request::question::Direction;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::engine::codec;
+use crate::storage::engine::table::WARMED;
 use crate::storage::engine::{Dead, Engine, Entry, Merged, Sender, SlotStats, check, decide, decide_by_head};
 use crate::storage::{Batches, StorageError};
 use bytes::Bytes;
@@ -101,7 +103,7 @@ pub(crate) use records::{split_stored_key, stored_key};
 #[cfg(feature = "bin")]
 pub(crate) use salvage::Salvaged;
 use std::borrow::Cow;
-use std::collections::{HashMap, HashSet, hash_map};
+use std::collections::{HashSet, hash_map};
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -280,6 +282,10 @@ impl Engine for DiskEngine {
         Ok(self.data.records.known(slot, key)?.map(|known| known.head))
     }
 
+    fn warm(&self, keys: &[(Slot, &[u8])]) {
+        self.data.records.warm(keys);
+    }
+
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
         check(entries)?;
         let mut writer = self.data.turn()?;
@@ -289,8 +295,11 @@ impl Engine for DiskEngine {
         let mut merged = Vec::with_capacity(entries.len());
         let mut changes = Vec::<KeyChange<'_>>::with_capacity(entries.len());
         // Where the change of each key is.
-        let mut positions = HashMap::<_, usize>::with_capacity(entries.len());
-        for entry in entries {
+        let mut positions = QuickMap::<_, usize>::with_capacity_and_hasher(entries.len(), Default::default());
+        for (at, entry) in entries.iter().enumerate() {
+            if at % WARMED == 0 && at + 1 < entries.len() {
+                self.data.records.warm_for(&entries[at..entries.len().min(at + WARMED)]);
+            }
             let Entry { slot, token, ref key, .. } = *entry;
             let position = positions.entry((slot, &**key));
             let (before, changed) = match &position {
@@ -395,9 +404,10 @@ impl Engine for DiskEngine {
     }
 
     fn estimates(&self) -> Vec<(Slot, SlotStats)> {
-        let mut slots: Vec<_> = self.data.records.counts().stats.clone().into_iter().collect();
-        slots.sort_unstable_by_key(|(slot, _)| *slot);
-        slots
+        let counts = self.data.records.counts();
+        let mut slots = Vec::from_iter(&counts.stats);
+        slots.sort_unstable_by_key(|(slot, _)| **slot);
+        slots.into_iter().map(|(slot, stats)| (*slot, stats.clone())).collect()
     }
 
     fn stats(&self, slot: Slot) -> SlotStats {

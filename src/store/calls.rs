@@ -38,7 +38,7 @@ pub(crate) enum Stage {
 pub(crate) struct Call {
     /// The number under which its [`Recipient`] gets the result.
     pub(crate) number: u64,
-    pub(crate) request: Request,
+    pub(crate) request: Arc<Request>,
     /// See [`Submitted::sequence`](crate::core::coordinator::Submitted::sequence).
     pub(crate) sequence: Option<u64>,
     pub(crate) limit: Limit,
@@ -46,14 +46,14 @@ pub(crate) struct Call {
 
 /// Takes the results of calls. Its methods run on the coordinator's task, so they must not take long.
 pub(crate) trait Recipient: Send + Sync {
-    fn receive(&self, number: u64, result: Result<Reply, StoreError>);
+    fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>);
 
     /// Whether the client no longer waits for this result.
     fn is_gone(&self, number: u64) -> bool;
 }
 
-impl Recipient for mpsc::UnboundedSender<(u64, Result<Reply, StoreError>)> {
-    fn receive(&self, number: u64, result: Result<Reply, StoreError>) {
+impl Recipient for mpsc::UnboundedSender<(u64, Result<Box<Reply>, StoreError>)> {
+    fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>) {
         let _client_is_gone = self.send((number, result));
     }
 
@@ -103,6 +103,7 @@ pub(crate) trait Interpreter: Send + Sync {
 }
 
 /// Checks a request where it reaches this node, from a client or from another node.
+#[inline]
 pub(crate) fn checked(
     key: Bytes,
     operation: Operation,

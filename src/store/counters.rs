@@ -53,7 +53,7 @@ pub(crate) enum Ending {
 }
 
 impl Ending {
-    pub(super) fn of(request: &Request, result: &Result<Reply, StoreError>) -> Self {
+    pub(super) fn of(request: &Request, result: &Result<Box<Reply>, StoreError>) -> Self {
         match result {
             Ok(_)
             | Err(

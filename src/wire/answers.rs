@@ -11,19 +11,23 @@ use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::budget::Held;
 use crate::wire::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
 use crate::wire::store::{Answer, LinkResponse};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::Status;
+
+/// A buffer for [flat answers](Answering::send_flat) begins with this capacity, which is enough for most frames.
+const USUAL_FLAT_BYTES: usize = 4 << 10;
 
 /// A message with answers.
 pub trait Frame: Message {
@@ -34,8 +38,8 @@ pub trait Frame: Message {
     /// Questions that were taken before may still add to it.
     const MAX_UNREAD: usize;
 
-    /// A frame of these answers, on a pipe of this age.
-    fn of(answers: Vec<Self::Answer>, age_us: u64) -> Self;
+    /// A frame of these answers and of [flat ones](Answering::send_flat), on a pipe of this age.
+    fn of(answers: Vec<Self::Answer>, flat: Bytes, age_us: u64) -> Self;
 }
 
 impl Frame for LinkResponse {
@@ -44,26 +48,45 @@ impl Frame for LinkResponse {
     // Many times the amount that is in transit at once.
     const MAX_UNREAD: usize = 16 << 20;
 
-    fn of(answers: Vec<Answer>, age_us: u64) -> Self {
-        LinkResponse { answers, age_us }
+    fn of(answers: Vec<Answer>, flat: Bytes, age_us: u64) -> Self {
+        LinkResponse { answers, age_us, flat }
     }
 }
 
-/// Queues the answers to the questions of a pipe. Cheap to clone.
+/// What both halves share.
 #[derive(Debug)]
-pub struct Answering<F: Frame> {
-    queue: mpsc::UnboundedSender<Ready<F>>,
+struct Shared<F: Frame> {
+    queue: Mutex<Queue<F>>,
     opened: Instant,
-    unread: Arc<Unread>,
+    /// Whether the stream was dropped.
+    is_closed: AtomicBool,
+    /// Signals that, or that the unread answers have fallen below [`Frame::MAX_UNREAD`].
+    has_capacity: Notify,
 }
 
-impl<F: Frame> Clone for Answering<F> {
-    fn clone(&self) -> Self {
-        Answering { queue: self.queue.clone(), opened: self.opened, unread: self.unread.clone() }
+/// The answers that wait to be written.
+#[derive(Debug)]
+struct Queue<F: Frame> {
+    small: VecDeque<Ready<F>>,
+    large: VecDeque<Ready<F>>,
+    /// Each frame of small answers takes one of these. The last one still grows.
+    flat: VecDeque<Vec<u8>>,
+    /// The size of the answers that are in no memory budget.
+    unread: usize,
+    /// Whether no more answers will come.
+    has_ended: bool,
+    /// The error with which the stream will end.
+    failed: Option<Status>,
+    waker: Option<Waker>,
+}
+
+impl<F: Frame> Default for Queue<F> {
+    fn default() -> Self {
+        let (small, large, flat, unread, has_ended, failed, waker) = Default::default();
+        Queue { small, large, flat, unread, has_ended, failed, waker }
     }
 }
 
-/// An answer that waits to be written.
 #[derive(Debug)]
 struct Ready<F: Frame> {
     answer: F::Answer,
@@ -72,14 +95,38 @@ struct Ready<F: Frame> {
     held: Option<Held>,
 }
 
-/// Counts the answers that wait to be written and are in no memory budget.
-#[derive(Debug, Default)]
-struct Unread {
-    bytes: AtomicUsize,
-    /// Signals that `bytes` has fallen below [`Frame::MAX_UNREAD`].
-    fell: Notify,
-    /// The error with which the stream will end.
-    failed: Mutex<Option<Status>>,
+impl<F: Frame> Shared<F> {
+    /// Changes the queue and wakes the stream, unless that is gone.
+    fn change(&self, change: impl FnOnce(&mut Queue<F>)) {
+        let mut queue = self.queue.lock();
+        if !self.is_closed.load(Ordering::Acquire) {
+            change(&mut queue);
+            let waker = queue.waker.take();
+            drop(queue);
+            waker.into_iter().for_each(Waker::wake);
+        }
+    }
+}
+
+/// Queues the answers to the questions of a pipe. Cheap to clone. The stream ends when the last clone is dropped.
+#[derive(Debug)]
+pub struct Answering<F: Frame>(Arc<Sender<F>>);
+
+#[derive(Debug)]
+struct Sender<F: Frame> {
+    shared: Arc<Shared<F>>,
+}
+
+impl<F: Frame> Clone for Answering<F> {
+    fn clone(&self) -> Self {
+        Answering(self.0.clone())
+    }
+}
+
+impl<F: Frame> Drop for Sender<F> {
+    fn drop(&mut self) {
+        self.shared.change(|queue| queue.has_ended = true);
+    }
 }
 
 impl<F: Frame> Answering<F> {
@@ -92,110 +139,119 @@ impl<F: Frame> Answering<F> {
     pub fn send_held(&self, answer: F::Answer, held: Option<Held>) {
         // Empty answers take memory, too.
         let size = answer.encoded_len() + size_of::<F::Answer>();
-        if held.is_none() {
-            self.unread.bytes.fetch_add(size, Ordering::AcqRel);
-        }
-        let _pipe_gone = self.queue.send(Ready { answer, size, held });
+        self.0.shared.change(|queue| {
+            queue.unread += if held.is_none() { size } else { 0 };
+            if size > SMALL { &mut queue.large } else { &mut queue.small }.push_back(Ready {
+                answer,
+                size,
+                held,
+            });
+        });
     }
 
     /// The time that is left for a write with this timeout and this `deadline_us`; `None` if it has arrived too late.
     pub fn time_left(&self, timeout: Duration, deadline_us: u64, arrived: Instant) -> Option<Duration> {
         let deadline = if deadline_us == 0 { Duration::MAX } else { Duration::from_micros(deadline_us) };
-        time_left(timeout, deadline, arrived - self.opened)
+        time_left(timeout, deadline, arrived - self.0.shared.opened)
     }
 
     /// Whether the asking end is gone.
     pub fn is_closed(&self) -> bool {
-        self.queue.is_closed()
+        self.0.shared.is_closed.load(Ordering::Acquire)
     }
 
     /// Ends the stream with this error after the last answer.
     pub fn fail(&self, status: Status) {
-        *self.unread.failed.lock() = Some(status);
+        self.0.shared.queue.lock().failed = Some(status);
     }
 
     /// Waits until more questions may be taken. Returns `false` if the pipe is closed. Only one task may call it.
     pub async fn wait_for_capacity(&self) -> bool {
-        while self.unread.bytes.load(Ordering::Acquire) > F::MAX_UNREAD {
-            tokio::select! {
-                () = self.unread.fell.notified() => {}
-                () = self.queue.closed() => break,
-            }
+        while self.0.shared.queue.lock().unread > F::MAX_UNREAD {
+            self.0.shared.has_capacity.notified().await;
         }
-        !self.queue.is_closed()
+        !self.is_closed()
+    }
+}
+
+impl Answering<LinkResponse> {
+    /// Queues a small answer that `write` appends to a buffer. So it needs no message of its own.
+    pub fn send_flat(&self, write: impl FnOnce(&mut Vec<u8>)) {
+        self.0.shared.change(|queue| {
+            if queue.flat.back().is_none_or(|last| last.len() >= FRAME_BYTES) {
+                queue.flat.push_back(Vec::with_capacity(USUAL_FLAT_BYTES));
+            }
+            let Some(last) = queue.flat.back_mut() else { return };
+            let before = last.len();
+            write(last);
+            queue.unread += last.len() - before;
+        });
     }
 }
 
 /// The response stream of a pipe: each poll returns one frame of the answers that are ready.
 #[derive(Debug)]
 pub struct Answers<F: Frame> {
-    queue: mpsc::UnboundedReceiver<Ready<F>>,
-    taken: Vec<Ready<F>>,
-    small: VecDeque<Ready<F>>,
-    large: VecDeque<Ready<F>>,
+    shared: Arc<Shared<F>>,
     /// Whether the next frame has large answers.
     large_next: bool,
-    opened: Instant,
-    unread: Arc<Unread>,
 }
 
 impl<F: Frame> Answers<F> {
     /// Creates the queue and its stream.
     pub fn channel() -> (Answering<F>, Self) {
-        let (sender, queue) = mpsc::unbounded_channel();
-        let (opened, unread) = (Instant::now(), Arc::new(Unread::default()));
-        let answers = Answers {
-            queue,
-            taken: Vec::new(),
-            small: VecDeque::new(),
-            large: VecDeque::new(),
-            large_next: false,
-            opened,
-            unread: unread.clone(),
-        };
-        (Answering { queue: sender, opened, unread }, answers)
+        let (queue, is_closed, has_capacity) = Default::default();
+        let shared = Arc::new(Shared { queue, opened: Instant::now(), is_closed, has_capacity });
+        (Answering(Arc::new(Sender { shared: shared.clone() })), Answers { shared, large_next: false })
     }
 }
 
-impl<F: Frame> Unpin for Answers<F> {}
+impl<F: Frame> Drop for Answers<F> {
+    fn drop(&mut self) {
+        self.shared.is_closed.store(true, Ordering::Release);
+        *self.shared.queue.lock() = Queue::default();
+        self.shared.has_capacity.notify_one();
+    }
+}
 
 impl<F: Frame> Stream for Answers<F> {
     type Item = Result<F, Status>;
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = &mut *self;
-        if this.small.is_empty() {
-            let came = this.queue.poll_recv_many(context, &mut this.taken, FRAME_ITEMS);
-            for ready in this.taken.drain(..) {
-                let queue = if ready.size > SMALL { &mut this.large } else { &mut this.small };
-                queue.push_back(ready);
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Answers { shared, large_next } = self.get_mut();
+        let queue = &mut *shared.queue.lock();
+        let has_small = !queue.small.is_empty() || !queue.flat.is_empty();
+        if !has_small && queue.large.is_empty() {
+            if queue.has_ended {
+                return Poll::Ready(queue.failed.take().map(Err));
             }
-            if this.small.is_empty() && this.large.is_empty() {
-                // The queue is empty, so this is either "pending" or the end.
-                let failed = || this.unread.failed.lock().take();
-                return came.map(|_none| failed().map(Err));
-            }
+            queue.waker = Some(context.waker().clone());
+            return Poll::Pending;
         }
-        let large = this.small.is_empty() || (this.large_next && !this.large.is_empty());
-        this.large_next = !large;
-        let queue = if large { &mut this.large } else { &mut this.small };
-        let mut answers = Vec::with_capacity(queue.len());
-        let (mut bytes, mut counted) = (0, 0);
+        let large = !has_small || (*large_next && !queue.large.is_empty());
+        *large_next = !large;
+        let (ready, flat) = match large {
+            true => (&mut queue.large, Vec::new()),
+            false => (&mut queue.small, queue.flat.pop_front().unwrap_or_default()),
+        };
+        let mut answers = Vec::with_capacity(ready.len().min(FRAME_ITEMS));
+        let (mut bytes, mut counted) = (0, flat.len());
         // The largest answers fill a message by themselves.
         let fits = |bytes, size| bytes == 0 || bytes + size < MAX_MESSAGE_BYTES - FRAME_BYTES;
         while bytes < FRAME_BYTES
-            && queue.front().is_some_and(|next| fits(bytes, next.size))
-            && let Some(Ready { answer, size, held }) = queue.pop_front()
+            && answers.len() < FRAME_ITEMS
+            && ready.front().is_some_and(|next| fits(bytes, next.size))
+            && let Some(Ready { answer, size, held }) = ready.pop_front()
         {
             bytes += size;
             counted += if held.is_none() { size } else { 0 };
             answers.push(answer);
         }
-        let before = this.unread.bytes.fetch_sub(counted, Ordering::AcqRel);
-        if before > F::MAX_UNREAD && before - counted <= F::MAX_UNREAD {
-            this.unread.fell.notify_one();
+        if queue.unread > F::MAX_UNREAD && queue.unread - counted <= F::MAX_UNREAD {
+            shared.has_capacity.notify_one();
         }
-        Poll::Ready(Some(Ok(F::of(answers, this.opened.elapsed().as_micros() as u64))))
+        queue.unread -= counted;
+        Poll::Ready(Some(Ok(F::of(answers, flat.into(), shared.opened.elapsed().as_micros() as u64))))
     }
 }
 
@@ -241,19 +297,46 @@ mod tests {
     }
 
     #[test]
+    fn flat_answers_share_frames_of_a_limited_size_and_count_as_unread() {
+        let (sender, mut answers) = Answers::channel();
+        let mut sent = 0;
+        while sender.wait_for_capacity().now_or_never().is_some() {
+            sender.send_flat(|flat| flat.extend([7; 1000]));
+            sent += 1000;
+        }
+        sender.send(sized(0, 1 << 20));
+        drop(sender);
+        let frames: Vec<_> = answers.by_ref().map(Result::unwrap).collect().now_or_never().unwrap();
+        assert_eq!(frames[1].answers.len(), 1, "the large answer has its turn");
+        assert!(frames.iter().all(|frame| frame.flat.len() < FRAME_BYTES + 1000));
+        assert_eq!(frames.iter().map(|frame| frame.flat.len()).sum::<usize>(), sent);
+        assert_eq!(answers.shared.queue.lock().unread, 0);
+    }
+
+    #[test]
+    fn a_stream_that_is_dropped_ends_the_wait_for_capacity() {
+        let (sender, answers) = Answers::<LinkResponse>::channel();
+        sender.send(sized(0, LinkResponse::MAX_UNREAD));
+        let mut waiting = Box::pin(sender.wait_for_capacity());
+        assert!(waiting.as_mut().now_or_never().is_none());
+        drop(answers);
+        assert_eq!(waiting.now_or_never(), Some(false));
+    }
+
+    #[test]
     fn questions_wait_while_too_many_answers_are_unread() {
         let (sender, mut answers) = Answers::channel();
         while sender.wait_for_capacity().now_or_never().is_some() {
             sender.send(sized(0, 1 << 20));
         }
-        assert!(sender.unread.bytes.load(Ordering::SeqCst) < LinkResponse::MAX_UNREAD + (2 << 20));
+        assert!(answers.shared.queue.lock().unread < LinkResponse::MAX_UNREAD + (2 << 20));
         let mut waiting = Box::pin(sender.wait_for_capacity());
         assert!(waiting.as_mut().now_or_never().is_none());
         next(&mut answers);
         next(&mut answers);
         assert_eq!(waiting.now_or_never(), Some(true));
         while answers.next().now_or_never().is_some() {}
-        assert_eq!(sender.unread.bytes.load(Ordering::SeqCst), 0);
+        assert_eq!(answers.shared.queue.lock().unread, 0);
         drop(answers);
         assert_eq!(sender.wait_for_capacity().now_or_never(), Some(false));
     }

@@ -9,12 +9,12 @@
 
 use super::MAX_MESSAGE_BYTES;
 use super::store::PipelineRequest;
-use bytes::Buf;
+use bytes::{Buf, BufMut};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use std::any::TypeId;
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder};
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 /// The most fields at the top level of a message. The longest valid message has the digests of all segments of the
@@ -27,6 +27,9 @@ const MAX_ITEMS: usize = MAX_MESSAGE_BYTES / 7;
 
 /// The numbers of `PipelineRequest.requests` and `PipelinedRequest.transact`.
 const TO_ITEMS: [u32; 2] = [1, 9];
+
+/// A larger message consists mostly of values, which should not be copied once more.
+const MOST_SLICED: usize = 64 << 10;
 
 /// The size of the smallest field.
 const LEAST_BYTES: usize = 2;
@@ -48,15 +51,36 @@ where
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = ProstEncoder<T>;
+    type Encoder = SliceEncoder<T>;
     type Decoder = BoundedDecoder<U>;
 
-    fn encoder(&mut self) -> ProstEncoder<T> {
-        self.0.encoder()
+    fn encoder(&mut self) -> SliceEncoder<T> {
+        SliceEncoder(self.0.encoder())
     }
 
     fn decoder(&mut self) -> BoundedDecoder<U> {
         BoundedDecoder(self.0.decoder())
+    }
+}
+
+/// The half of [`Bounded`] that encodes. The buffer of tonic calls `memcpy` for each byte of a number, so a message is
+/// encoded into a slice first.
+#[derive(Debug)]
+pub struct SliceEncoder<T>(ProstEncoder<T>);
+
+impl<T: Message> Encoder for SliceEncoder<T> {
+    type Item = T;
+    type Error = Status;
+
+    fn encode(&mut self, message: T, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        let bytes = message.encoded_len();
+        if bytes > MOST_SLICED {
+            return self.0.encode(message, out);
+        }
+        let mut encoded = vec![0_u8; bytes];
+        message.encode_raw(&mut encoded.as_mut_slice());
+        out.put_slice(&encoded);
+        Ok(())
     }
 }
 
@@ -115,7 +139,8 @@ mod tests {
             SegmentDigest { segment: u16::MAX.into(), digest: vec![7; 16].into(), ..Default::default() };
         let all = DigestsResponse { epoch: u64::MAX, segments: vec![one; 1 << 16] }.encode_to_vec();
         assert!(all.len() < MAX_MESSAGE_BYTES && fields(&all, &[]) <= MAX_FIELDS);
-        let frame = |questions| LinkRequest { hello: None, questions: vec![Question::default(); questions] };
+        let frame =
+            |questions| LinkRequest { questions: vec![Question::default(); questions], ..Default::default() };
         assert_eq!(fields(&frame(MAX_FIELDS + 1).encode_to_vec(), &[]), MAX_FIELDS + 1);
         assert_eq!(frame(MAX_FIELDS).encoded_len(), MAX_FIELDS * LEAST_BYTES);
         assert!(size_of::<Question>() * MAX_FIELDS < 16 << 20, "the most memory of such a message");

@@ -207,28 +207,33 @@ pub fn stamp(stamp: Stamp, latest: Stamp) -> Result<Stamp, Malformed> {
     Err(Malformed::Stamp(stamp))
 }
 
-/// A record, with its lengths and its stamp checked.
-pub fn record(record: sp::Record, latest: Stamp) -> Result<Record, Malformed> {
+/// Checks the lengths and the stamps of a record that another node has sent.
+pub fn check_record(record: &Record, latest: Stamp) -> Result<(), Malformed> {
     // A tombstone needs no content type, but its sender may have set one.
     lengths(record.value.as_ref().unwrap_or(&Bytes::new()), MAX_STORED_BYTES, &record.content_type)?;
     let only_locked = record.value.is_none() && record.promised.is_some();
-    let (is_lost, written) = (record.lost.is_some(), record.lost.or(record.version));
-    if written.is_none_or(|v| v.hlc == 0 && !only_locked) {
+    if record.version.hlc == 0 && !only_locked {
         return Err(Malformed::Missing("a record's version"));
     }
-    for version in [written, record.renews, record.promised].into_iter().flatten() {
-        stamp(version.hlc, latest)?;
-    }
+    let stamps = [Some(record.version), record.renews, record.promised].map(|it| it.map_or(0, |it| it.hlc));
+    stamp(stamps.into_iter().fold(0, Stamp::max), latest).map(drop)
+}
+
+/// A record that is [checked](check_record).
+pub fn record(record: sp::Record, latest: Stamp) -> Result<Record, Malformed> {
+    let is_lost = record.lost.is_some();
+    let written = record.lost.or(record.version).ok_or(Malformed::Missing("a record's version"))?;
     let some = |it: Option<sp::Version>| it.map(|it| version(Some(it)));
     let (renews, promised) = (some(record.renews), some(record.promised));
     let record = Record {
-        version: version(written),
+        version: version(Some(written)),
         renews,
         expires_at_ms: record.expires_at_ms,
         value: record.value,
         content_type: record.content_type,
-        promised: None,
+        promised,
     };
+    check_record(&record, latest)?;
     Ok(if is_lost { record.lost() } else { record }.with_lock(promised))
 }
 

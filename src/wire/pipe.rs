@@ -20,10 +20,11 @@
 //! Each frame of answers says how old the pipe is by the other end's clock. Requests name their
 //! [deadlines](crate::core::request::deadline) in that clock.
 
+use crate::core::quick::QuickMap;
 use crate::core::request::deadline::PeerClock;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -141,7 +142,7 @@ struct State<P: Protocol> {
     /// The size of the questions in the queue.
     queued_bytes: usize,
     /// The questions that have no answer yet, by number. Those in the queue are here, too.
-    waiting: BTreeMap<u64, Asker<P>>,
+    waiting: QuickMap<u64, Asker<P>>,
     /// The numbers of questions that were sent, and whose callers have given up since.
     cancelled: Vec<u64>,
     /// The number of the next question.
@@ -192,7 +193,7 @@ impl<P: Protocol> Pipe<P> {
             sends: true,
             queue: VecDeque::new(),
             queued_bytes: 0,
-            waiting: BTreeMap::new(),
+            waiting: QuickMap::default(),
             cancelled: Vec::new(),
             next: 0,
             waker: None,
@@ -263,6 +264,9 @@ impl<P: Protocol> Shared<P> {
         let mut no_more = false;
         if let Some(state) = self.lock().as_mut() {
             state.read_clock(P::age_us(&frame));
+            if state.report.is_some() {
+                state.outcomes.reserve(state.waiting.len().min(FRAME_ITEMS));
+            }
             for (number, answer) in P::answers(frame) {
                 no_more |= number == NO_MORE;
                 // An unknown kind of answer still shows that the question was received.
@@ -412,9 +416,9 @@ impl<P: Protocol> State<P> {
 impl<P: Protocol> Drop for State<P> {
     fn drop(&mut self) {
         self.stop_sending(Unanswered::NeverSent);
-        while let Some((&number, _)) = self.waiting.first_key_value() {
-            self.tell(number, Err(Unanswered::Lost));
-        }
+        let mut sent = Vec::from_iter(self.waiting.keys().copied());
+        sent.sort_unstable();
+        sent.into_iter().for_each(|number| self.tell(number, Err(Unanswered::Lost)));
         self.report();
     }
 }

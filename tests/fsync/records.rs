@@ -388,7 +388,7 @@ pub(crate) fn committer(mount: &Mount, seed: u64) -> Result<Run, Failure> {
                     clock += rng.random_range(1..1_u64 << 30);
                     let key = Bytes::from(vec![rng.random_range(0..KEYS)]);
                     let record = Record::value(Version { hlc: clock, node: 1 }, vec![0; 100]);
-                    let ask = Ask::Write(record);
+                    let ask = Ask::Write(record.into());
                     let (accepted, known) = (accepted.clone(), key.clone());
                     let (heard, hear) = tokio::sync::oneshot::channel();
                     let done = Box::new(move |answers: Vec<Answer>| {

@@ -306,7 +306,12 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
             ..Default::default()
         },
     ];
-    let hello = Some(sp::LinkHello { from: from.clone(), to: to.clone(), ring_id: ring_id.clone() });
+    let hello = Some(sp::LinkHello {
+        from: from.clone(),
+        to: to.clone(),
+        ring_id: ring_id.clone(),
+        takes_flat: true,
+    });
     let segments = vec![sp::SegmentDigest { segment: 70_000, digest: from.clone(), parts: 5, has: vec![9] }];
     vec![
         bytes(&lp::InstallRequest {
@@ -340,7 +345,7 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
             all_stop: false,
             ..GossipRequest::default()
         }),
-        bytes(&sp::LinkRequest { hello, questions }),
+        bytes(&sp::LinkRequest { hello, questions, flat: from.clone() }),
         bytes(&sp::PullSegmentRequest {
             epoch: 1,
             ring_id: ring_id.clone(),

@@ -14,7 +14,7 @@ pub(crate) async fn keep(layout: &Layout, to: NodeId, key: &str, version: Versio
     let address = &layout.member(to).unwrap().address;
     let mut peer = StorePeerServiceClient::connect(format!("http://{address}")).await.unwrap();
     let from = id_bytes(layout.ids().find(|id| *id != to).unwrap().0);
-    let hello = LinkHello { from, to: id_bytes(to.0), ring_id: id_bytes(layout.ring.0) };
+    let hello = LinkHello { from, to: id_bytes(to.0), ring_id: id_bytes(layout.ring.0), takes_flat: false };
     let record = Record { version: Some(version), value: Some(value.to_owned().into()), ..Record::default() };
     let write = WriteQuestion {
         epoch: layout.epoch,
@@ -25,8 +25,8 @@ pub(crate) async fn keep(layout: &Layout, to: NodeId, key: &str, version: Versio
     let question = Question { number: 1, ask: Some(question::Ask::Write(write)), ..Question::default() };
     // The stream must stay open until the reply arrives.
     let (frames, sent) = tokio::sync::mpsc::channel(2);
-    frames.send(LinkRequest { hello: Some(hello), questions: Vec::new() }).await.unwrap();
-    frames.send(LinkRequest { hello: None, questions: vec![question] }).await.unwrap();
+    frames.send(LinkRequest { hello: Some(hello), ..LinkRequest::default() }).await.unwrap();
+    frames.send(LinkRequest { questions: vec![question], ..LinkRequest::default() }).await.unwrap();
     let stream = tokio_stream::wrappers::ReceiverStream::new(sent);
     let mut answers = peer.link(stream).await.unwrap().into_inner();
     let answered = answers.message().await.unwrap().unwrap().answers.remove(0).answer.unwrap();

@@ -27,6 +27,8 @@
 pub mod coordinator;
 pub mod group;
 pub mod mutants;
+#[doc(hidden)]
+pub mod quick;
 pub mod record;
 #[cfg(feature = "redis")]
 #[doc(hidden)]

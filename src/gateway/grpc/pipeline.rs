@@ -4,6 +4,7 @@
 //! disconnected, doesn't begin any more. That matters most after this process was suspended.
 
 use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
+use crate::core::quick::QuickMap;
 use crate::core::request::change::{Change, Edit};
 use crate::gateway::offload;
 use crate::location::access::Access;
@@ -23,7 +24,6 @@ use crate::wire::{PIPELINED_BYTES, REQUEST_BYTES};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl Frame for PipelineResponse {
     // Only refusals are in no budget.
     const MAX_UNREAD: usize = 1 << 20;
 
-    fn of(responses: Vec<PipelinedResponse>, age_us: u64) -> Self {
+    fn of(responses: Vec<PipelinedResponse>, _only_for_links: Bytes, age_us: u64) -> Self {
         PipelineResponse { responses, age_us }
     }
 }
@@ -49,7 +49,7 @@ impl Frame for PipelineResponse {
 struct Serving {
     answering: Answering<PipelineResponse>,
     /// The requests in progress, by number.
-    running: Mutex<HashMap<u64, Running>>,
+    running: Mutex<QuickMap<u64, Running>>,
 }
 
 struct Running {
@@ -78,16 +78,16 @@ impl Serving {
 }
 
 impl Recipient for Serving {
-    fn receive(&self, number: u64, result: Result<Reply, StoreError>) {
+    fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>) {
         let Some(Running { held, is_cancelled: false }) = self.running.lock().remove(&number) else { return };
         let result = result.and_then(|reply| {
-            let values = reply.replies.iter().flatten().chain([&reply]).map(|it| it.value.len()).sum();
+            let values = reply.replies.iter().flatten().chain([&*reply]).map(|it| it.value.len()).sum();
             match held.as_ref().map_or(Ok(()), |held| held.grow(values)) {
                 // A transaction that has changed something can't be refused any more.
                 Err(full) if reply.replies.iter().flatten().all(|it| it.kind == RequestKind::Get) => {
                     Err(full.into())
                 }
-                _ => Ok(reply),
+                _ => Ok(*reply),
             }
         });
         self.answering.send_held(PipelinedResponse { number, response: Some(answer(result)) }, held);

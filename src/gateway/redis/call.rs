@@ -75,7 +75,7 @@ pub(super) enum Way {
     /// The commands have run as a program.
     Program,
     /// This program runs here, on the record that was read. If it changes that, its commands get this error.
-    ReadOnly(Bytes, String),
+    ReadOnly(Box<(Bytes, String)>),
 }
 
 /// The operation for a group of parts. `denied` tells the error for a user who may not write their key.
@@ -95,7 +95,7 @@ pub(super) fn operation<'a>(
     let program = program::write(parts, group.has_scripts.then_some(client))?;
     let denied = if group.writes { group.has_scripts.then(denied).flatten() } else { Some(String::new()) };
     Ok(match denied {
-        Some(why) => (Operation::Get, Way::ReadOnly(program, why)),
+        Some(why) => (Operation::Get, Way::ReadOnly(Box::new((program, why)))),
         None => (Operation::Run(program), Way::Program),
     })
 }
@@ -115,16 +115,16 @@ pub(super) fn transaction<'a>(
 }
 
 /// The time of a read. Without a value, no reply depends on it.
-pub(super) fn time_of(read: &Result<Stored, StoreError>) -> Time {
+pub(super) fn time_of(read: &Result<Box<Stored>, StoreError>) -> Time {
     let now_ms = read.as_ref().map_or(0, |found| found.now_ms);
     Time { now_ms, latest_ms: now_ms }
 }
 
 /// The reply to an action that was sent as a [change](Action::change).
-pub(super) fn changed(action: &Action, result: &Result<Stored, StoreError>) -> Reply {
+pub(super) fn changed(action: &Action, result: &Result<Box<Stored>, StoreError>) -> Reply {
     let says = if let Action::Set { says, .. } = action { *says } else { Says::Number };
     match result {
-        Ok(Stored { kind: RequestKind::Increment, sum, .. }) => Reply::Integer(*sum),
+        Ok(reply) if reply.kind == RequestKind::Increment => Reply::Integer(reply.sum),
         Ok(_) => says.reply(true, None),
         Err(StoreError::ConditionNotMet(_)) => says.reply(false, None),
         Err(StoreError::IsStructure) => Reply::Error(WRONG_TYPE.into()),

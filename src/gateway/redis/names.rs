@@ -40,20 +40,24 @@ const OTHERS: &[(&str, i64)] = &[
     ("watch", -2),
 ];
 
-/// Checks that there is a command of this name, in lower case, and that it can have so many arguments.
-pub(super) fn check(name: &str, arguments: &[Bytes]) -> Result<(), String> {
-    check_count(name, expected_arguments(name).ok_or_else(|| unknown(name))?, arguments)
+/// Checks that there is a command of this name, in lower case, and that it can have so many arguments. Returns it if
+/// it is one for keys.
+pub(super) fn check(name: &str, arguments: &[Bytes]) -> Result<Option<&'static Known>, String> {
+    let known = Known::named(name.as_bytes());
+    let expected = known.map(|known| known.arguments).or_else(|| arguments_of_other(name));
+    check_count(name, expected.ok_or_else(|| unknown(name))?, arguments).map(|()| known)
 }
 
 /// Whether this is the name of a command, in any case. One that is left out on purpose counts, so that it gets its error.
 pub(super) fn is_known(name: &[u8]) -> bool {
     let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-    expected_arguments(&name).is_some() || left_out(&name).is_some()
+    Known::named(name.as_bytes()).is_some()
+        || arguments_of_other(&name).is_some()
+        || left_out(&name).is_some()
 }
 
-fn expected_arguments(name: &str) -> Option<i64> {
-    let other = || OTHERS.iter().find(|(other, _)| *other == name).map(|(_, arguments)| *arguments);
-    Known::named(name.as_bytes()).map(|known| known.arguments).or_else(other)
+fn arguments_of_other(name: &str) -> Option<i64> {
+    OTHERS.iter().find(|(other, _)| *other == name).map(|(_, arguments)| *arguments)
 }
 
 fn unknown(name: &str) -> String {

@@ -16,6 +16,7 @@ use super::program;
 use super::replies::Replies;
 use super::session::Task;
 use crate::core::coordinator::{Limit, Reply as Stored};
+use crate::core::quick::QuickMap;
 use crate::core::record::wall::Time;
 use crate::core::record::{MAX_VALUE_BYTES, Record};
 use crate::core::redis::action::{Action, Watched};
@@ -31,7 +32,7 @@ use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -63,7 +64,7 @@ pub(super) const MANY_KEYS: usize = INLINE_WORK / KEY_WORK;
 /// One key of a command, or a command without keys.
 #[derive(Default)]
 struct Slot {
-    part: Option<Part>,
+    part: Option<Box<Part>>,
     reply: Option<Reply>,
     /// The memory that is counted for it.
     bytes: usize,
@@ -125,13 +126,13 @@ pub(super) struct Pipeline {
     filled: usize,
     jobs: VecDeque<Job>,
     /// The first and the last slot of the requests that further commands can join, by their keys.
-    open: HashMap<Bytes, (u64, u64)>,
+    open: QuickMap<Bytes, (u64, u64)>,
     recipient: Arc<dyn Recipient>,
-    results: mpsc::UnboundedReceiver<(u64, Result<Stored, StoreError>)>,
+    results: mpsc::UnboundedReceiver<(u64, Result<Box<Stored>, StoreError>)>,
     /// What runs on this node, one at a time: read-only scripts, a listing, or the making of long replies.
     local: VecDeque<BoxFuture<'static, (u64, Vec<Reply>)>>,
     /// The results and the replies that have arrived, and are not in their slots yet.
-    arrived: Vec<(u64, Result<Stored, StoreError>)>,
+    arrived: Vec<(u64, Result<Box<Stored>, StoreError>)>,
     made: Vec<(u64, Vec<Reply>)>,
     /// The number of the slot after the last [large](MANY_KEYS) change.
     large_until: u64,
@@ -161,7 +162,7 @@ impl Pipeline {
             first: 0,
             filled: 0,
             jobs: VecDeque::new(),
-            open: HashMap::new(),
+            open: QuickMap::default(),
             recipient: Arc::new(sender),
             results,
             local: VecDeque::new(),
@@ -300,7 +301,7 @@ impl Pipeline {
             }
             Task::Command(Command { first, others, reply }) => {
                 let (command, bytes) = ((others.len(), reply), bytes / (1 + others.len()));
-                for part in std::iter::once(first).chain(others) {
+                for part in std::iter::once(first).chain(others.into_iter().map(Box::new)) {
                     let (group, transaction) = self.join(&part, joining);
                     self.push(Slot {
                         part: Some(part),
@@ -441,7 +442,7 @@ impl Pipeline {
     /// The call for a request. Scripts without keys need none, and begin here.
     fn call(&mut self, number: u64) -> Result<Option<Call>, StoreError> {
         let slot = |number: u64| &self.slots[(number - self.first) as usize];
-        let parts = || self.slots_of(number).filter_map(|slot| slot.part.as_ref());
+        let parts = || self.slots_of(number).filter_map(|slot| slot.part.as_deref());
         let has_keys = parts().any(|part| !part.key.is_empty());
         let (request, way) = match &slot(number).transaction {
             it if !has_keys && it.as_ref().is_none_or(|it| it.watched.is_empty()) => {
@@ -450,7 +451,10 @@ impl Pipeline {
                 self.run_here(number, text, None, time, String::new());
                 return Ok(None);
             }
-            Some(it) => (call::transaction(slot(number).group, parts(), self.id, &it.watched)?, Way::Program),
+            Some(it) => (
+                Arc::new(call::transaction(slot(number).group, parts(), self.id, &it.watched)?),
+                Way::Program,
+            ),
             None => {
                 let key = parts().next().map(|part| part.key.clone()).unwrap_or_default();
                 let denied = || {
@@ -459,7 +463,7 @@ impl Pipeline {
                     Some(format!("NOPERM {}", why.message()))
                 };
                 let (operation, way) = call::operation(slot(number).group, parts(), self.id, denied)?;
-                (checked(key, operation, Consistency::Quorum)?, way)
+                (Arc::new(checked(key, operation, Consistency::Quorum)?), way)
             }
         };
         self.slot(number).way = way;
@@ -500,7 +504,7 @@ impl Pipeline {
         }
     }
 
-    fn receive(&mut self, number: u64, result: Result<Stored, StoreError>) {
+    fn receive(&mut self, number: u64, result: Result<Box<Stored>, StoreError>) {
         let time = call::time_of(&result);
         if let Some(Transaction { watched, list: (count, slots) }) =
             self.slot(number).transaction.take().map(|it| *it)
@@ -521,12 +525,13 @@ impl Pipeline {
             }
             (Way::Program, Ok(ran)) => self.answer(number, Replies::of_program(ran.value)),
             (Way::Read, read @ (Ok(_) | Err(StoreError::NotFound))) => {
-                self.answer(number, Replies::of_read(read.ok().map(Stored::into_record), time));
+                self.answer(number, Replies::of_read(read.ok().map(|found| found.into_record()), time));
             }
-            (Way::ReadOnly(text, denied), read @ (Ok(_) | Err(StoreError::NotFound))) => {
+            (Way::ReadOnly(program), read @ (Ok(_) | Err(StoreError::NotFound))) => {
+                let (text, denied) = *program;
                 // A script may ask for the time even if its key has no value.
                 let time = if read.is_ok() { time } else { self.client.store.ring.location().ring_time() };
-                self.run_here(number, text, read.ok().map(Stored::into_record), time, denied);
+                self.run_here(number, text, read.ok().map(|found| found.into_record()), time, denied);
             }
             // The commands of a program take effect together, so they all get the same error.
             (way, Err(why)) => {
@@ -563,7 +568,7 @@ impl Pipeline {
         let (mut next, is_listing) = (Some(number), self.lists);
         while let Some(number) = next {
             let slot = self.slot(number);
-            let mut reply = reply(slot.part.as_ref());
+            let mut reply = reply(slot.part.as_deref());
             let (size, counted) = (reply.bytes(), slot.bytes);
             if size > counted
                 && slot
@@ -592,12 +597,14 @@ impl Pipeline {
         while let Some(&Slot { command: (others, gathered), version, is_dropped, .. }) =
             self.slots.front().filter(|slot| slot.command.0 < self.filled)
         {
-            let replies = self.slots.drain(..=others).map(|slot| {
+            let replies = self.slots.range_mut(..others + 1).map(|slot| {
                 self.bytes -= slot.bytes;
                 is_due |= slot.is_last;
-                (slot.reply.unwrap_or(Reply::Null), slot.part.is_some_and(|part| !part.action.only_reads()))
+                let writes = slot.part.as_ref().is_some_and(|part| !part.action.only_reads());
+                (slot.reply.take().unwrap_or(Reply::Null), writes)
             });
             let reply = gathered.gather(replies);
+            self.slots.drain(..=others);
             if !is_dropped {
                 output.push(&reply, version);
             }

@@ -266,7 +266,7 @@ impl Running {
             };
             let has_key = |key: &Bytes| key.is_empty() || self.contents.has(key);
             let command = command.ok().filter(|it| has_key(&it.first.key) && it.others.is_empty());
-            return Ok(Some(command.ok_or(UNKNOWN_COMMAND)?.first));
+            return Ok(Some(*command.ok_or(UNKNOWN_COMMAND)?.first));
         }
         Ok(None)
     }

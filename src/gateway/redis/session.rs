@@ -94,6 +94,8 @@ struct Transaction {
 
 /// A command after `MULTI`. It is read at `EXEC`, because those before it may select a database or load a script.
 struct Queued {
+    /// Set if it is a command for keys.
+    known: Option<&'static Known>,
     name: String,
     arguments: Vec<Bytes>,
     text: Bytes,
@@ -172,9 +174,10 @@ impl Session {
         lower.iter_mut().zip(name).for_each(|(to, from)| *to = from.to_ascii_lowercase());
         let name = &*String::from_utf8_lossy(lower);
         self.client.memory.statistics.commands.fetch_add(1, Ordering::Relaxed);
-        if let Err(why) = self.check(name, arguments) {
-            return self.refuse(name.as_bytes(), why);
-        }
+        let known = match self.check(name, arguments) {
+            Ok(known) => known,
+            Err(why) => return self.refuse(name.as_bytes(), why),
+        };
         let error = |why: &str| Step::reply(Reply::Error(why.into()));
         match (name, &mut self.transaction) {
             ("quit", _) => Step::Last(Reply::OK),
@@ -208,6 +211,7 @@ impl Session {
                 if !transaction.is_broken {
                     transaction.commands.push(Queued {
                         name: name.into(),
+                        known,
                         arguments: arguments.into(),
                         text,
                         bytes,
@@ -219,12 +223,12 @@ impl Session {
             ("info", None) if Info::new(arguments).has("keyspace") => {
                 Step::One(Task::List(Listing::Info(Info::new(arguments))))
             }
-            (_, None) => Step::One(self.task(name, arguments, text)),
+            (_, None) => Step::One(self.task(name, known, arguments, text)),
         }
     }
 
     /// Checks that a command exists, can have these arguments, and may be used. If not, it breaks a transaction.
-    fn check(&self, name: &str, arguments: &[Bytes]) -> Result<(), String> {
+    fn check(&self, name: &str, arguments: &[Bytes]) -> Result<Option<&'static Known>, String> {
         if !self.is_known() && !["hello", "auth", "reset", "quit"].contains(&name) {
             return Err(NO_AUTH.into());
         }
@@ -246,7 +250,7 @@ impl Session {
         } else if commands.iter().filter(|it| REPORTS.contains(&&*it.name)).count() > MAX_REPORTS {
             format!("EXECABORT a MULTI has at most {MAX_REPORTS} of INFO and COMMAND; nothing was done")
         } else {
-            let task = |it: Queued| (self.task(&it.name, &it.arguments, it.text), it.bytes);
+            let task = |it: Queued| (self.task(&it.name, it.known, &it.arguments, it.text), it.bytes);
             return Step::All(commands.into_iter().map(task).collect(), watched);
         };
         Step::reply(Reply::Error(why))
@@ -263,9 +267,9 @@ impl Session {
     }
 
     /// What a command asks for. Those that concern only the connection are carried out at once.
-    fn task(&mut self, name: &str, arguments: &[Bytes], text: Bytes) -> Task {
+    fn task(&mut self, name: &str, known: Option<&Known>, arguments: &[Bytes], text: Bytes) -> Task {
         let database = self.database();
-        let task = if let Some(known) = Known::named(name.as_bytes()) {
+        let task = if let Some(known) = known {
             database.and_then(|database| known.command(database, arguments, text)).map(Task::Command)
         } else if name.starts_with("eval") {
             database.and_then(|it| self.client.memory.scripts.command(name, it, arguments)).map(Task::Command)

@@ -1,75 +1,91 @@
-//! Keeps copies of the records that were read from the tree lately.
+//! Keeps copies of the records that were flushed or read from the tree lately.
 //!
 //! A read from the tree costs several times as much as one from a memtable, even if its block is cached. Without these
-//! copies, each flush would make the keys that are in use slow to read.
+//! copies, each flush would make the keys that are in use slow to read. They are kept in a memtable that is never
+//! flushed. If that is too large, the slot whose copies are oldest loses all of them.
 //!
-//! Only a flush changes what the tree has for a key. It removes the copies of its keys before it drops its memtable,
+//! Only a flush changes what the tree has for a key. It replaces the copies of its keys before it drops its memtable,
 //! which hides them until then. A read that overlaps a flush may have the older record, so it leaves no copy.
 
+use super::memtable::Memtable;
 use crate::core::mutants::{Mutant, planted};
+use crate::core::ring::token::Slot;
 use crate::storage::StorageError;
 use lsm_tree::Slice;
 use parking_lot::RwLock;
-use quick_cache::Weighter;
-use quick_cache::sync::Cache;
+use std::collections::VecDeque;
 
-/// The memory for the copies. It is enough for about 120,000 records of 100 bytes.
+/// The memory for the copies. It is enough for about 150,000 records of 100 bytes.
 const CACHE_BYTES: u64 = 32 << 20;
 
-/// About what a copy takes besides its key and its record.
-const OVERHEAD_BYTES: usize = 112;
-
-/// The cache is tuned for copies of this size.
-const USUAL_BYTES: u64 = 256;
-
 /// See the module's documentation.
-pub(super) struct RecordCache {
-    copies: Cache<Box<[u8]>, Slice, Memory>,
+#[derive(Default)]
+pub(super) struct RecordCache(RwLock<Copies>);
+
+#[derive(Default)]
+struct Copies {
+    records: Memtable,
+    /// The slots of the records, in the order in which they got their first copy.
+    slots: VecDeque<Slot>,
     /// The number of flushes so far.
-    flushes: RwLock<u64>,
+    flushes: u64,
 }
 
-#[derive(Clone)]
-struct Memory;
-
-impl Weighter<Box<[u8]>, Slice> for Memory {
-    fn weight(&self, key: &Box<[u8]>, record: &Slice) -> u64 {
-        (key.len() + record.len() + OVERHEAD_BYTES) as u64
-    }
-}
-
-impl Default for RecordCache {
-    fn default() -> Self {
-        let copies = Cache::with_weighter((CACHE_BYTES / USUAL_BYTES) as usize, CACHE_BYTES, Memory);
-        RecordCache { copies, flushes: RwLock::new(0) }
+impl Copies {
+    fn put(&mut self, slot: Slot, key: &[u8], record: &[u8]) {
+        if self.records.table(slot).is_none() {
+            self.slots.push_back(slot);
+        }
+        self.records.put(slot, key, record);
+        while self.records.bytes() > CACHE_BYTES
+            && let Some(oldest) = self.slots.pop_front()
+        {
+            self.records.remove(oldest);
+        }
     }
 }
 
 impl RecordCache {
-    /// The record of a stored key that no memtable has. `read` gets it from the tree.
-    pub(super) fn get(
+    /// Gives `parse` the record of a key that no memtable has. `read` gets it from the tree.
+    pub(super) fn get<T>(
         &self,
+        slot: Slot,
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Slice>, StorageError>,
-    ) -> Result<Option<Slice>, StorageError> {
-        if let Some(copy) = self.copies.get(key) {
-            return Ok(Some(copy));
+        parse: impl FnOnce(&[u8]) -> Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        let copies = self.0.read();
+        if let Some(copy) = copies.records.get(slot, key) {
+            return (!copy.is_empty()).then(|| parse(copy)).transpose();
         }
-        let before = *self.flushes.read();
+        let before = copies.flushes;
+        drop(copies);
         let Some(record) = read()? else { return Ok(None) };
-        let flushes = self.flushes.read();
-        if *flushes == before {
-            // The record itself would keep its whole block in memory.
-            self.copies.insert(key.into(), Slice::from(&*record));
+        let mut copies = self.0.write();
+        if copies.flushes == before {
+            copies.put(slot, key, &record);
         }
-        Ok(Some(record))
+        drop(copies);
+        parse(&record).map(Some)
     }
 
-    /// A flush has added these stored keys to the tree.
-    pub(super) fn flushed(&self, keys: impl Iterator<Item = Vec<u8>>) {
-        *self.flushes.write() += 1;
-        if !self.copies.is_empty() && !planted(Mutant::CachedRecordKept) {
-            keys.for_each(|key| _ = self.copies.remove(&key[..]));
+    /// See [`Memtable::warm`].
+    pub(super) fn warm(&self, keys: &[(Slot, &[u8])]) {
+        self.0.read().records.warm(keys.iter().copied());
+    }
+
+    /// A flush has added this memtable to the tree. Its other records get copies only while these push out none.
+    pub(super) fn flushed(&self, memtable: &Memtable) {
+        self.0.write().flushes += 1;
+        for (slot, key, record) in memtable.records() {
+            let mut copies = self.0.write();
+            let copies_it = match copies.records.get(slot, key) {
+                Some(_) => !planted(Mutant::CachedRecordKept),
+                None => !record.is_empty() && copies.records.bytes() < CACHE_BYTES - CACHE_BYTES / 16,
+            };
+            if copies_it {
+                copies.put(slot, key, record);
+            }
         }
     }
 }
@@ -77,28 +93,51 @@ impl RecordCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::ring::token::Segment;
+
+    fn slot(segment: u16) -> Slot {
+        Slot { segment: Segment(segment), acquired: 1 }
+    }
 
     /// Reads a key for which the tree has this record.
-    fn get(cache: &RecordCache, key: &str, in_tree: &str) -> Slice {
-        cache.get(key.as_bytes(), || Ok(Some(in_tree.into()))).unwrap().unwrap()
+    fn get(cache: &RecordCache, segment: u16, key: &str, in_tree: &str) -> Option<String> {
+        let parse = |record: &[u8]| Ok(String::from_utf8_lossy(record).into());
+        cache.get(slot(segment), key.as_bytes(), || Ok(Some(in_tree.into())), parse).unwrap()
+    }
+
+    fn flush(cache: &RecordCache, records: &[(&str, &str)]) {
+        let mut memtable = Memtable::default();
+        records.iter().for_each(|(key, record)| memtable.put(slot(0), key.as_bytes(), record.as_bytes()));
+        cache.flushed(&memtable);
     }
 
     #[test]
-    fn a_copy_stays_until_its_own_key_is_flushed() {
+    fn a_flush_replaces_removes_and_adds_copies_and_leaves_the_others() {
         let cache = RecordCache::default();
-        _ = (get(&cache, "a", "old"), get(&cache, "b", "old"));
-        cache.flushed([b"a".to_vec()].into_iter());
-        assert_eq!([get(&cache, "a", "new"), get(&cache, "b", "unread")], ["new", "old"].map(Slice::from));
+        _ = ["a", "b", "c"].map(|key| get(&cache, 0, key, "old"));
+        flush(&cache, &[("a", "new"), ("b", ""), ("d", "new")]);
+        let found = ["a", "b", "c", "d"].map(|key| get(&cache, 0, key, "unread"));
+        assert_eq!(found.each_ref().map(Option::as_deref), [Some("new"), None, Some("old"), Some("new")]);
     }
 
     #[test]
     fn a_read_that_overlaps_a_flush_leaves_no_copy() {
         let cache = RecordCache::default();
         let overtaken = || {
-            cache.flushed([b"a".to_vec()].into_iter());
+            flush(&cache, &[("a", "")]);
             Ok(Some("old".into()))
         };
-        cache.get(b"a", overtaken).unwrap();
-        assert_eq!(get(&cache, "a", "new"), Slice::from("new"));
+        cache.get(slot(0), b"a", overtaken, |_| Ok(())).unwrap();
+        assert_eq!(get(&cache, 0, "a", "new").unwrap(), "new");
+    }
+
+    #[test]
+    fn the_slot_with_the_oldest_copies_makes_room() {
+        let (cache, large) = (RecordCache::default(), "x".repeat(CACHE_BYTES as usize / 8));
+        for segment in 0..20 {
+            get(&cache, segment, "k", &large);
+            assert!(cache.0.read().records.bytes() <= CACHE_BYTES);
+        }
+        assert_eq!([0, 19].map(|segment| get(&cache, segment, "k", "read").unwrap() == large), [false, true]);
     }
 }

@@ -11,13 +11,14 @@
 use super::counts::Counts;
 use super::journal::{Position, Usage};
 use super::tree::{damaged, unreadable};
+use crate::core::quick::QuickMap;
 use crate::core::record::clock::Stamp;
 use crate::core::replica::digest::{Digest, PARTS};
 use crate::core::ring::token::{Segment, Slot};
 use crate::storage::engine::SlotStats;
 use crate::storage::{StorageError, medium, vault};
 use bytes::{Buf, BufMut, TryGetError};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -113,7 +114,7 @@ fn try_parse(mut from: &[u8]) -> Result<Checkpoint, TryGetError> {
         let file = from.try_get_u32()?;
         files.insert(file, Usage { bytes: from.try_get_u64()?, live: from.try_get_u64()? });
     }
-    let mut stats = HashMap::new();
+    let mut stats = QuickMap::default();
     while from.has_remaining() {
         let segment = Segment(from.try_get_u16()?);
         let slot = Slot { segment, acquired: from.try_get_u64()? };
@@ -139,7 +140,7 @@ mod tests {
 
     #[test]
     fn checkpoints_are_the_same_after_encoding_and_cut_ones_are_refused() {
-        let mut stats = HashMap::new();
+        let mut stats = QuickMap::default();
         for acquired in 1..4 {
             let mut of_slot = SlotStats { keys: 1, records: 2, bytes: acquired, ..SlotStats::default() };
             of_slot.parts.add(Token::of(b"a"), &entry(1, "a", acquired, None).record);

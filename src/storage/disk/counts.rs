@@ -1,11 +1,12 @@
 //! What the engine counts of its records, so that it never has to read them all.
 
 use super::journal::{Usage, ValuePointer};
+use crate::core::quick::QuickMap;
 use crate::core::ring::token::{Slot, Token};
 use crate::storage::StorageError;
 use crate::storage::engine::SlotStats;
 use crate::storage::engine::codec::{self, Head};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 /// What is known of a record without its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,7 +29,7 @@ pub(super) struct Counts {
     /// The files of the journal.
     pub(super) files: BTreeMap<u32, Usage>,
     /// The stats of all slots that are not empty.
-    pub(super) stats: HashMap<Slot, SlotStats>,
+    pub(super) stats: QuickMap<Slot, SlotStats>,
 }
 
 impl Counts {

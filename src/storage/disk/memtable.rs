@@ -1,11 +1,11 @@
 //! A memtable: the records that were written between two checkpoints, in a [`Table`] for each slot.
 
 use super::records::stored_key;
+use crate::core::quick::QuickMap;
 use crate::core::request::question::Direction;
 use crate::core::ring::token::Slot;
 use crate::storage::engine::table::Table;
 use lsm_tree::{InternalValue, SeqNo, ValueType};
-use std::collections::BTreeMap;
 use std::hash::RandomState;
 use std::ops::Bound;
 
@@ -16,7 +16,7 @@ const REWRITES: u64 = 4;
 /// See the module's documentation.
 #[derive(Default)]
 pub(super) struct Memtable {
-    tables: BTreeMap<Slot, Table<RandomState>>,
+    tables: QuickMap<Slot, Table<RandomState>>,
     /// The memory of the tables.
     bytes: u64,
     /// The size of all keys and records that it has received.
@@ -27,6 +27,18 @@ impl Memtable {
     /// The table of a slot, if anything was written there.
     pub(super) fn table(&self, slot: Slot) -> Option<&Table<RandomState>> {
         self.tables.get(&slot)
+    }
+
+    /// See [`Table::get`].
+    pub(super) fn get(&self, slot: Slot, key: &[u8]) -> Option<&[u8]> {
+        self.table(slot)?.get(key)
+    }
+
+    /// [Warms](Table::warm) these keys.
+    pub(super) fn warm<'a>(&self, keys: impl ExactSizeIterator<Item = (Slot, &'a [u8])>) {
+        let mut lookups = Vec::with_capacity(keys.len());
+        lookups.extend(keys.filter_map(|(slot, key)| Some((self.table(slot)?, key))));
+        Table::warm(&lookups);
     }
 
     /// Stores an encoded record. An empty one removes the key.
@@ -46,19 +58,25 @@ impl Memtable {
         self.bytes >= most_bytes || self.received >= REWRITES * most_bytes
     }
 
-    pub(super) fn stored_keys(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.tables.iter().flat_map(|(slot, table)| {
-            table.sorted(Direction::Forward, Bound::Unbounded).map(|(key, _)| stored_key(*slot, key))
+    /// Drops all records of a slot.
+    pub(super) fn remove(&mut self, slot: Slot) {
+        self.bytes -= self.tables.remove(&slot).map_or(0, |table| table.bytes());
+    }
+
+    /// All encoded records with their slots and keys, in the order of these.
+    pub(super) fn records(&self) -> impl Iterator<Item = (Slot, &[u8], &[u8])> {
+        let mut tables = Vec::from_iter(&self.tables);
+        tables.sort_unstable_by_key(|(slot, _)| **slot);
+        tables.into_iter().flat_map(|(slot, table)| {
+            table.sorted(Direction::Forward, Bound::Unbounded).map(|(key, record)| (*slot, key, record))
         })
     }
 
-    /// All records as the tree takes them, in the order of their stored keys.
+    /// The same as the tree takes them.
     pub(super) fn sorted(&self, seqno: SeqNo) -> impl Iterator<Item = InternalValue> {
-        self.tables.iter().flat_map(move |(slot, table)| {
-            table.sorted(Direction::Forward, Bound::Unbounded).map(move |(key, record)| {
-                let kind = if record.is_empty() { ValueType::Tombstone } else { ValueType::Value };
-                InternalValue::from_components(stored_key(*slot, key), record, seqno, kind)
-            })
+        self.records().map(move |(slot, key, record)| {
+            let kind = if record.is_empty() { ValueType::Tombstone } else { ValueType::Value };
+            InternalValue::from_components(stored_key(slot, key), record, seqno, kind)
         })
     }
 }

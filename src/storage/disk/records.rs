@@ -28,7 +28,7 @@ use crate::core::record::clock::Stamp;
 use crate::core::request::question::Direction;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::StorageError;
-use crate::storage::engine::{SlotStats, codec};
+use crate::storage::engine::{Entry, SlotStats, codec};
 use bytes::Bytes;
 use lsm_tree::{InternalValue, Slice, ValueType};
 use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, Mutex};
@@ -154,7 +154,7 @@ impl Recent {
 
     /// The record of a key; empty if the key was removed.
     fn get(&self, slot: Slot, key: &[u8]) -> Option<&[u8]> {
-        self.memtables().find_map(|memtable| memtable.table(slot)?.get(key))
+        self.memtables().find_map(|memtable| memtable.get(slot, key))
     }
 }
 
@@ -206,8 +206,21 @@ impl Records {
         if let Some(record) = self.recent.read().get(slot, key) {
             return (!record.is_empty()).then(|| parse(record)).transpose();
         }
-        let stored = stored_key(slot, key);
-        self.cache.get(&stored, || self.tree.get(&stored))?.map(|record| parse(&record)).transpose()
+        self.cache.get(slot, key, || self.tree.get(&stored_key(slot, key)), parse)
+    }
+
+    /// [Warms](Memtable::warm) keys that are read next.
+    pub(super) fn warm(&self, keys: &[(Slot, &[u8])]) {
+        self.recent.read().active.warm(keys.iter().copied());
+        self.cache.warm(keys);
+    }
+
+    /// The same for writes, which also change the counts, and seldom need the cache.
+    pub(super) fn warm_for(&self, entries: &[Entry]) {
+        let Recent { active, counts, .. } = &*self.recent.read();
+        active.warm(entries.iter().map(|entry| (entry.slot, &*entry.key)));
+        let touch = |entry: &Entry| counts.stats.get(&entry.slot).map_or(0, |stats| stats.touch(entry.token));
+        std::hint::black_box(entries.iter().fold(0, |all, entry| all ^ touch(entry)));
     }
 
     /// What is known of a record.
@@ -435,7 +448,7 @@ impl Records {
                 InternalValue::from_components(checkpoint::KEY, checkpoint.encode(), seqno, ValueType::Value);
             once(first).chain(memtable.sorted(seqno))
         })?;
-        self.cache.flushed(memtable.stored_keys());
+        self.cache.flushed(&memtable);
         checkpoint.save_spare(self.tree.folder());
         // `memtable` is the last reference, so the records are freed after the lock is released.
         self.recent.write().sealed.pop_front();

@@ -158,7 +158,7 @@ mod tests {
         let committer = store.owner.committer().unwrap();
         let request = |key: &'static str, ask| (&Question { epoch: ring.epoch, key: key.into(), ask }).into();
         let record = Record::value(Version { hlc: 1, node: 1 }, "v");
-        let write = committer.ask(request("written", Ask::Write(record)), |_| Box::new(|_| ()));
+        let write = committer.ask(request("written", Ask::Write(record.into())), |_| Box::new(|_| ()));
         assert_eq!(write, None);
         barrier.wait();
         let (host, next) = (store.clone(), Arc::new(ring.collecting()));

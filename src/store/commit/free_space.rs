@@ -184,17 +184,22 @@ mod tests {
             store.owner.committer().unwrap().ask((&request).into(), |_| Box::new(drop)).unwrap().remove(0)
         };
         let version = |hlc| Version { hlc, node: 1 };
-        let full = (0..).find(|key| write(*key, Record::value(version(1), vec![0; 1000])) == Answer::NoSpace);
+        let full =
+            (0..).find(|key| write(*key, Record::value(version(1), vec![0; 1000]).into()) == Answer::NoSpace);
         assert!((900..1024).contains(&full.unwrap()), "{full:?}");
         assert!(engine.used() <= (1 << 20) + 1100);
         for key in 0..200 {
-            assert_eq!(write(key, Record::tombstone(version(2))), Answer::Accepted(version(2)));
+            assert_eq!(write(key, Record::tombstone(version(2)).into()), Answer::Accepted(version(2)));
         }
-        assert_eq!(write(1, Record::value(version(3), "again")), Answer::Accepted(version(3)));
+        assert_eq!(write(1, Record::value(version(3), "again").into()), Answer::Accepted(version(3)));
         // Deletes of missing keys free nothing, and are refused in the end.
-        let end = (1000..).find(|key| write(*key, Record::tombstone(version(2))) == Answer::NoSpace);
+        let end = (1000..).find(|key| write(*key, Record::tombstone(version(2)).into()) == Answer::NoSpace);
         assert!(end.is_some() && engine.used() < (1 << 20) + (1 << 16), "{}", engine.used());
-        assert_eq!(write(500, Record::tombstone(version(2))), Answer::Accepted(version(2)), "it frees space");
+        assert_eq!(
+            write(500, Record::tombstone(version(2)).into()),
+            Answer::Accepted(version(2)),
+            "it frees space"
+        );
     }
 
     #[tokio::test]
@@ -204,7 +209,7 @@ mod tests {
         let store = member_with(layout.clone(), engine.clone(), Some(free_space)).await;
         let write = |key: u64, expires_at_ms| {
             let record = Record::value(Version { hlc: 1, node: 1 }, vec![0; 1000]);
-            let ask = Ask::Write(Record { expires_at_ms, ..record });
+            let ask = Ask::Write(Record { expires_at_ms, ..record }.into());
             let request = Question { epoch: layout.epoch, key: key.to_string().into(), ask };
             store.owner.committer().unwrap().ask((&request).into(), |_| Box::new(drop)).unwrap().remove(0)
         };
@@ -238,7 +243,7 @@ mod tests {
         assert!(committer.replica().is_full());
         let write = async |hlc| {
             let version = Version { hlc, node: 1 };
-            let ask = Ask::Write(Record::value(version, "v"));
+            let ask = Ask::Write(Record::value(version, "v").into());
             let (done, answers) = oneshot::channel();
             let request = Question { epoch: layout.epoch, key: "k".into(), ask };
             committer.ask((&request).into(), |_| Box::new(|answers| done.send(answers).unwrap()));

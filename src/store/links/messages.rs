@@ -1,20 +1,20 @@
 //! Forwarded requests, and the answers of other nodes, as protobuf messages.
 
-use super::steps;
+use super::{Forward, Said, steps};
 use crate::core::coordinator::{Failure, Operation, Reply, Request, RequestKind};
 use crate::core::record::Version;
 use crate::core::record::clock::Stamp;
 use crate::core::request::change::Unmet;
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
+use crate::store::calls::checked;
 use crate::store::error::StoreError;
 use crate::store::messages::request_to;
-use crate::wire::convert;
+use crate::wire::convert::{self, Malformed};
 use crate::wire::pipe::Unanswered;
 use crate::wire::store::answer::Answer as Wire;
-use crate::wire::store::{self as pb, question};
+use crate::wire::store::{self as pb};
 use crate::wire::texts;
-use std::time::Duration;
 use tonic::Code;
 
 /// The answer of another node's replica. An invalid one becomes [`Answer::Silence`], also if it has a stamp later than
@@ -28,13 +28,12 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
         Wire::Accepted(version) => of(Answer::Accepted, version),
         Wire::Superseded(version) => of(Answer::Superseded, version),
         Wire::Record(record) if record.version.is_none() => Answer::Record(None),
-        Wire::Record(record) => {
-            convert::record(record, latest).map_or(Answer::Silence, |record| Answer::Record(Some(record)))
-        }
+        Wire::Record(record) => convert::record(record, latest)
+            .map_or(Answer::Silence, |record| Answer::Record(Some(record.into()))),
         Wire::Version(version) => of(Answer::Version, version),
         Wire::Page(page) => convert::page(page, latest).map_or(Answer::Silence, Answer::Page),
         Wire::Granted(pb::Granted { version, record }) => {
-            let record = record.map(|record| convert::record(record, latest)).transpose();
+            let record = record.map(|record| convert::record(record, latest).map(Box::new)).transpose();
             match (version, record) {
                 (Some(version), Ok(record)) => Answer::Granted(convert::version(Some(version)), record),
                 _ => Answer::Silence,
@@ -60,9 +59,10 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
 }
 
 /// The same, if there is an answer.
-pub(super) fn answer_or_none(outcome: Result<Wire, Unanswered>, latest: Stamp) -> Answer {
+pub(super) fn answer_or_none(outcome: Result<Said, Unanswered>, latest: Stamp) -> Answer {
     match outcome {
-        Ok(wire) => answer(wire, latest),
+        Ok(Said::Flat(item)) => item.answer(latest).unwrap_or(Answer::Silence),
+        Ok(Said::Message(wire)) => answer(*wire, latest),
         Err(Unanswered::Lost) => Answer::Silence,
         Err(Unanswered::NeverSent | Unanswered::PipeFull) => Answer::Unsent,
     }
@@ -73,12 +73,12 @@ pub(crate) fn answer_to(answer: Answer) -> Wire {
     match answer {
         Answer::Accepted(version) => Wire::Accepted(convert::version_to(version)),
         Answer::Superseded(version) => Wire::Superseded(convert::version_to(version)),
-        Answer::Record(record) => Wire::Record(record.map(convert::record_to).unwrap_or_default()),
+        Answer::Record(record) => Wire::Record(record.map(|it| convert::record_to(*it)).unwrap_or_default()),
         Answer::Version(version) => Wire::Version(convert::version_to(version)),
         Answer::Page(page) => Wire::Page(convert::page_to(page)),
         Answer::Granted(version, record) => Wire::Granted(pb::Granted {
             version: Some(convert::version_to(version)),
-            record: record.map(convert::record_to),
+            record: record.map(|it| convert::record_to(*it)),
         }),
         Answer::Promised(version) => Wire::Promised(convert::version_to(version)),
         Answer::Stale(epoch) => Wire::StaleEpoch(epoch),
@@ -87,55 +87,82 @@ pub(crate) fn answer_to(answer: Answer) -> Wire {
     }
 }
 
-/// A request that another node should coordinate within this time.
-pub(super) fn forward_to(request: &Request, timeout: Duration) -> question::Ask {
-    question::Ask::Forward(pb::ForwardedRequest {
-        timeout_ms: timeout.as_millis() as u32,
-        deadline_us: 0,
+/// The reverse of [`forward`].
+pub(super) fn forward_to(Forward { request, timeout_ms, deadline_us }: &Forward) -> pb::ForwardedRequest {
+    pb::ForwardedRequest {
+        timeout_ms: *timeout_ms,
+        deadline_us: *deadline_us,
         step: steps::step_to(&request.operation).map(Box::new),
         unlock: request.operation == Operation::Unlock,
         request: Some(request_to(request)),
         whole_record: request.operation == Operation::GetRecord,
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
-    })
+    }
 }
 
-/// Whether a forwarded program has changed nothing, and has no output: it was too large, or the node is so old that it
-/// took the program for a get.
-pub(super) fn was_not_run(outcome: &Result<Wire, Unanswered>) -> bool {
-    match outcome {
-        Ok(Wire::Failure(failure)) => failure.code == Code::NotFound as i32,
-        outcome => matches!(outcome, Ok(Wire::Get(_) | Wire::Put(_))),
+/// A forwarded request, which is checked like that of a client.
+pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward, StoreError> {
+    let mut request = Request::try_from(forward.request.ok_or(Malformed::Missing("a forwarded request"))?)?;
+    if let Some(program) = forward.program {
+        request = checked(request.key, Operation::Run(program), request.consistency)?;
+    } else if let Some(step) = forward.step {
+        request.operation = steps::step(*step)?;
+    } else if forward.unlock {
+        request.operation = Operation::Unlock;
+    } else if forward.whole_record {
+        request.operation = Operation::GetRecord;
+    }
+    Ok(Forward { request: request.into(), timeout_ms: forward.timeout_ms, deadline_us: forward.deadline_us })
+}
+
+/// What came of a program that was forwarded to a node. `None` if it has changed nothing, and has no output: it was too
+/// large, or the node is so old that it took the program for a get.
+pub(super) fn ran(outcome: Result<Said, Unanswered>, node: NodeId) -> Option<Result<Box<Reply>, Failure>> {
+    if matches!(&outcome, Ok(Said::Message(wire)) if matches!(**wire, Wire::Get(_))) {
+        return None;
+    }
+    match result(outcome, node, RequestKind::Put) {
+        Err(Failure::NotFound) => None,
+        Ok(reply) if reply.value.is_empty() => None,
+        result => Some(result),
     }
 }
 
 /// What came of a request of this kind that was forwarded to a node.
 pub(super) fn result(
-    outcome: Result<Wire, Unanswered>,
+    outcome: Result<Said, Unanswered>,
     node: NodeId,
     kind: RequestKind,
-) -> Result<Reply, Failure> {
+) -> Result<Box<Reply>, Failure> {
     let reply = match outcome {
         Err(Unanswered::NeverSent | Unanswered::PipeFull) => return Err(Failure::Unsent),
         Err(Unanswered::Lost) => return Err(Failure::CoordinatorLost(node)),
-        Ok(Wire::NotOwnerEpoch(epoch)) => return Err(Failure::PassedBack(epoch)),
-        Ok(Wire::PutOff(_)) => return Err(Failure::PutOff),
-        Ok(Wire::NotHeld(_)) => return Err(Failure::NotHeld),
-        Ok(Wire::Stepped(stepped)) => steps::reply(stepped),
-        Ok(Wire::Failure(failure)) => return Err(reported(failure)),
-        Ok(Wire::Get(get)) => Some(get.into()),
-        // It doesn't move this node's clock, so its stamp may be any.
-        Ok(Wire::Record(record)) => convert::record(record, Stamp::MAX).ok().map(Reply::of_record),
-        Ok(Wire::Put(put)) => Some(put.into()),
-        Ok(Wire::Ran(ran)) => Some(Reply { kind: RequestKind::Put, ..ran.into() }),
-        Ok(Wire::Delete(delete)) => Some(delete.into()),
-        Ok(Wire::Increment(increment)) => Some(increment.into()),
-        Ok(Wire::Touch(touch)) => Some(touch.into()),
-        Ok(_) => None,
+        Ok(Said::Flat(item)) => item.result().transpose()?,
+        Ok(Said::Message(wire)) => reply(*wire)?.map(Box::new),
     };
-    reply.filter(|reply: &Reply| reply.kind == kind).ok_or_else(|| {
+    reply.filter(|reply| reply.kind == kind).ok_or_else(|| {
         tracing::warn!(request = kind.name(), "a coordinator sent the wrong kind of answer");
         reported(StoreError::Aborted("the coordinator sent the wrong kind of answer".into()).into())
+    })
+}
+
+/// The reply in a message; `None` if that is neither a reply nor a failure.
+fn reply(wire: Wire) -> Result<Option<Reply>, Failure> {
+    Ok(match wire {
+        Wire::NotOwnerEpoch(epoch) => return Err(Failure::PassedBack(epoch)),
+        Wire::PutOff(_) => return Err(Failure::PutOff),
+        Wire::NotHeld(_) => return Err(Failure::NotHeld),
+        Wire::Stepped(stepped) => steps::reply(stepped),
+        Wire::Failure(failure) => return Err(reported(failure)),
+        Wire::Get(get) => Some(get.into()),
+        // It doesn't move this node's clock, so its stamp may be any.
+        Wire::Record(record) => convert::record(record, Stamp::MAX).ok().map(Reply::of_record),
+        Wire::Put(put) => Some(put.into()),
+        Wire::Ran(ran) => Some(Reply { kind: RequestKind::Put, ..ran.into() }),
+        Wire::Delete(delete) => Some(delete.into()),
+        Wire::Increment(increment) => Some(increment.into()),
+        Wire::Touch(touch) => Some(touch.into()),
+        _ => None,
     })
 }
 

@@ -4,13 +4,15 @@
 //! client's request. Each node keeps a [pair of pipes](PipePair) to every other node that it asks. The asking node
 //! can't know how large an answer will be; [`crate::wire::answers`] handles that.
 //!
-//! [`messages`] and `steps` have the conversions from and to protobuf. [`older`] translates for nodes of earlier
-//! versions, and `programs` runs the programs that their coordinator can't.
+//! The usual requests and answers travel in [`flat`] buffers. [`messages`] and `steps` convert the others from and to
+//! protobuf. [`older`] translates batches for nodes of earlier versions, and `programs` runs the programs that their
+//! coordinator can't.
 
+pub(crate) mod flat;
 pub(crate) mod messages;
 pub(crate) mod older;
 mod programs;
-pub(super) mod steps;
+mod steps;
 
 use super::calls::{Inbox, Interpreter};
 use super::error::StoreError;
@@ -18,7 +20,7 @@ use super::ring::Ring;
 use crate::core::coordinator::{
     Failure, Frame, Input, Operation, Reply, Request, RequestId, RequestKind, Ticket, TraceId,
 };
-use crate::core::replica::batch::Batch;
+use crate::core::replica::batch::{Batch, LARGE};
 use crate::core::replica::count::Count;
 use crate::core::request::judge::MOST_SENT;
 use crate::core::request::question::{Answer, Question, ScanPage, Stretch};
@@ -30,7 +32,7 @@ use crate::wire::convert::{self, Malformed, id_bytes};
 use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, Unanswered};
 use crate::wire::store::question::Ask;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
-use crate::wire::store::{self as pb, LinkHello, LinkRequest, LinkResponse, answer, forwarded_request};
+use crate::wire::store::{self as pb, LinkHello, LinkRequest, LinkResponse, answer};
 use crate::wire::trace::Trace;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -40,8 +42,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
-/// A node sends this header when it accepts a link.
+/// A node sends these headers when it accepts a link.
 pub(super) const TAKES_BATCHES: &str = "thrifty-batches";
+pub(super) const TAKES_FLAT: &str = "thrifty-flat";
 
 // A frame that is nearly full still takes the largest program, or its output.
 const _: () = assert!(2 * FRAME_BYTES + MOST_SENT <= MAX_MESSAGE_BYTES);
@@ -56,14 +59,35 @@ enum Sent {
     /// A forwarded request.
     Request(RequestId, RequestKind),
     /// A forwarded program, and its deadline. This node may have to [run it](programs) after all.
-    Program(RequestId, Box<(Request, Instant)>),
+    Program(RequestId, Arc<Request>, Instant),
 }
 
-/// The questions in the queue of a link.
-#[allow(clippy::large_enum_variant, reason = "a box would cost each forwarded request an allocation")]
+/// A request that another node should coordinate.
+#[derive(Debug)]
+pub(crate) struct Forward {
+    pub(crate) request: Arc<Request>,
+    /// See [`Protocol::times`].
+    pub(crate) timeout_ms: u32,
+    pub(crate) deadline_us: u64,
+}
+
+/// The questions in the queue of a link. They are encoded when they are sent, in a form that the other node knows.
 enum Asking {
     Batch(Batch),
-    Other(Ask, Option<TraceId>),
+    Forward(Forward),
+    Poll(Box<pb::Poll>),
+}
+
+impl Asking {
+    fn forward(request: Arc<Request>, timeout: Duration) -> Self {
+        Asking::Forward(Forward { request, timeout_ms: timeout.as_millis() as u32, deadline_us: 0 })
+    }
+}
+
+/// An answer that is not decoded yet.
+enum Said {
+    Flat(flat::Item),
+    Message(Box<answer::Answer>),
 }
 
 /// The messages of a link.
@@ -71,7 +95,7 @@ struct Link;
 
 impl Protocol for Link {
     type Ask = Asking;
-    type Answer = answer::Answer;
+    type Answer = Said;
     type Questions = LinkRequest;
     type Answers = LinkResponse;
     type Tag = Sent;
@@ -82,19 +106,13 @@ impl Protocol for Link {
     fn size(asking: &Asking) -> usize {
         match asking {
             Asking::Batch(batch) => batch.bytes(),
-            Asking::Other(Ask::Forward(forward), _) => match &forward.request {
-                Some(forwarded_request::Request::Put(put)) => put.value.len(),
-                _ => {
-                    forward.program.as_ref().map_or(0, Bytes::len)
-                        + forward.step.as_deref().map_or(0, steps::bytes)
-                }
-            },
-            Asking::Other(..) => 0,
+            Asking::Forward(forward) => forward.request.bytes(),
+            Asking::Poll(_) => 0,
         }
     }
 
     fn times(asking: &mut Asking) -> Option<(&mut u32, &mut u64)> {
-        let Asking::Other(Ask::Forward(forward), _) = asking else { return None };
+        let Asking::Forward(forward) = asking else { return None };
         Some((&mut forward.timeout_ms, &mut forward.deadline_us))
     }
 
@@ -103,8 +121,12 @@ impl Protocol for Link {
     }
 
     fn frame(asked: Vec<(u64, Asking)>, _: Vec<u64>, headers: &MetadataMap) -> LinkRequest {
-        let (mut questions, takes_batches) =
-            (Vec::with_capacity(asked.len()), headers.contains_key(TAKES_BATCHES));
+        let (takes_batches, takes_flat) =
+            (headers.contains_key(TAKES_BATCHES), headers.contains_key(TAKES_FLAT));
+        let forwards = asked.iter().filter(|(_, asking)| takes_flat && matches!(asking, Asking::Forward(_)));
+        let flat_bytes =
+            forwards.map(|(_, asking)| flat::REQUEST_BYTES + Self::size(asking).min(LARGE)).sum();
+        let (mut questions, mut flat) = (Vec::new(), Vec::with_capacity(flat_bytes));
         for (number, asking) in asked {
             match asking {
                 Asking::Batch(batch) if takes_batches => {
@@ -116,14 +138,22 @@ impl Protocol for Link {
                     ));
                 }
                 Asking::Batch(batch) => questions.extend(older::questions_to(&batch, number)),
-                Asking::Other(ask, trace) => questions.push(numbered(number, ask, trace)),
+                Asking::Forward(forward) => {
+                    if !(takes_flat && flat::put_request(number, &forward, &mut flat)) {
+                        let ask = Ask::Forward(messages::forward_to(&forward));
+                        questions.push(numbered(number, ask, forward.request.trace));
+                    }
+                }
+                Asking::Poll(poll) => questions.push(numbered(number, Ask::Poll(*poll), None)),
             }
         }
-        LinkRequest { hello: None, questions }
+        LinkRequest { hello: None, questions, flat: flat.into() }
     }
 
-    fn answers(frame: LinkResponse) -> impl Iterator<Item = (u64, Option<answer::Answer>)> {
-        frame.answers.into_iter().map(|answer| (answer.number, answer.answer))
+    fn answers(frame: LinkResponse) -> impl Iterator<Item = (u64, Option<Said>)> {
+        let flat = flat::items(frame.flat).flatten().map(|(number, item)| (number, Some(Said::Flat(item))));
+        let message = |it: pb::Answer| (it.number, it.answer.map(|answer| Said::Message(Box::new(answer))));
+        flat.chain(frame.answers.into_iter().map(message))
     }
 }
 
@@ -188,16 +218,15 @@ impl Links {
             .into_iter()
             .map(|(batch, tickets)| (tickets.into_iter().map(Sent::Question), Asking::Batch(batch)));
         let mut forwards = forwards.into_iter().filter_map(|(id, request, left)| {
-            let asking = Asking::Other(messages::forward_to(&request, left), request.trace);
-            let Operation::Run(program) = &request.operation else {
-                return Some(([Sent::Request(id, request.kind())], asking));
+            let sent = match &request.operation {
+                Operation::Run(program) if program.len() > MOST_SENT => {
+                    self.start_program(to, id, request, Instant::now() + left);
+                    return None;
+                }
+                Operation::Run(_) => Sent::Program(id, request.clone(), Instant::now() + left),
+                _ => Sent::Request(id, request.kind()),
             };
-            let (fits, program) = (program.len() <= MOST_SENT, Box::new((request, Instant::now() + left)));
-            if !fits {
-                self.start_program(to, id, program);
-                return None;
-            }
-            Some(([Sent::Program(id, program)], asking))
+            Some(([sent], Asking::forward(request, left)))
         });
         self.with(to, |peer, open| {
             unsent.append(&mut peer.pipes.ask_all(&mut batches, open));
@@ -219,10 +248,10 @@ impl Links {
             match sent {
                 Sent::Question(ticket) => answers.push((ticket, messages::answer_or_none(outcome, latest))),
                 Sent::Request(id, kind) => results.push((id, messages::result(outcome, from, kind))),
-                Sent::Program(id, program) if messages::was_not_run(&outcome) => {
-                    self.start_program(from, id, program)
-                }
-                Sent::Program(id, _) => results.push((id, messages::result(outcome, from, RequestKind::Put))),
+                Sent::Program(id, program, deadline) => match messages::ran(outcome, from) {
+                    Some(result) => results.push((id, result)),
+                    None => self.start_program(from, id, program, deadline),
+                },
             }
         }
         if !answers.is_empty() {
@@ -233,10 +262,16 @@ impl Links {
         }
     }
 
-    fn start_program(self: &Arc<Self>, node: NodeId, id: RequestId, program: Box<(Request, Instant)>) {
+    fn start_program(
+        self: &Arc<Self>,
+        node: NodeId,
+        id: RequestId,
+        program: Arc<Request>,
+        deadline: Instant,
+    ) {
         let links = self.clone();
         tokio::spawn(async move {
-            let result = links.run_here(node, &program.0, program.1).await;
+            let result = links.run_here(node, &program, deadline).await.map(Box::new);
             links.inbox.send(Input::Results(node, vec![(id, result)]));
         });
     }
@@ -259,15 +294,15 @@ impl Links {
     async fn forward(
         self: &Arc<Self>,
         to: NodeId,
-        request: &Request,
+        request: Request,
         deadline: Instant,
     ) -> Result<Reply, Failure> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return Err(Failure::Unsent);
         }
-        let asking = Asking::Other(messages::forward_to(request, left), request.trace);
-        messages::result(self.ask(to, asking, left).await, to, request.kind())
+        let (kind, asking) = (request.kind(), Asking::forward(request.into(), left));
+        messages::result(self.ask(to, asking, left).await, to, kind).map(|reply| *reply)
     }
 
     async fn ask(
@@ -275,7 +310,7 @@ impl Links {
         to: NodeId,
         asking: Asking,
         timeout: Duration,
-    ) -> Result<answer::Answer, Unanswered> {
+    ) -> Result<Said, Unanswered> {
         let answer = self.with(to, |peer, open| peer.pipes.ask(asking, open)).ok_or(Unanswered::NeverSent)?;
         tokio::time::timeout(timeout, answer).await.unwrap_or(Err(Unanswered::Lost))
     }
@@ -285,10 +320,11 @@ impl Links {
         let ask = |Peer { polls, address, ring, .. }: &mut Peer| {
             let open =
                 || self.open(to, *ring, channel::lazy_for_waiting(address, self.ring.location().tls()));
-            polls.ask(Asking::Other(Ask::Poll(poll), None), open)
+            polls.ask(Asking::Poll(Box::new(poll)), open)
         };
         let answer = (!self.is_down(to)).then(|| self.with(to, |peer, _| ask(peer)))??;
-        if let Ok(answer::Answer::Hints(hints)) = answer.await { Some(hints) } else { None }
+        let Ok(Said::Message(answer)) = answer.await else { return None };
+        if let answer::Answer::Hints(hints) = *answer { Some(hints) } else { None }
     }
 
     /// Reads the first pages of several segments from another node.
@@ -367,9 +403,9 @@ impl Links {
         // The pipes belong to the links, so they must not keep these alive.
         let links = Arc::downgrade(self);
         let report = move |outcomes| _ = links.upgrade().map(|links| links.report(to, outcomes));
-        let hello =
-            LinkHello { from: id_bytes(self.ring.me.0), to: id_bytes(to.0), ring_id: id_bytes(ring.0) };
-        let hello = LinkRequest { hello: Some(hello), questions: Vec::new() };
+        let (from, ring_id) = (id_bytes(self.ring.me.0), id_bytes(ring.0));
+        let hello = LinkHello { from, to: id_bytes(to.0), ring_id, takes_flat: true };
+        let hello = LinkRequest { hello: Some(hello), ..LinkRequest::default() };
         Pipe::reporting_to(report, hello, |frames| call(channel, frames))
     }
 }

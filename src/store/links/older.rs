@@ -6,6 +6,7 @@ use crate::core::request::question::{Ask, Question};
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::{PrepareQuestion, ReadQuestion, WriteQuestion, question};
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// The questions of a batch, with consecutive numbers from `first` on.
 pub(super) fn questions_to(batch: &Batch, first: u64) -> impl Iterator<Item = crate::wire::store::Question> {
@@ -18,7 +19,7 @@ fn question_to(Question { epoch, key, ask }: Question) -> question::Ask {
     let write_back = matches!(ask, Ask::WriteBack(_));
     match ask {
         Ask::Write(record) | Ask::WriteBack(record) => {
-            let record = Some(convert::record_to(record));
+            let record = Some(convert::record_to(Arc::unwrap_or_clone(record)));
             question::Ask::Write(WriteQuestion { epoch, key, record, write_back })
         }
         Ask::Prepare(version) => {
@@ -36,7 +37,7 @@ fn question_to(Question { epoch, key, ask }: Question) -> question::Ask {
 pub(crate) fn question(ask: question::Ask) -> Result<Question, Malformed> {
     let (epoch, key, ask) = match ask {
         question::Ask::Write(WriteQuestion { epoch, key, record, write_back }) => {
-            let record = convert::record(record.ok_or(Malformed::Missing("a record"))?, Stamp::MAX)?;
+            let record = convert::record(record.ok_or(Malformed::Missing("a record"))?, Stamp::MAX)?.into();
             (epoch, key, if write_back { Ask::WriteBack(record) } else { Ask::Write(record) })
         }
         question::Ask::Prepare(PrepareQuestion { epoch, key, version }) => {
@@ -68,7 +69,7 @@ mod tests {
     #[test]
     fn a_node_that_has_not_said_that_it_takes_batches_gets_each_question_with_its_number() {
         let version = Version { hlc: 1, node: 2 };
-        let record = Record::value(version, "v");
+        let record = Arc::new(Record::value(version, "v"));
         let asks = [
             Ask::Read,
             Ask::Version,

@@ -28,7 +28,7 @@ impl Links {
         // Each program that succeeds makes the others for its key begin again. So those of this node take turns.
         let _turn = self.turns[run.token.0 as u8 as usize].lock().await;
         loop {
-            let base = match self.forward(node, &request(Operation::Get), deadline).await {
+            let base = match self.forward(node, request(Operation::Get), deadline).await {
                 Ok(found) => Some(found.into_record()),
                 Err(Failure::NotFound) => None,
                 // Nothing was written, so the request may be routed again.
@@ -57,7 +57,7 @@ impl Links {
                 None => return Err(Failure::SlowProgram),
             };
             let change = Change { condition: Some(condition), edit: edit_to(judged.record, time.now_ms) };
-            match self.forward(node, &request(Operation::Change(change)), deadline).await {
+            match self.forward(node, request(Operation::Change(change)), deadline).await {
                 Err(Failure::Unmet(Unmet::Condition, _)) => {}
                 written => return written.map(|reply| Reply { kind: RequestKind::Put, value, ..reply }),
             }

@@ -36,7 +36,7 @@ pub(super) fn step_to(operation: &Operation) -> Option<pb::Step> {
 }
 
 /// The reverse of [`step_to`]. Stamps needn't be checked: a version has to be that of this node's own lock.
-pub(in crate::store) fn step(pb::Step { attempt, step }: pb::Step) -> Result<Operation, Malformed> {
+pub(super) fn step(pb::Step { attempt, step }: pb::Step) -> Result<Operation, Malformed> {
     let step = match step.ok_or(Malformed::Missing("the kind of a step"))? {
         Wire::Read(needs_value) => return Ok(Operation::Look(needs_value)),
         Wire::Lock(pb::LockStep { age, position, needs_value, condition }) => {
@@ -52,12 +52,6 @@ pub(in crate::store) fn step(pb::Step { attempt, step }: pb::Step) -> Result<Ope
     };
     let attempt = attempt[..].try_into().map_err(|_length| Malformed::Id("the id of an attempt"))?;
     Ok(Operation::Step(AttemptId(u128::from_be_bytes(attempt)), Box::new(step)))
-}
-
-/// The size of the value in a step.
-pub(super) fn bytes(step: &pb::Step) -> usize {
-    let Some(Wire::Propose(record) | Wire::Commit(record)) = &step.step else { return 0 };
-    record.value.as_ref().map_or(0, |value| value.len())
 }
 
 pub(super) fn reply_to(Reply { version, record, epoch, value, value_bytes, .. }: Reply) -> pb::Stepped {

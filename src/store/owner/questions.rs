@@ -1,7 +1,7 @@
 //! Answers the questions of coordinators: those of this node, and those that come over a link.
 
 use super::Owner;
-use crate::core::replica::batch::Batch;
+use crate::core::replica::batch::{Batch, MOST_ITEMS};
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
 use crate::store::commit::committer::{BYTES_AT_ONCE, Group};
@@ -55,7 +55,8 @@ impl Owner {
         unasked: &mut Unasked<T>,
         later: &(impl Fn(Vec<(T, Answer)>) + Clone + Send + 'static),
     ) -> Vec<(T, Answer)> {
-        let (mut ready, mut bytes) = (Vec::new(), 0);
+        let count = unasked.iter().map(|(batch, _)| batch.count()).sum::<usize>().min(MOST_ITEMS);
+        let (mut ready, mut bytes) = (Vec::with_capacity(count), 0);
         while bytes < BYTES_AT_ONCE
             && let Some((batch, tags)) = unasked.pop_front()
         {
@@ -153,7 +154,7 @@ mod tests {
         let layout = ring_of(1, 1, 4);
         let store = member_of(layout.clone()).await;
         let value = Record::value(Version { hlc: 1, node: 1 }, vec![7; BYTES_AT_ONCE / 2]);
-        for ask in [Ask::Write(value), Ask::Read, Ask::Prepare(Version { hlc: 2, node: 1 })] {
+        for ask in [Ask::Write(value.into()), Ask::Read, Ask::Prepare(Version { hlc: 2, node: 1 })] {
             let mut questions = Questions::default();
             (0..5u8)
                 .for_each(|key| questions.push(key, layout.epoch, (&[key], Token::of(&[key])), &ask, None));

@@ -2,20 +2,21 @@
 
 use super::Peers;
 use super::inbound_links::InboundLink;
-use crate::core::coordinator::{Operation, Reply, Request};
+use crate::core::coordinator::Reply;
 use crate::core::replica::batch::{Batch, Kind, Questions};
 use crate::core::request::question::{Answer, Question};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::Token;
-use crate::store::calls::{Call, Recipient, checked, deadline_of};
+use crate::store::calls::{Call, Recipient, deadline_of};
 use crate::store::error::StoreError;
-use crate::store::links::messages::{answer_to, result_to};
-use crate::store::links::{older, steps};
+use crate::store::links::messages::{self, answer_to, result_to};
+use crate::store::links::{Forward, flat, older};
 use crate::store::owner::{Unasked, paired};
 use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
 use crate::wire::budget::Held;
 use crate::wire::convert::{self, Malformed};
+use crate::wire::pipe::FRAME_ITEMS;
 use crate::wire::store::{self as pb, question};
 use crate::wire::trace::Trace;
 use std::sync::Arc;
@@ -27,8 +28,34 @@ use tonic::Streaming;
 /// waits then if this node is about to join the ring.
 const HELLO: Duration = Duration::from_secs(3);
 
-/// Queues the answers of a link.
-type AnswerSender = Answering<pb::LinkResponse>;
+/// Queues the answers of a link, in a form that the other node knows. Cheap to clone.
+#[derive(Clone)]
+struct AnswerSender {
+    queue: Answering<pb::LinkResponse>,
+    takes_flat: bool,
+}
+
+impl AnswerSender {
+    /// Sends an answer of this node's replica.
+    fn answer(&self, number: u64, answer: Answer) {
+        if let Some(write) = flat::answer_to(number, &answer).filter(|_| self.takes_flat) {
+            return self.queue.send_flat(write);
+        }
+        self.message(number, answer_to(answer));
+    }
+
+    /// Sends what came of a forwarded request.
+    fn result(&self, number: u64, mut result: Result<Box<Reply>, StoreError>) {
+        if let Some(write) = flat::result_to(number, &mut result).filter(|_| self.takes_flat) {
+            return self.queue.send_flat(write);
+        }
+        self.message(number, result_to(result.map(|reply| *reply)));
+    }
+
+    fn message(&self, number: u64, answer: pb::answer::Answer) {
+        self.queue.send(pb::Answer { number, answer: Some(answer) });
+    }
+}
 
 /// Takes the results of the requests that one frame has forwarded.
 struct Forwarder {
@@ -38,12 +65,12 @@ struct Forwarder {
 }
 
 impl Recipient for Forwarder {
-    fn receive(&self, number: u64, result: Result<Reply, StoreError>) {
-        send_result(&self.answers, number, result);
+    fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>) {
+        self.answers.result(number, result);
     }
 
     fn is_gone(&self, _: u64) -> bool {
-        self.answers.is_closed()
+        self.answers.queue.is_closed()
     }
 }
 
@@ -53,7 +80,7 @@ impl Peers {
         &self,
         mut stranger: InboundLink,
         mut frames: Streaming<pb::LinkRequest>,
-        answers: &AnswerSender,
+        queue: &Answering<pb::LinkResponse>,
     ) -> Result<(), StoreError> {
         let hello = async {
             let first = tokio::time::timeout(HELLO, frames.message()).await;
@@ -72,11 +99,12 @@ impl Peers {
             true => self.inbound_links.take(Some(from)),
             false => stranger,
         };
+        let answers = AnswerSender { queue: queue.clone(), takes_flat: hello.takes_flat };
         let questions = async {
-            while answers.wait_for_capacity().await
+            while queue.wait_for_capacity().await
                 && let Some(frame) = frames.message().await?
             {
-                self.answer_all(from, frame.questions, answers).await?;
+                self.answer_all(from, frame, &answers).await?;
             }
             Ok(())
         };
@@ -99,12 +127,23 @@ impl Peers {
     async fn answer_all(
         &self,
         from: NodeId,
-        questions: Vec<pb::Question>,
+        frame: pb::LinkRequest,
         answers: &AnswerSender,
     ) -> Result<(), StoreError> {
-        let (arrived, mut calls, mut translated) = (Instant::now(), Vec::new(), Questions::default());
-        let mut batches = Vec::new();
-        for pb::Question { number, ask, trace_high, trace_low } in questions {
+        let (arrived, mut batches, mut translated) = (Instant::now(), Vec::new(), Questions::default());
+        let mut calls = Vec::with_capacity(FRAME_ITEMS.min(frame.flat.len() / flat::REQUEST_BYTES));
+        let mut take = |number, forward: Result<_, _>| match forward
+            .and_then(|forward| self.call(number, forward, answers, arrived))
+        {
+            Ok(call) => calls.push(call),
+            Err(error) => answers.result(number, Err(error)),
+        };
+        for (at, item) in flat::items(frame.flat).enumerate() {
+            let (number, item) =
+                item.filter(|_| at < FRAME_ITEMS).ok_or(Malformed::Range("a flat buffer"))?;
+            take(number, item.request());
+        }
+        for pb::Question { number, ask, trace_high, trace_low } in frame.questions {
             match ask.ok_or(Malformed::Missing("a question"))? {
                 question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value }) => {
                     let batch =
@@ -112,20 +151,14 @@ impl Peers {
                     let numbers = (0..batch.count() as u64).map(|at| number.wrapping_add(at)).collect();
                     batches.push((batch, numbers));
                 }
-                question::Ask::Forward(forward) => match self.call(number, forward, answers, arrived) {
-                    Ok(call) => calls.push(call),
-                    Err(error) => send_result(answers, number, Err(error)),
-                },
+                question::Ask::Forward(forward) => take(number, messages::forward(forward)),
                 question::Ask::Poll(poll) => {
                     let (poll, watches, answers) =
                         (watches::poll(poll)?, self.watches.clone(), answers.clone());
                     tokio::spawn(async move {
                         let hints =
                             watches.answer_poll(poll).await.map(|it| pb::answer::Answer::Hints(hints_to(it)));
-                        answers.send(pb::Answer {
-                            number,
-                            answer: Some(hints.unwrap_or(answer_to(Answer::Silence))),
-                        });
+                        answers.message(number, hints.unwrap_or(answer_to(Answer::Silence)));
                     });
                 }
                 single => {
@@ -143,35 +176,23 @@ impl Peers {
                 true,
                 &(Arc::new(Forwarder { answers: answers.clone(), _held }) as _),
             ),
-            Err(full) => {
-                calls.iter().for_each(|call| send_result(answers, call.number, Err(full.clone().into())))
-            }
+            Err(full) => calls.iter().for_each(|call| answers.result(call.number, Err(full.clone().into()))),
         }
         self.ask_replica(from, batches, answers).await;
         Ok(())
     }
 
-    /// Checks a forwarded request, and gives it its deadline.
+    /// Gives a forwarded request its deadline.
     fn call(
         &self,
         number: u64,
-        forward: pb::ForwardedRequest,
+        forward: Forward,
         link: &AnswerSender,
         arrived: Instant,
     ) -> Result<Call, StoreError> {
-        let mut request =
-            Request::try_from(forward.request.ok_or(Malformed::Missing("a forwarded request"))?)?;
-        if let Some(program) = forward.program {
-            request = checked(request.key, Operation::Run(program), request.consistency)?;
-        } else if let Some(step) = forward.step {
-            request.operation = steps::step(*step)?;
-        } else if forward.unlock {
-            request.operation = Operation::Unlock;
-        } else if forward.whole_record {
-            request.operation = Operation::GetRecord;
-        }
-        let times = (Duration::from_millis(forward.timeout_ms.into()), forward.deadline_us);
-        match deadline_of(&request, link, times, arrived) {
+        let Forward { request, timeout_ms, deadline_us } = forward;
+        let times = (Duration::from_millis(timeout_ms.into()), deadline_us);
+        match deadline_of(&request, &link.queue, times, arrived) {
             Some(deadline) => Ok(self.requests.call(number, request, deadline)),
             None => Err(StoreError::PassedBack(self.ring.layout()?.epoch)),
         }
@@ -182,9 +203,7 @@ impl Peers {
     async fn ask_replica(&self, from: NodeId, batches: Vec<(Batch, Vec<u64>)>, answers: &AnswerSender) {
         let (latest, sender) = (self.ring.location().clocks().latest_accepted(), answers.clone());
         let send = move |given: Vec<(u64, Answer)>| {
-            given
-                .into_iter()
-                .for_each(|(number, it)| sender.send(pb::Answer { number, answer: Some(answer_to(it)) }));
+            given.into_iter().for_each(|(number, answer)| sender.answer(number, answer));
         };
         let mut unasked = Unasked::new();
         for (batch, numbers) in batches {
@@ -206,7 +225,7 @@ impl Peers {
             }
         }
         send(self.owner.ask(from, &mut unasked, &send));
-        while !unasked.is_empty() && answers.wait_for_capacity().await {
+        while !unasked.is_empty() && answers.queue.wait_for_capacity().await {
             tokio::task::yield_now().await;
             send(self.owner.ask(from, &mut unasked, &send));
         }
@@ -223,16 +242,10 @@ fn asked_of_replica(kind: Kind) -> Option<&'static str> {
     }
 }
 
-/// Sends what came of a forwarded request.
-fn send_result(answers: &AnswerSender, number: u64, result: Result<Reply, StoreError>) {
-    answers.send(pb::Answer { number, answer: Some(result_to(result)) });
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::core::testing::ring_of;
-    use crate::store::links::messages;
     use crate::store::tests::member_of;
     use crate::wire::answers::Answers;
     use crate::wire::store::answer;
@@ -242,13 +255,14 @@ mod tests {
     async fn a_stamp_too_far_ahead_is_refused_and_does_not_move_the_clock() {
         let layout = ring_of(1, 3, 4);
         let store = member_of(layout.clone()).await;
-        let (sender, mut answers) = Answers::channel();
+        let (queue, mut answers) = Answers::channel();
         let record =
             pb::Record { version: Some(pb::Version { hlc: u64::MAX, node: 2 }), ..Default::default() };
         let (epoch, written) = (layout.epoch, Some(record.clone()));
         let ask = pb::WriteQuestion { epoch, key: "k".into(), record: written, write_back: false };
         let question = pb::Question { number: 1, ask: Some(question::Ask::Write(ask)), ..Default::default() };
-        store.peers.answer_all(NodeId(2), vec![question], &sender).await.unwrap();
+        let frame = pb::LinkRequest { questions: vec![question], ..Default::default() };
+        store.peers.answer_all(NodeId(2), frame, &AnswerSender { queue, takes_flat: true }).await.unwrap();
         let answer = answers.next().await.unwrap().unwrap().answers.remove(0).answer;
         assert!(matches!(answer, Some(answer::Answer::Silence(_))), "{answer:?}");
         let version = record.version.unwrap();

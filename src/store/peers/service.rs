@@ -5,7 +5,7 @@ use crate::core::replica::count::Count;
 use crate::core::request::question::ScanPage;
 use crate::core::ring::token::Segment;
 use crate::store::error::StoreError;
-use crate::store::links::TAKES_BATCHES;
+use crate::store::links::{TAKES_BATCHES, TAKES_FLAT};
 use crate::store::messages::{Streamed, held, streamed};
 use crate::store::owner::{Owner, segments};
 use crate::store::requests::scan::GROUP;
@@ -43,6 +43,7 @@ impl StorePeerService for Peers {
         });
         let mut accepted = Response::new(answers);
         accepted.metadata_mut().insert(TAKES_BATCHES, 1.into());
+        accepted.metadata_mut().insert(TAKES_FLAT, 1.into());
         Ok(accepted)
     }
 

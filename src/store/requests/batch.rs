@@ -112,7 +112,9 @@ impl Requests {
             self.submit(calls, access, &to);
             hangs = tokio::time::timeout(HEDGE, ended.recv_many(&mut came, MAX_ITEMS)).await.is_err();
             running -= came.len();
-            came.drain(..).for_each(|(at, result)| results[at as usize] = Some(answers.fit(result)));
+            came.drain(..).for_each(|(at, result)| {
+                results[at as usize] = Some(answers.fit(result.map(|reply| *reply)))
+            });
         }
     }
 }

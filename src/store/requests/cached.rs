@@ -53,9 +53,9 @@ impl Requests {
     fn reply(
         &self,
         Found { value, version, content_type, expires_at_ms, .. }: Found,
-    ) -> Result<Reply, StoreError> {
+    ) -> Result<Box<Reply>, StoreError> {
         let reply = Reply::new(RequestKind::Get, version, Consistency::One, self.ring.layout()?.epoch);
-        Ok(Reply { value, content_type, expires_at_ms, ..reply })
+        Ok(Box::new(Reply { value, content_type, expires_at_ms, ..reply }))
     }
 
     async fn load(&self, get: Call) -> Result<Found, StoreError> {

@@ -65,7 +65,7 @@ pub(crate) struct Requests {
 }
 
 /// The results of calls, with their numbers.
-type Results = mpsc::UnboundedReceiver<(u64, Result<Reply, StoreError>)>;
+type Results = mpsc::UnboundedReceiver<(u64, Result<Box<Reply>, StoreError>)>;
 
 /// A recipient, and where its results arrive.
 fn channel() -> (Arc<dyn Recipient>, Results) {
@@ -80,7 +80,7 @@ fn stopped() -> StoreError {
 
 /// The only result of a channel.
 async fn only(mut results: Results) -> Result<Reply, StoreError> {
-    results.recv().await.ok_or_else(stopped)?.1
+    results.recv().await.ok_or_else(stopped)?.1.map(|reply| *reply)
 }
 
 /// Fails for a key or a prefix that is thrifty's own.
@@ -136,8 +136,10 @@ impl Requests {
     pub(crate) fn submit(self: &Arc<Self>, mut calls: Vec<Call>, access: &Access, to: &Arc<dyn Recipient>) {
         let (trace, is_member) = (Trace::current(), self.ring.layout());
         calls.retain_mut(|call| {
-            let request = &mut call.request;
-            request.trace = trace.map(Trace::id).or(request.trace);
+            if let Some(trace) = trace {
+                Arc::make_mut(&mut call.request).trace = Some(trace.id());
+            }
+            let request = &call.request;
             if let Some(trace) = request.trace {
                 Trace::from(trace)
                     .say(format_args!("this node got the {} from a client", request.kind().name()));
@@ -156,7 +158,9 @@ impl Requests {
     /// Gives requests to the coordinator. See [`Submitted::is_routed`].
     pub(super) fn begin(&self, calls: Vec<Call>, is_routed: bool, to: &Arc<dyn Recipient>) {
         let submitted = |Call { number, mut request, sequence, limit }| {
-            request.fallback_to_one &= !self.ring.location().is_strict();
+            if request.fallback_to_one && self.ring.location().is_strict() {
+                Arc::make_mut(&mut request).fallback_to_one = false;
+            }
             self.forget_cached(&request);
             Submitted {
                 request,
@@ -181,8 +185,13 @@ impl Requests {
     }
 
     /// A call that is in no sequence.
-    pub(crate) fn call(&self, number: u64, request: Request, deadline: Instant) -> Call {
-        Call { number, request, sequence: None, limit: Limit::Deadline(self.ring.moment(deadline)) }
+    pub(crate) fn call(&self, number: u64, request: impl Into<Arc<Request>>, deadline: Instant) -> Call {
+        Call {
+            number,
+            request: request.into(),
+            sequence: None,
+            limit: Limit::Deadline(self.ring.moment(deadline)),
+        }
     }
 
     /// A number for [`Call::sequence`] that no other client has.
@@ -229,7 +238,7 @@ impl Requests {
         drop(to);
         let mut all = vec![Err(stopped()); keys.len()];
         while let Some((at, result)) = results.recv().await {
-            all[at as usize] = result;
+            all[at as usize] = result.map(|reply| *reply);
         }
         all
     }

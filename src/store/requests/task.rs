@@ -24,7 +24,6 @@ use crate::store::ring::FETCH_TIMEOUT;
 use crate::wire::trace::Trace;
 use futures_util::FutureExt;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -191,7 +190,15 @@ impl Task {
     fn step<'c>(&mut self, coordinator: &'c mut Coordinator<Caller>) -> &'c mut Outputs<Caller> {
         let (layout, location) = (&self.layout, self.requests.ring.location());
         // Each request asks several times.
-        let seen = RefCell::new(BTreeMap::<NodeId, Liveness>::new());
+        let seen = RefCell::new(Vec::<(NodeId, Liveness)>::new());
+        let liveness = |id| {
+            let mut seen = seen.borrow_mut();
+            let at = seen.iter().position(|(other, _)| *other == id).unwrap_or_else(|| {
+                seen.push((id, location.liveness(id)));
+                seen.len() - 1
+            });
+            seen[at].1
+        };
         let now = Now {
             layout,
             knows_time: location.knows_time(),
@@ -200,7 +207,7 @@ impl Task {
             wall_ms: location.sources().wall_ms(),
             moment: self.requests.ring.now(),
             must_save: &|at_ms| location.clocks().must_save(at_ms),
-            liveness: &|id| *seen.borrow_mut().entry(id).or_insert_with(|| location.liveness(id)),
+            liveness: &liveness,
             clock: &|| self.replica.clock(),
         };
         coordinator.step(self.inputs.drain(..), &now)

@@ -770,6 +770,10 @@ pub struct LinkRequest {
     /// The questions, in any order.
     #[prost(message, repeated, tag = "2")]
     pub questions: ::prost::alloc::vec::Vec<Question>,
+    /// Further forwarded requests, in the format that src/store/links/flat.rs describes. Only if the node has sent the
+    /// header `thrifty-flat` when it accepted the link.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub flat: ::prost::bytes::Bytes,
 }
 /// Opens a link.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -783,6 +787,9 @@ pub struct LinkHello {
     /// The ring's id: 16 bytes.
     #[prost(bytes = "bytes", tag = "3")]
     pub ring_id: ::prost::bytes::Bytes,
+    /// Whether the node that asks understands LinkResponse.flat. Those up to version 0.3.0 don't.
+    #[prost(bool, tag = "4")]
+    pub takes_flat: bool,
 }
 /// One question.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -828,7 +835,7 @@ pub mod question {
         Batch(super::BatchQuestion),
     }
 }
-/// Up to 128 questions for a replica. They have consecutive numbers, and each gets an answer of its own.
+/// Up to 128 questions for a replica. They have consecutive numbers, and are answered by these.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BatchQuestion {
     /// The caller's epoch.
@@ -1078,6 +1085,9 @@ pub struct LinkResponse {
     /// How many microseconds ago the node accepted the link, by its steady clock.
     #[prost(uint64, tag = "2")]
     pub age_us: u64,
+    /// Further answers, in the format that src/store/links/flat.rs describes. See LinkHello.takes_flat.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub flat: ::prost::bytes::Bytes,
 }
 /// An answer without content.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -87,9 +87,14 @@ impl Admission {
         self.throttle.limit
     }
 
+    /// Whether another round may begin while so many run.
+    pub(super) fn has_room(&self, running: usize) -> bool {
+        running < self.throttle.limit && self.unpermitted.is_empty()
+    }
+
     /// Whether a request may begin a round while so many run. Otherwise it waits for [`Admission::next_permitted`].
     pub(super) fn permits(&mut self, id: RequestId, running: usize) -> bool {
-        let permits = running < self.throttle.limit && self.unpermitted.is_empty();
+        let permits = self.has_room(running);
         if !permits {
             self.unpermitted.push_back(id);
         }

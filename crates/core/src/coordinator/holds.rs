@@ -213,7 +213,7 @@ impl<W: Waiter> Coordinator<W> {
             return self.end(id, Err(failure), now);
         }
         let reply = looked(base.as_ref(), lock.needs_value, self.stepped(*version), now_ms);
-        self.end_once_saved(id, Ok(reply), expired(base.as_ref(), now_ms), now);
+        self.end_once_saved(id, Ok(Box::new(reply)), expired(base.as_ref(), now_ms), now);
     }
 
     fn stepped(&self, version: Version) -> Reply {
@@ -223,7 +223,7 @@ impl<W: Waiter> Coordinator<W> {
     /// Carries out a step other than a lock.
     pub(super) fn continue_hold(&mut self, id: RequestId, now: &Now<'_>) {
         let Request { key, token, operation: Operation::Step(attempt, step), .. } =
-            &self.requests[id].request
+            &*self.requests[id].request
         else {
             return;
         };
@@ -272,14 +272,14 @@ impl<W: Waiter> Coordinator<W> {
             false => self.holds.contested(attempt),
         };
         let value = positions.into_iter().flat_map(u32::to_be_bytes).collect();
-        self.end(id, Ok(Reply { value, ..self.stepped(Version::ABSENT) }), now);
+        self.end(id, Ok(Box::new(Reply { value, ..self.stepped(Version::ABSENT) })), now);
     }
 
     fn abort(&mut self, id: RequestId, attempt: AttemptId, now: &Now<'_>) {
         let lease = self.holds.renew(attempt, now.moment);
         (lease.lingers, lease.is_aborted) = (true, true);
         lease.held.clone().into_iter().for_each(|token| self.give_up(token, now));
-        self.end(id, Ok(self.stepped(Version::ABSENT)), now);
+        self.end(id, Ok(Box::new(self.stepped(Version::ABSENT))), now);
     }
 
     /// Ends the holds of the attempts whose leases are over.
@@ -342,14 +342,7 @@ impl<W: Waiter> Coordinator<W> {
         // Owners accept a tombstone as a plain write even when they have no space for a write-back.
         let write_back = !adds_value && record.value.is_some();
         let write = Write::under_lock(self.me, layout, segment, record, write_back, terms, &mut self.actions);
-        self.begin_for(
-            (key, token),
-            request.into_iter().collect(),
-            Task::Held(Box::new(write)),
-            None,
-            terms,
-            now,
-        );
+        self.begin_for((key, token), request.into_iter().collect(), Task::Held(write), None, terms, now);
     }
 
     /// A write of a key that is held has ended.
@@ -370,7 +363,7 @@ impl<W: Waiter> Coordinator<W> {
             _ => self.end_hold(token, result.is_ok(), now),
         }
         let reply = Reply { value_bytes, ..self.stepped(version) };
-        request.into_iter().for_each(|id| self.end(id, result.clone().map(|_| reply.clone()), now));
+        request.into_iter().for_each(|id| self.end(id, result.clone().map(|_| Box::new(reply.clone())), now));
     }
 
     /// Ends a hold and its turn. Unless its last write has succeeded, its intent may still be there.

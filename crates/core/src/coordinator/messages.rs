@@ -62,7 +62,7 @@ pub enum Input<W> {
     /// The replica of this node has answered questions. Each question gets at most one answer.
     Answers(NodeId, Vec<(Ticket, Answer)>),
     /// This node has ended requests that were forwarded to it. Each of them gets at most one result.
-    Results(NodeId, Vec<(RequestId, Result<Reply, Failure>)>),
+    Results(NodeId, Vec<(RequestId, Result<Box<Reply>, Failure>)>),
     /// What [`Outputs::judgings`] asked for.
     Judged(RoundId, Judged),
     /// What [`Outputs::programs`] asked for.
@@ -76,8 +76,8 @@ pub enum Input<W> {
 /// A request, as it arrives at a node.
 #[derive(Debug)]
 pub struct Submitted<W> {
-    /// The request.
-    pub request: Request,
+    /// The request. It is stored once, and all queues refer to it.
+    pub request: Arc<Request>,
     /// The waiter for its result.
     pub waiter: W,
     /// Whether a node has chosen this one as the coordinator. The request is then never forwarded.
@@ -142,18 +142,18 @@ pub struct Frame {
     /// Questions for its replica.
     pub questions: Questions<Ticket>,
     /// Requests that it should coordinate, with the time that they have left.
-    pub forwards: Vec<(RequestId, Request, Duration)>,
+    pub forwards: Vec<(RequestId, Arc<Request>, Duration)>,
 }
 
 /// A request that has ended.
 #[derive(Debug)]
 pub struct Ended<W> {
     /// The request.
-    pub request: Request,
+    pub request: Arc<Request>,
     /// The waiter for its result.
     pub waiter: W,
     /// Its result.
-    pub result: Result<Reply, Failure>,
+    pub result: Result<Box<Reply>, Failure>,
     /// How long it took, if this node has decided the result. So only one node counts each request.
     pub took: Option<Duration>,
 }

@@ -8,6 +8,7 @@
 //! | `pacing` | when the node accepts a request whose client is slowed down instead of refused |
 //! | `admission` | whether the node accepts the request, and how many run at once |
 //! | `routing` | which owner of the key coordinates it: this node, or one to which it is forwarded |
+//! | `glances` | whether this node can answer a get without forwarding it |
 //! | `turns` | on that owner, when it is the request's turn to work on its key |
 //! | `rounds` | which questions the owners get. All writes that have waited for a key share one round |
 //! | `results` | what the outcome of a round means for each of its requests |
@@ -32,6 +33,7 @@
 
 mod admission;
 mod cleanup;
+mod glances;
 mod holds;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
@@ -64,6 +66,7 @@ use crate::ring::token::{Epoch, Token};
 use admission::Admission;
 use cleanup::Cleanup;
 use foldhash::fast::FixedState;
+use glances::Glances;
 use holds::Holds;
 use leading::{Leads, Tries};
 use own_writes::{OwnWrites, Reread};
@@ -98,6 +101,7 @@ pub struct Coordinator<W> {
     pacing: Pacing<W>,
     /// The last request of each sequence for each key.
     last_in_sequence: HashMap<(u64, Token), RequestId, FixedState>,
+    glances: Glances,
     turns: Turns,
     holds: Holds,
     leads: Leads,
@@ -117,7 +121,7 @@ pub struct Coordinator<W> {
 /// A request in progress.
 #[derive(Debug)]
 struct Pending<W> {
-    request: Request,
+    request: Arc<Request>,
     asker: Asker<W>,
     /// See [`Submitted::is_routed`].
     is_routed: bool,
@@ -139,7 +143,7 @@ struct Pending<W> {
     /// Whether it is a write that must not share its round.
     is_alone: bool,
     /// Its result, while it waits at [`Place::SavedTime`].
-    held: Option<Box<Result<Reply, Failure>>>,
+    held: Option<Box<Result<Box<Reply>, Failure>>>,
     reread: Option<Box<Reread>>,
     tries: Option<Box<Tries>>,
 }
@@ -194,7 +198,7 @@ enum Due {
     /// This lead has got results.
     Lead(LeadId),
     /// The request of an [`Asker::Round`] has ended.
-    Decided(RoundId, Version, Box<(Request, Result<Reply, Failure>)>),
+    Decided(RoundId, Version, Arc<Request>, Result<Box<Reply>, Failure>),
 }
 
 impl<W: Waiter> Coordinator<W> {
@@ -210,6 +214,7 @@ impl<W: Waiter> Coordinator<W> {
             admission: Admission::default(),
             pacing: Pacing::new(hasher),
             last_in_sequence: HashMap::with_hasher(hasher),
+            glances: Glances::default(),
             turns: Turns::new(hasher),
             holds: Holds::new(hasher),
             leads: Leads::new(me, secret),
@@ -232,7 +237,12 @@ impl<W: Waiter> Coordinator<W> {
         }
         for input in inputs {
             match input {
-                Input::Requests(requests) => requests.into_iter().for_each(|one| self.submit(one, now)),
+                Input::Requests(requests) => {
+                    let mut requests = requests.into_iter();
+                    while let Some(next) = requests.next() {
+                        self.submit(next, requests.len(), now);
+                    }
+                }
                 Input::Answers(from, answers) => {
                     if answers.iter().any(|(_, it)| !matches!(it, Answer::Silence | Answer::Unsent)) {
                         self.heard.insert(from, now.moment);
@@ -283,7 +293,9 @@ impl<W: Waiter> Coordinator<W> {
             Some(Due::Start(id)) => self.start(id, now),
             Some(Due::Key(token)) => self.next_turn(token, now),
             Some(Due::Lead(id)) => self.advance_lead(id, now),
-            Some(Due::Decided(round, version, ended)) => self.decided(round, version, *ended, now),
+            Some(Due::Decided(round, version, read, result)) => {
+                self.decided(round, version, &read, result, now)
+            }
             None if self.lead_next(now) || self.clean_up(now) => {}
             None => match self.admission.next_permitted(self.rounds.len()) {
                 Some(id) => self.permitted(id, now),
@@ -297,12 +309,13 @@ impl<W: Waiter> Coordinator<W> {
         true
     }
 
-    fn submit(&mut self, submitted: Submitted<W>, now: &Now<'_>) {
+    /// Takes a request that has arrived. So many more have arrived with it.
+    fn submit(&mut self, submitted: Submitted<W>, more: usize, now: &Now<'_>) {
         // Scans have a limit of their own.
         let request = &submitted.request;
         let is_exempt = || matches!(request.operation, Operation::Scan(_)) || request.continues();
         if matches!(submitted.limit, Limit::Patient(_)) {
-            self.pacing.wait(submitted);
+            self.pacing.wait(submitted, more);
         } else if self.requests.len() < admission::MOST || is_exempt() {
             self.accept(submitted, now);
         } else {
@@ -314,16 +327,16 @@ impl<W: Waiter> Coordinator<W> {
     fn accept(&mut self, submitted: Submitted<W>, now: &Now<'_>) {
         let Submitted { request, waiter, is_routed, sequence, limit } = submitted;
         let ordered = sequence.filter(|_| !planted(Mutant::SequenceIgnored));
-        let places: SmallVec<[_; 1]> = ordered
-            .iter()
-            .flat_map(|sequence| request.keys().map(|(_, token, _)| (*sequence, token)))
-            .collect();
-        let pending = Pending::new(request, Asker::Waiter(waiter), limit, now.moment);
+        let pending = Pending::new(request.clone(), Asker::Waiter(waiter), limit, now.moment);
         let id = self.requests.insert(Pending { is_routed, sequence, ..pending });
-        for place in places {
-            if let Some(before) = self.last_in_sequence.insert(place, id).filter(|before| *before != id) {
-                self.requests[before].next.push(id);
-                self.requests[id].earlier += 1;
+        if let Some(sequence) = ordered {
+            for (_, token, _) in request.keys() {
+                if let Some(before) =
+                    self.last_in_sequence.insert((sequence, token), id).filter(|it| *it != id)
+                {
+                    self.requests[before].next.push(id);
+                    self.requests[id].earlier += 1;
+                }
             }
         }
         if self.requests[id].earlier == 0 {
@@ -332,8 +345,14 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     /// Makes a request of this node itself, which begins later in this step. With `to`, no other node may get it.
-    fn ask(&mut self, request: Request, asker: Asker<W>, to: Option<NodeId>, deadline: Moment) {
-        let pending = Pending::new(request, asker, Limit::Deadline(deadline), Moment::ZERO);
+    fn ask(
+        &mut self,
+        request: impl Into<Arc<Request>>,
+        asker: Asker<W>,
+        to: Option<NodeId>,
+        deadline: Moment,
+    ) {
+        let pending = Pending::new(request.into(), asker, Limit::Deadline(deadline), Moment::ZERO);
         let id = self.requests.insert(Pending { route: Route::pinned_to(to), ..pending });
         self.due.push_back(Due::Start(id));
     }
@@ -372,13 +391,19 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     /// Ends a request with a result that this node has decided.
-    fn end(&mut self, id: RequestId, result: Result<Reply, Failure>, now: &Now<'_>) {
+    fn end(&mut self, id: RequestId, result: Result<Box<Reply>, Failure>, now: &Now<'_>) {
         let is_decided = !matches!(result, Err(Failure::PassedBack(_) | Failure::PutOff))
             && !matches!(self.requests[id].request.operation, Operation::Scan(_));
         self.end_as(id, result, is_decided, now);
     }
 
-    fn end_as(&mut self, id: RequestId, result: Result<Reply, Failure>, is_decided: bool, now: &Now<'_>) {
+    fn end_as(
+        &mut self,
+        id: RequestId,
+        result: Result<Box<Reply>, Failure>,
+        is_decided: bool,
+        now: &Now<'_>,
+    ) {
         if self.requests[id].place == Place::Turn {
             let token = self.requests[id].request.token;
             self.turns.leave(token, id);
@@ -405,13 +430,13 @@ impl<W: Waiter> Coordinator<W> {
         if matches!(limit, Limit::Patient(_)) {
             self.pacing.end(sequence, &request);
         }
-        for place in
-            sequence.iter().flat_map(|sequence| request.keys().map(|(_, token, _)| (*sequence, token)))
-        {
-            if let Entry::Occupied(last) = self.last_in_sequence.entry(place)
-                && *last.get() == id
-            {
-                last.remove();
+        if let Some(sequence) = sequence {
+            for (_, token, _) in request.keys() {
+                if let Entry::Occupied(last) = self.last_in_sequence.entry((sequence, token))
+                    && *last.get() == id
+                {
+                    last.remove();
+                }
             }
         }
         self.make_way_for(next);
@@ -430,7 +455,7 @@ impl<W: Waiter> Coordinator<W> {
                 self.part_ended(lead, (number, from), request, result, now);
             }
             Asker::Round(round, version) => {
-                self.due.push_back(Due::Decided(round, version, Box::new((request, result))));
+                self.due.push_back(Due::Decided(round, version, request, result));
             }
             Asker::Nobody => {}
         }
@@ -530,7 +555,7 @@ impl<W: Waiter> Coordinator<W> {
 }
 
 impl<W> Pending<W> {
-    fn new(request: Request, asker: Asker<W>, limit: Limit, since: Moment) -> Self {
+    fn new(request: Arc<Request>, asker: Asker<W>, limit: Limit, since: Moment) -> Self {
         Pending {
             request,
             asker,

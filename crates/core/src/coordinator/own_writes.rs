@@ -9,7 +9,8 @@ use crate::record::Version;
 use crate::request::quorum::Consistency;
 use crate::ring::token::Token;
 use foldhash::fast::FixedState;
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 
 /// The number of writes that are remembered: about those of one second. A new write replaces an older one.
 const SLOTS: u64 = 14_000;
@@ -25,12 +26,16 @@ struct Written {
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub(super) struct OwnWrites(HashMap<u16, Written, FixedState>);
+pub(super) struct OwnWrites {
+    by_slot: HashMap<u16, Written, FixedState>,
+    /// The latest writes. They get their slots only when a read at ONE comes, which on many nodes is never.
+    unsorted: VecDeque<Written>,
+}
 
 /// A read at ONE that has missed a write, while it asks a quorum.
 #[derive(Debug)]
 pub(super) struct Reread {
-    found: Result<Reply, Failure>,
+    found: Result<Box<Reply>, Failure>,
     missed: Version,
 }
 
@@ -40,22 +45,27 @@ fn slot(token: Token) -> u16 {
 
 impl OwnWrites {
     pub(super) fn new(hasher: FixedState) -> Self {
-        OwnWrites(HashMap::with_hasher(hasher))
+        OwnWrites { by_slot: HashMap::with_hasher(hasher), unsorted: VecDeque::new() }
     }
 
     /// Records a write that was acknowledged through this node, or that a quorum found the key absent.
     pub(super) fn remember(&mut self, token: Token, version: Version, may_be_absent: bool) {
-        let written = Written { token, version, may_be_absent };
-        let known = self.0.entry(slot(token)).or_insert(written);
-        if known.token != token || known.version <= version {
-            *known = written;
+        if self.unsorted.len() == SLOTS as usize {
+            self.unsorted.pop_front();
         }
+        self.unsorted.push_back(Written { token, version, may_be_absent });
     }
 
     /// The version that was written through this node, if a read missed it. `found` is the version that the read
     /// returned, or `None` for "no such key".
-    fn missed(&self, token: Token, found: Option<Version>) -> Option<Version> {
-        let known = self.0.get(&slot(token)).filter(|known| known.token == token)?;
+    fn missed(&mut self, token: Token, found: Option<Version>) -> Option<Version> {
+        while let Some(written) = self.unsorted.pop_front() {
+            let known = self.by_slot.entry(slot(written.token)).or_insert(written);
+            if known.token != written.token || known.version <= written.version {
+                *known = written;
+            }
+        }
+        let known = self.by_slot.get(&slot(token)).filter(|known| known.token == token)?;
         found.map_or(!known.may_be_absent, |found| found < known.version).then_some(known.version)
     }
 }
@@ -65,13 +75,13 @@ impl<W: Waiter> Coordinator<W> {
     pub(super) fn unless_stale(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Failure>,
+        result: Result<Box<Reply>, Failure>,
         now: &Now<'_>,
-    ) -> Option<Result<Reply, Failure>> {
+    ) -> Option<Result<Box<Reply>, Failure>> {
         let pending = &mut self.requests[id];
         let (request, token) = (&pending.request, pending.request.token);
         if let Some(reread) = pending.reread.take() {
-            pending.request.consistency = Consistency::One;
+            Arc::make_mut(&mut pending.request).consistency = Consistency::One;
             if result == Err(Failure::NotFound) {
                 // The key was deleted or has expired since. The next read at ONE need not ask a quorum again.
                 self.own_writes.remember(token, reread.missed, true);
@@ -95,7 +105,8 @@ impl<W: Waiter> Coordinator<W> {
         };
         let Some(missed) = missed else { return Some(result) };
         pending.reread = Some(Box::new(Reread { found: result, missed }));
-        (pending.request.consistency, pending.request.fallback_to_one) = (Consistency::Quorum, false);
+        let request = Arc::make_mut(&mut pending.request);
+        (request.consistency, request.fallback_to_one) = (Consistency::Quorum, false);
         pending.deadline = now.moment + pending.deadline.saturating_sub(now.moment) / 2;
         self.renew(id, now);
         None

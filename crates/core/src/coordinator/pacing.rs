@@ -53,20 +53,25 @@ pub(super) struct Pacing<W> {
     turns: VecDeque<Sequence>,
     /// The number and the size of the requests in progress.
     accepted: (usize, usize),
-    /// The number of the present [`WINDOW`].
-    window: u128,
+    /// When the present [`WINDOW`] ends.
+    window_end: Moment,
     /// How many requests have ended in the window before it, and in this one.
     ended: [usize; 2],
 }
 
 impl<W> Pacing<W> {
     pub(super) fn new(hasher: FixedState) -> Self {
-        let (idle, turns, accepted, window, ended) = Default::default();
-        Pacing { queues: HashMap::with_hasher(hasher), idle, turns, accepted, window, ended }
+        let (idle, turns, accepted, window_end, ended) = Default::default();
+        Pacing { queues: HashMap::with_hasher(hasher), idle, turns, accepted, window_end, ended }
     }
 
-    pub(super) fn wait(&mut self, submitted: Submitted<W>) {
-        let new = || Queue { waiting: VecDeque::new(), accepted: 0, is_listed: false };
+    /// Adds a request. So many more of its sequence are expected at once.
+    pub(super) fn wait(&mut self, submitted: Submitted<W>, more: usize) {
+        let new = || Queue {
+            waiting: VecDeque::with_capacity(FEWEST.min(1 + more)),
+            accepted: 0,
+            is_listed: false,
+        };
         let (sequence, queue) =
             (submitted.sequence, self.queues.entry(submitted.sequence).or_insert_with(new));
         if queue.accepted == 0 && queue.waiting.is_empty() {
@@ -84,10 +89,9 @@ impl<W> Pacing<W> {
 
     /// The next request to accept, if there is one. `permits` is the limit of [admission](super::admission).
     pub(super) fn next(&mut self, permits: usize, now: Moment) -> Option<Submitted<W>> {
-        let window = now.as_millis() / WINDOW.as_millis();
-        if window != self.window {
-            (self.ended, self.window) =
-                ([if window == self.window + 1 { self.ended[1] } else { 0 }, 0], window);
+        if now >= self.window_end {
+            self.ended = [if now < self.window_end + WINDOW { self.ended[1] } else { 0 }, 0];
+            self.window_end = now + WINDOW;
         }
         let ((count, bytes), paced) = (self.accepted, FEWEST + self.ended[0].max(self.ended[1]));
         if count >= MOST || bytes >= MOST_BYTES {

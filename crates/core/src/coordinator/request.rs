@@ -136,12 +136,14 @@ pub struct Request {
 
 impl Request {
     /// A request without further options.
+    #[inline]
     pub fn new(key: Bytes, operation: Operation, consistency: Consistency) -> Self {
         let (token, fallback_to_one, coordinate_here) = (Token::of(&key), false, false);
         Request { key, token, operation, consistency, fallback_to_one, coordinate_here, trace: None }
     }
 
     /// Its kind. A program counts as a put.
+    #[inline]
     pub fn kind(&self) -> RequestKind {
         match &self.operation {
             Operation::Change(change) => RequestKind::of(&change.edit),
@@ -153,6 +155,7 @@ impl Request {
     }
 
     /// Whether it changes no value.
+    #[inline]
     pub fn reads(&self) -> bool {
         match &self.operation {
             Operation::Transact(transaction) => transaction.written().next().is_none(),
@@ -162,27 +165,31 @@ impl Request {
     }
 
     /// Its keys, each with its token and the right that it needs.
+    #[inline]
     pub fn keys(&self) -> impl Iterator<Item = (&Bytes, Token, Level)> {
         let level = |writes| if writes { Level::Write } else { Level::Read };
-        let (one, several) = match &self.operation {
-            Operation::Transact(transaction) => (None, transaction.keys()),
-            _ => (Some((&self.key, self.token, level(!self.reads()))), &[][..]),
-        };
-        one.into_iter().chain(several.iter().map(move |it| (&it.key, it.token, level(it.usage.writes))))
+        let several = if let Operation::Transact(it) = &self.operation { Some(it.keys()) } else { None };
+        (0..several.map_or(1, <[_]>::len)).map(move |at| match several {
+            Some(keys) => (&keys[at].key, keys[at].token, level(keys[at].usage.writes)),
+            None => (&self.key, self.token, level(!self.reads())),
+        })
     }
 
     /// The attempt for which it locks and holds its key, if it is such a step.
+    #[inline]
     pub(super) fn lock(&self) -> Option<(AttemptId, &LockStep)> {
         let Operation::Step(attempt, step) = &self.operation else { return None };
         if let Step::Lock(lock) = &**step { Some((*attempt, lock)) } else { None }
     }
 
     /// Whether it is a step for keys that this node holds already. Such a step is never refused for load.
+    #[inline]
     pub(super) fn continues(&self) -> bool {
         matches!(self.operation, Operation::Step(..)) && self.lock().is_none()
     }
 
     /// Whether it needs the lock of its key. A plain write replaces any record.
+    #[inline]
     pub fn is_conditional(&self) -> bool {
         match &self.operation {
             Operation::Change(Change { condition: None, edit: Edit::Put { .. } | Edit::Delete }) => false,
@@ -194,6 +201,7 @@ impl Request {
     }
 
     /// The size of its key and value.
+    #[inline]
     pub fn bytes(&self) -> usize {
         match &self.operation {
             Operation::Change(Change { edit: Edit::Put { value, .. }, .. }) | Operation::Run(value) => {
@@ -254,6 +262,7 @@ pub struct Reply {
 
 impl Reply {
     /// A reply with nothing but a version.
+    #[inline]
     pub fn new(kind: RequestKind, version: Version, consistency: Consistency, epoch: Epoch) -> Self {
         Reply {
             kind,
@@ -273,13 +282,10 @@ impl Reply {
     }
 
     /// The reply to a get at QUORUM that has found the value of this record.
-    pub(super) fn of_value(record: &Record, epoch: Epoch) -> Self {
-        Reply {
-            value: record.value.clone().unwrap_or_default(),
-            content_type: record.content_type.clone(),
-            expires_at_ms: record.expires_at_ms,
-            ..Reply::new(RequestKind::Get, record.shown_version(), Consistency::Quorum, epoch)
-        }
+    pub(super) fn of_value(record: Record, epoch: Epoch) -> Self {
+        let reply = Reply::new(RequestKind::Get, record.shown_version(), Consistency::Quorum, epoch);
+        let Record { value, content_type, expires_at_ms, .. } = record;
+        Reply { value: value.unwrap_or_default(), content_type, expires_at_ms, ..reply }
     }
 
     /// The reply to [`Operation::GetRecord`].

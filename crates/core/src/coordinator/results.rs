@@ -9,7 +9,7 @@
 use super::rounds::{Round, Task};
 use super::{
     Coordinator, Due, Failure, Need, Note, Now, Operation, Place, Reply, Request, RequestId, RequestKind,
-    RoundId, Waiter,
+    RoundId, TraceId, Waiter,
 };
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
@@ -49,23 +49,30 @@ pub(super) fn expired(record: Option<&Record>, now_ms: u64) -> Option<u64> {
     record?.expires_at_ms.filter(|at_ms| *at_ms <= now_ms)
 }
 
-/// The reply to a read that has found this record.
-fn found(request: &Request, record: Option<&Record>, reply: Reply, now_ms: u64) -> Result<Reply, Failure> {
-    if record.is_some_and(|record| record.is_lost_at(now_ms)) && !planted(Mutant::LostValueShown) {
+/// The reply to a read that has found this record, with this consistency and at this epoch.
+fn found(
+    request: &Request,
+    record: Option<Box<Record>>,
+    (achieved, epoch): (Consistency, Epoch),
+    now_ms: u64,
+) -> Result<Box<Reply>, Failure> {
+    if record.as_ref().is_some_and(|record| record.is_lost_at(now_ms)) && !planted(Mutant::LostValueShown) {
         return Err(Failure::ValueLost);
     }
-    if let Operation::Look(needs_value) = request.operation {
-        return Ok(looked(record, needs_value, reply, now_ms));
-    }
-    if request.operation == Operation::GetRecord && record.is_some() {
-        return Ok(Reply::of_record(Record::as_read(record.cloned(), now_ms)));
-    }
-    match record.filter(|record| record.visible(now_ms).is_some()) {
-        Some(record) => Ok(Reply { consistency: reply.consistency, ..Reply::of_value(record, reply.epoch) }),
-        None if reply.consistency < request.consistency && request.operation != Operation::GetLocal => {
-            Err(Failure::PerhapsNotFound)
+    match (&request.operation, record) {
+        (Operation::Look(needs_value), record) => {
+            let reply = Reply::new(RequestKind::Get, Version::ABSENT, achieved, epoch);
+            Ok(Box::new(looked(record.as_deref(), *needs_value, reply, now_ms)))
         }
-        None => Err(Failure::NotFound),
+        (Operation::GetRecord, Some(record)) => {
+            Ok(Box::new(Reply::of_record(Record::as_read(Some(*record), now_ms))))
+        }
+        (_, Some(record)) if record.visible(now_ms).is_some() => {
+            Ok(Box::new(Reply { consistency: achieved, ..Reply::of_value(*record, epoch) }))
+        }
+        (Operation::GetLocal, _) => Err(Failure::NotFound),
+        _ if achieved < request.consistency => Err(Failure::PerhapsNotFound),
+        _ => Err(Failure::NotFound),
     }
 }
 
@@ -88,18 +95,20 @@ fn changed(kind: RequestKind, effect: &Effect, epoch: Epoch) -> Result<Reply, Fa
 impl<W: Waiter> Coordinator<W> {
     /// Ends a round whose machine has an outcome.
     pub(super) fn conclude(&mut self, id: RoundId, now: &Now<'_>) {
-        let Some(round) = self.remove_round(id, now) else { return };
+        let Some(mut round) = self.remove_round(id, now) else { return };
         let first = round.requests.first().copied().unwrap_or_default();
         let kind = self.requests.get(first).map(|pending| pending.request.kind());
-        match &round.task {
+        match &mut round.task {
             Task::Read(read, now_ms) => {
-                let outcome = ended(read.outcome());
                 let now_ms = if planted(Mutant::ReadByLateTime) { Some(now.time.now_ms) } else { *now_ms };
-                let note = || Note::Ended { outcome: outcome.clone(), now_ms: now_ms.unwrap_or(0) };
-                self.out.note(&round.traces, note);
-                if kind.is_some() {
-                    self.has_read(first, read, now_ms, now);
-                }
+                self.has_read(first, &round.traces, read, now_ms, now);
+            }
+            Task::Glance(read) if self.glances.ended(read, now) => {
+                self.has_read(first, &round.traces, read, Some(now.time.now_ms), now);
+            }
+            Task::Glance(_) => {
+                self.out.note(&round.traces, || Note::Ended { outcome: Outcome::Aborted, now_ms: 0 });
+                kind.into_iter().for_each(|_| self.route(first, now));
             }
             Task::Write(write, version) => {
                 let outcome = ended(write.outcome());
@@ -108,7 +117,7 @@ impl<W: Waiter> Coordinator<W> {
                     now_ms: 0,
                 });
                 let Some(kind) = kind else { return };
-                let reply = |(_, achieved)| Reply::new(kind, *version, achieved, write.epoch());
+                let reply = |(_, achieved)| Box::new(Reply::new(kind, *version, achieved, write.epoch()));
                 self.end(first, done(outcome, write.without_space()).map(reply), now);
             }
             Task::Scan(scan) if kind.is_some() => {
@@ -117,7 +126,7 @@ impl<W: Waiter> Coordinator<W> {
                     ..Reply::new(RequestKind::Get, Version::ABSENT, achieved, scan.epoch())
                 });
                 match result {
-                    Ok(reply) => self.show_page(first, reply, now),
+                    Ok(reply) => self.show_page(first, Box::new(reply), now),
                     Err(failure) => self.end(first, Err(failure), now),
                 }
             }
@@ -128,7 +137,7 @@ impl<W: Waiter> Coordinator<W> {
                 }
                 self.has_written_held(round.token, kind.and(Some(first)), write, now);
             }
-            Task::Update(update) => self.has_updated(&round, update, now),
+            Task::Update(_) => self.has_updated(&round, now),
             Task::Scan(_) | Task::Unstamped => {}
         }
     }
@@ -144,44 +153,60 @@ impl<W: Waiter> Coordinator<W> {
         }
     }
 
+    #[inline]
     fn remove_round(&mut self, id: RoundId, now: &Now<'_>) -> Option<Round> {
         let round = self.rounds.remove(id)?;
-        if let Some(turn) = round.turn {
-            if !matches!(round.task, Task::Locked(_)) {
-                self.end_turn(round.token, turn);
-            }
+        if let Some(turn) = round.turn.filter(|_| !matches!(round.task, Task::Locked(_))) {
+            self.end_turn(round.token, turn);
+        }
+        if round.turn.is_some() || matches!(round.task, Task::Glance(_)) {
             self.admission.round_ended(now.moment.saturating_sub(round.since), now.moment);
         }
         Some(round)
     }
 
-    fn has_read(&mut self, id: RequestId, read: &Read, now_ms: Option<u64>, now: &Now<'_>) {
-        let (outcome, epoch) = (ended(read.outcome()), read.epoch());
-        if *outcome == Outcome::Locked && now.moment < self.requests[id].deadline {
+    fn has_read(
+        &mut self,
+        id: RequestId,
+        traces: &[TraceId],
+        read: &mut Read,
+        now_ms: Option<u64>,
+        now: &Now<'_>,
+    ) {
+        let outcome = read.outcome().unwrap_or(Outcome::TimedOut);
+        let note = || Note::Ended {
+            outcome: outcome.clone().map(Option::<&_>::cloned),
+            now_ms: now_ms.unwrap_or(0),
+        };
+        self.out.note(traces, note);
+        let Some(pending) = self.requests.get(id) else { return };
+        if matches!(outcome, Outcome::Locked) && now.moment < pending.deadline {
             return self.unlock_for(id, now);
         }
-        let (record, achieved) = match done(outcome, read.without_space()) {
-            Ok((record, achieved)) => (record.as_ref(), achieved),
+        let achieved = match done(&outcome, read.without_space()) {
+            Ok((_, achieved)) => achieved,
             Err(failure) => return self.end(id, Err(failure), now),
         };
-        let old = record.and_then(Record::intent).map(|intent| intent.old);
+        let record = read.take_record();
+        let old = record.as_deref().and_then(Record::intent).map(|intent| Box::new(intent.old));
         // At ONE, the old content is as good as any other that is stale.
         if old.is_some() && achieved != Consistency::One && !planted(Mutant::IntentReadAsOld) {
             return self.unlock_for(id, now);
         }
-        let (record, pending) = (old.as_ref().or(record), &mut self.requests[id]);
-        if now_ms.is_none() && record.is_some_and(|record| record.expires_at_ms.is_some()) {
+        let (record, pending) = (old.or(record), &mut self.requests[id]);
+        if now_ms.is_none() && record.as_ref().is_some_and(|record| record.expires_at_ms.is_some()) {
             // This read needs the time after all, and must have it before it asks.
             pending.place = Place::Time;
             return self.out.need(Need::Time);
         }
-        let (reply, now_ms) =
-            (Reply::new(RequestKind::Get, Version::ABSENT, achieved, epoch), now_ms.unwrap_or(0));
-        let result = found(&pending.request, record, reply, now_ms);
-        self.end_once_saved(id, result, expired(record, now_ms), now);
+        let now_ms = now_ms.unwrap_or(0);
+        let expired_at_ms = expired(record.as_deref(), now_ms);
+        let result = found(&pending.request, record, (achieved, read.epoch()), now_ms);
+        self.end_once_saved(id, result, expired_at_ms, now);
     }
 
-    fn has_updated(&mut self, round: &Round, update: &Update, now: &Now<'_>) {
+    fn has_updated(&mut self, round: &Round, now: &Now<'_>) {
+        let Task::Update(update) = &round.task else { return };
         let outcome = ended(update.outcome());
         self.out.note(&round.traces, || {
             let now_ms = if let Outcome::Done(updated, _) = outcome { updated.now_ms } else { 0 };
@@ -229,7 +254,7 @@ impl<W: Waiter> Coordinator<W> {
             self.coordinate(id, now);
         } else {
             let expired = expired(updated.record.as_ref(), updated.now_ms).filter(|_| !effect.changes());
-            let result = changed(pending.request.kind(), effect, epoch);
+            let result = changed(pending.request.kind(), effect, epoch).map(Box::new);
             self.end_once_saved(id, result, expired, now);
         }
         false
@@ -272,7 +297,7 @@ impl<W: Waiter> Coordinator<W> {
     pub(super) fn end_once_saved(
         &mut self,
         id: RequestId,
-        result: Result<Reply, Failure>,
+        result: Result<Box<Reply>, Failure>,
         expired_at_ms: Option<u64>,
         now: &Now<'_>,
     ) {

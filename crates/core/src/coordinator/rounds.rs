@@ -48,7 +48,7 @@ pub(super) struct Round {
     pub(super) requests: SmallVec<[RequestId; 1]>,
     pub(super) traces: Vec<TraceId>,
     pub(super) task: Task,
-    /// `None` if it reads only this node's own copy, scans, or writes a key that is held.
+    /// `None` if it reads only this node's own copy, glances, scans, or writes a key that is held.
     pub(super) turn: Option<Turn>,
     pub(super) terms: Terms,
     pub(super) since: Moment,
@@ -64,6 +64,8 @@ pub(super) enum Task {
     /// A read, with the ring's time before it asked if the node knew that. A later time could call a value expired
     /// that was renewed in time, after the owners had answered.
     Read(Box<Read>, Option<u64>),
+    /// See [`glances`](super::glances).
+    Glance(Box<Read>),
     /// A plain write that has no version yet.
     Unstamped,
     Write(Box<Write>, Version),
@@ -78,7 +80,7 @@ pub(super) enum Task {
 impl Task {
     fn machine(&mut self) -> Option<&mut dyn Machine> {
         match self {
-            Task::Read(read, _) => Some(&mut **read),
+            Task::Read(read, _) | Task::Glance(read) => Some(&mut **read),
             Task::Unstamped | Task::Locked(_) => None,
             Task::Write(write, _) | Task::Held(write) => Some(&mut **write),
             Task::Update(update) => Some(&mut **update),
@@ -270,13 +272,7 @@ impl<W: Waiter> Coordinator<W> {
         let (layout, terms) = (self.layout.clone(), pending.terms(now.moment));
         let segment = layout.segments.segment(pending.request.token);
         let read = Read::start(self.me, layout, segment, terms, now.moment, now.liveness, &mut self.actions);
-        self.begin(
-            smallvec![id],
-            Task::Read(Box::new(read), self.time_of_read(id, now)),
-            Some(Turn::Read),
-            terms,
-            now,
-        );
+        self.begin(smallvec![id], Task::Read(read, self.time_of_read(id, now)), Some(Turn::Read), terms, now);
     }
 
     /// Begins a request that any node carries out itself: a scan, or a read of the own copy.
@@ -292,7 +288,7 @@ impl<W: Waiter> Coordinator<W> {
             _ => {
                 let segment = layout.segments.segment(pending.request.token);
                 let read = Read::local(self.me, layout, segment, terms, now.moment, &mut self.actions);
-                Task::Read(Box::new(read), self.time_of_read(id, now))
+                Task::Read(read, self.time_of_read(id, now))
             }
         };
         self.begin(smallvec![id], task, None, terms, now);
@@ -318,7 +314,7 @@ impl<W: Waiter> Coordinator<W> {
         self.begin(writes, Task::Update(Box::new(update)), Some(Turn::Write), terms, now);
     }
 
-    fn begin(
+    pub(super) fn begin(
         &mut self,
         requests: SmallVec<[RequestId; 1]>,
         task: Task,
@@ -375,9 +371,9 @@ impl<W: Waiter> Coordinator<W> {
     fn perform(&mut self, id: RoundId, now: &Now<'_>) {
         while !self.actions.is_empty() {
             let (round, mut follows) = (&self.rounds[id], None);
-            for action in self.actions.drain(..) {
-                match action {
-                    Action::Ask(to, epoch, ask) => {
+            for action in &self.actions {
+                match *action {
+                    Action::Ask(to, epoch, ref ask) => {
                         if matches!(ask, Ask::Prepare(_) | Ask::Write(_) | Ask::WriteBack(_)) {
                             self.cleanup.hurry();
                         }
@@ -386,14 +382,15 @@ impl<W: Waiter> Coordinator<W> {
                             ticket,
                             epoch,
                             (&round.key, round.token),
-                            &ask,
+                            ask,
                             trace,
                         );
                     }
                     Action::Fetch(from, epoch) => self.out.fetch(from, epoch),
-                    Action::Stamp | Action::Judge | Action::Decide(..) => follows = Some(action),
+                    Action::Stamp | Action::Judge | Action::Decide(..) => follows = Some(action.clone()),
                 }
             }
+            self.actions.clear();
             match follows {
                 Some(Action::Judge) => self.judge(id, now),
                 Some(Action::Decide(version, attempt)) => {
@@ -419,7 +416,8 @@ impl<W: Waiter> Coordinator<W> {
         &mut self,
         id: RoundId,
         version: Version,
-        (read, result): (Request, Result<Reply, Failure>),
+        read: &Request,
+        result: Result<Box<Reply>, Failure>,
         now: &Now<'_>,
     ) {
         let Some(Round { task: Task::Update(update), .. }) = self.rounds.get_mut(id) else { return };
@@ -430,7 +428,9 @@ impl<W: Waiter> Coordinator<W> {
             // Only a commit gives a decision a value, so it needn't be readable.
             Ok(_) | Err(Failure::ValueLost) => true,
             Err(Failure::NotFound) => false,
-            Err(failure) => return self.abandon(id, &Failure::Undone(read.key, Box::new(failure)), now),
+            Err(failure) => {
+                return self.abandon(id, &Failure::Undone(read.key.clone(), Box::new(failure)), now);
+            }
         };
         update.decided(has_committed, now.moment, &mut self.actions);
         self.perform(id, now);
@@ -471,7 +471,7 @@ impl<W: Waiter> Coordinator<W> {
         let layout = self.layout.clone();
         let write =
             Write::start(self.me, layout, segment, record, round.terms, now.liveness, &mut self.actions);
-        round.task = Task::Write(Box::new(write), version);
+        round.task = Task::Write(write, version);
         Ok(())
     }
 

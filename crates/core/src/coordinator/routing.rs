@@ -59,15 +59,11 @@ impl Layout {
     /// The nodes that may coordinate requests for a segment: first those that are up, then those that are suspect.
     /// Those that are down are left out.
     pub fn candidates(&self, segment: Segment, liveness: &dyn Fn(NodeId) -> Liveness) -> Owners {
-        let (mut candidates, mut suspects) = (Owners::new(), Owners::new());
-        for id in self.coordinators(segment) {
-            match liveness(id) {
-                Liveness::Up => candidates.push(id),
-                Liveness::Suspect => suspects.push(id),
-                Liveness::Down => {}
-            }
+        let mut candidates = self.coordinators(segment);
+        if candidates.iter().any(|id| liveness(*id) != Liveness::Up) {
+            candidates.retain(|id| liveness(*id) != Liveness::Down);
+            candidates.sort_by_key(|id| liveness(*id) != Liveness::Up);
         }
-        candidates.extend(suspects);
         candidates
     }
 }
@@ -105,9 +101,11 @@ impl<W: Waiter> Coordinator<W> {
             route.untried.sort_by_key(|id| *id != self.me);
         }
         route.untried.reverse();
-        match route.untried.is_empty() {
-            true => self.end(id, Err(Failure::NoOwnerUp), now),
-            false => self.try_next(id, now),
+        let Some((_, later)) = route.untried.split_last() else {
+            return self.end(id, Err(Failure::NoOwnerUp), now);
+        };
+        if !(later.contains(&self.me) && self.glance(id, now)) {
+            self.try_next(id, now);
         }
     }
 
@@ -173,7 +171,7 @@ impl<W: Waiter> Coordinator<W> {
         &mut self,
         id: RequestId,
         from: NodeId,
-        result: Result<Reply, Failure>,
+        result: Result<Box<Reply>, Failure>,
         now: &Now<'_>,
     ) {
         let Some(Pending { request, place, route, .. }) = self.requests.get_mut(id) else { return };

@@ -114,7 +114,9 @@ impl Rig {
         let out = take(self.coordinator.step([input], &now));
         assert_eq!(self.coordinator.check(), Ok(()));
         for Frame { to, questions, forwards } in out.frames {
-            self.forwards.extend(forwards.into_iter().map(|(id, request, _)| (node(to), id, request)));
+            self.forwards.extend(
+                forwards.into_iter().map(|(id, request, _)| (node(to), id, Arc::unwrap_or_clone(request))),
+            );
             self.batches.extend(
                 questions.into_batches().into_iter().map(|(batch, tickets)| (node(to), batch, tickets)),
             );
@@ -123,6 +125,7 @@ impl Rig {
             self.rounds.push(traces.iter().map(|trace| trace.get() as usize - 1).collect());
         }
         for Ended { waiter, result, .. } in out.ended {
+            let result = result.map(|reply| *reply);
             assert_eq!(self.results[waiter.0].replace(result), None, "a request ends once");
         }
         self.needs.extend(out.needs);
@@ -135,7 +138,7 @@ impl Rig {
         let batch = all.into_iter().map(|request| {
             self.results.push(None);
             let mut submitted = Submitted {
-                request: Request { trace: TraceId::new(self.results.len() as u128), ..request },
+                request: Request { trace: TraceId::new(self.results.len() as u128), ..request }.into(),
                 waiter: Client(self.results.len() - 1, self.are_gone.clone()),
                 is_routed: false,
                 sequence: None,
@@ -209,7 +212,7 @@ impl Rig {
     /// This node ends the first request that it has got.
     fn reply(&mut self, from: usize, result: Result<Reply, Failure>) {
         let (_, id, _) = self.forwards.remove(self.away().iter().position(|to| *to == from).unwrap());
-        self.step(Input::Results(self.nodes[from], vec![(id, result)]));
+        self.step(Input::Results(self.nodes[from], vec![(id, result.map(Box::new))]));
     }
 
     fn provide(&mut self, need: Need) {
@@ -290,6 +293,26 @@ fn found(at: Version) -> Result<Reply, Failure> {
     Ok(Reply::new(RequestKind::Get, at, Consistency::Quorum, 1))
 }
 
+/// These are moved from queue to queue, or made for each request. docs/internals/costs.md says why that matters.
+#[test]
+#[cfg(target_pointer_width = "64")]
+fn what_each_request_needs_stays_small() {
+    use crate::request::{read::Read, write::Write};
+    let sizes = [
+        ("a submitted request", size_of::<Submitted<Client>>(), 72),
+        ("one in progress", size_of::<Pending<Client>>(), 384),
+        ("one that has ended", size_of::<Ended<Client>>(), 96),
+        ("a round", size_of::<Round>(), 240),
+        ("a read", size_of::<Read>(), 352),
+        ("a write", size_of::<Write>(), 352),
+        ("an action", size_of::<Action>(), 112),
+        ("an answer", size_of::<Answer>(), 32),
+    ];
+    let grown = Vec::from_iter(sizes.iter().filter(|(_, size, most)| size > most));
+    assert!(grown.is_empty(), "box what is seldom needed: {grown:?}");
+}
+
+mod glances;
 mod keys;
 mod load;
 mod lost;

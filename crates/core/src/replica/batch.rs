@@ -30,12 +30,16 @@ use crate::request::question::{Ask, Direction, Question, Stretch, TraceId};
 use crate::ring::token::{Epoch, Segment, Token};
 use bytes::{Buf, BufMut, Bytes};
 use std::mem::take;
+use std::sync::Arc;
 
 /// The most items in a batch.
 pub const MOST_ITEMS: usize = 128;
 
+/// The lists of a batch with several items begin with space for so many. A list that grows is copied each time.
+const USUAL_ITEMS: usize = 32;
+
 /// A batch ends when it has this many bytes, and larger values are not copied.
-const LARGE: usize = 12 << 10;
+pub const LARGE: usize = 12 << 10;
 
 /// Marks the kind of an item whose request is traced.
 const TRACED: u8 = 128;
@@ -118,14 +122,17 @@ impl Batch {
     }
 
     /// The items in order.
+    #[inline]
     pub fn items(&self) -> impl Iterator<Item = Item<'_>> {
         let mut rest = &self.items[..];
         std::iter::from_fn(move || {
-            let (before, kind) = (rest, rest.try_get_u8().ok()?);
-            let trace = if kind >= TRACED { TraceId::new(rest.try_get_u128().ok()?) } else { None };
-            let (kind, token) =
-                (*Kind::ALL.get(usize::from(kind % TRACED))?, Token(rest.try_get_u128().ok()?));
-            let mut field = || rest.try_get_u32().ok().and_then(|length| rest.split_off(..length as usize));
+            let (before, [kind]) = (rest, first(&mut rest)?);
+            let trace =
+                if kind >= TRACED { TraceId::new(u128::from_be_bytes(first(&mut rest)?)) } else { None };
+            let kind = *Kind::ALL.get(usize::from(kind % TRACED))?;
+            let token = Token(u128::from_be_bytes(first(&mut rest)?));
+            let mut field =
+                || first(&mut rest).and_then(|length| rest.split_off(..u32::from_be_bytes(length) as usize));
             let (key, body) = (field()?, field()?);
             Some(Item {
                 kind,
@@ -152,14 +159,16 @@ impl Batch {
         tags: Vec<T>,
         group: impl FnMut(Item<'_>) -> G,
     ) -> Vec<(G, Batch, Vec<T>)> {
-        let mut groups: Vec<G> = self.items().map(group).collect();
+        let mut groups = Vec::with_capacity(self.count);
+        groups.extend(self.items().map(group));
         if groups.iter().all(|group| *group == groups[0]) {
             return vec![(groups.swap_remove(0), self, tags)];
         }
         let mut parts: Vec<(G, Vec<u8>, Vec<T>)> = Vec::new();
         for ((item, group), tag) in self.items().zip(groups).zip(tags) {
             let at = parts.iter().rposition(|(other, ..)| *other == group).unwrap_or_else(|| {
-                parts.push((group, Vec::new(), Vec::new()));
+                let bytes = self.items.len().min(USUAL_ITEMS * item.all.len());
+                parts.push((group, Vec::with_capacity(bytes), Vec::with_capacity(USUAL_ITEMS)));
                 parts.len() - 1
             });
             parts[at].1.extend_from_slice(item.all);
@@ -173,6 +182,14 @@ impl Batch {
         };
         parts.into_iter().map(|(group, items, tags)| (group, batch(items, tags.len()), tags)).collect()
     }
+}
+
+/// Takes the first bytes. Each item is read several times, and the methods of [`Buf`] cost a call each.
+#[inline]
+fn first<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    let (first, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(*first)
 }
 
 impl From<&Question> for Batch {
@@ -218,12 +235,11 @@ impl Item<'_> {
 
     /// What it asks; `None` if its body is invalid.
     pub fn ask(&self) -> Option<Ask> {
-        let stamped = || self.record().filter(|record| record.version.hlc > 0);
         Some(match self.kind {
             Kind::Read => Ask::Read,
             Kind::Version => Ask::Version,
-            Kind::Write => Ask::Write(stamped()?),
-            Kind::WriteBack => Ask::WriteBack(stamped()?),
+            Kind::Write => Ask::Write(Arc::new(self.record()?)),
+            Kind::WriteBack => Ask::WriteBack(Arc::new(self.record()?)),
             Kind::Prepare => Ask::Prepare(self.record()?.promised?),
             Kind::Page => {
                 let mut body = self.body;
@@ -248,11 +264,16 @@ impl Item<'_> {
         Some(Question { epoch: self.epoch(), key: self.shared_key(), ask: self.ask()? })
     }
 
-    fn record(&self) -> Option<Record> {
-        let parts = codec::parse(self.body).ok().filter(|parts| parts.apart.is_none())?;
+    /// The record of a write, or the [lock](Record::lock) of a prepare; `None` if it is invalid.
+    #[inline]
+    pub(super) fn record(&self) -> Option<Record> {
+        let parts = codec::parse(self.body).ok()?;
+        if self.kind == Kind::Prepare {
+            return parts.head().promised.map(Record::lock);
+        }
         let shared =
-            |value| self.batch.large_value.clone().unwrap_or_else(|| self.batch.items.slice_ref(value));
-        Some(Record { value: parts.value.map(shared), ..parts.with_value(&[]).to_record().ok()? })
+            |value: &_| self.batch.large_value.clone().unwrap_or_else(|| self.batch.items.slice_ref(value));
+        (parts.version.hlc > 0).then(|| parts.to_record_with(shared).ok())?
     }
 }
 
@@ -299,6 +320,10 @@ impl<T> Questions<T> {
             Ask::Page(stretch) => (Kind::Page, &stretch.prefix[..]),
         };
         let items = &mut self.items;
+        if self.tags.len() == 1 {
+            items.reserve(LARGE.min(USUAL_ITEMS * items.len()));
+            self.tags.reserve(USUAL_ITEMS);
+        }
         items.reserve(key.len() + 256);
         items.put_u8(kind as u8 + if trace.is_some() { TRACED } else { 0 });
         trace.into_iter().for_each(|trace| items.put_u128(trace.get()));
@@ -338,7 +363,7 @@ fn put_body(ask: &Ask, is_large: bool, items: &mut Vec<u8>) {
         Ask::Write(record) | Ask::WriteBack(record) if record.content_type.len() > MAX_CONTENT_TYPE_BYTES => {
         }
         Ask::Write(record) | Ask::WriteBack(record) if is_large => {
-            codec::encode(&Record { value: Some(Bytes::new()), ..record.clone() }, items);
+            codec::encode(&Record { value: Some(Bytes::new()), ..Record::clone(record) }, items);
         }
         Ask::Write(record) | Ask::WriteBack(record) => codec::encode(record, items),
         Ask::Prepare(version) => codec::encode(&Record::lock(*version), items),
@@ -367,7 +392,7 @@ mod tests {
     }
 
     fn write(bytes: usize) -> Ask {
-        Ask::Write(Record::value(VERSION, vec![7; bytes]))
+        Ask::Write(Record::value(VERSION, vec![7; bytes]).into())
     }
 
     #[test]
@@ -381,7 +406,7 @@ mod tests {
             keys_only: true,
             max_bytes: 5,
         });
-        let deleted = Ask::WriteBack(Record { renews: Some(VERSION), ..Record::tombstone(VERSION) });
+        let deleted = Ask::WriteBack(Record { renews: Some(VERSION), ..Record::tombstone(VERSION) }.into());
         let asks =
             [Ask::Read, write(0), page, write(LARGE + 1), deleted, Ask::Prepare(VERSION), Ask::Version];
         let asks: Vec<_> = [1, 1, 1, 1, 1, 2, 2].into_iter().zip(asks).collect();

@@ -20,7 +20,7 @@
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::Stamp;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, Record, Version};
-use crate::replica::digest::{Held, Parts};
+use crate::replica::digest::{Held, Parts, part_of};
 use crate::replica::healing::Lost;
 use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
@@ -152,6 +152,12 @@ impl SlotStats {
         self.parts.add(token, record);
     }
 
+    /// Reads what a write of this key changes, to [warm](table::Table::warm) that memory. The result means nothing.
+    #[inline]
+    pub fn touch(&self, token: Token) -> u64 {
+        self.records ^ self.parts.0[part_of(token)].0 as u64
+    }
+
     /// Subtracts a record.
     pub fn remove(&mut self, token: Token, key: &[u8], record: codec::Head) {
         self.keys -= u64::from(record.value_bytes.is_some());
@@ -173,6 +179,9 @@ pub trait Engine: Send + Sync + 'static {
 
     /// The versions of a key's record, which are cheaper to read.
     fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError>;
+
+    /// Says that these keys are read next. The engine may [fetch their memory](table::Table::warm) together.
+    fn warm(&self, _keys: &[(Slot, &[u8])]) {}
 
     /// Stores each record that wins over the one that is there, see [`decide`]. Entries are merged in order, so later
     /// ones see earlier ones for the same key. The result is visible on return, and durable after
@@ -351,6 +360,7 @@ impl<E: Engine + ?Sized> Engine for Arc<E> {
         as_ref:
         get(slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError>;
         head(slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError>;
+        warm(keys: &[(Slot, &[u8])]) -> ();
         merge(entries: &[Entry]) -> Result<Vec<Merged>, StorageError>;
         sync() -> Result<(), StorageError>;
         batches() -> Batches;

@@ -282,7 +282,7 @@ impl Leaver {
         if !self.records.is_empty() {
             let ask = |(key, (record, offered)): (&Bytes, &(Record, Offered))| match offered {
                 Offered::Refused => (key.clone(), Ask::Version),
-                _ => (key.clone(), Ask::WriteBack(record.clone())),
+                _ => (key.clone(), Ask::WriteBack(record.clone().into())),
             };
             return Some(Offer::Ask(*heir, self.records.iter().map(ask).collect()));
         }
@@ -434,7 +434,7 @@ mod tests {
         let (key, record) = (Bytes::from("a"), Record::value(Version { hlc: 1, node: 3 }, "apple"));
         leaver.read(vec![(key.clone(), record.clone())], Some(key.clone()));
         // A full owner would refuse an ordinary write.
-        let write = Offer::Ask(B, vec![(key.clone(), Ask::WriteBack(record.clone()))]);
+        let write = Offer::Ask(B, vec![(key.clone(), Ask::WriteBack(record.clone().into()))]);
         assert_eq!(leaver.next_offer(a_is_down), Some(write));
         leaver.answered(&key, &Answer::Accepted(record.version));
         assert_eq!(leaver.next_offer(a_is_down), Some(Offer::Read(Segment(2), Some(Bytes::from("a")))));
@@ -473,7 +473,7 @@ mod tests {
         };
         let (key, record) = (Bytes::from("old"), Record::value(at(5), "x"));
         let ask = |ask| Some(Offer::Ask(A, vec![(key.clone(), ask)]));
-        let write = || ask(Ask::WriteBack(record.clone()));
+        let write = || ask(Ask::WriteBack(record.clone().into()));
 
         // The owner has the record, or a newer one.
         let mut leaver = started();
@@ -490,7 +490,7 @@ mod tests {
         assert_eq!(leaver.next_offer(all_up), write());
         leaver.answered(&key, &Answer::Promised(at(7)));
         assert_eq!(leaver.next_offer(all_up), ask(Ask::Version));
-        leaver.answered(&key, &Answer::Record(Some(Record::value(at(4), "y").with_lock(Some(at(7))))));
+        leaver.answered(&key, &Answer::Record(Some(Record::value(at(4), "y").with_lock(Some(at(7))).into())));
         assert_eq!(leaver.next_offer(all_up), Some(Offer::Unlock(vec![key.clone()])));
         assert_eq!(leaver.next_offer(all_up), write());
         leaver.answered(&key, &Answer::Superseded(at(8)));

@@ -49,6 +49,7 @@ mod pages;
 pub mod repair;
 
 use crate::mutants::{Mutant, planted};
+use crate::quick::QuickMap;
 use crate::record::clock::{Clock, Stamp};
 use crate::record::{Record, Version};
 use crate::replica::digest::{Digest, Parts};
@@ -61,11 +62,11 @@ use crate::ring::token::{Epoch, Segment, Slot, Token};
 use crate::ring::transition::RingChange;
 use crate::watch::hint::Hint;
 use arc_swap::ArcSwap;
-use batch::Batch;
+use batch::{Batch, Item, Kind};
 use bytes::Bytes;
 use change_log::ChangeLog;
 use healing::Lost;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
@@ -161,7 +162,7 @@ pub struct Replica<E> {
 #[derive(Debug, Default)]
 struct Unsynced {
     /// Keys (by token) whose newest version isn't durable yet, with the number of the merge that wrote it.
-    notes: HashMap<Token, u64>,
+    notes: QuickMap<Token, u64>,
     /// The number of the last merge that began.
     begun: u64,
     /// The numbers of the merges in progress. There are only few at a time.
@@ -246,18 +247,17 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Whether there is space for the record that a request would write.
-    fn has_room_for(&self, slot: Slot, key: &[u8], ask: &Ask) -> bool {
+    fn has_room_for(&self, slot: Slot, item: &Item<'_>, record: &Record) -> bool {
         // In memory, a delete frees the space of the value at once.
         let frees = || {
-            let there = self.engine.head(slot, key);
+            let there = self.engine.head(slot, item.key);
             !self.engine.needs_sync()
                 && there.is_ok_and(|head| head.is_some_and(|it| it.value_bytes.is_some()))
         };
-        match ask {
-            Ask::Write(record) if record.value.is_some() && self.is_full() => false,
-            Ask::Write(record) if record.value.is_none() => !self.is_exhausted() || frees(),
-            Ask::Write(_) | Ask::WriteBack(_) | Ask::Prepare(_) => !self.is_exhausted(),
-            Ask::Read | Ask::Version | Ask::Page(_) => true,
+        match (item.kind, &record.value) {
+            (Kind::Write, Some(_)) if self.is_full() => false,
+            (Kind::Write, None) => !self.is_exhausted() || frees(),
+            _ => !self.is_exhausted(),
         }
     }
 
@@ -354,7 +354,17 @@ impl<E: Engine> Replica<E> {
             let (_guard, layout) = self.guard();
             return self.answer_at(&layout, batches, bytes);
         }
-        self.read_at_one_layout(|layout| self.answer_at(layout, batches, bytes))
+        self.read_at_one_layout(|layout| {
+            batches.iter().filter(|batch| batch.count() > 1).for_each(|batch| self.warm(layout, batch));
+            self.answer_at(layout, batches, bytes)
+        })
+    }
+
+    fn warm(&self, layout: &Layout, batch: &Batch) {
+        let slot = |item: &Item<'_>| layout.slot(self.me, layout.segments.segment(item.token));
+        let mut keys = Vec::with_capacity(batch.count());
+        keys.extend(batch.items().filter_map(|item| Some((slot(&item)?, item.key))));
+        self.engine.warm(&keys);
     }
 
     /// [Answers](Replica::answer) each question as a batch of one.
@@ -388,47 +398,49 @@ impl<E: Engine> Replica<E> {
                 handled.push(Handled::Now(Answer::Stale(layout.epoch)));
                 continue;
             }
-            let (token, ask) = (item.token, item.ask());
-            let segment = match &ask {
-                Some(Ask::Page(stretch)) => stretch.segment,
-                _ => layout.segments.segment(token),
+            let page = (item.kind == Kind::Page).then(|| item.ask());
+            let segment = match &page {
+                Some(Some(Ask::Page(stretch))) => Some(stretch.segment),
+                Some(_) => None,
+                None => Some(layout.segments.segment(item.token)),
             };
-            let (Some(ask), Some(slot)) = (ask, layout.slot(self.me, segment)) else {
-                // A correct coordinator asks only valid questions, and only about segments that this node owns.
+            // A correct coordinator asks only valid questions, and only about segments that this node owns.
+            let slot = segment.and_then(|segment| layout.slot(self.me, segment));
+            let stores = matches!(item.kind, Kind::Write | Kind::WriteBack);
+            let Some(slot) = slot.filter(|slot| stores || !is_lost(*slot)) else {
                 handled.push(Handled::Now(Answer::Silence));
                 continue;
             };
-            let record = match ask {
-                ask if is_lost(slot) && ask.record().is_none() => {
-                    handled.push(Handled::Now(Answer::Silence));
-                    continue;
-                }
-                ask if !self.has_room_for(slot, item.key, &ask) => {
-                    handled.push(Handled::Now(Answer::NoSpace));
-                    continue;
-                }
-                Ask::Write(record) | Ask::WriteBack(record) => Record { promised: None, ..record },
-                Ask::Prepare(version) => {
-                    // A grant has the value.
-                    let value_bytes = || self.engine.head(slot, item.key).ok()??.value_bytes;
-                    bytes_left = bytes_left.map(|left| left.saturating_sub(value_bytes().unwrap_or(0)));
-                    Record::lock(version)
-                }
-                Ask::Read | Ask::Version => {
-                    let answer = self.read(slot, item.key, &ask)?;
-                    bytes_left = bytes_left.map(|left| left.saturating_sub(answer.bytes()));
-                    handled.push(self.once_durable(token, answer));
-                    continue;
-                }
-                Ask::Page(stretch) => {
-                    handled.push(self.page(slot, &stretch)?);
-                    continue;
-                }
+            if let Some(Some(Ask::Page(stretch))) = page {
+                handled.push(self.page(slot, &stretch)?);
+                continue;
+            }
+            if !item.kind.writes() {
+                let answer = self.read(slot, item.key, item.kind)?;
+                bytes_left = bytes_left.map(|left| left.saturating_sub(answer.bytes()));
+                handled.push(self.once_durable(item.token, answer));
+                continue;
+            }
+            let Some(mut record) = item.record() else {
+                handled.push(Handled::Now(Answer::Silence));
+                continue;
             };
-            let entry = Entry { slot, token, key: item.shared_key(), record, sender: Sender::Coordinator };
-            if entry.check().is_ok() {
-                entries.reserve(count - handled.len());
-                entries.push(entry);
+            if !self.has_room_for(slot, &item, &record) {
+                handled.push(Handled::Now(Answer::NoSpace));
+                continue;
+            }
+            if stores {
+                record.promised = None;
+            } else {
+                // A grant has the value.
+                let value_bytes = || self.engine.head(slot, item.key).ok()??.value_bytes;
+                bytes_left = bytes_left.map(|left| left.saturating_sub(value_bytes().unwrap_or(0)));
+            }
+            entries.reserve(count - handled.len());
+            writers.reserve(count - handled.len());
+            let (token, key) = (item.token, item.shared_key());
+            entries.push(Entry { slot, token, key, record, sender: Sender::Coordinator });
+            if entries.pop_if(|entry| entry.check().is_err()).is_none() {
                 writers.push(handled.len());
             }
             handled.push(Handled::Now(Answer::Silence));
@@ -455,14 +467,14 @@ impl<E: Engine> Replica<E> {
     }
 
     /// The answer to [`Ask::Read`] or [`Ask::Version`].
-    fn read(&self, slot: Slot, key: &[u8], ask: &Ask) -> Result<Answer, StorageError> {
-        if *ask == Ask::Version {
+    fn read(&self, slot: Slot, key: &[u8], kind: Kind) -> Result<Answer, StorageError> {
+        if kind == Kind::Version {
             let head = self.engine.head(slot, key)?;
             if head.is_none_or(|head| head.promised.is_none()) {
                 return Ok(Answer::Version(head.map_or(Version::ABSENT, |head| head.version)));
             }
         }
-        self.engine.get(slot, key).map(Answer::Record)
+        Ok(Answer::Record(self.engine.get(slot, key)?.map(Box::new)))
     }
 
     /// The answer to a request for whose version the key is locked.
@@ -475,7 +487,7 @@ impl<E: Engine> Replica<E> {
         Ok(match record {
             // Another thread has written it since.
             Some(newer) if newer.version.hlc >= version.hlc => Answer::Superseded(newer.version),
-            record => Answer::Granted(version, record),
+            record => Answer::Granted(version, record.map(Box::new)),
         })
     }
 

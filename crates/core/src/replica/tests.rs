@@ -38,8 +38,8 @@ fn absorb(replica: &Replica<FaultyEngine>, key: &'static str, record: Record) ->
 fn owners_notice_that_only_one_of_them_has_a_lock() {
     let differ = || {
         let [one, other] = [alone(), alone()];
-        ask(&one, "k", Ask::Write(written(5)));
-        ask(&other, "k", Ask::Write(written(5)));
+        ask(&one, "k", Ask::Write(written(5).into()));
+        ask(&other, "k", Ask::Write(written(5).into()));
         ask(&other, "k", Ask::Prepare(written(6).version));
         let (epoch, segment) = (one.layout().epoch, one.layout().segment(b"k"));
         one.differs(epoch, segment, other.digest(epoch, segment).unwrap()).unwrap().is_some()
@@ -73,7 +73,7 @@ fn a_sync_does_not_cover_merges_in_progress() {
 #[test]
 fn a_stalled_write_blocks_the_next_layout_but_no_reads() {
     let replica = Arc::new(alone());
-    ask(&replica, "read", Ask::Write(written(5)));
+    ask(&replica, "read", Ask::Write(written(5).into()));
     replica.sync().unwrap();
     let (old, next) = (replica.layout(), Arc::new(replica.layout().collecting()));
     let barrier = Arc::new(Barrier::new(2));
@@ -107,7 +107,7 @@ fn a_stalled_write_blocks_the_next_layout_but_no_reads() {
 #[test]
 fn a_read_starts_again_if_a_layout_is_installed_meanwhile() {
     let replica = Arc::new(alone());
-    ask(&replica, "k", Ask::Write(written(5)));
+    ask(&replica, "k", Ask::Write(written(5).into()));
     replica.sync().unwrap();
     let old = replica.layout();
     let next = Arc::new(old.collecting());
@@ -133,8 +133,9 @@ fn a_write_that_is_too_large_gets_no_answer_and_the_others_succeed() {
     };
     let content_type = "x".repeat(MAX_CONTENT_TYPE_BYTES + 1);
     let long = Record { content_type, ..Record::tombstone(written(7).version) };
-    let handled =
-        replica.handle(&[write("a", written(5)), write("b", long), write("c", written(6))]).unwrap();
+    let handled = replica
+        .handle(&[write("a", written(5).into()), write("b", long.into()), write("c", written(6).into())])
+        .unwrap();
     let accepted = |hlc| Handled::AfterSync(Answer::Accepted(written(hlc).version));
     assert_eq!(handled, [accepted(5), Handled::Now(Answer::Silence), accepted(6)]);
     assert_eq!(ask(&replica, "b", Ask::Read), Handled::Now(Answer::Record(None)));
@@ -143,30 +144,30 @@ fn a_write_that_is_too_large_gets_no_answer_and_the_others_succeed() {
 #[test]
 fn a_conditional_write_needs_a_higher_stamp_than_its_base() {
     let replica = alone();
-    ask(&replica, "k", Ask::Write(written(5)));
+    ask(&replica, "k", Ask::Write(written(5).into()));
     let prepare = |hlc| ask(&replica, "k", Ask::Prepare(Version { hlc, node: 2 }));
     assert_eq!(prepare(5), Handled::AfterSync(Answer::Superseded(written(5).version)));
     let higher = Version { hlc: 6, node: 2 };
-    assert_eq!(prepare(6), Handled::AfterSync(Answer::Granted(higher, Some(written(5)))));
+    assert_eq!(prepare(6), Handled::AfterSync(Answer::Granted(higher, Some(written(5).into()))));
 }
 
 #[test]
 fn a_full_replica_refuses_new_values_but_accepts_deletes() {
     let replica = alone();
-    ask(&replica, "old", Ask::Write(written(5)));
+    ask(&replica, "old", Ask::Write(written(5).into()));
     replica.set_full(true);
     assert!(matches!(absorb(&replica, "k", written(5)), Err(Refusal::Full)));
     let deleted = Record::tombstone(written(6).version);
     let accepted = Handled::AfterSync(Answer::Accepted(deleted.version));
-    assert_eq!(ask(&replica, "old", Ask::Write(deleted.clone())), accepted);
+    assert_eq!(ask(&replica, "old", Ask::Write(deleted.clone().into())), accepted);
     assert_eq!(absorb(&replica, "pulled", deleted.clone()).unwrap(), 0, "a page of deletes is taken");
-    assert_eq!(ask(&replica, "k", Ask::Write(written(5))), Handled::Now(Answer::NoSpace));
-    let back = ask(&replica, "read", Ask::WriteBack(written(5)));
+    assert_eq!(ask(&replica, "k", Ask::Write(written(5).into())), Handled::Now(Answer::NoSpace));
+    let back = ask(&replica, "read", Ask::WriteBack(written(5).into()));
     assert_eq!(back, Handled::AfterSync(Answer::Accepted(written(5).version)), "write-backs are accepted");
     assert_eq!(ask(&replica, "k", Ask::Read), Handled::Now(Answer::Record(None)));
     replica.set_exhausted(true);
-    assert_eq!(ask(&replica, "k", Ask::Write(deleted.clone())), Handled::Now(Answer::NoSpace));
-    assert_eq!(ask(&replica, "k", Ask::WriteBack(written(5))), Handled::Now(Answer::NoSpace));
+    assert_eq!(ask(&replica, "k", Ask::Write(deleted.clone().into())), Handled::Now(Answer::NoSpace));
+    assert_eq!(ask(&replica, "k", Ask::WriteBack(written(5).into())), Handled::Now(Answer::NoSpace));
     assert!(matches!(absorb(&replica, "k", deleted), Err(Refusal::Full)));
     assert_eq!(ask(&replica, "k", Ask::Read), Handled::Now(Answer::Record(None)));
     replica.set_exhausted(false);
@@ -185,7 +186,7 @@ fn a_page_contains_only_keys_with_the_prefix_and_says_whether_it_is_the_last() {
     let layout = Arc::new(ring_of(1, 1, 1));
     let replica = Replica::new(NodeId(1), FaultyEngine::default(), layout.clone(), Clock::resume(0)).unwrap();
     for key in ["a", "b", "ba", "bb", "bc", "c"] {
-        ask(&replica, key, Ask::Write(written(5)));
+        ask(&replica, key, Ask::Write(written(5).into()));
     }
     let page = |prefix: &'static str, after: &'static str, max_bytes, keys_only| {
         let (prefix, after) = (prefix.into(), after.into());
@@ -216,7 +217,7 @@ fn a_page_contains_only_keys_with_the_prefix_and_says_whether_it_is_the_last() {
     assert_eq!(page("b", "a", 0, true), ("b".into(), false, true, 0));
     assert_eq!(page("bd", "", 1 << 20, true), (String::new(), true, true, 0));
     assert_eq!(page("", "c", 1 << 20, true), (String::new(), true, true, 0));
-    ask(&replica, "bb", Ask::Write(written(6)));
+    ask(&replica, "bb", Ask::Write(written(6).into()));
     assert!(!page("b", "ba", 1 << 20, true).2, "it contains a record that isn't durable");
     assert!(page("c", "", 1 << 20, true).2, "this doesn't");
 }

@@ -10,14 +10,50 @@
 use crate::mutants::{Mutant, planted};
 use crate::request::machine::{Action, RETRY};
 use crate::request::question::{Answer, Ask};
-use crate::request::quorum::{Consistency, OwnerSet, OwnerSets, Owners, Verdict, all_meet, everyone};
+use crate::request::quorum::{Consistency, Owners, Verdict};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::token::Epoch;
+use crate::ring::token::{Epoch, Segment};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// What is known of one owner.
+/// The owners that a request asks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Whom {
+    /// Those of both tables.
+    Everyone,
+    /// Those that answer reads.
+    Readers,
+    /// This node, if it is an owner.
+    Only(NodeId),
+}
+
+/// A set of owners.
+#[derive(Clone, Copy, Debug)]
+enum Set {
+    Current = 1,
+    Next = 2,
+    /// It has the same owners as one of the others.
+    Read = 4,
+}
+
+/// The sets of which a request needs enough answers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Of {
+    /// Each set that it asks. There are two during a transition.
+    EachSet,
+    /// The owners that answer reads.
+    ReadSet,
+}
+
+impl Of {
+    /// Those of a read. At ONE, only the read set counts, because new owners may still be empty.
+    pub(crate) fn read_at(consistency: Consistency) -> Self {
+        if consistency == Consistency::One { Of::ReadSet } else { Of::EachSet }
+    }
+}
+
+/// How far a request has come with one owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum OwnerState<T> {
     /// Not asked yet.
@@ -30,42 +66,97 @@ pub(crate) enum OwnerState<T> {
     Answered(T),
 }
 
+/// What is known of one owner. `T` is what a request keeps of an answer.
+#[derive(Debug)]
+pub(crate) struct Owner<T> {
+    pub(crate) id: NodeId,
+    pub(crate) state: OwnerState<T>,
+    /// What gossip said when the request [looked](OwnerAnswers::observe).
+    liveness: Liveness,
+    /// One bit for each [`Set`] that it belongs to.
+    sets: u8,
+}
+
+impl<T> Owner<T> {
+    pub(crate) fn answer(&self) -> Option<&T> {
+        if let OwnerState::Answered(answer) = &self.state { Some(answer) } else { None }
+    }
+
+    pub(crate) fn has_answered(&self) -> bool {
+        self.answer().is_some()
+    }
+
+    pub(crate) fn may_answer(&self) -> bool {
+        self.liveness != Liveness::Down
+    }
+
+    pub(crate) fn answers_reads(&self) -> bool {
+        self.is_in(Set::Read)
+    }
+
+    fn is_in(&self, set: Set) -> bool {
+        self.sets & set as u8 != 0
+    }
+}
+
 /// See the module's documentation. `T` is what a request keeps of an answer.
 #[derive(Debug)]
 pub(crate) struct OwnerAnswers<T> {
     layout: Arc<Layout>,
-    sets: OwnerSets,
-    owners: SmallVec<[(NodeId, OwnerState<T>); 4]>,
+    /// In preference order.
+    owners: SmallVec<[Owner<T>; 3]>,
     /// When the owners that were not asked at first are asked, too.
     others_at: Moment,
 }
 
 impl<T> OwnerAnswers<T> {
-    /// The owners in `sets`, which are of this layout. None has been asked. A request that asks only some of them at
-    /// first asks the others at the moment `others_at`, or once one is silent.
-    pub(crate) fn new(layout: Arc<Layout>, sets: OwnerSets, others_at: Moment) -> Self {
-        let owners = everyone(&sets).into_iter().map(|id| (id, OwnerState::Unasked)).collect();
-        OwnerAnswers { layout, sets, owners, others_at }
+    /// It has no owners until it [lists](OwnerAnswers::list) them.
+    pub(crate) fn new(layout: Arc<Layout>) -> Self {
+        OwnerAnswers { layout, owners: SmallVec::new(), others_at: Moment::ZERO }
     }
 
-    /// Begins with the owners of this layout. The answers that `keeps` chooses count at the new epoch, too; only
-    /// planted bugs choose any.
-    pub(crate) fn begin(
+    /// Lists the owners of a segment. None has been asked. A request that asks only some of them at first asks the
+    /// others at the moment `others_at`, or once one is silent.
+    pub(crate) fn list(&mut self, segment: Segment, whom: Whom, others_at: Moment) {
+        let OwnerAnswers { layout, owners, .. } = self;
+        owners.clear();
+        let mut add = |id, set: Set, reads: bool| {
+            let sets = set as u8 | if reads { Set::Read as u8 } else { 0 };
+            match owners.iter_mut().find(|owner| owner.id == id) {
+                Some(owner) => owner.sets |= sets,
+                None => owners.push(Owner { id, state: OwnerState::Unasked, liveness: Liveness::Up, sets }),
+            }
+        };
+        match whom {
+            Whom::Everyone if layout.next.is_some() && !planted(Mutant::DualWritesOldSetOnly) => {
+                layout.current_owners(segment).for_each(|id| add(id, Set::Current, !layout.reads_next()));
+                layout.next_owners(segment).for_each(|id| add(id, Set::Next, layout.reads_next()));
+            }
+            Whom::Everyone => layout.current_owners(segment).for_each(|id| add(id, Set::Current, true)),
+            Whom::Readers => layout.readable(segment).for_each(|id| add(id, Set::Current, true)),
+            Whom::Only(id) => layout.slot(id, segment).into_iter().for_each(|_| add(id, Set::Current, true)),
+        }
+        self.others_at = others_at;
+    }
+
+    /// Begins again with the owners of a newer layout. The answers that `keeps` chooses count at the new epoch, too;
+    /// only planted bugs choose any.
+    pub(crate) fn begin_again(
         &mut self,
         layout: Arc<Layout>,
-        sets: OwnerSets,
+        (segment, whom): (Segment, Whom),
         others_at: Moment,
         keeps: impl Fn(&T) -> bool,
     ) {
-        self.owners.retain(|(_, state)| matches!(state, OwnerState::Answered(answer) if keeps(answer)));
-        let kept: Vec<_> = self.owners.drain(..).collect();
-        for id in sets.iter().flat_map(OwnerSet::owners) {
-            if self.state(*id).is_none() {
-                self.owners.push((*id, OwnerState::Unasked));
-            }
-        }
-        (self.layout, self.sets, self.others_at) = (layout, sets, others_at);
-        kept.into_iter().for_each(|(id, state)| self.change(id, state));
+        let kept: Vec<_> = self.owners.drain(..).filter(|owner| owner.answer().is_some_and(&keeps)).collect();
+        self.layout = layout;
+        self.list(segment, whom, others_at);
+        kept.into_iter().for_each(|owner| self.change(owner.id, owner.state));
+    }
+
+    /// Notes which owners are up.
+    pub(crate) fn observe(&mut self, liveness: &dyn Fn(NodeId) -> Liveness) {
+        self.owners.iter_mut().for_each(|owner| owner.liveness = liveness(owner.id));
     }
 
     pub(crate) fn layout(&self) -> &Arc<Layout> {
@@ -76,57 +167,90 @@ impl<T> OwnerAnswers<T> {
         self.layout.epoch
     }
 
-    /// The sets of owners, each of which has to answer.
-    pub(crate) fn sets(&self) -> &[OwnerSet] {
-        &self.sets
-    }
-
     /// All owners in preference order.
-    pub(crate) fn ids(&self) -> Owners {
-        self.owners.iter().map(|(id, _)| *id).collect()
+    pub(crate) fn owners(&self) -> impl Iterator<Item = &Owner<T>> {
+        self.owners.iter()
     }
 
-    /// What is known of each owner, in preference order.
-    pub(crate) fn states(&self) -> impl Iterator<Item = (NodeId, &OwnerState<T>)> {
-        self.owners.iter().map(|(id, state)| (*id, state))
+    /// The ids of such owners.
+    pub(crate) fn those(&self, is_such: impl Fn(&Owner<T>) -> bool) -> Owners {
+        let mut those = Owners::new();
+        self.owners().filter(|owner| is_such(owner)).for_each(|owner| those.push(owner.id));
+        those
     }
 
-    fn state(&self, id: NodeId) -> Option<&OwnerState<T>> {
-        self.owners.iter().find(|(owner, _)| *owner == id).map(|(_, state)| state)
+    fn sets(&self, of: Of) -> &'static [Set] {
+        match of {
+            Of::ReadSet => &[Set::Read],
+            Of::EachSet if self.owners().any(|owner| owner.is_in(Set::Next)) => &[Set::Current, Set::Next],
+            Of::EachSet => &[Set::Current],
+        }
+    }
+
+    fn members(&self, set: Set) -> impl Iterator<Item = &Owner<T>> {
+        self.owners().filter(move |owner| owner.is_in(set))
+    }
+
+    fn set_has(&self, set: Set, consistency: Consistency, is_such: impl Fn(&Owner<T>) -> bool) -> bool {
+        self.members(set).filter(|owner| is_such(owner)).count()
+            >= consistency.need(self.members(set).count())
+    }
+
+    /// Whether there are enough such owners for this consistency.
+    pub(crate) fn has(&self, consistency: Consistency, of: Of, is_such: impl Fn(&Owner<T>) -> bool) -> bool {
+        self.sets(of).iter().all(|set| self.set_has(*set, consistency, &is_such))
+    }
+
+    /// Just enough owners for this consistency: this node (`me`) first, which needs no network, then those that are up,
+    /// in preference order.
+    pub(crate) fn enough(&self, consistency: Consistency, of: Of, me: NodeId) -> Owners {
+        let mut chosen = Owners::new();
+        for &set in self.sets(of) {
+            if self.members(set).any(|owner| owner.id == me) && !chosen.contains(&me) {
+                chosen.push(me);
+            }
+            let there = self.members(set).filter(|owner| chosen.contains(&owner.id)).count();
+            let mut lacking = consistency.need(self.members(set).count()).saturating_sub(there);
+            for is_up in [true, false] {
+                for owner in self.members(set).filter(|owner| (owner.liveness == Liveness::Up) == is_up) {
+                    if lacking > 0 && !chosen.contains(&owner.id) {
+                        chosen.push(owner.id);
+                        lacking -= 1;
+                    }
+                }
+            }
+        }
+        chosen
     }
 
     fn change(&mut self, id: NodeId, state: OwnerState<T>) {
-        if let Some((_, known)) = self.owners.iter_mut().find(|(owner, _)| *owner == id) {
-            *known = state;
+        if let Some(owner) = self.owners.iter_mut().find(|owner| owner.id == id) {
+            owner.state = state;
         }
+    }
+
+    pub(crate) fn owner(&self, id: NodeId) -> Option<&Owner<T>> {
+        self.owners().find(|owner| owner.id == id)
     }
 
     /// What an owner has answered.
     pub(crate) fn of(&self, id: NodeId) -> Option<&T> {
-        match self.state(id)? {
-            OwnerState::Answered(answer) => Some(answer),
-            OwnerState::Unasked | OwnerState::Asked | OwnerState::Silent(_) => None,
-        }
+        self.owner(id)?.answer()
     }
 
     /// All answers, in preference order of the owners.
     pub(crate) fn all(&self) -> impl Iterator<Item = &T> {
-        self.owners.iter().filter_map(|(id, _)| self.of(*id))
+        self.owners().filter_map(Owner::answer)
     }
 
     /// Whether an answer may still come.
     pub(crate) fn awaits_any(&self) -> bool {
-        self.owners.iter().any(|(_, state)| matches!(state, OwnerState::Asked))
-    }
-
-    /// The owners that are down.
-    pub(crate) fn down(&self, liveness: &dyn Fn(NodeId) -> Liveness) -> Vec<NodeId> {
-        self.owners.iter().map(|(id, _)| *id).filter(|id| liveness(*id) == Liveness::Down).collect()
+        self.owners().any(|owner| matches!(owner.state, OwnerState::Asked))
     }
 
     /// The owners that have not answered.
-    pub(crate) fn missing(&self) -> impl Iterator<Item = NodeId> {
-        self.owners.iter().map(|(id, _)| *id).filter(|id| self.of(*id).is_none())
+    pub(crate) fn missing(&self) -> impl Iterator<Item = &Owner<T>> {
+        self.owners().filter(|owner| !owner.has_answered())
     }
 
     /// Sends an owner a question.
@@ -164,36 +288,12 @@ impl<T> OwnerAnswers<T> {
 
     /// The owners to ask now: silent ones again, and perhaps those that were not asked yet.
     pub(crate) fn due(&self, now: Moment) -> Owners {
-        let is_due = |state: &OwnerState<T>| match state {
+        self.those(|owner| match owner.state {
             OwnerState::Unasked => now >= self.others_at,
-            OwnerState::Silent(until) => now >= *until,
+            OwnerState::Silent(until) => now >= until,
             OwnerState::Asked | OwnerState::Answered(_) => false,
-        };
-        self.owners.iter().filter(|(_, state)| is_due(state)).map(|(id, _)| *id).collect()
+        })
     }
-}
-
-/// Just enough owners of each set for this consistency: this node (`me`) first, which needs no network, then those that
-/// are up, in preference order.
-pub(crate) fn enough(
-    sets: &[OwnerSet],
-    consistency: Consistency,
-    me: NodeId,
-    liveness: &dyn Fn(NodeId) -> Liveness,
-) -> Owners {
-    let mut chosen = Owners::new();
-    for set in sets {
-        let rank =
-            |(at, id): (usize, &NodeId)| (*id != me, !chosen.contains(id), liveness(*id) != Liveness::Up, at);
-        let mut ranks: SmallVec<[_; 4]> = set.owners().iter().enumerate().map(rank).collect();
-        ranks.sort_unstable();
-        for (_, is_new, _, at) in ranks.iter().take(consistency.need(ranks.len())) {
-            if *is_new {
-                chosen.push(set.owners()[*at]);
-            }
-        }
-    }
-    chosen
 }
 
 /// Whether an owner does what a write asks for.
@@ -215,12 +315,12 @@ impl OwnerAnswers<Consent> {
 
     /// Whether the owners that agreed are a quorum, or can still become one.
     pub(crate) fn verdict(&self, consistency: Consistency) -> Verdict {
-        let agreed = |id| self.of(id) == Some(&Consent::Given);
-        let any =
-            planted(Mutant::AnySetIsEnough) && self.sets.iter().any(|set| set.meets(consistency, agreed));
-        if any || all_meet(&self.sets, consistency, agreed) {
+        let agreed = |owner: &Owner<_>| owner.answer() == Some(&Consent::Given);
+        let any = planted(Mutant::AnySetIsEnough)
+            && self.sets(Of::EachSet).iter().any(|set| self.set_has(*set, consistency, agreed));
+        if any || self.has(consistency, Of::EachSet, agreed) {
             Verdict::Met
-        } else if all_meet(&self.sets, consistency, |id| self.of(id) != Some(&Consent::Refused)) {
+        } else if self.has(consistency, Of::EachSet, |owner| owner.answer() != Some(&Consent::Refused)) {
             Verdict::Pending
         } else {
             Verdict::Lost
@@ -233,13 +333,33 @@ mod tests {
     use super::*;
     use crate::testing::ring_of;
 
-    fn set(ids: &[u128]) -> OwnerSet {
-        OwnerSet::new(ids.iter().map(|&id| NodeId(id)).collect())
+    /// The owners of the current table, and perhaps those of the next one.
+    fn owners(sets: &[&[u128]]) -> OwnerAnswers<Consent> {
+        let mut answers = OwnerAnswers::new(Arc::new(ring_of(1, 1, 1)));
+        for id in 1..=9 {
+            let sets = sets.iter().zip(0..).map(|(ids, at)| u8::from(ids.contains(&id)) << at).sum();
+            let owner = Owner { id: NodeId(id), state: OwnerState::Unasked, liveness: Liveness::Up, sets };
+            answers.owners.extend((sets != 0).then_some(owner));
+        }
+        answers
+    }
+
+    #[test]
+    fn enough_owners_are_this_node_then_those_of_both_sets_then_those_that_are_up() {
+        let enough = |sets: &[&[u128]], me, down| {
+            let mut answers = owners(sets);
+            answers.observe(&|id| if id.0 == down { Liveness::Down } else { Liveness::Up });
+            Vec::from_iter(answers.enough(Consistency::Quorum, Of::EachSet, NodeId(me)).iter().map(|id| id.0))
+        };
+        assert_eq!(enough(&[&[1, 2, 3]], 3, 0), [3, 1]);
+        assert_eq!(enough(&[&[1, 2, 3]], 9, 1), [2, 3]);
+        assert_eq!(enough(&[&[1, 2]], 9, 1), [2, 1]);
+        assert_eq!(enough(&[&[1, 2, 3], &[2, 3, 4]], 2, 1), [2, 3]);
+        assert_eq!(enough(&[&[1, 2, 3], &[2, 3, 4]], 1, 0), [1, 2, 3]);
     }
 
     fn check(sets: &[&[u128]], consistency: Consistency, yes: &[u128], no: &[u128], expected: Verdict) {
-        let (layout, sets_of) = (Arc::new(ring_of(1, 1, 1)), sets.iter().map(|ids| set(ids)).collect());
-        let mut answers = OwnerAnswers::new(layout, sets_of, Moment::ZERO);
+        let mut answers = owners(sets);
         yes.iter().for_each(|&id| answers.set(NodeId(id), Consent::Given));
         no.iter().for_each(|&id| answers.refused(NodeId(id)));
         assert_eq!(answers.verdict(consistency), expected, "{sets:?} {consistency:?} +{yes:?} -{no:?}");

@@ -7,7 +7,7 @@
 use crate::record::Version;
 use crate::record::intent::AttemptId;
 use crate::request::question::{Answer, Ask};
-use crate::request::quorum::{Consistency, OwnerSet, all_meet};
+use crate::request::quorum::Consistency;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -117,6 +117,15 @@ impl Terms {
         let patience = now + deadline.saturating_sub(now) / 2;
         Terms { consistency, fallback_to_one, deadline, judge_by: deadline, patience }
     }
+
+    /// The consistency for which enough owners are up: the requested one, or `One` if these terms allow it.
+    pub(crate) fn achievable(&self, are_enough_up: impl Fn(Consistency) -> bool) -> Option<Consistency> {
+        if are_enough_up(self.consistency) {
+            Some(self.consistency)
+        } else {
+            (self.fallback_to_one && are_enough_up(Consistency::One)).then_some(Consistency::One)
+        }
+    }
 }
 
 /// How a request ended.
@@ -168,19 +177,5 @@ impl<T> Outcome<T> {
             Outcome::Locked => Outcome::Locked,
             Outcome::ValueLost => Outcome::ValueLost,
         }
-    }
-}
-
-/// The consistency that is possible with the owners that are up: the requested one, or `One` if the terms allow it.
-pub(crate) fn achievable(
-    terms: &Terms,
-    sets: &[OwnerSet],
-    liveness: &dyn Fn(NodeId) -> Liveness,
-) -> Option<Consistency> {
-    let may_answer = |id| liveness(id) != Liveness::Down;
-    if all_meet(sets, terms.consistency, may_answer) {
-        Some(terms.consistency)
-    } else {
-        (terms.fallback_to_one && all_meet(sets, Consistency::One, may_answer)).then_some(Consistency::One)
     }
 }

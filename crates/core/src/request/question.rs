@@ -8,6 +8,7 @@ use crate::ring::token::{Epoch, Segment};
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::num::NonZeroU128;
+use std::sync::Arc;
 
 #[deprecated(note = "it is called `ScanPage`")]
 #[doc(hidden)]
@@ -109,10 +110,10 @@ impl ScanPage {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ask {
     /// Store this record, unless a newer one is there.
-    Write(Record),
+    Write(Arc<Record>),
     /// The same, for a read that has to make sure that a quorum holds this record. Another owner holds it already, so a
     /// replica accepts it even when its disk is too full for new values.
-    WriteBack(Record),
+    WriteBack(Arc<Record>),
     /// Lock the key for a conditional write of this version, and return the record. From then on the replica refuses
     /// everything older.
     Prepare(Version),
@@ -158,12 +159,12 @@ pub enum Answer {
     /// A newer version is there. Nothing was changed.
     Superseded(Version),
     /// The key is locked durably for the first version. Has the record of the key.
-    Granted(Version, Option<Record>),
+    Granted(Version, Option<Box<Record>>),
     /// The key is locked for this newer version of another request. Nothing was changed. It says nothing about the
     /// record.
     Promised(Version),
     /// The answer to [`Ask::Read`]. If the record is [locked](Record::is_locked), it also answers [`Ask::Version`].
-    Record(Option<Record>),
+    Record(Option<Box<Record>>),
     /// The answer to [`Ask::Version`]; `ABSENT` if there is no record.
     Version(Version),
     /// The answer to [`Ask::Page`].

@@ -19,13 +19,15 @@
 //!
 //! If the target's value is [lost](Record::lost), the read asks all owners for a good copy. Without one, it goes on
 //! with the lost value as with any other.
+//!
+//! A *glance* is a read that is aborted if its first quorum doesn't agree. So it never writes, and waits for no lock.
 
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
-use crate::request::answers::{OwnerAnswers, OwnerState, enough};
-use crate::request::machine::{Action, Locks, Machine, Outcome, RETRY, Terms, achievable};
+use crate::request::answers::{Of, Owner, OwnerAnswers, OwnerState, Whom};
+use crate::request::machine::{Action, Locks, Machine, Outcome, RETRY, Terms};
 use crate::request::question::{Answer, Ask};
-use crate::request::quorum::{Consistency, OwnerSet, OwnerSets, Owners, all_meet};
+use crate::request::quorum::Consistency;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::{Epoch, Segment};
@@ -60,30 +62,56 @@ impl Holding {
     }
 }
 
-/// See the module's documentation.
-#[derive(Debug)]
-pub struct Read {
-    me: NodeId,
-    segment: Segment,
-    /// Whether only this node's own copy is read.
-    is_local: bool,
-    terms: Terms,
-    consistency: Consistency,
-    answers: OwnerAnswers<Holding>,
-    read_set: OwnerSet,
-    /// The newest record that this coordinator received at this epoch.
-    record: Option<Record>,
+/// What a read does besides asking.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// It makes the owners agree.
+    Repairing,
+    /// See the module's documentation.
+    Glance,
+    /// It asks only this node.
+    Local,
+}
+
+/// What a read needs only if the owners that it asks first don't agree.
+#[derive(Debug, Default)]
+struct Trouble {
     /// The owner from which the target's record is being fetched.
     fetching: Option<NodeId>,
-    /// The owners that were down when it asked.
-    down: Vec<NodeId>,
     /// The owners that have sent a lost value, with its version.
     lost: Vec<(NodeId, Version)>,
     no_space: Vec<NodeId>,
     rounds: u32,
     target: Option<Version>,
     locks: Option<Locks>,
-    outcome: Option<Outcome<Option<Record>>>,
+}
+
+static NO_TROUBLE: Trouble =
+    Trouble { fetching: None, lost: Vec::new(), no_space: Vec::new(), rounds: 0, target: None, locks: None };
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Read {
+    me: NodeId,
+    segment: Segment,
+    mode: Mode,
+    terms: Terms,
+    consistency: Consistency,
+    answers: OwnerAnswers<Holding>,
+    /// The newest record that this coordinator received at this epoch. When the read is done, it is the result.
+    record: Option<Box<Record>>,
+    trouble: Option<Box<Trouble>>,
+    outcome: Option<Outcome<()>>,
+}
+
+impl Owner<Holding> {
+    fn version(&self) -> Option<Version> {
+        self.answer().map(|holding| holding.version())
+    }
+
+    fn holds(&self, target: Version) -> bool {
+        self.answer() == Some(&Holding::Version(target))
+    }
 }
 
 impl Read {
@@ -97,13 +125,13 @@ impl Read {
         now: Moment,
         liveness: &dyn Fn(NodeId) -> Liveness,
         out: &mut Vec<Action>,
-    ) -> Self {
-        let mut read = Read::new(me, layout.clone(), segment, terms);
-        read.find_owners(layout, now);
-        match achievable(&terms, read.answers.sets(), liveness) {
+    ) -> Box<Self> {
+        let mut read = Read::new(me, layout, segment, Mode::Repairing, terms, now);
+        read.answers.observe(liveness);
+        match terms.achievable(|consistency| read.answers.has(consistency, Of::EachSet, Owner::may_answer)) {
             Some(consistency) => {
                 read.consistency = consistency;
-                read.ask_enough(liveness, out);
+                read.ask_enough(out);
             }
             None => read.outcome = Some(Outcome::Unavailable),
         }
@@ -118,93 +146,111 @@ impl Read {
         terms: Terms,
         now: Moment,
         out: &mut Vec<Action>,
-    ) -> Self {
-        let mut read = Read::new(me, layout.clone(), segment, terms);
-        (read.is_local, read.consistency) = (true, Consistency::One);
-        read.find_owners(layout, now);
-        read.ask_enough(&|_| Liveness::Up, out);
+    ) -> Box<Self> {
+        let mut read = Read::new(me, layout, segment, Mode::Local, terms, now);
+        read.consistency = Consistency::One;
+        read.ask_enough(out);
         read
     }
 
-    fn new(me: NodeId, layout: Arc<Layout>, segment: Segment, terms: Terms) -> Self {
-        Read {
+    fn new(
+        me: NodeId,
+        layout: Arc<Layout>,
+        segment: Segment,
+        mode: Mode,
+        terms: Terms,
+        now: Moment,
+    ) -> Box<Self> {
+        let mut read = Box::new(Read {
             me,
             segment,
-            is_local: false,
+            mode,
             terms,
             consistency: terms.consistency,
-            answers: OwnerAnswers::new(layout, OwnerSets::new(), Moment::ZERO),
-            read_set: OwnerSet::new(Owners::new()),
+            answers: OwnerAnswers::new(layout),
             record: None,
-            fetching: None,
-            down: Vec::new(),
-            lost: Vec::new(),
-            no_space: Vec::new(),
-            rounds: 0,
-            target: None,
-            locks: None,
+            trouble: None,
             outcome: None,
-        }
+        });
+        read.answers.list(segment, read.whom(), now + HEDGE);
+        read
+    }
+
+    /// Makes a read that has just started a glance.
+    pub(crate) fn only_glance(&mut self) {
+        self.mode = Mode::Glance;
     }
 
     /// The outcome; `None` while the read is in progress.
-    pub fn outcome(&self) -> Option<&Outcome<Option<Record>>> {
-        self.outcome.as_ref()
+    pub fn outcome(&self) -> Option<Outcome<Option<&Record>>> {
+        Some(self.outcome.clone()?.map(|()| self.record.as_deref()))
+    }
+
+    /// Takes the record out of a read that is done.
+    pub(crate) fn take_record(&mut self) -> Option<Box<Record>> {
+        self.record.take()
     }
 
     /// The owners that refused a write-back because their disks are full.
     pub fn without_space(&self) -> &[NodeId] {
-        &self.no_space
+        &self.trouble().no_space
     }
 
-    /// Begins with the owners of this layout.
-    fn find_owners(&mut self, layout: Arc<Layout>, now: Moment) {
-        let sets = if self.is_local {
-            self.read_set =
-                OwnerSet::new(layout.slot(self.me, self.segment).map(|_| self.me).into_iter().collect());
-            self.outcome = self.read_set.owners().is_empty().then_some(Outcome::Done(None, Consistency::One));
-            OwnerSets::from([self.read_set.clone()])
-        } else {
-            self.read_set = OwnerSet::new(layout.read_owners(self.segment));
-            layout.owner_sets(self.segment)
-        };
-        self.answers.begin(layout, sets, now + HEDGE, |holding| {
-            planted(Mutant::ReadKnowledgeKept) && matches!(holding, Holding::Version(_))
-        });
-        self.record = None;
-        self.fetching = None;
-        self.lost.clear();
-        self.target = None;
+    fn trouble(&self) -> &Trouble {
+        self.trouble.as_deref().unwrap_or(&NO_TROUBLE)
     }
 
-    /// Asks just enough owners of each set. At ONE, only the read set counts, because new owners may still be empty.
-    fn ask_enough(&mut self, liveness: &dyn Fn(NodeId) -> Liveness, out: &mut Vec<Action>) {
-        self.down = self.answers.down(liveness);
-        let only_read_set = std::slice::from_ref(&self.read_set);
-        let sets = if self.consistency == Consistency::One { only_read_set } else { self.answers.sets() };
-        let mut asked = enough(sets, self.consistency, self.me, liveness);
+    fn trouble_mut(&mut self) -> &mut Trouble {
+        self.trouble.get_or_insert_default()
+    }
+
+    fn whom(&self) -> Whom {
+        if self.mode == Mode::Local { Whom::Only(self.me) } else { Whom::Everyone }
+    }
+
+    /// Asks just enough owners. Without any, there is no record.
+    fn ask_enough(&mut self, out: &mut Vec<Action>) {
+        let mut asked = self.answers.enough(self.consistency, Of::read_at(self.consistency), self.me);
         // One owner sends the full record: this node, or else the first one of the read set. The others send versions.
-        asked.sort_by_key(|id| (*id != self.me, !self.read_set.owners().contains(id)));
-        for (i, id) in asked.into_iter().enumerate() {
-            self.answers.ask(id, if i == 0 { Ask::Read } else { Ask::Version }, out);
+        if asked.first() != Some(&self.me) {
+            asked.sort_by_key(|id| {
+                (*id != self.me, !self.answers.owner(*id).is_some_and(Owner::answers_reads))
+            });
         }
-    }
-
-    fn version_at(&self, id: NodeId) -> Option<Version> {
-        self.answers.of(id).map(|holding| holding.version())
+        for (at, id) in asked.iter().enumerate() {
+            self.answers.ask(*id, if at == 0 { Ask::Read } else { Ask::Version }, out);
+        }
+        if asked.is_empty() {
+            self.outcome = Some(Outcome::Done((), Consistency::One));
+        }
     }
 
     /// An owner holds this version, and has locked the key for a newer one.
     fn locked(&mut self, id: NodeId, version: Version, locked_for: Version, now: Moment) {
-        self.locks = Some(Locks::found(self.locks, locked_for, now));
+        let locks = &mut self.trouble_mut().locks;
+        *locks = Some(Locks::found(*locks, locked_for, now));
         self.answers.set(id, Holding::Locked(version, now + RETRY));
     }
 
-    fn merge(&mut self, record: Record) {
-        self.record = Some(match self.record.take() {
-            Some(other) => other.merge(record),
-            None => record,
-        });
+    /// An owner has sent its record, or will not send it.
+    fn stop_fetching(&mut self, from: NodeId) {
+        if let Some(trouble) = &mut self.trouble {
+            trouble.fetching.take_if(|id| *id == from);
+        }
+    }
+
+    fn merge(&mut self, from: NodeId, mut record: Box<Record>) {
+        if record.version == Version::ABSENT {
+            return;
+        }
+        record.promised = None;
+        if record.is_lost() {
+            self.trouble_mut().lost.push((from, record.version));
+        }
+        if let Some(other) = self.record.take() {
+            *record = other.merge(*record);
+        }
+        self.record = Some(record);
     }
 
     fn advance(&mut self, now: Moment, out: &mut Vec<Action>) {
@@ -216,14 +262,11 @@ impl Read {
         if seeks_value {
             self.answers.widen(now);
         }
-        for id in self.due(now) {
-            if self.may_ask(id) {
-                // If the target is known and still lacks a quorum, `write_back` sends the record as well.
-                self.answers.ask(id, Ask::Version, out);
-            }
-        }
+        self.ask_due(now, out);
         if self.consistency == Consistency::One {
             self.fetch_record(out);
+        } else if self.mode == Mode::Glance {
+            self.outcome = self.has_read_set().then_some(Outcome::Aborted);
         } else if self.settle_target() {
             self.fetch_record(out);
             if !seeks_value {
@@ -236,50 +279,57 @@ impl Read {
         if self.outcome.is_none() && self.is_kept_out(now) {
             self.outcome = Some(Outcome::Locked);
         }
-        if self.outcome.is_none() && self.rounds > MAX_ROUNDS {
+        if self.outcome.is_none() && self.trouble().rounds > MAX_ROUNDS {
             self.outcome = Some(Outcome::Aborted);
         }
     }
 
-    fn may_ask(&self, id: NodeId) -> bool {
-        self.consistency != Consistency::One || self.read_set.owners().contains(&id)
+    fn may_ask(&self, owner: &Owner<Holding>) -> bool {
+        self.consistency != Consistency::One || owner.answers_reads()
     }
 
     /// Whether an owner holds this version, and has not said that it has lost the value.
-    fn may_send(&self, id: NodeId, version: Version) -> bool {
-        self.version_at(id) == Some(version) && !self.lost.contains(&(id, version))
+    fn may_send(&self, owner: &Owner<Holding>, version: Version) -> bool {
+        owner.version() == Some(version) && !self.trouble().lost.contains(&(owner.id, version))
     }
 
     /// Whether the value that was found is lost, and an owner may still send a good copy.
     fn seeks_value(&self, now: Moment) -> bool {
         let Some(lost) = self.record.as_ref().filter(|record| record.is_lost()) else { return false };
         let awaits_any = now < self.terms.patience
-            && self.answers.missing().any(|id| self.may_ask(id) && !self.down.contains(&id));
-        awaits_any || self.answers.ids().into_iter().any(|id| self.may_send(id, lost.version))
+            && self.answers.missing().any(|owner| self.may_ask(owner) && owner.may_answer());
+        awaits_any || self.answers.owners().any(|owner| self.may_send(owner, lost.version))
     }
 
-    /// The owners to ask for their versions now, also those that were locked a while ago.
-    fn due(&self, now: Moment) -> Owners {
-        let was_locked =
-            |id: &NodeId| matches!(self.answers.of(*id), Some(Holding::Locked(_, at)) if now >= *at);
+    /// Asks the owners that are due for their versions, also those that were locked a while ago. If the target is known
+    /// and still lacks a quorum, `write_back` sends the record as well.
+    fn ask_due(&mut self, now: Moment, out: &mut Vec<Action>) {
         let mut due = self.answers.due(now);
-        if self.locks.is_some() {
-            due.extend(self.answers.ids().into_iter().filter(was_locked));
+        if self.trouble().locks.is_some() {
+            due.extend(
+                self.answers.those(|it| matches!(it.answer(), Some(Holding::Locked(_, at)) if now >= *at)),
+            );
         }
-        due
+        for &id in &due {
+            if self.answers.owner(id).is_some_and(|owner| self.may_ask(owner)) {
+                self.answers.ask(id, Ask::Version, out);
+            }
+        }
     }
 
     /// Whether locks have prevented a quorum for too long. If the owners that answer are enough to unlock the key, the
     /// read doesn't wait for the others: one of those may be the coordinator that died.
     fn is_kept_out(&self, now: Moment) -> bool {
-        if self.consistency == Consistency::One || self.locks.is_none_or(|locks| locks.may_end(now)) {
+        if self.consistency == Consistency::One || self.trouble().locks.is_none_or(|locks| locks.may_end(now))
+        {
             return false;
         }
-        let is_locked = |id| matches!(self.answers.of(id), Some(Holding::Locked(..)));
-        let is_free = |id| matches!(self.answers.of(id), Some(Holding::Version(_)));
-        let are_enough = |are: &dyn Fn(NodeId) -> bool| all_meet(self.answers.sets(), self.consistency, are);
-        !are_enough(&|id| !is_locked(id))
-            || (are_enough(&|id| is_free(id) || is_locked(id)) && !are_enough(&is_free))
+        let is_locked = |owner: &Owner<_>| matches!(owner.answer(), Some(Holding::Locked(..)));
+        let is_free = |owner: &Owner<_>| matches!(owner.answer(), Some(Holding::Version(_)));
+        let are_enough =
+            |are: &dyn Fn(&Owner<_>) -> bool| self.answers.has(self.consistency, Of::EachSet, are);
+        !are_enough(&|it| !is_locked(it))
+            || (are_enough(&|it| is_free(it) || is_locked(it)) && !are_enough(&is_free))
     }
 
     /// The newest version found so far, even if its owner does not answer any more.
@@ -288,15 +338,20 @@ impl Read {
         known.max(self.record.as_ref().map(|record| record.version))
     }
 
+    /// Whether enough owners of the read set have answered.
+    fn has_read_set(&self) -> bool {
+        self.answers.has(self.consistency, Of::ReadSet, Owner::has_answered)
+    }
+
     /// Sets the target to the newest version found. `false` while the read set has no quorum of answers.
     fn settle_target(&mut self) -> bool {
-        if !self.read_set.meets(self.consistency, |id| self.version_at(id).is_some()) {
+        if !self.has_read_set() {
             return false;
         }
-        let greatest = self.greatest();
-        if greatest != self.target {
-            self.target = greatest;
-            self.rounds += 1;
+        let (greatest, trouble) = (self.greatest(), self.trouble_mut());
+        if greatest != trouble.target {
+            trouble.target = greatest;
+            trouble.rounds += 1;
         }
         true
     }
@@ -305,57 +360,50 @@ impl Read {
     fn fetch_record(&mut self, out: &mut Vec<Action>) {
         let Some(greatest) = self.greatest().filter(|v| *v != Version::ABSENT) else { return };
         let here = self.record.as_ref().is_some_and(|r| r.version >= greatest && !r.is_lost());
-        if here || self.fetching.is_some() {
+        if here || self.trouble().fetching.is_some() {
             return;
         }
-        if let Some(id) = self.answers.ids().into_iter().find(|id| self.may_send(*id, greatest)) {
-            self.fetching = Some(id);
+        let sender = self.answers.owners().find(|owner| self.may_send(owner, greatest)).map(|owner| owner.id);
+        if let Some(id) = sender {
+            self.trouble_mut().fetching = Some(id);
             out.push(Action::Ask(id, self.epoch(), Ask::Read));
         }
     }
 
     /// Sends the target's record to owners with older versions, so that a quorum of each set holds it.
     fn write_back(&mut self, out: &mut Vec<Action>) {
-        let Some(target) = self.target else { return };
-        let Some(record) = self.record.as_ref().filter(|r| r.version == target) else {
+        let Some(target) = self.trouble().target else { return };
+        let Some(record) = self.record.as_deref().filter(|r| r.version == target) else {
             if target == Version::ABSENT {
                 // There is no record to send, so all other owners have to confirm that they hold none.
-                let unasked = |(id, state): (NodeId, &_)| (*state == OwnerState::Unasked).then_some(id);
-                let unasked: Owners = self.answers.states().filter_map(unasked).collect();
+                let unasked = self.answers.those(|owner| owner.state == OwnerState::Unasked);
                 unasked.into_iter().for_each(|id| self.answers.ask(id, Ask::Version, out));
             }
             return;
         };
         let is_missing = !self.quorum_holds(target);
-        let lacks = |(id, state): (NodeId, &OwnerState<Holding>)| {
-            let lacks = match state {
-                OwnerState::Answered(Holding::Version(version)) => *version < target,
-                OwnerState::Answered(Holding::Behind { sent, .. }) => *sent < target,
-                OwnerState::Unasked | OwnerState::Asked => is_missing,
-                OwnerState::Answered(Holding::Locked(..)) | OwnerState::Silent(_) => false,
-            };
-            lacks.then_some(id)
-        };
-        let behind: Owners = self.answers.states().filter_map(lacks).collect();
+        let behind = self.answers.those(|owner| match owner.state {
+            OwnerState::Answered(Holding::Version(version)) => version < target,
+            OwnerState::Answered(Holding::Behind { sent, .. }) => sent < target,
+            OwnerState::Unasked | OwnerState::Asked => is_missing,
+            OwnerState::Answered(Holding::Locked(..)) | OwnerState::Silent(_) => false,
+        });
         for id in behind {
-            let version = self.version_at(id).unwrap_or_default();
+            let version = self.answers.owner(id).and_then(Owner::version).unwrap_or_default();
             self.answers.set(id, Holding::Behind { version, sent: target });
-            out.push(Action::Ask(id, self.epoch(), Ask::WriteBack(record.clone())));
+            out.push(Action::Ask(id, self.epoch(), Ask::WriteBack(Arc::new(record.clone()))));
         }
-    }
-
-    fn holds(&self, id: NodeId, target: Version) -> bool {
-        self.answers.of(id) == Some(&Holding::Version(target))
     }
 
     fn quorum_holds(&self, target: Version) -> bool {
-        if planted(Mutant::ReadWithoutWriteBack) {
+        if planted(Mutant::ReadWithoutWriteBack)
+            || (planted(Mutant::GlanceTrustsNewest) && self.mode == Mode::Glance)
+        {
             return true;
         }
-        if planted(Mutant::AbsentByReadSet) && target == Version::ABSENT {
-            return self.read_set.meets(self.consistency, |id| self.holds(id, target));
-        }
-        all_meet(self.answers.sets(), self.consistency, |id| self.holds(id, target))
+        let is_careless = planted(Mutant::AbsentByReadSet) && target == Version::ABSENT;
+        let of = if is_careless { Of::ReadSet } else { Of::EachSet };
+        self.answers.has(self.consistency, of, |owner| owner.holds(target))
     }
 
     fn falls_back(&self, now: Moment) -> bool {
@@ -364,39 +412,26 @@ impl Read {
 
     fn conclude(&mut self, now: Moment) {
         let has_value = !self.seeks_value(now);
-        if (self.consistency == Consistency::One || self.falls_back(now))
-            && has_value
-            && let Some(record) = self.best_of_one()
-        {
-            self.outcome = Some(Outcome::Done(record, Consistency::One));
-            return;
-        }
-        if self.consistency != Consistency::One
-            && has_value
-            && self.read_set.meets(self.consistency, |id| self.version_at(id).is_some())
-            && let Some(greatest) = self.greatest()
-            && self.quorum_holds(greatest)
-        {
-            let record = self.record.take_if(|r| r.version == greatest);
-            if record.is_some() || greatest == Version::ABSENT {
-                self.outcome = Some(Outcome::Done(record, self.consistency));
-                return;
-            }
-        }
-        if now >= self.terms.deadline {
+        if (self.consistency == Consistency::One || self.falls_back(now)) && has_value && self.has_one() {
+            self.outcome = Some(Outcome::Done((), Consistency::One));
+        } else if self.consistency != Consistency::One && has_value && self.has_quorum() {
+            self.outcome = Some(Outcome::Done((), self.consistency));
+        } else if now >= self.terms.deadline {
             self.outcome = Some(Outcome::TimedOut);
         }
     }
 
-    /// The result of a read at ONE: the newest record that an owner of the read set sent.
-    fn best_of_one(&self) -> Option<Option<Record>> {
-        let answered = |id: &&NodeId| self.version_at(**id).is_some();
-        let greatest =
-            self.read_set.owners().iter().filter(answered).filter_map(|id| self.version_at(*id)).max()?;
-        match &self.record {
-            Some(record) => Some(Some(record.clone())),
-            None => (greatest == Version::ABSENT).then_some(None),
-        }
+    /// Whether a read at ONE has its result: an owner of the read set has answered, and there is a record if it has one.
+    fn has_one(&self) -> bool {
+        let readers = self.answers.owners().filter(|owner| owner.answers_reads());
+        let greatest = readers.filter_map(Owner::version).max();
+        greatest.is_some_and(|greatest| self.record.is_some() || greatest == Version::ABSENT)
+    }
+
+    /// Whether a quorum of each set holds the newest version, and its record is here.
+    fn has_quorum(&self) -> bool {
+        let here = self.record.as_ref().map_or(Version::ABSENT, |record| record.version);
+        self.has_read_set() && self.greatest() == Some(here) && self.quorum_holds(here)
     }
 }
 
@@ -413,10 +448,10 @@ impl Machine for Read {
         if self.outcome.is_some() || !self.answers.counts(from, epoch, &answer, out) {
             return;
         }
-        if answer == Answer::NoSpace && !self.no_space.contains(&from) {
-            self.no_space.push(from);
+        if matches!(answer, Answer::NoSpace) && !self.without_space().contains(&from) {
+            self.trouble_mut().no_space.push(from);
         }
-        let before = self.version_at(from);
+        let before = self.answers.owner(from).and_then(Owner::version);
         match answer {
             Answer::Record(record) => {
                 let version = record.as_ref().map_or(Version::ABSENT, |r| r.version);
@@ -426,16 +461,13 @@ impl Machine for Read {
                     Some(locked_for) => self.locked(from, version, locked_for, now),
                     None => self.answers.set(from, Holding::Version(version)),
                 }
-                self.fetching = self.fetching.filter(|id| *id != from);
-                if let Some(record) = record.and_then(Record::unlocked) {
-                    self.lost.extend(record.is_lost().then_some((from, record.version)));
-                    self.merge(record);
-                }
+                self.stop_fetching(from);
+                record.into_iter().for_each(|record| self.merge(from, record));
             }
             // A write-back was refused.
             Answer::Promised(locked_for) => self.locked(from, before.unwrap_or_default(), locked_for, now),
             Answer::Superseded(_) if planted(Mutant::SupersededReadCounted) => {
-                self.answers.set(from, Holding::Version(self.target.unwrap_or_default()));
+                self.answers.set(from, Holding::Version(self.trouble().target.unwrap_or_default()));
             }
             Answer::Version(version) | Answer::Superseded(version) => {
                 self.answers.set(from, Holding::Version(version.max(before.unwrap_or_default())));
@@ -448,7 +480,7 @@ impl Machine for Read {
             }
             Answer::Silence | Answer::Unsent | Answer::NoSpace | Answer::Page(_) => {
                 // Forget what it holds, so that it is asked again a little later. The other owners are asked at once.
-                self.fetching = self.fetching.filter(|id| *id != from);
+                self.stop_fetching(from);
                 self.answers.no_answer(from, now);
             }
             Answer::Stale(_) | Answer::Granted(..) => {}
@@ -463,10 +495,17 @@ impl Machine for Read {
         liveness: &dyn Fn(NodeId) -> Liveness,
         out: &mut Vec<Action>,
     ) {
-        if self.outcome.is_none() && layout.epoch > self.epoch() {
-            self.find_owners(layout, now);
-            self.ask_enough(liveness, out);
+        if self.outcome.is_some() || layout.epoch <= self.epoch() {
+            return;
         }
+        let keeps = |it: &_| planted(Mutant::ReadKnowledgeKept) && matches!(it, Holding::Version(_));
+        self.answers.begin_again(layout, (self.segment, self.whom()), now + HEDGE, keeps);
+        self.answers.observe(liveness);
+        self.record = None;
+        if let Some(trouble) = &mut self.trouble {
+            (trouble.fetching, trouble.lost, trouble.target) = Default::default();
+        }
+        self.ask_enough(out);
     }
 
     fn tick(&mut self, now: Moment, out: &mut Vec<Action>) {

@@ -17,10 +17,10 @@
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
-use crate::request::answers::{OwnerAnswers, enough};
+use crate::request::answers::{Of, Owner, OwnerAnswers, Whom};
 use crate::request::machine::{Action, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask, Direction, ScanPage, Stretch};
-use crate::request::quorum::{Consistency, OwnerSet, OwnerSets, all_meet};
+use crate::request::quorum::Consistency;
 use crate::request::read::HEDGE;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
@@ -39,8 +39,6 @@ pub struct Scan {
     terms: Terms,
     consistency: Consistency,
     pages: OwnerAnswers<ScanPage>,
-    /// The owners that were down when it asked.
-    down: Vec<NodeId>,
     outcome: Option<Outcome<ScanPage>>,
 }
 
@@ -56,16 +54,15 @@ impl Scan {
         out: &mut Vec<Action>,
     ) -> Self {
         let mut scan = Scan::new(me, layout, stretch, terms);
-        let may_answer = |consistency| {
-            all_meet(&scan.sets_at(consistency), consistency, |id| liveness(id) != Liveness::Down)
+        scan.pages.list(scan.stretch.segment, Whom::Everyone, now);
+        scan.pages.observe(liveness);
+        let are_enough_up =
+            |consistency| scan.pages.has(consistency, Of::read_at(consistency), Owner::may_answer);
+        let Some(consistency) = terms.achievable(are_enough_up) else {
+            scan.outcome = Some(Outcome::Unavailable);
+            return scan;
         };
-        if !may_answer(terms.consistency) {
-            if !terms.fallback_to_one || !may_answer(Consistency::One) {
-                scan.outcome = Some(Outcome::Unavailable);
-                return scan;
-            }
-            scan.consistency = Consistency::One;
-        }
+        scan.consistency = consistency;
         let layout = scan.pages.layout().clone();
         scan.begin(layout, now, liveness, out);
         scan
@@ -87,9 +84,9 @@ impl Scan {
     }
 
     fn new(me: NodeId, layout: Arc<Layout>, stretch: Stretch, terms: Terms) -> Self {
-        let pages = OwnerAnswers::new(layout, OwnerSets::new(), Moment::ZERO);
+        let pages = OwnerAnswers::new(layout);
         let (local, consistency, outcome) = (false, terms.consistency, None);
-        Scan { me, stretch, local, terms, consistency, pages, down: Vec::new(), outcome }
+        Scan { me, stretch, local, terms, consistency, pages, outcome }
     }
 
     /// The outcome; `None` while the scan is in progress. The page includes deleted and expired records, so that the
@@ -106,30 +103,20 @@ impl Scan {
         liveness: &dyn Fn(NodeId) -> Liveness,
         out: &mut Vec<Action>,
     ) {
-        let sets = self.sets_of(&layout, self.consistency);
-        self.pages.begin(layout, sets, now + HEDGE, |_| planted(Mutant::PagesOfTwoEpochs));
-        self.down = self.pages.down(liveness);
-        for id in enough(self.pages.sets(), self.consistency, self.me, liveness) {
+        let whom = match self.consistency {
+            _ if self.local => Whom::Only(self.me),
+            Consistency::One => Whom::Readers,
+            Consistency::Quorum | Consistency::All => Whom::Everyone,
+        };
+        let keeps = |_: &_| planted(Mutant::PagesOfTwoEpochs);
+        self.pages.begin_again(layout, (self.stretch.segment, whom), now + HEDGE, keeps);
+        self.pages.observe(liveness);
+        for id in self.pages.enough(self.consistency, Of::EachSet, self.me) {
             if self.pages.of(id).is_none() {
                 self.ask(id, out);
             }
         }
         self.conclude(now);
-    }
-
-    /// The sets of owners, each of which must give enough pages for this consistency.
-    fn sets_at(&self, consistency: Consistency) -> OwnerSets {
-        self.sets_of(self.pages.layout(), consistency)
-    }
-
-    fn sets_of(&self, layout: &Layout, consistency: Consistency) -> OwnerSets {
-        let segment = self.stretch.segment;
-        let owners = match (self.local, consistency) {
-            (true, _) => layout.slot(self.me, segment).map(|_| self.me).into_iter().collect(),
-            (false, Consistency::One) => layout.read_owners(segment),
-            (false, _) => return layout.owner_sets(segment),
-        };
-        OwnerSets::from([OwnerSet::new(owners)])
     }
 
     fn ask(&mut self, id: NodeId, out: &mut Vec<Action>) {
@@ -141,13 +128,11 @@ impl Scan {
             return;
         }
         let need = if planted(Mutant::PageOfOne) { Consistency::One } else { self.consistency };
-        let gave = |id| self.pages.of(id).is_some();
-        let one = || all_meet(&self.sets_at(Consistency::One), Consistency::One, gave);
+        let one = || self.pages.has(Consistency::One, Of::ReadSet, Owner::has_answered);
         let fallback = self.terms.fallback_to_one && now >= self.terms.patience && one();
-        if all_meet(self.pages.sets(), need, gave) {
+        if self.pages.has(need, Of::EachSet, Owner::has_answered) {
             let page = self.merged();
-            let may_get_more =
-                self.pages.missing().any(|id| !self.down.contains(&id)) && now < self.terms.patience;
+            let may_get_more = self.pages.missing().any(Owner::may_answer) && now < self.terms.patience;
             if may_get_more && page.records.iter().any(|(_, record)| record.is_lost()) {
                 return self.pages.widen(now);
             }

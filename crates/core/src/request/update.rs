@@ -35,11 +35,11 @@
 use crate::mutants::{Mutant, planted};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
-use crate::request::answers::{Consent, OwnerAnswers};
+use crate::request::answers::{Consent, OwnerAnswers, Whom};
 use crate::request::judge::{Effect, Judged, Judging, Mutation, first_stamp};
-use crate::request::machine::{Action, LAST_ANSWERS, Locks, Machine, Outcome, Terms, achievable};
+use crate::request::machine::{Action, LAST_ANSWERS, Locks, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask};
-use crate::request::quorum::{Consistency, Owners, Verdict, everyone};
+use crate::request::quorum::{Consistency, Owners, Verdict, all_meet, everyone};
 use crate::request::read::Read;
 use crate::request::write::Write;
 use crate::ring::layout::Layout;
@@ -155,7 +155,8 @@ impl Update {
         out: &mut Vec<Action>,
     ) -> Self {
         let terms = Terms { consistency: Consistency::Quorum, fallback_to_one: false, ..terms };
-        let possible = achievable(&terms, &layout.owner_sets(segment), liveness).is_some();
+        let possible =
+            all_meet(&layout.owner_sets(segment), terms.consistency, |id| liveness(id) != Liveness::Down);
         let mut update = Update {
             me,
             segment,
@@ -259,8 +260,7 @@ impl Update {
             self.outcome = Some(self.nothing_done());
             return None;
         }
-        let mut silent = prepare.answers.ids();
-        silent.retain(|id| prepare.answers.of(*id).is_none());
+        let silent = prepare.answers.those(|owner| !owner.has_answered());
         let has_committed = prepare.decision.is_some_and(|(_, decided)| decided == Some(true));
         let meaning = |base: Record| base.intent().map_or(base, |intent| intent.meaning(has_committed));
         let (version, base) = (prepare.version, prepare.base.take().map(meaning));
@@ -287,7 +287,7 @@ impl Update {
         let (layout, record) = (self.layout.clone(), judged.record.clone());
         let write =
             Write::under_lock(self.me, layout, self.segment, record, judged.renews(), self.terms, out);
-        self.step = Step::Write { write: Box::new(write), judged, base: *base, silent: silent.clone() };
+        self.step = Step::Write { write, judged, base: *base, silent: silent.clone() };
     }
 
     /// The version for which owners are asked to lock the key, or that they are asked to store.
@@ -323,15 +323,15 @@ impl Update {
     fn prepare(&mut self, version: Version, now: Moment, out: &mut Vec<Action>) {
         self.attempts += 1;
         self.refused_at = None;
-        let (layout, sets) = (self.layout.clone(), self.layout.owner_sets(self.segment));
         let mut prepare = Prepare {
             version,
-            began: layout.epoch,
-            answers: OwnerAnswers::new(layout, sets, now),
+            began: self.layout.epoch,
+            answers: OwnerAnswers::new(self.layout.clone()),
             base: None,
             no_space: Vec::new(),
             decision: None,
         };
+        prepare.answers.list(self.segment, Whom::Everyone, now);
         prepare.ask(now, out);
         self.step = Step::Prepare(Box::new(prepare));
     }
@@ -348,7 +348,7 @@ impl Update {
                 return;
             }
         }
-        let record = record.and_then(Record::unlocked);
+        let record = record.and_then(|record| record.unlocked());
         if self.has_read || self.unmet(record.as_ref()).is_none() {
             return self.prepare(version, now, out);
         }
@@ -356,7 +356,7 @@ impl Update {
         let seen =
             |id| self.unresponsive.iter().find(|(of, _)| *of == id).map_or(Liveness::Up, |(_, seen)| *seen);
         let read = Read::start(self.me, self.layout.clone(), self.segment, self.terms, now, &seen, out);
-        self.step = Step::Read(Box::new(read));
+        self.step = Step::Read(read);
     }
 
     /// The outcome of a request that has run out of time before it sent a record.
@@ -370,7 +370,7 @@ impl Update {
             Step::Read(read) => match read.outcome() {
                 None => {}
                 Some(Outcome::Done(record, _)) => {
-                    let record = record.clone();
+                    let record = record.cloned();
                     match self.unmet(record.as_ref()) {
                         Some(effects) => {
                             let updated = Updated { record, effects, now_ms: self.time.now_ms };
@@ -437,7 +437,7 @@ impl Update {
     /// Whether the value of the base is lost, and an owner may still send a good copy.
     fn seeks_value(&self, prepare: &Prepare) -> bool {
         prepare.base.as_ref().is_some_and(Record::is_lost)
-            && prepare.answers.missing().any(|id| !self.unresponsive.contains(&(id, Liveness::Down)))
+            && prepare.answers.missing().any(|it| !self.unresponsive.contains(&(it.id, Liveness::Down)))
     }
 
     /// Whether an owner has refused to lock the key, and the others had enough time to answer.
@@ -525,8 +525,7 @@ impl Machine for Update {
             Step::Prepare(prepare) if layout.collected > prepare.began => self.stamp(out),
             Step::Judge { .. } => self.stamp(out),
             Step::Prepare(prepare) => {
-                let sets = layout.owner_sets(self.segment);
-                prepare.answers.begin(layout, sets, now, |_| false);
+                prepare.answers.begin_again(layout, (self.segment, Whom::Everyone), now, |_| false);
                 prepare.base = None;
                 prepare.no_space.clear();
                 prepare.ask(now, out);
@@ -570,7 +569,7 @@ impl Prepare {
             Answer::Granted(version, record)
                 if version == self.version && self.answers.of(from).is_none() =>
             {
-                self.base = match (self.base.take(), record) {
+                self.base = match (self.base.take(), record.map(|record| *record)) {
                     (Some(one), Some(other)) if !planted(Mutant::JudgedByFirstGrant) => {
                         Some(one.merge(other))
                     }

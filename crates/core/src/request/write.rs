@@ -15,8 +15,8 @@
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
-use crate::request::answers::{Consent, OwnerAnswers};
-use crate::request::machine::{Action, LAST_ANSWERS, Machine, Outcome, Terms, achievable};
+use crate::request::answers::{Consent, Of, Owner, OwnerAnswers, Whom};
+use crate::request::machine::{Action, LAST_ANSWERS, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, Verdict};
 use crate::ring::layout::Layout;
@@ -29,7 +29,7 @@ use std::sync::Arc;
 pub struct Write {
     me: NodeId,
     segment: Segment,
-    record: Record,
+    record: Arc<Record>,
     /// Whether full owners must accept the record, see [`Ask::WriteBack`].
     write_back: bool,
     is_under_lock: bool,
@@ -58,9 +58,10 @@ impl Write {
         terms: Terms,
         liveness: &dyn Fn(NodeId) -> Liveness,
         out: &mut Vec<Action>,
-    ) -> Self {
+    ) -> Box<Self> {
         let mut write = Write::new(me, layout, segment, record, terms);
-        match achievable(&terms, write.answers.sets(), liveness) {
+        write.answers.observe(liveness);
+        match terms.achievable(|consistency| write.answers.has(consistency, Of::EachSet, Owner::may_answer)) {
             Some(consistency) => {
                 write.consistency = consistency;
                 write.ask_everyone(out);
@@ -80,31 +81,32 @@ impl Write {
         write_back: bool,
         terms: Terms,
         out: &mut Vec<Action>,
-    ) -> Self {
-        let mut write =
-            Write { write_back, is_under_lock: true, ..Write::new(me, layout, segment, record, terms) };
+    ) -> Box<Self> {
+        let mut write = Write::new(me, layout, segment, record, terms);
+        (write.write_back, write.is_under_lock) = (write_back, true);
         write.ask_everyone(out);
         write
     }
 
-    fn new(me: NodeId, layout: Arc<Layout>, segment: Segment, record: Record, terms: Terms) -> Self {
-        let (began, sets) = (layout.epoch, layout.owner_sets(segment));
-        Write {
+    fn new(me: NodeId, layout: Arc<Layout>, segment: Segment, record: Record, terms: Terms) -> Box<Self> {
+        let mut write = Box::new(Write {
             me,
             segment,
-            record,
+            record: Arc::new(record),
             write_back: false,
             is_under_lock: false,
             refused_at: None,
             terms,
             consistency: terms.consistency,
-            began,
-            answers: OwnerAnswers::new(layout, sets, Moment::ZERO),
+            began: layout.epoch,
+            answers: OwnerAnswers::new(layout),
             no_space: Vec::new(),
             maybe_stored: false,
             lost_at: None,
             outcome: None,
-        }
+        });
+        write.answers.list(segment, Whom::Everyone, Moment::ZERO);
+        write
     }
 
     /// The outcome; `None` while the write is in progress.
@@ -138,13 +140,13 @@ impl Write {
     }
 
     fn judge(&mut self, now: Moment) {
-        let met = |consistency| self.answers.verdict(consistency) == Verdict::Met;
-        let lost = self.answers.verdict(self.consistency) == Verdict::Lost;
+        let verdict = self.answers.verdict(self.consistency);
+        let lost = verdict == Verdict::Lost;
         // If a quorum is impossible, the fallback applies at once.
         let fallback = self.terms.fallback_to_one && (lost || now >= self.terms.patience);
-        self.outcome = if met(self.consistency) {
+        self.outcome = if verdict == Verdict::Met {
             Some(Outcome::Done((), self.consistency))
-        } else if fallback && met(Consistency::One) {
+        } else if fallback && self.answers.verdict(Consistency::One) == Verdict::Met {
             Some(Outcome::Done((), Consistency::One))
         } else if lost && !self.may_end_well(now) {
             let nothing_done = !self.maybe_stored && !self.answers.awaits_any();
@@ -240,9 +242,11 @@ impl Machine for Write {
         // Owners may have accepted the record at the old epoch, and their answers may never arrive.
         self.maybe_stored = true;
         self.no_space.clear(); // all owners are asked again
-        self.record.version.hlc += u64::from(planted(Mutant::RetriedUnderNewVersion));
-        let sets = layout.owner_sets(self.segment);
-        self.answers.begin(layout, sets, Moment::ZERO, |_| planted(Mutant::AcceptsAddedAcrossEpochs));
+        if planted(Mutant::RetriedUnderNewVersion) {
+            Arc::make_mut(&mut self.record).version.hlc += 1;
+        }
+        let keeps = |_: &_| planted(Mutant::AcceptsAddedAcrossEpochs);
+        self.answers.begin_again(layout, (self.segment, Whom::Everyone), Moment::ZERO, keeps);
         self.ask_everyone(out);
         if planted(Mutant::AcceptsAddedAcrossEpochs) {
             self.judge(now);
@@ -272,7 +276,7 @@ mod tests {
     const T0: Moment = Duration::ZERO;
     const V: Version = Version { hlc: 9, node: 1 };
 
-    fn start(layout: &Layout, consistency: Consistency, fallback: bool) -> (Write, Vec<Action>) {
+    fn start(layout: &Layout, consistency: Consistency, fallback: bool) -> (Box<Write>, Vec<Action>) {
         let mut out = Vec::new();
         let terms = Terms::new(consistency, fallback, T0, Duration::from_secs(2));
         let record = Record::value(V, "x");

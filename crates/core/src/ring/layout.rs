@@ -161,7 +161,10 @@ pub struct Cell {
 /// The owners of each segment, in preference order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Table {
-    rows: Vec<Box<[Cell]>>,
+    /// All rows, one after the other. Each request reads several, so they should stay in the processor's cache.
+    cells: Vec<Cell>,
+    /// Where each row begins, and where the last one ends.
+    bounds: Vec<u32>,
     /// See [`Layout::keeps_data`]. It counts only in the current table.
     keeps_data: bool,
 }
@@ -169,17 +172,28 @@ pub struct Table {
 impl Table {
     /// A table of one row of cells per segment.
     pub fn new(rows: Vec<Vec<Cell>>) -> Self {
-        Table { rows: rows.into_iter().map(Vec::into_boxed_slice).collect(), keeps_data: true }
+        let (mut cells, mut bounds) = (Vec::new(), vec![0]);
+        for row in rows {
+            cells.extend(row);
+            bounds.push(cells.len() as u32);
+        }
+        Table { cells, bounds, keeps_data: true }
     }
 
     /// The owners' entries of a segment; empty past the end.
+    #[inline]
     pub fn row(&self, segment: Segment) -> &[Cell] {
-        self.rows.get(segment.index()).map_or(&[], |row| row)
+        self.bounds.get(segment.index()..segment.index() + 2).map_or(&[], |bounds| self.between(bounds))
     }
 
     /// All rows, in order of segments.
     pub fn rows(&self) -> impl ExactSizeIterator<Item = &[Cell]> + Clone {
-        self.rows.iter().map(|row| &row[..])
+        self.bounds.windows(2).map(|bounds| self.between(bounds))
+    }
+
+    #[inline]
+    fn between(&self, bounds: &[u32]) -> &[Cell] {
+        &self.cells[bounds[0] as usize..bounds[1] as usize]
     }
 }
 
@@ -331,7 +345,9 @@ impl Layout {
 
     /// The owners that answer reads.
     pub fn read_owners(&self, segment: Segment) -> Owners {
-        self.readable(segment).collect()
+        let mut owners = Owners::new();
+        self.readable(segment).for_each(|id| owners.push(id));
+        owners
     }
 
     /// The first of the owners that answer reads. In a change of the ring, the new primary takes over with the ReadNew:
@@ -340,13 +356,13 @@ impl Layout {
         self.readable(segment).next()
     }
 
-    fn readable(&self, segment: Segment) -> impl Iterator<Item = NodeId> {
-        let table = match self.phase {
-            Phase::Dual if planted(Mutant::DualReadsNextOwners) => self.next.as_ref(),
-            Phase::Stable | Phase::Dual => Some(&self.current),
-            Phase::ReadNew => self.next.as_ref(),
-        };
-        table.into_iter().flat_map(move |table| self.nodes(table, segment))
+    /// Whether the owners of the next table answer reads.
+    pub(crate) fn reads_next(&self) -> bool {
+        self.phase == Phase::ReadNew || (self.phase == Phase::Dual && planted(Mutant::DualReadsNextOwners))
+    }
+
+    pub(crate) fn readable(&self, segment: Segment) -> impl Iterator<Item = NodeId> {
+        self.nodes(self.next.as_ref().filter(|_| self.reads_next()).unwrap_or(&self.current), segment)
     }
 
     /// The sets of owners for a write, which needs a majority of each. The current owners come first.
@@ -392,11 +408,10 @@ impl Layout {
     }
 
     fn slot_of(&self, member: u16, segment: Segment) -> Option<Slot> {
-        let tables = [Some(&self.current), self.next.as_ref()];
-        let mut cells = tables.into_iter().flatten().flat_map(|table| table.row(segment));
+        let find = |table: &Table| table.row(segment).iter().find(|cell| cell.member == member).copied();
         let epochs = u64::from(!planted(Mutant::LeftoversMerged));
-        cells
-            .find(|cell| cell.member == member)
+        find(&self.current)
+            .or_else(|| find(self.next.as_ref()?))
             .map(|cell| Slot { segment, acquired: cell.acquired * epochs })
     }
 

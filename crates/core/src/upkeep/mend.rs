@@ -167,7 +167,7 @@ async fn copy(node: &impl Driver, layout: &Layout, slot: Slot, key: &Bytes, vers
         let Some(record) = record.filter(|record| !record.is_lost() && record.version >= version) else {
             continue;
         };
-        match store(node, epoch, slot, key, record).await {
+        match store(node, epoch, slot, key, *record).await {
             Copied::NoGoodCopy => {}
             Copied::Unanswered => result = Copied::Unanswered,
             copied => return copied,

@@ -60,9 +60,15 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
-    pub(crate) fn submits(self, request: Request, deadline: Moment) -> Submitted<Self> {
+    pub(crate) fn submits(self, request: impl Into<Arc<Request>>, deadline: Moment) -> Submitted<Self> {
         let is_routed = matches!(self, Caller::Node(..) | Caller::Upkeep(_));
-        Submitted { request, waiter: self, is_routed, sequence: None, limit: Limit::Deadline(deadline) }
+        Submitted {
+            request: request.into(),
+            waiter: self,
+            is_routed,
+            sequence: None,
+            limit: Limit::Deadline(deadline),
+        }
     }
 }
 
@@ -79,7 +85,7 @@ pub(crate) struct Forward {
     ask_id: u64,
     /// `None` if the checker doesn't follow its rounds.
     command: Option<Command>,
-    pub(crate) request: Request,
+    pub(crate) request: Arc<Request>,
     timeout: Duration,
     /// All steady clocks are the same here, so this is the latest deadline that a real sender could name.
     deadline: Moment,
@@ -141,7 +147,7 @@ impl Requests {
     /// The same for the result of a forwarded request.
     pub(crate) fn forward_ended(&mut self, ask_id: u64, result: Outcome) {
         let Some(Awaited { id, to, .. }) = self.forwarded.remove(&ask_id) else { return };
-        self.inputs.push(Input::Results(to, vec![(id, result)]));
+        self.inputs.push(Input::Results(to, vec![(id, result.map(Box::new))]));
     }
 
     /// The programs of a round have run.
@@ -182,7 +188,7 @@ impl Requests {
     /// Queues a request under a trace id of its own, by which the checker follows its rounds on this node.
     fn follow(&mut self, command: Command, mut submitted: Submitted<Caller>, env: &mut Env) {
         let trace = TraceId::new(env.fresh().into()).expect("numbers start at 1");
-        submitted.request.trace = Some(trace);
+        Arc::make_mut(&mut submitted.request).trace = Some(trace);
         self.rounds.follow(trace, command, submitted.limit);
         self.submit(submitted);
     }
@@ -399,6 +405,7 @@ impl Process {
     }
 
     fn reply(&mut self, Ended { request, waiter, result, .. }: Ended<Caller>, env: &mut Env) {
+        let result = result.map(|reply| *reply);
         if let Some(trace) = request.trace {
             self.requests.rounds.request_ended(self.index, trace, &result, env);
         }

@@ -146,7 +146,7 @@ impl Draft {
             applied.map_err(|why| Failure::UnmetAt(position, why, stored.map(Record::shown_version)))?;
             let reply = match item {
                 Item::Require(_) | Item::RequireValue(_) => continue,
-                Item::Get => self.there(at).map(|record| Reply::of_value(record, self.found.epoch)),
+                Item::Get => self.there(at).map(|record| Reply::of_value(record.clone(), self.found.epoch)),
                 Item::Change(Change { edit, .. }) => {
                     let is_sum = matches!(edit, Edit::Increment { .. });
                     let sum = self.change(at).filter(|_| is_sum).and_then(number).unwrap_or_default();

@@ -38,6 +38,7 @@ use plan::{FIRST_WINDOW, Next, Part, Plan, Times, WINDOW};
 use slotmap::SlotMap;
 use snapshot::Snapshot;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 use sweep::Sweep;
 
@@ -205,14 +206,14 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     /// Ends a scan with the page in this reply, once that has no intents and no decisions.
-    pub(super) fn show_page(&mut self, id: RequestId, mut reply: Reply, now: &Now<'_>) {
+    pub(super) fn show_page(&mut self, id: RequestId, mut reply: Box<Reply>, now: &Now<'_>) {
         let Operation::Scan(scan) = &self.requests[id].request.operation else {
             return self.end(id, Ok(reply), now);
         };
         let needs_values = !scan.stretch.keys_only;
         match page::hide(&mut reply, scan) {
             intents if intents.is_empty() => self.end(id, Ok(reply), now),
-            intents => self.begin_lead(id, Box::new(Page::start(reply, intents, needs_values)), (0, 0)),
+            intents => self.begin_lead(id, Box::new(Page::start(*reply, intents, needs_values)), (0, 0)),
         }
     }
 
@@ -239,8 +240,8 @@ impl<W: Waiter> Coordinator<W> {
         &mut self,
         id: LeadId,
         (number, from): (usize, NodeId),
-        request: Request,
-        result: Result<Reply, Failure>,
+        request: Arc<Request>,
+        result: Result<Box<Reply>, Failure>,
         now: &Now<'_>,
     ) {
         // A later step has to go to the node that holds its key.
@@ -249,10 +250,14 @@ impl<W: Waiter> Coordinator<W> {
         if let (true, Some(deadline)) = (may_repeat, extended) {
             return self.ask(request, Asker::Lead(id, number), None, deadline);
         }
-        let result = result.map_err(|why| if why == Failure::PutOff { Failure::KeyBusy } else { why });
+        let result = result
+            .map(|reply| *reply)
+            .map_err(|why| if why == Failure::PutOff { Failure::KeyBusy } else { why });
         let is_silent = matches!(result, Err(Failure::CoordinatorSilent(_)))
             && self.heard.get(&from).is_none_or(|heard| now.moment >= *heard + attempt::KEEP_TIMEOUT);
-        self.tell_lead(id, |plan| plan.ended(Part { number, key: request.key, from, is_silent, result }));
+        self.tell_lead(id, |plan| {
+            plan.ended(Part { number, key: request.key.clone(), from, is_silent, result })
+        });
     }
 
     /// Gives a lead a new timeout, if its request is patient. Returns the deadline.
@@ -295,7 +300,7 @@ impl<W: Waiter> Coordinator<W> {
                 }
                 Next::Reply(result, expired_at_ms) => {
                     if let Some(id) = self.leads.running[id].request.take() {
-                        let result = result.map_err(|why| self.blame(id, why, now));
+                        let result = result.map(Box::new).map_err(|why| self.blame(id, why, now));
                         self.end_once_saved(id, result, expired_at_ms, now);
                     }
                 }

@@ -10,7 +10,7 @@ fn a_batch_has_one_frame_for_each_node() {
     rig.deliver();
     assert!((0..20).all(|number| rig.ok(number).kind == RequestKind::Put));
 
-    let mut rig = Rig::at(B);
+    let mut rig = Rig::at(OUTSIDER);
     rig.submit(gets(2));
     assert_eq!((rig.batches.len(), rig.away()), (0, vec![A, A]));
     (0..2).for_each(|_| rig.reply(A, Err(Failure::NotFound)));
@@ -21,7 +21,7 @@ fn a_request_goes_to_the_first_owner_that_is_up_unless_it_should_stay() {
     let mut rig = Rig::at(C);
     assert!(rig.run(Request { coordinate_here: true, ..put("x") }).is_ok());
     rig.down = vec![A];
-    rig.submit([get("k")]);
+    rig.submit([put("y")]);
     rig.reply(B, found(version(1)));
     assert_eq!(rig.ok(1).version, version(1));
 
@@ -47,7 +47,7 @@ fn a_write_that_was_not_sent_goes_to_the_next_owner_until_its_deadline() {
 fn a_lost_read_is_sent_again_but_a_lost_or_slow_write_is_not() {
     let mut rig = Rig::at(B);
     let lost = Failure::CoordinatorLost(rig.nodes[A]);
-    rig.submit([get("k"), put("x"), put("y")]);
+    rig.submit([Request { consistency: Consistency::All, ..get("k") }, put("x"), put("y")]);
     (0..2).for_each(|_| rig.reply(A, Err(lost.clone())));
     rig.pass(TIMEOUT_MS);
     let silent = Failure::CoordinatorSilent(rig.nodes[A]);

@@ -145,7 +145,7 @@ fn an_item_that_fails_is_named_and_nothing_changes() {
         rig.pass(200);
         assert_eq!((rig.text("j"), rig.run(get("k")).ok().map(|reply| reply.version)), (None, at));
     }
-    rig.tell_owners(&[A, B, C], "k", Ask::Write(Record::value(version(2 * START_MS - 1), "x").lost()));
+    rig.tell_owners(&[A, B, C], "k", Ask::Write(Record::value(version(2 * START_MS - 1), "x").lost().into()));
     assert_eq!(rig.run(transfer()), Err(Failure::Undone("k".into(), Box::new(Failure::ValueLost))));
     rig.pass(200);
 }
@@ -310,7 +310,11 @@ fn large_transactions_lock_few_large_values_at_once_and_keep_no_small_one_waitin
     let mut rig = Rig::transacting(A);
     let large = Bytes::from(vec![0; 1 << 20]);
     for key in 0..64 {
-        rig.tell_owners(&[A, B, C], format!("0/{key}"), Ask::Write(Record::value(version(1), large.clone())));
+        rig.tell_owners(
+            &[A, B, C],
+            format!("0/{key}"),
+            Ask::Write(Record::value(version(1), large.clone()).into()),
+        );
     }
     let delete = |at: usize| transaction((0..300).map(|key| (format!("{at}/{key}"), edit(Edit::Delete))));
     rig.submit([delete(0)]);
@@ -360,7 +364,7 @@ fn a_read_and_a_scan_do_not_wait_until_a_large_transaction_has_cleaned_up() {
 #[test]
 fn a_read_that_needs_a_write_back_names_the_full_disks() {
     let mut rig = Rig::at(A);
-    rig.tell_owners(&[A], "k", Ask::Write(Record::value(version(1), "x")));
+    rig.tell_owners(&[A], "k", Ask::Write(Record::value(version(1), "x").into()));
     [B, C].iter().for_each(|node| _ = rig.replicas[*node].set_exhausted(true));
     rig.submit([get("k")]);
     rig.pass(TIMEOUT_MS);
@@ -390,7 +394,7 @@ fn a_leader_whose_decision_was_taken_over_begins_again() {
     let (key, _) = rig.records(B).into_iter().find(|(key, _)| is_decision(key)).unwrap();
     let (version, mutations) = (version(START_MS + 1), Vec::new());
     let unlocked = Judging { key: key.clone(), mutations, base: None, version, time: Time::default() };
-    rig.tell_owners(&[B, C], key, Ask::WriteBack(unlocked.judge(|_, _| None).record));
+    rig.tell_owners(&[B, C], key, Ask::WriteBack(unlocked.judge(|_, _| None).record.into()));
     rig.pass(500);
     assert_eq!((rig.ok(0).kind, rig.text("k")), (RequestKind::Transaction, Some("1".into())));
 }
@@ -404,9 +408,9 @@ fn is_unknown_after_a_sweep(decision: fn(Version) -> Record) -> bool {
     take(&mut rig.batches).iter().for_each(|(node, batch, _)| _ = rig.ask(*node, batch));
     let (key, later) = (rig.decisions(B).remove(0).0, version(START_MS + 10));
     for (key, value) in [("j", "-1"), ("k", "1")] {
-        rig.tell_owners(&[A, B, C], key, Ask::Write(Record::value(later, value)));
+        rig.tell_owners(&[A, B, C], key, Ask::Write(Record::value(later, value).into()));
     }
-    rig.tell_owners(&[A, B, C], key, Ask::Write(decision(later)));
+    rig.tell_owners(&[A, B, C], key, Ask::Write(decision(later).into()));
     rig.install_next();
     rig.pass(2 * TIMEOUT_MS);
     matches!(&rig.results[0], Some(Err(failure)) if failure.is_unknown())
@@ -429,16 +433,16 @@ fn a_sweep_keeps_a_request_that_has_found_an_intent_from_writing() {
         let [at, locked, newer] = [1, 2, 3].map(|ms| version(START_MS - 10 + ms));
         let intent = Intent { attempt: OTHER, old: Record::tombstone(at), new: Record::value(at, "new") };
         let fingerprint = Token::of(b"k").0.to_be_bytes()[..8].to_vec();
-        rig.tell_owners(&[A, B, C], OTHER.decision(), Ask::Write(Record::value(at, fingerprint)));
-        rig.ask_owners(&Ask::Write(intent.to_record()));
+        rig.tell_owners(&[A, B, C], OTHER.decision(), Ask::Write(Record::value(at, fingerprint).into()));
+        rig.ask_owners(&Ask::Write(intent.to_record().into()));
         rig.tell_owners(&[B, C], "k", Ask::Prepare(locked));
         // A plain write reaches one owner, and hides the intent from a scan.
-        rig.tell_owners(&[A], "k", Ask::Write(Record::value(newer, "plain")));
+        rig.tell_owners(&[A], "k", Ask::Write(Record::value(newer, "plain").into()));
         rig.submit([Request::new(OTHER.decision(), Operation::Sweep, Consistency::Quorum)]);
         rig.pass(500);
         assert_eq!((rig.results[0].as_ref().map(Result::is_ok), rig.decisions(B)), (Some(true), Vec::new()));
         // The request finds no decision now, and takes the intent for its old content.
-        rig.tell_owners(&[B, C], "k", Ask::Write(Record::tombstone(locked)));
+        rig.tell_owners(&[B, C], "k", Ask::Write(Record::tombstone(locked).into()));
         [B, C].iter().any(|node| rig.records(*node)[0].1.value.is_some())
     });
 }

@@ -121,6 +121,7 @@ impl<'a> Arguments<'a> {
         self.end(key, Action::Across(Box::new(across)))
     }
 
+    #[inline]
     fn end(&mut self, key: Bytes, action: Action) -> Result<Command, String> {
         let part = Part { key, action, text: std::mem::take(&mut self.text) };
         if self.is_empty() { Ok(Command::single(part)) } else { Err(SYNTAX.into()) }

@@ -21,21 +21,22 @@ use bytes::Bytes;
 #[derive(Clone, PartialEq, Debug)]
 pub struct Command {
     /// What it does with its first key.
-    pub first: Part,
+    pub first: Box<Part>,
     /// The same for the other keys, in order.
     pub others: Vec<Part>,
     pub reply: Gathered,
 }
 
 impl Command {
+    #[inline]
     pub(super) fn single(first: Part) -> Self {
-        Command { first, others: Vec::new(), reply: Gathered::Single }
+        Command { first: Box::new(first), others: Vec::new(), reply: Gathered::Single }
     }
 
     /// A command with any number of keys, which don't depend on each other.
     fn of_many(reply: Gathered, actions: Vec<(Bytes, Action)>) -> Result<Self, String> {
         let mut parts = actions.into_iter().map(|(key, action)| Part { key, action, text: Bytes::new() });
-        Ok(Command { first: parts.next().ok_or(SYNTAX)?, others: parts.collect(), reply })
+        Ok(Command { first: Box::new(parts.next().ok_or(SYNTAX)?), others: parts.collect(), reply })
     }
 
     /// `WATCH` of these keys, and what it will find for each.
@@ -47,7 +48,7 @@ impl Command {
     }
 
     pub fn parts(&self) -> impl Iterator<Item = &Part> + Clone {
-        std::iter::once(&self.first).chain(&self.others)
+        std::iter::once(&*self.first).chain(&self.others)
     }
 }
 
@@ -233,5 +234,10 @@ mod tests {
     #[test]
     fn the_table_is_sorted_and_each_name_is_there_once() {
         assert!(COMMANDS.is_sorted_by(|a, b| a.name < b.name));
+        for name in COMMANDS.iter().map(|known| known.name) {
+            assert!(name.len() <= size_of::<u128>());
+            assert_eq!(Known::named(name.to_uppercase().as_bytes()).map(|known| known.name), Some(name));
+            assert!(Known::named(format!("{name}\0").as_bytes()).is_none());
+        }
     }
 }

@@ -17,6 +17,8 @@ use bytes::Bytes;
 pub struct Known {
     /// In lower case.
     pub name: &'static str,
+    /// The name as a [`number`], which is quicker to compare.
+    number: u128,
     /// The number of its arguments with the name. If it is negative, there may be more.
     pub arguments: i64,
     /// The positions of its first and its last key, and the distance between two. A negative position counts from the
@@ -29,8 +31,8 @@ pub struct Known {
 impl Known {
     /// The command of this name, in any case.
     pub fn named(name: &[u8]) -> Option<&'static Known> {
-        let at = COMMANDS.binary_search_by(|it| it.name.bytes().cmp(name.iter().map(u8::to_ascii_lowercase)));
-        at.ok().map(|at| &COMMANDS[at])
+        let at = COMMANDS.binary_search_by_key(&number(name), |known| known.number).ok()?;
+        Some(&COMMANDS[at]).filter(|known| known.name.len() == name.len())
     }
 
     /// Reads the arguments after the name. `text` is the whole command.
@@ -38,6 +40,16 @@ impl Known {
         check_count(self.name, self.arguments, arguments)?;
         (self.read)(&mut Arguments::new(self.name, database, arguments, text))
     }
+}
+
+/// The first 16 bytes of a name in lower case. These numbers have the order of the names.
+const fn number(name: &[u8]) -> u128 {
+    let (mut number, mut at) = (0_u128, 0);
+    while at < name.len() && at < size_of::<u128>() {
+        number = number << 8 | name[at].to_ascii_lowercase() as u128;
+        at += 1;
+    }
+    number.unbounded_shl(u128::BITS - 8 * at as u32)
 }
 
 /// Checks the number of arguments after the name. `expected` is as in [`Known::arguments`].
@@ -51,7 +63,7 @@ const fn reads(
     arguments: i64,
     read: fn(&mut Arguments<'_>) -> Result<Command, String>,
 ) -> Known {
-    Known { name, arguments, keys: (1, 1, 1), writes: false, read }
+    Known { name, number: number(name.as_bytes()), arguments, keys: (1, 1, 1), writes: false, read }
 }
 
 const fn writes(
@@ -59,7 +71,7 @@ const fn writes(
     arguments: i64,
     read: fn(&mut Arguments<'_>) -> Result<Command, String>,
 ) -> Known {
-    Known { name, arguments, keys: (1, 1, 1), writes: true, read }
+    Known { name, number: number(name.as_bytes()), arguments, keys: (1, 1, 1), writes: true, read }
 }
 
 const fn with_many_keys(known: Known) -> Known {

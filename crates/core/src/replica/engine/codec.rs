@@ -191,7 +191,14 @@ impl<'a> Parts<'a> {
     }
 
     /// Copies the record, so that the encoded bytes can be freed. Fails if the value is kept apart.
+    #[inline]
     pub fn to_record(self) -> Result<Record, StorageError> {
+        self.to_record_with(Bytes::copy_from_slice)
+    }
+
+    /// The same, but `value` makes the record's value from the encoded one. So it can be a part of a larger buffer.
+    #[inline]
+    pub fn to_record_with(self, value: impl FnOnce(&[u8]) -> Bytes) -> Result<Record, StorageError> {
         if self.apart.is_some() {
             return Err(bad("its value is elsewhere"));
         }
@@ -200,7 +207,7 @@ impl<'a> Parts<'a> {
             version: self.version,
             renews: self.renews,
             expires_at_ms: self.expires_at_ms,
-            value: self.value.map(Bytes::copy_from_slice),
+            value: self.value.map(value),
             content_type: content_type.map_err(|error| bad(&error.to_string()))?.to_owned(),
             promised: self.promised,
         })

@@ -55,6 +55,7 @@ impl<E: Engine, H: Hook> Engine for Hooked<E, H> {
         inner:
         get(slot: Slot, key: &[u8]) -> Done<Option<Record>> => Call::Get;
         head(slot: Slot, key: &[u8]) -> Done<Option<Head>>;
+        warm(keys: &[(Slot, &[u8])]) -> ();
         merge(entries: &[Entry]) -> Done<Vec<Merged>> => Call::Merge;
         sync() -> Done<()> => Call::Sync;
         batches() -> Batches;

@@ -17,7 +17,7 @@
 
 use crate::record::Record;
 use crate::record::clock::Stamp;
-use crate::replica::engine::table::Table;
+use crate::replica::engine::table::{Table, WARMED};
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, check, decide};
 use crate::replica::engine::{StorageError, codec};
 use crate::request::question::Direction;
@@ -156,6 +156,19 @@ impl MemoryEngine {
         read(self.shard(slot)).get(&slot).map(|records| look(records))
     }
 
+    /// [Warms](Table::warm) these keys. `touch` gets the position of each, and the stats of its slot.
+    fn warm_with(&self, keys: &[(Slot, &[u8])], touch: impl Fn(usize, &SlotStats) -> u64) {
+        // It holds several locks, so it must not wait for any.
+        let shards: Vec<_> = keys.iter().map(|(slot, _)| self.shard(*slot).try_read().ok()).collect();
+        let slots: Vec<_> =
+            shards.iter().zip(keys).map(|(shard, (slot, _))| shard.as_ref()?.get(slot)).collect();
+        let found = || slots.iter().enumerate().filter_map(|(at, records)| Some((at, (*records)?)));
+        std::hint::black_box(found().fold(0, |all, (at, records)| all ^ touch(at, &records.stats)));
+        let mut lookups = Vec::with_capacity(keys.len());
+        lookups.extend(found().map(|(at, records)| (&records.table, keys[at].1)));
+        Table::warm(&lookups);
+    }
+
     /// Changes a slot, and counts its memory.
     fn change<T>(&self, slot: Slot, change: impl FnOnce(&mut SlotRecords<RandomState>) -> T) -> T {
         let mut shard = write(self.shard(slot));
@@ -185,15 +198,25 @@ impl Engine for MemoryEngine {
         self.look(slot, |records| Ok(records.parts(key)?.map(|parts| parts.head()))).unwrap_or(Ok(None))
     }
 
+    fn warm(&self, keys: &[(Slot, &[u8])]) {
+        self.warm_with(keys, |_, _| 0);
+    }
+
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
         check(entries)?;
         let mut merged = Vec::with_capacity(entries.len());
-        // Locks one slot at a time, for all consecutive entries of that slot. Two locks at once could deadlock with a
-        // batch that takes them in the opposite order.
-        for run in entries.chunk_by(|a, b| a.slot == b.slot) {
-            self.change(run[0].slot, |records| {
-                run.iter().try_for_each(|entry| records.merge(entry).map(|outcome| merged.push(outcome)))
-            })?;
+        for entries in entries.chunks(WARMED) {
+            if entries.len() > 1 {
+                let keys: Vec<_> = entries.iter().map(|entry| (entry.slot, &*entry.key)).collect();
+                self.warm_with(&keys, |at, stats| stats.touch(entries[at].token));
+            }
+            // Locks one slot at a time, for all consecutive entries of that slot. Two locks at once could deadlock with
+            // a batch that takes them in the opposite order.
+            for run in entries.chunk_by(|a, b| a.slot == b.slot) {
+                self.change(run[0].slot, |records| {
+                    run.iter().try_for_each(|entry| records.merge(entry).map(|outcome| merged.push(outcome)))
+                })?;
+            }
         }
         Ok(merged)
     }

@@ -16,11 +16,15 @@
 use crate::request::question::Direction;
 use hashbrown::HashTable;
 use std::hash::{BuildHasher, Hasher};
+use std::hint::black_box;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// A purge visits all cells, so it waits until one in this many is removed.
 const CELLS_PER_REMOVED: usize = 8;
+
+/// So many keys are [warmed](Table::warm) together. Their memory stays in the processor's first cache until it is used.
+pub const WARMED: usize = 32;
 
 /// See the module's documentation.
 #[derive(Default)]
@@ -41,6 +45,27 @@ impl<S: BuildHasher> Table<S> {
     /// The encoded record of a key. It is empty if the key was removed.
     pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
         self.find(self.hash(key), key).map(|at| self.cells[at].record())
+    }
+
+    /// Brings the memory for these lookups into the processor's cache. It changes nothing, and returns nothing.
+    ///
+    /// A lookup follows five pointers, and waits for the main memory at each. Here each loop takes one step for all
+    /// keys, so the processor waits for all of them at once.
+    pub fn warm(lookups: &[(&Self, &[u8])]) {
+        for lookups in lookups.chunks(WARMED) {
+            black_box(lookups.iter().fold(0, |all, (table, _)| all ^ table.cells.len() ^ table.index.len()));
+            let (mut hashes, mut cells) = ([0; WARMED], [None; WARMED]);
+            for ((table, key), hash) in lookups.iter().zip(&mut hashes) {
+                *hash = table.hash(key);
+            }
+            for (((table, _), hash), cell) in lookups.iter().zip(hashes).zip(&mut cells) {
+                let indexed = table.index.iter_hash(spread(hash)).next();
+                *cell = indexed.and_then(|indexed| table.cells.get(indexed.at as usize));
+            }
+            black_box(cells.iter().flatten().fold(0, |all, cell| all ^ cell.0.len()));
+            let touch = |Cell(bytes): &Cell| bytes[0] ^ bytes[bytes.len() / 2] ^ bytes[bytes.len() - 1];
+            black_box(cells.iter().flatten().fold(0, |all, cell| all ^ touch(cell)));
+        }
     }
 
     /// Looks up a key once, to read its record and then to replace it.
@@ -197,10 +222,12 @@ const KEY_AT: usize = size_of::<u16>();
 struct Cell(Box<[u8]>);
 
 impl Cell {
+    #[inline]
     fn parts(&self) -> (&[u8], &[u8]) {
         self.0[KEY_AT..].split_at(u16::from_be_bytes([self.0[0], self.0[1]]).into())
     }
 
+    #[inline]
     fn record(&self) -> &[u8] {
         self.parts().1
     }

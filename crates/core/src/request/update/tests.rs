@@ -96,14 +96,14 @@ impl Run {
 #[test]
 fn a_change_is_judged_by_the_newest_record_of_a_quorum() {
     let mut run = Run::of(&ring_of(3, 3, 1), Some(Condition::Version(at(5))), put("new"));
-    run.stamp(9).answer(A, Answer::Record(Some(Record::value(at(5), "old"))));
+    run.stamp(9).answer(A, Answer::Record(Some(Record::value(at(5), "old").into())));
     assert_eq!(run.asked(&Ask::Prepare(at(9))).len(), 3);
-    run.answer(A, Answer::Granted(at(9), Some(Record::value(at(5), "old"))));
+    run.answer(A, Answer::Granted(at(9), Some(Record::value(at(5), "old").into())));
     assert_eq!(run.out, []);
-    run.answer(C, Answer::Granted(at(9), Some(Record::value(at(6), "newer"))));
+    run.answer(C, Answer::Granted(at(9), Some(Record::value(at(6), "newer").into())));
     // The content is written again, and clients still see the old version.
     let kept = Record { renews: Some(at(6)), ..Record::value(at(9), "newer") };
-    assert_eq!(run.asked(&Ask::WriteBack(kept.clone())).len(), 3);
+    assert_eq!(run.asked(&Ask::WriteBack(kept.clone().into())).len(), 3);
     run.answer(A, Answer::Accepted(at(9))).answer(B, Answer::Accepted(at(9)));
     assert_eq!(run.done(), (Some(kept), Err(Unmet::Condition)));
 }
@@ -113,7 +113,7 @@ fn a_change_that_can_be_made_is_written_under_the_version_that_locked_the_key() 
     let mut run = Run::of(&ring_of(3, 3, 1), Some(Condition::Absent), put("new"));
     run.prepare(9).answer(A, Answer::Granted(at(9), None)).answer(B, Answer::Granted(at(9), None));
     let new = Record::value(at(9), "new");
-    assert_eq!(run.asked(&Ask::Write(new.clone())).len(), 3);
+    assert_eq!(run.asked(&Ask::Write(new.clone().into())).len(), 3);
     // A late answer to an earlier request does not count.
     run.answer(A, Answer::Accepted(at(5))).answer(B, Answer::Accepted(at(9)));
     assert_eq!(run.update.outcome(), None);
@@ -125,16 +125,16 @@ fn a_change_that_can_be_made_is_written_under_the_version_that_locked_the_key() 
 fn the_stamps_of_all_mutations_are_above_that_of_the_base() {
     let mutation = Mutation::Change(Change { condition: None, edit: put("new") });
     let mut run = Run::of_all(&ring_of(3, 3, 1), vec![mutation; 3]);
-    let base = Some(Record::value(Version { hlc: 7, node: 2 }, "old"));
+    let base = Some(Box::new(Record::value(Version { hlc: 7, node: 2 }, "old")));
     run.prepare(9).answer(A, Answer::Granted(at(9), None)).answer(B, Answer::Granted(at(9), base.clone()));
     run.prepare(10).answer(A, Answer::Granted(at(10), None)).answer(B, Answer::Granted(at(10), base));
-    assert_eq!(run.asked(&Ask::Write(Record::value(at(10), "new"))).len(), 3);
+    assert_eq!(run.asked(&Ask::Write(Record::value(at(10), "new").into())).len(), 3);
 }
 
 #[test]
 fn a_value_that_expires_before_its_key_is_locked_is_not_renewed() {
     let mut run = Run::of(&ring_of(3, 3, 1), None, Edit::Touch(None));
-    let there = Some(Record { expires_at_ms: Some(500), ..Record::value(at(5), "mine") });
+    let there = Some(Box::new(Record { expires_at_ms: Some(500), ..Record::value(at(5), "mine") }));
     run.stamp(9).answer(A, Answer::Record(there.clone())).answer(A, Answer::Granted(at(9), there.clone()));
     run.clocks.0 = Time { now_ms: 500, latest_ms: 500 };
     run.answer(B, Answer::Granted(at(9), there));
@@ -155,9 +155,9 @@ fn a_change_whose_key_is_locked_after_the_deadline_is_not_made() {
 fn a_condition_that_a_quorum_contradicts_leaves_no_lock() {
     let mut run = Run::of(&ring_of(3, 3, 1), Some(Condition::Absent), put("new"));
     let there = Record::value(at(5), "old");
-    run.stamp(9).answer(A, Answer::Record(Some(there.clone())));
+    run.stamp(9).answer(A, Answer::Record(Some(there.clone().into())));
     assert_eq!(run.out.len(), 2, "an ordinary read");
-    run.answer(A, Answer::Record(Some(there.clone()))).answer(B, Answer::Version(at(5)));
+    run.answer(A, Answer::Record(Some(there.clone().into()))).answer(B, Answer::Version(at(5)));
     assert_eq!(run.done(), (Some(there), Err(Unmet::Condition)));
 }
 
@@ -197,7 +197,7 @@ fn locks_of_two_epochs_are_never_added_up() {
     let ring = ring_of(3, 3, 1);
     let dual = Arc::new(ring.dual(&[member(4)], &BTreeSet::new()).unwrap());
     let mut run = Run::of(&ring, None, put("new"));
-    run.prepare(9).answer(A, Answer::Granted(at(9), Some(Record::value(at(5), "old"))));
+    run.prepare(9).answer(A, Answer::Granted(at(9), Some(Record::value(at(5), "old").into())));
     run.answer(B, Answer::Stale(dual.epoch));
     assert_eq!(run.out, [Action::Fetch(B, dual.epoch)]);
     run.out.clear();
@@ -220,7 +220,7 @@ fn at_a_collecting_layout_a_request_locks_again_or_sends_its_record_again() {
     run.out.clear();
     run.update.installed(Arc::new(collecting.collecting()), T0, UP, &mut run.out);
     run.epoch += 1;
-    assert_eq!(run.asked(&Ask::Write(Record::value(at(10), "new"))).len(), 3);
+    assert_eq!(run.asked(&Ask::Write(Record::value(at(10), "new").into())).len(), 3);
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn a_request_that_runs_out_of_time_before_it_sends_a_record_did_nothing() {
 #[test]
 fn a_request_waits_while_other_coordinators_write_the_key() {
     let mut run = Run::of(&ring_of(3, 3, 1), None, put("new"));
-    let locked = |hlc| Answer::Record(Some(Record::lock(Version { hlc, node: 2 })));
+    let locked = |hlc| Answer::Record(Some(Record::lock(Version { hlc, node: 2 }).into()));
     let ms = Duration::from_millis;
     let mut look = |now, locked_for| {
         run.stamp(9).out.clear();

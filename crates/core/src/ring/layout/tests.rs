@@ -234,10 +234,10 @@ fn invalid_layouts_are_rejected() {
     check(|l| l.members.clear());
     check(|l| l.members.reverse());
     check(|l| l.phase = Phase::Dual);
-    check(|l| l.current.rows[0][1] = l.current.rows[0][0]);
-    check(|l| l.current.rows[0][0].member = 7);
-    check(|l| l.current.rows[0] = Box::new([]));
-    check(|l| drop(l.current.rows.pop()));
+    check(|l| l.current.cells[1] = l.current.cells[0]);
+    check(|l| l.current.cells[0].member = 7);
+    check(|l| l.current.bounds[0] = l.current.bounds[1]);
+    check(|l| _ = l.current.bounds.pop());
 }
 
 #[test]
