@@ -298,7 +298,8 @@ impl Engine for DiskEngine {
         let mut positions = QuickMap::<_, usize>::with_capacity_and_hasher(entries.len(), Default::default());
         for (at, entry) in entries.iter().enumerate() {
             if at % WARMED == 0 && at + 1 < entries.len() {
-                self.data.records.warm_for(&entries[at..entries.len().min(at + WARMED)]);
+                let next = entries[at..].iter().take(WARMED);
+                self.data.records.warm_active(next.map(|entry| (entry.slot, &*entry.key)));
             }
             let Entry { slot, token, ref key, .. } = *entry;
             let position = positions.entry((slot, &**key));

@@ -7,6 +7,7 @@ use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
 use crate::core::ring::token::{Slot, Token};
 use crate::storage::StorageError;
+use crate::storage::engine::table::WARMED;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -205,7 +206,12 @@ impl Data {
         counts.files.entry(start.file).or_default();
         let full = sizes.memtable.max(CHECKPOINTS_PER_MEMTABLE * counts.checkpoint_bytes());
         drop(counts);
-        for (found, change) in frame.changes(start).zip(changes) {
+        for (at, (found, change)) in frame.changes(start).zip(changes).enumerate() {
+            if at % WARMED == 0 && at + 1 < changes.len() {
+                let next = || changes[at..].iter().take(WARMED);
+                self.records.warm_counts(next().map(|change| (change.slot, change.token)));
+                self.records.warm_active(next().map(|change| (change.slot, change.key)));
+            }
             self.written(
                 found.and_then(|found| self.records.apply(writer, found, change.token, change.before)),
             )?;

@@ -28,7 +28,7 @@ use crate::core::record::clock::Stamp;
 use crate::core::request::question::Direction;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::StorageError;
-use crate::storage::engine::{Entry, SlotStats, codec};
+use crate::storage::engine::{SlotStats, codec};
 use bytes::Bytes;
 use lsm_tree::{InternalValue, Slice, ValueType};
 use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, Mutex};
@@ -211,16 +211,20 @@ impl Records {
 
     /// [Warms](Memtable::warm) keys that are read next.
     pub(super) fn warm(&self, keys: &[(Slot, &[u8])]) {
-        self.recent.read().active.warm(keys.iter().copied());
+        self.warm_active(keys.iter().copied());
         self.cache.warm(keys);
     }
 
-    /// The same for writes, which also change the counts, and seldom need the cache.
-    pub(super) fn warm_for(&self, entries: &[Entry]) {
-        let Recent { active, counts, .. } = &*self.recent.read();
-        active.warm(entries.iter().map(|entry| (entry.slot, &*entry.key)));
-        let touch = |entry: &Entry| counts.stats.get(&entry.slot).map_or(0, |stats| stats.touch(entry.token));
-        std::hint::black_box(entries.iter().fold(0, |all, entry| all ^ touch(entry)));
+    /// The same for keys that are written next, which seldom need the cache.
+    pub(super) fn warm_active<'a>(&self, keys: impl ExactSizeIterator<Item = (Slot, &'a [u8])>) {
+        self.recent.read().active.warm(keys);
+    }
+
+    /// The same for the counts of these keys.
+    pub(super) fn warm_counts(&self, keys: impl Iterator<Item = (Slot, Token)>) {
+        let counts = self.counts();
+        let touch = |(slot, token)| counts.stats.get(&slot).map_or(0, |stats| stats.touch(token));
+        std::hint::black_box(keys.fold(0, |all, key| all ^ touch(key)));
     }
 
     /// What is known of a record.

@@ -1,7 +1,11 @@
+use super::super::{Asking, Link, TAKES_BATCHES, TAKES_FLAT};
 use super::*;
 use crate::core::coordinator::TraceId;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
+use crate::wire::pipe::Protocol;
+use std::time::Duration;
+use tonic::metadata::MetadataMap;
 
 const AT: Version = Version { hlc: 2, node: 3 };
 
@@ -107,6 +111,20 @@ fn what_the_format_would_cut_short_and_what_is_large_has_no_flat_form() {
         assert!(result_to(9, &mut result).is_none());
         assert_eq!(*result.unwrap(), reply);
     }
+}
+
+#[test]
+fn only_a_node_that_has_said_so_gets_flat_requests() {
+    let frame = |headers: &_| {
+        let asking = Asking::forward(put("v", None, None).into(), Duration::from_secs(1));
+        let frame = Link::frame(vec![(9, asking)], Vec::new(), headers);
+        (frame.questions.len(), items(frame.flat).count())
+    };
+    let mut headers = MetadataMap::new();
+    headers.insert(TAKES_BATCHES, 1.into());
+    assert_eq!(frame(&headers), (1, 0));
+    headers.insert(TAKES_FLAT, 1.into());
+    assert_eq!(frame(&headers), (0, 1));
 }
 
 #[test]
