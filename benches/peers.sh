@@ -5,11 +5,12 @@
 #
 #   [PROGRAMS=FOLDER] [AGE=SECONDS] [EARLIER=STORESERVER] bash benches/peers.sh [SECONDS] [ROUNDS] [ROW...]
 #
-# Without names of rows, it measures all. It starts only the servers that the rows need. For PROGRAMS, see servers.sh.
+# Without names of rows, it measures all. For PROGRAMS, see servers.sh. Servers run only from the first row that needs
+# them to the last, because dozens of idle ones would take a part of the processor.
 #
 # The rings that are compared with Redis and etcd first serve for AGE seconds, 120 by default, and are then scrubbed.
 #
-# In each round, every server is measured once, so that they all see the same state of the machine. The table has the
+# In each round of a row, both sides are measured once, so that they see the same state of the machine. The table has the
 # medians. Everything runs on loopback for a limited time, and the script ends only processes that it started.
 set -euo pipefail
 shopt -s inherit_errexit
@@ -24,29 +25,32 @@ declare -A goal first second text
 row() { # NAME GOAL FIRST SECOND TEXT
   names+=("$1"); goal[$1]=$2 first[$1]=$3 second[$1]=$4 text[$1]=$5
 }
+row get-aged '≥ 0.85' 'resp aged get 64 16' 'resp new get 64 16' \
+  '`GET` on disk, on a ring that was only read since its scrub / on a new ring'
+row get-expiring '≥ 0.7' 'resp expiring get 64 16' 'resp new get 64 16' '`GET` with an expiry / without'
 row set '≥ 1.0' 'resp disk set 64 16' 'resp replicas set 64 16 1' \
   '`SET` on disk, three nodes, 64 clients, pipelines of 16 / Redis with two replicas and `WAIT 1`'
 row set-few '≥ 0.8' 'resp disk set 4 16' 'resp replicas set 4 16 1' 'the same with 4 clients'
-row set-large '≥ 0.4' 'resp large set 64 16' 'resp large_replicas set 64 16 1' \
-  'the same with 64 clients and 2,000,000 keys'
+row get '≥ 0.3' 'resp disk get 64 16' 'resp replicas get 64 16' \
+  '`GET` on disk, three nodes, 64 clients, pipelines of 16 / Redis, which asks one node'
 row hset '' 'hashes disk 64 16' 'hashes replicas 64 16 1' \
   '`HSET` on 100,000 hashes of ten fields, on disk, three nodes, 64 clients, pipelines of 16 / Redis as for `SET`'
 row hset-set '≥ 0.33' 'hashes disk 64 16' 'resp disk set 64 16' 'the same / our own `SET`'
-row get '≥ 0.3' 'resp disk get 64 16' 'resp replicas get 64 16' \
-  '`GET` on disk, three nodes, 64 clients, pipelines of 16 / Redis, which asks one node'
-row get-aged '≥ 0.85' 'resp aged get 64 16' 'resp new get 64 16' \
-  'the same on a ring that was only read since its scrub / on a new ring'
-row get-expiring '≥ 0.7' 'resp expiring get 64 16' 'resp new get 64 16' 'the same with an expiry / without'
+row set-large '≥ 0.4' 'resp large set 64 16' 'resp large_replicas set 64 16 1' \
+  '`SET` as above, with 64 clients and 2,000,000 keys'
+row put '≥ 6' 'rust disk put 256' 'etcd_bench etcd put 100000 256' \
+  'puts on disk, three nodes, Rust client, 256 callers / etcd'
+row put-unary '≥ 2.5' 'unary disk put' 'etcd_bench etcd put 100000 64' \
+  'puts on disk, three nodes, one call each, 64 callers / etcd'
+row replace-hot '' 'etcd_bench disk replace 1 64' 'etcd_bench etcd replace 1 64' 'conditional puts on one key / etcd'
+row replace '' 'etcd_bench disk replace 100000 64' 'etcd_bench etcd replace 100000 64' \
+  'conditional puts on 100,000 keys / etcd'
 row copied '≤ 1' 'copied counted set' 'constant limit 15000' 'bytes that three nodes copy for a `SET` on disk / the limit'
 row ranking '≤ 15' 'ranking one 20000' 'ranking one 2000' 'a `MULTI` of 20,000 `ZADD`s, in memory, in µs / of 2,000'
 row memory-set '≥ 0.7' 'redis_benchmark one set' 'redis_benchmark redis set' \
   '`SET` in memory, one node, 16 clients, pipelines of 16 / Redis'
 row memory-get '≥ 0.7' 'redis_benchmark one get' 'redis_benchmark redis get' \
   '`GET` in memory, one node, 16 clients, pipelines of 16 / Redis'
-row put '≥ 6' 'rust disk put 256' 'etcd_bench etcd put 100000 256' \
-  'puts on disk, three nodes, Rust client, 256 callers / etcd'
-row put-unary '≥ 2.5' 'unary disk put' 'etcd_bench etcd put 100000 64' \
-  'puts on disk, three nodes, one call each, 64 callers / etcd'
 row limiter '≥ 0.5' 'hot disk limiter' 'hot disk incr' \
   '`MULTI INCR EXPIRE EXEC` on one key, on disk, three nodes, 200 clients / `INCR`'
 row limiter-script '≥ 0.5' 'hot disk script' 'hot disk incr' 'the same as a script / `INCR`'
@@ -59,9 +63,6 @@ for operation in put get; do
   row "earlier-$operation" '≥ 0.98' "rust quiet $operation 64" "rust earlier $operation 64" \
     "${operation}s on disk, three nodes, Rust client, 64 callers / the earlier build"
 done
-row replace-hot '' 'etcd_bench disk replace 1 64' 'etcd_bench etcd replace 1 64' 'conditional puts on one key / etcd'
-row replace '' 'etcd_bench disk replace 100000 64' 'etcd_bench etcd replace 100000 64' \
-  'conditional puts on 100,000 keys / etcd'
 for pair in put:set get:get; do
   operation=${pair%:*}
   row "rust-$operation" '' "rust one $operation 256" "redis_benchmark redis ${pair#*:}" \
@@ -88,7 +89,6 @@ done
 # ---- Servers --------------------------------------------------------------------------------
 
 source benches/servers.sh
-mkdir "$work/results"
 rustc --edition 2024 -O -o "$work/pipelines" benches/pipelines.rs
 
 declare -A port=([null]=9800 [one]=9801 [million]=9802 [quiet_one]=9803 [earlier_one]=9804 [memory]=9810 [disk]=9820
@@ -126,7 +126,7 @@ start() { # SERVERS
     disk | large | quiet | earlier | aged | new | expiring) ring "$name" "$at" ;;
     counted)
       cc -O2 -fno-builtin -shared -fPIC -o "$work/copies.so" benches/copies.c
-      LD_PRELOAD=$work/copies.so ring "$name" "$at" ;;
+      preload=$work/copies.so ring "$name" "$at" ;;
     etcd) etcd_cluster ;;
     redis)
       launch redis-1 "${redis[@]}" --port "$at" --appendonly no
@@ -167,10 +167,10 @@ prepare() { # FUNCTION SERVERS
   settle "$name"
 }
 
-# Lets these rings serve writes and reads, as far as they were started, and scrubs those on disk.
+# Lets these rings serve writes and reads, as far as rows need them, and scrubs those on disk.
 age() { # SERVERS...
   local name load loads=() started=()
-  for name; do [ ! -e "$work/$name.pids" ] || started+=("$name"); done
+  for name; do ! is_needed "$name" "${rows[@]}" || started+=("$name"); done
   for name in "${started[@]}"; do
     prepare resp "$name"
     echo "$name serves for ${AGE:=120} s" >&2
@@ -214,7 +214,7 @@ unary() { rust "$1" "$2" 64 --unary --connections 4; }
 alone() { storebench "$1" "$2" --callers 1 | field p50; }
 # A quantile of the time of puts, in microseconds, at half of the peak rate. All quantiles of a round are of one run.
 latency() { # SERVERS QUANTILE
-  local report=$work/latency-$1-$round peak="rust $1 put 256"
+  local report=$work/results/latency-$round peak="rust $1 put 256"
   measure "$peak"
   [ -e "$report" ] ||
     storebench "$1" put --callers 256 --rate "$(awk 'END { print $1 / 2 }' "$work/results/$peak")" >"$report"
@@ -265,7 +265,7 @@ redis_benchmark() { # SERVERS OPERATION
     | tail -n 1 | cut -d, -f2 | tr -d '"'
 }
 
-# Takes a measurement, unless another row has taken it in this round.
+# Takes a measurement, unless that was done in this round.
 measure() { # MEASUREMENT
   local results=$work/results/$1 words=($1)
   touch "$results"
@@ -274,7 +274,7 @@ measure() { # MEASUREMENT
   [ "${words[0]}" = constant ] || settle "${words[1]}"
 }
 
-touch "$work/notes"
+touch "$work/notes" "$work/table"
 rows=()
 for name in "${chosen[@]}"; do
   missing=$(lacks ${first[$name]}; lacks ${second[$name]})
@@ -283,29 +283,40 @@ for name in "${chosen[@]}"; do
     continue
   fi
   rows+=("$name")
+done
+
+# Whether any of these rows needs the servers.
+is_needed() { # SERVERS ROW...
+  local row
+  for row in "${@:2}"; do [[ "${first[$row]} ${second[$row]} " != *" $1 "* ]] || return 0; done
+  return 1
+}
+median() { sort -g "$work/results/$1" | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
+
+age disk aged one
+while [ ${#rows[@]} -gt 0 ]; do
+  name=${rows[0]} rows=("${rows[@]:1}")
+  echo "measuring $name" >&2
+  rm -rf "$work/results" && mkdir "$work/results"
   prepare ${first[$name]}
   prepare ${second[$name]}
-done
-age disk aged one
-for round in $(seq "$rounds"); do
-  echo "round $round of $rounds" >&2
-  for name in "${rows[@]}"; do
+  for round in $(seq "$rounds"); do
     measure "${first[$name]}"
     measure "${second[$name]}"
   done
+  awk -v row="$name | ${text[$name]}" -v goal="${goal[$name]}" \
+    -v a="$(median "${first[$name]}")" -v b="$(median "${second[$name]}")" \
+    'BEGIN { printf "| %s | %.0f | %.0f | %s | %s |\n", row, a, b, (b > 0 ? sprintf("%.2f", a / b) : "-"), goal }' \
+    >>"$work/table"
+  for servers in "${!port[@]}"; do is_needed "$servers" "${rows[@]}" || stop "$servers"; done
 done
 
 # ---- The table ------------------------------------------------------------------------------
 
-median() { sort -g "$work/results/$1" | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
 echo "$(date +%F), $(nproc) cores ($(sed -n 's/^model name.*: //p' /proc/cpuinfo | head -n 1))$(awk \
   '!seen[$0]++ { printf ", %s", $0 }' <<<"$versions")"
 echo
 echo '| row | measurement | first | second | first / second | goal |'
 echo '| --- | --- | --- | --- | --- | --- |'
-for name in "${rows[@]}"; do
-  awk -v row="$name | ${text[$name]}" -v goal="${goal[$name]}" \
-    -v a="$(median "${first[$name]}")" -v b="$(median "${second[$name]}")" \
-    'BEGIN { printf "| %s | %.0f | %.0f | %s | %s |\n", row, a, b, (b > 0 ? sprintf("%.2f", a / b) : "-"), goal }'
-done
+cat "$work/table"
 [ ! -s "$work/notes" ] || { echo; cat "$work/notes"; }

@@ -39,9 +39,19 @@ launch() { # NAME-NUMBER COMMAND...
   (cd "$work/$name" && exec "$@" >log 2>&1) & pids+=($!)
   echo $! >>"$work/${name%-*}.pids"
 }
+# Ends a group of servers, if it runs.
+stop() { # NAME
+  local ended pid others=()
+  [ -e "$work/$1.pids" ] || return 0
+  ended=$(cat "$work/$1.pids")
+  { kill -9 $ended; wait $ended; } 2>/dev/null || true
+  for pid in "${pids[@]}"; do grep -qx "$pid" <<<"$ended" || others+=("$pid"); done
+  pids=("${others[@]}")
+  rm -rf "$work/$1.pids" "$work/$1"-*
+}
 serve() { # NAME PORT FLAGS...
   local name=$1 port=$2; shift 2
-  launch "$name" "${storeserver:-$bin/storeserver}" --port "$port" "$@"
+  launch "$name" ${preload:+env "LD_PRELOAD=$preload"} "${storeserver:-$bin/storeserver}" --port "$port" "$@"
 }
 ring() { # NAME FIRST_PORT FLAGS...
   local name=$1 first=$2 i; shift 2

@@ -1,4 +1,4 @@
-//! Hash tables for keys that the node makes itself, such as slots and numbers, and for tables that live for one batch.
+//! Hash tables for keys that the node makes itself, such as slots, and for entries that last as long as a request.
 //!
 //! The tables of records use SipHash instead, because clients choose their keys and have time to study them.
 

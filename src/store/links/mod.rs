@@ -151,7 +151,14 @@ impl Protocol for Link {
     }
 
     fn answers(frame: LinkResponse) -> impl Iterator<Item = (u64, Option<Said>)> {
-        let flat = flat::items(frame.flat).flatten().map(|(number, item)| (number, Some(Said::Flat(item))));
+        let whole = |item: Option<_>| {
+            if item.is_none() {
+                tracing::warn!("another node sent answers that can't be read, so their requests time out");
+            }
+            item
+        };
+        let flat =
+            flat::items(frame.flat).flat_map(whole).map(|(number, item)| (number, Some(Said::Flat(item))));
         let message = |it: pb::Answer| (it.number, it.answer.map(|answer| Said::Message(Box::new(answer))));
         flat.chain(frame.answers.into_iter().map(message))
     }

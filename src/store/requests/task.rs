@@ -321,6 +321,8 @@ async fn provide(requests: Arc<Requests>, need: Need) -> Input<Caller> {
 fn describe(note: &Note, requests: usize) -> String {
     match note {
         Note::Forwarded(node) => format!("this node forwards it to node {node:.8}"),
+        Note::Glances => "this node is an owner of the key, and asks a quorum itself".into(),
+        Note::GlanceFailed => "their answers need the key's coordinator".into(),
         Note::Began if requests == 1 => "it is its turn on the key".into(),
         Note::Began => "it is its turn on the key, together with others".into(),
         Note::Sent { record, base: None, .. } => format!("this node writes version {}", record.version),

@@ -165,6 +165,10 @@ pub enum Note {
     Forwarded(NodeId),
     /// They have the turn on their key, and share a round.
     Began,
+    /// It begins with a glance at its key.
+    Glances,
+    /// Its glance has no result, and it is routed like any other request.
+    GlanceFailed,
     /// Their record is sent to the owners.
     Sent {
         /// The record.

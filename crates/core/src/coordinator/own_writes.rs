@@ -9,11 +9,14 @@ use crate::record::Version;
 use crate::request::quorum::Consistency;
 use crate::ring::token::Token;
 use foldhash::fast::FixedState;
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 /// The number of writes that are remembered: about those of one second. A new write replaces an older one.
 const SLOTS: u64 = 14_000;
+
+/// So many writes get their slots together, so that the processor waits for the memory of several at once.
+const TOGETHER: usize = 1024;
 
 /// A write that was acknowledged.
 #[derive(Clone, Copy, Debug)]
@@ -28,8 +31,8 @@ struct Written {
 #[derive(Debug)]
 pub(super) struct OwnWrites {
     by_slot: HashMap<u16, Written, FixedState>,
-    /// The latest writes. They get their slots only when a read at ONE comes, which on many nodes is never.
-    unsorted: VecDeque<Written>,
+    /// The writes that have no slots yet, see [`TOGETHER`].
+    latest: Vec<Written>,
 }
 
 /// A read at ONE that has missed a write, while it asks a quorum.
@@ -45,26 +48,30 @@ fn slot(token: Token) -> u16 {
 
 impl OwnWrites {
     pub(super) fn new(hasher: FixedState) -> Self {
-        OwnWrites { by_slot: HashMap::with_hasher(hasher), unsorted: VecDeque::new() }
+        OwnWrites { by_slot: HashMap::with_hasher(hasher), latest: Vec::new() }
     }
 
     /// Records a write that was acknowledged through this node, or that a quorum found the key absent.
     pub(super) fn remember(&mut self, token: Token, version: Version, may_be_absent: bool) {
-        if self.unsorted.len() == SLOTS as usize {
-            self.unsorted.pop_front();
+        self.latest.push(Written { token, version, may_be_absent });
+        if self.latest.len() == TOGETHER {
+            self.give_slots();
         }
-        self.unsorted.push_back(Written { token, version, may_be_absent });
     }
 
-    /// The version that was written through this node, if a read missed it. `found` is the version that the read
-    /// returned, or `None` for "no such key".
-    fn missed(&mut self, token: Token, found: Option<Version>) -> Option<Version> {
-        while let Some(written) = self.unsorted.pop_front() {
+    fn give_slots(&mut self) {
+        for written in self.latest.drain(..) {
             let known = self.by_slot.entry(slot(written.token)).or_insert(written);
             if known.token != written.token || known.version <= written.version {
                 *known = written;
             }
         }
+    }
+
+    /// The version that was written through this node, if a read missed it. `found` is the version that the read
+    /// returned, or `None` for "no such key".
+    fn missed(&mut self, token: Token, found: Option<Version>) -> Option<Version> {
+        self.give_slots();
         let known = self.by_slot.get(&slot(token)).filter(|known| known.token == token)?;
         found.map_or(!known.may_be_absent, |found| found < known.version).then_some(known.version)
     }
@@ -133,6 +140,15 @@ mod tests {
         assert_eq!(writes.missed(KEY, Some(version(5))), None);
         assert_eq!(writes.missed(KEY, Some(version(6))), None, "of another writer");
         assert_eq!(writes.missed(Token(1 + u128::from(SLOTS)), None), None);
+    }
+
+    #[test]
+    fn many_writes_of_another_key_push_out_nothing() {
+        let mut writes = OwnWrites::new(FixedState::default());
+        writes.remember(KEY, version(5), false);
+        (0..2 * SLOTS).for_each(|hlc| writes.remember(Token(2), version(hlc), false));
+        assert!(writes.latest.len() < TOGETHER);
+        assert_eq!(writes.missed(KEY, None), Some(version(5)));
     }
 
     #[test]

@@ -107,7 +107,7 @@ impl<W: Waiter> Coordinator<W> {
                 self.has_read(first, &round.traces, read, Some(now.time.now_ms), now);
             }
             Task::Glance(_) => {
-                self.out.note(&round.traces, || Note::Ended { outcome: Outcome::Aborted, now_ms: 0 });
+                self.out.note(&round.traces, || Note::GlanceFailed);
                 kind.into_iter().for_each(|_| self.route(first, now));
             }
             Task::Write(write, version) => {

@@ -341,7 +341,7 @@ impl<W: Waiter> Coordinator<W> {
             self.requests[*id].place = Place::Round;
             traces.extend(self.requests[*id].request.trace);
         }
-        self.out.note(&traces, || Note::Began);
+        self.out.note(&traces, || if matches!(task, Task::Glance(_)) { Note::Glances } else { Note::Began });
         let id = self.rounds.insert(Round {
             key,
             token,

@@ -220,7 +220,7 @@ impl Coordinators {
                     Input::Requests(vec![submit(op, Some((from, id)))])
                 }
                 Letter { from, id, result: Some(result), .. } => {
-                    Input::Results(node_id(from), vec![(id, result)])
+                    Input::Results(node_id(from), vec![(id, result.map(Box::new))])
                 }
             },
             Event::Installed(layout) => {
@@ -245,8 +245,8 @@ impl Coordinators {
         for (traces, note) in out.notes {
             let op = op_of(traces.first().copied());
             match note {
-                Note::Began => _ = running.rounds.insert(op, false),
-                Note::Ended { .. } => _ = running.rounds.remove(&op),
+                Note::Began | Note::Glances => _ = running.rounds.insert(op, false),
+                Note::Ended { .. } | Note::GlanceFailed => _ = running.rounds.remove(&op),
                 Note::Sent { record, base: Some(base), .. } => {
                     running.rounds.insert(op, true);
                     let (first, last) = (self.scenario.request(op).writes, rank(record.version));
@@ -257,6 +257,7 @@ impl Coordinators {
         }
         out.frames.into_iter().for_each(|frame| self.carry(running.node, frame, effects));
         for Ended { waiter: Caller(op, forwarder), result, .. } in out.ended {
+            let result = result.map(|reply| *reply);
             effects.push(match forwarder {
                 Some((to, id)) => self.sends(Letter { op, from: running.node, to, id, result: Some(result) }),
                 None => Effect::Ends(op, heard(result)),
@@ -311,7 +312,7 @@ impl Running {
             ..coordinator::Request::new(key.into(), operation, request.consistency)
         };
         let (is_routed, limit) = (waiter.1.is_some(), Limit::Deadline(DEADLINE));
-        Submitted { request, waiter, is_routed, sequence: None, limit }
+        Submitted { request: request.into(), waiter, is_routed, sequence: None, limit }
     }
 
     fn step(&mut self, inputs: Vec<Input<Caller>>, moment: Moment, layouts: &Layouts) -> Outputs<Caller> {

@@ -111,7 +111,7 @@ impl Put {
 
     pub(crate) fn ask(self) -> Ask {
         match self {
-            Put::Write(rank) => Ask::Write(record(rank)),
+            Put::Write(rank) => Ask::Write(record(rank).into()),
             Put::Prepare(rank) => Ask::Prepare(version(rank)),
             Put::Read | Put::ReadOther => Ask::Read,
             Put::Version | Put::VersionOfOther => Ask::Version,
@@ -145,10 +145,10 @@ impl Said {
         match answer {
             Answer::Accepted(version) => Some(Said::Accepted(rank(*version))),
             Answer::Superseded(version) => Some(Said::Superseded(rank(*version))),
-            Answer::Record(record) => Some(Said::Record(Held::of(record.as_ref()))),
+            Answer::Record(record) => Some(Said::Record(Held::of(record.as_deref()))),
             Answer::Version(version) => Some(Said::Version(rank(*version))),
             Answer::Granted(version, record) => {
-                Some(Said::Granted(rank(*version), Held::of(record.as_ref()).rank))
+                Some(Said::Granted(rank(*version), Held::of(record.as_deref()).rank))
             }
             Answer::Promised(version) => Some(Said::Locked(rank(*version))),
             Answer::Stale(_) | Answer::NoSpace | Answer::Page(_) | Answer::Silence | Answer::Unsent => None,
@@ -160,10 +160,10 @@ impl Said {
             Said::Accepted(rank) => Answer::Accepted(version(rank)),
             Said::Superseded(rank) => Answer::Superseded(version(rank)),
             Said::Granted(locked_for, rank) => {
-                Answer::Granted(version(locked_for), (rank > 0).then(|| record(rank)))
+                Answer::Granted(version(locked_for), (rank > 0).then(|| record(rank).into()))
             }
             Said::Locked(rank) => Answer::Promised(version(rank)),
-            Said::Record(held) => Answer::Record(held.record()),
+            Said::Record(held) => Answer::Record(held.record().map(Box::new)),
             Said::Version(rank) => Answer::Version(version(rank)),
         }
     }

@@ -97,7 +97,8 @@ impl Rounds {
             let at = || self.running.iter().position(|round| round.traces == traces).expect("it has begun");
             match note {
                 Note::Forwarded(_) => {}
-                Note::Began => self.began(traces, ring, reading, env),
+                Note::Began | Note::Glances => self.began(traces, ring, reading, env),
+                Note::GlanceFailed => self.running.remove(at()).end(&Outcome::Aborted, ring, 0, env),
                 Note::Sent { record, base, renews, now_ms } => {
                     let at = at();
                     match base {

@@ -79,8 +79,8 @@ pub(super) enum Event {
 pub(super) enum Body {
     Questions(Vec<(Ticket, Question)>),
     Answers(Vec<(Ticket, Answer)>),
-    Forwards(Vec<(RequestId, Request, Duration)>),
-    Results(Vec<(RequestId, Result<Reply, Failure>)>),
+    Forwards(Vec<(RequestId, Arc<Request>, Duration)>),
+    Results(Vec<(RequestId, Result<Box<Reply>, Failure>)>),
     Page(Segment, SnapshotPage),
     /// Tombstones that the sender confirms, or that the receiver has to forget.
     Dead(Segment, DeadKeys),
@@ -214,9 +214,14 @@ impl Running {
         tickets.into_iter().zip(answers.into_iter().map(Answer::from)).collect()
     }
 
-    fn submitted(&self, request: Request, waiter: Caller, timeout: Duration) -> Submitted<Caller> {
+    fn submitted(
+        &self,
+        request: impl Into<Arc<Request>>,
+        waiter: Caller,
+        timeout: Duration,
+    ) -> Submitted<Caller> {
         let (is_routed, limit) = (matches!(waiter, Caller::Node(..)), Limit::Deadline(self.moment + timeout));
-        Submitted { request, waiter, is_routed, sequence: None, limit }
+        Submitted { request: request.into(), waiter, is_routed, sequence: None, limit }
     }
 
     fn apply(&mut self, event: Event, nodes: &Nodes) -> Vec<Message> {
@@ -302,7 +307,9 @@ impl Running {
             let mut results = BTreeMap::<Node, Vec<_>>::new();
             for Ended { waiter, result, .. } in ended {
                 match waiter {
-                    Caller::Client(client) => sent.push((self.node, Body::Ended(client, heard(result)))),
+                    Caller::Client(client) => {
+                        sent.push((self.node, Body::Ended(client, heard(result.map(|reply| *reply)))))
+                    }
                     Caller::Node(to, id) => results.entry(to).or_default().push((id, result)),
                 }
             }
