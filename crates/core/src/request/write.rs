@@ -8,7 +8,8 @@
 //! coordinator asks all owners of that layout, including those that accepted before.
 //!
 //! A write goes on at a collecting layout only if its coordinator has owned the key since it began, see
-//! [`collection`](crate::replica::collection).
+//! [`collection`](crate::replica::collection). A write under a lock ends at a forced removal, because the owners that
+//! remain may never have had its lock, or the record that it was judged by.
 //!
 //! Once a question was sent, the write may have happened even if it did not succeed. Its outcome is then *unknown*,
 //! never "failed". The exception is a write that all owners refused because their disks are full.
@@ -233,6 +234,10 @@ impl Machine for Write {
         if self.outcome.is_some() || layout.epoch <= self.epoch() {
             return;
         }
+        if self.is_under_lock && layout.ring != self.answers.layout().ring {
+            self.outcome = Some(Outcome::Aborted);
+            return;
+        }
         if layout.collected > self.began && !self.has_stayed_owner(&layout) {
             // The key may have been deleted after this write, and the other nodes may have dropped the tombstone
             // without asking this one. Sending the write again would bring the deleted value back.
@@ -268,6 +273,7 @@ mod tests {
     use crate::record::Version;
     use crate::request::machine::RETRY;
     use crate::request::quorum::everyone;
+    use crate::ring::node::RingId;
     use crate::testing::{member, ring_of};
     use std::collections::BTreeSet;
     use std::time::Duration;
@@ -348,6 +354,21 @@ mod tests {
             write.installed(Arc::new(then), T0, UP, &mut again);
             assert_eq!(write.outcome(), ends.then_some(&Outcome::Collected));
             assert_eq!(again.is_empty(), ends);
+        }
+    }
+
+    #[test]
+    fn a_write_under_a_lock_is_not_sent_again_after_a_forced_removal_but_a_plain_one_is() {
+        let ring = Arc::new(ring_of(3, 3, 4));
+        let forced = Arc::new(ring.forced(RingId(99), &BTreeSet::from([NodeId(2), NodeId(3)])).unwrap());
+        let (record, terms) = (Record::value(V, "x"), Terms::new(Consistency::Quorum, false, T0, RETRY));
+        let locked =
+            Write::under_lock(NodeId(1), ring.clone(), Segment(0), record, false, terms, &mut Vec::new());
+        let (plain, _) = start(&ring, Consistency::Quorum, false);
+        for (mut write, outcome, asked) in [(locked, Some(&Outcome::Aborted), 0), (plain, None, 1)] {
+            let mut again = Vec::new();
+            write.installed(forced.clone(), T0, UP, &mut again);
+            assert_eq!((write.outcome(), again.len()), (outcome, asked));
         }
     }
 
