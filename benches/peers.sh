@@ -10,8 +10,8 @@
 #
 # The rings that are compared with Redis and etcd first serve for AGE seconds, 120 by default, and are then scrubbed.
 #
-# In each round of a row, both sides are measured once, so that they see the same state of the machine. The table has the
-# medians. Everything runs on loopback for a limited time, and the script ends only processes that it started.
+# In each round of a row, both sides are measured once, so that they see the same state of the machine. The table has
+# the medians. Everything runs on loopback for a limited time, and the script ends only processes that it started.
 set -euo pipefail
 shopt -s inherit_errexit
 cd "$(dirname "$0")/.."
@@ -45,7 +45,8 @@ row put-unary '≥ 2.5' 'unary disk put' 'etcd_bench etcd put 100000 64' \
 row replace-hot '' 'etcd_bench disk replace 1 64' 'etcd_bench etcd replace 1 64' 'conditional puts on one key / etcd'
 row replace '' 'etcd_bench disk replace 100000 64' 'etcd_bench etcd replace 100000 64' \
   'conditional puts on 100,000 keys / etcd'
-row copied '≤ 1' 'copied counted set' 'constant limit 15000' 'bytes that three nodes copy for a `SET` on disk / the limit'
+row copied '≤ 1' 'copied counted set' 'constant limit 15000' \
+  'bytes that three nodes copy for a `SET` on disk / the limit'
 row ranking '≤ 15' 'ranking one 20000' 'ranking one 2000' 'a `MULTI` of 20,000 `ZADD`s, in memory, in µs / of 2,000'
 row memory-set '≥ 0.7' 'redis_benchmark one set' 'redis_benchmark redis set' \
   '`SET` in memory, one node, 16 clients, pipelines of 16 / Redis'

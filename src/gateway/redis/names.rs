@@ -48,7 +48,8 @@ pub(super) fn check(name: &str, arguments: &[Bytes]) -> Result<Option<&'static K
     check_count(name, expected.ok_or_else(|| unknown(name))?, arguments).map(|()| known)
 }
 
-/// Whether this is the name of a command, in any case. One that is left out on purpose counts, so that it gets its error.
+/// Whether this is the name of a command, in any case. One that is left out on purpose counts, so that it gets its
+/// error.
 pub(super) fn is_known(name: &[u8]) -> bool {
     let name = String::from_utf8_lossy(name).to_ascii_lowercase();
     Known::named(name.as_bytes()).is_some()

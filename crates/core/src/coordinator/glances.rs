@@ -34,8 +34,8 @@ pub(super) struct Glances {
     to_skip: u32,
 }
 
-/// Whether every node would show this record's value now. A tombstone may stand for a value that has expired by the time
-/// of only one owner.
+/// Whether every node would show this record's value now. A tombstone may stand for a value that has expired by the
+/// time of only one owner.
 fn is_plain(record: &Record, now: &Now<'_>) -> bool {
     let is_far = |at_ms| now.knows_time && at_ms > now.time.latest_ms.saturating_add(FAR_MS);
     record.value.is_some()

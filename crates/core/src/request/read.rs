@@ -421,7 +421,8 @@ impl Read {
         }
     }
 
-    /// Whether a read at ONE has its result: an owner of the read set has answered, and there is a record if it has one.
+    /// Whether a read at ONE has its result: an owner of the read set has answered, and there is a record if it has
+    /// one.
     fn has_one(&self) -> bool {
         let readers = self.answers.owners().filter(|owner| owner.answers_reads());
         let greatest = readers.filter_map(Owner::version).max();
