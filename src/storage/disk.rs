@@ -43,8 +43,11 @@
 //! # Failures
 //!
 //! After a failed write or sync the engine is poisoned: each later `merge`, `sync` and `drop_slot` fails at once. The
-//! engine's own threads can fail as well, mostly because the disk is full. That poisons it, too. Reads still work,
-//! since they only show what was merged. The node is about to stop anyway.
+//! engine's own threads can fail as well, which poisons it, too. Reads still work, since they only show what was merged.
+//! The node is about to stop anyway.
+//!
+//! A flush or a compaction that finds the disk full is no such failure. It has changed nothing, and begins again when
+//! there is room. Another program can fill the disk at any moment, so no check in advance could prevent that.
 //!
 //! A start trusts nothing that the last process may have left unsynced. It writes the frames after the last synced
 //! batch again, and syncs the folders before it deletes anything.

@@ -1,12 +1,16 @@
 //! Nodes whose disk is really full: each test mounts a small file system.
 
 use crate::rig::{Rig, not_tested, until};
+use rand::distr::{Alphanumeric, SampleString};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use thrifty::ClientError;
 use thrifty::client::Item;
+use thrifty::storage::disk::DiskEngine;
+use thrifty::storage::engine::Engine;
+use thrifty::storage::engine::conformance::{entry, slot};
 use thrifty::wire::channel;
 use thrifty::wire::store::PutRequest;
 use thrifty::wire::store::store_service_client::StoreServiceClient;
@@ -141,6 +145,30 @@ fn node_on_a_full_disk_refuses_values_and_accepts_deletes() {
     disk.make_room();
     until("values are accepted again", || (put("a", "almond").code == Some(0)).then_some(()));
     drop(node);
+}
+
+#[test]
+fn flush_waits_for_room_if_the_disk_fills_just_before_it() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let engine = DiskEngine::open(disk.0.join("engine")).unwrap();
+    // These records fill no memtable, and need more than the journal frees when it begins a new file.
+    let value = || Alphanumeric.sample_string(&mut rand::rng(), 900);
+    let entries = Vec::from_iter((0..2000).map(|key| entry(1, key.to_string(), 1, Some(&value()))));
+    engine.merge(&entries).unwrap();
+    engine.sync().unwrap();
+    disk.fill();
+    // This starts a flush, by a figure of the free space that is out of date.
+    engine.delete_unneeded_files(u64::MAX).unwrap();
+    until("the flush has used up the space", || (fs4::available_space(&disk.0).unwrap() == 0).then_some(()));
+    disk.make_room();
+    until("the flush has ended", || {
+        engine.check().unwrap();
+        (engine.unflushed_bytes() == 0).then_some(())
+    });
+    drop(engine);
+    let engine = DiskEngine::reopen(disk.0.join("engine")).unwrap();
+    assert_eq!(engine.stats(slot(1)).records, 2000);
 }
 
 #[test]

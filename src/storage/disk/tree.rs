@@ -206,18 +206,32 @@ impl Tree {
         self.change("dropping tables of", || self.lsm.drop_range(range)).map(drop)
     }
 
+    /// If this fails with [`StorageError::NoSpace`], the tree is as before, in memory and on the disk.
     fn change(
         &self,
         doing: &str,
         change: impl FnOnce() -> lsm_tree::Result<()>,
     ) -> Result<bool, StorageError> {
         let before = self.lsm.current_version().id();
-        change().map_err(|error| self.suspect(None, failed(doing, &self.folder, error)))?;
+        change().map_err(|error| match failed(doing, &self.folder, error) {
+            StorageError::NoSpace { what, source } if !self.is_list_on_disk() => {
+                StorageError::Io { what, source }
+            }
+            error => self.suspect(None, error),
+        })?;
         let has_changed = self.lsm.current_version().id() != before;
         if has_changed {
             self.publish();
         }
         Ok(has_changed)
+    }
+
+    /// Whether the list of tables on the disk is whole, and not ahead of the one in use.
+    fn is_list_on_disk(&self) -> bool {
+        let no_change_meanwhile = self.lock_list();
+        let list = List::read(&self.folder, |path| fs::read(path));
+        drop(no_change_meanwhile);
+        list.is_ok_and(|list| list.number <= self.lsm.current_version().id())
     }
 
     /// Keeps the list of tables as it is, until the result is dropped.

@@ -79,11 +79,29 @@ impl Drop for Workers {
 /// Repeats a step until the engine is closed.
 fn work(data: &Data, step: Step) -> Result<(), StorageError> {
     while !data.is_stopped() {
-        if !data.written(step(data))? {
-            data.wait(LOOK);
+        match step(data) {
+            // New tables didn't fit, so nothing has changed. The journal would have poisoned the engine.
+            Err(StorageError::NoSpace { .. }) if data.check_poison().is_ok() => {
+                wait_for_space(data)?;
+            }
+            Ok(true) => {}
+            Ok(false) => data.wait(LOOK),
+            Err(error) => return data.written(Err(error)),
         }
     }
     Ok(())
+}
+
+/// Waits until the disk has room for all memtables and a table. Each attempt that fails leaves its files there until
+/// the next start, so attempts must not take the little space that comes free.
+fn wait_for_space(data: &Data) -> Result<(), StorageError> {
+    loop {
+        data.wait(LOOK);
+        let needed = 2 * data.records.unflushed_bytes() + data.sizes().table;
+        if data.is_stopped() || data.written(data.free_bytes())? >= needed {
+            return Ok(());
+        }
+    }
 }
 
 /// Flushes a sealed memtable, or settles the counts.
@@ -109,7 +127,7 @@ fn prepare(data: &Data) -> Result<bool, StorageError> {
 
 /// Runs one compaction, if the tree needs one.
 fn compact(data: &Data) -> Result<bool, StorageError> {
-    // A compaction that fills the disk would end the node, and again after each restart.
+    // A compaction that fills the disk would leave no room for the journal.
     if data.free_bytes()? < data.compaction_bytes() {
         return Ok(false);
     }

@@ -13,7 +13,7 @@ use std::path::Path;
 
 /// A list with a right checksum.
 pub(in crate::storage::disk) struct List {
-    number: u64,
+    pub(super) number: u64,
     bytes: Vec<u8>,
 }
 
