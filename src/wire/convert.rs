@@ -21,11 +21,12 @@ pub use users::{users, users_to};
 
 use super::store as sp;
 use crate::core::record::clock::{Stamp, wall_ms};
+use crate::core::record::database::is_internal;
 use crate::core::record::structure::{Kind, Structure};
 use crate::core::record::ttl::Ttl;
 use crate::core::record::{
-    MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, MAX_VALUE_BYTES, RESERVED_CONTENT_TYPE, Record,
-    Version,
+    MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, MAX_VALUE_BYTES, RESERVED_CONTENT_TYPE,
+    RESERVED_KEY, Record, Version,
 };
 use crate::core::replica::collection::MAX_LISTED;
 use crate::core::replica::digest::{Digest, PARTS, Parts};
@@ -52,6 +53,9 @@ pub enum Malformed {
     /// An empty key, or one that is too long.
     #[error("a key has 1 to {MAX_KEY_BYTES} bytes, this one has {0}")]
     Key(usize),
+    /// A key that only nodes may use.
+    #[error("keys that begin with {RESERVED_KEY} are reserved: choose another one")]
+    ReservedKey,
     /// A value that is too long.
     #[error("a value has at most {MAX_VALUE_BYTES} bytes, this one has {0}")]
     Value(usize),
@@ -119,6 +123,19 @@ pub fn parts_to(parts: &Parts) -> Bytes {
 /// A segment's number. The replica checks whether the ring has this segment.
 pub fn segment(number: u32) -> Result<Segment, Malformed> {
     u16::try_from(number).map(Segment).map_err(|_error| Malformed::Range("a segment"))
+}
+
+/// Checks all that a client stores under a key. A node makes the same checks for every front end, so a tool can tell
+/// without a ring whether a put will be accepted. Every expiry is valid.
+pub fn storable(stored_key: &Bytes, its_value: &Bytes, content_type: &str) -> Result<(), Malformed> {
+    key(stored_key)?;
+    unreserved(stored_key)?;
+    value(its_value, content_type)
+}
+
+/// Checks that clients may use a key or a prefix.
+pub fn unreserved(key: &[u8]) -> Result<(), Malformed> {
+    if is_internal(key) { Err(Malformed::ReservedKey) } else { Ok(()) }
 }
 
 /// Checks a key's length.
