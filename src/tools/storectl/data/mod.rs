@@ -1,6 +1,7 @@
 //! Many keys at once, in files.
 
 pub(crate) mod backup;
+mod batch;
 pub(crate) mod export;
 pub(crate) mod import;
 mod line;

@@ -8,35 +8,33 @@ use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
 use crate::core::request::quorum::Consistency;
 use crate::text::{counted, now_ms};
+pub(super) use crate::tools::storectl::data::batch::Trouble;
+use crate::tools::storectl::data::batch::{self, Ended};
 use crate::tools::storectl::data::line::{Line, named};
 use crate::tools::storectl::data::lost;
 use crate::wire::convert::{self, Cursor};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::cell::RefCell;
+use std::collections::HashMap;
 use std::fmt;
-use std::time::Duration;
-
-/// How often a request is sent before its failure ends the import.
-const TRIES: u32 = 7;
-
-/// The pause after the first failure. Each further pause is twice as long.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
 
 /// The numbers of lines by outcome.
 #[derive(Serialize, Deserialize, Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(super) struct Tally {
+pub(crate) struct Tally {
     /// Stored in the ring.
     pub(super) stored: u64,
     /// Left out because the value has expired.
     pub(super) expired: u64,
     /// Left out because the ring has the same or a newer version.
     pub(super) newer: u64,
+    /// Those of `newer` for which the ring has another value.
+    #[serde(skip)]
+    pub(crate) differing: u64,
     /// Left out because the ring has the same value.
     #[serde(default)]
     pub(super) same: u64,
     /// Left out because the line is invalid.
-    pub(super) broken: u64,
+    pub(crate) broken: u64,
 }
 
 impl Tally {
@@ -45,6 +43,7 @@ impl Tally {
         self.stored += other.stored;
         self.expired += other.expired;
         self.newer += other.newer;
+        self.differing += other.differing;
         self.same += other.same;
         self.broken += other.broken;
     }
@@ -52,7 +51,7 @@ impl Tally {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Tally { stored, expired, newer, same, broken: _ } = self;
+        let Tally { stored, expired, newer, same, differing: _, broken: _ } = self;
         write!(f, "stored {}", counted(*stored, "key"))?;
         if *expired > 0 {
             write!(f, ", left out {expired} that {} expired", if *expired == 1 { "has" } else { "have" })?;
@@ -81,9 +80,6 @@ pub(super) enum Replaces {
     /// Those that differ.
     Different,
 }
-
-/// The error because of which lines are being retried, if any are.
-pub(super) type Trouble = RefCell<Option<String>>;
 
 /// An error, with the number of its line.
 type OnLine = (u64, ClientError);
@@ -127,15 +123,6 @@ pub(super) async fn send(
     Sent { keys, end, tally, achieved, failed: failed.is_some(), failure: failed.or(stop) }
 }
 
-/// What became of a request.
-enum Ended {
-    Done(Done),
-    /// Another client has changed the key since this program read it.
-    Overtaken,
-    /// The key's value is lost.
-    Lost,
-}
-
 async fn store(
     client: &Client,
     lines: &[(u64, Line)],
@@ -143,7 +130,7 @@ async fn store(
     tally: &mut Tally,
     trouble: &Trouble,
 ) -> Result<Option<Consistency>, OnLine> {
-    let mut puts = Vec::new();
+    let (lines, mut puts) = (one_for_each_key(lines, replaces, tally), Vec::new());
     if replaces != Replaces::All {
         let gets = lines.iter().map(|(number, line)| (*number, Item::Get(line.key.clone()))).collect();
         for ((number, line), found) in lines.iter().zip(carried_out(client, gets, trouble).await?) {
@@ -166,6 +153,7 @@ async fn store(
             let condition = match found {
                 Some(found) if Some(found.version) >= line.version => {
                     tally.newer += 1;
+                    tally.differing += u64::from(!line.is(&found));
                     continue;
                 }
                 Some(found) => Condition::Version(found.version),
@@ -191,6 +179,33 @@ async fn store(
         }
     }
     Ok(achieved)
+}
+
+/// Of lines with the same key, keeps the one whose value the ring has in the end, and counts the others. A batch
+/// could not retry the requests of a key that it writes twice, because their order matters.
+fn one_for_each_key<'a>(
+    lines: &'a [(u64, Line)],
+    replaces: Replaces,
+    tally: &mut Tally,
+) -> Vec<&'a (u64, Line)> {
+    let now_ms = now_ms();
+    let rank = |(number, line): &(u64, Line)| {
+        (line.version.filter(|_| replaces == Replaces::Older), !line.has_expired(now_ms), *number)
+    };
+    let mut best = HashMap::new();
+    for entry in lines {
+        let best = best.entry(&entry.1.key).or_insert(rank(entry));
+        *best = rank(entry).max(*best);
+    }
+    let (kept, others): (Vec<_>, Vec<_>) = lines.iter().partition(|entry| best[&entry.1.key] == rank(entry));
+    for (_, line) in others {
+        match replaces {
+            _ if line.has_expired(now_ms) => tally.expired += 1,
+            Replaces::Older => tally.newer += 1,
+            Replaces::All | Replaces::Different => tally.stored += 1,
+        }
+    }
+    kept
 }
 
 /// The condition under which a line replaces a value that is lost. Fails if that could be newer, and a member that is
@@ -223,9 +238,9 @@ fn put(line: &Line, condition: Option<Condition>) -> Option<Item> {
     let ttl = match line.expires_at_ms {
         None => None,
         Some(at) => {
-            // An expiry beyond the longest time to live is shortened to that.
-            let (left, most) = (at.saturating_sub(now_ms()), Ttl::MOST.as_millis() as u64);
-            Some(Ttl::from_ms(left.min(most)).ok()?.ending_at(Some(at).filter(|_| left <= most)))
+            // Only nodes of version 0.1.0 use the time that is left. All others take the expiry, however far it is.
+            let left = at.saturating_sub(now_ms()).min(Ttl::MOST.as_millis() as u64);
+            Some(Ttl::from_ms(left).ok()?.ending_at(Some(at)))
         }
     };
     let options =
@@ -233,65 +248,49 @@ fn put(line: &Line, condition: Option<Condition>) -> Option<Item> {
     Some(Item::Put(line.key.clone(), line.value.clone(), options))
 }
 
-/// Carries out these requests, each with the number of its line. Failed requests are retried, which is safe because
-/// repeating them changes nothing.
+/// Carries out these requests, each with the number of its line.
 async fn carried_out(
     client: &Client,
     items: Vec<(u64, Item)>,
     trouble: &Trouble,
 ) -> Result<Vec<Ended>, OnLine> {
-    let mut ended: Vec<Option<Ended>> = items.iter().map(|_| None).collect();
-    let mut pause = FIRST_PAUSE;
-    for tries in 1.. {
-        let left: Vec<usize> = (0..items.len()).filter(|at| ended[*at].is_none()).collect();
-        if left.is_empty() {
-            break;
-        }
-        if tries > 1 {
-            tokio::time::sleep(pause).await;
-            pause *= 2;
-        }
-        let wanted = left.iter().map(|at| items[*at].1.clone()).collect();
-        for (at, result) in left.into_iter().zip(client.batch(wanted).await) {
-            match result {
-                Ok(done) => ended[at] = Some(Ended::Done(done)),
-                Err(ClientError::ConditionNotMet(_)) => ended[at] = Some(Ended::Overtaken),
-                Err(error) if error.is_value_lost() && matches!(items[at].1, Item::Get(_)) => {
-                    ended[at] = Some(Ended::Lost);
-                }
-                Err(error) if tries == TRIES || is_final(&error) => return Err((items[at].0, error)),
-                Err(passes) => drop(trouble.replace(Some(passes.to_string()))),
-            }
-        }
-    }
-    trouble.take();
-    Ok(ended.into_iter().flatten().collect())
-}
-
-/// Whether a retry would fail in the same way.
-fn is_final(error: &ClientError) -> bool {
-    !matches!(
-        error,
-        ClientError::Unavailable(_)
-            | ClientError::Exhausted(_)
-            | ClientError::OutcomeUnknown(_)
-            | ClientError::NoNode(_)
-    )
+    let (numbers, items): (Vec<_>, _) = items.into_iter().unzip();
+    batch::carry_out(client, items, trouble).await.map_err(|(at, error)| (numbers[at], error))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::record::Version;
+
+    fn line(expires_at_ms: Option<u64>) -> Line {
+        Line { expires_at_ms, ..Line::new(0, "a".into(), "apple".into(), "text/plain").unwrap() }
+    }
+
+    #[test]
+    fn of_lines_with_one_key_the_last_or_the_newest_is_stored() {
+        let of = |hlc, line| Line { version: Some(Version { hlc, node: 1 }), ..line };
+        let other = Line { key: "b".into(), ..line(None) };
+        let lines = [(1, of(9, line(None))), (2, other), (3, of(5, line(None))), (4, of(7, line(Some(1))))];
+        let check = |replaces, numbers: [u64; 2], others: Tally| {
+            let mut tally = Tally::default();
+            let kept: Vec<_> = one_for_each_key(&lines, replaces, &mut tally).iter().map(|it| it.0).collect();
+            assert_eq!((kept, tally), (numbers.into(), others));
+        };
+        check(Replaces::All, [2, 3], Tally { stored: 1, expired: 1, ..Tally::default() });
+        check(Replaces::Older, [1, 2], Tally { newer: 1, expired: 1, ..Tally::default() });
+    }
+
+    #[test]
+    fn an_expiry_beyond_the_longest_time_to_live_is_kept() {
+        let Some(Item::Put(_, _, options)) = put(&line(Some(u64::MAX)), None) else {
+            panic!("it has expired")
+        };
+        assert_eq!(options.ttl.and_then(Ttl::ends_at_ms), Some(u64::MAX));
+    }
 
     #[test]
     fn a_value_is_stored_with_the_rest_of_its_time_to_live() {
-        let line = |expires_at_ms| Line {
-            key: "a".into(),
-            value: "apple".into(),
-            content_type: "text/plain".into(),
-            expires_at_ms,
-            version: None,
-        };
         let ttl = |expires_at_ms| match put(&line(expires_at_ms), None) {
             Some(Item::Put(_, _, options)) => Some(options.ttl.map(Ttl::as_ms)),
             _ => None,

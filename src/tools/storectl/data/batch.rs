@@ -1,0 +1,68 @@
+//! Batches of requests that are safe to repeat, with retries.
+
+use crate::client::{Client, ClientError, Done, Item};
+use std::cell::RefCell;
+use std::time::Duration;
+
+/// How often a request is sent before its failure ends the command.
+const TRIES: u32 = 7;
+
+/// The pause after the first failure. Each further pause is twice as long.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+
+/// The error because of which requests are being retried, if any are.
+pub(crate) type Trouble = RefCell<Option<String>>;
+
+/// What became of a request.
+pub(super) enum Ended {
+    Done(Done),
+    /// Another client has changed the key since this program read it.
+    Overtaken,
+    /// The key's value is lost.
+    Lost,
+}
+
+/// Carries out these requests, and retries those that fail. The error has the position of its request.
+pub(super) async fn carry_out(
+    client: &Client,
+    items: Vec<Item>,
+    trouble: &Trouble,
+) -> Result<Vec<Ended>, (usize, ClientError)> {
+    let mut ended: Vec<Option<Ended>> = items.iter().map(|_| None).collect();
+    let mut pause = FIRST_PAUSE;
+    for tries in 1.. {
+        let left: Vec<usize> = (0..items.len()).filter(|at| ended[*at].is_none()).collect();
+        if left.is_empty() {
+            break;
+        }
+        if tries > 1 {
+            tokio::time::sleep(pause).await;
+            pause *= 2;
+        }
+        let wanted = left.iter().map(|at| items[*at].clone()).collect();
+        for (at, result) in left.into_iter().zip(client.batch(wanted).await) {
+            match result {
+                Ok(done) => ended[at] = Some(Ended::Done(done)),
+                Err(ClientError::ConditionNotMet(_)) => ended[at] = Some(Ended::Overtaken),
+                Err(error) if error.is_value_lost() && matches!(items[at], Item::Get(_)) => {
+                    ended[at] = Some(Ended::Lost);
+                }
+                Err(error) if tries == TRIES || is_final(&error) => return Err((at, error)),
+                Err(passes) => drop(trouble.replace(Some(passes.to_string()))),
+            }
+        }
+    }
+    trouble.take();
+    Ok(ended.into_iter().flatten().collect())
+}
+
+/// Whether a retry would fail in the same way.
+fn is_final(error: &ClientError) -> bool {
+    !matches!(
+        error,
+        ClientError::Unavailable(_)
+            | ClientError::Exhausted(_)
+            | ClientError::OutcomeUnknown(_)
+            | ClientError::NoNode(_)
+    )
+}
