@@ -203,7 +203,7 @@ impl Import {
     /// it replaces newer values, too.
     pub(crate) fn of_backup(exactly: bool) -> Self {
         let care = Care { consistency: Level::Quorum, strict: true };
-        let (resume, keep_going, only_newer, json) = (false, false, !exactly, false);
+        let (resume, keep_going, only_newer, json) = (false, true, !exactly, false);
         Import {
             file: PathBuf::new(),
             from: None,
@@ -248,11 +248,11 @@ impl Import {
         client: &Client,
         input: Box<dyn Read + Send>,
         length: u64,
-    ) -> Result<String, Failure> {
+    ) -> Result<Tally, Failure> {
         let mut state = State::default();
         self.store(client, input, &mut state, None, Some(length)).await;
         match &state.stopped {
-            None => Ok(state.tally.to_string()),
+            None => Ok(state.tally),
             Some(Failure { exit, message }) => {
                 let so_far = format!("{}{}", state.tally, state.perhaps_more());
                 Err(Failure::new(
