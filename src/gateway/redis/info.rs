@@ -87,6 +87,8 @@ impl Info {
         if began >= last.1 {
             let counted = |prefix| count(&client.store, prefix, began + COUNTING);
             let (mut all, mut others) = tokio::join!(counted(""), counted(OTHER_DATABASES));
+            // Keys with that prefix but without a database's number must not replace the count of database 0.
+            others.remove(&Database::default());
             all.append(&mut others);
             *last = (all, Instant::now() + began.elapsed() * REUSED);
         }

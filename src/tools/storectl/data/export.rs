@@ -5,7 +5,7 @@
 //! renamed to `FILE`, so that `FILE` is always complete.
 
 use super::note::{self, START_AGAIN};
-use super::{line, lost, private};
+use super::{line, lost, private, restores};
 use crate::cli::key::typed;
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
@@ -42,11 +42,14 @@ const NOTES: &str = r#"Examples:
 
 Each line is a JSON object with key and value, or key_base64 and value_base64 if they are not UTF-8. Some
 have content_type and expires_at_ms (milliseconds since 1970), and with --versions all have version. Keys of
-Redis's databases 1 to 15 have database. Its hashes and sets keep their stored form and content_type. A key
-that exists during the whole export appears once; one that is added or deleted meanwhile may be missing.
-Each value is at least as new as when the export began. FILE appears when the export is complete, and then
-replaces an existing one. Until then, FILE.part and FILE.resume hold what is done so far. If too few
-owners of the next keys are up, the export waits for 30 seconds, or for --timeout if given, and then
+Redis's databases 1 to 15 have database. Its hashes and sets keep their stored form and content_type. An
+import refuses an expiry that looks like seconds, microseconds or nanoseconds, unless its line has a version.
+So the export always adds the version to such a line.
+
+A key that exists during the whole export appears once; one that is added or deleted meanwhile may be
+missing. Each value is at least as new as when the export began. FILE appears when the export is complete,
+and then replaces an existing one. Until then, FILE.part and FILE.resume hold what is done so far. If too
+few owners of the next keys are up, the export waits for 30 seconds, or for --timeout if given, and then
 fails. It always works as with --strict, because an export must not lack keys. With --consistency one, it
 needs only one owner of each key.
 
@@ -207,7 +210,7 @@ impl Export {
 }
 
 /// The next key. While the ring is unavailable, this retries for the time `retry_for`, and reports each failure to
-/// `trouble`.
+/// `trouble`. It skips the ring's [list of restores](restores), which is no data of its users.
 pub(crate) async fn next(
     scan: &mut Scan<'_>,
     retry_for: Duration,
@@ -222,6 +225,7 @@ pub(crate) async fn next(
                 trouble(&why);
                 tokio::time::sleep(PAUSE).await;
             }
+            Some(Ok(found)) if found.key == restores::KEY => {}
             ended => return ended,
         }
     }

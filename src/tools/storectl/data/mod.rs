@@ -8,3 +8,4 @@ mod line;
 mod lost;
 mod note;
 mod private;
+mod restores;
