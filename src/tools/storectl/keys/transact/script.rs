@@ -9,6 +9,9 @@ use bytes::Bytes;
 use std::fmt::Display;
 use std::str::FromStr;
 
+/// The most conditions and operations, which is the limit of a node. Each takes far more memory than its line.
+const MAX_ITEMS: usize = 50_000;
+
 /// A transaction, and where its parts came from.
 #[derive(Default)]
 pub(super) struct Script {
@@ -41,6 +44,11 @@ impl Script {
     }
 
     fn with(mut self, line: &[u8]) -> Result<Self, String> {
+        if self.lines.len() == MAX_ITEMS {
+            return Err(format!(
+                "a transaction has at most {MAX_ITEMS} conditions and operations: use fewer keys at once"
+            ));
+        }
         let line = str::from_utf8(line).map_err(|_bad| r"it is not UTF-8: write other bytes like \xff")?;
         let words = words::split(line)?;
         let [verb, words @ ..] = &words[..] else { return Ok(self) };
@@ -138,6 +146,16 @@ mod tests {
             Script::parse("\u{feff}IF absent a\r\n\r\n  # b\r\nput a 1 --ttl 5s\r\nincr \"b c\"".as_bytes())
                 .unwrap();
         assert_eq!((script.lines, script.keys), (vec![1, 4, 5], vec!["a".into(), "b c".into()]));
+    }
+
+    #[test]
+    fn lines_and_words_are_refused_at_their_limit() {
+        let gets = "get a\n".repeat(MAX_ITEMS);
+        assert!(Script::parse(gets.as_bytes()).is_ok());
+        let error = Script::parse((gets + "get b").as_bytes()).err().unwrap();
+        assert!(error.starts_with("line 50001: a transaction has at most 50000"), "{error}");
+        let error = Script::parse("put ".repeat(2000).as_bytes()).err().unwrap();
+        assert!(error.starts_with("line 1: it has more than 1000 words"), "{error}");
     }
 
     #[test]

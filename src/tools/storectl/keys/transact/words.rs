@@ -3,11 +3,19 @@
 use crate::text;
 use bytes::Bytes;
 
+/// No condition or operation has nearly as many words, and each word takes memory.
+const MAX_WORDS: usize = 1000;
+
 /// Splits a line at spaces and tabs. Quotes count only at the start of a word, so JSON without spaces needs none.
 pub(super) fn split(line: &str) -> Result<Vec<Bytes>, String> {
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
     let is_space = |char: char| char.is_ascii_whitespace();
     while !rest.is_empty() {
+        if words.len() == MAX_WORDS {
+            return Err(format!(
+                "it has more than {MAX_WORDS} words: put quotes around a value that has spaces"
+            ));
+        }
         let (word, after) = if let Some(inside) = rest.strip_prefix('\'') {
             let (word, after) = inside.split_once('\'').ok_or("the closing ' is missing")?;
             (word.into(), after)
@@ -49,8 +57,8 @@ fn closing_quote(text: &str) -> Option<usize> {
 }
 
 fn unescape(word: &str) -> Result<Vec<u8>, String> {
-    let parts: Vec<String> = word.split(r"\\").map(|part| part.replace("\\\"", "\"")).collect();
-    text::unescape(&parts.join(r"\\"))
+    let parts = word.split_inclusive(r"\\").map(|part| part.replace("\\\"", "\""));
+    text::unescape(&parts.collect::<String>())
 }
 
 #[cfg(test)]
