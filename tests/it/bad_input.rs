@@ -2,7 +2,7 @@
 //! the node serving.
 
 use crate::rig::raw::send_raw;
-use crate::rig::{Node, Rig, addresses};
+use crate::rig::{Node, Ran, Rig, addresses, program};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
@@ -87,6 +87,40 @@ fn tools_refuse_keys_and_values_of_the_wrong_size() {
         rig.tool("storectl", &["del", key]).fails(2, &["key", "4096"]);
     }
     rig.tool_fed("storeput", &["k", "-"], &vec![7; MAX_VALUE_BYTES + 1]).fails(2, &["value", "1048576"]);
+}
+
+/// Runs a command of the shell with 256 MiB of memory. `$0` in it is the tool.
+pub(crate) fn with_little_memory(rig: &Rig, tool: &str, command: &str, stdin: &[u8]) -> Ran {
+    rig.tool_fed("/bin/sh", &["-c", &format!("ulimit -d 262144 && {command}"), program(tool)], stdin)
+}
+
+#[test]
+fn tools_refuse_input_past_a_limit_without_holding_it() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let peer = nodes[0].address();
+    for (tool, arguments, begin, words) in [
+        ("storeput", "k -", "", "the limit of a value"),
+        ("storectl", "transact", "put k ", "too much for one transaction"),
+        ("storectl", "import", r#"{"key":"k","value":""#, "line 1: it has more than"),
+        ("storectl", "import --from csv", "key,value\nk,\"", "line 2 begins a row of more than"),
+        ("storectl", "import --from etcd", r#"{"kvs":[{"key":""#, "an entry has more than"),
+        ("storectl", "import --from consul", r#"[{"key":""#, "an entry has more than"),
+    ] {
+        let endless = format!(r#"(cat; tr '\0' x </dev/zero) 2>/dev/null | "$0" --peer {peer} {arguments}"#);
+        with_little_memory(&rig, tool, &endless, begin.as_bytes()).fails(2, &[words]);
+    }
+    // These inputs are not too long, but have too many parts.
+    for (arguments, begin, part, words) in [
+        ("transact", "", "get k\n", "at most 50000 conditions"),
+        ("transact", "put", " k", "more than 1000 words"),
+        ("transact", "put k ", r"\\", "value"),
+        ("import --from csv", "key,value\n", ",", "more than 16384 cells"),
+    ] {
+        let input = begin.to_owned() + &part.repeat((15 << 20) / part.len());
+        let command = format!("\"$0\" --peer {peer} {arguments}");
+        with_little_memory(&rig, "storectl", &command, input.as_bytes()).fails(2, &[words]);
+    }
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Keys of Redis on their way into a ring, out of it, and to other clients.
 
-use crate::rig::Rig;
 use crate::rig::http::ask;
 use crate::rig::redis::{Connection, connect, connect_to};
+use crate::rig::{Node, Rig, until};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use redis::{Commands, Value, cmd, pipe};
 use std::collections::BTreeMap;
+use std::net::{TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Keys of all four types, in several databases.
 fn fill(redis: &mut Connection) {
@@ -69,6 +72,142 @@ fn an_import_from_redis_keeps_all_that_fits_and_counts_the_rest() {
     cmd("CONFIG").arg(&["SET", "requirepass", "secret"]).exec(&mut theirs).unwrap();
     import(&format!("redis://{address}")).fails(2, &["NOAUTH", "redis://USER:PASSWORD@HOST"]);
     import(&format!("redis://:wrong@{address}")).fails(2, &["it refuses this user", "nothing was stored"]);
+}
+
+/// Starts a second Redis with these options, and returns it with its address.
+fn second_redis<'a>(rig: &'a Rig, options: &str) -> (Node<'a>, String) {
+    let address = rig.at(6381);
+    let (ip, port) = address.split_once(':').unwrap();
+    let command =
+        format!("exec redis-server --bind {ip} --port {port} --save '' --protected-mode no {options}");
+    let server = rig.spawn("/bin/sh", &["-c", &command]);
+    until("Redis listens", || TcpStream::connect(&address));
+    (server, address)
+}
+
+/// Adds the user `app`, who may not send `INFO`, and returns the URL for it.
+fn user_without_info(redis: &mut Connection, address: &str) -> String {
+    cmd("ACL").arg(&["SETUSER", "app", "on", ">word", "~*", "+@all", "-@dangerous"]).exec(redis).unwrap();
+    format!("redis://app:word@{address}")
+}
+
+#[test]
+fn an_import_reports_databases_that_it_may_not_select_and_a_cluster() {
+    let rig = Rig::new();
+    let Some((_redis, address)) = rig.redis_server() else { return };
+    let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&address));
+    let import = |url: &str| rig.tool("storectl", &["--peer", &nodes[0].address(), "import", "--from", url]);
+    fill(&mut theirs);
+    let url = user_without_info(&mut theirs, &address);
+    assert_eq!(import(&url).ok(), "stored 21 keys\n");
+    cmd("ACL").arg(&["SETUSER", "app", "-select"]).exec(&mut theirs).unwrap();
+    assert_eq!(import(&format!("{url}/0")).ok(), "stored 7 keys\n");
+    import(&url).fails(2, &["the databases from 1 on were not read", "stored 7 keys"]);
+    cmd("ACL").arg(&["SETUSER", "app", "+info"]).exec(&mut theirs).unwrap();
+    import(&url).fails(2, &["database 15 has keys and was not read"]);
+
+    let (_part, address) = second_redis(&rig, "--cluster-enabled yes");
+    import(&user_without_info(&mut connect_to(&address), &address)).fails(4, &["a part of a cluster"]);
+}
+
+#[test]
+fn an_import_from_a_replica_succeeds_only_while_it_is_in_sync() {
+    let rig = Rig::new();
+    let Some((_redis, master)) = rig.redis_server() else { return };
+    let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&master));
+    let import = |url: &str| rig.tool("storectl", &["--peer", &nodes[0].address(), "import", "--from", url]);
+    fill(&mut theirs);
+    cmd("CONFIG").arg(&["SET", "repl-diskless-sync-delay", "0"]).exec(&mut theirs).unwrap();
+    let (_replica, address) = second_redis(&rig, &format!("--replicaof {}", master.replace(':', " ")));
+    let (url, mut replica) = (format!("redis://{address}"), connect_to(&address));
+    until("the replica is in sync", || {
+        cmd("INFO").query::<String>(&mut replica).ok().filter(|info| info.contains("master_link_status:up"))
+    });
+    assert_eq!(import(&url).ok(), "stored 21 keys\n");
+    import(&user_without_info(&mut replica, &address)).fails(4, &["doesn't say whether it is in sync"]);
+
+    let silent = TcpListener::bind(rig.any_port()).unwrap();
+    let silent = silent.local_addr().unwrap();
+    cmd("REPLICAOF").arg(silent.ip().to_string()).arg(silent.port()).exec(&mut replica).unwrap();
+    import(&url).fails(3, &["a replica that is not in sync", "nothing was stored"]);
+}
+
+#[test]
+fn writes_at_the_source_do_not_fail_an_import() {
+    let rig = Rig::new();
+    let Some((_redis, address)) = rig.redis_server() else { return };
+    let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&address));
+    let arguments = ["--peer", &nodes[0].address(), "import", "--from", &format!("redis://{address}")];
+    theirs.mset::<_, _, ()>(&(0..500).map(|key| (format!("stays{key}"), key)).collect::<Vec<_>>()).unwrap();
+    let is_done = AtomicBool::new(false);
+    let imports = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for round in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                let mut writes = pipe();
+                for key in 0..50 {
+                    writes.del(key).del(format!("moves{key}.{round}"));
+                    writes.set(format!("moves{key}.{}", round + 1), 1).pset_ex(format!("brief{key}"), 1, 1);
+                    _ = if round % 2 == 0 { writes.set(key, 1) } else { writes.hset(key, 1, 1) };
+                }
+                writes.exec(&mut theirs).unwrap();
+            }
+        });
+        let imports = [(); 3].map(|()| rig.tool("storectl", &arguments));
+        is_done.store(true, Ordering::Relaxed);
+        imports
+    });
+    imports.into_iter().for_each(|import| _ = import.ok());
+    assert_eq!(connect(&nodes[0]).keys::<_, Vec<String>>("stays*").unwrap().len(), 500);
+}
+
+#[test]
+fn an_import_uses_an_own_authority_and_a_client_certificate() {
+    let rig = Rig::new();
+    let Some(_installed) = rig.redis_server() else { return };
+    let (nodes, secure) = (rig.ring_of(1), rig.at(6382));
+    let mut authority = CertificateParams::default();
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    authority.distinguished_name.push(DnType::CommonName, "authority");
+    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
+    std::fs::write(rig.data("ca.crt"), authority.pem()).unwrap();
+    for name in ["server", "client"] {
+        let (key, host) = (KeyPair::generate().unwrap(), secure.replace(":6382", ""));
+        let certificate = CertificateParams::new([host]).unwrap().signed_by(&key, &authority).unwrap();
+        std::fs::write(rig.data(&format!("{name}.crt")), certificate.pem()).unwrap();
+        std::fs::write(rig.data(&format!("{name}.key")), key.serialize_pem()).unwrap();
+    }
+    let tls =
+        "--tls-port 6382 --tls-ca-cert-file ca.crt --tls-cert-file server.crt --tls-key-file server.key";
+    let (_redis, plain) = second_redis(&rig, tls);
+    fill(&mut connect_to(&plain));
+    let import = |options: String| {
+        let command = format!("--peer {} import --from {options}", nodes[0].address());
+        rig.tool("storectl", &command.split(' ').collect::<Vec<_>>())
+    };
+    let (url, own) = (format!("rediss://{secure}"), "--from-cert client.crt --from-key client.key");
+    assert_eq!(import(format!("{url} --from-ca ca.crt {own}")).ok(), "stored 21 keys\n");
+    assert_eq!(import(format!("{url}/1#insecure {own}")).ok(), "stored 7 keys\n");
+    import(format!("{url} {own}")).fails(2, &["UnknownIssuer", "--from-ca"]);
+    import(format!("{url} --from-ca client.key")).fails(2, &["client.key: it has no certificate"]);
+    import(format!("{url} --from-cert client.crt --from-key server.key"))
+        .fails(2, &["not the key of client.crt"]);
+    import(format!("redis://{plain} {own}")).fails(2, &["rediss://"]);
+    // The server's alert may be lost when it closes the connection, so the exit code varies.
+    let refused = import(format!("{url} --from-ca ca.crt"));
+    assert!(refused.code != Some(0) && refused.stderr.contains("--from-cert"), "{refused:?}");
+}
+
+#[test]
+fn an_import_leaves_out_a_large_hash_without_holding_it() {
+    let rig = Rig::new();
+    let Some((_redis, address)) = rig.redis_server() else { return };
+    let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&address));
+    let fill = "for field = 1, 100 do redis.call('HSET', 'films', field, string.rep('x', 3e6)) end";
+    pipe().set("a", "apple").cmd("EVAL").arg(fill).arg(0).exec(&mut theirs).unwrap();
+    let command = format!("\"$0\" --peer {} import --from redis://{address}", nodes[0].address());
+    let ended = crate::bad_input::with_little_memory(&rig, "storectl", &command, b"");
+    assert_eq!((ended.code, &ended.stdout[..]), (Some(4), &b"stored 1 key\n"[..]), "{ended:?}");
+    assert!(ended.stderr.contains("\"films\": it has more than 1 MiB"), "{ended:?}");
 }
 
 #[test]

@@ -27,7 +27,7 @@ use crate::tools::storectl::shared::target::Target;
 use bytes::Bytes;
 use chunks::{Chunk, Chunks, LinePosition, Unit};
 use clap::Args;
-use from::Origin;
+use from::{Certificates, Origin};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use sending::{Replaces, Sent, Tally, Trouble};
@@ -54,6 +54,7 @@ const NOTES: &str = r#"Examples:
   storectl import --only-newer all.jsonl                keeps values that were written since the export
   echo '{"key":"a","value":"apple"}' | storectl import
   storectl import --from redis://127.0.0.1:6379         all databases; a URL that ends in /1 reads only that one
+  storectl import --from rediss://cache:6379 --from-ca ca.crt --from-cert my.crt --from-key my.key
   etcdctl get "" --prefix -w json | storectl import --from etcd
   consul kv export | storectl import --from consul
   storectl import --from csv table.csv                  the first row names the columns `key` and `value`
@@ -68,11 +69,12 @@ written between its read and its write. The import stops at a broken line: all l
 and none after it. Until the import is complete, FILE.imported holds its progress.
 
 From Redis come strings, hashes, sets and sorted sets, with their expiry. Keys of Redis, etcd and Consul that
-the ring can't store are left out and counted, such as lists, or values of more than 1 MiB.
+the ring can't store are left out and counted, such as lists, or values of more than 1 MiB. The import
+fails unless it has scanned every requested database of a Redis that has all keys.
 
 Exit codes: 0 all stored, 2 wrong usage or a broken line, 3 unavailable, 4 keys or broken lines were left
-out, or FILE has changed since the interrupted import, 5 outcome unknown. If the import fails,
-a message says up to which line everything is stored."#;
+out, the source may lack keys, or FILE has changed since the interrupted import, 5 outcome unknown. If the
+import fails, a message says up to which line everything is stored."#;
 
 /// The options of `storectl import`.
 #[derive(Args, Clone, Debug)]
@@ -85,6 +87,9 @@ pub(crate) struct Import {
     /// Read from a running Redis (redis://HOST:PORT), or a FILE in the format `etcd`, `consul` or `csv`
     #[arg(long, value_name = "SOURCE", value_parser = Origin::parse, conflicts_with_all = ["resume", "only_newer"])]
     from: Option<Origin>,
+
+    #[command(flatten)]
+    certificates: Certificates,
 
     /// Continue an interrupted import of FILE
     #[arg(long)]
@@ -157,6 +162,12 @@ impl Import {
         if !stdin && matches!(self.from, Some(Origin::Redis(_))) {
             return Err(Failure::new(Exit::Usage, "an import from Redis reads no FILE: leave it out"));
         }
+        if self.certificates.are_given() && !matches!(self.from, Some(Origin::Redis(_))) {
+            return Err(Failure::new(
+                Exit::Usage,
+                "only --from rediss://HOST uses certificates: leave them out",
+            ));
+        }
         if self.file.is_dir() {
             let folder = self.file.display();
             let message =
@@ -207,6 +218,7 @@ impl Import {
         Import {
             file: PathBuf::new(),
             from: None,
+            certificates: Certificates::default(),
             resume,
             keep_going,
             only_newer,
@@ -224,10 +236,11 @@ impl Import {
     /// Reads the input after this place in a thread.
     fn read(&self, input: Box<dyn Read + Send>, place: LinePosition) -> mpsc::Receiver<Chunk> {
         let ((sender, receiver), from, versions) = (mpsc::channel(1), self.from.clone(), self.only_newer);
+        let certificates = self.certificates.clone();
         let chunks = Chunks::new(sender, place, self.unit(), self.keep_going);
         std::thread::spawn(move || {
             chunks.fill(|chunks| match from {
-                Some(from) => from.read(input, chunks),
+                Some(from) => from.read(input, &certificates, chunks),
                 None => lines::read(input, versions, chunks),
             })
         });

@@ -4,6 +4,8 @@ mod csv;
 mod exports;
 mod redis;
 
+pub(super) use redis::Certificates;
+
 use super::chunks::{Chunks, Unit};
 use crate::cli::{Exit, Failure};
 use crate::tools::storectl::data::line::{Line, named};
@@ -35,10 +37,15 @@ impl Origin {
         matches!(self, Origin::Csv).then_some("row")
     }
 
-    /// Adds all its entries. Redis needs no input.
-    pub(super) fn read(&self, input: impl Read, chunks: &mut Chunks) -> Result<(), Failure> {
+    /// Adds all its entries. Redis needs no input, and only Redis needs certificates.
+    pub(super) fn read(
+        &self,
+        input: impl Read,
+        certificates: &Certificates,
+        chunks: &mut Chunks,
+    ) -> Result<(), Failure> {
         match self {
-            Origin::Redis(url) => redis::read(url, chunks),
+            Origin::Redis(url) => redis::read(url, certificates, chunks),
             Origin::Etcd => exports::etcd(input, chunks),
             Origin::Consul => exports::consul(input, chunks),
             Origin::Csv => csv::read(input, chunks),

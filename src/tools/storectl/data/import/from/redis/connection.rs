@@ -1,0 +1,170 @@
+//! The connection to the source, with its timeouts.
+
+use super::reply::Reply;
+use super::tls::{self, Certificates};
+use super::{INVALID, unreadable, wrong};
+use crate::cli::{Exit, Failure};
+use redis::{Cmd, ConnectionAddr, ConnectionInfo, Pipeline, cmd};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// How long the server may take to accept the connection, to take a request, or to send the next bytes.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A reply may take a second longer than [`TIMEOUT`] for each so many bytes, so that a slow network is no failure.
+const LEAST_BYTES_PER_SECOND: u64 = 16 << 10;
+
+/// No reply may take longer, so that one without an end doesn't keep the import running.
+const LONGEST_REPLY: Duration = Duration::from_secs(600);
+
+/// The buffer for replies.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// A socket, with or without TLS.
+pub(super) trait Stream: Read + Write {}
+
+impl<T: Read + Write> Stream for T {}
+
+/// A connection on which the user is logged in.
+pub(super) struct Connection(BufReader<Timed>);
+
+/// A stream that fails if a reply arrives too slowly.
+struct Timed {
+    stream: Box<dyn Stream>,
+    /// When the wait for the current reply began, and how much has arrived since.
+    began: Instant,
+    bytes: u64,
+}
+
+impl Connection {
+    /// Connects and logs in.
+    pub(super) fn open(server: &ConnectionInfo, certificates: &Certificates) -> Result<Self, Failure> {
+        let stream: Box<dyn Stream> = match server.addr() {
+            ConnectionAddr::TcpTls { host, port, insecure, .. } => {
+                let session = certificates.session(host, *insecure)?;
+                Box::new(tls::Stream::new(session, tcp(host, *port).map_err(broken)?))
+            }
+            _ if certificates.are_given() => {
+                return Err(wrong("certificates need TLS: begin the URL with rediss://, or leave them out"));
+            }
+            ConnectionAddr::Tcp(host, port) => Box::new(tcp(host, *port).map_err(broken)?),
+            ConnectionAddr::Unix(path) => Box::new(unix(path).map_err(broken)?),
+            _ => return Err(wrong(INVALID)),
+        };
+        let mut connection = Connection::new(stream);
+        if let Some(password) = server.redis_settings().password() {
+            connection.log_in(server.redis_settings().username(), password)?;
+        }
+        Ok(connection)
+    }
+
+    pub(super) fn new(stream: Box<dyn Stream>) -> Self {
+        Connection(BufReader::with_capacity(BUFFER_BYTES, Timed { stream, began: Instant::now(), bytes: 0 }))
+    }
+
+    /// Sends a command, and waits for its reply.
+    pub(super) fn ask(&mut self, command: &Cmd) -> Result<Reply, Failure> {
+        self.write(&command.get_packed_command())?;
+        self.receive()
+    }
+
+    /// Sends several commands. The caller has to [`receive`](Self::receive) all their replies.
+    pub(super) fn send(&mut self, commands: &Pipeline) -> Result<(), Failure> {
+        self.write(&commands.get_packed_pipeline())
+    }
+
+    /// Waits for the next reply.
+    pub(super) fn receive(&mut self) -> Result<Reply, Failure> {
+        let timed = self.0.get_mut();
+        (timed.began, timed.bytes) = (Instant::now(), 0);
+        Reply::read(&mut self.0).map_err(broken)
+    }
+
+    fn write(&mut self, commands: &[u8]) -> Result<(), Failure> {
+        let stream = &mut self.0.get_mut().stream;
+        stream.write_all(commands).and_then(|()| stream.flush()).map_err(broken)
+    }
+
+    fn log_in(&mut self, user: Option<&str>, password: &str) -> Result<(), Failure> {
+        match self.ask(cmd("AUTH").arg(user).arg(password))? {
+            // Before version 6, Redis had no users.
+            Reply::Error(refusal) if user.is_some() && refusal.is_about("wrong number of arguments") => {
+                self.log_in(None, password)
+            }
+            // The text of the refusal may repeat the password.
+            Reply::Error(refusal) if refusal.is_lasting() || refusal.code() == "WRONGPASS" => {
+                Err(unreadable(Exit::Usage, "it refuses this user or password"))
+            }
+            reply => reply.text("AUTH").map(drop),
+        }
+    }
+}
+
+impl Read for Timed {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.began.elapsed() > time_for(self.bytes) {
+            return Err(io::Error::other("its reply doesn't end, or arrives too slowly"));
+        }
+        let count = self.stream.read(buffer)?;
+        self.bytes += count as u64;
+        Ok(count)
+    }
+}
+
+/// How long so many bytes of a reply may take.
+fn time_for(bytes: u64) -> Duration {
+    (TIMEOUT + Duration::from_secs(bytes / LEAST_BYTES_PER_SECOND)).min(LONGEST_REPLY)
+}
+
+/// Connects to the first address of a host that accepts.
+fn tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+    let mut socket = Err(io::Error::other("its name has no address"));
+    for address in (host, port).to_socket_addrs()? {
+        socket = socket.or_else(|_earlier| TcpStream::connect_timeout(&address, TIMEOUT));
+    }
+    let socket = socket?;
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_write_timeout(Some(TIMEOUT))?;
+    Ok(socket)
+}
+
+fn unix(path: &Path) -> io::Result<UnixStream> {
+    let socket = UnixStream::connect(path)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_write_timeout(Some(TIMEOUT))?;
+    Ok(socket)
+}
+
+/// Explains an error of the connection.
+fn broken(error: io::Error) -> Failure {
+    tls::explain(&error).unwrap_or_else(|| match error.kind() {
+        ErrorKind::Unsupported => unreadable(Exit::Usage, "this port is not that of a Redis"),
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => {
+            unreadable(Exit::Unavailable, "it doesn't answer. Only with TLS is it rediss://")
+        }
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => unreadable(
+            Exit::Unavailable,
+            "it has closed the connection. It may have stopped, be a proxy, or need rediss:// or --from-cert",
+        ),
+        _ => unreadable(Exit::Unavailable, error),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_that_trickles_or_never_ends_is_a_failure() {
+        let is_read = |seconds, bytes| {
+            let began = Instant::now() - Duration::from_secs(seconds);
+            Timed { stream: Box::new(io::empty()), began, bytes }.read(&mut [0]).is_ok()
+        };
+        assert!(is_read(1, 0) && is_read(60, 1 << 20));
+        assert!(!is_read(31, 31) && !is_read(601, u64::MAX));
+    }
+}

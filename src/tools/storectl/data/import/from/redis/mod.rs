@@ -1,0 +1,115 @@
+//! A running Redis or Valkey. The import only reads.
+//!
+//! It succeeds only if it has scanned every requested database of a source that has all keys. [`source`] asks what the
+//! server is, [`scan`] lists the keys of a database and checks their number, and [`keys`] reads them. If the import
+//! can't tell that it has everything, it stores what it can read, and then fails with the reason.
+//!
+//! Others may write to the source meanwhile. The server may also only resemble Redis, so every reply and every loop has
+//! a limit.
+
+mod connection;
+mod keys;
+mod reply;
+mod scan;
+mod source;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+pub(in super::super) use tls::Certificates;
+
+use super::wrong;
+use crate::cli::{Exit, Failure};
+use crate::tools::storectl::data::import::chunks::Chunks;
+use connection::Connection;
+use redis::{ConnectionInfo, IntoConnectionInfo, cmd};
+use reply::{Refusal, Reply};
+use source::Source;
+
+/// A server that accepts this number of a database is taken to accept any. Redis has 16 databases by default.
+const MAX_DATABASES: u64 = 1 << 16;
+
+const INVALID: &str = "--from needs a URL like redis://HOST:PORT, or redis://USER:PASSWORD@HOST:PORT/DATABASE. In a \
+                       password, write %2F for /, %3F for ?, %23 for # and %25 for %";
+
+const NAME_ONE: &str = "If you need only database 0, end the URL with /0";
+
+/// Reads all databases, or the one that the URL names.
+pub(super) fn read(url: &str, certificates: &Certificates, chunks: &mut Chunks) -> Result<(), Failure> {
+    let (server, database) = parse(url).ok_or_else(|| wrong(INVALID))?;
+    copy(&mut Connection::open(&server, certificates)?, database, chunks)
+}
+
+/// The server of a URL, and its database if it names one.
+fn parse(url: &str) -> Option<(ConnectionInfo, Option<u64>)> {
+    // Other programs take a database from the query, which this library would ignore.
+    let server =
+        url.into_connection_info().ok().filter(|_| !url.contains("?db=") && !url.contains("&db="))?;
+    let database = u64::try_from(server.redis_settings().db()).ok()?;
+    let names_one = database > 0 || url.split(['?', '#']).next()?.ends_with("/0");
+    Some((server, names_one.then_some(database)))
+}
+
+fn copy(server: &mut Connection, database: Option<u64>, chunks: &mut Chunks) -> Result<(), Failure> {
+    let source = Source::ask(server)?;
+    source.must_be_ready()?;
+    let first = database.unwrap_or(0);
+    if first > 0 {
+        select(server, first)??;
+    }
+    copy_database(server, first, chunks)?;
+    let unread = if database.is_none() { copy_other_databases(server, &source, chunks)? } else { None };
+    Source::ask(server)?.must_still_be(&source)?;
+    source.must_have_all_keys()?;
+    unread.map_or(Ok(()), Err)
+}
+
+/// Copies the databases after 0. The result says why there may be further ones.
+fn copy_other_databases(
+    server: &mut Connection,
+    source: &Source,
+    chunks: &mut Chunks,
+) -> Result<Option<Failure>, Failure> {
+    // Some servers ignore `SELECT`. Their keys would be stored in every database.
+    if select(server, MAX_DATABASES)?.is_ok() {
+        let why = format!(
+            "only database 0 was read: this server accepts any number in SELECT, so its databases are unknown. {NAME_ONE}"
+        );
+        return Ok(Some(Failure::new(Exit::Conflict, why)));
+    }
+    for database in 1..MAX_DATABASES {
+        match select(server, database)? {
+            Ok(()) => copy_database(server, database, chunks)?,
+            Err(refusal) => return Ok(unread(source, database, &refusal)),
+        }
+    }
+    Ok(None)
+}
+
+/// Why keys may be missing, after the server has refused to select this database.
+fn unread(source: &Source, refused: u64, refusal: &Refusal) -> Option<Failure> {
+    let what = match source.last_database() {
+        Some(last) if last >= refused => format!("database {last} has keys and was not read"),
+        None if !refusal.is_about("out of range") => format!("the databases from {refused} on were not read"),
+        _ => return None,
+    };
+    let why = format!("{what}: the server answers SELECT {refused} with {refusal}. Allow SELECT. {NAME_ONE}");
+    Some(Failure::new(if refusal.code() == "NOPERM" { Exit::Usage } else { Exit::Conflict }, why))
+}
+
+/// Selects a database. The inner error says that the server lacks it, or doesn't offer `SELECT`.
+fn select(server: &mut Connection, database: u64) -> Result<Result<(), Refusal>, Failure> {
+    match server.ask(cmd("SELECT").arg(database))? {
+        Reply::Error(refusal) if refusal.is_lasting() => Ok(Err(refusal)),
+        reply => reply.text("SELECT").map(|_ok| Ok(())),
+    }
+}
+
+fn copy_database(server: &mut Connection, database: u64, chunks: &mut Chunks) -> Result<(), Failure> {
+    scan::all_keys(server, database, |server, listed| keys::copy(server, database, listed, chunks))
+}
+
+/// The failure of a request to the source.
+fn unreadable(exit: Exit, why: impl std::fmt::Display) -> Failure {
+    Failure::new(exit, format!("can't read from Redis: {why}"))
+}

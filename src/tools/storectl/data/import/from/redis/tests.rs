@@ -1,0 +1,226 @@
+//! Imports from servers that refuse commands, change meanwhile, or only resemble Redis.
+
+use super::*;
+use crate::tools::storectl::data::import::chunks::LinePosition;
+use crate::tools::storectl::data::import::chunks::tests::collect;
+use redis::{Parser, from_redis_value};
+use std::collections::VecDeque;
+use std::io::{self, Read, Write};
+
+const MASTER: &str = "redis_mode:standalone\r\nrole:master\r\n";
+
+const UNKNOWN: &str = "-ERR unknown command\r\n";
+
+const NO_RIGHT: &str = "-NOPERM this user has no permissions\r\n";
+
+/// A server whose only database has the strings `a` and `b`, except where `differs` has another reply.
+struct Server<F> {
+    differs: F,
+    replies: VecDeque<u8>,
+}
+
+impl<F: FnMut(&[&str]) -> Option<String>> Write for Server<F> {
+    fn write(&mut self, commands: &[u8]) -> io::Result<usize> {
+        let (mut parser, mut rest) = (Parser::new(), commands);
+        while let Ok(command) = parser.parse_value(&mut rest) {
+            let words: Vec<String> = from_redis_value(command).unwrap();
+            let words: Vec<&str> = words.iter().map(String::as_str).collect();
+            self.replies.extend((self.differs)(&words).unwrap_or_else(|| usual(&words)).bytes());
+        }
+        Ok(commands.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl<F> Read for Server<F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.replies.read(buffer)
+    }
+}
+
+fn usual(command: &[&str]) -> String {
+    match command {
+        ["INFO", ..] => text(&format!("{MASTER}# Keyspace\r\ndb0:keys=2,expires=0\r\n")),
+        ["HELLO", ..] => list(&["mode", "standalone", "role", "master"]),
+        ["SELECT", _] => "-ERR DB index is out of range\r\n".into(),
+        ["DBSIZE"] => ":2\r\n".into(),
+        ["SCAN", ..] => page(0, &["a", "b"]),
+        ["TYPE", _] => "+string\r\n".into(),
+        ["GETRANGE" | "GET", ..] => text("x"),
+        ["PTTL", _] => ":-1\r\n".into(),
+        _ => UNKNOWN.into(),
+    }
+}
+
+fn text(text: &str) -> String {
+    format!("${}\r\n{text}\r\n", text.len())
+}
+
+fn list(texts: &[&str]) -> String {
+    format!("*{}\r\n{}", texts.len(), texts.iter().map(|it| text(it)).collect::<String>())
+}
+
+fn page(cursor: u64, texts: &[&str]) -> String {
+    format!("*2\r\n{}{}", text(&cursor.to_string()), list(texts))
+}
+
+/// How many keys an import stores and leaves out, and its failure.
+fn import(differs: impl FnMut(&[&str]) -> Option<String> + 'static) -> (usize, u64, Option<Failure>) {
+    let mut server = Connection::new(Box::new(Server { differs, replies: VecDeque::new() }));
+    let mut all = collect((LinePosition::default(), None, false), |chunks| copy(&mut server, None, chunks));
+    let stored = all.iter().map(|chunk| chunk.lines.len()).sum();
+    (stored, all.iter().map(|chunk| chunk.broken).sum(), all.pop().unwrap().stop)
+}
+
+/// A server that always has these replies to these commands.
+fn replies(replies: &[(&'static str, &str)]) -> impl FnMut(&[&str]) -> Option<String> + use<> {
+    let replies: Vec<_> = replies.iter().map(|(command, reply)| (*command, reply.to_string())).collect();
+    move |command| replies.iter().find(|(name, _)| *name == command[0]).map(|(_, reply)| reply.clone())
+}
+
+#[track_caller]
+fn succeeds(differs: impl FnMut(&[&str]) -> Option<String> + 'static, keys: usize) {
+    let ended = import(differs);
+    assert!(matches!(ended, (stored, 0, None) if stored == keys), "{ended:?}");
+}
+
+/// Checks the failure, and returns how many keys were stored before it.
+#[track_caller]
+fn fails(differs: impl FnMut(&[&str]) -> Option<String> + 'static, exit: Exit, words: &str) -> usize {
+    let (stored, _, failure) = import(differs);
+    assert!(failure.as_ref().is_some_and(|it| it.exit == exit && it.message.contains(words)), "{failure:?}");
+    stored
+}
+
+#[test]
+fn a_complete_source_may_refuse_commands_that_others_make_up_for() {
+    succeeds(replies(&[]), 2);
+    succeeds(replies(&[("INFO", NO_RIGHT), ("DBSIZE", NO_RIGHT)]), 2);
+    succeeds(replies(&[("SELECT", UNKNOWN), ("HELLO", UNKNOWN), ("DBSIZE", UNKNOWN)]), 2);
+    succeeds(replies(&[("INFO", &text("role:slave\r\nmaster_link_status:up\r\n"))]), 2);
+}
+
+#[test]
+fn a_source_that_may_lack_keys_is_copied_and_then_reported() {
+    let hello = |mode, role| list(&["mode", mode, "role", role]);
+    for (info, hello, words) in [
+        (text("role:master\r\ncluster_enabled:1\r\n"), UNKNOWN.into(), "a part of a cluster, and"),
+        (NO_RIGHT.into(), hello("cluster", "master"), "a part of a cluster, and"),
+        (NO_RIGHT.into(), hello("standalone", "replica"), "doesn't say whether it is in sync"),
+        (UNKNOWN.into(), UNKNOWN.into(), "neither INFO nor HELLO"),
+        ("+OK\r\n".into(), "+OK\r\n".into(), "neither INFO nor HELLO"),
+        (text("redis_mode:proxy\r\nrole:master\r\n"), UNKNOWN.into(), "the mode \"proxy\""),
+    ] {
+        assert_eq!(fails(replies(&[("INFO", &info), ("HELLO", &hello)]), Exit::Conflict, words), 2);
+    }
+}
+
+#[test]
+fn nothing_is_copied_from_a_source_that_is_not_ready() {
+    for (info, exit, words) in [
+        (text("role:slave\r\nmaster_link_status:down\r\n"), Exit::Unavailable, "not in sync"),
+        (text("redis_mode:sentinel\r\n"), Exit::Usage, "Sentinel"),
+        ("-LOADING Redis is loading\r\n".into(), Exit::Unavailable, "LOADING"),
+        ("HTTP/1.1 400 Bad Request\r\n".into(), Exit::Usage, "not that of a Redis"),
+        (String::new(), Exit::Unavailable, "closed the connection"),
+    ] {
+        assert_eq!(fails(replies(&[("INFO", &info)]), exit, words), 0);
+    }
+}
+
+#[test]
+fn the_source_is_checked_again_at_the_end() {
+    for (first, last, words) in [
+        ("role:slave\nmaster_link_status:up", "role:slave\nmaster_link_status:down", "not in sync"),
+        ("role:master\nrun_id:1", "role:master\nrun_id:2", "another server"),
+    ] {
+        let mut infos = [first, last].into_iter();
+        fails(
+            move |command| (command == ["INFO"]).then(|| text(infos.next().unwrap())),
+            Exit::Unavailable,
+            words,
+        );
+    }
+}
+
+#[test]
+fn databases_that_cannot_be_selected_are_reported() {
+    let info = text(&format!("{MASTER}# Keyspace\r\ndb0:keys=2\r\ndb3:keys=5\r\ndb4:keys=0\r\n"));
+    fails(replies(&[("INFO", &info), ("SELECT", UNKNOWN)]), Exit::Conflict, "database 3 has keys");
+    fails(replies(&[("INFO", &info)]), Exit::Conflict, "database 3 has keys");
+    fails(replies(&[("INFO", NO_RIGHT), ("SELECT", NO_RIGHT)]), Exit::Usage, "databases from 1 on");
+    assert_eq!(fails(replies(&[("SELECT", "+OK\r\n")]), Exit::Conflict, "accepts any number"), 2);
+}
+
+#[test]
+fn a_scan_that_ends_too_early_is_reported() {
+    let (half, words) = (page(0, &["a"]), "at least 2 keys in database 0, but its SCAN lists 1");
+    fails(replies(&[("SCAN", &half)]), Exit::Conflict, words);
+    fails(replies(&[("SCAN", &half), ("INFO", NO_RIGHT)]), Exit::Conflict, words);
+    fails(replies(&[("SCAN", &half), ("DBSIZE", UNKNOWN)]), Exit::Conflict, words);
+}
+
+#[test]
+fn a_scan_without_an_end_is_stopped() {
+    fails(replies(&[("SCAN", &page(7, &["a"]))]), Exit::Usage, "doesn't end");
+    for cycle in [5, u64::MAX] {
+        let mut cursors = (1..=cycle).cycle();
+        let scan = move |command: &[&str]| (command[0] == "SCAN").then(|| page(cursors.next().unwrap(), &[]));
+        fails(scan, Exit::Usage, "doesn't end");
+    }
+    fails(
+        replies(&[("TYPE", "+set\r\n"), ("SSCAN", &page(7, &[]))]),
+        Exit::Usage,
+        "answers SSCAN differently",
+    );
+}
+
+#[test]
+fn replies_of_another_shape_are_refused() {
+    for command in ["SCAN", "TYPE", "GETRANGE", "PTTL"] {
+        fails(replies(&[(command, "*0\r\n")]), Exit::Usage, &format!("answers {command} differently"));
+        fails(replies(&[(command, NO_RIGHT)]), Exit::Usage, "NOPERM");
+    }
+    fails(
+        replies(&[("TYPE", "+hash\r\n"), ("HSCAN", &page(0, &["name"]))]),
+        Exit::Usage,
+        "HSCAN differently",
+    );
+}
+
+#[test]
+fn keys_that_expire_or_move_during_a_scan_are_no_failure() {
+    let info = text(&format!("{MASTER}# Keyspace\r\ndb0:keys=2,expires=1\r\n"));
+    succeeds(replies(&[("INFO", &info), ("SCAN", &page(0, &["a"]))]), 1);
+    succeeds(replies(&[("TYPE", "+none\r\n"), ("PTTL", ":-2\r\n")]), 0);
+    let mut short_scans = (0..3).map(|_| page(0, &["a"]));
+    succeeds(move |command| if command[0] == "SCAN" { short_scans.next() } else { None }, 1);
+}
+
+#[test]
+fn a_key_whose_type_changes_is_read_again() {
+    let other_type = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
+    let mut former_types = (0..4).map(|_| "+hash\r\n".to_owned());
+    let changes = move |command: &[&str]| match command[0] {
+        "TYPE" => former_types.next(),
+        "HSCAN" => Some(other_type.into()),
+        _ => None,
+    };
+    succeeds(changes, 2);
+    let ended = import(replies(&[("GETRANGE", other_type), ("GET", other_type)]));
+    assert!(matches!(ended, (0, 2, None)), "{ended:?}");
+}
+
+#[test]
+fn a_key_that_is_too_long_is_left_out_without_a_request() {
+    let (long, mut asked) = (page(0, &["a", &"k".repeat(2 << 20)]), 0);
+    let ended = import(move |command| {
+        asked += usize::from(command[0] == "TYPE");
+        assert!(asked <= 1);
+        (command[0] == "SCAN").then(|| long.clone())
+    });
+    assert!(matches!(ended, (1, 1, None)), "{ended:?}");
+}
