@@ -6,6 +6,7 @@ use crate::tools::storectl::data::line::Line;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
+use std::panic::{self, AssertUnwindSafe};
 use tokio::sync::mpsc::Sender;
 
 /// The most lines in a chunk.
@@ -65,7 +66,12 @@ impl Chunks {
 
     /// Lets `read` add the entries of an input. Its failure ends the import after the entries before it.
     pub(super) fn fill(mut self, read: impl FnOnce(&mut Self) -> Result<(), Failure>) {
-        self.chunk.stop = read(&mut self).err();
+        // After a panic, the channel would close as it does at the end of the input, and the import would succeed.
+        let read = panic::catch_unwind(AssertUnwindSafe(|| read(&mut self)));
+        let crashed = |_panic| {
+            Err(Failure::new(Exit::Unknown, "a bug in storectl has stopped the reading: please report it"))
+        };
+        self.chunk.stop = read.unwrap_or_else(crashed).err();
         let _nobody_waits = self.sender.blocking_send(self.chunk);
     }
 
@@ -133,6 +139,12 @@ impl Chunks {
 pub(super) mod tests {
     use super::super::from::{Certificates, Origin};
     use super::*;
+
+    #[test]
+    fn a_panic_of_the_reader_is_not_the_end_of_the_input() {
+        let all = collect((LinePosition::default(), None, false), |_| panic!("a bug"));
+        assert!(all.last().is_some_and(|last| last.stop.is_some()));
+    }
 
     /// All chunks of an input.
     pub(in super::super) fn collect(
