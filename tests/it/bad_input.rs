@@ -91,7 +91,14 @@ fn tools_refuse_keys_and_values_of_the_wrong_size() {
 
 /// Runs a command of the shell with 256 MiB of memory. `$0` in it is the tool.
 pub(crate) fn with_little_memory(rig: &Rig, tool: &str, command: &str, stdin: &[u8]) -> Ran {
-    rig.tool_fed("/bin/sh", &["-c", &format!("ulimit -d 262144 && {command}"), program(tool)], stdin)
+    let arguments = ["-c", &format!("ulimit -d 262144 && {command}"), program(tool)];
+    without_progress(rig.tool_fed("/bin/sh", &arguments, stdin))
+}
+
+/// Drops the lines in which a tool shows its rate. Their number depends on the load of the machine.
+pub(crate) fn without_progress(mut ran: Ran) -> Ran {
+    ran.stderr = ran.stderr.split_inclusive('\n').filter(|line| !line.ends_with("/s\n")).collect();
+    ran
 }
 
 #[test]
@@ -120,6 +127,20 @@ fn tools_refuse_input_past_a_limit_without_holding_it() {
         let input = begin.to_owned() + &part.repeat((15 << 20) / part.len());
         let command = format!("\"$0\" --peer {peer} {arguments}");
         with_little_memory(&rig, "storectl", &command, input.as_bytes()).fails(2, &[words]);
+    }
+    // An error that quotes these texts is much longer than they are.
+    for (arguments, field) in [("import", "database"), ("import", "version"), ("import --from etcd", "more")]
+    {
+        for (text, count) in [("\u{7f}", 8_000_000), ("\u{7f}", 1_300_000), (r"\b", 4_000_000)] {
+            let more = if field == "more" { "" } else { r#","key":"k","value":"""# };
+            let input = format!(r#"{{"{field}":"{}"{more}}}"#, text.repeat(count));
+            let command = format!("\"$0\" --peer {peer} {arguments}");
+            assert_eq!(
+                with_little_memory(&rig, "storectl", &command, input.as_bytes()).code,
+                Some(2),
+                "{field}"
+            );
+        }
     }
 }
 

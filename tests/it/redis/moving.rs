@@ -1,8 +1,9 @@
 //! Keys of Redis on their way into a ring, out of it, and to other clients.
 
+use crate::bad_input::{with_little_memory, without_progress};
 use crate::rig::http::ask;
 use crate::rig::redis::{Connection, connect, connect_to};
-use crate::rig::{Node, Rig, until};
+use crate::rig::{Node, Ran, Rig, until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use redis::{Commands, Value, cmd, pipe};
 use std::collections::BTreeMap;
@@ -43,12 +44,18 @@ fn contents(redis: &mut Connection) -> BTreeMap<(u8, Vec<u8>), (String, String, 
     all
 }
 
+/// Imports from a URL, which options may follow.
+fn import_from(rig: &Rig, node: &Node<'_>, source: &str) -> Ran {
+    let command = format!("--peer {} import --from {source}", node.address());
+    without_progress(rig.tool("storectl", &command.split(' ').collect::<Vec<_>>()))
+}
+
 #[test]
 fn an_import_from_redis_keeps_all_that_fits_and_counts_the_rest() {
     let rig = Rig::new();
     let Some((_redis, address)) = rig.redis_server() else { return };
     let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&address));
-    let import = |url: &str| rig.tool("storectl", &["--peer", &nodes[0].address(), "import", "--from", url]);
+    let import = |url: &str| import_from(&rig, &nodes[0], url);
     fill(&mut theirs);
     let expected = contents(&mut theirs);
     assert_eq!(import(&format!("redis://{address}/1")).ok(), "stored 7 keys\n");
@@ -96,7 +103,7 @@ fn an_import_reports_databases_that_it_may_not_select_and_a_cluster() {
     let rig = Rig::new();
     let Some((_redis, address)) = rig.redis_server() else { return };
     let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&address));
-    let import = |url: &str| rig.tool("storectl", &["--peer", &nodes[0].address(), "import", "--from", url]);
+    let import = |url: &str| import_from(&rig, &nodes[0], url);
     fill(&mut theirs);
     let url = user_without_info(&mut theirs, &address);
     assert_eq!(import(&url).ok(), "stored 21 keys\n");
@@ -115,7 +122,7 @@ fn an_import_from_a_replica_succeeds_only_while_it_is_in_sync() {
     let rig = Rig::new();
     let Some((_redis, master)) = rig.redis_server() else { return };
     let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&master));
-    let import = |url: &str| rig.tool("storectl", &["--peer", &nodes[0].address(), "import", "--from", url]);
+    let import = |url: &str| import_from(&rig, &nodes[0], url);
     fill(&mut theirs);
     cmd("CONFIG").arg(&["SET", "repl-diskless-sync-delay", "0"]).exec(&mut theirs).unwrap();
     let (_replica, address) = second_redis(&rig, &format!("--replicaof {}", master.replace(':', " ")));
@@ -180,10 +187,7 @@ fn an_import_uses_an_own_authority_and_a_client_certificate() {
         "--tls-port 6382 --tls-ca-cert-file ca.crt --tls-cert-file server.crt --tls-key-file server.key";
     let (_redis, plain) = second_redis(&rig, tls);
     fill(&mut connect_to(&plain));
-    let import = |options: String| {
-        let command = format!("--peer {} import --from {options}", nodes[0].address());
-        rig.tool("storectl", &command.split(' ').collect::<Vec<_>>())
-    };
+    let import = |options: String| import_from(&rig, &nodes[0], &options);
     let (url, own) = (format!("rediss://{secure}"), "--from-cert client.crt --from-key client.key");
     assert_eq!(import(format!("{url} --from-ca ca.crt {own}")).ok(), "stored 21 keys\n");
     assert_eq!(import(format!("{url}/1#insecure {own}")).ok(), "stored 7 keys\n");
@@ -205,7 +209,7 @@ fn an_import_leaves_out_a_large_hash_without_holding_it() {
     let fill = "for field = 1, 100 do redis.call('HSET', 'films', field, string.rep('x', 3e6)) end";
     pipe().set("a", "apple").cmd("EVAL").arg(fill).arg(0).exec(&mut theirs).unwrap();
     let command = format!("\"$0\" --peer {} import --from redis://{address}", nodes[0].address());
-    let ended = crate::bad_input::with_little_memory(&rig, "storectl", &command, b"");
+    let ended = with_little_memory(&rig, "storectl", &command, b"");
     assert_eq!((ended.code, &ended.stdout[..]), (Some(4), &b"stored 1 key\n"[..]), "{ended:?}");
     assert!(ended.stderr.contains("\"films\": it has more than 1 MiB"), "{ended:?}");
 }

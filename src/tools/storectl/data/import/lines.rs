@@ -3,6 +3,7 @@
 use super::advice;
 use super::chunks::{CHUNK_BYTES, Chunks};
 use crate::cli::{Exit, Failure};
+use crate::core::record::MAX_VALUE_BYTES;
 use crate::tools::storectl::data::line::{self, Line};
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -42,6 +43,13 @@ fn next(input: &mut impl BufRead, text: &mut Vec<u8>, keeps_going: bool) -> io::
     }
 }
 
+/// The length of JSON if all text beyond ASCII were escaped. That is how the parser quotes it in an error, which it
+/// copies several times. So this length has the limit, too. No valid entry exceeds it.
+pub(super) fn escaped_length(json: &[u8]) -> u64 {
+    const ESCAPE_BYTES: u64 = r"\u007f".len() as u64;
+    json.iter().map(|byte| if *byte < 0x7f { 1 } else { ESCAPE_BYTES }).sum()
+}
+
 /// Parses a line with this length; `None` if it is empty.
 fn parsed(text: &[u8], bytes: u64, versions: bool) -> Result<Option<Line>, String> {
     if bytes > MAX_LINE_BYTES {
@@ -51,7 +59,13 @@ fn parsed(text: &[u8], bytes: u64, versions: bool) -> Result<Option<Line>, Strin
     if text.is_empty() {
         return Ok(None);
     }
-    match line::read(text).map_err(|why| advice::for_line(text).map_or(why, String::from))? {
+    // Short lines can't pass the limit, so they are not counted.
+    let is_too_long = text.len() > MAX_VALUE_BYTES && escaped_length(text) > MAX_LINE_BYTES;
+    let line = match is_too_long {
+        true => Err(format!("it has too much text: a value has at most {MAX_VALUE_BYTES} bytes")),
+        false => line::read(text),
+    };
+    match line.map_err(|why| advice::for_line(text).map_or(why, String::from))? {
         Line { version: None, .. } if versions => Err("it has no `version`, which --only-newer needs".into()),
         line => Ok(Some(line)),
     }
@@ -119,6 +133,16 @@ mod tests {
         let from = (LinePosition::default(), Some("line"), false);
         let stopped = collect(from, |chunks| read(io::repeat(b'x'), false, chunks));
         assert!(stopped.last().unwrap().stop.as_ref().unwrap().message.contains("line 1: it has more than"));
+    }
+
+    #[test]
+    fn text_that_an_error_would_escape_is_refused_only_past_the_largest_value() {
+        let read = |bytes| {
+            let line = format!(r#"{{"key":"a","value":"{}"}}"#, "\u{7f}".repeat(bytes));
+            parsed(line.as_bytes(), line.len() as u64, false).map(drop)
+        };
+        assert_eq!(read(MAX_VALUE_BYTES), Ok(()));
+        assert!(read(2 * MAX_VALUE_BYTES).unwrap_err().contains("too much text"));
     }
 
     #[test]

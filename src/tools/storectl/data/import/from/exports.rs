@@ -5,7 +5,7 @@ use crate::cli::{Exit, Failure, notice};
 use crate::text::{bytes::from_base64, counted};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::data::import::chunks::Chunks;
-use crate::tools::storectl::data::import::lines::{BYTE_ORDER_MARK, MAX_LINE_BYTES};
+use crate::tools::storectl::data::import::lines::{BYTE_ORDER_MARK, MAX_LINE_BYTES, escaped_length};
 use crate::tools::storectl::data::line::Line;
 use bytes::Bytes;
 use serde::Deserialize;
@@ -49,8 +49,8 @@ struct Limited<'a, R> {
 impl<R: Read> Read for Limited<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(buffer)?;
-        let too_long = || io::Error::other(format!("an entry has more than {MAX_LINE_BYTES} bytes"));
-        self.room.set(self.room.get().checked_sub(count as u64).ok_or_else(too_long)?);
+        let too_long = || io::Error::other(format!("an entry has more than {MAX_LINE_BYTES} bytes in ASCII"));
+        self.room.set(self.room.get().checked_sub(escaped_length(&buffer[..count])).ok_or_else(too_long)?);
         Ok(count)
     }
 }
