@@ -30,6 +30,7 @@ mod multicall;
 mod pauses;
 mod pipeline;
 mod redis;
+mod restore;
 mod scan;
 mod service;
 mod services;
