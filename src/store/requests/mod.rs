@@ -21,14 +21,13 @@ use super::ring::Ring;
 use crate::cache::{Cache, CacheConfig};
 use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Submitted};
 use crate::core::group::GroupName;
-use crate::core::record::RESERVED_KEY;
-use crate::core::record::database::is_internal;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
 use crate::core::transaction::Item;
 use crate::location::access::Access;
 use crate::wire::MAX_CONNECTION_BYTES;
 use crate::wire::budget::Budget;
+use crate::wire::convert;
 use crate::wire::trace::Trace;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -85,9 +84,7 @@ async fn only(mut results: Results) -> Result<Reply, StoreError> {
 
 /// Fails for a key or a prefix that is thrifty's own.
 pub(super) fn check_unreserved(key: &[u8]) -> Result<(), StoreError> {
-    let why =
-        || format!("keys that begin with {RESERVED_KEY} are reserved: choose another one; nothing was done");
-    if is_internal(key) { Err(StoreError::Invalid(why())) } else { Ok(()) }
+    convert::unreserved(key).map_err(|why| StoreError::Invalid(format!("{why}; nothing was done")))
 }
 
 /// Checks that a client may use the keys of a request in this way. Of the reserved keys, it may only compare claims.

@@ -2,7 +2,8 @@
 //! [`from`] other stores.
 //!
 //! A thread reads the lines into chunks, and several chunks are sent to the ring at once. If two lines have the same
-//! key, the later one must win. So all keys of a chunk differ, and no two chunks that are being sent share a key.
+//! key, the later one must win. So a chunk sends one line for each key, and no two chunks that are being sent share a
+//! key.
 //!
 //! Progress counts chunks in their order: it is the line up to which everything is stored.
 

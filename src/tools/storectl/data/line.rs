@@ -206,7 +206,7 @@ fn version(text: &str) -> Result<Version, String> {
     let hex = |text| u64::from_str_radix(text, 16).ok();
     let parsed =
         text.split_once('-').and_then(|(hlc, node)| Some(Version { hlc: hex(hlc)?, node: hex(node)? }));
-    parsed.ok_or_else(|| format!("{text:?} is not a version"))
+    parsed.ok_or_else(|| format!("{} is not a version", crate::text::excerpt(format!("{text:?}"))))
 }
 
 #[cfg(test)]

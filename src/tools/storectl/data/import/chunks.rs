@@ -3,9 +3,7 @@
 use crate::cli::{Exit, Failure, notice};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::data::line::Line;
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::HashSet;
 use std::panic::{self, AssertUnwindSafe};
 use tokio::sync::mpsc::Sender;
 
@@ -27,7 +25,7 @@ pub(super) struct LinePosition {
     pub(super) bytes: u64,
 }
 
-/// Lines whose keys all differ.
+/// Lines that are sent to the ring together.
 #[derive(Default)]
 pub(super) struct Chunk {
     /// The lines with their numbers, which start at 1.
@@ -51,7 +49,6 @@ pub(super) struct Chunks {
     /// those of another store, so these are always left out.
     keep_going: bool,
     chunk: Chunk,
-    keys: HashSet<Bytes>,
     /// Where the chunk begins.
     begun: LinePosition,
     broken: u64,
@@ -61,7 +58,7 @@ impl Chunks {
     /// Chunks of the entries after `from`.
     pub(super) fn new(sender: Sender<Chunk>, from: LinePosition, unit: Unit, keep_going: bool) -> Self {
         let chunk = Chunk { end: from, ..Chunk::default() };
-        Chunks { sender, unit, keep_going, chunk, keys: HashSet::new(), begun: from, broken: 0 }
+        Chunks { sender, unit, keep_going, chunk, begun: from, broken: 0 }
     }
 
     /// Lets `read` add the entries of an input. Its failure ends the import after the entries before it.
@@ -89,13 +86,7 @@ impl Chunks {
     pub(super) fn add(&mut self, entry: Result<Option<Line>, String>, bytes: u64) -> Result<(), Failure> {
         let number = self.end().lines + 1;
         match entry {
-            Ok(Some(line)) => {
-                if self.keys.contains(&line.key) {
-                    self.send()?;
-                }
-                self.keys.insert(line.key.clone());
-                self.chunk.lines.push((number, line));
-            }
+            Ok(Some(line)) => self.chunk.lines.push((number, line)),
             Ok(None) => {}
             Err(why) => self.leave_out(number, &why)?,
         }
@@ -127,7 +118,6 @@ impl Chunks {
         if std::mem::replace(&mut self.begun, end) == end {
             return Ok(());
         }
-        self.keys.clear();
         let chunk = std::mem::replace(&mut self.chunk, Chunk { end, ..Chunk::default() });
         self.sender
             .blocking_send(chunk)

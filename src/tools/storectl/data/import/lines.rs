@@ -91,18 +91,18 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_chunk_differ_and_it_ends_after_its_last_line() {
+    fn a_chunk_may_repeat_keys_and_ends_after_its_last_line() {
         let text = text(&["a", "b", "a", "c", "a"]);
         let read = chunks(text.as_bytes(), LinePosition::default(), false);
         let seen: Vec<_> =
             read.iter().map(|chunk| (numbers(chunk), chunk.end)).filter(|seen| !seen.0.is_empty()).collect();
         let position = |lines| LinePosition { lines, bytes: 23 * lines };
         assert_eq!(text.len(), 5 * 23);
-        assert_eq!(seen, [(vec![1, 2], position(2)), (vec![3, 4], position(4)), (vec![5], position(5))]);
+        assert_eq!(seen, [(vec![1, 2, 3, 4, 5], position(5))]);
 
         let rest = chunks(&text.as_bytes()[46..], position(2), false);
         let seen: Vec<_> = rest.iter().map(numbers).filter(|seen| !seen.is_empty()).collect();
-        assert_eq!(seen, [vec![3, 4], vec![5]]);
+        assert_eq!(seen, [vec![3, 4, 5]]);
         assert_eq!(rest.last().unwrap().end, position(5));
     }
 
