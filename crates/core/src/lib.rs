@@ -2,8 +2,8 @@
 //!
 //! This layer has no clock, no randomness, no I/O, no runtime and no threads. Time and random numbers are arguments.
 //! Effects are return values, which a thin driver performs: `location` and `store` in a server, or the simulator in
-//! tests. Only [`upkeep`] calls its driver instead, and awaits the result. So the simulator runs the same code as a
-//! server, many thousand times, and repeats any run from its seed.
+//! tests. Only [`upkeep`] and [`backup`] call their drivers instead, and await the result. So the simulator runs the
+//! same code as a server, many thousand times, and repeats any run from its seed.
 //!
 //! These are the modules in reading order:
 //!
@@ -16,6 +16,7 @@
 //! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
 //! | [`coordinator`] | where and when a client's request runs, and what the client is told |
 //! | [`upkeep`] | when and in which order a node copies, mends and collects records in the background |
+//! | [`backup`] | how all nodes take snapshots of one moment, and what a backup reads from them |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //! | [`group`] | which worker holds which shard, and when a lease has ended |
 //! | `redis` | what the commands of Redis do with keys |
@@ -24,6 +25,7 @@
 //! disallowed methods and types, which only this crate denies.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod backup;
 pub mod coordinator;
 pub mod group;
 pub mod mutants;

@@ -236,6 +236,34 @@ mutants! {
         HeldPastCollection,
     }
 
+    /// The bugs that the simulator has to find while it takes backups.
+    BACKUPS {
+        /// A snapshot counts although its node has written behind the barrier.
+        BrokenBarrierCounted,
+        /// A snapshot counts that was taken after other barriers were lifted.
+        LateBarrierCounted,
+        /// A node takes a snapshot at another epoch than that of the backup.
+        SnapshotAtAnyEpoch,
+        /// A snapshot has a segment that its node has lost.
+        LostSegmentSaved,
+        /// The snapshot of one owner is enough.
+        SnapshotOfOneOwner,
+        /// A backup reads the records that a node has now.
+        LiveRecordsSaved,
+        /// A backup takes the records of the first owner, although another has newer ones.
+        FirstCopySaved,
+        /// A backup takes an intent for its old content.
+        IntentSavedAsOld,
+        /// A backup takes an intent for its new content.
+        IntentSavedAsNew,
+        /// A backup reads a decision again for each intent.
+        DecisionReadEachTime,
+        /// The digest of one owner counts as agreed.
+        DigestOfOneOwner,
+        /// Each new part replaces the old one at once.
+        PublishedPartByPart,
+    }
+
     /// The bugs of groups.
     GROUPS {
         /// A manager writes its step although the state of the group has changed.
@@ -302,7 +330,7 @@ mutants! {
 
     /// The bugs that only show on a disk that loses unsynced data.
     SYNCS {
-        /// The disk engine seals a memtable before the values are durable whose places it has.
+        /// The disk engine flushes a memtable before the values are durable whose places it has.
         EngineSealedUnsynced,
         /// The disk engine deletes a file of its journal before the changes are durable that made it unneeded.
         EngineDeletedUnsynced,
@@ -389,6 +417,8 @@ mutants! {
         LeftoversUnsynced,
         /// A leader believes a decision that says "aborted", although its commit may have been collected before.
         AbortTrustedPastCollection,
+        /// A backup reuses a part with an intent.
+        DigestKeptWithIntent,
         /// A transaction keeps a key for which an older one waits.
         YoungerKeepsKeys,
         /// A read takes over the lock of a coordinator that is alive.

@@ -20,8 +20,9 @@
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::Stamp;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, Record, Version};
-use crate::replica::digest::{Held, Parts, part_of};
+use crate::replica::digest::{Digest, Held, Parts, part_of};
 use crate::replica::healing::Lost;
+use crate::request::question::ScanPage;
 use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -171,6 +172,18 @@ fn size(key: &[u8], record: codec::Head) -> u64 {
     (key.len() + record.value_bytes.unwrap_or(0)) as u64
 }
 
+/// The records that an engine had at one moment. Later changes don't show in it.
+pub trait Snapshot: Send + Sync {
+    /// Like [`Engine::scan`], but it also says whether the slot ends there. May wait for the disk.
+    fn scan(&self, slot: Slot, from: Bound<&[u8]>, max_bytes: usize) -> Result<ScanPage, StorageError>;
+
+    /// The digest of a slot. May wait for the disk.
+    fn digest(&self, slot: Slot) -> Result<Digest, StorageError>;
+
+    /// Whether it keeps space that the engine itself no longer needs.
+    fn takes_space(&self) -> bool;
+}
+
 /// A store of records.
 pub trait Engine: Send + Sync + 'static {
     /// The record of a key, even if it is a tombstone or has expired. A damaged value reads as [lost](Record::lost),
@@ -268,6 +281,12 @@ pub trait Engine: Send + Sync + 'static {
     /// The digests in a slot's [`stats`](Engine::stats), for a comparison. Fails if they can't be made exact.
     fn digests(&self, slot: Slot) -> Result<Parts, StorageError> {
         Ok(self.stats(slot).parts)
+    }
+
+    /// Takes a snapshot, also of records that are not durable yet. No merge runs meanwhile, so it must not wait for a
+    /// sync. Without snapshots, backups are not of one moment.
+    fn snapshot(&self) -> Result<Arc<dyn Snapshot>, StorageError> {
+        Err(StorageError::NoSnapshot { why: "its storage engine has no snapshots" })
     }
 
     /// The newest stamp of all records when the engine was opened. The node's clock continues above it, even if the
@@ -373,6 +392,7 @@ impl<E: Engine + ?Sized> Engine for Arc<E> {
         estimates() -> Vec<(Slot, SlotStats)>;
         stats(slot: Slot) -> SlotStats;
         digests(slot: Slot) -> Result<Parts, StorageError>;
+        snapshot() -> Result<Arc<dyn Snapshot>, StorageError>;
         newest_at_open() -> Stamp;
         needs_sync() -> bool;
         check() -> Result<(), StorageError>;

@@ -31,6 +31,7 @@
 //! compare what they hold: in [`repair`] regularly, and in [`handoff`] when a node gets new segments. [`collection`]
 //! decides when deleted keys are forgotten. The [`change_log`] tells watches what was stored. [`healing`]
 //! replaces segments that the disk has lost. [`leftovers`] saves what a node has copied before its join was aborted.
+//! [`snapshots`] serves backups.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
@@ -47,6 +48,7 @@ mod hints;
 pub mod leftovers;
 mod pages;
 pub mod repair;
+pub mod snapshots;
 
 use crate::mutants::{Mutant, planted};
 use crate::quick::QuickMap;
@@ -141,7 +143,8 @@ pub struct Replica<E> {
     engine: E,
     /// Changes only while `writing` is held exclusively.
     installed: ArcSwap<Layout>,
-    /// Taken shared by writes, and exclusively to install a layout. A write may hold it for as long as the disk stalls.
+    /// Taken shared by writes, and exclusively to install a layout or to take a snapshot. A write may hold it for as
+    /// long as the disk stalls.
     writing: RwLock<()>,
     clock: Mutex<Clock>,
     unsynced: Mutex<Unsynced>,
@@ -151,6 +154,7 @@ pub struct Replica<E> {
     lost: ArcSwap<Lost>,
     /// The epoch at which the [leftovers] were compared, and that of their slots.
     kept: Mutex<Option<(Epoch, Epoch)>>,
+    shelf: snapshots::Shelf,
     /// See [`Replica::set_full`].
     full: AtomicBool,
     /// See [`Replica::set_exhausted`].
@@ -204,6 +208,7 @@ impl<E: Engine> Replica<E> {
             change_log: Mutex::default(),
             expiries: count::Expiries::default(),
             kept: Mutex::default(),
+            shelf: snapshots::Shelf::default(),
             full: AtomicBool::new(false),
             exhausted: AtomicBool::new(false),
         })
@@ -268,6 +273,7 @@ impl<E: Engine> Replica<E> {
     /// The installed layout, for a write. No other one is installed while the guard is held.
     fn guard(&self) -> (RwLockReadGuard<'_, ()>, Arc<Layout>) {
         let guard = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+        self.shelf.count_change();
         (guard, self.layout())
     }
 
@@ -295,6 +301,7 @@ impl<E: Engine> Replica<E> {
         let _no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
         let installed = self.layout();
         if layout.ring != installed.ring || layout.epoch > installed.epoch {
+            self.shelf.count_change();
             self.installed.store(layout.clone());
             // Watches notice by themselves if an owner gets new slots, but not if it gets old ones.
             let is_old = |slot: &Slot| {

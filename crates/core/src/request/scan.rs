@@ -144,28 +144,34 @@ impl Scan {
         }
     }
 
-    /// The newest record of each key, in the range that all pages cover.
     fn merged(&self) -> ScanPage {
-        let (pages, direction) = (|| self.pages.all(), self.stretch.direction);
-        let ends = pages().filter(|page| !page.last && !planted(Mutant::ShortPagesTrusted));
-        let end = ends
-            .filter_map(|page| page.records.last())
-            .map(|(key, _)| key)
-            .min_by(|a, b| direction.compare(a, b));
+        ScanPage::merge(self.pages.all().cloned().collect(), self.stretch.direction)
+    }
+}
+
+impl ScanPage {
+    /// The newest record of each key, in the range that all these pages of one stretch cover.
+    pub(crate) fn merge(mut pages: Vec<ScanPage>, direction: Direction) -> ScanPage {
+        if pages.len() == 1 {
+            return pages.remove(0);
+        }
+        let ends = pages.iter().filter(|page| !page.last && !planted(Mutant::ShortPagesTrusted));
+        let ends = ends.filter_map(|page| page.records.last()).map(|(key, _)| key.clone());
+        let (end, last) = (ends.min_by(|a, b| direction.compare(a, b)), pages.iter().all(|page| page.last));
+        let is_covered = |key: &Bytes| end.as_ref().is_none_or(|end| direction.compare(key, end).is_le());
         let mut newest: BTreeMap<Bytes, Record> = BTreeMap::new();
-        let covered = |(key, _): &&(Bytes, Record)| end.is_none_or(|end| direction.compare(key, end).is_le());
-        for (key, record) in pages().flat_map(|page| &page.records).filter(covered) {
-            let merged = match newest.remove(key) {
-                Some(other) => other.merge(record.clone()),
-                None => record.clone(),
+        for (key, record) in pages.into_iter().flat_map(|page| page.records).filter(|it| is_covered(&it.0)) {
+            let merged = match newest.remove(&key) {
+                Some(other) => other.merge(record),
+                None => record,
             };
-            newest.insert(key.clone(), merged);
+            newest.insert(key, merged);
         }
         let records = match direction {
             Direction::Forward => newest.into_iter().collect(),
             Direction::Backward => newest.into_iter().rev().collect(),
         };
-        ScanPage { records, last: pages().all(|page| page.last) }
+        ScanPage { records, last }
     }
 }
 

@@ -377,6 +377,13 @@ impl Checker {
         record.map(Record::shown_version)
     }
 
+    /// The records that a key may have if everything stops now. With `None`, it may have no record.
+    pub(crate) fn possible(&self, key: usize) -> Vec<Option<Record>> {
+        let Key { floor, written, refused, .. } = &self.keys[key];
+        let newer = written.range(floor..).filter(|(version, _)| !refused.contains(version));
+        newer.map(|(_, it)| Some(it.clone())).chain((*floor == Version::ABSENT).then_some(None)).collect()
+    }
+
     /// Records that the conditional write that began at `begun` sends its record. Its coordinator's time is `ahead_ms`
     /// ahead of the right one.
     pub(crate) fn updates(&mut self, key: usize, begun: u64, writing: Writing<'_>, ahead_ms: i64) {

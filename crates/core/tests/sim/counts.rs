@@ -132,6 +132,12 @@ kinds! {
     Undone = "transactions that failed, nothing done",
     Undecided = "transactions with an unknown outcome",
     Swept = "decisions swept",
+    BackedUp = "backups completed",
+    BackedUpInTransition = "backups of a moment during a transition",
+    BackedUpWithoutAll = "backups without the snapshot of some member",
+    PartReused = "parts of backups that were not read again",
+    BackupBegunAgain = "backups that lost their snapshots, and began again",
+    HeldBack = "writes held back by a barrier",
     NothingDone = "requests refused, nothing done",
     NoAnswer = "requests without a reply",
 }
@@ -149,6 +155,16 @@ impl Kind {
     /// The events that need transactions.
     pub(crate) const OF_TRANSACTIONS: [Kind; 6] =
         [Kind::Committed, Kind::Snapshot, Kind::TransactionUnmet, Kind::Undone, Kind::Undecided, Kind::Swept];
+
+    /// The events that need backups.
+    pub(crate) const OF_BACKUPS: [Kind; 6] = [
+        Kind::BackedUp,
+        Kind::BackedUpInTransition,
+        Kind::BackedUpWithoutAll,
+        Kind::PartReused,
+        Kind::BackupBegunAgain,
+        Kind::HeldBack,
+    ];
 
     /// The events that need disks that rot.
     pub(crate) const OF_ROT: [Kind; 4] = [Kind::Rotted, Kind::ValueLost, Kind::Healed, Kind::Mended];

@@ -1,7 +1,8 @@
 //! What a simulated node keeps over a crash: an engine that loses unsynced writes, and the little state that must be
 //! durable before messages depend on it.
 
-use std::sync::Arc;
+use crate::backups::Folder;
+use std::sync::{Arc, Mutex};
 use thrifty_core::record::clock::Stamp;
 use thrifty_core::replica::engine::simulated::SimulatedEngine;
 use thrifty_core::ring::ballot::Vote;
@@ -27,6 +28,8 @@ pub(crate) struct Disk {
     pub(crate) gathered_at: Option<Epoch>,
     /// Whether it was a member of a Stable layout once. If so and it no longer is, it must stop for good.
     pub(crate) settled: bool,
+    /// The backups of the tool on this machine.
+    pub(crate) folder: Arc<Mutex<Folder>>,
 }
 
 impl Disk {

@@ -4,6 +4,7 @@
 //! becomes an event in the queue: after a delay, perhaps never, perhaps twice. Events of the same instant are handled
 //! in the order in which they were created, so a seed determines the whole run.
 
+use crate::backups::Backups;
 use crate::checker::Checker;
 use crate::client::Reply;
 use crate::coordinator::{Forward, Outcome};
@@ -19,12 +20,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Arc;
+use thrifty_core::backup::Refused;
 use thrifty_core::coordinator::{LeadId, Need, RoundId};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::collection::DeadKeys;
 use thrifty_core::replica::digest::{Digest, Parts};
 use thrifty_core::replica::handoff::Wanted;
+use thrifty_core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
 use thrifty_core::request::question::{Answer, Ask};
 use thrifty_core::ring::census::Vitals;
 use thrifty_core::ring::layout::Layout;
@@ -90,6 +93,10 @@ pub(crate) enum Packet {
     Forget { ask_id: u64, epoch: Epoch, garbage: Option<(Segment, DeadKeys)> },
     /// The reply to both; `None` for a refusal.
     Collected { ask_id: u64, held: Option<Vec<bool>> },
+    /// A backup asks about a snapshot.
+    Snapshot { ask_id: u64, ask: SnapshotAsk },
+    /// Its reply.
+    OfSnapshot { ask_id: u64, answer: Result<SnapshotAnswer, Refused> },
     /// A watch asks an owner for hints.
     Poll { ask_id: u64, poll: Poll },
     /// Its reply.
@@ -111,6 +118,8 @@ pub(crate) enum Timer {
     Tidy,
     /// Requests and upkeep check their deadlines.
     Deadlines,
+    /// A barrier runs out.
+    Barrier,
     /// The node has got what requests wait for.
     Provide(Need),
     /// The programs of a round have run.
@@ -231,6 +240,8 @@ pub(crate) struct Env {
     pub(crate) checker: Checker,
     pub(crate) results: Results,
     pub(crate) deals: Deals,
+    /// `None` in a run without backups.
+    pub(crate) backups: Option<Backups>,
     /// Until when the requests that each node forwards, and their results, are held up.
     pub(crate) stalled: BTreeMap<Index, Micros>,
     /// When each node has made progress with a handoff.
@@ -274,6 +285,7 @@ impl Env {
             checker: Checker::new(plan.keys.len(), plan.lasting),
             results: Results::default(),
             deals: Deals::default(),
+            backups: schedule.backs_up.then(Backups::default),
             stalled: BTreeMap::new(),
             plan,
             rng,

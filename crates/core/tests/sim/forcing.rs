@@ -158,6 +158,7 @@ impl Process {
             | Packet::Page { .. }
             | Packet::Compared { .. }
             | Packet::Collected { .. }
+            | Packet::OfSnapshot { .. }
             | Packet::Done { .. } => true,
             Packet::Ask { .. } | Packet::Forward(_) | Packet::GetLayout | Packet::Forced(_) => same || former,
             _ => same,

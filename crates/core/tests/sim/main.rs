@@ -32,11 +32,13 @@
 //! | `watches` | a client that watches keys, and what it must get |
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
+//! | `backups` | backups of one moment, and what they must have |
 //! | `rounds`, `checker`, `results`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
 //!
 //! gRPC, files and threads are left out on purpose: other tests cover them with real processes.
 
+mod backups;
 mod checker;
 mod client;
 mod cluster;
@@ -187,6 +189,11 @@ fn simulate_transactions() {
     check_seeds(Schedule::transacting);
 }
 
+#[test]
+fn simulate_backups() {
+    check_seeds(Schedule::backing_up);
+}
+
 fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), seeds());
     let begun = Instant::now();
@@ -198,8 +205,11 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
         eprintln!("seed {seed}: {why}\nnow shrinking it");
         panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
-    let Schedule { watched, no_data, rotting, transacts, .. } = schedule_of(first);
+    let Schedule { watched, no_data, rotting, transacts, backs_up, .. } = schedule_of(first);
     let fits = |kind: &&Kind| {
+        if backs_up || Kind::OF_BACKUPS.contains(kind) {
+            return backs_up && Kind::OF_BACKUPS.contains(kind);
+        }
         if transacts || Kind::OF_TRANSACTIONS.contains(kind) {
             return transacts && Kind::OF_TRANSACTIONS.contains(kind);
         }
@@ -331,6 +341,8 @@ fn first_seed_of(mutant: thrifty_core::mutants::Mutant) -> u64 {
         Mutant::WonWithoutMajority => 528,
         Mutant::PromiseForgotten => 523,
         Mutant::SnapshotBeforeInstall => 499,
+        Mutant::SnapshotAtAnyEpoch => 336,
+        Mutant::LostSegmentSaved => 164,
         _ => 0,
     }
 }
@@ -349,14 +361,18 @@ fn every_mutant_is_caught() {
         .chain(Mutant::WITHOUT_DATA)
         .chain(Mutant::ROTTING)
         .chain(Mutant::TRANSACTIONS)
+        .chain(Mutant::BACKUPS)
         .filter(|m| only.as_ref().is_none_or(|only| only.split(',').any(|name| name == format!("{m:?}"))));
     let mutants: Vec<Mutant> = mutants.collect();
-    let schedule = |mutant, seed| Schedule {
-        watched: Mutant::WATCHES.contains(&mutant),
-        no_data: Mutant::WITHOUT_DATA.contains(&mutant),
-        rotting: Mutant::ROTTING.contains(&mutant),
-        transacts: Mutant::TRANSACTIONS.contains(&mutant),
-        ..Schedule::of(seed)
+    let schedule = |mutant, seed| match Mutant::BACKUPS.contains(&mutant) {
+        true => Schedule::backing_up(seed),
+        false => Schedule {
+            watched: Mutant::WATCHES.contains(&mutant),
+            no_data: Mutant::WITHOUT_DATA.contains(&mutant),
+            rotting: Mutant::ROTTING.contains(&mutant),
+            transacts: Mutant::TRANSACTIONS.contains(&mutant),
+            ..Schedule::of(seed)
+        },
     };
     // Panics are caught and reported as failures. Their usual output would drown the table.
     std::panic::set_hook(Box::new(|_| {}));

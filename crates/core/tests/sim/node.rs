@@ -71,6 +71,8 @@ pub(crate) struct Process {
     pub(crate) ended: Option<Ended>,
     /// Replies that wait for a sync.
     pub(crate) held: Vec<(Index, u64, Answer)>,
+    /// Writes that wait behind a barrier.
+    pub(crate) barred: Vec<(Index, u64, Question)>,
     /// The factor by which syncs are slower, and until when.
     pub(crate) slow: (u64, Micros),
     /// How many more writes become durable before the disk fails.
@@ -114,13 +116,14 @@ impl Process {
             wall: WallClock::new(env.wall_ms(skew_ms), env.moment(), wall_ms(disk.mark), disk.expired_ms),
             requests: Requests::new(member.id, life, layout.clone()),
             membership: Membership::new(member.id, layout, vote, env.plan.patience),
-            upkeep: Upkeep::new(replica.clone(), env),
+            upkeep: Upkeep::new(replica.clone(), &disk, env),
             replica,
             disk,
             leaving: false,
             legacy: Vec::new(),
             ended: None,
             held: Vec::new(),
+            barred: Vec::new(),
             slow: (1, 0),
             fails_after: None,
             frees_at: 0,
@@ -205,6 +208,7 @@ impl Process {
                 self.sync_due = false;
                 self.sync(env);
             }
+            Timer::Barrier => self.serve_barred(env),
             Timer::Provide(need) => self.provide(need, env),
             Timer::Judged(round) => self.requests.judged(round),
             Timer::Ran(lead) => self.requests.ran(lead),
@@ -313,7 +317,8 @@ impl Process {
             Packet::Answer { ask_id, .. }
             | Packet::Page { ask_id, .. }
             | Packet::Compared { ask_id, .. }
-            | Packet::Collected { ask_id, .. } => {
+            | Packet::Collected { ask_id, .. }
+            | Packet::OfSnapshot { ask_id, .. } => {
                 if let Some(Packet::Answer { answer, .. }) = self.upkeep.replied(ask_id, packet) {
                     self.requests.answered(ask_id, answer);
                 }
@@ -325,6 +330,7 @@ impl Process {
                 self.serve_compare(from, ask_id, epoch, segments, env)
             }
             Packet::Confirm { .. } | Packet::Forget { .. } => self.serve_collector(from, packet, env),
+            Packet::Snapshot { ask_id, ask } => self.serve_backup(from, ask_id, &ask, env),
             Packet::Poll { ask_id, poll } => self.serve_poll(from, ask_id, poll, env),
             Packet::Hints { .. } => unreachable!("the cluster gives them to the watch"),
             Packet::Forward(forward) => self.forwarded(from, forward, env),
@@ -473,6 +479,10 @@ impl Process {
 
     /// Replies to a coordinator: now, after a sync, or once the layout of the request is installed.
     pub(crate) fn serve(&mut self, from: Index, ask_id: u64, request: Question, env: &mut Env) {
+        if request.ask.writes() && self.holds_back(env) {
+            env.count(Kind::HeldBack);
+            return self.barred.push((from, ask_id, request));
+        }
         let handled = self.replica.handle(std::slice::from_ref(&request)).expect("no engine fails here");
         self.keep_mark();
         if request.ask.record().is_some() {

@@ -63,6 +63,7 @@ impl Cluster {
         }
         if !self.forcing {
             self.env.deals.check()?;
+            self.env.backups.take().unwrap_or_default().check()?;
         }
         self.env.checker.search(&mut self.env.counts)
     }

@@ -43,6 +43,8 @@ pub(crate) struct Schedule {
     pub(crate) transacts: bool,
     /// Whether [scans](crate::scans) are ordered.
     pub(crate) ordered: bool,
+    /// Whether nodes take [backups](crate::backups).
+    pub(crate) backs_up: bool,
     /// When the faults end; `None` to use the seed's time.
     pub(crate) until: Option<Micros>,
     /// The clients that send requests; `None` for all.
@@ -79,6 +81,14 @@ impl Schedule {
         Schedule { transacts: true, watched: seed % 8 == 3, rotting: seed % 8 == 5, ..Schedule::of(seed) }
     }
 
+    /// One of the other kinds with data, and with backups. Half of them have transactions.
+    pub(crate) fn backing_up(seed: u64) -> Self {
+        let kinds =
+            [Self::of, Self::watched, Self::rotting, Self::transacting, Self::transacting, Self::transacting];
+        // The kinds look at the lowest bits themselves.
+        Schedule { backs_up: true, ..kinds[(seed / 8) as usize % kinds.len()](seed) }
+    }
+
     /// Parses the output of [`Display`](fmt::Display).
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut schedule = Schedule::default();
@@ -94,6 +104,7 @@ impl Schedule {
                 "rotting" => schedule.rotting = true,
                 "transacts" => schedule.transacts = true,
                 "ordered" => schedule.ordered = true,
+                "backs-up" => schedule.backs_up = true,
                 "until" => schedule.until = Some(number(1)?),
                 "clients" => {
                     let clients: Result<Vec<_>, _> = (1..words.len()).map(number).collect();
@@ -138,6 +149,9 @@ impl fmt::Display for Schedule {
         if self.transacts {
             writeln!(f, "transacts")?;
         }
+        if self.backs_up {
+            writeln!(f, "backs-up")?;
+        }
         if let Some(until) = self.until {
             writeln!(f, "until {until}")?;
         }
@@ -170,6 +184,7 @@ fn schedule_survives_formatting_and_parsing() {
         rotting: true,
         transacts: true,
         ordered: true,
+        backs_up: true,
         until: Some(9),
         clients: Some(vec![0, 3]),
         calm: vec!["late"],

@@ -97,7 +97,7 @@ pub(crate) struct Deals {
     broken: Option<String>,
 }
 
-fn account(at: usize) -> Bytes {
+pub(crate) fn account(at: usize) -> Bytes {
     format!("account{at}").into()
 }
 
@@ -105,7 +105,7 @@ fn number(text: &[u8]) -> Value {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-fn value(record: Option<&Record>) -> Value {
+pub(crate) fn value(record: Option<&Record>) -> Value {
     number(record?.value.as_ref()?)
 }
 
@@ -193,16 +193,24 @@ impl Deals {
             // A single write may stay on a minority for ever.
             deal.operation.took_effect |= deal.operation.writes.len() > 1;
         }
+        check_order(self.so_far())
+    }
+
+    /// The operations that may have taken effect by now.
+    pub(crate) fn so_far(&self) -> Vec<serial::Operation> {
         let has_run =
             |deal: &&Deal| !matches!(deal.asked, Asked::Program) || !deal.operation.reads.is_empty();
-        let operations = self.all.values().filter(|deal| !deal.is_refused).filter(has_run);
-        match serial::check(operations.map(|deal| deal.operation.clone()).collect(), MOST_STEPS) {
-            (Verdict::Linearizable, _) => Ok(()),
-            (Verdict::Not, at) => Err(format!("no order of the deals explains them, from about {at:?} on")),
-            (Verdict::Undecided, at) => {
-                Err(format!("no order of the deals in {MOST_STEPS} steps, at {at:?}"))
-            }
-        }
+        let deals = self.all.values().filter(|deal| !deal.is_refused).filter(has_run);
+        deals.map(|deal| deal.operation.clone()).collect()
+    }
+}
+
+/// Fails unless one order explains all operations.
+pub(crate) fn check_order(operations: Vec<serial::Operation>) -> Result<(), String> {
+    match serial::check(operations, MOST_STEPS) {
+        (Verdict::Linearizable, _) => Ok(()),
+        (Verdict::Not, at) => Err(format!("no order of the deals explains them, from about {at:?} on")),
+        (Verdict::Undecided, at) => Err(format!("no order of the deals in {MOST_STEPS} steps, at {at:?}")),
     }
 }
 

@@ -4,8 +4,9 @@
 //! which gets the process when the futures have been polled. Its result wakes the future that waits for it. A crash
 //! loses all of this state.
 
+use crate::backups;
 use crate::counts::Kind;
-use crate::disk::SharedEngine;
+use crate::disk::{Disk, SharedEngine};
 use crate::env::{Env, MS, Micros, Packet, index_of};
 use crate::gossip::View;
 use crate::no_data::Host;
@@ -67,7 +68,7 @@ struct State {
 /// The upkeep of a process.
 pub(crate) struct Upkeep {
     shell: Arc<Shell>,
-    /// Healing, mending and collection.
+    /// Healing, mending, collection and backups.
     background: Vec<BoxFuture<'static, ()>>,
     /// Repair, and the time between its rounds.
     repair: Option<(BoxFuture<'static, ()>, Micros)>,
@@ -90,7 +91,7 @@ struct Gathering {
 }
 
 impl Upkeep {
-    pub(crate) fn new(replica: Arc<Replica<SharedEngine>>, env: &Env) -> Self {
+    pub(crate) fn new(replica: Arc<Replica<SharedEngine>>, disk: &Disk, env: &Env) -> Self {
         let plan = &env.plan;
         let settings = Settings {
             // It is short, because changes of the ring are what this tests.
@@ -114,6 +115,8 @@ impl Upkeep {
             vec![async move { _ = heal::heal(&*healing, &Progress::default()).await }.boxed()];
         background.extend(plan.rots_values().then(|| async move { mend::run(&*mending).await }.boxed()));
         background.extend(plan.collects.then(|| async move { collection::run(&*collecting).await }.boxed()));
+        background
+            .extend(env.backups.as_ref().map(|_| backups::run(shell.clone(), disk.folder.clone()).boxed()));
         let (later, calls, found) = Default::default();
         Upkeep { shell, background, repair: None, gathering: None, later, calls, busy_until: 0, found }
     }
@@ -233,11 +236,11 @@ impl Shell {
         self.state.lock().expect("one thread uses it")
     }
 
-    fn queue(&self, task: impl FnOnce(&mut Process, &mut Env) + Send + 'static) {
+    pub(crate) fn queue(&self, task: impl FnOnce(&mut Process, &mut Env) + Send + 'static) {
         self.state().tasks.push(Box::new(task));
     }
 
-    fn count(&self, kind: Kind, many: u64) {
+    pub(crate) fn count(&self, kind: Kind, many: u64) {
         self.queue(move |_, env| env.counts.add(kind, many));
     }
 
@@ -262,7 +265,7 @@ impl Shell {
     }
 
     /// Sends a request, which `packet` makes from its number, and waits for the reply.
-    async fn call(
+    pub(crate) async fn call(
         &self,
         to: NodeId,
         packet: impl FnOnce(u64) -> Packet + Send + 'static,
@@ -282,7 +285,7 @@ impl Shell {
             };
             process.upkeep.calls.insert(ask_id, (env.now + timeout, done));
             env.note(|| format!("{} asks {}: {packet:?}", process.index, index_of(to)));
-            match to == process.id {
+            match to == process.id && !matches!(packet, Packet::Snapshot { .. }) {
                 true => process.serve_collector(process.index, packet, env),
                 false => env.send(process.index, index_of(to), packet),
             }

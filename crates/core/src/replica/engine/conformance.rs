@@ -483,3 +483,43 @@ pub fn stats_and_digest_follow_every_write(engine: &dyn Engine) {
     });
     outcome.unwrap();
 }
+
+/// Not a part of the suite, because an engine needn't have snapshots.
+pub fn a_snapshot_keeps_its_records_whatever_happens_later(engine: &dyn Engine) {
+    let large = "v".repeat(5000);
+    let write = |hlc, keys: std::ops::Range<u64>| {
+        let value = |key| [None, Some("v"), Some(&*large)][((key + hlc) % 3) as usize];
+        merge(engine, &Vec::from_iter(keys.map(|key| entry(1 + key % 2, key.to_string(), hlc, value(key)))));
+    };
+    let held = |acquired| (all(engine, slot(acquired), 100), engine.digests(slot(acquired)).unwrap().total());
+    let take = || {
+        let (snapshot, expected) = (engine.snapshot().unwrap(), [1, 2, 3].map(held));
+        // This waits for what the snapshot has begun in the background.
+        snapshot.digest(slot(1)).unwrap();
+        (snapshot, expected)
+    };
+    let mut taken = vec![take()];
+    write(1, 0..40);
+    taken.extend([take(), take()]);
+    write(2, 20..60);
+    engine.forget(&[dead(1, "2", 1), dead(1, "30", 2)]).unwrap();
+    taken.push(take());
+    write(3, 0..80);
+    engine.drop_slot(slot(2)).unwrap();
+    merge(engine, &[entry(3, "new", 4, Some("v"))]);
+    for (snapshot, expected) in taken {
+        for (acquired, (records, digest)) in (1..).zip(expected) {
+            assert_eq!(snapshot.digest(slot(acquired)).unwrap(), digest);
+            for max_bytes in [0, 12_000, usize::MAX] {
+                let mut page = snapshot.scan(slot(acquired), Bound::Unbounded, max_bytes).unwrap();
+                let mut found = Vec::new();
+                while !page.last {
+                    found.append(&mut page.records);
+                    let after = Bound::Excluded(&found.last().unwrap().0[..]);
+                    page = snapshot.scan(slot(acquired), after, max_bytes).unwrap();
+                }
+                assert_eq!([found, page.records].concat(), records);
+            }
+        }
+    }
+}

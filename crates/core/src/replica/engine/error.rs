@@ -54,6 +54,13 @@ pub enum StorageError {
         what: String,
     },
 
+    /// A snapshot can't be taken, or is gone. Nothing was changed, and the engine still works.
+    #[error("{why}")]
+    NoSnapshot {
+        /// Why, as a sentence about the node.
+        why: &'static str,
+    },
+
     /// Another process uses the files. Nothing was changed. The operator has to stop it or to choose another folder.
     #[error("{what} is in use by another process; stop that one, or use another folder")]
     InUse {
@@ -123,6 +130,11 @@ impl StorageError {
 
     /// Whether the process should end, because it can no longer keep its promises.
     pub fn is_fatal(&self) -> bool {
-        !matches!(self, StorageError::TooLarge { .. } | StorageError::DamagedValue { .. })
+        !matches!(
+            self,
+            StorageError::TooLarge { .. }
+                | StorageError::DamagedValue { .. }
+                | StorageError::NoSnapshot { .. }
+        )
     }
 }

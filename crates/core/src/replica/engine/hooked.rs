@@ -4,7 +4,7 @@
 
 use super::codec::Head;
 use super::simulated::SimulatedEngine;
-use super::{Batches, Dead, Engine, Entry, Merged, SlotStats, StorageError, forward};
+use super::{Batches, Dead, Engine, Entry, Merged, SlotStats, Snapshot, StorageError, forward};
 use crate::record::Record;
 use crate::record::clock::Stamp;
 use crate::replica::digest::Parts;
@@ -68,6 +68,7 @@ impl<E: Engine, H: Hook> Engine for Hooked<E, H> {
         estimates() -> Vec<(Slot, SlotStats)>;
         stats(slot: Slot) -> SlotStats;
         digests(slot: Slot) -> Done<Parts>;
+        snapshot() -> Done<Arc<dyn Snapshot>>;
         newest_at_open() -> Stamp;
         needs_sync() -> bool;
         check() -> Done<()> => Call::Check;

@@ -15,19 +15,24 @@
 //!
 //! Left out on purpose: eviction. A full store that forgets acknowledged writes would be a different product.
 
+mod snapshot;
+
 use crate::record::Record;
 use crate::record::clock::Stamp;
 use crate::replica::engine::table::{Table, WARMED};
-use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, check, decide};
+use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, Snapshot, check, decide};
 use crate::replica::engine::{StorageError, codec};
-use crate::request::question::Direction;
+use crate::request::question::{Direction, ScanPage};
 use crate::ring::token::{Slot, Token};
+use arc_swap::ArcSwap;
 use bytes::Bytes;
+use snapshot::MemorySnapshot;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
+use std::iter::once;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 /// The number of locks. Many more than a node has threads, and few enough that an empty engine is cheap.
 const SHARDS: usize = 128;
@@ -35,7 +40,7 @@ const SHARDS: usize = 128;
 /// All records of one slot, with their stats.
 #[derive(Default)]
 pub(super) struct SlotRecords<S> {
-    table: Table<S>,
+    pub(super) table: Table<S>,
     pub(super) stats: SlotStats,
 }
 
@@ -105,34 +110,55 @@ impl<S: BuildHasher> SlotRecords<S> {
         max_bytes: usize,
         with_values: bool,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        let mut found = Vec::new();
-        let mut left = max_bytes;
-        for (key, record) in self.table.sorted(direction, from).filter(|(_, record)| !record.is_empty()) {
-            let size = codec::paged_len(key, record);
-            if size > left && !found.is_empty() {
-                break;
-            }
-            left = left.saturating_sub(size);
-            let parts = codec::parse(record)?;
-            let parts = if with_values || parts.value.is_none() { parts } else { parts.with_value(&[]) };
-            found.push((Bytes::copy_from_slice(key), parts.to_record()?));
-        }
-        Ok(found)
+        page_of(self.table.sorted(direction, from), max_bytes, with_values).map(|page| page.records)
     }
+}
+
+/// The first of these encoded records, without the empty ones: as many as take `max_bytes`, but at least one.
+pub(super) fn page_of<'a>(
+    sorted: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    max_bytes: usize,
+    with_values: bool,
+) -> Result<ScanPage, StorageError> {
+    let (mut records, mut left) = (Vec::new(), max_bytes);
+    for (key, record) in sorted.filter(|(_, record)| !record.is_empty()) {
+        let size = codec::paged_len(key, record);
+        if size > left && !records.is_empty() {
+            return Ok(ScanPage { records, last: false });
+        }
+        left = left.saturating_sub(size);
+        let parts = codec::parse(record)?;
+        let parts = if with_values || parts.value.is_none() { parts } else { parts.with_value(&[]) };
+        records.push((Bytes::copy_from_slice(key), parts.to_record()?));
+    }
+    Ok(ScanPage { records, last: true })
 }
 
 /// The slots under one lock. None of them is empty. Their hashers have the secret of the standard library's maps.
 type Shard = BTreeMap<Slot, Box<SlotRecords<RandomState>>>;
 
+/// What an engine shares with its snapshots.
+struct Shards {
+    all: [RwLock<Shard>; SHARDS],
+    used: AtomicU64,
+}
+
+impl Shards {
+    fn of(&self, slot: Slot) -> &RwLock<Shard> {
+        &self.all[slot.segment.index() % SHARDS]
+    }
+}
+
 /// An engine that keeps all records in memory.
 pub struct MemoryEngine {
-    shards: Box<[RwLock<Shard>; SHARDS]>,
-    used: AtomicU64,
+    shards: Arc<Shards>,
+    snapshots: ArcSwap<Vec<Weak<MemorySnapshot>>>,
 }
 
 impl Default for MemoryEngine {
     fn default() -> Self {
-        MemoryEngine { shards: Box::new(std::array::from_fn(|_| RwLock::default())), used: AtomicU64::new(0) }
+        let shards = Shards { all: std::array::from_fn(|_| RwLock::default()), used: AtomicU64::new(0) };
+        MemoryEngine { shards: Arc::new(shards), snapshots: ArcSwap::default() }
     }
 }
 
@@ -142,24 +168,20 @@ impl MemoryEngine {
         Self::default()
     }
 
-    /// The memory that all records take, in bytes.
+    /// The memory that all records take, in bytes, also those that only snapshots keep.
     pub fn used(&self) -> u64 {
-        self.used.load(Relaxed)
-    }
-
-    fn shard(&self, slot: Slot) -> &RwLock<Shard> {
-        &self.shards[slot.segment.index() % SHARDS]
+        self.shards.used.load(Relaxed)
     }
 
     /// Reads a slot, unless it is empty.
     fn look<T>(&self, slot: Slot, look: impl FnOnce(&SlotRecords<RandomState>) -> T) -> Option<T> {
-        read(self.shard(slot)).get(&slot).map(|records| look(records))
+        read(self.shards.of(slot)).get(&slot).map(|records| look(records))
     }
 
     /// [Warms](Table::warm) these keys. `touch` gets the position of each, and the stats of its slot.
     fn warm_with(&self, keys: &[(Slot, &[u8])], touch: impl Fn(usize, &SlotStats) -> u64) {
         // It holds several locks, so it must not wait for any.
-        let shards: Vec<_> = keys.iter().map(|(slot, _)| self.shard(*slot).try_read().ok()).collect();
+        let shards: Vec<_> = keys.iter().map(|(slot, _)| self.shards.of(*slot).try_read().ok()).collect();
         let slots: Vec<_> =
             shards.iter().zip(keys).map(|(shard, (slot, _))| shard.as_ref()?.get(slot)).collect();
         let found = || slots.iter().enumerate().filter_map(|(at, records)| Some((at, (*records)?)));
@@ -169,9 +191,14 @@ impl MemoryEngine {
         Table::warm(&lookups);
     }
 
+    /// The snapshots that still exist.
+    fn snapshots(&self) -> Vec<Arc<MemorySnapshot>> {
+        self.snapshots.load().iter().filter_map(Weak::upgrade).collect()
+    }
+
     /// Changes a slot, and counts its memory.
     fn change<T>(&self, slot: Slot, change: impl FnOnce(&mut SlotRecords<RandomState>) -> T) -> T {
-        let mut shard = write(self.shard(slot));
+        let mut shard = write(self.shards.of(slot));
         let records = shard.entry(slot).or_default();
         let before = records.table.bytes();
         let changed = change(records);
@@ -182,7 +209,7 @@ impl MemoryEngine {
         }
         if after != before {
             // The sum wraps around, so this subtracts, too.
-            self.used.fetch_add(after.wrapping_sub(before), Relaxed);
+            self.shards.used.fetch_add(after.wrapping_sub(before), Relaxed);
         }
         changed
     }
@@ -204,7 +231,7 @@ impl Engine for MemoryEngine {
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
         check(entries)?;
-        let mut merged = Vec::with_capacity(entries.len());
+        let (mut merged, snapshots) = (Vec::with_capacity(entries.len()), self.snapshots());
         for entries in entries.chunks(WARMED) {
             if entries.len() > 1 {
                 let keys: Vec<_> = entries.iter().map(|entry| (entry.slot, &*entry.key)).collect();
@@ -214,6 +241,9 @@ impl Engine for MemoryEngine {
             // a batch that takes them in the opposite order.
             for run in entries.chunk_by(|a, b| a.slot == b.slot) {
                 self.change(run[0].slot, |records| {
+                    for snapshot in &snapshots {
+                        snapshot.keep(run[0].slot, records, run.iter().map(|entry| &*entry.key));
+                    }
                     run.iter().try_for_each(|entry| records.merge(entry).map(|outcome| merged.push(outcome)))
                 })?;
             }
@@ -256,18 +286,32 @@ impl Engine for MemoryEngine {
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {
+        let snapshots = self.snapshots();
+        let dropped = self.change(slot, |records| {
+            for snapshot in &snapshots {
+                let all = records.table.sorted(Direction::Forward, Bound::Unbounded);
+                snapshot.keep(slot, records, all.map(|(key, _)| key));
+            }
+            std::mem::take(records)
+        });
         // Freeing many records takes a while, so it happens after the lock is released.
-        drop(self.change(slot, std::mem::take));
+        drop(dropped);
         Ok(())
     }
 
     fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
-        dead.iter().try_for_each(|dead| self.change(dead.slot, |records| records.forget(dead)).map(drop))
+        let snapshots = self.snapshots();
+        dead.iter().try_for_each(|dead| {
+            self.change(dead.slot, |records| {
+                snapshots.iter().for_each(|snapshot| snapshot.keep(dead.slot, records, once(&*dead.key)));
+                records.forget(dead).map(drop)
+            })
+        })
     }
 
     fn slots(&self) -> Vec<(Slot, SlotStats)> {
         let mut slots = Vec::new();
-        for shard in &*self.shards {
+        for shard in &self.shards.all {
             slots.extend(read(shard).iter().map(|(slot, records)| (*slot, records.stats.clone())));
         }
         slots.sort_unstable_by_key(|(slot, _)| *slot);
@@ -276,6 +320,15 @@ impl Engine for MemoryEngine {
 
     fn stats(&self, slot: Slot) -> SlotStats {
         self.look(slot, |records| records.stats.clone()).unwrap_or_default()
+    }
+
+    fn snapshot(&self) -> Result<Arc<dyn Snapshot>, StorageError> {
+        let snapshot = Arc::new(MemorySnapshot::of(self.shards.clone()));
+        self.snapshots.rcu(|all| {
+            let existing = all.iter().filter(|other| other.strong_count() > 0).cloned();
+            Vec::from_iter(existing.chain([Arc::downgrade(&snapshot)]))
+        });
+        Ok(snapshot)
     }
 
     fn newest_at_open(&self) -> Stamp {
@@ -303,6 +356,7 @@ mod tests {
     use crate::replica::engine::conformance::{self, entry};
 
     conformance::suite!((MemoryEngine::new(), ()));
+    conformance::suite!((MemoryEngine::new(), ()); a_snapshot_keeps_its_records_whatever_happens_later);
 
     #[test]
     fn a_stored_value_does_not_keep_the_callers_buffer() {
@@ -324,8 +378,11 @@ mod tests {
         assert!((small + 980..small + 1100).contains(&engine.used()), "{small} {}", engine.used());
         engine.merge(&[entry(1, "a", 3, None)]).unwrap();
         assert!(engine.used() <= small);
+        let snapshot = engine.snapshot().unwrap();
         engine.forget(&[conformance::dead(1, "a", 3)]).unwrap();
         engine.drop_slot(conformance::slot(2)).unwrap();
+        assert!(engine.used() > 0);
+        drop(snapshot);
         assert_eq!(engine.used(), 0);
     }
 

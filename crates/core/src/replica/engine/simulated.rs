@@ -22,17 +22,18 @@
 
 use crate::record::Record;
 use crate::record::clock::Stamp;
-use crate::replica::engine::memory::SlotRecords;
-use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, check};
+use crate::replica::digest::Digest;
+use crate::replica::engine::memory::{SlotRecords, page_of};
+use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, Snapshot, check};
 use crate::replica::engine::{StorageError, codec};
 use crate::replica::healing::Lost;
-use crate::request::question::Direction;
+use crate::request::question::{Direction, ScanPage};
 use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The simulator chooses the keys itself, so their hashes need no secret.
 type Table = SlotRecords<BuildHasherDefault<DefaultHasher>>;
@@ -90,6 +91,26 @@ impl State {
             }
         }
         Ok(())
+    }
+}
+
+/// A snapshot is a copy, because the simulator has few records. Each slot has its digest and its encoded records.
+struct Copied(BTreeMap<Slot, (Digest, Encoded)>);
+
+type Encoded = BTreeMap<Vec<u8>, Vec<u8>>;
+
+impl Snapshot for Copied {
+    fn scan(&self, slot: Slot, from: Bound<&[u8]>, max_bytes: usize) -> Result<ScanPage, StorageError> {
+        let found = self.0.get(&slot).map(|(_, records)| records.range::<[u8], _>((from, Bound::Unbounded)));
+        page_of(found.into_iter().flatten().map(|(key, record)| (&key[..], &record[..])), max_bytes, true)
+    }
+
+    fn digest(&self, slot: Slot) -> Result<Digest, StorageError> {
+        Ok(self.0.get(&slot).map(|(digest, _)| *digest).unwrap_or_default())
+    }
+
+    fn takes_space(&self) -> bool {
+        true
     }
 }
 
@@ -245,6 +266,14 @@ impl Engine for SimulatedEngine {
         self.state().slots.get(&slot).map_or_else(SlotStats::default, |table| table.stats.clone())
     }
 
+    fn snapshot(&self) -> Result<Arc<dyn Snapshot>, StorageError> {
+        let copy = |(slot, Table { table, stats }): (&Slot, &Table)| {
+            let records = table.sorted(Direction::Forward, Bound::Unbounded);
+            (*slot, (stats.parts.total(), records.map(|(key, record)| (key.into(), record.into())).collect()))
+        };
+        Ok(Arc::new(Copied(self.state().slots.iter().map(copy).collect())))
+    }
+
     fn newest_at_open(&self) -> Stamp {
         self.state().slots.values().map(Table::newest).max().unwrap_or_default()
     }
@@ -286,6 +315,7 @@ mod tests {
     use proptest::prelude::*;
 
     conformance::suite!((SimulatedEngine::new(), ()));
+    conformance::suite!((SimulatedEngine::new(), ()); a_snapshot_keeps_its_records_whatever_happens_later);
 
     #[test]
     fn a_crash_keeps_synced_operations_and_the_first_of_the_others() {

@@ -92,6 +92,24 @@ impl<S: BuildHasher> Table<S> {
         steps.map(move |step| self.cells[order[rank(step)] as usize].parts())
     }
 
+    /// The same for several tables together. Of equal keys, that of the first table counts.
+    pub fn merged<'a>(
+        tables: impl Iterator<Item = &'a Self>,
+        direction: Direction,
+        from: Bound<&[u8]>,
+    ) -> impl Iterator<Item = (&'a [u8], &'a [u8])>
+    where
+        S: 'a,
+    {
+        let mut tables: Vec<_> = tables.map(|table| table.sorted(direction, from).peekable()).collect();
+        std::iter::from_fn(move || {
+            let heads = tables.iter_mut().filter_map(|table| table.peek().copied());
+            let (key, record) = heads.min_by(|a, b| direction.compare(a.0, b.0))?;
+            tables.iter_mut().for_each(|table| _ = table.next_if(|(other, _)| *other == key));
+            Some((key, record))
+        })
+    }
+
     /// Frees the cells of removed keys, if there are enough of them. The others stay sorted.
     pub fn purge(&mut self) {
         if self.removed * CELLS_PER_REMOVED <= self.cells.len() {

@@ -1,0 +1,219 @@
+//! Backups of one moment: all nodes take snapshots of their engines, and a tool reads a majority of these.
+//!
+//! A backup has what the ring could have had after a power cut of all nodes, at one moment after the backup began. So it
+//! has every write that was acknowledged or read at QUORUM before that moment, none that began after it, and each
+//! transaction completely or not at all. A request that was in progress may count or not, whatever its client hears
+//! later.
+//!
+//! Seven rules make that true. No clock is trusted, and coordinators know nothing of backups.
+//!
+//! 1. A node takes its snapshot behind a *barrier*, which holds its writes back for a short time. It notices if its
+//!    records change all the same ([`snapshots`](crate::replica::snapshots)).
+//! 2. One node asks all members to raise their barriers, and then to lift them ([`take`]). A snapshot counts only if
+//!    its answer arrived before the first request to lift was sent, and nothing changed behind its barrier. So at the
+//!    moment of that request, each snapshot that counts equals its engine.
+//! 3. Each segment needs such snapshots of a majority of each owner set, all at one epoch, and none that has lost the
+//!    segment. So a backup works during a transition, too.
+//! 4. The tool reads a majority of the snapshots. The newest record wins, even if only one has it. Locks don't count.
+//! 5. An intent means its new content if its decision has a value in the snapshots. Two majorities may differ in that,
+//!    so each decision is read once.
+//! 6. If the digests of a majority agree, one of these owners is enough. A part of the backup that was saved with the
+//!    same digests is not read again. A part with an intent or a lost value gets no digests.
+//! 7. The new parts replace the last backup only when all of them are complete ([`run`]).
+//!
+//! Like [`upkeep`](crate::upkeep), these are `async` functions that call a driver. So the simulator runs them, too.
+
+mod reading;
+mod taking;
+#[cfg(test)]
+mod tests;
+
+pub use taking::take;
+
+use crate::mutants::{Mutant, planted};
+use crate::record::Record;
+use crate::replica::digest::Digest;
+use crate::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
+use crate::ring::layout::Layout;
+use crate::ring::node::{Moment, NodeId};
+use crate::ring::token::SegmentCount;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use reading::Reader;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most parts of a backup.
+const MOST_PARTS: usize = 256;
+
+/// So many parts are read at once, so that the nodes read while the tool writes.
+const PARTS_AT_ONCE: usize = 4;
+
+/// How often a backup asks for snapshots before it gives up. A busy node misses a barrier now and then.
+const ATTEMPTS: u32 = 10;
+
+/// The pause after a failed attempt grows by this much each time. All pauses together take 4.5 seconds.
+const BACKOFF: Duration = Duration::from_millis(100);
+
+/// How often a backup begins to read before it gives up. Each restart of a node ends its snapshot.
+const READINGS: u32 = 3;
+
+/// The clock and the network.
+pub trait Driver: Sync {
+    /// The steady clock.
+    fn now(&self) -> Moment;
+
+    /// Waits until the steady clock shows this moment.
+    fn sleep_until(&self, moment: Moment) -> impl Future<Output = ()> + Send;
+
+    /// Asks a member. The call ends within a time that the driver chooses.
+    fn ask(
+        &self,
+        node: NodeId,
+        ask: SnapshotAsk,
+    ) -> impl Future<Output = Result<SnapshotAnswer, Refused>> + Send;
+}
+
+/// The program that makes a backup, with the folder in which it saves it.
+pub trait Tool: Driver {
+    /// A part that is being written.
+    type Writer;
+
+    /// Why the folder can't be written.
+    type Error;
+
+    /// The size of the pages that it asks for.
+    fn page_bytes(&self) -> usize;
+
+    /// Lets any node [take] snapshots.
+    fn take(&self) -> impl Future<Output = Result<Snapshots, Refused>>;
+
+    /// Tells the user that snapshots were lost while they were read, and that the backup begins again.
+    fn begins_again(&self, why: &Refused);
+
+    /// Makes a part that was saved with these digests a part of the new backup. Returns whether there is one.
+    fn reuse(&self, part: usize, digests: &[Digest]) -> bool;
+
+    /// Begins to write a part of the new backup.
+    fn begin(&self, part: usize) -> Self::Writer;
+
+    /// Adds a value to it, which may be [lost](Record::lost).
+    fn add(&self, writer: &mut Self::Writer, key: Bytes, record: Record) -> Result<(), Self::Error>;
+
+    /// Completes it. With `digests`, later backups may reuse it.
+    fn end(&self, writer: Self::Writer, digests: Option<&[Digest]>) -> Result<(), Self::Error>;
+
+    /// Replaces the last backup with the new one.
+    fn publish(&self, snapshots: &Snapshots) -> Result<(), Self::Error>;
+}
+
+/// The snapshots of one moment.
+#[derive(Clone, Debug)]
+pub struct Snapshots {
+    /// The layout that their nodes had installed.
+    pub layout: Arc<Layout>,
+    /// The ring's time just before, by which values have expired.
+    pub time_ms: u64,
+    /// The snapshots that count.
+    pub ids: BTreeMap<NodeId, SnapshotId>,
+}
+
+/// Why nodes have not done what a backup has asked for. The text is for users.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Refused {
+    /// Asking again may help.
+    #[error("{0}")]
+    ForNow(String),
+    /// Asking again doesn't help: a node is too old, the tool lacks the right, or a snapshot is gone.
+    #[error("{0}")]
+    ForGood(String),
+}
+
+/// Why there is no new backup. The last one is as it was.
+#[derive(Debug)]
+pub enum Failed<E> {
+    /// There are no snapshots, or they can't be read.
+    Ring(Refused),
+    /// The folder can't be written.
+    Folder(E),
+}
+
+/// The number of parts in a backup of a ring. Each has the keys of equally many consecutive segments.
+pub fn parts(segments: SegmentCount) -> usize {
+    segments.get().min(MOST_PARTS)
+}
+
+/// Makes a backup. Returns the snapshots that it has read, which are dropped by then.
+pub async fn run<T: Tool>(tool: &T) -> Result<Snapshots, Failed<T::Error>> {
+    let mut readings = 0;
+    loop {
+        let reader = open(tool).await.map_err(Failed::Ring)?;
+        let saved = save(tool, &reader).await;
+        let snapshots = reader.into_snapshots();
+        drop_all(tool, &snapshots.ids).await;
+        readings += 1;
+        match saved {
+            Err(Failed::Ring(why)) if readings < READINGS => tool.begins_again(&why),
+            saved => return saved.map(|()| snapshots),
+        }
+    }
+}
+
+/// Gets snapshots of which all segments can be read.
+async fn open<T: Tool>(tool: &T) -> Result<Reader<'_, T>, Refused> {
+    let mut attempts = 0;
+    loop {
+        let opened = async { Reader::open(tool, tool.take().await?, tool.page_bytes()).await }.await;
+        attempts += 1;
+        match opened {
+            Err(Refused::ForNow(_)) if attempts < ATTEMPTS => {
+                tool.sleep_until(tool.now() + BACKOFF * attempts).await;
+            }
+            opened => return opened,
+        }
+    }
+}
+
+async fn save<T: Tool>(tool: &T, reader: &Reader<'_, T>) -> Result<(), Failed<T::Error>> {
+    let each = stream::iter(0..parts(reader.snapshots().layout.segments));
+    each.map(|part| save_part(tool, reader, part))
+        .buffer_unordered(PARTS_AT_ONCE)
+        .try_collect::<()>()
+        .await?;
+    tool.publish(reader.snapshots()).map_err(Failed::Folder)
+}
+
+async fn save_part<T: Tool>(tool: &T, reader: &Reader<'_, T>, part: usize) -> Result<(), Failed<T::Error>> {
+    reader.keep_alive().await;
+    let count = reader.snapshots().layout.segments;
+    let per_part = count.get() / parts(count);
+    let segments = Vec::from_iter(count.all().skip(part * per_part).take(per_part));
+    let mut digests: Option<Vec<Digest>> = segments.iter().map(|segment| reader.agreed(*segment)).collect();
+    if digests.as_ref().is_some_and(|digests| tool.reuse(part, digests)) {
+        return Ok(());
+    }
+    let mut writer = tool.begin(part);
+    for segment in segments {
+        let mut after = Some(Bytes::new());
+        while let Some(from) = after {
+            let values = reader.values(segment, from).await.map_err(Failed::Ring)?;
+            digests.take_if(|_| !values.fit_digest);
+            for (key, record) in values.records {
+                tool.add(&mut writer, key, record).map_err(Failed::Folder)?;
+            }
+            after = values.next;
+        }
+    }
+    tool.end(writer, digests.as_deref()).map_err(Failed::Folder)?;
+    if planted(Mutant::PublishedPartByPart) {
+        tool.publish(reader.snapshots()).map_err(Failed::Folder)?;
+    }
+    Ok(())
+}
+
+/// A node that doesn't hear this drops its snapshot later by itself.
+async fn drop_all(driver: &impl Driver, ids: &BTreeMap<NodeId, SnapshotId>) {
+    join_all(ids.iter().map(|(node, id)| driver.ask(*node, SnapshotAsk::Drop(*id)))).await;
+}

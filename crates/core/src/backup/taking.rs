@@ -1,0 +1,96 @@
+//! Gets the snapshots of one moment from all members: rules 2 and 3.
+
+use super::{Driver, Refused, drop_all};
+use crate::mutants::{Mutant, planted};
+use crate::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk, SnapshotId};
+use crate::request::quorum::{Consistency, all_meet};
+use crate::ring::layout::Layout;
+use crate::ring::node::NodeId;
+use futures_util::future::{Either, select};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+/// How long the slowest members are waited for, if a majority has answered and no barrier is in the way.
+const PATIENCE: Duration = Duration::from_millis(200);
+
+/// Makes one attempt. Returns the snapshots that count, which cover all segments.
+pub async fn take(driver: &impl Driver, layout: &Layout) -> Result<BTreeMap<NodeId, SnapshotId>, Refused> {
+    // This opens the connections, and no barrier has to wait for a member that is down.
+    let ready = ask_all(driver, layout, layout.ids().map(|node| (node, SnapshotAsk::Ping)), PATIENCE).await;
+    check(layout, &ready)?;
+
+    let raise = SnapshotAsk::Raise(layout.ring, layout.epoch);
+    let asks = agreeing(&ready).map(|node| (node, raise.clone()));
+    // The other half of a barrier's time is for the request to lift it.
+    let raised = ask_all(driver, layout, asks, BARRIER / 2).await;
+    let mut ids = BTreeMap::from_iter(raised.iter().filter_map(|(node, answer)| match answer {
+        Ok(SnapshotAnswer::Raised(id)) => Some((*node, *id)),
+        _ => None,
+    }));
+
+    let asks = ids.iter().map(|(node, id)| (*node, SnapshotAsk::Lift(*id)));
+    let mut lifted = ask_all(driver, layout, asks, PATIENCE).await;
+    if planted(Mutant::LateBarrierCounted) {
+        for node in layout.ids().filter(|node| !raised.contains_key(node)) {
+            if let Ok(SnapshotAnswer::Raised(id)) = driver.ask(node, raise.clone()).await {
+                ids.insert(node, id);
+                lifted.insert(node, driver.ask(node, SnapshotAsk::Lift(id)).await);
+            }
+        }
+    }
+    ids.retain(|node, _| matches!(lifted.get(node), Some(Ok(_))));
+    if let Err(why) = check(layout, &raised).and_then(|()| check(layout, &lifted)) {
+        drop_all(driver, &ids).await;
+        return Err(why);
+    }
+    Ok(ids)
+}
+
+type Answers = BTreeMap<NodeId, Result<SnapshotAnswer, Refused>>;
+
+fn agreeing(answers: &Answers) -> impl Iterator<Item = NodeId> {
+    answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| *node)
+}
+
+/// Asks all at once. Waits for all answers, but after `patience` only until they are enough.
+async fn ask_all(
+    driver: &impl Driver,
+    layout: &Layout,
+    asks: impl Iterator<Item = (NodeId, SnapshotAsk)>,
+    patience: Duration,
+) -> Answers {
+    let ask = |(node, ask)| async move { (node, driver.ask(node, ask).await) };
+    let (mut pending, mut answers) = (FuturesUnordered::from_iter(asks.map(ask)), Answers::new());
+    let mut timer = pin!(driver.sleep_until(driver.now() + patience));
+    while let Either::Left((Some((node, answer)), _)) = select(pending.next(), timer.as_mut()).await {
+        answers.insert(node, answer);
+    }
+    // A barrier that has run out still counts if no write has come.
+    while check(layout, &answers).is_err()
+        && let Some((node, answer)) = pending.next().await
+    {
+        answers.insert(node, answer);
+    }
+    answers
+}
+
+/// Fails unless a majority of each owner set has agreed.
+fn check(layout: &Layout, answers: &Answers) -> Result<(), Refused> {
+    let are_enough = |counts: &dyn Fn(NodeId) -> bool| {
+        layout
+            .segments
+            .all()
+            .all(|segment| all_meet(&layout.owner_sets(segment), Consistency::Quorum, counts))
+    };
+    if are_enough(&|node| matches!(answers.get(&node), Some(Ok(_)))) {
+        return Ok(());
+    }
+    let is_final = !are_enough(&|node| !matches!(answers.get(&node), Some(Err(Refused::ForGood(_)))));
+    let refusals = answers.iter().filter_map(|(node, answer)| Some((node, answer.as_ref().err()?)));
+    let cause = refusals.max_by_key(|(_, why)| matches!(why, Refused::ForGood(_)) == is_final);
+    let cause = cause.map(|(node, why)| format!(" (node {node:.8}: {why})")).unwrap_or_default();
+    let why = format!("too few nodes took a snapshot{cause}");
+    Err(if is_final { Refused::ForGood(why) } else { Refused::ForNow(why) })
+}

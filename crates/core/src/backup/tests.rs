@@ -1,0 +1,158 @@
+//! What the simulator's schedules hardly ever reach.
+
+use super::*;
+use crate::mutants::plant;
+use crate::record::Version;
+use crate::record::clock::Clock;
+use crate::record::intent::{AttemptId, Intent};
+use crate::replica::Replica;
+use crate::replica::engine::memory::MemoryEngine;
+use crate::replica::engine::{Engine, Entry, Sender};
+use crate::replica::snapshots::KEPT_FOR;
+use crate::ring::token::Token;
+use crate::testing::ring_of;
+use futures_util::FutureExt;
+use std::convert::Infallible;
+use std::sync::Mutex;
+
+type Part = (usize, Vec<(Bytes, Record)>);
+
+/// Three nodes that answer at once, and a folder.
+struct Rig {
+    layout: Arc<Layout>,
+    replicas: Vec<Replica<MemoryEngine>>,
+    now: Mutex<Moment>,
+    /// How long the tool needs for a part.
+    part_takes: Duration,
+    parts: Mutex<BTreeMap<usize, Saved>>,
+}
+
+struct Saved {
+    values: Vec<(Bytes, Record)>,
+    digests: Option<Vec<Digest>>,
+}
+
+impl Rig {
+    fn new() -> Self {
+        let layout = Arc::new(ring_of(3, 3, 8));
+        let replica = |id| Replica::new(id, MemoryEngine::new(), layout.clone(), Clock::resume(0)).unwrap();
+        let (replicas, (now, part_takes, parts)) = (layout.ids().map(replica).collect(), Default::default());
+        Rig { layout, replicas, now, part_takes, parts }
+    }
+
+    fn store(&self, owners: &[NodeId], key: impl Into<Bytes>, record: &Record) {
+        let key = key.into();
+        for replica in self.replicas.iter().filter(|replica| owners.contains(&replica.id())) {
+            let slot = self.layout.slot(replica.id(), self.layout.segment(&key)).unwrap();
+            let (token, key, record) = (Token::of(&key), key.clone(), record.clone());
+            replica.engine().merge(&[Entry { slot, token, key, record, sender: Sender::Owner }]).unwrap();
+        }
+    }
+
+    fn owners(&self, key: &str) -> Vec<NodeId> {
+        self.layout.read_owners(self.layout.segment(key.as_bytes())).to_vec()
+    }
+
+    /// Makes a backup, and returns its values.
+    fn backup(&self) -> Vec<Bytes> {
+        run(self).now_or_never().unwrap().unwrap();
+        let parts = self.parts.lock().unwrap();
+        parts.values().flat_map(|part| &part.values).filter_map(|(_, record)| record.value.clone()).collect()
+    }
+}
+
+impl Driver for Rig {
+    fn now(&self) -> Moment {
+        *self.now.lock().unwrap()
+    }
+
+    async fn sleep_until(&self, moment: Moment) {
+        *self.now.lock().unwrap() = moment;
+    }
+
+    async fn ask(&self, node: NodeId, ask: SnapshotAsk) -> Result<SnapshotAnswer, Refused> {
+        let replica = self.replicas.iter().find(|replica| replica.id() == node).unwrap();
+        replica.drop_unused_snapshots(self.now());
+        replica
+            .answer_backup(&ask, SnapshotId(1), self.now())
+            .map_err(|why| Refused::ForGood(why.to_string()))
+    }
+}
+
+impl Tool for Rig {
+    type Writer = Part;
+    type Error = Infallible;
+
+    fn page_bytes(&self) -> usize {
+        1000
+    }
+
+    async fn take(&self) -> Result<Snapshots, Refused> {
+        Ok(Snapshots { layout: self.layout.clone(), time_ms: 0, ids: take(self, &self.layout).await? })
+    }
+
+    fn begins_again(&self, why: &Refused) {
+        panic!("{why}");
+    }
+
+    fn reuse(&self, part: usize, digests: &[Digest]) -> bool {
+        self.parts.lock().unwrap().get(&part).is_some_and(|saved| saved.digests.as_deref() == Some(digests))
+    }
+
+    fn begin(&self, part: usize) -> Part {
+        (part, Vec::new())
+    }
+
+    fn add(&self, (_, values): &mut Part, key: Bytes, record: Record) -> Result<(), Infallible> {
+        values.push((key, record));
+        Ok(())
+    }
+
+    fn end(&self, (part, values): Part, digests: Option<&[Digest]>) -> Result<(), Infallible> {
+        *self.now.lock().unwrap() += self.part_takes;
+        self.parts.lock().unwrap().insert(part, Saved { values, digests: digests.map(Vec::from) });
+        Ok(())
+    }
+
+    fn publish(&self, _: &Snapshots) -> Result<(), Infallible> {
+        Ok(())
+    }
+}
+
+fn value(text: &'static str) -> Record {
+    Record::value(Version { hlc: 5, node: 1 }, text)
+}
+
+#[test]
+fn a_part_with_an_intent_is_read_again_because_its_decision_may_have_come() {
+    let later_backup = || {
+        let (rig, attempt) = (Rig::new(), AttemptId(7));
+        let owners = rig.owners("k");
+        assert_ne!(rig.layout.segment(b"k"), rig.layout.segment(&attempt.decision()));
+        rig.store(&owners, "k", &Intent { attempt, old: value("old"), new: value("new") }.to_record());
+        assert_eq!(rig.backup(), ["old"]);
+        rig.store(&owners, attempt.decision(), &value("committed"));
+        rig.backup()
+    };
+    assert_eq!(later_backup(), ["new"]);
+    plant(Some(Mutant::DigestKeptWithIntent));
+    assert_eq!(later_backup(), ["old"]);
+}
+
+#[test]
+fn a_lost_value_is_read_from_the_owner_with_the_last_good_copy() {
+    let rig = Rig::new();
+    rig.store(&rig.owners("k"), "k", &value("good").lost());
+    assert_eq!(rig.backup(), [""]);
+    rig.store(&rig.owners("k")[2..], "k", &value("good"));
+    assert_eq!(rig.backup(), ["good"]);
+}
+
+#[test]
+fn nodes_keep_their_snapshots_while_a_slow_tool_needs_none_of_them() {
+    let rig = Rig { part_takes: KEPT_FOR / 2, ..Rig::new() };
+    let last =
+        (0..).map(|key: u32| key.to_string()).find(|key| rig.layout.segment(key.as_bytes()).0 == 7).unwrap();
+    rig.store(&rig.owners(&last), last.clone(), &value("last"));
+    assert_eq!(rig.backup(), ["last"]);
+}

@@ -1,0 +1,264 @@
+//! Backups: a tool on each node saves the ring again and again, into a folder that outlives crashes.
+//!
+//! The moment of a backup is that of its first request to lift a barrier. The simulator notes what the checkers know
+//! then, as if the power were cut. Each state of a folder that a restore would accept must be possible after that cut:
+//!
+//! 1. A plain key has a record that was written before, and none older than what was acknowledged or read.
+//! 2. The deals until then have [one order](crate::serial) that ends with the accounts of the backup.
+//!
+//! A forced removal may lose acknowledged writes, so the backups of such a run are not checked.
+
+use crate::counts::Kind;
+use crate::env::{Env, Index, MS, Packet, SECOND, Timer};
+use crate::node::Process;
+use crate::serial::{self, KEYS};
+use crate::transactions::{account, check_order, value};
+use crate::upkeep::Shell;
+use bytes::Bytes;
+use futures_channel::oneshot;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use thrifty_core::backup::{self, Refused, Snapshots};
+use thrifty_core::record::Record;
+use thrifty_core::replica::Refusal;
+use thrifty_core::replica::digest::Digest;
+use thrifty_core::replica::engine::StorageError;
+use thrifty_core::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk, SnapshotId};
+use thrifty_core::ring::layout::Phase;
+use thrifty_core::ring::node::{Moment, NodeId};
+use thrifty_core::upkeep;
+
+/// The values of a part, and its digests.
+#[derive(Clone, Default)]
+struct Part {
+    values: BTreeMap<Bytes, Record>,
+    digests: Option<Vec<Digest>>,
+}
+
+/// The folder of one tool.
+#[derive(Default)]
+pub(crate) struct Folder {
+    /// The newest of each part, also if its backup was interrupted.
+    parts: BTreeMap<usize, Part>,
+    /// The latest time by which its values have expired.
+    time_ms: u64,
+}
+
+/// What the checkers knew at the moment of a backup.
+#[derive(Clone)]
+struct Known {
+    time: u64,
+    /// What each plain key may have.
+    possible: Vec<(Bytes, Vec<Option<Record>>)>,
+    deals: Vec<serial::Operation>,
+}
+
+/// A folder as a restore would have found it.
+struct Published {
+    known: Known,
+    values: BTreeMap<Bytes, Record>,
+    /// No node has shown a value as expired that lasts longer.
+    latest_ms: u64,
+}
+
+/// The backups of a run.
+#[derive(Default)]
+pub(crate) struct Backups {
+    /// The last moment of each node's tool.
+    moments: BTreeMap<Index, Known>,
+    published: Vec<Published>,
+}
+
+impl Backups {
+    /// After the run: checks the rules.
+    pub(crate) fn check(self) -> Result<(), String> {
+        for Published { known: Known { time, possible, mut deals }, values, latest_ms } in self.published {
+            for (key, possible) in possible {
+                let saved = values.get(&key);
+                let fits = |record: &Option<Record>| match (saved, record) {
+                    (Some(saved), Some(record)) if saved.is_lost() => saved.version == record.version,
+                    (Some(saved), record) => Some(saved) == record.as_ref(),
+                    (None, record) => {
+                        record.as_ref().is_none_or(|record| record.visible(latest_ms).is_none())
+                    }
+                };
+                if !possible.iter().any(fits) {
+                    return Err(format!(
+                        "the backup of {time} has {key:?} as {saved:?}, not one of {possible:?}"
+                    ));
+                }
+            }
+            let saved = (0..KEYS).map(|at| (at, values.get(&account(at))));
+            let whole = saved.filter(|(_, record)| !record.is_some_and(Record::is_lost));
+            let reads: serial::Values = whole.map(|(at, record)| (at, value(record))).collect();
+            let (begun, ended, writes) = (time, Some(time + 1), Vec::new());
+            deals.push(serial::Operation { begun, ended, took_effect: true, reads: reads.clone(), writes });
+            check_order(deals)
+                .map_err(|why| format!("with the backup of {time}, which has {reads:?}, {why}"))?;
+        }
+        Ok(())
+    }
+}
+
+fn backups(env: &mut Env) -> &mut Backups {
+    env.backups.as_mut().expect("this run has backups")
+}
+
+/// The tool of one node. That node also takes the snapshots for it.
+struct Tool {
+    shell: Arc<Shell>,
+    folder: Arc<Mutex<Folder>>,
+    /// Whether the next request to lift a barrier is the first one of its attempt.
+    awaits_moment: AtomicBool,
+}
+
+/// Takes backups until the faults end.
+pub(crate) async fn run(shell: Arc<Shell>, folder: Arc<Mutex<Folder>>) {
+    use backup::Driver;
+    let tool = Tool { shell, folder, awaits_moment: AtomicBool::new(false) };
+    loop {
+        let (done, chosen) = oneshot::channel();
+        tool.shell.queue(|_, env| {
+            let longest = env.rng.pick(&[20 * MS, 300 * MS, 4 * SECOND]);
+            // A ring that lives for days would have too many.
+            let pause = env.rng.below(longest).max(env.plan.duration / 500);
+            let _dropped = done.send((!env.healed).then_some(pause));
+        });
+        let Ok(Some(pause)) = chosen.await else { return };
+        tool.sleep_until(tool.now() + Moment::from_micros(pause)).await;
+        let Ok(Snapshots { layout, ids, .. }) = backup::run(&tool).await else { continue };
+        tool.shell.count(Kind::BackedUp, 1);
+        tool.shell.count(Kind::BackedUpInTransition, (layout.phase != Phase::Stable).into());
+        tool.shell.count(Kind::BackedUpWithoutAll, (ids.len() < layout.members.len()).into());
+    }
+}
+
+impl Tool {
+    fn folder(&self) -> MutexGuard<'_, Folder> {
+        self.folder.lock().expect("one thread uses it")
+    }
+}
+
+impl backup::Driver for Tool {
+    fn now(&self) -> Moment {
+        upkeep::Driver::now(&*self.shell)
+    }
+
+    async fn sleep_until(&self, moment: Moment) {
+        upkeep::Driver::sleep_until(&*self.shell, moment).await;
+    }
+
+    async fn ask(&self, node: NodeId, ask: SnapshotAsk) -> Result<SnapshotAnswer, Refused> {
+        if matches!(ask, SnapshotAsk::Lift(_)) && self.awaits_moment.swap(false, Ordering::Relaxed) {
+            self.shell.queue(Process::note_moment);
+        }
+        match self.shell.call(node, |ask_id| Packet::Snapshot { ask_id, ask }).await {
+            Ok(Packet::OfSnapshot { answer, .. }) => answer,
+            _ => Err(Refused::ForNow("no reply".into())),
+        }
+    }
+}
+
+impl backup::Tool for Tool {
+    type Writer = (usize, Part);
+    type Error = Infallible;
+
+    fn page_bytes(&self) -> usize {
+        upkeep::Driver::settings(&*self.shell).page_bytes
+    }
+
+    async fn take(&self) -> Result<Snapshots, Refused> {
+        use upkeep::Driver;
+        let (layout, time_ms) = (self.shell.replica().layout(), self.shell.time_ms());
+        self.awaits_moment.store(true, Ordering::Relaxed);
+        let ids = backup::take(self, &layout).await?;
+        let mut folder = self.folder();
+        folder.time_ms = folder.time_ms.max(time_ms);
+        Ok(Snapshots { layout, time_ms, ids })
+    }
+
+    fn begins_again(&self, _: &Refused) {
+        self.shell.count(Kind::BackupBegunAgain, 1);
+    }
+
+    fn reuse(&self, part: usize, digests: &[Digest]) -> bool {
+        let is_same = self.folder().parts.get(&part).is_some_and(|it| it.digests.as_deref() == Some(digests));
+        self.shell.count(Kind::PartReused, is_same.into());
+        is_same
+    }
+
+    fn begin(&self, part: usize) -> (usize, Part) {
+        (part, Part::default())
+    }
+
+    fn add(&self, (_, part): &mut (usize, Part), key: Bytes, record: Record) -> Result<(), Infallible> {
+        assert!(!record.is_intent() && part.values.insert(key, record).is_none());
+        Ok(())
+    }
+
+    fn end(&self, (number, part): (usize, Part), digests: Option<&[Digest]>) -> Result<(), Infallible> {
+        self.folder().parts.insert(number, Part { digests: digests.map(Vec::from), ..part });
+        Ok(())
+    }
+
+    fn publish(&self, snapshots: &Snapshots) -> Result<(), Infallible> {
+        let Folder { parts, time_ms } = &*self.folder();
+        // A restore refuses a folder that lacks a part.
+        if parts.len() == backup::parts(snapshots.layout.segments) {
+            let (values, time_ms) = (parts.values().flat_map(|part| part.values.clone()).collect(), *time_ms);
+            self.shell.queue(move |process, env| {
+                env.note(|| format!("{} publishes a backup: {values:?}", process.index));
+                let latest_ms = env.checker.latest_shown_ms.max(time_ms);
+                let known = backups(env).moments[&process.index].clone();
+                backups(env).published.push(Published { known, values, latest_ms });
+            });
+        }
+        Ok(())
+    }
+}
+
+impl Process {
+    fn note_moment(&mut self, env: &mut Env) {
+        let time = env.checker.time();
+        env.note(|| format!("{} has the moment of a backup at {time}", self.index));
+        let keys = env.plan.keys.iter().enumerate();
+        let possible = keys.map(|(key, name)| (name.clone(), env.checker.possible(key))).collect();
+        let known = Known { time, possible, deals: env.deals.so_far() };
+        backups(env).moments.insert(self.index, known);
+    }
+
+    /// Answers a backup.
+    pub(crate) fn serve_backup(&mut self, from: Index, ask_id: u64, ask: &SnapshotAsk, env: &mut Env) {
+        if self.replica.is_full() {
+            self.replica.drop_large_snapshots();
+        }
+        let answer = self.replica.answer_backup(ask, SnapshotId(env.fresh()), env.moment());
+        let is_read = matches!(ask, SnapshotAsk::Digests(_) | SnapshotAsk::Page(..));
+        let answer = answer.map_err(|why| match why {
+            Refusal::Storage(StorageError::NoSnapshot { .. }) if is_read => Refused::ForGood(why.to_string()),
+            _ => Refused::ForNow(why.to_string()),
+        });
+        env.note(|| format!("{} answers {from} #{ask_id}: {answer:?}", self.index));
+        if let Ok(SnapshotAnswer::Raised(_)) = answer {
+            self.wake_after(BARRIER.as_micros() as u64, Timer::Barrier, env);
+        }
+        env.send(self.index, from, Packet::OfSnapshot { ask_id, answer });
+        self.serve_barred(env);
+    }
+
+    /// Whether a write has to wait. In a server, one that is already on its way to the engine passes.
+    pub(crate) fn holds_back(&self, env: &mut Env) -> bool {
+        self.replica.barrier_until().is_some_and(|until| env.moment() < until) && env.rng.chance(980)
+    }
+
+    /// Serves the writes that have waited, unless the barrier still stands.
+    pub(crate) fn serve_barred(&mut self, env: &mut Env) {
+        if self.replica.barrier_until().is_none_or(|until| until <= env.moment()) {
+            for (from, ask_id, question) in std::mem::take(&mut self.barred) {
+                self.serve(from, ask_id, question, env);
+            }
+        }
+    }
+}
