@@ -15,7 +15,7 @@
 //! places of large values.
 //!
 //! The latest records are in a *memtable*, a hash table for each slot. When it is full, it is *sealed*, and a thread
-//! sorts it and *flushes* it into the tree.
+//! sorts it and *flushes* it into the tree. A snapshot keeps the tables after such a flush, see `disk/snapshot.rs`.
 //!
 //! # What is durable when
 //!
@@ -24,7 +24,7 @@
 //!
 //! Three rules keep the tree and the journal together:
 //!
-//! - The journal is synced before a memtable is sealed. So no table has the pointer to a value that isn't durable.
+//! - The journal is synced before a memtable is flushed. So no table has the pointer to a value that isn't durable.
 //! - Each memtable is sealed with a checkpoint. So the tables always say from where on the journal is still needed.
 //! - A file of the journal is deleted only if no value in it is needed, and the changes that made it so are durable.
 //!
@@ -76,6 +76,7 @@ mod records;
 #[cfg(feature = "bin")]
 mod salvage;
 mod scrub;
+mod snapshot;
 mod space;
 mod synced;
 #[cfg(test)]
@@ -95,7 +96,9 @@ use crate::core::request::question::Direction;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::engine::codec;
 use crate::storage::engine::table::WARMED;
-use crate::storage::engine::{Dead, Engine, Entry, Merged, Sender, SlotStats, check, decide, decide_by_head};
+use crate::storage::engine::{
+    Dead, Engine, Entry, Merged, Sender, SlotStats, Snapshot, check, decide, decide_by_head,
+};
 use crate::storage::{Batches, StorageError};
 use bytes::Bytes;
 use counts::Known;
@@ -105,6 +108,7 @@ use records::{Before, Keyed};
 pub(crate) use records::{split_stored_key, stored_key};
 #[cfg(feature = "bin")]
 pub(crate) use salvage::Salvaged;
+use snapshot::DiskSnapshot;
 use std::borrow::Cow;
 use std::collections::{HashSet, hash_map};
 use std::ops::Bound;
@@ -162,7 +166,7 @@ impl DiskEngine {
         let engine = DiskEngine::new(opened, Workers::start)
             .map_err(|error| StorageError::io("starting the threads of the engine failed", error))?;
         if converted {
-            engine.data.seal(&mut engine.data.turn()?)?;
+            engine.data.seal(&mut engine.data.turn()?);
         }
         Ok(engine)
     }
@@ -424,6 +428,10 @@ impl Engine for DiskEngine {
             return Ok(self.data.records.estimate(slot).parts);
         }
         Ok(self.data.records.settle(slot)?.parts)
+    }
+
+    fn snapshot(&self) -> Result<Arc<dyn Snapshot>, StorageError> {
+        Ok(DiskSnapshot::take(&self.data)?)
     }
 
     fn newest_at_open(&self) -> Stamp {

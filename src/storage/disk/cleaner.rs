@@ -2,7 +2,7 @@
 //!
 //! The engine knows how many bytes of each file are still needed. When a third of all is garbage, the cleaner takes
 //! the file with the most. It writes what is needed again, at the end of the journal, and deletes the file. While the
-//! disk is nearly full, it does so for less garbage, too.
+//! disk is nearly full, it does so for less garbage, too. A file that a snapshot needs stays as it is.
 
 use super::counts::Known;
 use super::data::{Data, KeyChange};
@@ -107,9 +107,10 @@ fn write_again(data: &Data, batch: &[Found]) -> Result<(), StorageError> {
 /// Chooses the file with the most garbage, if there is enough. Its values have to fit into half of the `free` space.
 fn choose(data: &Data, free: u64) -> Option<u32> {
     let flushed = data.flushed.load(Ordering::Acquire);
-    let writer = data.writer.lock();
+    let (needed, writer) = (data.files_of_snapshots(), data.writer.lock());
     let counts = data.records.counts();
-    let files = counts.files.range(..flushed).filter(|(file, _)| !writer.damaged.contains(file));
+    let files = counts.files.range(..flushed);
+    let files = files.filter(|(file, _)| !writer.damaged.contains(file) && !needed.contains(file));
     let garbage = |usage: &Usage| usage.bytes.saturating_sub(usage.live);
     let (all, wasted) =
         files.clone().fold((0, 0), |(all, wasted), (_, usage)| (all + usage.bytes, wasted + garbage(usage)));
@@ -123,10 +124,13 @@ fn choose(data: &Data, free: u64) -> Option<u32> {
 /// Deletes files that have no value that is still needed.
 fn delete_unneeded(data: &Data) -> Result<(), StorageError> {
     let flushed = data.flushed.load(Ordering::Acquire);
-    let unneeded: Vec<u32> = {
+    let mut unneeded: Vec<u32> = {
         let counts = data.records.counts();
         counts.files.range(..flushed).filter(|(_, usage)| usage.live == 0).map(|(file, _)| *file).collect()
     };
+    // A snapshot that is taken after the counts were read needs none of these files.
+    let needed = data.files_of_snapshots();
+    unneeded.retain(|file| !needed.contains(file));
     if unneeded.is_empty() {
         return Ok(());
     }

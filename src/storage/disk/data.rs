@@ -2,6 +2,7 @@
 
 use super::journal::{self, Frame, Journal, Position};
 use super::records::{Before, Records, Writer};
+use super::snapshot::DiskSnapshot;
 use super::values::MOST_DAMAGED;
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
@@ -15,6 +16,7 @@ use std::fs::File;
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::thread::{panicking, sleep};
 use std::time::Duration;
@@ -73,10 +75,12 @@ pub(super) struct Data {
     pub(super) damaged: Mutex<BTreeSet<Vec<u8>>>,
     /// The last place in the journal at which a read has found damage, until a checkpoint follows it.
     pub(super) damaged_at: Mutex<Option<Position>>,
+    pub(super) snapshots: Mutex<Vec<Weak<DiskSnapshot>>>,
     pub(super) poisoned: AtomicBool,
     pub(super) stopped: AtomicBool,
-    /// Mutants are planted per thread, so the thread that opens the engine reads this one for the cleaner.
+    /// Mutants are planted per thread, so the thread that opens the engine reads these for the others.
     pub(super) deletes_unsynced: bool,
+    pub(super) flushes_unsynced: bool,
     /// Wakes the engine's own threads.
     changed: (Mutex<()>, Condvar),
     /// Closing the file releases the lock on the folder.
@@ -132,9 +136,11 @@ impl Data {
             short_of_space: AtomicBool::new(false),
             damaged: Mutex::default(),
             damaged_at: Mutex::default(),
+            snapshots: Mutex::default(),
             poisoned: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             deletes_unsynced: planted(Mutant::EngineDeletedUnsynced),
+            flushes_unsynced: planted(Mutant::EngineSealedUnsynced),
             changed: Default::default(),
             _lock: lock,
         }
@@ -180,6 +186,17 @@ impl Data {
             }
             sleep(DELAY);
         }
+        self.lock_writer()
+    }
+
+    /// The turn for sealing a memtable; `None` if one more would make writes wait.
+    pub(super) fn turn_at_once(&self) -> Result<Option<Turn<'_>>, StorageError> {
+        let is_late =
+            self.records.sealed() + 1 >= MOST_SEALED || self.records.tree.shape().new_runs > FEW_RUNS;
+        (!is_late).then(|| self.lock_writer()).transpose()
+    }
+
+    fn lock_writer(&self) -> Result<Turn<'_>, StorageError> {
         let turn = Turn { data: self, writer: self.writer.lock() };
         // Checked under the lock. Otherwise this write could follow one that has just failed.
         self.check_poison().map(|()| turn)
@@ -229,7 +246,7 @@ impl Data {
         }
         drop(damaged);
         if self.records.is_full(full) || start.file - writer.sealed.file >= FILES_TO_REPLAY {
-            self.seal(writer)?;
+            self.seal(writer);
         }
         Ok(())
     }
@@ -249,12 +266,15 @@ impl Data {
         if self.journal.end().at > 0 {
             self.begin_journal_file(&mut writer)?;
         }
-        self.seal_changes(&mut writer)
+        self.seal_changes(&mut writer);
+        Ok(())
     }
 
     /// Seals the active memtable, unless the last checkpoint covers the whole journal.
-    pub(super) fn seal_changes(&self, writer: &mut Turn<'_>) -> Result<(), StorageError> {
-        if writer.sealed == self.journal.end() { Ok(()) } else { self.seal(writer) }
+    pub(super) fn seal_changes(&self, writer: &mut Turn<'_>) {
+        if writer.sealed != self.journal.end() {
+            self.seal(writer);
+        }
     }
 
     /// Seals the active memtable if the journal is damaged after the last checkpoint. The next start would otherwise
@@ -262,7 +282,10 @@ impl Data {
     pub(super) fn seal_after_damage(&self) -> Result<(), StorageError> {
         let Some(at) = self.damaged_at.lock().take() else { return Ok(()) };
         let mut writer = self.turn()?;
-        if at < writer.sealed { Ok(()) } else { self.seal(&mut writer) }
+        if at >= writer.sealed {
+            self.seal(&mut writer);
+        }
+        Ok(())
     }
 
     /// Goes on with a new file of the journal and a checkpoint, if the last file can't be read at its end. Returns
@@ -273,7 +296,8 @@ impl Data {
         }
         let mut writer = self.turn()?;
         self.begin_journal_file(&mut writer)?;
-        self.seal(&mut writer).map(|()| true)
+        self.seal(&mut writer);
+        Ok(true)
     }
 
     /// Waits until no memtable is sealed.
@@ -286,15 +310,9 @@ impl Data {
     }
 
     /// Seals the active memtable with a checkpoint. The engine's threads then flush it.
-    pub(super) fn seal(&self, writer: &mut Turn<'_>) -> Result<(), StorageError> {
-        // A table must not have the pointer to a value that a power cut can still remove from the journal. An older
-        // value, which was acknowledged, would be lost with it.
-        if !planted(Mutant::EngineSealedUnsynced) {
-            self.journaled("syncing the journal in", self.journal.sync())?;
-        }
+    pub(super) fn seal(&self, writer: &mut Turn<'_>) {
         self.records.seal(writer, self.journal.end());
         self.wake();
-        Ok(())
     }
 
     /// Wakes the engine's threads.

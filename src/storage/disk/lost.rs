@@ -180,7 +180,7 @@ pub(super) fn replace<T>(
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
         writer.batches = now.max(Synced::read(folder).ok().flatten().unwrap_or(0) + 1);
         data.batches.store(writer.batches, Ordering::Release);
-        data.seal(&mut writer)?;
+        data.seal(&mut writer);
         drop(writer);
         let filled = fill(&engine)?;
         data.seal_with_journal()?;

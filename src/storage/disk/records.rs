@@ -22,12 +22,14 @@ use super::checkpoint::{self, Checkpoint};
 use super::counts::{Counts, Known};
 use super::journal::{Found, Position, ValuePointer};
 use super::memtable::Memtable;
+use super::snapshot::Flushed;
 use super::tree::Tree;
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::clock::Stamp;
 use crate::core::request::question::Direction;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::StorageError;
+use crate::storage::engine::table::Table;
 use crate::storage::engine::{SlotStats, codec};
 use bytes::Bytes;
 use lsm_tree::{InternalValue, Slice, ValueType};
@@ -37,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter::once;
 use std::ops::Bound;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 /// Values of at least this size stay in the journal. Smaller ones are cheaper to read and to move in the tree.
 const LARGE: usize = 1024;
@@ -54,7 +56,7 @@ pub(super) fn prefix(slot: Slot) -> [u8; SLOT_BYTES] {
 }
 
 /// The end of a slot's range: the next prefix in byte order, if there is one.
-fn end_of(slot: Slot) -> Bound<Vec<u8>> {
+pub(super) fn end_of(slot: Slot) -> Bound<Vec<u8>> {
     let mut end = prefix(slot).to_vec();
     while end.last() == Some(&0xff) {
         end.pop();
@@ -139,6 +141,8 @@ struct Recent {
     active: Memtable,
     /// The memtables that wait for their flush, the oldest first.
     sealed: VecDeque<(Arc<Memtable>, Checkpoint)>,
+    /// The snapshots that wait for a flush, each with the number of memtables up to its own.
+    awaiting: Vec<(usize, Weak<OnceLock<Flushed>>)>,
     counts: Counts,
     /// At most one for each key in the memtables. A slot stays listed while it is being settled.
     deferred: BTreeMap<Slot, Vec<Deferred>>,
@@ -318,19 +322,14 @@ impl Records {
         let (mut copied, mut total) = (Vec::new(), 0_usize);
         let recent = self.recent.read();
         let tables = recent.memtables().filter_map(|memtable| memtable.table(slot));
-        let mut tables: Vec<_> = tables.map(|table| table.sorted(direction, from).peekable()).collect();
+        let mut merged = Table::merged(tables, direction, from);
         while total <= most
-            && let Some((key, record)) = tables
-                .iter_mut()
-                .filter_map(|it| it.peek().copied())
-                .min_by(|a, b| direction.compare(a.0, b.0))
+            && let Some((key, record)) = merged.next()
         {
-            // Of equal keys, the first was chosen, which is the newest.
-            tables.iter_mut().for_each(|table| _ = table.next_if(|(other, _)| *other == key));
             total = total.saturating_add(if record.is_empty() { 0 } else { size(key, record) });
             copied.push((Bytes::copy_from_slice(key), Slice::from(record)));
         }
-        drop(tables);
+        drop(merged);
         drop(recent);
 
         let (start, from) = (Bound::Included(prefix(slot).to_vec()), from.map(|key| stored_key(slot, key)));
@@ -425,6 +424,15 @@ impl Records {
         (writer.sealed, writer.newest_sealed) = (end, writer.newest);
     }
 
+    /// Fills `flushed` as soon as the memtables that are sealed now are in the tree. The caller has the writer's turn.
+    pub(super) fn after_flushes(&self, flushed: &Arc<OnceLock<Flushed>>) {
+        let mut recent = self.recent.write();
+        match recent.sealed.len() {
+            0 => _ = flushed.set(Flushed::new(self.tree.tables(), &recent.counts)),
+            sealed => recent.awaiting.push((sealed, Arc::downgrade(flushed))),
+        }
+    }
+
     /// The number of sealed memtables.
     pub(super) fn sealed(&self) -> usize {
         self.recent.read().sealed.len()
@@ -455,7 +463,14 @@ impl Records {
         self.cache.flushed(&memtable);
         checkpoint.save_spare(self.tree.folder());
         // `memtable` is the last reference, so the records are freed after the lock is released.
-        self.recent.write().sealed.pop_front();
+        let mut recent = self.recent.write();
+        recent.sealed.pop_front();
+        recent.awaiting.iter_mut().for_each(|(memtables, _)| *memtables -= 1);
+        let ready = Vec::from_iter(recent.awaiting.extract_if(.., |(memtables, _)| *memtables == 0));
+        drop(recent);
+        for flushed in ready.iter().filter_map(|(_, flushed)| flushed.upgrade()) {
+            let _only_once = flushed.set(Flushed::new(self.tree.tables(), &checkpoint.counts));
+        }
         Ok(Some(checkpoint.end))
     }
 }

@@ -46,8 +46,8 @@ impl DiskEngine {
             // Instead of checking the recent frames of the journal, this makes them unnecessary.
             let mut writer = self.data.turn()?;
             match lacks_spare && writer.batches > 0 {
-                true => self.data.seal(&mut writer)?,
-                false => self.data.seal_changes(&mut writer)?,
+                true => self.data.seal(&mut writer),
+                false => self.data.seal_changes(&mut writer),
             }
         }
         records.tree.check_tables(segment, goes_on)?;

@@ -191,8 +191,8 @@ pub(super) fn shrink_now(data: &Data) -> Result<(), StorageError> {
 fn is_journal_wasteful(data: &Data) -> bool {
     let (end, flushed) = (data.journal.end(), data.flushed.load(Ordering::Acquire));
     let (mut all, mut waste) = (data.records.tree.shape().bytes, 0);
-    let counts = data.records.counts();
-    for (file, usage) in &counts.files {
+    let (needed, counts) = (data.files_of_snapshots(), data.records.counts());
+    for (file, usage) in counts.files.iter().filter(|(file, _)| !needed.contains(file)) {
         let bytes = if *file == end.file { end.at.into() } else { usage.bytes };
         all += bytes;
         waste += if *file >= flushed { bytes.saturating_sub(usage.live) } else { 0 };

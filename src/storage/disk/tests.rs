@@ -4,6 +4,7 @@ mod blocks;
 mod damage;
 mod format_1;
 mod memtables;
+mod snapshots;
 mod space;
 
 use super::*;
@@ -46,7 +47,7 @@ fn until(what: &str, mut happened: impl FnMut() -> bool) {
 }
 
 fn seal(engine: &DiskEngine) {
-    engine.data.seal(&mut engine.data.turn().unwrap()).unwrap();
+    engine.data.seal(&mut engine.data.turn().unwrap());
 }
 
 /// Writes everything into tables.
@@ -70,6 +71,7 @@ fn large(key: u64, hlc: u64, bytes: usize) -> Entry {
 }
 
 conformance::suite!(fresh());
+conformance::suite!(fresh(); a_snapshot_keeps_its_records_whatever_happens_later);
 
 #[test]
 fn records_and_stats_are_the_same_after_reopening() {
@@ -278,7 +280,7 @@ fn a_check_reports_why_a_thread_has_ended() {
     engine.check().unwrap();
     // From now on, tables can't be written.
     fs::remove_dir_all(folder.path().join("tree/tables")).unwrap();
-    engine.data.seal(&mut engine.data.turn().unwrap()).unwrap();
+    engine.data.seal(&mut engine.data.turn().unwrap());
     until("the check fails", || engine.check().is_err());
     until("writes fail", || matches!(engine.check(), Err(StorageError::Poisoned { .. })));
 }

@@ -16,15 +16,18 @@ use list::List;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::config::{PartitioningPolicy, PinningPolicy};
+use lsm_tree::merge::Merger;
+use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::table::filter::standard_bloom::Builder as Filter;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SequenceNumberCounter};
 use lsm_tree::{InternalValue, SeqNo, Slice, Table, TableId};
 use parking_lot::{Mutex, RwLock};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::ops::RangeBounds;
+use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The cache for blocks of table files: data, indexes and filters. It only has to hold what is read most often, because
@@ -47,11 +50,18 @@ pub(super) const SUSPECT: &str = "suspect";
 pub(super) const TABLES: &str = "tables";
 
 /// The tables of a tree at one moment.
-#[derive(Default)]
-struct Tables {
+#[derive(Clone, Default)]
+pub(super) struct Tables {
     /// The newest first. The tables of a run are in key order, and don't overlap.
     runs: Vec<Vec<Table>>,
     shape: Shape,
+}
+
+impl Tables {
+    /// Whether a compaction has replaced any of them.
+    pub(super) fn has_replaced(&self) -> bool {
+        self.runs.iter().flatten().any(|table| table.is_deleted.load(Ordering::Acquire))
+    }
 }
 
 /// How large a tree is.
@@ -175,6 +185,27 @@ impl Tree {
         let found = self.lsm.range(range, NEWEST, None);
         found.map(|found| {
             found.into_inner().map_err(|error| self.suspect(None, read_failed(&self.folder, error)))
+        })
+    }
+
+    /// The present tables. Their files stay until the result is dropped.
+    pub(super) fn tables(&self) -> Tables {
+        Tables::clone(&self.tables.read())
+    }
+
+    /// Like [`range`](Tree::range), in [these tables](Tree::tables).
+    pub(super) fn range_of<'a>(
+        &'a self,
+        tables: &'a Tables,
+        (start, end): (Bound<Vec<u8>>, Bound<Vec<u8>>),
+    ) -> impl Iterator<Item = Result<(Slice, Slice), StorageError>> {
+        let range = (start.map(Slice::from), end.map(Slice::from));
+        let bounds = (range.0.as_ref().map(|key| &**key), range.1.as_ref().map(|key| &**key));
+        let overlaps = |table: &&Table| table.metadata.key_range.overlaps_with_bounds(&bounds);
+        let each = tables.runs.iter().flatten().filter(overlaps).map(|table| table.range(range.clone()));
+        MvccStream::new(Merger::new(each.collect())).filter_map(|found| match found {
+            Ok(item) => (!item.is_tombstone()).then_some(Ok((item.key.user_key, item.value))),
+            Err(error) => Some(Err(self.suspect(None, read_failed(&self.folder, error)))),
         })
     }
 

@@ -106,13 +106,20 @@ fn wait_for_space(data: &Data) -> Result<(), StorageError> {
 
 /// Flushes a sealed memtable, or settles the counts.
 fn flush(data: &Data) -> Result<bool, StorageError> {
-    let Some(end) = data.records.flush()? else {
+    if data.records.sealed() == 0 {
         if data.records.deferred_lately() < MANY_DEFERRED {
             data.records.settle_all()?;
         }
         return Ok(false);
-    };
-    data.flushed.store(end.file, Ordering::Release);
+    }
+    // A table must not have the pointer to a value that a power cut can still remove from the journal. An older value,
+    // which was acknowledged, would be lost with it.
+    if !data.flushes_unsynced {
+        data.journaled("syncing the journal in", data.journal.sync())?;
+    }
+    if let Some(end) = data.records.flush()? {
+        data.flushed.store(end.file, Ordering::Release);
+    }
     // The cleaner may now delete files of the journal.
     data.wake();
     Ok(true)
