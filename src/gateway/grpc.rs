@@ -255,6 +255,29 @@ impl StoreService for Service {
         self.store.ring.layout()?;
         Ok(streamed(scrub::on_demand(&self.store.upkeep)))
     }
+
+    async fn take_snapshots(
+        &self,
+        _: Request<pb::TakeSnapshotsRequest>,
+    ) -> Result<Response<pb::TakeSnapshotsResponse>, Status> {
+        Ok(Response::new(convert::snapshots_to(self.store.backups.take().await?)))
+    }
+
+    async fn ask_snapshot(
+        &self,
+        request: Request<pb::AskSnapshotRequest>,
+    ) -> Result<Response<pb::AskSnapshotResponse>, Status> {
+        let timeout = timeout(&request);
+        self.store.backups.answer(request.into_inner(), timeout).await.map(Response::new)
+    }
+
+    async fn note_backup(
+        &self,
+        request: Request<pb::NoteBackupRequest>,
+    ) -> Result<Response<pb::NoteBackupResponse>, Status> {
+        self.store.backups.note(request.into_inner()).await?;
+        Ok(Response::new(pb::NoteBackupResponse {}))
+    }
 }
 
 #[cfg(test)]

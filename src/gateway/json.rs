@@ -25,6 +25,7 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
             "weight": n.weight, "durable": n.durable, "pulled": n.pulled, "to_pull": n.to_pull,
             "skew_ms": n.skew_ms, "clock_ignored": n.clock_ignored, "cache_hits": n.cache_hits,
             "cache_misses": n.cache_misses, "full": n.full, "watches": n.watches,
+            "backed_up_at_ms": n.health.as_ref().and_then(|health| health.backed_up_at_ms),
             "disk": n.disk().map(|disk| json!({
                 "lost_segments": disk.lost_segments, "damaged_values": disk.damaged_values,
                 "scrubbed_at_ms": disk.scrubbed_at_ms, "scrub_found": disk.scrub_found,

@@ -343,6 +343,11 @@ pub trait SegmentHost: Send + Sync + 'static {
     fn watches(&self) -> u64 {
         0
     }
+
+    /// When the last complete backup began that it has heard of, in milliseconds since 1970.
+    fn backed_up_at_ms(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// A host that keeps no data.

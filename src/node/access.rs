@@ -37,7 +37,7 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 37] = [
+const CALLS: [(&str, Needs); 40] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),
@@ -76,6 +76,9 @@ const CALLS: [(&str, Needs); 37] = [
     ("thrifty.store.v1.StoreService/Digests", ADMIN),
     ("thrifty.store.v1.StoreService/Repair", ADMIN),
     ("thrifty.store.v1.StoreService/Scrub", ADMIN),
+    ("thrifty.store.v1.StoreService/TakeSnapshots", ADMIN),
+    ("thrifty.store.v1.StoreService/AskSnapshot", ADMIN),
+    ("thrifty.store.v1.StoreService/NoteBackup", ADMIN),
     ("thrifty.store.v1.StoreService/", Needs::Action),
     ("thrifty.store.v1.StorePeerService/", Needs::Node),
 ];

@@ -334,7 +334,7 @@ impl Metrics {
         );
     }
 
-    /// Writing, and free space.
+    /// Writing, free space and backups.
     fn of_disk(&mut self, store: &Store) {
         let committer = store.owner.committer().ok();
         self.durations(
@@ -353,6 +353,11 @@ impl Metrics {
             "reserve_bytes",
             "New values are refused while less space than this is free.",
             space.map(|(_, reserve)| reserve as f64),
+        );
+        self.gauge(
+            "backup_timestamp_seconds",
+            "When the last complete backup began that the node has heard of.",
+            store.backed_up_at_ms().map(|ms| ms as f64 / 1e3),
         );
     }
 

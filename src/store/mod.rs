@@ -25,9 +25,11 @@
 //! | `watches` | sends changes of keys to clients |
 //! | `groups` | divides work among clients |
 //! | `upkeep` | hands off, repairs, scrubs, heals and collects garbage, in the background |
+//! | `backups` | takes and serves the snapshots of backups |
 //! | `peers` | serves other nodes |
 //! | `metrics` | reports to Prometheus |
 
+mod backups;
 pub(crate) mod blocking;
 pub(crate) mod calls;
 pub mod commit;
@@ -55,6 +57,7 @@ use crate::core::upkeep::handoff;
 use crate::location::state::NodeState;
 use crate::location::{Boxed, DiskState, Holdings, Location, Progress, RequestCounts, SegmentHost};
 use crate::storage::{Batches, StorageError};
+use backups::Backups;
 use calls::{Inbox, Interpreter, Stage};
 use commit::committer::AnyEngine;
 use commit::free_space::FreeSpace;
@@ -82,6 +85,7 @@ pub struct Store {
     pub(crate) watches: Arc<Watches>,
     pub(crate) groups: Arc<Groups>,
     pub(crate) upkeep: Arc<Upkeep>,
+    pub(crate) backups: Arc<Backups>,
     pub(crate) peers: Arc<Peers>,
     /// How this node serves streams of requests. It stops only after all receivers are dropped, or a limited time.
     pub(crate) stage: watch::Sender<Stage>,
@@ -119,9 +123,21 @@ impl Store {
         ));
         let groups = Arc::new(Groups::new(ring.clone(), requests.clone(), watches.clone(), stage.clone()));
         let upkeep = Arc::new(Upkeep::new(ring.clone(), owner.clone(), links.clone(), requests.clone()));
+        let backups = Arc::new(Backups::new(ring.clone(), owner.clone(), links.clone()));
         let peers =
             Peers::new(ring.clone(), owner.clone(), requests.clone(), watches.clone(), upkeep.clone());
-        Store { ring, owner, links, requests, watches, groups, upkeep, peers: Arc::new(peers), stage }
+        Store {
+            ring,
+            owner,
+            links,
+            requests,
+            watches,
+            groups,
+            upkeep,
+            backups,
+            peers: Arc::new(peers),
+            stage,
+        }
     }
 
     /// Connects the store to the location service. Called once, before the store serves requests.
@@ -228,6 +244,10 @@ impl SegmentHost for Store {
 
     fn watches(&self) -> u64 {
         self.watches.count.held() as u64
+    }
+
+    fn backed_up_at_ms(&self) -> Option<u64> {
+        self.backups.last_ms()
     }
 }
 

@@ -4,6 +4,7 @@ mod census;
 mod group;
 mod ring;
 mod scan;
+mod snapshots;
 mod users;
 
 pub use census::{census, sent, sent_to, vitals, vitals_to};
@@ -15,6 +16,9 @@ pub use ring::{
 };
 pub use scan::{
     Cursor, order, order_to, page, page_to, page_token, page_token_to, prefix, stretch, stretch_to,
+};
+pub use snapshots::{
+    refused, snapshot_answer, snapshot_answer_to, snapshot_ask, snapshot_ask_to, snapshots, snapshots_to,
 };
 
 pub use users::{users, users_to};

@@ -2,7 +2,7 @@
 
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::token::Token;
-use crate::location::{DiskState, Holdings, Location};
+use crate::location::{Holdings, Location, SegmentHost};
 use crate::storage::open_files;
 use crate::wire::location as pb;
 use std::sync::OnceLock;
@@ -17,7 +17,7 @@ fn machine() -> u64 {
     })
 }
 
-pub(super) fn health(location: &Location, holdings: &Holdings, disk: Option<DiskState>) -> pb::Health {
+pub(super) fn health(location: &Location, holdings: &Holdings, host: Option<&dyn SegmentHost>) -> pb::Health {
     pb::Health {
         version: env!("CARGO_PKG_VERSION").into(),
         newest_protocol: Protocols::OWN.newest,
@@ -26,7 +26,8 @@ pub(super) fn health(location: &Location, holdings: &Holdings, disk: Option<Disk
         sync_p99_us: holdings.sync_p99.map(|p99| p99.as_micros() as u64),
         free_bytes: holdings.free_bytes,
         certificate_expires_ms: location.tls().map(|tls| tls.expires_at().as_millis() as u64),
-        disk: disk.map(|disk| pb::Disk {
+        backed_up_at_ms: host.and_then(SegmentHost::backed_up_at_ms),
+        disk: host.and_then(SegmentHost::disk).map(|disk| pb::Disk {
             lost_segments: disk.lost_segments,
             damaged_values: disk.damaged_values,
             scrubbed_at_ms: disk.scrubbed_at_ms,

@@ -3,11 +3,14 @@
 //! All writes of a node go through one thread, the committer. While the disk syncs one commit, the next one collects in
 //! the queue. So commits grow with the load, and a single write never waits for others. An engine that keeps nothing on
 //! a disk needs no thread: its writes are done at once.
+//!
+//! While a backup has raised a [barrier](crate::core::replica::snapshots), writes wait here.
 
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::clock::{Clock, Stamp};
 use crate::core::replica::batch::{Batch, Kind, MOST_ITEMS};
 use crate::core::request::question::Answer;
+use crate::core::ring::node::Moment;
 use crate::location::state::save_clock;
 use crate::replica::{Handled, Replica};
 use crate::storage::StorageError;
@@ -45,6 +48,9 @@ const MANY: usize = 8;
 
 /// How long the committer lets a large commit grow. It is about the time of an fsync on a fast disk.
 const GATHER: Duration = Duration::from_micros(200);
+
+/// How often a write that waits behind a barrier looks whether that is lifted.
+const BARRIER_LOOK: Duration = Duration::from_millis(1);
 
 /// A commit ends when its values have this many bytes. The last value may exceed it.
 const MAX_COMMIT_BYTES: usize = 16 << 20;
@@ -123,6 +129,8 @@ pub struct Committer {
     budget: Arc<Budget>,
     watchdog: Arc<DiskWatchdog>,
     slow_reads: Arc<SlowReads>,
+    /// The start of the steady clock by which barriers and snapshots run out.
+    started: tokio::time::Instant,
     failed: watch::Sender<Option<String>>,
 }
 
@@ -143,9 +151,9 @@ impl Committer {
     ) -> Result<Self, StorageError> {
         let marker = Arc::new(Marker { replica: replica.clone(), vault, saving: Mutex::default() });
         let (budget, watchdog) = (Budget::new(QUEUE_BYTES), Arc::new(DiskWatchdog::new()));
-        let slow_reads = Arc::default();
+        let (slow_reads, started) = (Arc::default(), tokio::time::Instant::now());
         let mut committer =
-            Committer { replica, marker, jobs: None, space, budget, watchdog, slow_reads, failed };
+            Committer { replica, marker, jobs: None, space, budget, watchdog, slow_reads, started, failed };
         if committer.replica.engine().needs_sync() {
             let (jobs, inbox) = mpsc::channel(QUEUE);
             let (release, released) = mpsc::unbounded_channel();
@@ -156,7 +164,7 @@ impl Committer {
             // it.
             let unsynced = planted(Mutant::AnsweredUnsynced);
             let commit = move || {
-                let all = || commit_all(&marker, &space, &watchdog, inbox, &release, unsynced);
+                let all = || commit_all(&marker, &space, &watchdog, inbox, &release, started, unsynced);
                 let why = match catch_unwind(AssertUnwindSafe(all)) {
                     Ok(Ok(())) => return,
                     Ok(Err(error)) => error.to_string(),
@@ -216,12 +224,34 @@ impl Committer {
                 None
             }
             (Some(_), false) => self.read_timed(batch, Some(BYTES_AT_ONCE), done),
+            (None, true) if is_barred(&self.replica, self.started) => {
+                let Ok(held) = self.budget.hold(batch.bytes()) else { return Some(silence(count)) };
+                let (committer, done) = (self.clone(), done(count));
+                tokio::spawn(async move {
+                    committer.pass_barrier().await;
+                    done(committer.ask_here(batch, None, |_| Box::new(drop)).unwrap_or_default());
+                    drop(held);
+                });
+                None
+            }
             (None, writes) => {
                 if writes {
                     self.space.look(&self.replica);
                 }
                 self.ask_here(batch, Some(BYTES_AT_ONCE), done)
             }
+        }
+    }
+
+    /// The steady clock of barriers and snapshots.
+    pub(in crate::store) fn now(&self) -> Moment {
+        self.started.elapsed()
+    }
+
+    /// Waits until no barrier is raised.
+    pub(in crate::store) async fn pass_barrier(&self) {
+        while is_barred(&self.replica, self.started) {
+            tokio::time::sleep(BARRIER_LOOK).await;
         }
     }
 
@@ -322,6 +352,7 @@ fn commit_all(
     watchdog: &DiskWatchdog,
     mut inbox: mpsc::Receiver<Job>,
     release: &mpsc::UnboundedSender<Synced>,
+    started: tokio::time::Instant,
     unsynced: bool,
 ) -> Result<(), StorageError> {
     let replica = &*marker.replica;
@@ -349,6 +380,9 @@ fn commit_all(
         last_commit = writes;
         watchdog.begins();
         space.look(replica);
+        while !batches.is_empty() && is_barred(replica, started) {
+            std::thread::sleep(BARRIER_LOOK);
+        }
         let handled = replica.answer(&batches)?;
         batches.clear();
         if !unsynced {
@@ -363,6 +397,11 @@ fn commit_all(
         let _node_gone = release.send(answered.chain(held.drain(..)).collect());
     }
     Ok(())
+}
+
+/// Whether writes have to wait for a barrier.
+fn is_barred(replica: &Replica<AnyEngine>, started: tokio::time::Instant) -> bool {
+    replica.barrier_until().is_some_and(|until| started.elapsed() < until)
 }
 
 /// [`Answer::Silence`] for each question.

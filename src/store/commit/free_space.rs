@@ -8,6 +8,8 @@
 //! Deletes and write-backs need a little space, too: the tombstone of a missing key replaces nothing. Half of the
 //! reserve is for them, and for flushing what was accepted. Below that half, every write is refused.
 //!
+//! The snapshots of backups keep records that were replaced. They are dropped a little before values would be refused.
+//!
 //! The node checks the space before the first request, before each batch and each page from another node, and once a
 //! second. So a node without requests notices, too, that it has space again. Values are accepted again when the free
 //! space exceeds the reserve by a tenth. Otherwise a nearly full disk would switch between accepting and refusing at
@@ -113,6 +115,10 @@ impl SpaceGuard {
         let Some(free_space) = &self.free_space else { return };
         let refused = match (free_space.bytes)() {
             Ok(free) => {
+                if free < free_space.reserve + free_space.reserve / 4 && replica.drop_large_snapshots() {
+                    tracing::warn!("the snapshot of a backup was dropped, because space is short");
+                    return self.look(replica);
+                }
                 self.free.store(free, Ordering::Relaxed);
                 refused(free, free_space.reserve, replica.is_full())
             }

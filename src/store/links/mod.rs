@@ -373,8 +373,8 @@ impl Links {
         Ok(answer.counts.into_iter().map(count).collect::<Result<_, _>>()?)
     }
 
-    /// The connection to a node for scans, and the id of its ring.
-    fn for_pages(self: &Arc<Self>, to: NodeId) -> Result<(Channel, Bytes), StoreError> {
+    /// The connection to a node for scans and backups, and the id of its ring.
+    pub(super) fn for_pages(self: &Arc<Self>, to: NodeId) -> Result<(Channel, Bytes), StoreError> {
         let connect = |Peer { pages, address, ring, .. }: &mut Peer| {
             (pages.get_or_insert_with(|| self.ring.location().connect(address)).clone(), id_bytes(ring.0))
         };

@@ -44,7 +44,7 @@ impl Owner {
         }
     }
 
-    /// Checks the wall clock, saves the clock's mark early, and checks the free space.
+    /// Checks the wall clock, saves the clock's mark early, drops unused snapshots, and checks the free space.
     async fn maintain(self: &Arc<Self>) {
         let mut every = tokio::time::interval(CHECK);
         loop {
@@ -59,8 +59,13 @@ impl Owner {
             }
             let _reported = self.save_expired_soon().await;
             let (space, replica) = (self.space.clone(), committer.replica().clone());
+            let now = committer.now();
             // On a network disk, even reading the free space may take long.
-            blocking::run(move || space.look(&replica)).await;
+            blocking::run(move || {
+                replica.drop_unused_snapshots(now);
+                space.look(&replica);
+            })
+            .await;
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! `questions` answers coordinators, and `scans` reads parts of segments for their scans. [`segments`] serves handoff
 //! and repair. `expiry` has the time by which values have expired, and `housekeeping` watches the disk and frees space.
-//! `sending` counts what a leaving node has sent.
+//! `sending` counts what a leaving node has sent, and `snapshots` answers backups.
 
 mod expiry;
 mod housekeeping;
@@ -10,6 +10,7 @@ mod questions;
 mod scans;
 pub(crate) mod segments;
 mod sending;
+mod snapshots;
 
 pub(super) use questions::{Unasked, paired};
 
@@ -159,11 +160,12 @@ impl Owner {
         done.map_err(|error| StoreError::Internal(format!("an internal error on this node: {error}")))?
     }
 
-    /// The same for work that needs only the replica.
+    /// The same for work that needs only the replica. It may write, so it waits for a barrier.
     pub(super) async fn with_replica<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Replica<AnyEngine>) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, StoreError> {
+        self.committer()?.pass_barrier().await;
         self.blocking(|owner| work(owner.replica()?).map_err(|refusal| owner.refused(&refusal))).await
     }
 

@@ -21,13 +21,13 @@ pub(super) const PAGE_READERS: usize = 8;
 /// other segments.
 const GROUP_BYTES: usize = 128 << 10;
 
-fn busy(_none_left: TryAcquireError) -> StoreError {
+pub(super) fn busy(_none_left: TryAcquireError) -> StoreError {
     StoreError::unavailable("this node is reading as many pages as it can")
 }
 
 impl Owner {
     /// Reads pages on a blocking thread, as soon as fewer than [`PAGE_READERS`] do.
-    async fn read_pages<T: Send + 'static>(
+    pub(super) async fn read_pages<T: Send + 'static>(
         self: &Arc<Self>,
         read: impl FnOnce(&Owner) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {

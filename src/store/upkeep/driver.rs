@@ -187,6 +187,7 @@ impl Driver for Upkeep {
         epoch: Epoch,
         pages: Vec<(Slot, SnapshotPage)>,
     ) -> Result<Vec<Result<u64, Setback>>, Setback> {
+        self.owner.committer()?.pass_barrier().await;
         let absorbed = self.owner.blocking(move |owner| {
             let replica = owner.replica()?;
             let absorb = |(slot, page)| {

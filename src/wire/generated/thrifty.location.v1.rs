@@ -434,6 +434,9 @@ pub struct Health {
     /// lists only the versions that the ring uses.
     #[prost(uint32, tag = "8")]
     pub newest_protocol: u32,
+    /// When the last complete backup began that it has heard of, in milliseconds since 1970; absent if there is none.
+    #[prost(uint64, optional, tag = "9")]
+    pub backed_up_at_ms: ::core::option::Option<u64>,
 }
 /// What a node knows about damage on its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

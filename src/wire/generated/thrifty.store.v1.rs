@@ -734,6 +734,126 @@ pub struct ScrubResponse {
     #[prost(bool, tag = "8")]
     pub waits: bool,
 }
+/// See StoreService.TakeSnapshots.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeSnapshotsRequest {}
+/// See StoreService.TakeSnapshots.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TakeSnapshotsResponse {
+    /// The layout at that moment: an encoded thrifty.location.v1.Layout.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub layout: ::prost::bytes::Bytes,
+    /// The ring's time just before it, in milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    /// The snapshots. Each segment is in those of a majority of its owners.
+    #[prost(message, repeated, tag = "3")]
+    pub snapshots: ::prost::alloc::vec::Vec<TakenSnapshot>,
+}
+/// The snapshot of one member. It is dropped if nobody asks about it for ten minutes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakenSnapshot {
+    /// The member's id: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub node: ::prost::bytes::Bytes,
+    /// The snapshot's id.
+    #[prost(fixed64, tag = "2")]
+    pub snapshot: u64,
+}
+/// See StoreService.AskSnapshot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskSnapshotRequest {
+    /// The id of the member that is meant to answer: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub to: ::prost::bytes::Bytes,
+    /// Set by a node that passes the request on, so that no other does.
+    #[prost(bool, tag = "2")]
+    pub passed_on: bool,
+    /// The snapshot's id, unless the request is `ping` or `raise`.
+    #[prost(fixed64, tag = "3")]
+    pub snapshot: u64,
+    /// What to do.
+    #[prost(oneof = "ask_snapshot_request::Ask", tags = "4, 5, 6, 7, 8, 9")]
+    pub ask: ::core::option::Option<ask_snapshot_request::Ask>,
+}
+/// Nested message and enum types in `AskSnapshotRequest`.
+pub mod ask_snapshot_request {
+    /// What to do.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Ask {
+        /// Only answer.
+        #[prost(message, tag = "4")]
+        Ping(super::Nothing),
+        /// Hold writes back, and take a snapshot.
+        #[prost(message, tag = "5")]
+        Raise(super::Barrier),
+        /// Go on writing. Fails, and drops the snapshot, if anything has changed since it was taken.
+        #[prost(message, tag = "6")]
+        Lift(super::Nothing),
+        /// Return the digests of the snapshot.
+        #[prost(message, tag = "7")]
+        Digests(super::Nothing),
+        /// Return a page of it, forwards and with values. The epoch is ignored.
+        #[prost(message, tag = "8")]
+        Page(super::PageQuestion),
+        /// Drop it.
+        #[prost(message, tag = "9")]
+        Drop(super::Nothing),
+    }
+}
+/// The layout that a member must have installed to take a snapshot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Barrier {
+    /// The ring's id: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub ring_id: ::prost::bytes::Bytes,
+    /// The epoch.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+}
+/// See StoreService.AskSnapshot.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AskSnapshotResponse {
+    /// Absent for `ping`, `lift` and `drop`.
+    #[prost(oneof = "ask_snapshot_response::Answer", tags = "1, 2, 3")]
+    pub answer: ::core::option::Option<ask_snapshot_response::Answer>,
+}
+/// Nested message and enum types in `AskSnapshotResponse`.
+pub mod ask_snapshot_response {
+    /// Absent for `ping`, `lift` and `drop`.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Answer {
+        /// The id of the new snapshot.
+        #[prost(fixed64, tag = "1")]
+        Raised(u64),
+        /// Its digests.
+        #[prost(message, tag = "2")]
+        Digests(super::SnapshotDigests),
+        /// The page.
+        #[prost(message, tag = "3")]
+        Page(super::Page),
+    }
+}
+/// The digests of a snapshot.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotDigests {
+    /// One for each segment that the member had, unless it had lost it.
+    #[prost(message, repeated, tag = "1")]
+    pub segments: ::prost::alloc::vec::Vec<SegmentDigest>,
+}
+/// See StoreService.NoteBackup.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NoteBackupRequest {
+    /// How many milliseconds ago the backup began.
+    #[prost(uint64, tag = "1")]
+    pub age_ms: u64,
+    /// Set by a node that passes the request on, so that no other does.
+    #[prost(bool, tag = "2")]
+    pub passed_on: bool,
+}
+/// See StoreService.NoteBackup.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NoteBackupResponse {}
 /// A version of a key: a value, or a tombstone that marks the key as deleted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Record {
@@ -2016,6 +2136,85 @@ pub mod store_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Scrub"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// For `storectl backup`: makes the members take snapshots of one moment. They hold their writes back for up to 50 ms.
+        /// After UNAVAILABLE, another attempt may succeed.
+        pub async fn take_snapshots(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TakeSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TakeSnapshotsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/TakeSnapshots",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("thrifty.store.v1.StoreService", "TakeSnapshots"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// For `storectl backup`: asks one member about its snapshot. Any node passes the request on. NOT_FOUND if the member
+        /// doesn't have the snapshot any more.
+        pub async fn ask_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AskSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AskSnapshotResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/AskSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "AskSnapshot"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// For `storectl backup`: says that a backup is complete. The members show its age.
+        pub async fn note_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NoteBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NoteBackupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/NoteBackup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "NoteBackup"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2151,6 +2350,32 @@ pub mod store_service_server {
             &self,
             request: tonic::Request<super::ScrubRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScrubStream>, tonic::Status>;
+        /// For `storectl backup`: makes the members take snapshots of one moment. They hold their writes back for up to 50 ms.
+        /// After UNAVAILABLE, another attempt may succeed.
+        async fn take_snapshots(
+            &self,
+            request: tonic::Request<super::TakeSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TakeSnapshotsResponse>,
+            tonic::Status,
+        >;
+        /// For `storectl backup`: asks one member about its snapshot. Any node passes the request on. NOT_FOUND if the member
+        /// doesn't have the snapshot any more.
+        async fn ask_snapshot(
+            &self,
+            request: tonic::Request<super::AskSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AskSnapshotResponse>,
+            tonic::Status,
+        >;
+        /// For `storectl backup`: says that a backup is complete. The members show its age.
+        async fn note_backup(
+            &self,
+            request: tonic::Request<super::NoteBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NoteBackupResponse>,
+            tonic::Status,
+        >;
     }
     /// For clients in any language.
     #[derive(Debug)]
@@ -2811,6 +3036,141 @@ pub mod store_service_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/TakeSnapshots" => {
+                    #[allow(non_camel_case_types)]
+                    struct TakeSnapshotsSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::UnaryService<super::TakeSnapshotsRequest>
+                    for TakeSnapshotsSvc<T> {
+                        type Response = super::TakeSnapshotsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TakeSnapshotsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::take_snapshots(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TakeSnapshotsSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/AskSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct AskSnapshotSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::UnaryService<super::AskSnapshotRequest>
+                    for AskSnapshotSvc<T> {
+                        type Response = super::AskSnapshotResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AskSnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::ask_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AskSnapshotSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/NoteBackup" => {
+                    #[allow(non_camel_case_types)]
+                    struct NoteBackupSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::UnaryService<super::NoteBackupRequest>
+                    for NoteBackupSvc<T> {
+                        type Response = super::NoteBackupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::NoteBackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::note_backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = NoteBackupSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

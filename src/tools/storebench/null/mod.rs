@@ -14,11 +14,13 @@ use crate::wire::location::location_peer_service_server::LocationPeerServiceServ
 use crate::wire::location::location_service_server::LocationServiceServer;
 use crate::wire::store::store_service_server::{StoreService, StoreServiceServer};
 use crate::wire::store::{
-    BatchRequest, BatchResponse, Consistency, DeleteRequest, DeleteResponse, DigestsRequest, DigestsResponse,
-    GetRequest, GetResponse, IncrementRequest, IncrementResponse, PipelineRequest, PipelineResponse,
+    AskSnapshotRequest, AskSnapshotResponse, BatchRequest, BatchResponse, Consistency, DeleteRequest,
+    DeleteResponse, DigestsRequest, DigestsResponse, GetRequest, GetResponse, IncrementRequest,
+    IncrementResponse, NoteBackupRequest, NoteBackupResponse, PipelineRequest, PipelineResponse,
     PipelinedRequest, PipelinedResponse, PutRequest, PutResponse, RepairRequest, RepairResponse, ScanRequest,
-    ScanResponse, ScrubRequest, ScrubResponse, TouchRequest, TouchResponse, TransactRequest,
-    TransactResponse, Version, WatchRequest, WatchResponse, pipelined_request, pipelined_response,
+    ScanResponse, ScrubRequest, ScrubResponse, TakeSnapshotsRequest, TakeSnapshotsResponse, TouchRequest,
+    TouchResponse, TransactRequest, TransactResponse, Version, WatchRequest, WatchResponse,
+    pipelined_request, pipelined_response,
 };
 use bytes::Bytes;
 use clap::Args;
@@ -181,6 +183,27 @@ impl StoreService for NullStore {
     type ScrubStream = tokio_stream::Empty<Result<ScrubResponse, Status>>;
 
     async fn scrub(&self, _: Request<ScrubRequest>) -> Result<Response<Self::ScrubStream>, Status> {
+        location::nothing()
+    }
+
+    async fn take_snapshots(
+        &self,
+        _: Request<TakeSnapshotsRequest>,
+    ) -> Result<Response<TakeSnapshotsResponse>, Status> {
+        location::nothing()
+    }
+
+    async fn ask_snapshot(
+        &self,
+        _: Request<AskSnapshotRequest>,
+    ) -> Result<Response<AskSnapshotResponse>, Status> {
+        location::nothing()
+    }
+
+    async fn note_backup(
+        &self,
+        _: Request<NoteBackupRequest>,
+    ) -> Result<Response<NoteBackupResponse>, Status> {
         location::nothing()
     }
 }

@@ -1,0 +1,38 @@
+//! Answers backups from this node's replica.
+
+use super::Owner;
+use super::scans::busy;
+use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
+use crate::replica::Refusal;
+use crate::storage::StorageError;
+use crate::store::error::StoreError;
+use std::sync::Arc;
+
+impl Owner {
+    pub(in crate::store) async fn answer_backup(
+        self: &Arc<Self>,
+        ask: SnapshotAsk,
+    ) -> Result<SnapshotAnswer, StoreError> {
+        match ask {
+            SnapshotAsk::Digests(_) | SnapshotAsk::Page(..) => {
+                let _being_read = self.pages.try_acquire().map_err(busy)?;
+                self.read_pages(move |owner| owner.answer_backup_here(&ask, StoreError::Missing)).await
+            }
+            _ => self.blocking(move |owner| owner.answer_backup_here(&ask, StoreError::Unavailable)).await,
+        }
+    }
+
+    /// `no_snapshot` makes the error if there is none.
+    fn answer_backup_here(
+        &self,
+        ask: &SnapshotAsk,
+        no_snapshot: fn(String) -> StoreError,
+    ) -> Result<SnapshotAnswer, StoreError> {
+        let (committer, fresh) = (self.committer()?, SnapshotId(self.ring.location().sources().random()));
+        let answer = committer.replica().answer_backup(ask, fresh, committer.now());
+        answer.map_err(|refusal| match refusal {
+            Refusal::Storage(StorageError::NoSnapshot { why }) => no_snapshot(why.into()),
+            refusal => self.refused(&refusal),
+        })
+    }
+}

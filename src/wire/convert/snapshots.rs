@@ -1,0 +1,109 @@
+//! What backups ask about snapshots, and the answers.
+
+use super::{
+    Malformed, digest, id_bytes, layout_bytes, layout_from_bytes, node_id, page, page_to, ring_id, segment,
+};
+use super::{stretch, stretch_to};
+use crate::core::backup::{Refused, Snapshots};
+use crate::core::record::clock::Stamp;
+use crate::core::replica::digest::Digest;
+use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
+use crate::core::ring::node::NodeId;
+use crate::core::ring::token::Segment;
+use crate::wire::store as sp;
+use crate::wire::store::ask_snapshot_request::Ask;
+use crate::wire::store::ask_snapshot_response::Answer;
+use std::sync::Arc;
+use tonic::{Code, Status};
+
+/// What a request asks. The caller checks for which node it is.
+pub fn snapshot_ask(request: &sp::AskSnapshotRequest) -> Result<SnapshotAsk, Malformed> {
+    let id = SnapshotId(request.snapshot);
+    Ok(match request.ask.clone().ok_or(Malformed::Missing("what to do"))? {
+        Ask::Ping(_) => SnapshotAsk::Ping,
+        Ask::Raise(raise) => SnapshotAsk::Raise(ring_id(&raise.ring_id)?, raise.epoch),
+        Ask::Lift(_) => SnapshotAsk::Lift(id),
+        Ask::Digests(_) => SnapshotAsk::Digests(id),
+        Ask::Page(page) => SnapshotAsk::Page(id, stretch(page)?.1),
+        Ask::Drop(_) => SnapshotAsk::Drop(id),
+    })
+}
+
+/// The protobuf form.
+pub fn snapshot_ask_to(node: NodeId, ask: SnapshotAsk) -> sp::AskSnapshotRequest {
+    let (none, nothing) = (SnapshotId(0), sp::Nothing {});
+    let (id, ask) = match ask {
+        SnapshotAsk::Ping => (none, Ask::Ping(nothing)),
+        SnapshotAsk::Raise(ring, epoch) => {
+            (none, Ask::Raise(sp::Barrier { ring_id: id_bytes(ring.0), epoch }))
+        }
+        SnapshotAsk::Lift(id) => (id, Ask::Lift(nothing)),
+        SnapshotAsk::Digests(id) => (id, Ask::Digests(nothing)),
+        SnapshotAsk::Page(id, stretch) => (id, Ask::Page(stretch_to(0, stretch))),
+        SnapshotAsk::Drop(id) => (id, Ask::Drop(nothing)),
+    };
+    sp::AskSnapshotRequest { to: id_bytes(node.0), passed_on: false, snapshot: id.0, ask: Some(ask) }
+}
+
+/// A node's answer.
+pub fn snapshot_answer(response: sp::AskSnapshotResponse) -> Result<SnapshotAnswer, Malformed> {
+    let both = |it: &sp::SegmentDigest| Ok((segment(it.segment)?, digest(&it.digest)?));
+    Ok(match response.answer {
+        None => SnapshotAnswer::Done,
+        Some(Answer::Raised(id)) => SnapshotAnswer::Raised(SnapshotId(id)),
+        Some(Answer::Digests(all)) => {
+            SnapshotAnswer::Digests(all.segments.iter().map(both).collect::<Result<_, Malformed>>()?)
+        }
+        // These records move no clock.
+        Some(Answer::Page(found)) => SnapshotAnswer::Page(page(found, Stamp::MAX)?),
+    })
+}
+
+/// The protobuf form.
+pub fn snapshot_answer_to(answer: SnapshotAnswer) -> sp::AskSnapshotResponse {
+    let both = |(segment, digest): (Segment, Digest)| sp::SegmentDigest {
+        segment: segment.0.into(),
+        digest: id_bytes(digest.0),
+        ..sp::SegmentDigest::default()
+    };
+    let answer = match answer {
+        SnapshotAnswer::Done => None,
+        SnapshotAnswer::Raised(id) => Some(Answer::Raised(id.0)),
+        SnapshotAnswer::Digests(all) => {
+            Some(Answer::Digests(sp::SnapshotDigests { segments: all.into_iter().map(both).collect() }))
+        }
+        SnapshotAnswer::Page(page) => Some(Answer::Page(page_to(page))),
+    };
+    sp::AskSnapshotResponse { answer }
+}
+
+/// The snapshots of one moment.
+pub fn snapshots(response: sp::TakeSnapshotsResponse) -> Result<Snapshots, Malformed> {
+    let id = |taken: &sp::TakenSnapshot| Ok((node_id(&taken.node)?, SnapshotId(taken.snapshot)));
+    Ok(Snapshots {
+        layout: Arc::new(layout_from_bytes(&response.layout)?),
+        time_ms: response.time_ms,
+        ids: response.snapshots.iter().map(id).collect::<Result<_, Malformed>>()?,
+    })
+}
+
+/// The protobuf form.
+pub fn snapshots_to(Snapshots { layout, time_ms, ids }: Snapshots) -> sp::TakeSnapshotsResponse {
+    let taken =
+        |(node, id): (NodeId, SnapshotId)| sp::TakenSnapshot { node: id_bytes(node.0), snapshot: id.0 };
+    let snapshots = ids.into_iter().map(taken).collect();
+    sp::TakeSnapshotsResponse { layout: layout_bytes(&layout).into(), time_ms, snapshots }
+}
+
+/// What the error of a call about snapshots means.
+pub fn refused(status: &Status) -> Refused {
+    match status.code() {
+        Code::Unimplemented if status.message().is_empty() => {
+            Refused::ForGood("it runs version 0.3.0 or older, which has no snapshots".into())
+        }
+        Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated | Code::NotFound => {
+            Refused::ForGood(status.message().into())
+        }
+        _ => Refused::ForNow(status.message().into()),
+    }
+}
