@@ -1,9 +1,13 @@
 //! Backups, from the first one to the restore after everything was lost.
 
-use crate::rig::Rig;
+use crate::rig::http::metrics;
+use crate::rig::{Node, Rig, Signal, until};
+use crate::tls;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::process::Child;
+use thrifty::Transaction;
 
 #[test]
 fn backup_reads_what_has_changed_and_restores_a_lost_ring() {
@@ -109,4 +113,141 @@ fn new_backups_and_exports_are_private_and_existing_ones_keep_their_permissions(
     }
     assert_eq!(saved("apricot"), [usual; 3]);
     assert_eq!(mode(rig.data("b")), 0o755);
+}
+
+/// Stores so many keys that a backup takes a while, each with this letter as its value.
+fn fill(rig: &Rig, peer: &str, letter: &str) {
+    let line = |key| format!("{{\"key\":\"{key}\",\"value\":\"{}\"}}\n", letter.repeat(5000));
+    let lines: String = (0..2000).map(line).collect();
+    rig.tool_fed("storectl", &["--peer", peer, "import"], lines.as_bytes()).ok();
+}
+
+/// The files of the parts in the folder `b`.
+fn parts(rig: &Rig) -> Vec<PathBuf> {
+    let files = fs::read_dir(rig.data("b")).into_iter().flatten().map(|entry| entry.unwrap().path());
+    files.filter(|path| path.extension().is_some_and(|it| it == "jsonl")).collect()
+}
+
+fn signal(tool: &Child, signal: Signal) {
+    rustix::process::kill_process(rustix::process::Pid::from_child(tool), signal).unwrap();
+}
+
+/// Begins a backup into the folder `b`, and pauses it as soon as it has begun to write.
+fn paused_backup(rig: &Rig, peer: &str) -> Child {
+    let before = parts(rig);
+    let mut tool = rig.tool_begun("storectl", &["--peer", peer, "backup", "--one-moment", "b"]);
+    while parts(rig).iter().all(|part| before.contains(part)) {
+        assert_eq!(tool.try_wait().unwrap(), None);
+    }
+    signal(&tool, Signal::STOP);
+    tool
+}
+
+/// Lets a paused backup end, and returns what it has written to stderr.
+fn resumed(tool: Child) -> String {
+    signal(&tool, Signal::CONT);
+    let ended = tool.wait_with_output().unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+    String::from_utf8(ended.stderr).unwrap()
+}
+
+/// Checks that the folder `b` has exactly what [`fill`] has stored with this letter.
+fn has_only(rig: &Rig, letter: &str) {
+    let said = rig.tool("storectl", &["restore", "b", "--check"]).ok();
+    assert!(said.contains("2000 keys") && said.contains(", as of one moment"), "{said}");
+    let index: serde_json::Value =
+        serde_json::from_slice(&fs::read(rig.data("b/backup.json")).unwrap()).unwrap();
+    for part in index["parts"].as_array().unwrap() {
+        let lines = fs::read_to_string(rig.data("b").join(part["file"].as_str().unwrap())).unwrap();
+        assert!(lines.lines().all(|line| line.contains(&letter.repeat(5000))));
+    }
+}
+
+#[test]
+fn backup_has_nothing_that_is_written_while_it_runs() {
+    let (on_disk, in_memory) = (Rig::new(), Rig::new());
+    for (rig, nodes) in [(&on_disk, on_disk.ring_of(3)), (&in_memory, in_memory.ring_in_memory(&[]).into())] {
+        let (peer, client) = (nodes[0].address(), rig.client(&[nodes[0].address()]));
+        fill(rig, &peer, "a");
+        let tool = paused_backup(rig, &peer);
+        fill(rig, &peer, "b");
+        let renames = (0..100)
+            .fold(Transaction::new(), |all, key| all.delete(key.to_string()).put(format!("new/{key}"), ""));
+        rig.wait(client.commit(renames)).unwrap();
+        resumed(tool);
+        has_only(rig, "a");
+    }
+}
+
+#[test]
+fn interrupted_backup_leaves_the_last_one_whole_and_lost_snapshots_are_taken_again() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    let peer = nodes[0].address();
+    fill(&rig, &peer, "a");
+    rig.tool("storectl", &["--peer", &peer, "backup", "b"]).ok();
+    fill(&rig, &peer, "b");
+    let mut tool = paused_backup(&rig, &peer);
+    tool.kill().unwrap();
+    tool.wait().unwrap();
+    has_only(&rig, "a");
+
+    let tool = paused_backup(&rig, &peer);
+    let nodes = Vec::from_iter(nodes.into_iter().map(Node::start_again));
+    rig.settled(&nodes);
+    fill(&rig, &peer, "c");
+    assert!(resumed(tool).contains("begins again with new snapshots"));
+    has_only(&rig, "c");
+    assert_eq!(parts(&rig).len(), 64, "the files of the other runs are deleted");
+}
+
+#[test]
+fn all_nodes_show_the_age_of_the_last_backup_also_after_a_restart() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let peer = nodes[0].address();
+    let shown = |node: &Node<'_>| metrics(node).get("thrifty_backup_timestamp_seconds").copied();
+    assert_eq!(shown(&nodes[1]), None);
+    rig.tool("storectl", &["--peer", &peer, "backup", "b"]).ok();
+    let doctor = String::from_utf8(rig.tool("storectl", &["--peer", &peer, "doctor"]).stdout).unwrap();
+    assert!(doctor.contains("the last complete backup is from"), "{doctor}");
+    let before = shown(&nodes[2]);
+    assert!(before.is_some() && shown(&nodes[0]).is_some());
+    let restarted = nodes.remove(2).start_again();
+    until("it shows the same time", || (shown(&restarted) == before).then_some(()));
+}
+
+#[test]
+fn backup_without_the_right_warns_and_keeps_the_users() {
+    let rig = Rig::new();
+    let nodes = tls::ring(&rig);
+    let tool = |who: &str, arguments: &[&str]| {
+        rig.tool(
+            "storectl",
+            &[&["--peer", &nodes[0].address(), "--tls", &format!("certs/{who}")], arguments].concat(),
+        )
+    };
+    let checked = || rig.tool("storectl", &["restore", "b", "--check"]);
+    tool("admin", &["put", "a", "apple"]).ok();
+    tool("admin", &["user", "add", "client", "--right", "read"]).ok();
+    tool("admin", &["backup", "b", "--one-moment"]).silent();
+    tool("admin", &["put", "b", "banana"]).ok();
+
+    let refused = tool("client", &["backup", "b", "--one-moment"]);
+    assert!(refused.code == Some(3) && refused.stderr.contains("administrators"), "{refused:?}");
+    assert!(checked().silent().contains("1 key of"));
+
+    let warned = tool("client", &["backup", "b"]);
+    assert!(
+        warned.stderr.contains("not of one moment") && warned.stderr.contains("keeps the users of"),
+        "{warned:?}"
+    );
+    assert!(warned.ok().starts_with("b has 2 keys"));
+    let said = checked();
+    assert!(said.stderr.contains("the users in the backup are older than its keys"), "{said:?}");
+    assert!(said.ok().contains("so not as of one moment"));
+
+    // No part of such a backup is reused.
+    assert!(tool("admin", &["backup", "b"]).silent().contains("64 of 64 parts"));
+    assert!(checked().silent().contains(", as of one moment"));
 }

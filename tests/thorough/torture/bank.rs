@@ -113,8 +113,7 @@ impl Books {
     /// Checks the sum, and that each acknowledged transfer has happened, and none that has failed.
     pub(super) fn check(&self, rig: &Rig, seeds: &[String]) {
         let client = client(rig, seeds);
-        let balances = until("the accounts are read", || rig.wait(client.get_many(ACCOUNTS)));
-        assert_eq!(balances.into_iter().map(number).sum::<i64>(), SUM);
+        check_sum(rig, &client, "the ring");
         for (job, tally) in self.0.iter().filter(|(job, _)| !matches!(job, Job::GetMany | Job::Mget)) {
             let counted = number(until("a counter is read", || rig.wait(client.get(counter(*job)))));
             assert!(
@@ -123,6 +122,12 @@ impl Books {
             );
         }
     }
+}
+
+/// Checks what all accounts have together.
+pub(super) fn check_sum(rig: &Rig, client: &Client, what: &str) {
+    let balances = until("the accounts are read", || rig.wait(client.get_many(ACCOUNTS)));
+    assert_eq!(balances.into_iter().map(number).sum::<i64>(), SUM, "{what}");
 }
 
 /// Waits until the nodes hold only the keys and values that clients see. A decision would add a key, and an intent

@@ -1,11 +1,12 @@
 //! The torture test: nodes of a real ring are killed, paused and cut off from each other, and join and leave, while
 //! clients write and read. Then every acknowledged write is read back. Other clients move money between accounts
-//! (`bank.rs`).
+//! (`bank.rs`), and backups run meanwhile (`backups.rs`).
 //!
 //! A seed determines the faults and their order, and each run prints its seed. The exact timing also depends on the
 //! machine. `THRIFTY_TORTURE_KILLS`, `_KEYS` and `_SEED` set the size and the seed. The history is kept for the judge
 //! here and for other checkers (`README.md`).
 
+mod backups;
 mod bank;
 mod group;
 pub(crate) mod history;
@@ -14,6 +15,7 @@ mod through_redis;
 pub(crate) mod work;
 
 use crate::rig::{Network, Node, Rig, Signal, setting};
+use backups::Backups;
 use bank::Bank;
 use history::History;
 use rand::rngs::StdRng;
@@ -79,7 +81,7 @@ fn torture_loses_no_acknowledged_write() {
     let mut torture = Torture::begin(&rig, network.as_ref(), history.clone(), seed);
     let work = Work::start(&rig, &torture.addresses(), history);
     let bank = Bank::open(&rig, &torture.addresses());
-    let mut deck = Vec::new();
+    let (mut deck, mut backups) = (Vec::new(), Backups::new(&rig));
     while torture.kills < kills {
         let fault = deck.pop().unwrap_or_else(|| {
             deck = torture.shuffled_deck();
@@ -89,6 +91,7 @@ fn torture_loses_no_acknowledged_write() {
         let from = work.acknowledged();
         let to = (keys * (torture.kills + 1) / kills).max(from + 10);
         work.wants(to);
+        backups.go_on(&torture.addresses());
         work.reaches(torture.rng.random_range(from..to));
         torture.strike(fault);
         work.reaches(to);
@@ -97,6 +100,7 @@ fn torture_loses_no_acknowledged_write() {
     work.reaches(keys);
     torture.settled();
     let places = torture.addresses();
+    backups.finish(&places);
     // The nodes must run until everything has been read.
     let Torture { kills, done, members: _members, .. } = torture;
     let acknowledged = work.acknowledged();
@@ -111,6 +115,7 @@ fn torture_loses_no_acknowledged_write() {
     assert!(verdict.deletes > 0 && verdict.replaced > 0 && verdict.numbers > 0);
     bank::nothing_is_left(&rig, &places);
     books.check(&rig, &places);
+    backups.check();
 }
 
 /// A node and its position in the network.

@@ -1,6 +1,7 @@
 //! `storectl restore`: checks a backup, and stores its keys and users in a ring.
 
-use super::{CARE, INDEX, Index, NOT_SAVED, Part, RETRY_FOR, lock};
+use super::index::{INDEX, Index, Part, lock};
+use super::{CARE, NOT_SAVED, RETRY_FOR};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, Item, ScanOptions};
@@ -117,14 +118,20 @@ impl Restore {
         };
         let checked = self.check(&index)?;
         let keys = counted(index.keys(), "key");
-        let as_of = index.as_of_ms.map_or("an interrupted backup".into(), text::utc);
-        let what = format!(
-            "{} has {keys} of ring {}, as of {as_of}",
-            folder.display(),
-            crate::text::one_line(&index.ring)
-        );
+        let as_of = index.as_of_ms.map_or("an unknown time".into(), text::utc);
+        let when = match index.of_one_moment {
+            true => format!("as of one moment, {as_of}"),
+            false => format!("read one by one from {as_of} on, so not as of one moment"),
+        };
+        let what = format!("{} has {keys} of ring {}, {when}", folder.display(), text::one_line(&index.ring));
         let lost = index.parts.iter().flatten().flat_map(Part::lost);
         let lost = lost.inspect(|key| lost::report(key, NOT_SAVED)).count() as u64;
+        if let Some(users_ms) = index.users_as_of_ms {
+            notice(
+                TOOL,
+                &format!("the users in the backup are older than its keys: as of {}", text::utc(users_ms)),
+            );
+        }
         if self.check {
             all_valid(checked.invalid, "a restore would store")?;
             lost::check(lost, "the files are undamaged, and have")?;
@@ -162,8 +169,11 @@ impl Restore {
         if let Some(restores) = &mut restores {
             restores.end(client, checked.stamp, self.exactly).await?;
         }
-        if let Some(users) = &checked.users {
-            restore_users(client, users).await?;
+        match &checked.users {
+            Some(users) => restore_users(client, users).await?,
+            None => {
+                notice(TOOL, "the backup has no users, because it was made without the right to read them")
+            }
         }
         cli::print(stored)?;
         if stored.differing > 0 {

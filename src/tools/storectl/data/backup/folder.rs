@@ -1,0 +1,295 @@
+//! Writes a new backup into a folder, beside the last one.
+//!
+//! The last backup stays whole until the new one is complete. Meanwhile `backup.json.next` lists the new parts, so that
+//! the next run can reuse them if this one is interrupted.
+
+use super::NOT_SAVED;
+use super::index::{INDEX, Index, Part, SUFFIX, lock, rescue};
+use crate::cli::{Exit, Failure};
+use crate::client::Scanned;
+use crate::core::replica::digest::Digest;
+use crate::core::ring::layout::Layout;
+use crate::text;
+use crate::tools::storectl::data::export::unwritable;
+use crate::tools::storectl::data::{line, lost, note, private};
+use crate::tools::storectl::shared::progress::Progress;
+use crate::wire::convert::id_bytes;
+use bytes::Bytes;
+use std::collections::{BTreeSet, HashMap};
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, BufWriter, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+/// The file that lists the parts of a backup that is not complete yet.
+const NEXT: &str = "backup.json.next";
+
+/// A part is written in pieces of this size.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// A folder that is locked for a backup.
+pub(super) struct Folder {
+    path: PathBuf,
+    last: Index,
+    /// Each part is replaced or confirmed before this becomes the last backup.
+    next: Index,
+    /// When `next` was saved.
+    noted: Instant,
+    /// The lost values of each part that was read.
+    read: HashMap<usize, u64>,
+    /// The keys that were read, and the parts that are done since the backup began again.
+    done: (u64, usize),
+    progress: Progress,
+    _locked: File,
+}
+
+/// A part that is being written.
+pub(super) struct Writer {
+    number: usize,
+    file: Option<BufWriter<File>>,
+    crc32: crc32fast::Hasher,
+    part: Part,
+    lost: u64,
+    /// Where each key is in this part of the last backup. It is read at the first lost value.
+    earlier: Option<HashMap<Bytes, u64>>,
+}
+
+/// What a complete backup has done.
+pub(super) struct Saved {
+    pub(super) index: Index,
+    /// The parts that it has read.
+    pub(super) read: usize,
+    /// The lost values in them.
+    pub(super) lost: u64,
+}
+
+impl Folder {
+    /// Opens a folder that is new, empty, or has a backup of this ring.
+    pub(super) fn open(path: &Path, layout: &Layout) -> Result<Self, Failure> {
+        private::create_folder(path)
+            .map_err(|error| Failure::new(Exit::Usage, unwritable(path, &error).message))?;
+        let (_locked, mut next) = (lock(path, File::try_lock)?, Index::empty(layout));
+        let last = match Index::read(path)? {
+            Some(last) if last.fits(&next) => last,
+            Some(Index { ring, .. }) => {
+                let (path, ring) = (path.display(), text::one_line(&ring));
+                let message =
+                    format!("{path} has a backup of another ring, named {ring}: choose another folder");
+                return Err(Failure::new(Exit::Conflict, message));
+            }
+            None => {
+                must_be_empty(path)?;
+                note::write(&path.join(INDEX), &next).map_err(|error| unwritable(path, &error))?;
+                next.clone()
+            }
+        };
+        // That list only saves time, so a damaged one is ignored.
+        if let Ok(Some(interrupted)) = note::read::<Index>(&path.join(NEXT), "")
+            && interrupted.fits(&next)
+        {
+            next.parts = interrupted.parts;
+        }
+        next.users_as_of_ms = last.users_base64.as_ref().and(last.users_as_of_ms.or(last.as_of_ms));
+        next.users_base64.clone_from(&last.users_base64);
+        let (noted, progress, (read, done)) =
+            (Instant::now(), Progress::new("backup", true), Default::default());
+        let folder = Folder { path: path.to_owned(), last, next, noted, read, done, progress, _locked };
+        folder.tidy().map_err(|error| unwritable(path, &error))?;
+        Ok(folder)
+    }
+
+    /// The new backup, as far as it has come.
+    pub(super) fn next(&self) -> &Index {
+        &self.next
+    }
+
+    /// Gives the new backup these users instead of those of the last one.
+    pub(super) fn set_users(&mut self, protobuf: &[u8]) {
+        (self.next.users_base64, self.next.users_as_of_ms) = (Some(text::bytes::base64(protobuf)), None);
+    }
+
+    /// Shows the progress, with the error that is being retried.
+    pub(super) fn show(&mut self, trouble: Option<&str>) {
+        let (keys, parts) = self.done;
+        self.progress.at(keys, Some(parts as f64 / self.next.parts.len() as f64), trouble);
+    }
+
+    /// Begins with the first part again.
+    pub(super) fn begin_again(&mut self) {
+        (self.done, self.progress) = (Default::default(), Progress::new("backup", true));
+    }
+
+    /// See [`Tool::reuse`](crate::core::backup::Tool::reuse).
+    pub(super) fn reuse(&mut self, number: usize, digests: &[Digest]) -> bool {
+        let (last, digests) =
+            (self.last.parts[number].as_ref().filter(|_| self.last.of_one_moment), base64(digests));
+        let is_same = |part: &&Part| part.digests_base64 == digests && part.damage(&self.path).is_none();
+        let same = last.into_iter().chain(&self.next.parts[number]).find(is_same).cloned();
+        same.map(|part| self.set(number, part)).is_some()
+    }
+
+    /// Adds a value to a part. For a lost one, it keeps the line of the last backup, which may be the last copy.
+    pub(super) fn add(&mut self, writer: &mut Writer, found: &Scanned) -> Result<(), Failure> {
+        let line = match found.is_lost() {
+            true => self.earlier_line(writer, &found.key),
+            false => line::write(found, true).map(Some).map_err(io::Error::from),
+        };
+        let written = line.and_then(|line| line.map_or(Ok(()), |line| writer.add(&self.path, &line)));
+        self.done.0 += 1;
+        self.show(None);
+        written.map_err(|error| unwritable(&self.path, &error))
+    }
+
+    /// Makes a part durable. With `digests`, later backups may reuse it.
+    pub(super) fn end(&mut self, writer: Writer, digests: Option<&[Digest]>) -> Result<(), Failure> {
+        let number = writer.number;
+        self.read.insert(number, writer.lost);
+        let part = writer.end().map_err(|error| unwritable(&self.path, &error))?;
+        self.set(number, Part { digests_base64: digests.map(base64).unwrap_or_default(), ..part });
+        if note::is_due(Some(self.noted)) {
+            self.noted = Instant::now();
+            self.write(NEXT, &self.next).map_err(|error| unwritable(&self.path, &error))?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the last backup with the new one, and deletes the files that only the last one needed.
+    pub(super) fn publish(&mut self, as_of_ms: u64, of_one_moment: bool) -> Result<(), Failure> {
+        (self.next.as_of_ms, self.next.of_one_moment) = (Some(as_of_ms), of_one_moment);
+        self.last = self.next.clone();
+        let published = self.write(INDEX, &self.last).and_then(|()| note::remove(&self.path.join(NEXT)));
+        published.and_then(|()| self.tidy()).map_err(|error| unwritable(&self.path, &error))
+    }
+
+    /// Ends the display of the progress, and unlocks the folder.
+    pub(super) fn close(self) -> Saved {
+        Saved { index: self.last, read: self.read.len(), lost: self.read.values().sum() }
+    }
+
+    fn write(&self, name: &str, index: &Index) -> io::Result<()> {
+        note::write(&self.path.join(name), index)
+    }
+
+    fn set(&mut self, number: usize, part: Part) {
+        self.done.1 += 1;
+        let replaced = self.next.parts[number].replace(part);
+        let is_used = |file: &String| self.files().any(|used| used == file);
+        if let Some(Part { file, .. }) = replaced.filter(|old| is_part(&old.file) && !is_used(&old.file)) {
+            let _or_when_the_backup_ends = fs::remove_file(self.path.join(file));
+        }
+    }
+
+    fn files(&self) -> impl Iterator<Item = &str> {
+        self.last.parts.iter().chain(&self.next.parts).flatten().map(|part| &*part.file)
+    }
+
+    /// Deletes the files that belong to no part any more.
+    fn tidy(&self) -> io::Result<()> {
+        let used = BTreeSet::from_iter(self.files());
+        for entry in fs::read_dir(&self.path)? {
+            let (entry, is_unused) = (entry?, |name: &str| is_part(name) && !used.contains(name));
+            if entry.file_name().to_str().is_some_and(is_unused) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports a lost value, and returns the line that the last backup has for its key.
+    fn earlier_line(&self, writer: &mut Writer, key: &Bytes) -> io::Result<Option<String>> {
+        let earlier = self.last.parts[writer.number].as_ref();
+        let open = |part: &Part| File::open(self.path.join(&part.file)).map(BufReader::new);
+        let places = match &mut writer.earlier {
+            Some(places) => places,
+            none => {
+                let whole = earlier.filter(|part| part.keys > 0 && part.damage(&self.path).is_none());
+                none.insert(whole.map_or(Ok(HashMap::new()), |part| places(open(part)?))?)
+            }
+        };
+        writer.lost += 1;
+        let Some((part, at)) = earlier.zip(places.get(key).copied()) else {
+            lost::report(key, NOT_SAVED);
+            writer.part.lost_base64.push(text::bytes::base64(key));
+            return Ok(None);
+        };
+        lost::report(key, "the backup keeps the value that it had");
+        let mut file = open(part)?;
+        file.seek(SeekFrom::Start(at))?;
+        file.lines().next().transpose()
+    }
+}
+
+impl Writer {
+    pub(super) fn new(number: usize) -> Self {
+        // Never the name of an existing file: a copy of the folder may share it.
+        let part =
+            Part { file: format!("{number:03}.{:016x}{SUFFIX}", rand::random::<u64>()), ..Part::default() };
+        Writer { number, file: None, crc32: crc32fast::Hasher::new(), part, lost: 0, earlier: None }
+    }
+
+    fn add(&mut self, folder: &Path, line: &str) -> io::Result<()> {
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => {
+                let file = private::file_like(&folder.join(INDEX))
+                    .create_new(true)
+                    .open(folder.join(&self.part.file))?;
+                none.insert(BufWriter::with_capacity(BUFFER_BYTES, file))
+            }
+        };
+        for bytes in [line.as_bytes(), b"\n"] {
+            file.write_all(bytes)?;
+            self.crc32.update(bytes);
+            self.part.bytes += bytes.len() as u64;
+        }
+        self.part.keys += 1;
+        Ok(())
+    }
+
+    /// Makes the file durable.
+    fn end(self) -> io::Result<Part> {
+        let Some(mut file) = self.file else { return Ok(Part { file: String::new(), ..self.part }) };
+        file.flush()?;
+        file.get_ref().sync_all()?;
+        Ok(Part { crc32: self.crc32.finalize(), ..self.part })
+    }
+}
+
+/// Where each key is in the file of a part.
+fn places(file: impl BufRead) -> io::Result<HashMap<Bytes, u64>> {
+    let (mut places, mut at) = (HashMap::new(), 0);
+    for text in file.split(b'\n') {
+        let text = text?;
+        places.extend(line::read(&text).map(|line| (line.key, at)));
+        at += text.len() as u64 + 1;
+    }
+    Ok(places)
+}
+
+fn base64(digests: &[Digest]) -> String {
+    text::bytes::base64(&Vec::from_iter(digests.iter().flat_map(|digest| id_bytes(digest.0))))
+}
+
+/// Whether a file of this name belongs to a backup.
+fn is_part(name: &str) -> bool {
+    let mut name = name.strip_suffix(SUFFIX).unwrap_or_default().split('.');
+    let mut is_hex = |len| {
+        name.next().is_some_and(|part| part.len() == len && part.bytes().all(|b| b.is_ascii_hexdigit()))
+    };
+    is_hex(3) && is_hex(16) && name.next().is_none()
+}
+
+/// Fails if a folder without a backup has other files.
+fn must_be_empty(folder: &Path) -> Result<(), Failure> {
+    let names = fs::read_dir(folder)
+        .and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>());
+    let names = names.map_err(|error| unwritable(folder, &error))?;
+    let why = match names.iter().find(|name| !name.to_string_lossy().starts_with(INDEX)) {
+        None => return Ok(()),
+        Some(name) if name.to_str().is_some_and(is_part) => {
+            format!("has parts of a backup, but no {INDEX}. {}", rescue(folder))
+        }
+        Some(_) => "has other files, but no backup: choose a new or empty folder".into(),
+    };
+    Err(Failure::new(Exit::Usage, format!("{} {why}", folder.display())))
+}

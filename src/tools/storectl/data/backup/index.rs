@@ -1,0 +1,150 @@
+//! The format of a backup.
+//!
+//! A backup consists of parts. Each has the keys of some consecutive segments, as lines of JSON like those of
+//! `storectl export`. The file `backup.json` names the files of all parts, with their checksums.
+
+use crate::cli::{Exit, Failure};
+use crate::core::backup;
+use crate::core::ring::layout::Layout;
+use crate::core::ring::token::Segment;
+use crate::text;
+use crate::tools::storectl::data::note;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::fs::{File, TryLockError};
+use std::io::{self, Write};
+use std::path::Path;
+
+/// The file that lists the parts.
+pub(super) const INDEX: &str = "backup.json";
+
+/// The file of a part is named `NUMBER.RANDOM.jsonl`.
+pub(super) const SUFFIX: &str = ".jsonl";
+
+/// The content of `backup.json`.
+#[derive(Serialize, Deserialize, Clone)]
+pub(super) struct Index {
+    /// The ids of the ring: the current one, and those before forced removals.
+    pub(super) ring_ids: Vec<String>,
+    pub(super) ring: String,
+    /// The number of segments of the ring.
+    pub(super) segments: usize,
+    /// The time just before the first key was read, in milliseconds since 1970; `None` until a backup is complete.
+    pub(super) as_of_ms: Option<u64>,
+    /// Whether it was read from the snapshots of one moment. Versions up to 0.3.0 never write this.
+    #[serde(default)]
+    pub(super) of_one_moment: bool,
+    /// The parts that are complete.
+    pub(super) parts: Vec<Option<Part>>,
+    /// The ring's users, as protobuf.
+    pub(super) users_base64: Option<String>,
+    /// The time of the backup that read them, if that was an earlier one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) users_as_of_ms: Option<u64>,
+}
+
+/// A part that is complete.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Part {
+    /// The name of its file; empty if there are no keys.
+    pub(super) file: String,
+    pub(super) bytes: u64,
+    pub(super) crc32: u32,
+    pub(super) keys: u64,
+    /// The digests of its segments, or empty. They stand for its content only in a backup of one moment.
+    pub(super) digests_base64: String,
+    /// The keys that it lacks, because their values were lost.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) lost_base64: Vec<String>,
+}
+
+impl Part {
+    /// Reads the file. Returns the reason if it can't be used.
+    pub(super) fn damage(&self, folder: &Path) -> Option<String> {
+        if self.keys == 0 {
+            return None;
+        }
+        let mut crc32 = Checksum(crc32fast::Hasher::new());
+        match File::open(folder.join(&self.file)).and_then(|mut file| io::copy(&mut file, &mut crc32)) {
+            Err(error) => Some(format!("{} can't be read: {error}", self.file)),
+            Ok(bytes) if (bytes, crc32.0.finalize()) != (self.bytes, self.crc32) => {
+                Some(format!("{} is damaged", self.file))
+            }
+            Ok(_) => None,
+        }
+    }
+
+    pub(super) fn lost(&self) -> impl Iterator<Item = Bytes> {
+        self.lost_base64.iter().filter_map(|key| text::bytes::from_base64(key).ok())
+    }
+}
+
+impl Index {
+    /// A backup of a ring, without any part so far.
+    pub(super) fn empty(layout: &Layout) -> Self {
+        Index {
+            ring_ids: layout.former.iter().chain([&layout.ring]).map(ToString::to_string).collect(),
+            ring: layout.name.clone(),
+            segments: layout.segments.get(),
+            as_of_ms: None,
+            of_one_moment: false,
+            parts: vec![None; backup::parts(layout.segments)],
+            users_base64: None,
+            users_as_of_ms: None,
+        }
+    }
+
+    /// The backup in a folder, if there is one.
+    pub(super) fn read(folder: &Path) -> Result<Option<Self>, Failure> {
+        note::read(&folder.join(INDEX), &format!("choose another folder. {}", rescue(folder)))
+    }
+
+    /// Whether both have the same parts of the same ring.
+    pub(super) fn fits(&self, other: &Index) -> bool {
+        self.ring_ids.iter().any(|id| other.ring_ids.contains(id))
+            && (self.segments, self.parts.len()) == (other.segments, other.parts.len())
+    }
+
+    /// The part to which a segment belongs.
+    pub(super) fn part_of(&self, segment: Segment) -> usize {
+        segment.index() * self.parts.len() / self.segments
+    }
+
+    pub(super) fn keys(&self) -> u64 {
+        self.parts.iter().flatten().map(|part| part.keys).sum()
+    }
+}
+
+/// How to save the keys of a backup without its list of parts.
+pub(super) fn rescue(folder: &Path) -> String {
+    format!("`cat {}/*{SUFFIX} | storectl import --only-newer` stores the keys in a ring", folder.display())
+}
+
+/// Locks a folder, so that no other backup or restore changes or reads it meanwhile. The lock is on the folder itself,
+/// because a copy of it may share its files.
+pub(super) fn lock(folder: &Path, lock: fn(&File) -> Result<(), TryLockError>) -> Result<File, Failure> {
+    let opened = File::open(folder)
+        .map_err(|error| Failure::new(Exit::Usage, format!("can't open {}: {error}", folder.display())))?;
+    match lock(&opened) {
+        Err(TryLockError::WouldBlock) => {
+            let message = format!("another backup or restore uses {}: wait for it", folder.display());
+            Err(Failure::new(Exit::Conflict, message))
+        }
+        // Some file systems can't lock.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(opened),
+    }
+}
+
+/// Computes the checksum of what is written to it.
+struct Checksum(crc32fast::Hasher);
+
+impl Write for Checksum {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
