@@ -94,6 +94,13 @@ groups:
         annotations:
           summary: The node {{ $labels.instance }} has not read all its data for a long time
           description: Damage would stay unnoticed. Run `storectl scrub`.
+      # A ring that has never had a backup raises no alert.
+      - alert: ThriftyBackupOverdue
+        expr: time() - max by (job) (thrifty_backup_timestamp_seconds) > 2 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: The last complete backup of {{ $labels.job }} is older than two days
+          description: Run `storectl backup`, and find out why it has not run or has failed.
       - alert: ThriftyOverloaded
         expr: rate(thrifty_requests_rejected_total[5m]) > 1
         for: 5m

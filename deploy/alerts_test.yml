@@ -54,3 +54,17 @@ tests:
             exp_annotations:
               summary: No member of a answers, so the state of its keys is unknown
               description: Start the nodes again with their data.
+  - interval: 4m
+    input_series:
+      # The first node was down during the last backup.
+      - { series: 'thrifty_backup_timestamp_seconds{job="a", instance="1"}', values: 0x780 }
+      - { series: 'thrifty_backup_timestamp_seconds{job="a", instance="2"}', values: 7200x780 }
+    alert_rule_test:
+      - { eval_time: 49h, alertname: ThriftyBackupOverdue }
+      - eval_time: 51h
+        alertname: ThriftyBackupOverdue
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a }
+            exp_annotations:
+              summary: The last complete backup of a is older than two days
+              description: Run `storectl backup`, and find out why it has not run or has failed.

@@ -20,6 +20,15 @@ storage:
   # Empty stands for the cluster's default.
   className: ""
 
+# A CronJob that runs `storectl backup --one-moment`.
+backup:
+  # When it runs, as in "0 3 * * *". Empty stands for never.
+  schedule: ""
+  # The name of a PersistentVolumeClaim of yours. It gets the folder `backup`, and needs room for two backups.
+  claim: ""
+  # With TLS: the secret with the folder `admin` of `storectl tls init`. Empty stands for the nodes' own secret.
+  secret: ""
+
 # How long a node may take to open its data, before Kubernetes restarts it.
 startupSeconds: 3600
 # How long a stopping node keeps serving, so that its clients can move to the others.

@@ -42,7 +42,7 @@ chart() {
     kubernetes-validate --strict --quiet "$work/manifests.yaml"
     grep -q "thrifty:$version\"" "$work/manifests.yaml" || fail "appVersion in deploy/helm/Chart.yaml is not $version"
   done
-  for wrong in nodes=2 replicas=5 storage.size=10GB tls.enabled=no env.THRIFTY_DRAIN_FOR=1s; do
+  for wrong in nodes=2 replicas=5 storage.size=10GB tls.enabled=no env.THRIFTY_DRAIN_FOR=1s backup.schedule=@daily; do
     if helm template thrifty --set "$wrong" "$chart" >/dev/null 2>&1; then fail "the chart accepts $wrong"; fi
   done
   helm template thrifty "$chart" | diff deploy/kubernetes.yaml - ||

@@ -13,3 +13,4 @@ affinity:
     requiredDuringSchedulingIgnoredDuringExecution:
       - { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: { app: thrifty } } }
 podAnnotations: { note: "a: b" }
+backup: { schedule: "0 3 * * *", claim: backups }
