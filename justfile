@@ -139,6 +139,10 @@ publish *parts:
 peers seconds="5" rounds="5" *rows:
     bash benches/peers.sh {{seconds}} {{rounds}} {{rows}}
 
+# Measure backups of three nodes with so many gigabytes each, under load: `just backup 10 2`.
+backup gigabytes="10" rounds="2":
+    bash benches/backup.sh {{gigabytes}} {{rounds}}
+
 # Measure transactions beside etcd, conditional writes and plain pipelines: `just transactions 5 3`.
 transactions seconds="5" rounds="3":
     bash benches/transactions.sh {{seconds}} {{rounds}}

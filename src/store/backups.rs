@@ -7,21 +7,22 @@ use super::owner::Owner;
 use super::ring::Ring;
 use crate::core::backup::{self, Driver, Refused, Snapshots};
 use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
-use crate::core::ring::node::{Moment, NodeId};
+use crate::core::ring::node::{Moment, NodeId, RingId};
 use crate::wire::channel::{Channel, within};
 use crate::wire::store as pb;
 use crate::wire::store::store_service_client::StoreServiceClient;
 use crate::wire::{MAX_MESSAGE_BYTES, convert};
+use bytes::Buf;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tonic::{Response, Status};
 
 /// How long a member may take to answer while snapshots are taken.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The name in the vault of the time of the last backup.
+/// The name in the vault of the last backup: the id of its ring, and its time.
 const SAVED: &str = "backed-up";
 
 /// See the module's documentation.
@@ -29,14 +30,15 @@ pub(crate) struct Backups {
     ring: Arc<Ring>,
     owner: Arc<Owner>,
     links: Arc<Links>,
-    /// The moment of the last complete backup, in milliseconds since 1970; 0 = none.
-    last_ms: AtomicU64,
+    /// The ring of the last complete backup, and when that began, in milliseconds since 1970.
+    last: Mutex<Option<(RingId, u64)>>,
 }
 
 impl Backups {
     pub(super) fn new(ring: Arc<Ring>, owner: Arc<Owner>, links: Arc<Links>) -> Self {
-        let saved = owner.vault.load(SAVED).ok().flatten().and_then(|bytes| bytes.try_into().ok());
-        Backups { ring, owner, links, last_ms: saved.map_or(0, u64::from_be_bytes).into() }
+        let parse = |mut saved: &[u8]| Some((RingId(saved.try_get_u128().ok()?), saved.try_get_u64().ok()?));
+        let last = Mutex::new(owner.vault.load(SAVED).ok().flatten().and_then(|saved| parse(&saved)));
+        Backups { ring, owner, links, last }
     }
 
     /// Makes one attempt to take the snapshots of one moment.
@@ -68,12 +70,13 @@ impl Backups {
         within(timeout, member.ask_snapshot(request)).await.map(Response::into_inner)
     }
 
-    /// The moment of the last complete backup that this node has heard of.
+    /// When the last complete backup of this ring began, as far as this node has heard.
     pub(super) fn last_ms(&self) -> Option<u64> {
-        Some(self.last_ms.load(Ordering::Relaxed)).filter(|ms| *ms > 0)
+        let (layout, (ring, at_ms)) = (self.ring.layout().ok()?, (*self.last.lock())?);
+        (layout.ring == ring || layout.succeeds(ring)).then_some(at_ms)
     }
 
-    /// Saves the moment of a complete backup, and tells the other members. Those that don't answer are left out.
+    /// Saves when a complete backup began, and tells the other members. Those that don't answer are left out.
     pub(crate) async fn note(&self, request: pb::NoteBackupRequest) -> Result<(), StoreError> {
         let layout = self.ring.layout()?;
         let others = layout.ids().filter(|node| *node != self.ring.me && !request.passed_on);
@@ -83,9 +86,10 @@ impl Backups {
         join_all(others.map(tell)).await;
 
         let at_ms = self.ring.location().ring_time().now_ms.saturating_sub(request.age_ms);
-        self.last_ms.store(at_ms, Ordering::Relaxed);
+        *self.last.lock() = Some((layout.ring, at_ms));
         let save = move |owner: &Owner| {
-            let saved = owner.vault.save(SAVED, &at_ms.to_be_bytes());
+            let saved =
+                owner.vault.save(SAVED, &[&layout.ring.0.to_be_bytes()[..], &at_ms.to_be_bytes()].concat());
             saved.map_err(|error| StoreError::unavailable(error.to_string()))
         };
         self.owner.blocking(save).await

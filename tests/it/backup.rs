@@ -202,6 +202,31 @@ fn interrupted_backup_leaves_the_last_one_whole_and_lost_snapshots_are_taken_aga
 }
 
 #[test]
+fn snapshot_is_dropped_before_it_makes_a_node_refuse_values() {
+    let rig = Rig::new();
+    let nodes = rig.ring_in_memory(&["--max-memory", "16MiB"]);
+    let peer = nodes[0].address();
+    fill(&rig, &peer, "a");
+    let tool = paused_backup(&rig, &peer);
+    fill(&rig, &peer, "b");
+    assert!(nodes.iter().all(|node| !node.stderr().contains("new values are refused")));
+    assert!(resumed(tool).contains("dropped its snapshot to free space"));
+    has_only(&rig, "b");
+}
+
+#[test]
+fn digests_of_a_backup_by_an_earlier_version_are_not_trusted() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let backup = || rig.tool("storectl", &["--peer", &nodes[0].address(), "backup", "b"]).ok();
+    backup();
+    let index = fs::read_to_string(rig.data("b/backup.json")).unwrap();
+    fs::write(rig.data("b/backup.json"), index.replace(r#""of_one_moment":true,"#, "")).unwrap();
+    assert_eq!(backup(), "b has 0 keys; 64 of 64 parts had changed\n");
+    assert_eq!(backup(), "b has 0 keys; 0 of 64 parts had changed\n");
+}
+
+#[test]
 fn all_nodes_show_the_age_of_the_last_backup_also_after_a_restart() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);

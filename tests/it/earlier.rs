@@ -1,8 +1,9 @@
-//! Data directories of earlier versions, and upgrades from them.
+//! Data directories and backups of earlier versions, and upgrades from them.
 
 use crate::rig::http::ask;
 use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, until};
+use std::collections::BTreeSet;
 use std::process::Command;
 use thrifty::core::ring::layout::Layout;
 use thrifty::core::ring::protocol::{CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
@@ -217,4 +218,22 @@ fn has_recorded_keys(rig: &Rig, ports: &[String]) -> Layout {
     tool(&["get", "deleted"]).fails(1, &["no value"]);
     tool(&["verify"]).ok();
     rig.layout(&ports[0]).unwrap()
+}
+
+/// Each released version has made a backup and an export of a few keys, with all kinds of values that it knew.
+#[test]
+fn backups_of_all_released_versions_restore() {
+    let rig = Rig::new();
+    unpack(&rig, "earlier-backups.tgz");
+    let nodes = rig.ring_of(1);
+    let place = ["--peer", &nodes[0].address(), "--ring", rig.ring()];
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&place, arguments].concat()).ok();
+    let lines = |text: String| BTreeSet::from_iter(text.lines().map(str::to_owned));
+    for version in ["0.1.0", "0.2.0", "0.3.0"] {
+        let folder = format!("backup-{version}");
+        assert!(tool(&["restore", "--check", &folder]).contains("so not as of one moment"));
+        tool(&["restore", "--exactly", &folder]);
+        let exported = std::fs::read_to_string(rig.data(&format!("export-{version}.jsonl"))).unwrap();
+        assert_eq!(lines(tool(&["export"])), lines(exported), "{version}");
+    }
 }

@@ -224,11 +224,12 @@ impl Committer {
                 None
             }
             (Some(_), false) => self.read_timed(batch, Some(BYTES_AT_ONCE), done),
-            (None, true) if is_barred(&self.replica, self.started) => {
+            (None, true) if stands(self.replica.barrier_until(), &self.replica, self.started) => {
                 let Ok(held) = self.budget.hold(batch.bytes()) else { return Some(silence(count)) };
                 let (committer, done) = (self.clone(), done(count));
                 tokio::spawn(async move {
                     committer.pass_barrier().await;
+                    committer.space.look(&committer.replica);
                     done(committer.ask_here(batch, None, |_| Box::new(drop)).unwrap_or_default());
                     drop(held);
                 });
@@ -248,9 +249,10 @@ impl Committer {
         self.started.elapsed()
     }
 
-    /// Waits until no barrier is raised.
+    /// Waits for the barrier, if one is raised.
     pub(in crate::store) async fn pass_barrier(&self) {
-        while is_barred(&self.replica, self.started) {
+        let barrier = self.replica.barrier_until();
+        while stands(barrier, &self.replica, self.started) {
             tokio::time::sleep(BARRIER_LOOK).await;
         }
     }
@@ -380,7 +382,8 @@ fn commit_all(
         last_commit = writes;
         watchdog.begins();
         space.look(replica);
-        while !batches.is_empty() && is_barred(replica, started) {
+        let barrier = replica.barrier_until().filter(|_| !batches.is_empty());
+        while stands(barrier, replica, started) {
             std::thread::sleep(BARRIER_LOOK);
         }
         let handled = replica.answer(&batches)?;
@@ -399,9 +402,9 @@ fn commit_all(
     Ok(())
 }
 
-/// Whether writes have to wait for a barrier.
-fn is_barred(replica: &Replica<AnyEngine>, started: tokio::time::Instant) -> bool {
-    replica.barrier_until().is_some_and(|until| started.elapsed() < until)
+/// Whether the barrier that a write has met still stands. No write waits for a second one.
+fn stands(barrier: Option<Moment>, replica: &Replica<AnyEngine>, started: tokio::time::Instant) -> bool {
+    barrier.is_some_and(|until| started.elapsed() < until && replica.barrier_until() == barrier)
 }
 
 /// [`Answer::Silence`] for each question.

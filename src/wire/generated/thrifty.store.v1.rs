@@ -750,7 +750,7 @@ pub struct TakeSnapshotsResponse {
     #[prost(message, repeated, tag = "3")]
     pub snapshots: ::prost::alloc::vec::Vec<TakenSnapshot>,
 }
-/// The snapshot of one member. It is dropped if nobody asks about it for ten minutes.
+/// The snapshot of one member. It is dropped after ten minutes without a request for it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TakenSnapshot {
     /// The member's id: 16 bytes.
@@ -955,7 +955,8 @@ pub mod question {
         Batch(super::BatchQuestion),
     }
 }
-/// Up to 128 questions for a replica. They have consecutive numbers, and are answered by these.
+/// Up to 128 questions for a replica. The first has the number of the Question, and the others count up from it. Each
+/// gets an answer with its own number.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BatchQuestion {
     /// The caller's epoch.

@@ -20,7 +20,7 @@ use std::time::Duration;
 /// The longest time for which a barrier holds writes back. It is far below the timeouts of requests and locks.
 pub const BARRIER: Duration = Duration::from_millis(50);
 
-/// A snapshot is dropped if nobody has used it for this long, because its tool may be gone.
+/// A snapshot is dropped if its tool has not used it for this long, because the tool may be gone.
 pub const KEPT_FOR: Duration = Duration::from_secs(600);
 
 /// The same for one whose barrier was never lifted.

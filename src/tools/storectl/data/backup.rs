@@ -16,7 +16,7 @@ use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, ScanOptions, Scanned};
-use crate::core::backup::{self, Failed};
+use crate::core::backup::{self, Failed, Refused};
 use crate::text::{self, counted};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::access::user;
@@ -75,10 +75,12 @@ impl Backup {
             Ok(_) => {}
             Err(Failed::Folder(failure)) => return Err(failure),
             Err(Failed::Ring(why)) if self.one_moment => {
-                let message = format!(
-                    "no backup of one moment is possible, and the last backup is as it was: {why}. Try again later, \
-                     or without --one-moment"
-                );
+                let how = match why {
+                    Refused::ForNow(_) => "Try again later",
+                    Refused::ForGood(_) => "Remove that cause",
+                };
+                let what = "no backup of one moment is possible, and the last backup is as it was";
+                let message = format!("{what}: {why}. {how}, or leave out --one-moment");
                 return Err(Failure::new(Exit::Unavailable, message));
             }
             Err(Failed::Ring(why)) => {

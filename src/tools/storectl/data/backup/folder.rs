@@ -117,6 +117,8 @@ impl Folder {
     /// Begins with the first part again.
     pub(super) fn begin_again(&mut self) {
         (self.done, self.progress) = (Default::default(), Progress::new("backup", true));
+        // A part with a lost value is never reused, so each is found again.
+        self.read.values_mut().for_each(|lost| *lost = 0);
     }
 
     /// See [`Tool::reuse`](crate::core::backup::Tool::reuse).

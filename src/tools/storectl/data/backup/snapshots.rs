@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for dropping a snapshot, which a node also does by itself.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After so many attempts, another node takes the snapshots. This one may be cut off from the others.
+/// The attempts of one node to take the snapshots. Then the next node tries, because this one may be cut off.
 const ATTEMPTS_PER_NODE: usize = 4;
 
 /// See the module's documentation.

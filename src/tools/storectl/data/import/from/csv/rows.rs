@@ -42,7 +42,7 @@ impl<R: Read> Rows<R> {
         Rows { input, delimiter, return_ends_line: None, line: 1, first_line: 1, bytes: 0 }
     }
 
-    /// The next row that is not an empty line. An error names its line. Nobody can tell where the row after it begins.
+    /// The next row that is not an empty line. An error names its line. It is unknown where the row after it begins.
     pub(super) fn next(&mut self) -> Result<Option<Row>, String> {
         while self.input.peek().is_some() {
             let row = self.row()?;
