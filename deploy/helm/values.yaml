@@ -24,8 +24,10 @@ storage:
 backup:
   # When it runs, as in "0 3 * * *". Empty stands for never.
   schedule: ""
-  # The name of a PersistentVolumeClaim of yours. It gets the folder `backup`, and needs room for two backups.
+  # The name of a PersistentVolumeClaim of yours. It needs room for two backups.
   claim: ""
+  # The folder there. Each ring needs its own, also one that was restored from these backups.
+  folder: backup
   # With TLS: the secret with the folder `admin` of `storectl tls init`. Empty stands for the nodes' own secret.
   secret: ""
 

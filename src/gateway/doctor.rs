@@ -27,9 +27,6 @@ const LITTLE_SPACE: u64 = 2 << 30;
 /// A scrub is overdue after twice its interval, but not before this.
 const LATE_SCRUB_MS: u64 = 3_600_000;
 
-/// A backup is overdue after this. It allows one of the daily backups to fail.
-const LATE_BACKUP_MS: u64 = 2 * 86_400_000;
-
 /// A certificate that expires earlier should be renewed now.
 const RENEW: Duration = Duration::from_secs(30 * 86_400);
 
@@ -151,7 +148,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
         all.each("no disk is known to be damaged, and no scrub is overdue", |node, health| {
             Ok(health.disk.as_ref().and_then(|disk| damage(disk, node.clock_ms?)))
         });
-        all.found.push(last_backup(nodes, now_ms));
+        all.one(Vec::new(), &last_backup(nodes, now_ms));
         let gone = nodes.iter().filter(|node| !node.durable);
         let gone = gone.map(|node| format!("{} keeps its keys in memory only", name(node)));
         all.one(gone.collect(), "all nodes keep their keys on disk");
@@ -165,15 +162,13 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     all.found
 }
 
-/// A ring that has never had a backup may need none.
-fn last_backup(nodes: &[NodeStatus], now_ms: u64) -> Finding {
+/// No age is a problem, because only its operator knows how often a ring needs a backup.
+fn last_backup(nodes: &[NodeStatus], now_ms: u64) -> String {
     let Some(at_ms) = nodes.iter().filter_map(|node| node.health.as_ref()?.backed_up_at_ms).max() else {
-        return Finding { ok: true, text: "no backup is overdue, because no node has heard of any".into() };
+        return "no node has heard of a backup: `storectl backup DIR` makes one".into();
     };
-    let age_ms = now_ms.saturating_sub(at_ms);
-    let (ok, hours) = (age_ms <= LATE_BACKUP_MS, counted(age_ms / 3_600_000, "hour"));
-    let advice = if ok { "" } else { ": run `storectl backup`, or find out why it fails" };
-    Finding { ok, text: format!("the last complete backup is from {}, {hours} ago{advice}", utc(at_ms)) }
+    let hours = counted(now_ms.saturating_sub(at_ms) / 3_600_000, "hour");
+    format!("the last complete backup is from {}, {hours} ago", utc(at_ms))
 }
 
 /// The findings about a disk, at this time of its node.
@@ -277,7 +272,7 @@ mod tests {
                 free_bytes: Some(1 << 40),
                 certificate_expires_ms: Some(NOW_MS + 90 * 86_400_000),
                 disk: None,
-                backed_up_at_ms: Some(NOW_MS - 1),
+                backed_up_at_ms: Some(NOW_MS - at * 49 * 3_600_000),
             }),
             ..NodeStatus::default()
         };
@@ -289,6 +284,7 @@ mod tests {
     fn each_problem_is_found_and_named() {
         let (well, layout) = ring();
         assert!(examine(&well, &layout, NOW_MS).iter().all(|finding| finding.ok));
+        assert!(last_backup(&well.nodes, NOW_MS).ends_with(", 49 hours ago"));
         let check = |words: &str, spoil: &dyn Fn(&mut StatusResponse)| {
             let (mut status, _) = ring();
             spoil(&mut status);
@@ -330,11 +326,6 @@ mod tests {
             "run `storectl scrub`",
             &disk(Disk { scrubbed_at_ms: Some(NOW_MS - 2 * LATE_SCRUB_MS), ..Disk::default() }),
         );
-        check("49 hours ago: run `storectl backup`", &|status| {
-            for node in &mut status.nodes {
-                node.health.as_mut().unwrap().backed_up_at_ms = Some(NOW_MS - 49 * 3_600_000);
-            }
-        });
         check("different versions", &health(|health| health.version = "2".into()));
         check("one machine: if it fails, 8 of 8", &health(|health| health.machine = 1));
         check(

@@ -415,7 +415,7 @@ impl Engine for DiskEngine {
         let counts = self.data.records.counts();
         let mut slots = Vec::from_iter(&counts.stats);
         slots.sort_unstable_by_key(|(slot, _)| **slot);
-        slots.into_iter().map(|(slot, stats)| (*slot, stats.clone())).collect()
+        slots.into_iter().map(|(slot, stats)| (*slot, SlotStats::clone(stats))).collect()
     }
 
     fn stats(&self, slot: Slot) -> SlotStats {

@@ -86,6 +86,8 @@ impl Backups {
         join_all(others.map(tell)).await;
 
         let at_ms = self.ring.location().ring_time().now_ms.saturating_sub(request.age_ms);
+        // The restore of an old backup must not hide a newer one.
+        let at_ms = at_ms.max(self.last_ms().unwrap_or(0));
         *self.last.lock() = Some((layout.ring, at_ms));
         let save = move |owner: &Owner| {
             let saved =

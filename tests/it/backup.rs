@@ -210,7 +210,7 @@ fn snapshot_is_dropped_before_it_makes_a_node_refuse_values() {
     let tool = paused_backup(&rig, &peer);
     fill(&rig, &peer, "b");
     assert!(nodes.iter().all(|node| !node.stderr().contains("new values are refused")));
-    assert!(resumed(tool).contains("dropped its snapshot to free space"));
+    assert!(resumed(tool).contains("its snapshot is gone"));
     has_only(&rig, "b");
 }
 
@@ -275,4 +275,34 @@ fn backup_without_the_right_warns_and_keeps_the_users() {
     // No part of such a backup is reused.
     assert!(tool("admin", &["backup", "b"]).silent().contains("64 of 64 parts"));
     assert!(checked().silent().contains(", as of one moment"));
+}
+
+#[test]
+fn restore_exactly_undoes_the_writes_that_have_filled_a_ring() {
+    let rig = Rig::new();
+    let node = rig.node("1", &rig.any_port(), &["--bootstrap", "--memory", "--max-memory", "4MiB"]);
+    rig.settled(std::slice::from_ref(&node));
+    let (peer, client) = (node.address(), rig.client(&[node.address()]));
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &peer], arguments].concat()).ok();
+    tool(&["put", "a", "apple"]);
+    tool(&["backup", "b"]);
+    assert!((0..100).any(|key| rig.wait(client.put(key.to_string(), vec![0; 100_000])).is_err()));
+    tool(&["restore", "b", "--exactly"]);
+    assert_eq!(tool(&["ls"]), "a\n");
+}
+
+#[test]
+fn restore_of_a_later_backup_notices_keys_that_were_deleted_in_between() {
+    let (rig, other) = (Rig::new(), Rig::new());
+    let (old, new) = (rig.ring_of(1), other.ring_of(1));
+    let tool = |node: &Node<'_>, line: &str| {
+        rig.tool("storectl", &[&["--peer", &node.address()], &Vec::from_iter(line.split(' '))[..]].concat())
+    };
+    for line in ["put a apple", "put b banana", "backup monday", "del b", "backup tuesday"] {
+        tool(&old[0], line).ok();
+    }
+    tool(&new[0], "restore monday").ok();
+    assert!(metrics(&new[0]).contains_key("thrifty_backup_timestamp_seconds"), "its alert can fire");
+    let refused = tool(&new[0], "restore tuesday");
+    assert!(refused.code == Some(4) && refused.stderr.contains("--exactly"), "{refused:?}");
 }

@@ -269,6 +269,23 @@ fn node_reports_a_full_disk_when_it_cannot_create_its_directory() {
 }
 
 #[test]
+fn backup_that_does_not_fit_keeps_the_last_one_and_frees_the_disk() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let nodes = rig.ring_of(1);
+    let client = rig.client(&[nodes[0].address()]);
+    let backup = || rig.tool("storectl", &["--peer", &nodes[0].address(), "backup", "disk/b"]);
+    rig.wait(client.put("a", "apple")).unwrap();
+    backup().ok();
+    (0..20).for_each(|key| _ = rig.wait(client.put(key.to_string(), vec![b'v'; 500_000])).unwrap());
+    disk.fill_up_to(5);
+    let failed = backup();
+    assert!(failed.code == Some(3) && failed.stderr.contains("needs room for both"), "{failed:?}");
+    assert!(disk.free_mebibytes() >= 4);
+    assert!(rig.tool("storectl", &["restore", "--check", "disk/b"]).ok().contains("has 1 key"));
+}
+
+#[test]
 fn memory_node_refuses_values_beyond_its_limit() {
     let rig = Rig::new();
     let node = rig.node("1", &rig.any_port(), &["--bootstrap", "--memory", "--max-memory", "4MiB"]);

@@ -65,6 +65,7 @@ fn alerts_and_dashboard_use_metrics_that_exist() {
     // So many keys that each node coordinates some of them.
     rig.tool("storectl", &["--peer", &nodes[0].address(), "prime"]).ok();
     rig.tool("storectl", &["--peer", &nodes[0].address(), "scrub"]).ok();
+    rig.tool("storectl", &["--peer", &nodes[0].address(), "backup", "b"]).ok();
     let answer = until("the node has compared its clock with the other's", || {
         let answer = ask(&nodes[0].address(), "GET /metrics", &[], b"").unwrap();
         answer.text().contains("thrifty_clock_ahead_seconds").then_some(answer)

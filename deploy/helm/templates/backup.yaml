@@ -41,7 +41,7 @@ spec:
           containers:
             - name: backup
               image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
-              command: [storectl, backup, --one-moment, /backups/backup]
+              command: [storectl, backup, --one-moment, {{ printf "/backups/%s" ($backup.folder | default "backup") | quote }}]
               env:
                 - { name: THRIFTY_PEER, value: {{ $name }}-client }
                 {{- if .Values.tls.enabled }}

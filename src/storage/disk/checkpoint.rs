@@ -127,7 +127,7 @@ fn try_parse(mut from: &[u8]) -> Result<Checkpoint, TryGetError> {
         for part in &mut of_slot.parts.0 {
             *part = Digest(from.try_get_u128()?);
         }
-        stats.insert(slot, of_slot);
+        stats.insert(slot, of_slot.into());
     }
     Ok(Checkpoint { batches, end, newest, counts: Counts { files, stats } })
 }
@@ -144,7 +144,7 @@ mod tests {
         for acquired in 1..4 {
             let mut of_slot = SlotStats { keys: 1, records: 2, bytes: acquired, ..SlotStats::default() };
             of_slot.parts.add(Token::of(b"a"), &entry(1, "a", acquired, None).record);
-            stats.insert(slot(acquired), of_slot);
+            stats.insert(slot(acquired), of_slot.into());
         }
         let end = Position { file: 7, at: 8 };
         let files = [(3, Usage { bytes: 5, live: 4 }), (7, Usage { bytes: 0, live: 1 << 33 })].into();

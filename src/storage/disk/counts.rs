@@ -7,6 +7,7 @@ use crate::storage::StorageError;
 use crate::storage::engine::SlotStats;
 use crate::storage::engine::codec::{self, Head};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// What is known of a record without its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,11 +29,17 @@ impl Known {
 pub(super) struct Counts {
     /// The files of the journal.
     pub(super) files: BTreeMap<u32, Usage>,
-    /// The stats of all slots that are not empty.
-    pub(super) stats: QuickMap<Slot, SlotStats>,
+    /// The stats of all slots that are not empty. Checkpoints share them until they change, because writes wait while
+    /// a memtable is sealed.
+    pub(super) stats: QuickMap<Slot, Arc<SlotStats>>,
 }
 
 impl Counts {
+    /// The stats of a slot; all zero if it is empty.
+    pub(super) fn of(&self, slot: Slot) -> SlotStats {
+        self.stats.get(&slot).map(|stats| SlotStats::clone(stats)).unwrap_or_default()
+    }
+
     /// Counts one record of a key instead of another.
     pub(super) fn replace(
         &mut self,
@@ -50,7 +57,7 @@ impl Counts {
         if let Some(pointer) = new.and_then(|new| new.pointer) {
             self.files.entry(pointer.position.file).or_default().live += u64::from(pointer.change_bytes);
         }
-        let stats = self.stats.entry(slot).or_default();
+        let stats = Arc::make_mut(self.stats.entry(slot).or_default());
         old.into_iter().for_each(|old| stats.remove(token, key, old.head));
         new.into_iter().for_each(|new| stats.add(token, key, new.head));
         if stats.records == 0 {

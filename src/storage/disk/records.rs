@@ -247,12 +247,12 @@ impl Records {
 
     /// The stats of a slot, which still count the records whose reads are deferred.
     pub(super) fn estimate(&self, slot: Slot) -> SlotStats {
-        self.counts().stats.get(&slot).cloned().unwrap_or_default()
+        self.counts().of(slot)
     }
 
     /// Does the deferred reads of a slot. Returns its exact stats at a moment during the call.
     pub(super) fn settle(&self, slot: Slot) -> Result<SlotStats, StorageError> {
-        let stats = |recent: &Recent| recent.counts.stats.get(&slot).cloned().unwrap_or_default();
+        let stats = |recent: &Recent| recent.counts.of(slot);
         let recent = self.recent.read();
         if !recent.deferred.contains_key(&slot) {
             return Ok(stats(&recent));

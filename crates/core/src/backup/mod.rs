@@ -18,7 +18,7 @@
 //! 5. An intent means its new content if its decision has a value in the snapshots. Two majorities may differ in that,
 //!    so each decision is read once.
 //! 6. If the digests of a majority agree, one of these owners is enough. A part of the backup that was saved with the
-//!    same digests is not read again. A part with an intent or a lost value gets no digests.
+//!    same digests is not read again, until one of its values expires. A part with an intent or a lost value always is.
 //! 7. The new parts replace the last backup only when all of them are complete ([`run`]).
 //!
 //! Like [`upkeep`](crate::upkeep), these are `async` functions that call a driver. So the simulator runs them, too.
@@ -93,8 +93,8 @@ pub trait Tool: Driver {
     /// Tells the user that snapshots were lost while they were read, and that the backup begins again.
     fn begins_again(&self, why: &Refused);
 
-    /// Makes a part that was saved with these digests a part of the new backup. Returns whether there is one.
-    fn reuse(&self, part: usize, digests: &[Digest]) -> bool;
+    /// Makes a saved part a part of the new backup, if its summary is current. Returns whether there is one.
+    fn reuse(&self, part: usize, is_current: impl Fn(&Summary) -> bool) -> bool;
 
     /// Begins to write a part of the new backup.
     fn begin(&self, part: usize) -> Self::Writer;
@@ -102,8 +102,8 @@ pub trait Tool: Driver {
     /// Adds a value to it, which may be [lost](Record::lost).
     fn add(&self, writer: &mut Self::Writer, key: Bytes, record: Record) -> Result<(), Self::Error>;
 
-    /// Completes it. With `digests`, later backups may reuse it.
-    fn end(&self, writer: Self::Writer, digests: Option<&[Digest]>) -> Result<(), Self::Error>;
+    /// Completes it. With a summary, later backups may reuse it.
+    fn end(&self, writer: Self::Writer, summary: Option<Summary>) -> Result<(), Self::Error>;
 
     /// Replaces the last backup with the new one.
     fn publish(&self, snapshots: &Snapshots) -> Result<(), Self::Error>;
@@ -118,6 +118,15 @@ pub struct Snapshots {
     pub time_ms: u64,
     /// The snapshots that count.
     pub ids: BTreeMap<NodeId, SnapshotId>,
+}
+
+/// Tells whether a saved part is still current.
+#[derive(Clone, Debug)]
+pub struct Summary {
+    /// The digests of its segments.
+    pub digests: Vec<Digest>,
+    /// When the first of its values expires, in milliseconds since 1970. That changes no digest.
+    pub expires_at_ms: Option<u64>,
 }
 
 /// Why nodes have not done what a backup has asked for. The text is for users.
@@ -191,22 +200,27 @@ async fn save_part<T: Tool>(tool: &T, reader: &Reader<'_, T>, part: usize) -> Re
     let per_part = count.get() / parts(count);
     let segments = Vec::from_iter(count.all().skip(part * per_part).take(per_part));
     let mut digests: Option<Vec<Digest>> = segments.iter().map(|segment| reader.agreed(*segment)).collect();
-    if digests.as_ref().is_some_and(|digests| tool.reuse(part, digests)) {
+    let is_current = |saved: &Summary| {
+        digests.as_ref() == Some(&saved.digests)
+            && saved.expires_at_ms.is_none_or(|at_ms| at_ms > reader.snapshots().time_ms)
+    };
+    if tool.reuse(part, is_current) {
         return Ok(());
     }
-    let mut writer = tool.begin(part);
+    let (mut writer, mut expires_at_ms) = (tool.begin(part), None);
     for segment in segments {
         let mut after = Some(Bytes::new());
         while let Some(from) = after {
             let values = reader.values(segment, from).await.map_err(Failed::Ring)?;
             digests.take_if(|_| !values.fit_digest);
             for (key, record) in values.records {
+                expires_at_ms = record.expires_at_ms.into_iter().chain(expires_at_ms).min();
                 tool.add(&mut writer, key, record).map_err(Failed::Folder)?;
             }
             after = values.next;
         }
     }
-    tool.end(writer, digests.as_deref()).map_err(Failed::Folder)?;
+    tool.end(writer, digests.map(|digests| Summary { digests, expires_at_ms })).map_err(Failed::Folder)?;
     if planted(Mutant::PublishedPartByPart) {
         tool.publish(reader.snapshots()).map_err(Failed::Folder)?;
     }

@@ -3,12 +3,12 @@
 use super::{Driver, Refused, drop_all};
 use crate::mutants::{Mutant, planted};
 use crate::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk, SnapshotId};
-use crate::request::quorum::{Consistency, all_meet};
+use crate::request::quorum::{Consistency, OwnerSet, Owners, all_meet};
 use crate::ring::layout::Layout;
 use crate::ring::node::NodeId;
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -17,21 +17,22 @@ const PATIENCE: Duration = Duration::from_millis(200);
 
 /// Makes one attempt. Returns the snapshots that count, which cover all segments.
 pub async fn take(driver: &impl Driver, layout: &Layout) -> Result<BTreeMap<NodeId, SnapshotId>, Refused> {
+    let sets = owner_sets(layout);
     // This opens the connections, and no barrier has to wait for a member that is down.
-    let ready = ask_all(driver, layout, layout.ids().map(|node| (node, SnapshotAsk::Ping)), PATIENCE).await;
-    check(layout, &ready)?;
+    let ready = ask_all(driver, &sets, layout.ids().map(|node| (node, SnapshotAsk::Ping)), PATIENCE).await;
+    check(&sets, &ready)?;
 
     let raise = SnapshotAsk::Raise(layout.ring, layout.epoch);
     let asks = agreeing(&ready).map(|node| (node, raise.clone()));
     // The other half of a barrier's time is for the request to lift it.
-    let raised = ask_all(driver, layout, asks, BARRIER / 2).await;
+    let raised = ask_all(driver, &sets, asks, BARRIER / 2).await;
     let mut ids = BTreeMap::from_iter(raised.iter().filter_map(|(node, answer)| match answer {
         Ok(SnapshotAnswer::Raised(id)) => Some((*node, *id)),
         _ => None,
     }));
 
     let asks = ids.iter().map(|(node, id)| (*node, SnapshotAsk::Lift(*id)));
-    let mut lifted = ask_all(driver, layout, asks, PATIENCE).await;
+    let mut lifted = ask_all(driver, &sets, asks, PATIENCE).await;
     if planted(Mutant::LateBarrierCounted) {
         for node in layout.ids().filter(|node| !raised.contains_key(node)) {
             if let Ok(SnapshotAnswer::Raised(id)) = driver.ask(node, raise.clone()).await {
@@ -41,11 +42,18 @@ pub async fn take(driver: &impl Driver, layout: &Layout) -> Result<BTreeMap<Node
         }
     }
     ids.retain(|node, _| matches!(lifted.get(node), Some(Ok(_))));
-    if let Err(why) = check(layout, &raised).and_then(|()| check(layout, &lifted)) {
+    if let Err(why) = check(&sets, &raised).and_then(|()| check(&sets, &lifted)) {
         drop_all(driver, &ids).await;
         return Err(why);
     }
     Ok(ids)
+}
+
+/// The different owner sets of all segments. There are few, so checking them takes no time from a barrier.
+fn owner_sets(layout: &Layout) -> Vec<OwnerSet> {
+    let all = layout.segments.all().flat_map(|segment| layout.owner_sets(segment));
+    let different = BTreeSet::from_iter(all.map(|set| Owners::from(set.owners())));
+    different.into_iter().map(OwnerSet::new).collect()
 }
 
 type Answers = BTreeMap<NodeId, Result<SnapshotAnswer, Refused>>;
@@ -57,7 +65,7 @@ fn agreeing(answers: &Answers) -> impl Iterator<Item = NodeId> {
 /// Asks all at once. Waits for all answers, but after `patience` only until they are enough.
 async fn ask_all(
     driver: &impl Driver,
-    layout: &Layout,
+    sets: &[OwnerSet],
     asks: impl Iterator<Item = (NodeId, SnapshotAsk)>,
     patience: Duration,
 ) -> Answers {
@@ -68,7 +76,7 @@ async fn ask_all(
         answers.insert(node, answer);
     }
     // A barrier that has run out still counts if no write has come.
-    while check(layout, &answers).is_err()
+    while check(sets, &answers).is_err()
         && let Some((node, answer)) = pending.next().await
     {
         answers.insert(node, answer);
@@ -77,13 +85,8 @@ async fn ask_all(
 }
 
 /// Fails unless a majority of each owner set has agreed.
-fn check(layout: &Layout, answers: &Answers) -> Result<(), Refused> {
-    let are_enough = |counts: &dyn Fn(NodeId) -> bool| {
-        layout
-            .segments
-            .all()
-            .all(|segment| all_meet(&layout.owner_sets(segment), Consistency::Quorum, counts))
-    };
+fn check(sets: &[OwnerSet], answers: &Answers) -> Result<(), Refused> {
+    let are_enough = |counts: &dyn Fn(NodeId) -> bool| all_meet(sets, Consistency::Quorum, counts);
     if are_enough(&|node| matches!(answers.get(&node), Some(Ok(_)))) {
         return Ok(());
     }

@@ -29,7 +29,7 @@ struct Rig {
 
 struct Saved {
     values: Vec<(Bytes, Record)>,
-    digests: Option<Vec<Digest>>,
+    summary: Option<Summary>,
 }
 
 impl Rig {
@@ -95,8 +95,8 @@ impl Tool for Rig {
         panic!("{why}");
     }
 
-    fn reuse(&self, part: usize, digests: &[Digest]) -> bool {
-        self.parts.lock().unwrap().get(&part).is_some_and(|saved| saved.digests.as_deref() == Some(digests))
+    fn reuse(&self, part: usize, is_current: impl Fn(&Summary) -> bool) -> bool {
+        self.parts.lock().unwrap().get(&part).and_then(|saved| saved.summary.as_ref()).is_some_and(is_current)
     }
 
     fn begin(&self, part: usize) -> Part {
@@ -108,9 +108,9 @@ impl Tool for Rig {
         Ok(())
     }
 
-    fn end(&self, (part, values): Part, digests: Option<&[Digest]>) -> Result<(), Infallible> {
+    fn end(&self, (part, values): Part, summary: Option<Summary>) -> Result<(), Infallible> {
         *self.now.lock().unwrap() += self.part_takes;
-        self.parts.lock().unwrap().insert(part, Saved { values, digests: digests.map(Vec::from) });
+        self.parts.lock().unwrap().insert(part, Saved { values, summary });
         Ok(())
     }
 

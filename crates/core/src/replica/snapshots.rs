@@ -6,12 +6,13 @@
 
 use super::digest::Digest;
 use super::engine::{Engine, Snapshot, StorageError};
+use super::healing::Lost;
 use super::{Refusal, Replica};
 use crate::mutants::{Mutant, planted};
 use crate::request::question::{ScanPage, Stretch};
-use crate::ring::node::{Moment, RingId};
+use crate::ring::layout::Layout;
+use crate::ring::node::{Moment, NodeId, RingId};
 use crate::ring::token::{Epoch, Segment, Slot};
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
@@ -79,9 +80,17 @@ pub(super) struct Shelf {
 struct Kept {
     id: SnapshotId,
     snapshot: Arc<dyn Snapshot>,
-    /// The slots that were whole.
-    slots: Arc<BTreeMap<Segment, Slot>>,
+    layout: Arc<Layout>,
+    lost: Arc<Lost>,
     used_at: Moment,
+}
+
+impl Kept {
+    /// The slot of a segment that the node had, and had not lost.
+    fn slot(&self, me: NodeId, segment: Segment) -> Option<Slot> {
+        let is_whole = |slot: &Slot| !self.lost.slots.contains(slot) || planted(Mutant::LostSegmentSaved);
+        self.layout.slot(me, segment).filter(is_whole)
+    }
 }
 
 impl std::fmt::Debug for Shelf {
@@ -133,8 +142,9 @@ impl Shelf {
     fn used(&self, id: SnapshotId, now: Moment) -> Result<Kept, Refusal> {
         let mut all = self.kept();
         let kept = all.iter_mut().find(|kept| kept.id == id);
-        let kept =
-            kept.ok_or_else(|| no_snapshot("it has restarted, or dropped its snapshot to free space"))?;
+        let kept = kept.ok_or_else(|| {
+            no_snapshot("its snapshot is gone, after a restart, for lack of space, or for other backups")
+        })?;
         kept.used_at = now;
         Ok(kept.clone())
     }
@@ -161,8 +171,9 @@ impl<E: Engine> Replica<E> {
             }
             SnapshotAsk::Lift(id) => self.shelf.lift(*id, now).map(|()| SnapshotAnswer::Done),
             SnapshotAsk::Digests(id) => {
-                let Kept { snapshot, slots, .. } = self.shelf.used(*id, now)?;
-                let digests = slots.values().map(|slot| Ok((slot.segment, snapshot.digest(*slot)?)));
+                let kept = self.shelf.used(*id, now)?;
+                let slots = kept.layout.segments.all().filter_map(|segment| kept.slot(self.me, segment));
+                let digests = slots.map(|slot| Ok((slot.segment, kept.snapshot.digest(slot)?)));
                 Ok(SnapshotAnswer::Digests(digests.collect::<Result<_, StorageError>>()?))
             }
             SnapshotAsk::Page(id, stretch) => {
@@ -222,16 +233,14 @@ impl<E: Engine> Replica<E> {
         if (layout.ring, layout.epoch) != at && !planted(Mutant::SnapshotAtAnyEpoch) {
             return Err(no_snapshot("the ring has just changed"));
         }
-        let is_whole = |slot: &Slot| self.check_whole(*slot).is_ok() || planted(Mutant::LostSegmentSaved);
-        let slots = layout.slots(self.me).into_iter().filter(is_whole).map(|slot| (slot.segment, slot));
         let kept =
-            Kept { id, slots: Arc::new(slots.collect()), snapshot: self.engine.snapshot()?, used_at: now };
+            Kept { id, layout, lost: self.lost.load_full(), snapshot: self.engine.snapshot()?, used_at: now };
         Ok((kept, self.shelf.changes.load(Ordering::SeqCst)))
     }
 
     fn snapshot_page(&self, kept: &Kept, stretch: &Stretch) -> Result<ScanPage, Refusal> {
         let Stretch { segment, prefix, after, max_bytes, .. } = stretch;
-        let slot = *kept.slots.get(segment).ok_or(Refusal::NotHeld(*segment))?;
+        let slot = kept.slot(self.me, *segment).ok_or(Refusal::NotHeld(*segment))?;
         let from = if after < prefix { Bound::Included(&prefix[..]) } else { Bound::Excluded(&after[..]) };
         let mut page = match planted(Mutant::LiveRecordsSaved) {
             true => self.engine.snapshot()?.scan(slot, from, *max_bytes)?,

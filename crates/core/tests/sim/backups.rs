@@ -20,21 +20,20 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use thrifty_core::backup::{self, Refused, Snapshots};
+use thrifty_core::backup::{self, Refused, Snapshots, Summary};
 use thrifty_core::record::Record;
 use thrifty_core::replica::Refusal;
-use thrifty_core::replica::digest::Digest;
 use thrifty_core::replica::engine::StorageError;
 use thrifty_core::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk, SnapshotId};
 use thrifty_core::ring::layout::Phase;
 use thrifty_core::ring::node::{Moment, NodeId};
 use thrifty_core::upkeep;
 
-/// The values of a part, and its digests.
+/// The values of a part, and its summary.
 #[derive(Clone, Default)]
 struct Part {
     values: BTreeMap<Bytes, Record>,
-    digests: Option<Vec<Digest>>,
+    summary: Option<Summary>,
 }
 
 /// The folder of one tool.
@@ -183,8 +182,9 @@ impl backup::Tool for Tool {
         self.shell.count(Kind::BackupBegunAgain, 1);
     }
 
-    fn reuse(&self, part: usize, digests: &[Digest]) -> bool {
-        let is_same = self.folder().parts.get(&part).is_some_and(|it| it.digests.as_deref() == Some(digests));
+    fn reuse(&self, part: usize, is_current: impl Fn(&Summary) -> bool) -> bool {
+        let is_same =
+            self.folder().parts.get(&part).and_then(|it| it.summary.as_ref()).is_some_and(is_current);
         self.shell.count(Kind::PartReused, is_same.into());
         is_same
     }
@@ -198,13 +198,15 @@ impl backup::Tool for Tool {
         Ok(())
     }
 
-    fn end(&self, (number, part): (usize, Part), digests: Option<&[Digest]>) -> Result<(), Infallible> {
-        self.folder().parts.insert(number, Part { digests: digests.map(Vec::from), ..part });
+    fn end(&self, (number, part): (usize, Part), summary: Option<Summary>) -> Result<(), Infallible> {
+        self.folder().parts.insert(number, Part { summary, ..part });
         Ok(())
     }
 
     fn publish(&self, snapshots: &Snapshots) -> Result<(), Infallible> {
         let Folder { parts, time_ms } = &*self.folder();
+        let mut all = parts.values().flat_map(|part| part.values.values());
+        assert!(all.all(|it| it.visible(snapshots.time_ms).is_some()), "a backup has an expired value");
         // A restore refuses a folder that lacks a part.
         if parts.len() == backup::parts(snapshots.layout.segments) {
             let (values, time_ms) = (parts.values().flat_map(|part| part.values.clone()).collect(), *time_ms);

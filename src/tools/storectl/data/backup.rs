@@ -92,7 +92,7 @@ impl Backup {
         }
         let Saved { index, read, lost } = folder.close();
         if lost == 0 {
-            tell_ring(&client, begun).await;
+            tell_ring(&client, begun.elapsed()).await;
         }
         let (keys, parts) = (counted(index.keys(), "key"), index.parts.len());
         cli::print(format!("{} has {keys}; {read} of {parts} parts had changed", self.folder.display()))?;
@@ -136,10 +136,10 @@ async fn scan(client: &Client, folder: &mut Folder) -> Result<(), Failure> {
     folder.publish(begun_ms, false)
 }
 
-/// Lets the nodes show the age of this backup. It is complete even if none of them may or can note that.
-async fn tell_ring(client: &Client, begun: Instant) {
+/// Lets the nodes show the age of a backup. No command fails if none of them may or can note that.
+async fn tell_ring(client: &Client, age: Duration) {
     for address in client.addresses() {
-        let request = NoteBackupRequest { age_ms: begun.elapsed().as_millis() as u64, passed_on: false };
+        let request = NoteBackupRequest { age_ms: age.as_millis() as u64, passed_on: false };
         if channel::within(NOTE_TIMEOUT, client.store_at(&address).note_backup(request)).await.is_ok() {
             return;
         }

@@ -6,7 +6,7 @@
 
 use super::batch::{self, Ended, Trouble};
 use crate::cli::{Exit, Failure, notice};
-use crate::client::{Client, Done, Item, PutOptions};
+use crate::client::{Client, ClientError, Done, Item, PutOptions};
 use crate::core::record::clock::Stamp;
 use crate::text::{now_ms, of_step};
 use crate::tools::storectl::TOOL;
@@ -72,9 +72,15 @@ impl Restores {
 
 /// Carries out one request, and returns the value that it has read, if any.
 async fn carry_out(client: &Client, item: Item) -> Result<Option<Bytes>, Failure> {
+    let is_put = matches!(item, Item::Put(..));
     match batch::carry_out(client, vec![item], &Trouble::default()).await.map(|mut ended| ended.pop()) {
         Ok(Some(Ended::Done(Done::Got(found)))) => Ok(found.map(|found| found.value)),
         Ok(_) => Ok(None),
+        // A restore that deletes keys has to work on a full ring. It adds to the list again at its end.
+        Err((_, ClientError::Exhausted(_))) if is_put => {
+            notice(TOOL, "the ring is too full to record this restore now");
+            Ok(None)
+        }
         Err((_, error)) => {
             let Failure { exit, message } = error.into();
             Err(Failure::new(exit, format!("can't record this restore in the ring: {}", of_step(message))))

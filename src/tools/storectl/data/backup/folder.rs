@@ -7,13 +7,12 @@ use super::NOT_SAVED;
 use super::index::{INDEX, Index, Part, SUFFIX, lock, rescue};
 use crate::cli::{Exit, Failure};
 use crate::client::Scanned;
-use crate::core::replica::digest::Digest;
+use crate::core::backup::Summary;
 use crate::core::ring::layout::Layout;
 use crate::text;
 use crate::tools::storectl::data::export::unwritable;
 use crate::tools::storectl::data::{line, lost, note, private};
 use crate::tools::storectl::shared::progress::Progress;
-use crate::wire::convert::id_bytes;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -73,8 +72,9 @@ impl Folder {
             Some(last) if last.fits(&next) => last,
             Some(Index { ring, .. }) => {
                 let (path, ring) = (path.display(), text::one_line(&ring));
-                let message =
-                    format!("{path} has a backup of another ring, named {ring}: choose another folder");
+                let message = format!(
+                    "{path} has a backup of another ring, named {ring}; a ring that was restored from it is another one, too. Choose another folder"
+                );
                 return Err(Failure::new(Exit::Conflict, message));
             }
             None => {
@@ -122,10 +122,11 @@ impl Folder {
     }
 
     /// See [`Tool::reuse`](crate::core::backup::Tool::reuse).
-    pub(super) fn reuse(&mut self, number: usize, digests: &[Digest]) -> bool {
-        let (last, digests) =
-            (self.last.parts[number].as_ref().filter(|_| self.last.of_one_moment), base64(digests));
-        let is_same = |part: &&Part| part.digests_base64 == digests && part.damage(&self.path).is_none();
+    pub(super) fn reuse(&mut self, number: usize, is_current: impl Fn(&Summary) -> bool) -> bool {
+        let last = self.last.parts[number].as_ref().filter(|_| self.last.of_one_moment);
+        let is_same = |part: &&Part| {
+            part.summary().is_some_and(|it| is_current(&it)) && part.damage(&self.path).is_none()
+        };
         let same = last.into_iter().chain(&self.next.parts[number]).find(is_same).cloned();
         same.map(|part| self.set(number, part)).is_some()
     }
@@ -139,18 +140,18 @@ impl Folder {
         let written = line.and_then(|line| line.map_or(Ok(()), |line| writer.add(&self.path, &line)));
         self.done.0 += 1;
         self.show(None);
-        written.map_err(|error| unwritable(&self.path, &error))
+        written.map_err(|error| self.give_up(&error))
     }
 
-    /// Makes a part durable. With `digests`, later backups may reuse it.
-    pub(super) fn end(&mut self, writer: Writer, digests: Option<&[Digest]>) -> Result<(), Failure> {
+    /// Makes a part durable. With a summary, later backups may reuse it.
+    pub(super) fn end(&mut self, writer: Writer, summary: Option<Summary>) -> Result<(), Failure> {
         let number = writer.number;
         self.read.insert(number, writer.lost);
-        let part = writer.end().map_err(|error| unwritable(&self.path, &error))?;
-        self.set(number, Part { digests_base64: digests.map(base64).unwrap_or_default(), ..part });
+        let part = writer.end().map_err(|error| self.give_up(&error))?;
+        self.set(number, part.with_summary(summary));
         if note::is_due(Some(self.noted)) {
             self.noted = Instant::now();
-            self.write(NEXT, &self.next).map_err(|error| unwritable(&self.path, &error))?;
+            self.write(NEXT, &self.next).map_err(|error| self.give_up(&error))?;
         }
         Ok(())
     }
@@ -166,6 +167,17 @@ impl Folder {
     /// Ends the display of the progress, and unlocks the folder.
     pub(super) fn close(self) -> Saved {
         Saved { index: self.last, read: self.read.len(), lost: self.read.values().sum() }
+    }
+
+    /// On a full disk, this deletes the new parts, so that the disk doesn't stay full.
+    fn give_up(&mut self, error: &io::Error) -> Failure {
+        let Failure { exit, mut message } = unwritable(&self.path, error);
+        if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+            self.next.parts.fill(None);
+            let _or_by_the_next_run = self.tidy();
+            message += "; the last backup is as it was. Free some space: the folder needs room for both";
+        }
+        Failure::new(exit, message)
     }
 
     fn write(&self, name: &str, index: &Index) -> io::Result<()> {
@@ -266,10 +278,6 @@ fn places(file: impl BufRead) -> io::Result<HashMap<Bytes, u64>> {
         at += text.len() as u64 + 1;
     }
     Ok(places)
-}
-
-fn base64(digests: &[Digest]) -> String {
-    text::bytes::base64(&Vec::from_iter(digests.iter().flat_map(|digest| id_bytes(digest.0))))
 }
 
 /// Whether a file of this name belongs to a backup.

@@ -4,11 +4,12 @@
 //! `storectl export`. The file `backup.json` names the files of all parts, with their checksums.
 
 use crate::cli::{Exit, Failure};
-use crate::core::backup;
+use crate::core::backup::{self, Summary};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::token::Segment;
 use crate::text;
 use crate::tools::storectl::data::note;
+use crate::wire::convert;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, TryLockError};
@@ -53,6 +54,9 @@ pub(super) struct Part {
     pub(super) keys: u64,
     /// The digests of its segments, or empty. They stand for its content only in a backup of one moment.
     pub(super) digests_base64: String,
+    /// When the first of its values expires, if it has digests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) expires_at_ms: Option<u64>,
     /// The keys that it lacks, because their values were lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) lost_base64: Vec<String>,
@@ -72,6 +76,19 @@ impl Part {
             }
             Ok(_) => None,
         }
+    }
+
+    /// What tells a later backup whether it can reuse the part.
+    pub(super) fn summary(&self) -> Option<Summary> {
+        let bytes = text::bytes::from_base64(&self.digests_base64).ok()?;
+        let digests = bytes.chunks(size_of::<u128>()).map(|digest| convert::digest(digest).ok());
+        Some(Summary { digests: digests.collect::<Option<_>>()?, expires_at_ms: self.expires_at_ms })
+    }
+
+    pub(super) fn with_summary(self, summary: Option<Summary>) -> Part {
+        let Some(Summary { digests, expires_at_ms }) = summary else { return self };
+        let bytes = Vec::from_iter(digests.iter().flat_map(|digest| convert::id_bytes(digest.0)));
+        Part { digests_base64: text::bytes::base64(&bytes), expires_at_ms, ..self }
     }
 
     pub(super) fn lost(&self) -> impl Iterator<Item = Bytes> {

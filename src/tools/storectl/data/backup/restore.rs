@@ -1,7 +1,7 @@
 //! `storectl restore`: checks a backup, and stores its keys and users in a ring.
 
 use super::index::{INDEX, Index, Part, lock};
-use super::{CARE, NOT_SAVED, RETRY_FOR};
+use super::{CARE, NOT_SAVED, RETRY_FOR, tell_ring};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, Item, ScanOptions};
@@ -28,6 +28,7 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// How many keys `--exactly` deletes in one batch.
 const DELETES: usize = 1000;
@@ -46,8 +47,8 @@ Values that are newer in the ring stay, and keys that were deleted since the bac
 old values return, too, and keys that are not in the backup are deleted. Stop your programs before that, because it
 also undoes what they write meanwhile. If a restore is interrupted, run it again: it skips what is there already.
 
-Values from the restore of an older backup count as newer, too. If the ring may have kept such values, the restore
-fails: use --exactly then.
+Values from the restore of an older backup count as newer, too. If the ring may have kept such values or keys, the
+restore fails: use --exactly then.
 
 Exit codes: 0 all restored, 2 wrong usage, 3 unavailable, 4 the backup is incomplete or damaged, has records that no
 ring accepts, or the ring may have kept values of an older backup.")]
@@ -154,7 +155,7 @@ impl Restore {
         if self.exactly {
             let mut deleted = 0;
             if let Err(Failure { exit, message }) =
-                self.delete_others(client, index, checked, &mut deleted).await
+                self.find_others(client, index, checked, &mut deleted).await
             {
                 let so_far = format!(
                     "all keys are restored, and at least {} deleted so far",
@@ -176,11 +177,21 @@ impl Restore {
             }
         }
         cli::print(stored)?;
-        if stored.differing > 0 {
-            // A backup of this ring has the versions that restores before it have given.
-            let since_ms = index.as_of_ms.filter(|_| is_ring_of(index, client)).unwrap_or(0);
-            let older = restores.and_then(|restores| restores.older_than(checked.stamp, since_ms));
-            self.report_kept(client, stored.differing, older)?;
+        let (as_of_ms, is_own) = (index.as_of_ms.unwrap_or(0), is_ring_of(index, client));
+        if !is_own {
+            // Otherwise no alert would notice that the backups of a new ring never begin.
+            tell_ring(client, Duration::from_millis(text::now_ms().saturating_sub(as_of_ms))).await;
+        }
+        // A backup of this ring has the versions that restores before it have given.
+        let since_ms = if is_own { as_of_ms } else { 0 };
+        let older = restores.and_then(|restores| restores.older_than(checked.stamp, since_ms));
+        let mut kept = stored.differing;
+        if older.is_some() {
+            // These may have been deleted between the two backups.
+            self.find_others(client, index, checked, &mut kept).await?;
+        }
+        if kept > 0 {
+            self.report_kept(client, kept, older)?;
         }
         all_valid(stored.broken, "restored")
     }
@@ -221,20 +232,19 @@ impl Restore {
         }
     }
 
-    /// Deletes all keys that are not in the backup, and counts them.
-    async fn delete_others(
+    /// Counts the keys that are not in the backup. With `--exactly`, it deletes them.
+    async fn find_others(
         &self,
         client: &Client,
         index: &Index,
         checked: &Checked,
-        deleted: &mut u64,
+        count: &mut u64,
     ) -> Result<(), Failure> {
         let mut scan = client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() }).all_databases();
         // The ring lists its keys by segments. So only the parts with the keys of one segment are needed at a time.
         let (mut parts, mut at) = (BTreeMap::<usize, HashSet<Bytes>>::new(), None);
-        let (mut progress, mut others) = (Progress::new("delete", false), Vec::new());
-        while let Some(found) = next(&mut scan, RETRY_FOR, |why| progress.at(*deleted, None, Some(why))).await
-        {
+        let (mut progress, mut others) = (Progress::new("other keys", false), Vec::new());
+        while let Some(found) = next(&mut scan, RETRY_FOR, |why| progress.at(*count, None, Some(why))).await {
             let key = found?.key;
             let segment = client.layout().segment(&key);
             let part = index.part_of(checked.segments.segment(Token::of(&key)));
@@ -245,15 +255,17 @@ impl Restore {
                 Entry::Occupied(keys) => keys.into_mut(),
                 Entry::Vacant(place) => place.insert(self.keys_of(index.parts[part].as_ref())?),
             };
-            if !keys.contains(&key) {
-                others.push(key);
+            match keys.contains(&key) {
+                true => {}
+                false if self.exactly => others.push(key),
+                false => *count += 1,
             }
             if others.len() == DELETES {
-                *deleted += delete(client, std::mem::take(&mut others)).await?;
-                progress.at(*deleted, None, None);
+                *count += delete(client, std::mem::take(&mut others)).await?;
+                progress.at(*count, None, None);
             }
         }
-        *deleted += delete(client, others).await?;
+        *count += delete(client, others).await?;
         Ok(())
     }
 

@@ -3,9 +3,8 @@
 use super::folder::{Folder, Writer};
 use crate::cli::{Failure, notice};
 use crate::client::{Client, Scanned};
-use crate::core::backup::{Driver, Refused, Snapshots, Tool};
+use crate::core::backup::{Driver, Refused, Snapshots, Summary, Tool};
 use crate::core::record::Record;
-use crate::core::replica::digest::Digest;
 use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
 use crate::core::ring::node::{Address, Moment, NodeId};
 use crate::tools::storectl::TOOL;
@@ -77,9 +76,7 @@ impl<'a> Snapshotting<'a> {
         addresses.rotate_left(usize::from(is_relayed));
         let first: Result<_, Status> =
             ask(addresses.first().ok_or(Status::unavailable("it has no address"))?).await;
-        let Some(other) =
-            addresses.get(1).filter(|_| first.as_ref().is_err_and(|it| it.code() != Code::NotFound))
-        else {
+        let Some(other) = addresses.get(1).filter(|_| first.as_ref().is_err_and(|it| !is_final(it))) else {
             return first;
         };
         let answer = ask(other).await.or(first)?;
@@ -89,6 +86,11 @@ impl<'a> Snapshotting<'a> {
         };
         Ok(answer)
     }
+}
+
+/// Whether the member would answer no better through another node: it has lost its snapshot, or hangs.
+fn is_final(status: &Status) -> bool {
+    matches!(status.code(), Code::NotFound | Code::DeadlineExceeded | Code::Cancelled)
 }
 
 impl Driver for Snapshotting<'_> {
@@ -146,8 +148,8 @@ impl Tool for Snapshotting<'_> {
         notice(TOOL, &format!("{why}; the backup begins again with new snapshots"));
     }
 
-    fn reuse(&self, part: usize, digests: &[Digest]) -> bool {
-        self.folder.lock().reuse(part, digests)
+    fn reuse(&self, part: usize, is_current: impl Fn(&Summary) -> bool) -> bool {
+        self.folder.lock().reuse(part, is_current)
     }
 
     fn begin(&self, part: usize) -> Writer {
@@ -164,8 +166,8 @@ impl Tool for Snapshotting<'_> {
         self.folder.lock().add(writer, &found)
     }
 
-    fn end(&self, writer: Writer, digests: Option<&[Digest]>) -> Result<(), Failure> {
-        self.folder.lock().end(writer, digests)
+    fn end(&self, writer: Writer, summary: Option<Summary>) -> Result<(), Failure> {
+        self.folder.lock().end(writer, summary)
     }
 
     fn publish(&self, snapshots: &Snapshots) -> Result<(), Failure> {
