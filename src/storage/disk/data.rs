@@ -1,5 +1,6 @@
 //! The data of a running engine, which its threads share.
 
+use super::folder::Locked;
 use super::journal::{self, Frame, Journal, Position};
 use super::records::{Before, Records, Writer};
 use super::snapshot::DiskSnapshot;
@@ -12,7 +13,6 @@ use crate::storage::engine::table::WARMED;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -83,8 +83,8 @@ pub(super) struct Data {
     pub(super) flushes_unsynced: bool,
     /// Wakes the engine's own threads.
     changed: (Mutex<()>, Condvar),
-    /// Closing the file releases the lock on the folder.
-    _lock: File,
+    /// Dropped last.
+    _lock: Locked,
 }
 
 /// The right to write.
@@ -120,7 +120,7 @@ impl Data {
     pub(super) fn new(
         folder: &Path,
         disk_bytes: u64,
-        lock: File,
+        lock: Locked,
         (records, writer): (Records, Writer),
         journal: Journal,
     ) -> Self {

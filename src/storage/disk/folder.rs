@@ -20,12 +20,22 @@ pub(super) fn prepare(folder: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Locks the folder until the file is closed.
-pub(super) fn lock(folder: &Path) -> Result<File, StorageError> {
+/// The lock on a folder.
+pub(super) struct Locked(File);
+
+impl Drop for Locked {
+    /// Closing the file is not enough. A process that the program is just starting has a copy of it.
+    fn drop(&mut self) {
+        let _or_when_all_copies_are_closed = self.0.unlock();
+    }
+}
+
+/// Locks the folder until the result is dropped.
+pub(super) fn lock(folder: &Path) -> Result<Locked, StorageError> {
     let file = File::options().write(true).create(true).truncate(false).open(folder.join(LOCK));
     let file = file.map_err(|error| unreadable(folder, error))?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
+        Ok(()) => Ok(Locked(file)),
         Err(TryLockError::WouldBlock) => Err(StorageError::InUse { what: folder.display().to_string() }),
         Err(TryLockError::Error(error)) => Err(unreadable(folder, error)),
     }
