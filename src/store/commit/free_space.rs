@@ -113,12 +113,16 @@ impl SpaceGuard {
     /// changes.
     pub fn look(&self, replica: &Replica<AnyEngine>) {
         let Some(free_space) = &self.free_space else { return };
-        let refused = match (free_space.bytes)() {
+        let mut free = (free_space.bytes)();
+        if free.as_ref().is_ok_and(|free| *free < free_space.reserve + free_space.reserve / 4) {
+            if replica.drop_large_snapshots() {
+                tracing::warn!("the snapshot of a backup was dropped, because space is short");
+            }
+            // Another thread may have dropped it meanwhile.
+            free = (free_space.bytes)();
+        }
+        let refused = match free {
             Ok(free) => {
-                if free < free_space.reserve + free_space.reserve / 4 && replica.drop_large_snapshots() {
-                    tracing::warn!("the snapshot of a backup was dropped, because space is short");
-                    return self.look(replica);
-                }
                 self.free.store(free, Ordering::Relaxed);
                 refused(free, free_space.reserve, replica.is_full())
             }

@@ -149,10 +149,9 @@ impl Shelf {
         Ok(kept.clone())
     }
 
-    /// Returns whether it has dropped any.
+    /// Returns whether it has dropped any. It frees them under the lock, so a second caller finds their space free.
     fn drop_if(&self, mut is_dropped: impl FnMut(&Kept) -> bool) -> bool {
-        let freed_without_the_lock = Vec::from_iter(self.kept().extract_if(.., |kept| is_dropped(kept)));
-        !freed_without_the_lock.is_empty()
+        self.kept().extract_if(.., |kept| is_dropped(kept)).count() > 0
     }
 }
 

@@ -24,15 +24,14 @@ use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, Snapshot, c
 use crate::replica::engine::{StorageError, codec};
 use crate::request::question::{Direction, ScanPage};
 use crate::ring::token::{Slot, Token};
-use arc_swap::ArcSwap;
 use bytes::Bytes;
-use snapshot::MemorySnapshot;
+use snapshot::{Changed, MemorySnapshot};
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::iter::once;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// The number of locks. Many more than a node has threads, and few enough that an empty engine is cheap.
 const SHARDS: usize = 128;
@@ -140,6 +139,8 @@ type Shard = BTreeMap<Slot, Box<SlotRecords<RandomState>>>;
 /// What an engine shares with its snapshots.
 struct Shards {
     all: [RwLock<Shard>; SHARDS],
+    /// What each snapshot keeps. Locked after a shard.
+    snapshots: RwLock<Vec<Arc<Changed>>>,
     used: AtomicU64,
 }
 
@@ -152,13 +153,12 @@ impl Shards {
 /// An engine that keeps all records in memory.
 pub struct MemoryEngine {
     shards: Arc<Shards>,
-    snapshots: ArcSwap<Vec<Weak<MemorySnapshot>>>,
 }
 
 impl Default for MemoryEngine {
     fn default() -> Self {
-        let shards = Shards { all: std::array::from_fn(|_| RwLock::default()), used: AtomicU64::new(0) };
-        MemoryEngine { shards: Arc::new(shards), snapshots: ArcSwap::default() }
+        let (all, (snapshots, used)) = (std::array::from_fn(|_| RwLock::default()), Default::default());
+        MemoryEngine { shards: Arc::new(Shards { all, snapshots, used }) }
     }
 }
 
@@ -189,11 +189,6 @@ impl MemoryEngine {
         let mut lookups = Vec::with_capacity(keys.len());
         lookups.extend(found().map(|(at, records)| (&records.table, keys[at].1)));
         Table::warm(&lookups);
-    }
-
-    /// The snapshots that still exist.
-    fn snapshots(&self) -> Vec<Arc<MemorySnapshot>> {
-        self.snapshots.load().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Changes a slot, and counts its memory.
@@ -231,7 +226,7 @@ impl Engine for MemoryEngine {
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
         check(entries)?;
-        let (mut merged, snapshots) = (Vec::with_capacity(entries.len()), self.snapshots());
+        let mut merged = Vec::with_capacity(entries.len());
         for entries in entries.chunks(WARMED) {
             if entries.len() > 1 {
                 let keys: Vec<_> = entries.iter().map(|entry| (entry.slot, &*entry.key)).collect();
@@ -241,9 +236,7 @@ impl Engine for MemoryEngine {
             // a batch that takes them in the opposite order.
             for run in entries.chunk_by(|a, b| a.slot == b.slot) {
                 self.change(run[0].slot, |records| {
-                    for snapshot in &snapshots {
-                        snapshot.keep(run[0].slot, records, run.iter().map(|entry| &*entry.key));
-                    }
+                    self.shards.keep(run[0].slot, records, || run.iter().map(|entry| &*entry.key));
                     run.iter().try_for_each(|entry| records.merge(entry).map(|outcome| merged.push(outcome)))
                 })?;
             }
@@ -286,12 +279,9 @@ impl Engine for MemoryEngine {
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {
-        let snapshots = self.snapshots();
         let dropped = self.change(slot, |records| {
-            for snapshot in &snapshots {
-                let all = records.table.sorted(Direction::Forward, Bound::Unbounded);
-                snapshot.keep(slot, records, all.map(|(key, _)| key));
-            }
+            let all = || records.table.sorted(Direction::Forward, Bound::Unbounded).map(|(key, _)| key);
+            self.shards.keep(slot, records, all);
             std::mem::take(records)
         });
         // Freeing many records takes a while, so it happens after the lock is released.
@@ -300,10 +290,9 @@ impl Engine for MemoryEngine {
     }
 
     fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
-        let snapshots = self.snapshots();
         dead.iter().try_for_each(|dead| {
             self.change(dead.slot, |records| {
-                snapshots.iter().for_each(|snapshot| snapshot.keep(dead.slot, records, once(&*dead.key)));
+                self.shards.keep(dead.slot, records, || once(&*dead.key));
                 records.forget(dead).map(drop)
             })
         })
@@ -323,12 +312,7 @@ impl Engine for MemoryEngine {
     }
 
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>, StorageError> {
-        let snapshot = Arc::new(MemorySnapshot::of(self.shards.clone()));
-        self.snapshots.rcu(|all| {
-            let existing = all.iter().filter(|other| other.strong_count() > 0).cloned();
-            Vec::from_iter(existing.chain([Arc::downgrade(&snapshot)]))
-        });
-        Ok(snapshot)
+        Ok(Arc::new(MemorySnapshot::take(self.shards.clone())))
     }
 
     fn newest_at_open(&self) -> Stamp {
