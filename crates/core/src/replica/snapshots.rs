@@ -149,9 +149,8 @@ impl Shelf {
         Ok(kept.clone())
     }
 
-    /// Returns whether it has dropped any. It frees them under the lock, so a second caller finds their space free.
-    fn drop_if(&self, mut is_dropped: impl FnMut(&Kept) -> bool) -> bool {
-        self.kept().extract_if(.., |kept| is_dropped(kept)).count() > 0
+    fn drop_if(&self, is_dropped: impl Fn(&Kept) -> bool) {
+        self.kept().retain(|kept| !is_dropped(kept));
     }
 }
 
@@ -201,9 +200,14 @@ impl<E: Engine> Replica<E> {
         }
     }
 
-    /// Drops the snapshots that take space, because it is short. Returns whether there were any.
+    /// Drops the snapshots that take space, because it is short. Returns whether there were any. It frees them under a
+    /// lock, so a second caller finds their space free.
     pub fn drop_large_snapshots(&self) -> bool {
-        self.shelf.drop_if(|kept| kept.snapshot.takes_space())
+        // A node that has answered too late is never asked to lift its barrier.
+        let takes_space = |(kept, _): &mut (Kept, u64)| kept.snapshot.takes_space();
+        let mut all = self.shelf.kept();
+        let unlifted = self.shelf.raised().is_ok_and(|mut raised| raised.take_if(takes_space).is_some());
+        all.extract_if(.., |kept| kept.snapshot.takes_space()).count() > 0 || unlifted
     }
 
     fn raise(&self, at: (RingId, Epoch), id: SnapshotId, now: Moment) -> Result<(), Refusal> {
@@ -339,5 +343,8 @@ mod tests {
         assert_eq!(left(), [2]);
         write(&replica);
         assert!(replica.drop_large_snapshots() && left().is_empty());
+        assert!(raises(&replica, KEPT_FOR));
+        write(&replica);
+        assert!(replica.drop_large_snapshots() && !replica.drop_large_snapshots());
     }
 }
