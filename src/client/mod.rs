@@ -160,7 +160,7 @@ impl ClientError {
     }
 
     /// The error of a read. A read changes nothing, so its outcome is never unknown.
-    fn of_read(status: Status) -> Self {
+    pub(crate) fn of_read(status: Status) -> Self {
         match status.into() {
             ClientError::OutcomeUnknown(message) => ClientError::Unavailable(message),
             other => other,

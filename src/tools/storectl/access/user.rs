@@ -323,7 +323,7 @@ async fn ask<T>(
 /// The users of the ring.
 pub(crate) async fn read(client: &Client) -> Result<Users, Failure> {
     let answer = ask(client, async |mut node| node.get_users(GetUsersRequest {}).await).await;
-    let users = answer.map_err(ClientError::from)?.into_inner().users.unwrap_or_default();
+    let users = answer.map_err(ClientError::of_read)?.into_inner().users.unwrap_or_default();
     convert::users(users).map_err(|error| Failure::new(Exit::Conflict, error.to_string()))
 }
 
