@@ -105,7 +105,7 @@ impl Connection {
 
     fn ask(&self, request: Request, timeout: Duration) -> PendingAnswer<Pipeline> {
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let request = PipelinedRequest { number: 0, timeout_ms, deadline_us: 0, request: Some(request) };
+        let request = PipelinedRequest { timeout_ms, request: Some(request), ..Default::default() };
         let mut pipelines = self.pipelines();
         if pipelines.bearer.is_none() {
             pipelines.bearer = self.bearer();

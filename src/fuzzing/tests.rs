@@ -237,6 +237,7 @@ fn store_seeds() -> Vec<Seed> {
     let ask = |number, ask| sp::Question { number, ask: Some(ask), ..Default::default() };
     let forwarded = |request| {
         question::Ask::Forward(sp::ForwardedRequest {
+            window: None,
             program: None,
             step: None,
             unlock: false,
@@ -297,7 +298,8 @@ fn store_seeds() -> Vec<Seed> {
             ask(4, forwarded(Request::Touch(sp::TouchRequest { key: key(), ..Default::default() }))),
         ],
     };
-    let granted = sp::Granted { version: version(), record: Some(convert::record_to(held)) };
+    let granted =
+        sp::Granted { version: version(), record: Some(convert::record_to(held)), ..Default::default() };
     let locks = [WireAnswer::Granted(granted), WireAnswer::Promised(convert::version_to(record().version))];
     let locks = locks.into_iter().map(|answer| sp::Answer { number: 1, answer: Some(answer) });
     let page = sp::PullSegmentResponse {
@@ -360,6 +362,7 @@ fn store_seeds() -> Vec<Seed> {
     ];
     let pipelined = (1..).zip(pipelined);
     let pipelined = pipelined.map(|(number, request)| sp::PipelinedRequest {
+        window: None,
         deadline_us: 0,
         number,
         timeout_ms: 1_000,

@@ -257,7 +257,7 @@ impl From<Failure> for StoreError {
             Reason::Overloaded => return StoreError::Overloaded,
             Reason::IsStructure => return StoreError::IsStructure,
             Reason::SumOutOfRange => return StoreError::SumOutOfRange,
-            Reason::Unspecified => {}
+            Reason::Unspecified | Reason::WindowRefused => {}
         }
         let Failure { message, outcome_unknown, condition_not_met, current, .. } = failure;
         match Code::from_i32(failure.code) {

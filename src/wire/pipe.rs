@@ -69,6 +69,9 @@ const GRPC_PREFIX_BYTES: usize = 5;
 /// after the last answer.
 pub const NO_MORE: u64 = u64::MAX;
 
+/// A node sends this header when it accepts a pipe, if it heeds the [windows](crate::wire::store::Window) of writes.
+pub const TAKES_WINDOWS: &str = "thrifty-windows";
+
 /// The messages of a pipe.
 pub trait Protocol: Send + 'static {
     /// A question without its number, or a batch of questions. These get consecutive numbers.
@@ -91,6 +94,11 @@ pub trait Protocol: Send + 'static {
     /// The fields `timeout_ms` and `deadline_us` of a question, if it has them. The pipe sets them when it sends it.
     fn times(ask: &mut Self::Ask) -> Option<(&mut u32, &mut u64)>;
 
+    /// Whether an end that has sent these headers understands a question. Otherwise it is not sent.
+    fn is_understood(_ask: &Self::Ask, _headers: &MetadataMap) -> bool {
+        true
+    }
+
     /// Makes a frame of questions and of the numbers of earlier ones that are cancelled. The other end has sent
     /// `headers` when it accepted the pipe.
     fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>, headers: &MetadataMap)
@@ -112,6 +120,9 @@ pub enum Unanswered {
     /// The same, but only because the pipe has reached a proxy's limit. A new pipe takes the question.
     #[error("the request was not sent, because its stream was full")]
     PipeFull,
+    /// The same, because the other end is too old for it, see [`Protocol::is_understood`].
+    #[error("the request was not sent, because the node is of an earlier version")]
+    NotUnderstood,
     /// The connection failed after the question was sent, or the answer makes no sense. The question may have been
     /// carried out.
     #[error("the connection broke")]
@@ -397,6 +408,10 @@ impl<P: Protocol> State<P> {
             && let Some(Queued { numbers, mut ask, size, since }) = self.queue.pop_front()
         {
             self.queued_bytes -= size;
+            if !P::is_understood(&ask, &self.headers) {
+                numbers.for_each(|number| self.tell(number, Err(Unanswered::NotUnderstood)));
+                continue;
+            }
             // The caller may have given up, or its time may have run out while this process was suspended.
             if self.waiting.contains_key(&numbers.start) && self.schedule(&mut ask, clock, since, now) {
                 questions.push((numbers.start, ask));

@@ -72,8 +72,13 @@ fn write_that_arrives_after_its_deadline_does_nothing() {
     rig.wait(async {
         let mut pipeline = Pipeline::open(&nodes[0]).await;
         let mut ask = async |number, request, deadline_us| {
-            let requests =
-                vec![PipelinedRequest { number, timeout_ms: 60_000, deadline_us, request: Some(request) }];
+            let requests = vec![PipelinedRequest {
+                number,
+                timeout_ms: 60_000,
+                deadline_us,
+                request: Some(request),
+                window: None,
+            }];
             pipeline.requests.send(PipelineRequest { requests, cancelled: Vec::new() }).unwrap();
             let mut frame = pipeline.responses.message().await.unwrap().unwrap();
             (frame.responses.remove(0).response.unwrap(), frame.age_us)

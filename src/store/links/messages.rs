@@ -32,7 +32,7 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
             .map_or(Answer::Silence, |record| Answer::Record(Some(record.into()))),
         Wire::Version(version) => of(Answer::Version, version),
         Wire::Page(page) => convert::page(page, latest).map_or(Answer::Silence, Answer::Page),
-        Wire::Granted(pb::Granted { version, record }) => {
+        Wire::Granted(pb::Granted { version, record, .. }) => {
             let record = record.map(|record| convert::record(record, latest).map(Box::new)).transpose();
             match (version, record) {
                 (Some(version), Ok(record)) => Answer::Granted(convert::version(Some(version)), record),
@@ -53,6 +53,9 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
         | Wire::PutOff(_)
         | Wire::Stepped(_)
         | Wire::NotHeld(_)
+        | Wire::Stalled(_)
+        | Wire::AboveCeiling(_)
+        | Wire::Unfinished(_)
         | Wire::Failure(_)
         | Wire::NotOwnerEpoch(_) => Answer::Silence,
     }
@@ -64,7 +67,7 @@ pub(super) fn answer_or_none(outcome: Result<Said, Unanswered>, latest: Stamp) -
         Ok(Said::Flat(item)) => item.answer(latest).unwrap_or(Answer::Silence),
         Ok(Said::Message(wire)) => answer(*wire, latest),
         Err(Unanswered::Lost) => Answer::Silence,
-        Err(Unanswered::NeverSent | Unanswered::PipeFull) => Answer::Unsent,
+        Err(Unanswered::NeverSent | Unanswered::PipeFull | Unanswered::NotUnderstood) => Answer::Unsent,
     }
 }
 
@@ -79,6 +82,7 @@ pub(crate) fn answer_to(answer: Answer) -> Wire {
         Answer::Granted(version, record) => Wire::Granted(pb::Granted {
             version: Some(convert::version_to(version)),
             record: record.map(|it| convert::record_to(*it)),
+            notes: bytes::Bytes::new(),
         }),
         Answer::Promised(version) => Wire::Promised(convert::version_to(version)),
         Answer::Stale(epoch) => Wire::StaleEpoch(epoch),
@@ -94,6 +98,7 @@ pub(super) fn forward_to(Forward { request, timeout_ms, deadline_us }: &Forward)
         deadline_us: *deadline_us,
         step: steps::step_to(&request.operation).map(Box::new),
         unlock: request.operation == Operation::Unlock,
+        window: None,
         request: Some(request_to(request)),
         whole_record: request.operation == Operation::GetRecord,
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
@@ -135,7 +140,9 @@ pub(super) fn result(
     kind: RequestKind,
 ) -> Result<Box<Reply>, Failure> {
     let reply = match outcome {
-        Err(Unanswered::NeverSent | Unanswered::PipeFull) => return Err(Failure::Unsent),
+        Err(Unanswered::NeverSent | Unanswered::PipeFull | Unanswered::NotUnderstood) => {
+            return Err(Failure::Unsent);
+        }
         Err(Unanswered::Lost) => return Err(Failure::CoordinatorLost(node)),
         Ok(Said::Flat(item)) => item.result().transpose()?,
         Ok(Said::Message(wire)) => reply(*wire)?.map(Box::new),

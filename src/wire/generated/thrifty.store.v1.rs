@@ -415,6 +415,10 @@ pub struct PipelinedRequest {
     /// from the arrival.
     #[prost(uint64, tag = "8")]
     pub deadline_us: u64,
+    /// Lets the client repeat a put, delete, increment or touch at QUORUM without fallback. Only if the node has sent the
+    /// header `thrifty-windows` when it accepted the stream: the others ignore it, and would carry out a repeat again.
+    #[prost(message, optional, tag = "10")]
+    pub window: ::core::option::Option<Window>,
     /// The request, with its own options.
     #[prost(oneof = "pipelined_request::Request", tags = "3, 4, 5, 6, 7, 9")]
     pub request: ::core::option::Option<pipelined_request::Request>,
@@ -443,6 +447,33 @@ pub mod pipelined_request {
         #[prost(message, tag = "9")]
         Transact(super::TransactRequest),
     }
+}
+/// Makes it safe to send a write again, also to another node: it takes effect at most once, and a repeat gets its result.
+///
+/// `floor` and `ceiling` are stamps like Version.hlc, whose upper 48 bits count milliseconds. A client estimates them
+/// from the last version that it has got for a write, and from the time since then.
+///
+/// After a repeat was sent, only these answers count: a success of any attempt, and a repeat's `condition_not_met`
+/// or other FAILED_PRECONDITION. Without one of them, the outcome is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Window {
+    /// A random number. It is the same in all attempts of one write, like all fields but `is_repeat`.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The newest epoch that the client knows.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// The first attempt gets a stamp above this one. Clients take the last version's, plus the time since then that
+    /// exceeds a second.
+    #[prost(fixed64, tag = "3")]
+    pub floor: u64,
+    /// The first attempt gets no stamp above this one, or fails with REASON_WINDOW_REFUSED. Clients take the last
+    /// version's, plus the time since then, plus a second.
+    #[prost(fixed64, tag = "4")]
+    pub ceiling: u64,
+    /// Whether an earlier attempt may have been carried out.
+    #[prost(bool, tag = "5")]
+    pub is_repeat: bool,
 }
 /// See StoreService.Pipeline.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1094,6 +1125,9 @@ pub struct ForwardedRequest {
     /// Unlock the key of `get`, and replace its intent if it has one.
     #[prost(bool, tag = "11")]
     pub unlock: bool,
+    /// Only if the node has sent the header `thrifty-windows` when it accepted the link.
+    #[prost(message, optional, tag = "12")]
+    pub window: ::core::option::Option<Window>,
     /// The request.
     #[prost(oneof = "forwarded_request::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<forwarded_request::Request>,
@@ -1222,7 +1256,7 @@ pub struct Answer {
     /// The answer.
     #[prost(
         oneof = "answer::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
     )]
     pub answer: ::core::option::Option<answer::Answer>,
 }
@@ -1299,6 +1333,16 @@ pub mod answer {
         /// Nothing was done, because the attempt of a step doesn't hold the key any more.
         #[prost(message, tag = "23")]
         NotHeld(super::Nothing),
+        /// Nothing was done, because the node can't begin writes now. This and the next two are only for nodes that have
+        /// sent LinkHello.takes_flat.
+        #[prost(message, tag = "24")]
+        Stalled(super::Nothing),
+        /// Nothing was done, because the node's clock is above the ceiling of the write's window. This is its stamp.
+        #[prost(fixed64, tag = "25")]
+        AboveCeiling(u64),
+        /// The write may have been done, and this node can't finish it. Another owner may get a repeat.
+        #[prost(message, tag = "26")]
+        Unfinished(super::Nothing),
     }
 }
 /// Asks an owner which records it has stored, for a watch.
@@ -1400,6 +1444,9 @@ pub struct Granted {
     /// The record of the key; absent if there is none.
     #[prost(message, optional, tag = "2")]
     pub record: ::core::option::Option<Record>,
+    /// The owner's notes of the key, if the question asked for them. crates/core/src/repeat/notes.rs has the format.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub notes: ::prost::bytes::Bytes,
 }
 /// Records of a segment in the order that was asked for, including deleted and expired ones.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1692,6 +1739,9 @@ pub enum Reason {
     IsStructure = 2,
     /// With FAILED_PRECONDITION: the sum of an increment would not fit into 64 bits.
     SumOutOfRange = 3,
+    /// With UNAVAILABLE: the `Window` of a write doesn't fit the ring's clock, or the key's coordinator is of an earlier
+    /// version. This attempt did nothing. Unless the write was repeated, send it again without a window.
+    WindowRefused = 4,
 }
 impl Reason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1704,6 +1754,7 @@ impl Reason {
             Self::Overloaded => "REASON_OVERLOADED",
             Self::IsStructure => "REASON_IS_STRUCTURE",
             Self::SumOutOfRange => "REASON_SUM_OUT_OF_RANGE",
+            Self::WindowRefused => "REASON_WINDOW_REFUSED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1713,6 +1764,7 @@ impl Reason {
             "REASON_OVERLOADED" => Some(Self::Overloaded),
             "REASON_IS_STRUCTURE" => Some(Self::IsStructure),
             "REASON_SUM_OUT_OF_RANGE" => Some(Self::SumOutOfRange),
+            "REASON_WINDOW_REFUSED" => Some(Self::WindowRefused),
             _ => None,
         }
     }
@@ -1975,8 +2027,8 @@ pub mod store_service_client {
         /// Requests run in parallel, even for the same key, and are answered in any order. So if the order of two writes
         /// matters, wait for the first answer before you send the second request.
         ///
-        /// If the stream ends with an error, the outcome of each write without an answer is unknown. To finish, end the stream
-        /// of requests: the node then sends the remaining answers and ends the call.
+        /// If the stream ends with an error, the outcome of each write without an answer is unknown, unless the write has a
+        /// `Window`. To finish, end the stream of requests: the node then sends the remaining answers and ends the call.
         pub async fn pipeline(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::PipelineRequest>,
@@ -2285,8 +2337,8 @@ pub mod store_service_server {
         /// Requests run in parallel, even for the same key, and are answered in any order. So if the order of two writes
         /// matters, wait for the first answer before you send the second request.
         ///
-        /// If the stream ends with an error, the outcome of each write without an answer is unknown. To finish, end the stream
-        /// of requests: the node then sends the remaining answers and ends the call.
+        /// If the stream ends with an error, the outcome of each write without an answer is unknown, unless the write has a
+        /// `Window`. To finish, end the stream of requests: the node then sends the remaining answers and ends the call.
         async fn pipeline(
             &self,
             request: tonic::Request<tonic::Streaming<super::PipelineRequest>>,
