@@ -75,7 +75,12 @@ fn flat_buffers(put: sp::PutRequest) -> (Bytes, Bytes) {
     let request =
         Request { trace: None, ..sp::PutRequest { expires_at_ms: None, ..put }.try_into().unwrap() };
     let reply = Reply::new(RequestKind::Get, record().version, request.consistency, 5);
-    let forward = crate::store::links::Forward { request: request.into(), timeout_ms: 900, deadline_us: 1 };
+    let forward = crate::store::links::Forward {
+        request: request.into(),
+        window: None,
+        timeout_ms: 900,
+        deadline_us: 1,
+    };
     assert!(flat::put_request(1, &forward, &mut requests));
     flat::answer_to(2, &Answer::Granted(record().version, Some(record().into()))).unwrap()(&mut answers);
     flat::result_to(3, &mut Ok(reply.into())).unwrap()(&mut answers);

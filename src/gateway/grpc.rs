@@ -17,6 +17,7 @@ use crate::store::requests::scan::{ScanPart, ScanRequest};
 use crate::store::upkeep::{repair, scrub};
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::convert;
+use crate::wire::pipe::TAKES_WINDOWS;
 use crate::wire::store as pb;
 use crate::wire::store::batch_item::Item;
 use crate::wire::store::batch_result::Result as BatchAnswer;
@@ -212,7 +213,10 @@ impl StoreService for Service {
         request: Request<Streaming<pb::PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let (held, access) = (held(&request), Access::of(request.extensions())?);
-        Ok(Response::new(pipeline::serve(self.store.clone(), request.into_inner(), held, access)))
+        let mut accepted =
+            Response::new(pipeline::serve(self.store.clone(), request.into_inner(), held, access));
+        accepted.metadata_mut().insert(TAKES_WINDOWS, 1.into());
+        Ok(accepted)
     }
 
     type ScanStream = Streamed<pb::ScanResponse>;

@@ -4,6 +4,7 @@
 //! keeps this form inside the store. Where it leaves the node, it becomes a gRPC status or a part of an answer (see
 //! [`messages`](super::messages)), an HTTP response or a reply of Redis. [`StoreError::class`] is the table for all.
 
+use crate::core::coordinator::Declined;
 use crate::core::record::Version;
 use crate::core::ring::token::Epoch;
 use crate::wire::convert::Malformed;
@@ -68,6 +69,9 @@ pub enum StoreError {
     /// This node doesn't coordinate a forwarded request at its epoch, which is given here. Nothing was done.
     #[error("this node does not coordinate the key at epoch {0}; nothing was done")]
     PassedBack(Epoch),
+    /// This node gives a request back to its sender, which may be a client that repeats writes.
+    #[error("{}", why_declined(*.0))]
+    Declined(Declined),
     /// Other programs or transactions for the key came first. Nothing was done, and the node that has the client
     /// begins again.
     #[error("too many scripts and transactions wait for this key; nothing was done")]
@@ -90,6 +94,16 @@ pub enum StoreError {
     /// A fault of this program.
     #[error("{0}")]
     Internal(String),
+}
+
+fn why_declined(why: Declined) -> &'static str {
+    match why {
+        Declined::Stalled => "this node waits for its disk or for the ring's layout; nothing was done",
+        Declined::AboveCeiling(_) | Declined::Window => {
+            "the key's coordinator can't heed the window of this write: send it without one; nothing was done"
+        }
+        Declined::Unfinished => "the key's coordinator could not finish the write",
+    }
 }
 
 /// How the protocols report an error.
@@ -131,12 +145,14 @@ impl StoreError {
             Unsupported(_) => (Code::Unimplemented, Http::NOT_IMPLEMENTED, "ERR", Useless),
             TooLarge(_) => (Code::OutOfRange, Http::PAYLOAD_TOO_LARGE, "ERR", Useless),
             Internal(_) => (Code::Internal, Http::INTERNAL_SERVER_ERROR, "ERR", Useless),
-            Unavailable(_) | PassedBack(_) | PutOff | NotHeld => {
+            // No client of Redis repeats a command by itself after this word.
+            Aborted(_) | Declined(self::Declined::Unfinished) => {
+                (Code::Aborted, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe)
+            }
+            Unavailable(_) | PassedBack(_) | Declined(_) | PutOff | NotHeld => {
                 (Code::Unavailable, Http::SERVICE_UNAVAILABLE, "TRYAGAIN", Safe)
             }
             Exhausted(_) | Overloaded => (Code::ResourceExhausted, Http::TOO_MANY_REQUESTS, "OOM", Safe),
-            // No client of Redis repeats a command by itself after this word.
-            Aborted(_) => (Code::Aborted, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe),
             TimedOut(_) => (Code::DeadlineExceeded, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe),
         };
         Class { grpc, http, redis, retry }
@@ -163,6 +179,7 @@ impl StoreError {
         match self {
             StoreError::Aborted(why) => StoreError::Aborted(advise(why)),
             StoreError::TimedOut(why) => StoreError::TimedOut(advise(why)),
+            StoreError::Declined(Declined::Unfinished) => StoreError::Aborted(advise(self.to_string())),
             error => error,
         }
     }

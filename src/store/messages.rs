@@ -6,7 +6,7 @@ pub(crate) use transactions::memory_of_items;
 
 use super::calls::checked;
 use super::error::StoreError;
-use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
+use crate::core::coordinator::{Declined, Operation, Reply, Request, RequestKind};
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
 use crate::wire::budget::Held;
@@ -236,6 +236,7 @@ impl From<StoreError> for Failure {
             StoreError::Overloaded => Reason::Overloaded,
             StoreError::IsStructure => Reason::IsStructure,
             StoreError::SumOutOfRange => Reason::SumOutOfRange,
+            StoreError::Declined(Declined::AboveCeiling(_) | Declined::Window) => Reason::WindowRefused,
             _ => Reason::Unspecified,
         };
         Failure {

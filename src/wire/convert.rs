@@ -32,6 +32,7 @@ use crate::core::record::{
     MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, MAX_VALUE_BYTES, RESERVED_CONTENT_TYPE,
     RESERVED_KEY, Record, Version,
 };
+use crate::core::repeat::Window;
 use crate::core::replica::collection::MAX_LISTED;
 use crate::core::replica::digest::{Digest, PARTS, Parts};
 use crate::core::request::change::Condition;
@@ -317,6 +318,16 @@ pub fn garbage_to(segment: Segment, dead: &[(Bytes, Version)]) -> sp::Garbage {
         .iter()
         .map(|(key, version)| sp::KeyedVersion { key: key.clone(), version: Some(version_to(*version)) });
     sp::Garbage { segment: segment.0.into(), dead: dead.collect() }
+}
+
+/// The window of a write. Its stamps are checked where they would move a clock.
+pub fn window(sp::Window { id, epoch, floor, ceiling, is_repeat }: sp::Window) -> Window {
+    Window { id, epoch, floor, ceiling, is_repeat }
+}
+
+/// The reverse of [`window`].
+pub fn window_to(Window { id, epoch, floor, ceiling, is_repeat }: Window) -> sp::Window {
+    sp::Window { id, epoch, floor, ceiling, is_repeat }
 }
 
 #[cfg(test)]

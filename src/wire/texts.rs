@@ -13,6 +13,10 @@ pub const IS_STRUCTURE: &str =
 /// An increment would overflow. The front end for Redis has a reply of its own for this.
 pub const SUM_OUT_OF_RANGE: &str = "the sum would be above 2^63-1 or below -2^63; nothing was done";
 
+/// An increment has found something else than a number. That is a result, which ends a repeat.
+pub const NOT_A_NUMBER: &str =
+    "the value is not a whole number from -2^63 to 2^63-1, so it can't be incremented; nothing was done";
+
 /// How the text for a lost value begins.
 pub const LOST_VALUE: &str = "lost the value of";
 

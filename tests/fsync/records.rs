@@ -397,7 +397,7 @@ pub(crate) fn committer(mount: &Mount, seed: u64) -> Result<Run, Failure> {
                         }
                         let _gone = heard.send(());
                     });
-                    let asked = committer.ask((&Question { epoch: 1, key, ask }).into(), |_| done);
+                    let asked = committer.ask((&Question::new(1, key, ask)).into(), |_| done);
                     debug_assert!(asked.is_none());
                     // In some cases several writes are pending at the same time.
                     if rng.random() && hear.await.is_err() {

@@ -12,6 +12,7 @@
 //! | [`record`] | what is stored under a key, which of two records wins, and when a value has expired |
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
+//! | [`repeat`] | how a write is sent again without taking effect twice |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
 //! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
 //! | [`coordinator`] | where and when a client's request runs, and what the client is told |
@@ -35,6 +36,7 @@ pub mod record;
 #[cfg(feature = "redis")]
 #[doc(hidden)]
 pub mod redis;
+pub mod repeat;
 pub mod replica;
 pub mod request;
 pub mod ring;

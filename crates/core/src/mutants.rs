@@ -144,12 +144,8 @@ mutants! {
         FirstStampUnchecked,
         /// All changes of a shared round have the same stamp.
         StampShared,
-        /// A write waits for the next round after its own has failed, though its change was sent.
-        SentChangeRepeated,
         /// A write whose deadline passes during a shared round hears that nothing was done.
         RunningCalledUndone,
-        /// A write goes to the next owner when the link to its coordinator breaks.
-        LostWriteForwardedAgain,
         /// The requests of a sequence don't wait for each other.
         SequenceIgnored,
         /// Pacing accepts the last request of a sequence first.
@@ -204,8 +200,62 @@ mutants! {
         LostValueShown,
     }
 
+    /// The bugs that the simulator has to find where most writes are repeated.
+    REPEATS {
+        /// A write whose record has lost a race begins again as a first attempt.
+        SentChangeRepeated,
+        /// A write goes to the next owner as a first attempt when the link to its coordinator breaks.
+        LostWriteForwardedAgain,
+        /// A first attempt gets a stamp above its ceiling.
+        CeilingIgnored,
+        /// A first attempt gets a stamp below its floor.
+        FloorIgnored,
+        /// A first attempt is carried out before the epoch of its window.
+        WindowsEpochIgnored,
+        /// A record that repair has copied leaves no note.
+        RepairLeavesNoNote,
+        /// A record that a read has written back leaves no note.
+        WriteBackLeavesNoNote,
+        /// An owner notes a record that it has refused.
+        RefusedCountsAsAccepted,
+        /// After a restart, an owner claims that its notes are complete.
+        NoHorizonAfterRestart,
+        /// The same after it has dropped some.
+        NoHorizonAfterDropping,
+        /// The notes of owners count for the time before they got the key.
+        NotesOfNewOwnersTrusted,
+        /// After a repeat was sent, a result of the first attempt counts without a receipt.
+        FirstAttemptBelieved,
+        /// A repeat that fails tells its client that nothing was done.
+        RepeatSaysNothingDone,
+        /// A repeat locks its key below the ceiling, so the first attempt may still follow.
+        RepeatBelowCeiling,
+        /// A plain put is repeated without a lock.
+        PutRepeatedWithoutLock,
+        /// A repeat that changes nothing leaves no receipt.
+        UnchangedRepeatLeavesNoReceipt,
+        /// Two repeats of one write share a round.
+        TwiceInOneRound,
+        /// A receipt counts although only one owner has its record.
+        AnyReceiptCounts,
+        /// In a transition, a receipt counts if a majority of one owner set has its record.
+        OneSetMakesCertain,
+        /// A record that was overwritten counts as never having taken effect.
+        OverwrittenMeansNever,
+        /// An owner that has sent no notes counts as not having stored a record.
+        SilentOwnersHoldNothing,
+        /// The base of a record that has taken effect doesn't count as having done so.
+        BasesNotFollowed,
+        /// A record without a label counts as another write's.
+        UnlabelledIsHarmless,
+        /// A record of a key that had none counts as directly following all earlier ones.
+        AbsentBaseSkips,
+    }
+
     /// The bugs that the simulator has to find while clients send transactions.
     TRANSACTIONS {
+        /// The commit of a transaction that changes one key leaves no receipt.
+        CommitLeavesNoReceipt,
         /// A transaction writes its decision without a lock, so a read of the decision doesn't abort it.
         DecisionUnlocked,
         /// A key that a transaction only reads is released before its other keys are locked.

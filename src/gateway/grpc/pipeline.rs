@@ -20,7 +20,7 @@ use crate::wire::store::pipelined_request::Request as Pipelined;
 use crate::wire::store::pipelined_response::Response;
 use crate::wire::store::{Failure, PipelineRequest, PipelineResponse, PipelinedRequest, PipelinedResponse};
 use crate::wire::texts::EMPTY;
-use crate::wire::{PIPELINED_BYTES, REQUEST_BYTES};
+use crate::wire::{PIPELINED_BYTES, REQUEST_BYTES, convert};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -211,9 +211,9 @@ async fn timed(
     pipe: &Answering<PipelineResponse>,
     arrived: Instant,
 ) -> Result<(Request, Instant), StoreError> {
-    let PipelinedRequest { timeout_ms, deadline_us, request, .. } = request;
+    let PipelinedRequest { timeout_ms, deadline_us, request, window, .. } = request;
     let timeout = if timeout_ms == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(timeout_ms.into()) };
-    let request = checked(request).await?;
+    let request = Request { window: window.map(convert::window), ..checked(request).await? };
     let late = || StoreError::unavailable("the write arrived too late for its timeout; nothing was done");
     let deadline = deadline_of(&request, pipe, (timeout, deadline_us), arrived).ok_or_else(late)?;
     Ok((request, deadline))

@@ -497,7 +497,7 @@ mod tests {
     fn write(committer: &Committer, hlc: u64, bytes: usize) -> oneshot::Receiver<Vec<Answer>> {
         let (done, answers) = oneshot::channel();
         let ask = Ask::Write(Record::value(Version { hlc, node: 1 }, vec![0; bytes]).into());
-        let question = Question { epoch: committer.replica().layout().epoch, key: "k".into(), ask };
+        let question = Question::new(committer.replica().layout().epoch, "k", ask);
         let asked =
             committer.ask(Batch::from(&question), |_| Box::new(move |answers| _ = done.send(answers)));
         assert_eq!(asked, None);

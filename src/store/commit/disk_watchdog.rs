@@ -156,7 +156,7 @@ mod tests {
         let store = member_with(ring.clone(), engine.clone(), None).await;
         tokio::spawn(store.clone().housekeeping());
         let committer = store.owner.committer().unwrap();
-        let request = |key: &'static str, ask| (&Question { epoch: ring.epoch, key: key.into(), ask }).into();
+        let request = |key: &'static str, ask| (&Question::new(ring.epoch, key, ask)).into();
         let record = Record::value(Version { hlc: 1, node: 1 }, "v");
         let write = committer.ask(request("written", Ask::Write(record.into())), |_| Box::new(|_| ()));
         assert_eq!(write, None);

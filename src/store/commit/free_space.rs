@@ -189,8 +189,7 @@ mod tests {
         let store = new_store(&state, engine.clone(), Some(free_space));
         store.install(layout.clone()).unwrap();
         let write = |key: u64, record| {
-            let request =
-                Question { epoch: layout.epoch, key: key.to_string().into(), ask: Ask::Write(record) };
+            let request = Question::new(layout.epoch, key.to_string(), Ask::Write(record));
             store.owner.committer().unwrap().ask((&request).into(), |_| Box::new(drop)).unwrap().remove(0)
         };
         let version = |hlc| Version { hlc, node: 1 };
@@ -220,7 +219,7 @@ mod tests {
         let write = |key: u64, expires_at_ms| {
             let record = Record::value(Version { hlc: 1, node: 1 }, vec![0; 1000]);
             let ask = Ask::Write(Record { expires_at_ms, ..record }.into());
-            let request = Question { epoch: layout.epoch, key: key.to_string().into(), ask };
+            let request = Question::new(layout.epoch, key.to_string(), ask);
             store.owner.committer().unwrap().ask((&request).into(), |_| Box::new(drop)).unwrap().remove(0)
         };
         (0..100).for_each(|key| assert_ne!(write(key, None), Answer::NoSpace));
@@ -255,7 +254,7 @@ mod tests {
             let version = Version { hlc, node: 1 };
             let ask = Ask::Write(Record::value(version, "v").into());
             let (done, answers) = oneshot::channel();
-            let request = Question { epoch: layout.epoch, key: "k".into(), ask };
+            let request = Question::new(layout.epoch, "k", ask);
             committer.ask((&request).into(), |_| Box::new(|answers| done.send(answers).unwrap()));
             answers.await.unwrap().remove(0)
         };

@@ -15,7 +15,8 @@
 //! | 7 not found | nothing |
 //!
 //! The body of a request begins with `timeout_ms` (4), `deadline_us` (8), its consistency (1), whether it falls back to
-//! one owner (1), and its key (2 + n). Then follows:
+//! one owner (1), and its key (2 + n). If 64 is added to its kind, its [`Window`] comes next: the id, the epoch, the floor
+//! and the ceiling (8 each), and whether it is a repeat (1). Then follows:
 //!
 //! | kind of request | rest |
 //! |---|---|
@@ -27,6 +28,7 @@ use super::Forward;
 use crate::core::coordinator::{Failure, Operation, Reply, Request, RequestKind};
 use crate::core::record::clock::Stamp;
 use crate::core::record::{MAX_CONTENT_TYPE_BYTES, Record, Version};
+use crate::core::repeat::Window;
 use crate::core::replica::batch::LARGE;
 use crate::core::replica::engine::codec;
 use crate::core::request::change::{Change, Edit};
@@ -53,6 +55,9 @@ const DELETE: u8 = 1;
 const PUT: u8 = 2;
 const PROGRAM: u8 = 3;
 
+/// Marks the kind of a request that has a window.
+const WINDOWED: u8 = 64;
+
 /// The kinds of replies, by their numbers.
 const REPLIES: [RequestKind; 5] =
     [RequestKind::Get, RequestKind::Put, RequestKind::Delete, RequestKind::Increment, RequestKind::Touch];
@@ -61,7 +66,7 @@ const REPLIES: [RequestKind; 5] =
 const CONSISTENCIES: [Consistency; 3] = [Consistency::One, Consistency::Quorum, Consistency::All];
 
 /// About the bytes of a request besides its key and its value.
-pub(in crate::store) const REQUEST_BYTES: usize = 40;
+pub(in crate::store) const REQUEST_BYTES: usize = 72;
 
 /// The kind and the body of an item.
 #[derive(Debug)]
@@ -103,6 +108,12 @@ fn first_number(bytes: &mut &[u8]) -> Option<u64> {
     first(bytes).map(u64::from_be_bytes)
 }
 
+fn first_window(bytes: &mut &[u8]) -> Option<Window> {
+    let (id, epoch) = (first_number(bytes)?, first_number(bytes)?);
+    let (floor, ceiling) = (first_number(bytes)?, first_number(bytes)?);
+    Some(Window { id, epoch, floor, ceiling, is_repeat: first_of(&[false, true], bytes)? })
+}
+
 /// The entry of a list that the first byte names.
 fn first_of<T: Copy>(list: &[T], bytes: &mut &[u8]) -> Option<T> {
     first(bytes).and_then(|[at]| list.get(usize::from(at)).copied())
@@ -125,7 +136,12 @@ pub(crate) fn answer_to(number: u64, answer: &Answer) -> Option<impl FnOnce(&mut
         Answer::Version(version) => (VERSION, Some(*version), None),
         Answer::Record(record) => (RECORD, None, record.as_deref()),
         Answer::Granted(version, record) => (GRANTED, Some(*version), record.as_deref()),
-        Answer::Page(_) | Answer::Stale(_) | Answer::NoSpace | Answer::Silence | Answer::Unsent => {
+        Answer::GrantedWithNotes(..)
+        | Answer::Page(_)
+        | Answer::Stale(_)
+        | Answer::NoSpace
+        | Answer::Silence
+        | Answer::Unsent => {
             return None;
         }
     };
@@ -166,7 +182,7 @@ pub(crate) fn result_to(
 
 /// Appends a forwarded request, if it has a flat form. Returns whether it has.
 pub(crate) fn put_request(number: u64, forward: &Forward, out: &mut Vec<u8>) -> bool {
-    let Forward { request, timeout_ms, deadline_us } = forward;
+    let Forward { request, window, timeout_ms, deadline_us } = forward;
     let (kind, ttl, content_type, value): (_, _, &str, &[u8]) = match &request.operation {
         Operation::Get => (GET, None, "", &[]),
         Operation::Change(Change { condition: None, edit: Edit::Delete }) => (DELETE, None, "", &[]),
@@ -181,12 +197,16 @@ pub(crate) fn put_request(number: u64, forward: &Forward, out: &mut Vec<u8>) -> 
     let Some(consistency) = consistency.filter(|_| is_usual && is_small(value.len(), content_type)) else {
         return false;
     };
-    put_item(number, kind, out, |out| {
+    put_item(number, kind + u8::from(window.is_some()) * WINDOWED, out, |out| {
         out.extend_from_slice(&timeout_ms.to_be_bytes());
         out.extend_from_slice(&deadline_us.to_be_bytes());
         out.extend_from_slice(&[consistency, request.fallback_to_one.into()]);
         out.extend_from_slice(&(request.key.len() as u16).to_be_bytes());
         out.extend_from_slice(&request.key);
+        if let Some(Window { id, epoch, floor, ceiling, is_repeat }) = *window {
+            out.extend_from_slice([id, epoch, floor, ceiling].map(u64::to_be_bytes).as_flattened());
+            out.push(is_repeat.into());
+        }
         if kind == PUT {
             out.extend_from_slice(&ttl.map_or(0, |ttl| ttl.as_ms()).to_be_bytes());
             out.push(content_type.len() as u8);
@@ -251,9 +271,11 @@ impl Item {
         };
         let ((timeout_ms, deadline_us), (consistency, fallback_to_one), key) =
             head().ok_or_else(malformed)?;
-        let operation = self.operation(*kind, body).ok_or_else(malformed)?;
-        let request = Arc::new(Request { fallback_to_one, ..checked(key, operation, consistency)? });
-        Ok(Forward { request, timeout_ms, deadline_us })
+        let window =
+            (kind & WINDOWED != 0).then(|| first_window(&mut body).ok_or_else(malformed)).transpose()?;
+        let operation = self.operation(kind & !WINDOWED, body).ok_or_else(malformed)?;
+        let request = Arc::new(Request { fallback_to_one, window, ..checked(key, operation, consistency)? });
+        Ok(Forward { request, window, timeout_ms, deadline_us })
     }
 
     fn operation(&self, kind: u8, mut rest: &[u8]) -> Option<Operation> {

@@ -1,9 +1,9 @@
 //! Forwarded requests, and the answers of other nodes, as protobuf messages.
 
 use super::{Forward, Said, steps};
-use crate::core::coordinator::{Failure, Operation, Reply, Request, RequestKind};
-use crate::core::record::Version;
+use crate::core::coordinator::{Declined, Failure, Operation, Reply, Request, RequestKind};
 use crate::core::record::clock::Stamp;
+use crate::core::record::{Record, Version};
 use crate::core::request::change::Unmet;
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
@@ -15,6 +15,7 @@ use crate::wire::pipe::Unanswered;
 use crate::wire::store::answer::Answer as Wire;
 use crate::wire::store::{self as pb};
 use crate::wire::texts;
+use bytes::Bytes;
 use tonic::Code;
 
 /// The answer of another node's replica. An invalid one becomes [`Answer::Silence`], also if it has a stamp later than
@@ -32,10 +33,15 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
             .map_or(Answer::Silence, |record| Answer::Record(Some(record.into()))),
         Wire::Version(version) => of(Answer::Version, version),
         Wire::Page(page) => convert::page(page, latest).map_or(Answer::Silence, Answer::Page),
-        Wire::Granted(pb::Granted { version, record, .. }) => {
+        Wire::Granted(pb::Granted { version, record, notes }) => {
             let record = record.map(|record| convert::record(record, latest).map(Box::new)).transpose();
             match (version, record) {
-                (Some(version), Ok(record)) => Answer::Granted(convert::version(Some(version)), record),
+                (Some(_), Ok(record)) if notes.is_empty() => {
+                    Answer::Granted(convert::version(version), record)
+                }
+                (Some(_), Ok(record)) => {
+                    Answer::GrantedWithNotes(convert::version(version), Box::new((record, notes)))
+                }
                 _ => Answer::Silence,
             }
         }
@@ -79,11 +85,8 @@ pub(crate) fn answer_to(answer: Answer) -> Wire {
         Answer::Record(record) => Wire::Record(record.map(|it| convert::record_to(*it)).unwrap_or_default()),
         Answer::Version(version) => Wire::Version(convert::version_to(version)),
         Answer::Page(page) => Wire::Page(convert::page_to(page)),
-        Answer::Granted(version, record) => Wire::Granted(pb::Granted {
-            version: Some(convert::version_to(version)),
-            record: record.map(|it| convert::record_to(*it)),
-            notes: bytes::Bytes::new(),
-        }),
+        Answer::Granted(version, record) => granted_to(version, (record, Bytes::new())),
+        Answer::GrantedWithNotes(version, grant) => granted_to(version, *grant),
         Answer::Promised(version) => Wire::Promised(convert::version_to(version)),
         Answer::Stale(epoch) => Wire::StaleEpoch(epoch),
         Answer::NoSpace => Wire::NoSpace(pb::Nothing {}),
@@ -91,14 +94,21 @@ pub(crate) fn answer_to(answer: Answer) -> Wire {
     }
 }
 
+fn granted_to(version: Version, (record, notes): (Option<Box<Record>>, Bytes)) -> Wire {
+    let (version, record) = (Some(convert::version_to(version)), record.map(|it| convert::record_to(*it)));
+    Wire::Granted(pb::Granted { version, record, notes })
+}
+
 /// The reverse of [`forward`].
-pub(super) fn forward_to(Forward { request, timeout_ms, deadline_us }: &Forward) -> pb::ForwardedRequest {
+pub(super) fn forward_to(
+    Forward { request, window, timeout_ms, deadline_us }: &Forward,
+) -> pb::ForwardedRequest {
     pb::ForwardedRequest {
         timeout_ms: *timeout_ms,
         deadline_us: *deadline_us,
         step: steps::step_to(&request.operation).map(Box::new),
         unlock: request.operation == Operation::Unlock,
-        window: None,
+        window: window.map(convert::window_to),
         request: Some(request_to(request)),
         whole_record: request.operation == Operation::GetRecord,
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
@@ -117,7 +127,9 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
     } else if forward.whole_record {
         request.operation = Operation::GetRecord;
     }
-    Ok(Forward { request: request.into(), timeout_ms: forward.timeout_ms, deadline_us: forward.deadline_us })
+    let (window, timeout_ms, deadline_us) =
+        (forward.window.map(convert::window), forward.timeout_ms, forward.deadline_us);
+    Ok(Forward { request: Request { window, ..request }.into(), window, timeout_ms, deadline_us })
 }
 
 /// What came of a program that was forwarded to a node. `None` if it has changed nothing, and has no output: it was too
@@ -140,9 +152,8 @@ pub(super) fn result(
     kind: RequestKind,
 ) -> Result<Box<Reply>, Failure> {
     let reply = match outcome {
-        Err(Unanswered::NeverSent | Unanswered::PipeFull | Unanswered::NotUnderstood) => {
-            return Err(Failure::Unsent);
-        }
+        Err(Unanswered::NeverSent | Unanswered::PipeFull) => return Err(Failure::Unsent),
+        Err(Unanswered::NotUnderstood) => return Err(Failure::Declined(Declined::Window)),
         Err(Unanswered::Lost) => return Err(Failure::CoordinatorLost(node)),
         Ok(Said::Flat(item)) => item.result().transpose()?,
         Ok(Said::Message(wire)) => reply(*wire)?.map(Box::new),
@@ -157,6 +168,9 @@ pub(super) fn result(
 fn reply(wire: Wire) -> Result<Option<Reply>, Failure> {
     Ok(match wire {
         Wire::NotOwnerEpoch(epoch) => return Err(Failure::PassedBack(epoch)),
+        Wire::Stalled(_) => return Err(Failure::Declined(Declined::Stalled)),
+        Wire::AboveCeiling(stamp) => return Err(Failure::Declined(Declined::AboveCeiling(stamp))),
+        Wire::Unfinished(_) => return Err(Failure::Declined(Declined::Unfinished)),
         Wire::PutOff(_) => return Err(Failure::PutOff),
         Wire::NotHeld(_) => return Err(Failure::NotHeld),
         Wire::Stepped(stepped) => steps::reply(stepped),
@@ -181,14 +195,16 @@ fn reported(failure: pb::Failure) -> Failure {
         (pb::Reason::Overloaded, _) => Failure::CoordinatorOverloaded,
         (pb::Reason::IsStructure, _) => Failure::Unmet(Unmet::Structure, None),
         (pb::Reason::SumOutOfRange, _) => Failure::Unmet(Unmet::Overflow, None),
+        (pb::Reason::WindowRefused, _) => Failure::Declined(Declined::Window),
+        _ if message == texts::NOT_A_NUMBER => Failure::Unmet(Unmet::NotANumber, None),
         (_, Code::NotFound) => Failure::NotFound,
         (_, Code::DataLoss) => Failure::ValueLost,
         _ => Failure::Reported { code, message, is_unknown: outcome_unknown },
     }
 }
 
-/// The reverse of [`result`].
-pub(in crate::store) fn result_to(result: Result<Reply, StoreError>) -> Wire {
+/// The reverse of [`result`]. Nodes up to version 0.3.0 don't know why a request [is declined](Declined).
+pub(in crate::store) fn result_to(result: Result<Reply, StoreError>, knows_why: bool) -> Wire {
     match result {
         Ok(Reply { record: Some(record), kind: RequestKind::Get, .. }) => {
             Wire::Record(convert::record_to(*record))
@@ -203,6 +219,10 @@ pub(in crate::store) fn result_to(result: Result<Reply, StoreError>) -> Wire {
             RequestKind::Step | RequestKind::Transaction => Wire::Stepped(steps::reply_to(reply)),
         },
         Err(StoreError::PassedBack(epoch)) => Wire::NotOwnerEpoch(epoch),
+        Err(StoreError::Declined(Declined::Stalled)) if !knows_why => Wire::NotOwnerEpoch(0),
+        Err(StoreError::Declined(Declined::Stalled)) => Wire::Stalled(pb::Nothing {}),
+        Err(StoreError::Declined(Declined::AboveCeiling(stamp))) => Wire::AboveCeiling(stamp),
+        Err(StoreError::Declined(Declined::Unfinished)) if knows_why => Wire::Unfinished(pb::Nothing {}),
         Err(StoreError::NotHeld) => Wire::NotHeld(pb::Nothing {}),
         Err(StoreError::PutOff) => Wire::PutOff(pb::Nothing {}),
         Err(error) => Wire::Failure(error.into()),

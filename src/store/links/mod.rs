@@ -18,8 +18,10 @@ use super::calls::{Inbox, Interpreter};
 use super::error::StoreError;
 use super::ring::Ring;
 use crate::core::coordinator::{
-    Failure, Frame, Input, Operation, Reply, Request, RequestId, RequestKind, Ticket, TraceId,
+    Declined, Failure, Forwarded, Frame, Input, Operation, Reply, Request, RequestId, RequestKind, Ticket,
+    TraceId,
 };
+use crate::core::repeat::Window;
 use crate::core::replica::batch::{Batch, LARGE};
 use crate::core::replica::count::Count;
 use crate::core::request::judge::MOST_SENT;
@@ -29,7 +31,7 @@ use crate::core::ring::token::{Epoch, Segment};
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::channel::{self, Channel};
 use crate::wire::convert::{self, Malformed, id_bytes};
-use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, Unanswered};
+use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, TAKES_WINDOWS, Unanswered};
 use crate::wire::store::question::Ask;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
 use crate::wire::store::{self as pb, LinkHello, LinkRequest, LinkResponse, answer};
@@ -58,14 +60,17 @@ enum Sent {
     Question(Ticket),
     /// A forwarded request.
     Request(RequestId, RequestKind),
-    /// A forwarded program, and its deadline. This node may have to [run it](programs) after all.
-    Program(RequestId, Arc<Request>, Instant),
+    /// A forwarded program, whether it is a repeat if it has a window, and its deadline. This node may have to
+    /// [run it](programs) after all.
+    Program(RequestId, Arc<Request>, Option<bool>, Instant),
 }
 
 /// A request that another node should coordinate.
 #[derive(Debug)]
 pub(crate) struct Forward {
     pub(crate) request: Arc<Request>,
+    /// See [`Forwarded::window`].
+    pub(crate) window: Option<Window>,
     /// See [`Protocol::times`].
     pub(crate) timeout_ms: u32,
     pub(crate) deadline_us: u64,
@@ -79,8 +84,8 @@ enum Asking {
 }
 
 impl Asking {
-    fn forward(request: Arc<Request>, timeout: Duration) -> Self {
-        Asking::Forward(Forward { request, timeout_ms: timeout.as_millis() as u32, deadline_us: 0 })
+    fn forward(request: Arc<Request>, window: Option<Window>, timeout: Duration) -> Self {
+        Asking::Forward(Forward { request, window, timeout_ms: timeout.as_millis() as u32, deadline_us: 0 })
     }
 }
 
@@ -120,6 +125,11 @@ impl Protocol for Link {
         frame.age_us
     }
 
+    fn is_understood(asking: &Asking, headers: &MetadataMap) -> bool {
+        !matches!(asking, Asking::Forward(Forward { window: Some(_), .. }))
+            || headers.contains_key(TAKES_WINDOWS)
+    }
+
     fn frame(asked: Vec<(u64, Asking)>, _: Vec<u64>, headers: &MetadataMap) -> LinkRequest {
         let (takes_batches, takes_flat) =
             (headers.contains_key(TAKES_BATCHES), headers.contains_key(TAKES_FLAT));
@@ -130,6 +140,8 @@ impl Protocol for Link {
         for (number, asking) in asked {
             match asking {
                 Asking::Batch(batch) if takes_batches => {
+                    let batch =
+                        if headers.contains_key(TAKES_WINDOWS) { batch } else { batch.without_annexes() };
                     let (epoch, items, large_value) = batch.into_parts();
                     questions.push(numbered(
                         number,
@@ -224,16 +236,18 @@ impl Links {
         let mut batches = batches
             .into_iter()
             .map(|(batch, tickets)| (tickets.into_iter().map(Sent::Question), Asking::Batch(batch)));
-        let mut forwards = forwards.into_iter().filter_map(|(id, request, left)| {
+        let mut forwards = forwards.into_iter().filter_map(|Forwarded { id, request, window, left }| {
             let sent = match &request.operation {
                 Operation::Run(program) if program.len() > MOST_SENT => {
                     self.start_program(to, id, request, Instant::now() + left);
                     return None;
                 }
-                Operation::Run(_) => Sent::Program(id, request.clone(), Instant::now() + left),
+                Operation::Run(_) => {
+                    Sent::Program(id, request.clone(), window.map(|it| it.is_repeat), Instant::now() + left)
+                }
                 _ => Sent::Request(id, request.kind()),
             };
-            Some(([sent], Asking::forward(request, left)))
+            Some(([sent], Asking::forward(request, window, left)))
         });
         self.with(to, |peer, open| {
             unsent.append(&mut peer.pipes.ask_all(&mut batches, open));
@@ -255,10 +269,20 @@ impl Links {
             match sent {
                 Sent::Question(ticket) => answers.push((ticket, messages::answer_or_none(outcome, latest))),
                 Sent::Request(id, kind) => results.push((id, messages::result(outcome, from, kind))),
-                Sent::Program(id, program, deadline) => match messages::ran(outcome, from) {
-                    Some(result) => results.push((id, result)),
-                    None => self.start_program(from, id, program, deadline),
-                },
+                Sent::Program(id, program, is_repeat, deadline) => {
+                    match (messages::ran(outcome, from), is_repeat) {
+                        (Some(result), _) => results.push((id, result)),
+                        // What runs here leaves no receipt, so it must not be repeated, nor be a repeat.
+                        (None, Some(false)) => results.push((id, Err(Failure::Declined(Declined::Window)))),
+                        (None, Some(true)) => results.push((id, Err(Failure::InDoubt(None)))),
+                        (None, None) => self.start_program(from, id, program, deadline),
+                    }
+                }
+            }
+        }
+        for (_, result) in &mut results {
+            if matches!(result, Err(Failure::Declined(Declined::AboveCeiling(stamp))) if *stamp > latest) {
+                *result = Err(Failure::Declined(Declined::Window));
             }
         }
         if !answers.is_empty() {
@@ -308,7 +332,7 @@ impl Links {
         if left.is_zero() {
             return Err(Failure::Unsent);
         }
-        let (kind, asking) = (request.kind(), Asking::forward(request.into(), left));
+        let (kind, asking) = (request.kind(), Asking::forward(request.into(), None, left));
         messages::result(self.ask(to, asking, left).await, to, kind).map(|reply| *reply)
     }
 

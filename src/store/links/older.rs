@@ -15,7 +15,7 @@ pub(super) fn questions_to(batch: &Batch, first: u64) -> impl Iterator<Item = cr
         .filter_map(|(item, number)| Some(super::numbered(number, question_to(item.question()?), item.trace)))
 }
 
-fn question_to(Question { epoch, key, ask }: Question) -> question::Ask {
+fn question_to(Question { epoch, key, ask, .. }: Question) -> question::Ask {
     let write_back = matches!(ask, Ask::WriteBack(_));
     match ask {
         Ask::Write(record) | Ask::WriteBack(record) => {
@@ -48,12 +48,12 @@ pub(crate) fn question(ask: question::Ask) -> Result<Question, Malformed> {
         }
         question::Ask::Page(page) => {
             let (epoch, stretch) = convert::stretch(page)?;
-            return Ok(Question { epoch, key: Bytes::new(), ask: Ask::Page(stretch) });
+            return Ok(Question::new(epoch, Bytes::new(), Ask::Page(stretch)));
         }
         _ => return Err(Malformed::Missing("a question for a replica")),
     };
     convert::key(&key)?;
-    Ok(Question { epoch, key, ask })
+    Ok(Question::new(epoch, key, ask))
 }
 
 #[cfg(test)]
@@ -78,7 +78,7 @@ mod tests {
             Ask::Prepare(version),
         ];
         let mut questions = Questions::default();
-        asks.iter().for_each(|ask| questions.push((), 1, (b"k", Token::of(b"k")), ask, None));
+        asks.iter().for_each(|ask| questions.push((), 1, (b"k", Token::of(b"k")), (ask, &[]), None));
         let (batch, mut headers) = (questions.into_batches().remove(0).0, MetadataMap::new());
         let frame =
             |headers: &_| Link::frame(vec![(7, Asking::Batch(batch.clone()))], Vec::new(), headers).questions;

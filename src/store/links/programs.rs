@@ -54,7 +54,7 @@ impl Links {
                 }
                 Some(Effect::Unmet(why, current)) => return Err(Failure::Unmet(why, current)),
                 Some(Effect::ValueLost) => return Err(Failure::ValueLost),
-                None => return Err(Failure::SlowProgram),
+                Some(Effect::Earlier(_)) | None => return Err(Failure::SlowProgram),
             };
             let change = Change { condition: Some(condition), edit: edit_to(judged.record, time.now_ms) };
             match self.forward(node, request(Operation::Change(change)), deadline).await {

@@ -143,7 +143,7 @@ mod tests {
     async fn questions_of_a_newer_epoch_wait_up_to_a_limit() {
         let layout = ring_of(1, 3, 4);
         let store = member_of(layout.clone()).await;
-        let batch = Batch::from(&Question { epoch: layout.epoch + 1, key: "k".into(), ask: Ask::Version });
+        let batch = Batch::from(&Question::new(layout.epoch + 1, "k", Ask::Version));
         let ask = |number| store.owner.ask(NodeId(2), &mut [(batch.clone(), vec![number])].into(), &drop);
         let waiting = MAX_AHEAD / QUESTION_KIB;
         assert_eq!((0..=waiting).flat_map(ask).collect::<Vec<_>>(), [(waiting, Answer::Silence)]);
@@ -156,8 +156,9 @@ mod tests {
         let value = Record::value(Version { hlc: 1, node: 1 }, vec![7; BYTES_AT_ONCE / 2]);
         for ask in [Ask::Write(value.into()), Ask::Read, Ask::Prepare(Version { hlc: 2, node: 1 })] {
             let mut questions = Questions::default();
-            (0..5u8)
-                .for_each(|key| questions.push(key, layout.epoch, (&[key], Token::of(&[key])), &ask, None));
+            (0..5u8).for_each(|key| {
+                questions.push(key, layout.epoch, (&[key], Token::of(&[key])), (&ask, &[]), None)
+            });
             let mut unasked = questions.into_batches().into();
             let mut next = || {
                 let ready = store.owner.ask(NodeId(1), &mut unasked, &drop);

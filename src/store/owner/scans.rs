@@ -76,7 +76,7 @@ impl Owner {
             let (committer, mut pages, mut bytes) = (owner.committer()?, Vec::new(), 0);
             for stretch in stretches {
                 let segment = stretch.segment;
-                let question = Batch::from(&Question { epoch, key: Bytes::new(), ask: Ask::Page(stretch) });
+                let question = Batch::from(&Question::new(epoch, Bytes::new(), Ask::Page(stretch)));
                 // A page with data that is not durable yet is left out, since its answer would come later.
                 if let Some(mut answers) = committer.ask_here(question, None, |_| Box::new(drop))
                     && let Some(Answer::Page(page)) = answers.pop()

@@ -2,7 +2,8 @@
 
 use super::Peers;
 use super::inbound_links::InboundLink;
-use crate::core::coordinator::Reply;
+use crate::core::coordinator::{Declined, Reply};
+use crate::core::record::clock::Stamp;
 use crate::core::replica::batch::{Batch, Kind, Questions};
 use crate::core::request::question::{Answer, Question};
 use crate::core::ring::node::NodeId;
@@ -49,7 +50,7 @@ impl AnswerSender {
         if let Some(write) = flat::result_to(number, &mut result).filter(|_| self.takes_flat) {
             return self.queue.send_flat(write);
         }
-        self.message(number, result_to(result.map(|reply| *reply)));
+        self.message(number, result_to(result.map(|reply| *reply), self.takes_flat));
     }
 
     fn message(&self, number: u64, answer: pb::answer::Answer) {
@@ -132,8 +133,9 @@ impl Peers {
     ) -> Result<(), StoreError> {
         let (arrived, mut batches, mut translated) = (Instant::now(), Vec::new(), Questions::default());
         let mut calls = Vec::with_capacity(FRAME_ITEMS.min(frame.flat.len() / flat::REQUEST_BYTES));
+        let latest = self.ring.location().clocks().latest_accepted();
         let mut take = |number, forward: Result<_, _>| match forward
-            .and_then(|forward| self.call(number, forward, answers, arrived))
+            .and_then(|forward| self.call(number, forward, answers, (arrived, latest)))
         {
             Ok(call) => calls.push(call),
             Err(error) => answers.result(number, Err(error)),
@@ -162,9 +164,9 @@ impl Peers {
                     });
                 }
                 single => {
-                    let Question { epoch, key, ask } = older::question(single)?;
+                    let Question { epoch, key, ask, .. } = older::question(single)?;
                     let trace = Trace::from_halves(trace_high, trace_low).map(Trace::id);
-                    translated.push(number, epoch, (&key, Token::of(&key)), &ask, trace);
+                    translated.push(number, epoch, (&key, Token::of(&key)), (&ask, &[]), trace);
                 }
             }
         }
@@ -178,19 +180,22 @@ impl Peers {
             ),
             Err(full) => calls.iter().for_each(|call| answers.result(call.number, Err(full.clone().into()))),
         }
-        self.ask_replica(from, batches, answers).await;
+        self.ask_replica(from, batches, latest, answers).await;
         Ok(())
     }
 
-    /// Gives a forwarded request its deadline.
+    /// Gives a forwarded request its deadline. Its window must not move the clock beyond `latest`.
     fn call(
         &self,
         number: u64,
         forward: Forward,
         link: &AnswerSender,
-        arrived: Instant,
+        (arrived, latest): (Instant, Stamp),
     ) -> Result<Call, StoreError> {
-        let Forward { request, timeout_ms, deadline_us } = forward;
+        let Forward { request, window, timeout_ms, deadline_us } = forward;
+        if window.is_some_and(|window| window.above() > latest) {
+            return Err(StoreError::Declined(Declined::Window));
+        }
         let times = (Duration::from_millis(timeout_ms.into()), deadline_us);
         match deadline_of(&request, &link.queue, times, arrived) {
             Some(deadline) => Ok(self.requests.call(number, request, deadline)),
@@ -200,8 +205,14 @@ impl Peers {
 
     /// Has this node's replica answer batches, whose questions have these numbers. Large values wait until the other
     /// node has read those before them.
-    async fn ask_replica(&self, from: NodeId, batches: Vec<(Batch, Vec<u64>)>, answers: &AnswerSender) {
-        let (latest, sender) = (self.ring.location().clocks().latest_accepted(), answers.clone());
+    async fn ask_replica(
+        &self,
+        from: NodeId,
+        batches: Vec<(Batch, Vec<u64>)>,
+        latest: Stamp,
+        answers: &AnswerSender,
+    ) {
+        let sender = answers.clone();
         let send = move |given: Vec<(u64, Answer)>| {
             given.into_iter().for_each(|(number, answer)| sender.answer(number, answer));
         };

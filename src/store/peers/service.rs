@@ -12,6 +12,7 @@ use crate::store::requests::scan::GROUP;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::answers::Answers;
 use crate::wire::convert::{self, Malformed};
+use crate::wire::pipe::TAKES_WINDOWS;
 use crate::wire::store as pb;
 use crate::wire::store::store_peer_service_server::{StorePeerService, StorePeerServiceServer};
 use tonic::{Request, Response, Status, Streaming};
@@ -44,6 +45,7 @@ impl StorePeerService for Peers {
         let mut accepted = Response::new(answers);
         accepted.metadata_mut().insert(TAKES_BATCHES, 1.into());
         accepted.metadata_mut().insert(TAKES_FLAT, 1.into());
+        accepted.metadata_mut().insert(TAKES_WINDOWS, 1.into());
         Ok(accepted)
     }
 

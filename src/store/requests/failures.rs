@@ -14,6 +14,7 @@ use crate::core::transaction::{
     MAX_HELD_BYTES, MAX_KEYS, MAX_READ_BYTES, MAX_RETURNED_BYTES, MAX_USED_BYTES,
 };
 use crate::store::error::StoreError;
+use crate::wire::texts::NOT_A_NUMBER;
 use crate::wire::{status, store as pb};
 use bytes::Bytes;
 
@@ -39,9 +40,6 @@ fn too_large(excess: Excess) -> StoreError {
     };
     StoreError::TooLarge(format!("{limit}: use fewer keys at once; nothing was done"))
 }
-
-const NOT_A_NUMBER: &str =
-    "the value is not a whole number from -2^63 to 2^63-1, so it can't be incremented; nothing was done";
 
 impl Requests {
     /// The error of a request that has failed at this layout.
@@ -131,6 +129,18 @@ impl Requests {
             }
             Failure::PutOff => StoreError::PutOff,
             Failure::PassedBack(epoch) => StoreError::PassedBack(epoch),
+            Failure::Declined(why) => StoreError::Declined(why),
+            Failure::InDoubt(None) => StoreError::Aborted(format!(
+                "the write's coordinator has failed or lost a race, and the owners of segment {segment} can't tell \
+                 what came of it"
+            )),
+            Failure::InDoubt(Some(why)) => {
+                let why = self.explain(*why, request, layout).to_string();
+                let why = why.trim_end_matches("; nothing was done");
+                StoreError::Aborted(format!(
+                    "the write's coordinator has failed or lost a race, and then: {why}"
+                ))
+            }
             Failure::CoordinatorLost(node) => {
                 StoreError::Aborted(format!("the connection to {} broke", coordinator(node)))
             }

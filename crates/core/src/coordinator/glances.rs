@@ -65,8 +65,15 @@ impl<W: Waiter> Coordinator<W> {
         let deadline = now.moment + pending.deadline.saturating_sub(now.moment) / PART_OF_TIME;
         let terms = Terms::new(Consistency::Quorum, false, now.moment, deadline);
         let (layout, segment) = (self.layout.clone(), self.layout.segments.segment(request.token));
-        let mut read =
-            Read::start(self.me, layout, segment, terms, now.moment, now.liveness, &mut self.actions);
+        let mut read = Read::start(
+            self.me,
+            layout,
+            segment,
+            terms,
+            now.moment,
+            &self.contacts.liveness(now),
+            &mut self.actions,
+        );
         read.only_glance();
         self.begin(smallvec![id], Task::Glance(read), None, terms, now);
         true

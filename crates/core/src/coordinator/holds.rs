@@ -20,6 +20,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::database::is_internal;
 use crate::record::intent::{AttemptId, Intent};
 use crate::record::{Record, Version};
+use crate::repeat::label::Label;
 use crate::request::change::renewed;
 use crate::request::judge::Judging;
 use crate::request::machine::Terms;
@@ -61,6 +62,8 @@ struct Hold {
     lock: LockStep,
     /// The content that the key had, with the version of the lock.
     old: Record,
+    /// The version that this content had before.
+    base: Version,
     /// The content that its intent proposes, once that was sent.
     new: Option<Record>,
     /// The layout at which the key was locked.
@@ -74,6 +77,8 @@ enum Writing {
     Intent,
     /// The hold ends with it.
     Last,
+    /// The same, and it commits the transaction.
+    Commit,
 }
 
 #[derive(Debug, Default)]
@@ -98,7 +103,7 @@ impl Holds {
         self.leases.is_empty()
     }
 
-    pub(super) fn has(&self, token: Token) -> bool {
+    fn has(&self, token: Token) -> bool {
         !self.keys.is_empty() && self.keys.contains_key(&token)
     }
 
@@ -161,15 +166,27 @@ impl<W: Waiter> Coordinator<W> {
     /// A request has begun to wait for its turn.
     pub(super) fn waits_for_hold(&mut self, id: RequestId) {
         let request = &self.requests[id].request;
-        if let Some((_, lock)) = request.lock() {
-            let is_younger =
-                |other| self.requests[other].request.lock().is_some_and(|(_, it)| it.age > lock.age);
-            self.turns.overtake(request.token, is_younger);
-        }
         let attempt = self.holds.keys.get(&request.token).map(|hold| hold.attempt);
         if let Some(lease) = attempt.and_then(|attempt| self.holds.leases.get_mut(&attempt)) {
             lease.contested.insert(request.token);
             self.cleanup.hurry();
+        }
+    }
+
+    /// Whether a request that waits for its key is a part of a transaction, or has one before it.
+    pub(super) fn waits_for_transactions(&self, request: &Request) -> bool {
+        let is_lock = |id| self.requests[id].request.lock().is_some();
+        request.lock().is_some()
+            || self.holds.has(request.token)
+            || self.turns.waiting(request.token).take(1).any(is_lock)
+    }
+
+    /// The failure of a request that has waited too long for its key.
+    pub(super) fn waited_in_vain(&self, id: RequestId) -> Failure {
+        if self.waits_for_transactions(&self.requests[id].request) {
+            Failure::PutOff
+        } else {
+            Failure::KeyBusy
         }
     }
 
@@ -201,9 +218,10 @@ impl<W: Waiter> Coordinator<W> {
         lease.contested.extend(self.turns.waiting(token).next().map(|_| token));
         let (old, since) = (renewed(base.as_ref(), *version), (self.layout.ring, self.layout.epoch));
         self.holds.bytes += old.value_bytes();
+        let (key, before) = (key.clone(), base.as_ref().map_or(Version::ABSENT, |base| base.version));
         self.holds
             .keys
-            .insert(token, Hold { key: key.clone(), attempt, lock, old, new: None, since, writing: None });
+            .insert(token, Hold { key, attempt, lock, old, base: before, new: None, since, writing: None });
         let failure = match self.holds.is_aborted(attempt) {
             true => Some(Failure::NotHeld),
             false => (self.holds.bytes > MAX_HELD_BYTES).then_some(Failure::TooLarge(Excess::Held)),
@@ -236,7 +254,7 @@ impl<W: Waiter> Coordinator<W> {
                 (old.clone(), Writing::Last)
             }
             (Step::Commit(record), Some(Hold { old, new: None, .. })) if record.version == old.version => {
-                (record.clone(), Writing::Last)
+                (record.clone(), Writing::Commit)
             }
             (Step::Propose(record), Some(Hold { old, new: new @ None, .. }))
                 if record.version == old.version =>
@@ -261,8 +279,12 @@ impl<W: Waiter> Coordinator<W> {
         lease.lingers = true;
         let may_yield = yields && !planted(Mutant::YoungerKeepsKeys);
         for token in if may_yield { lease.contested.clone() } else { BTreeSet::new() } {
-            let oldest = self.turns.waiting(token).find_map(|id| self.requests[id].request.lock());
-            if oldest.zip(self.holds.keys.get(&token)).is_some_and(|((_, it), hold)| it.age < hold.lock.age) {
+            let oldest = self
+                .turns
+                .waiting(token)
+                .filter_map(|id| Some(self.requests[id].request.lock()?.1.age))
+                .min();
+            if oldest.zip(self.holds.keys.get(&token)).is_some_and(|(oldest, hold)| oldest < hold.lock.age) {
                 self.take_away(token, now);
             }
         }
@@ -341,7 +363,14 @@ impl<W: Waiter> Coordinator<W> {
         let (key, terms) = (hold.key.clone(), Terms::new(Consistency::Quorum, false, now.moment, deadline));
         // Owners accept a tombstone as a plain write even when they have no space for a write-back.
         let write_back = !adds_value && record.value.is_some();
-        let write = Write::under_lock(self.me, layout, segment, record, write_back, terms, &mut self.actions);
+        let label = match writing == Writing::Commit && !planted(Mutant::CommitLeavesNoReceipt) {
+            true => Label::after(hold.base).with_change(hold.attempt.commit()),
+            false => Label::after(hold.base),
+        };
+        let mut write =
+            Write::under_lock(self.me, layout, segment, record, write_back, terms, &mut self.actions)
+                .labelled(label);
+        write.observe(&self.contacts.liveness(now));
         self.begin_for((key, token), request.into_iter().collect(), Task::Held(write), None, terms, now);
     }
 

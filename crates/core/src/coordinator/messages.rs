@@ -4,6 +4,7 @@ use super::request::{Failure, Reply, Request};
 use crate::record::clock::Clock;
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
+use crate::repeat::Window;
 use crate::replica::batch::Questions;
 use crate::request::judge::{Judged, Judging};
 use crate::request::machine::Outcome;
@@ -141,8 +142,29 @@ pub struct Frame {
     pub to: NodeId,
     /// Questions for its replica.
     pub questions: Questions<Ticket>,
-    /// Requests that it should coordinate, with the time that they have left.
-    pub forwards: Vec<(RequestId, Arc<Request>, Duration)>,
+    /// Requests that it should coordinate.
+    pub forwards: Vec<Forwarded>,
+}
+
+/// A request for another coordinator.
+#[derive(Clone, Debug)]
+pub struct Forwarded {
+    /// Its id for [`Input::Results`].
+    pub id: RequestId,
+    /// The request.
+    pub request: Arc<Request>,
+    /// The [window](Request::window) with which it has to arrive. A node that would ignore that must not get it: the
+    /// result is then [`Declined::Window`](super::Declined::Window).
+    pub window: Option<Window>,
+    /// The time that it has left.
+    pub left: Duration,
+}
+
+impl Forwarded {
+    /// The request as it arrives.
+    pub fn arrived(&self) -> Request {
+        Request { window: self.window, ..Request::clone(&self.request) }
+    }
 }
 
 /// A request that has ended.
@@ -177,6 +199,8 @@ pub enum Note {
         base: Option<Version>,
         /// Whether the record has the same content as its base.
         renews: bool,
+        /// The positions of the repeats among them that were not judged, because they may have been before.
+        earlier: Vec<usize>,
         /// The time by which they were judged, in milliseconds since 1970.
         now_ms: u64,
     },

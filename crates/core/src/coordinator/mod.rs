@@ -8,6 +8,8 @@
 //! | `pacing` | when the node accepts a request whose client is slowed down instead of refused |
 //! | `admission` | whether the node accepts the request, and how many run at once |
 //! | `routing` | which owner of the key coordinates it: this node, or one to which it is forwarded |
+//! | `contacts`, `stall` | which nodes routing avoids: those that are silent, or wait for their disks |
+//! | `repeats` | when a write is sent again although it may have been done, and which result counts then |
 //! | `glances` | whether this node can answer a get without forwarding it |
 //! | `turns` | on that owner, when it is the request's turn to work on its key |
 //! | `rounds` | which questions the owners get. All writes that have waited for a key share one round |
@@ -25,7 +27,8 @@
 //! when the one before it has ended.
 //!
 //! **Waiting.** Nothing here blocks. A request that has to wait has a `Place`, and a later step moves it on. Then it
-//! shares frames with the other requests of that step. Once it may begin, it waits no longer than until its deadline.
+//! shares frames with the other requests of that step. Once it may begin, it waits no longer than until its deadline,
+//! which `ticks` checks.
 //!
 //! `invariants` says what holds between these parts after each step.
 //!
@@ -33,6 +36,7 @@
 
 mod admission;
 mod cleanup;
+mod contacts;
 mod glances;
 mod holds;
 #[cfg(any(test, feature = "testing"))]
@@ -41,30 +45,37 @@ mod leading;
 mod messages;
 mod own_writes;
 mod pacing;
+mod repeats;
 mod request;
 mod results;
 mod rounds;
 mod routing;
 mod slack;
+mod stall;
 mod suspension;
+mod ticks;
 mod turns;
 
 pub use crate::request::question::TraceId;
 pub use messages::{
-    Ended, Frame, Input, LeadId, Limit, Need, Note, Now, Outputs, RequestId, RoundId, Submitted, Ticket,
-    Waiter,
+    Ended, Forwarded, Frame, Input, LeadId, Limit, Need, Note, Now, Outputs, RequestId, RoundId, Submitted,
+    Ticket, Waiter,
 };
-pub use request::{Excess, Failure, Operation, Reply, Request, RequestKind, Scanning};
+pub use request::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Scanning};
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
-use crate::request::machine::{Action, Outcome};
+use crate::repeat::fate::History;
+use crate::repeat::{Window, WriteId};
+use crate::request::machine::Action;
 use crate::request::question::Answer;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId};
+use crate::ring::protocol::CONDITIONAL_WRITES;
 use crate::ring::token::{Epoch, Token};
 use admission::Admission;
 use cleanup::Cleanup;
+use contacts::Contacts;
 use foldhash::fast::FixedState;
 use glances::Glances;
 use holds::Holds;
@@ -76,8 +87,9 @@ use routing::Route;
 use slack::Slack;
 use slotmap::SlotMap;
 use smallvec::SmallVec;
+use stall::Stall;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use suspension::{Pauses, Reading};
@@ -95,6 +107,10 @@ const GONE_BY: Duration = Duration::from_millis(50);
 pub struct Coordinator<W> {
     me: NodeId,
     layout: Arc<Layout>,
+    history: History,
+    /// Whether all members know locks.
+    can_lock: bool,
+    last_write_id: WriteId,
     requests: SlotMap<RequestId, Pending<W>>,
     rounds: SlotMap<RoundId, Round>,
     admission: Admission,
@@ -106,8 +122,8 @@ pub struct Coordinator<W> {
     holds: Holds,
     leads: Leads,
     cleanup: Cleanup,
-    /// When each node has last answered.
-    heard: BTreeMap<NodeId, Moment>,
+    contacts: Contacts,
+    stall: Stall,
     slack: Slack,
     pauses: Pauses,
     own_writes: OwnWrites,
@@ -136,13 +152,17 @@ struct Pending<W> {
     deadline: Moment,
     place: Place,
     route: Route,
+    /// That of its request, or one that this node has opened.
+    window: Option<Window>,
+    /// How often its record has lost a race.
+    losses: u8,
     /// Whether the node has asked for the ring's time since the request arrived.
     has_asked_time: bool,
     /// Whether it is a read that has to unlock its key first.
     unlocks: bool,
     /// Whether it is a write that must not share its round.
     is_alone: bool,
-    /// Its result, while it waits at [`Place::SavedTime`].
+    /// Its result, while it waits at [`Place::SavedTime`] or [`Place::Doubt`].
     held: Option<Box<Result<Box<Reply>, Failure>>>,
     reread: Option<Box<Reread>>,
     tries: Option<Box<Tries>>,
@@ -171,6 +191,8 @@ enum Place {
     Behind,
     /// For the result from this coordinator.
     Away(NodeId),
+    /// For the results of its earlier attempts, after a repeat could not find out what has happened.
+    Doubt,
     /// For the ring's time.
     Time,
     /// For another write, whose sync it can share.
@@ -208,6 +230,10 @@ impl<W: Waiter> Coordinator<W> {
         let hasher = FixedState::with_seed(secret);
         Coordinator {
             me,
+            history: History::new(layout.clone()),
+            can_lock: layout.speaks(CONDITIONAL_WRITES),
+            // The hash keeps the secret out of the ids.
+            last_write_id: Token::of(&(me.0 ^ u128::from(secret) << 64).to_le_bytes()).0 as u64,
             layout,
             requests: SlotMap::with_key(),
             rounds: SlotMap::with_key(),
@@ -219,7 +245,8 @@ impl<W: Waiter> Coordinator<W> {
             holds: Holds::new(hasher),
             leads: Leads::new(me, secret),
             cleanup: Cleanup::default(),
-            heard: BTreeMap::new(),
+            contacts: Contacts::default(),
+            stall: Stall::default(),
             slack: Slack::default(),
             pauses: Pauses::default(),
             own_writes: OwnWrites::new(hasher),
@@ -245,14 +272,15 @@ impl<W: Waiter> Coordinator<W> {
                 }
                 Input::Answers(from, answers) => {
                     if answers.iter().any(|(_, it)| !matches!(it, Answer::Silence | Answer::Unsent)) {
-                        self.heard.insert(from, now.moment);
+                        self.contacts.heard(from, now.moment);
                     }
                     answers.into_iter().for_each(|(ticket, answer)| self.answered(from, ticket, answer, now));
                 }
                 Input::Results(from, results) => {
                     let is_lost = |it: &_| matches!(it, Err(Failure::Unsent | Failure::CoordinatorLost(_)));
-                    if !results.iter().all(|(_, result)| is_lost(result)) {
-                        self.heard.insert(from, now.moment);
+                    match results.iter().all(|(_, result)| is_lost(result)) {
+                        true => self.contacts.cut(from, now.moment),
+                        false => self.contacts.heard(from, now.moment),
                     }
                     results.into_iter().for_each(|(id, result)| self.forward_ended(id, from, result, now));
                 }
@@ -263,6 +291,10 @@ impl<W: Waiter> Coordinator<W> {
             }
         }
         while self.continues(now) {}
+        for frame in self.out.frames.iter().filter(|frame| frame.to != self.me) {
+            self.contacts.awaits(frame.to, now.moment);
+        }
+        self.stall.stepped(&self.out, now.moment);
         &mut self.out
     }
 
@@ -383,8 +415,10 @@ impl<W: Waiter> Coordinator<W> {
             Limit::Deadline(deadline) => deadline,
             Limit::Patient(timeout) => now.moment + timeout,
         };
-        if !pending.request.reads() && self.pauses.has_just_ended(now.moment) {
-            pending.place = Place::Paused(now.moment + GONE_BY);
+        if !self.accepts_window(id, now) {
+            self.end(id, Err(Failure::Declined(Declined::Window)), now);
+        } else if !self.requests[id].request.reads() && self.pauses.has_just_ended(now.moment) {
+            self.requests[id].place = Place::Paused(now.moment + GONE_BY);
         } else {
             self.route(id, now);
         }
@@ -392,8 +426,9 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Ends a request with a result that this node has decided.
     fn end(&mut self, id: RequestId, result: Result<Box<Reply>, Failure>, now: &Now<'_>) {
-        let is_decided = !matches!(result, Err(Failure::PassedBack(_) | Failure::PutOff))
-            && !matches!(self.requests[id].request.operation, Operation::Scan(_));
+        let is_decided =
+            !matches!(result, Err(Failure::PassedBack(_) | Failure::Declined(_) | Failure::PutOff))
+                && !matches!(self.requests[id].request.operation, Operation::Scan(_));
         self.end_as(id, result, is_decided, now);
     }
 
@@ -409,6 +444,7 @@ impl<W: Waiter> Coordinator<W> {
             self.turns.leave(token, id);
             self.due.push_back(Due::Key(token));
         }
+        let Some(result) = self.unless_in_doubt(id, result, now) else { return };
         // The lead of a transaction decides itself whether that begins again.
         let has_only_waited = result.as_ref().is_err_and(Failure::has_only_waited)
             && !matches!(self.requests[id].request.operation, Operation::Transact(_));
@@ -477,12 +513,16 @@ impl<W: Waiter> Coordinator<W> {
 
     fn install(&mut self, now: &Now<'_>) {
         self.layout = now.layout.clone();
-        self.heard.retain(|id, _| now.layout.is_member(*id));
+        self.history.add(now.layout.clone());
+        self.can_lock = now.layout.speaks(CONDITIONAL_WRITES);
+        self.contacts.retain(|id| now.layout.is_member(id));
+        self.stall.installed(now.layout.epoch);
         self.install_in_rounds(now);
         self.waiting(|pending| pending.place == Place::Behind).into_iter().for_each(|id| self.route(id, now));
     }
 
     fn provided(&mut self, need: Need, now: &Now<'_>) {
+        self.stall.provided(need);
         if need == Need::Mark {
             return self.stamp_waiting(now);
         }
@@ -505,50 +545,6 @@ impl<W: Waiter> Coordinator<W> {
         }
     }
 
-    fn tick(&mut self, now: &Now<'_>) {
-        // Rounds first: at the deadline of a request, its round knows better whether anything was done.
-        self.tick_rounds(now);
-        let is_due = |pending: &Pending<W>| match pending.place {
-            Place::Paused(until) | Place::Permit(until) => now.moment >= until.min(pending.deadline),
-            Place::Led => false,
-            // A quarter of its time is left to lock the key.
-            Place::Turn if pending.request.lock().is_some() => {
-                now.moment >= pending.deadline - pending.deadline.saturating_sub(pending.since) / 4
-            }
-            _ => now.moment >= pending.deadline || self.should_hedge(pending, now),
-        };
-        for id in self.waiting(is_due) {
-            let pending = &self.requests[id];
-            let failure = match pending.place {
-                Place::Permit(_) | Place::Unled | Place::Led => Failure::Overloaded,
-                // The other node forwards it again if its client still waits.
-                Place::Paused(_) if pending.is_routed => Failure::PassedBack(self.layout.epoch),
-                Place::Paused(_) | Place::Behind => {
-                    self.route(id, now);
-                    continue;
-                }
-                Place::Away(_) if now.moment < pending.deadline => {
-                    self.try_next(id, now);
-                    continue;
-                }
-                Place::Away(node) => Failure::CoordinatorSilent(node),
-                Place::Follows | Place::Time | Place::Deferred => Failure::Late,
-                Place::Turn if pending.request.lock().is_some() || self.holds.has(pending.request.token) => {
-                    Failure::PutOff
-                }
-                Place::Turn => Failure::KeyBusy,
-                Place::Round if planted(Mutant::RunningCalledUndone) => Failure::KeyBusy,
-                Place::Round => Failure::Owners(Outcome::TimedOut, Vec::new()),
-                Place::SavedTime(_) => Failure::SlowDisk,
-            };
-            self.end(id, Err(failure), now);
-        }
-        self.tick_leads();
-        // The leads of this node renew their leases first.
-        while self.continues(now) {}
-        self.tick_holds(now);
-    }
-
     fn epoch(&self) -> Epoch {
         self.layout.epoch
     }
@@ -557,6 +553,7 @@ impl<W: Waiter> Coordinator<W> {
 impl<W> Pending<W> {
     fn new(request: Arc<Request>, asker: Asker<W>, limit: Limit, since: Moment) -> Self {
         Pending {
+            window: request.window,
             request,
             asker,
             is_routed: false,
@@ -568,6 +565,7 @@ impl<W> Pending<W> {
             deadline: Moment::MAX,
             place: Place::Follows,
             route: Route::default(),
+            losses: 0,
             has_asked_time: false,
             unlocks: false,
             is_alone: false,

@@ -2,9 +2,11 @@
 //!
 //! A request has this form from the moment at which a node has checked it, whatever protocol brought it.
 
+use crate::record::clock::Stamp;
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
 use crate::record::{Record, Version, is_reserved};
+use crate::repeat::Window;
 use crate::request::change::{Change, Edit, Unmet};
 use crate::request::judge::{MOST_SENT, Mutation};
 use crate::request::machine::Outcome;
@@ -132,6 +134,8 @@ pub struct Request {
     pub coordinate_here: bool,
     /// Set if the request is to be followed through the logs.
     pub trace: Option<TraceId>,
+    /// Set if its sender may [repeat](crate::repeat) it, or does so now.
+    pub window: Option<Window>,
 }
 
 impl Request {
@@ -139,7 +143,16 @@ impl Request {
     #[inline]
     pub fn new(key: Bytes, operation: Operation, consistency: Consistency) -> Self {
         let (token, fallback_to_one, coordinate_here) = (Token::of(&key), false, false);
-        Request { key, token, operation, consistency, fallback_to_one, coordinate_here, trace: None }
+        Request {
+            key,
+            token,
+            operation,
+            consistency,
+            fallback_to_one,
+            coordinate_here,
+            trace: None,
+            window: None,
+        }
     }
 
     /// Its kind. A program counts as a put.
@@ -360,6 +373,11 @@ pub enum Failure {
     Unsent,
     /// The coordinator doesn't own the key at its epoch, or the request may be late. Another owner may get it.
     PassedBack(Epoch),
+    /// The coordinator doesn't carry it out, for a reason of its own.
+    Declined(Declined),
+    /// A write was repeated, and its outcome is still unknown. Has the failure of the repeat. Without one, the owners'
+    /// notes don't show what has happened.
+    InDoubt(Option<Box<Failure>>),
     /// The connection to the coordinator broke.
     CoordinatorLost(NodeId),
     /// The coordinator did not answer before the deadline.
@@ -373,6 +391,19 @@ pub enum Failure {
         /// Whether something may have been done.
         is_unknown: bool,
     },
+}
+
+/// Why a coordinator gives a request back to its sender.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Declined {
+    /// It waits for its disk or for a layout. Nothing was done.
+    Stalled,
+    /// Its clock has this stamp, which is above the ceiling of the write's window. Nothing was done.
+    AboveCeiling(Stamp),
+    /// It can't heed the write's window, for example because it is of an earlier version. Nothing was done.
+    Window,
+    /// The write may have been done, and another owner has to finish it.
+    Unfinished,
 }
 
 /// A limit of [transactions](crate::transaction).
@@ -395,12 +426,19 @@ impl Failure {
         matches!(self, Failure::PutOff | Failure::Overloaded | Failure::CoordinatorOverloaded)
     }
 
+    /// Whether the outcome is unknown only because of the coordinator, so that another one can find it out.
+    pub(super) fn asks_for_repeat(&self) -> bool {
+        matches!(self, Failure::CoordinatorLost(_) | Failure::Declined(Declined::Unfinished))
+    }
+
     /// Whether a write may have been done.
     pub fn is_unknown(&self) -> bool {
         matches!(
             self,
             Failure::Owners(Outcome::Aborted | Outcome::Collected | Outcome::TimedOut, _)
                 | Failure::Undecided(..)
+                | Failure::Declined(Declined::Unfinished)
+                | Failure::InDoubt(_)
                 | Failure::CoordinatorLost(_)
                 | Failure::CoordinatorSilent(_)
                 | Failure::Reported { is_unknown: true, .. }

@@ -1,15 +1,16 @@
 //! Results: what the outcome of a round means for each of its requests.
 //!
 //! A request hears "nothing was done" only if no record with its change was sent. One that changed nothing in a round
-//! that failed waits for the next round, because it was judged by changes that may never take effect.
+//! that failed waits for the next round, because it was judged by changes that may never take effect. One whose change
+//! was sent does so as a [repeat](super::repeats).
 //!
 //! A node saves the ring's time before it says that a value has expired. So the value stays expired after a restart,
 //! even if clocks are set back meanwhile. One save is enough for all values that have expired by then.
 
 use super::rounds::{Round, Task};
 use super::{
-    Coordinator, Due, Failure, Need, Note, Now, Operation, Place, Reply, Request, RequestId, RequestKind,
-    RoundId, TraceId, Waiter,
+    Coordinator, Declined, Due, Failure, Need, Note, Now, Operation, Place, Reply, Request, RequestId,
+    RequestKind, RoundId, TraceId, Waiter,
 };
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
@@ -19,7 +20,7 @@ use crate::request::quorum::Consistency;
 use crate::request::read::Read;
 use crate::request::update::{Update, Updated};
 use crate::ring::node::NodeId;
-use crate::ring::token::Epoch;
+use crate::ring::token::{Epoch, Token};
 use std::collections::VecDeque;
 
 /// The outcome of a machine that has ended.
@@ -83,6 +84,8 @@ fn changed(kind: RequestKind, effect: &Effect, epoch: Epoch) -> Result<Reply, Fa
         Effect::Unchanged(output) => (Version::ABSENT, output),
         Effect::Unmet(why, current) => return Err(Failure::Unmet(*why, *current)),
         Effect::ValueLost => return Err(Failure::ValueLost),
+        Effect::Earlier(Some(effect)) => return changed(kind, effect, epoch),
+        Effect::Earlier(None) => return Err(Failure::InDoubt(None)),
     };
     let reply = Reply::new(kind, version, Consistency::Quorum, epoch);
     let sum = || str::from_utf8(output).ok()?.parse().ok();
@@ -118,7 +121,12 @@ impl<W: Waiter> Coordinator<W> {
                 });
                 let Some(kind) = kind else { return };
                 let reply = |(_, achieved)| Box::new(Reply::new(kind, *version, achieved, write.epoch()));
-                self.end(first, done(outcome, write.without_space()).map(reply), now);
+                match done(outcome, write.without_space()) {
+                    Err(failure) if self.repeats_here(first, *version, &failure, now) => {
+                        self.wait_again(round.token, [first].into());
+                    }
+                    result => self.end(first, result.map(reply), now),
+                }
             }
             Task::Scan(scan) if kind.is_some() => {
                 let result = done(ended(scan.outcome()), &[]).map(|(page, achieved)| Reply {
@@ -146,10 +154,25 @@ impl<W: Waiter> Coordinator<W> {
     pub(super) fn abandon(&mut self, id: RoundId, failure: &Failure, now: &Now<'_>) {
         let Some(round) = self.remove_round(id, now) else { return };
         self.out.note(&round.traces, || Note::Ended { outcome: Outcome::Unavailable, now_ms: 0 });
+        let mut again = VecDeque::new();
         for id in round.requests {
-            if self.requests.contains_key(id) && self.keeps(id, now) {
+            let Some(pending) = self.requests.get(id) else { continue };
+            if matches!(failure, Failure::Declined(Declined::AboveCeiling(stamp)) if *stamp <= pending.stamps().1)
+            {
+                again.push_back(id);
+            } else if self.keeps(id, now) {
                 self.end(id, Err(failure.clone()), now);
             }
+        }
+        self.wait_again(round.token, again);
+    }
+
+    /// Lets writes wait for the next round of their key, before all others.
+    fn wait_again(&mut self, token: Token, writes: VecDeque<RequestId>) {
+        if !writes.is_empty() {
+            writes.iter().for_each(|id| self.requests[*id].place = Place::Turn);
+            self.turns.wait_again(token, writes);
+            self.due.push_back(Due::Key(token));
         }
     }
 
@@ -180,6 +203,11 @@ impl<W: Waiter> Coordinator<W> {
         };
         self.out.note(traces, note);
         let Some(pending) = self.requests.get(id) else { return };
+        let may_move = now.moment < pending.deadline && pending.request.operation != Operation::GetLocal;
+        if matches!(outcome, Outcome::TimedOut) && may_move && !self.keeps(id, now) {
+            return;
+        }
+        let pending = &self.requests[id];
         if matches!(outcome, Outcome::Locked) && now.moment < pending.deadline {
             return self.unlock_for(id, now);
         }
@@ -219,15 +247,9 @@ impl<W: Waiter> Coordinator<W> {
                     Ok((updated, _)) => self.has_judged(id, updated, at, update.epoch(), now),
                     Err(failure) => self.has_failed(id, failure, (round, update), at, now),
                 };
-            if waits {
-                self.requests[id].place = Place::Turn;
-                again.push_back(id);
-            }
+            again.extend(waits.then_some(id));
         }
-        if !again.is_empty() {
-            self.turns.wait_again(round.token, again);
-            self.due.push_back(Due::Key(round.token));
-        }
+        self.wait_again(round.token, again);
     }
 
     /// Ends the request at this place of a round that has succeeded. Returns whether it needs another round instead.
@@ -269,18 +291,21 @@ impl<W: Waiter> Coordinator<W> {
         at: usize,
         now: &Now<'_>,
     ) -> bool {
+        let leaves = !self.layout.may_coordinate(self.me, self.layout.segments.segment(round.token))
+            || self.gives_way(round.token, now);
+        let sent = update.writing().filter(|_| update.effects().get(at).is_some_and(Effect::changes));
         let pending = &mut self.requests[id];
-        let owns = self.layout.may_coordinate(self.me, self.layout.segments.segment(round.token));
         let waits = match failure {
-            _ if failure.is_unknown() && planted(Mutant::SentChangeRepeated) => true,
-            _ if failure.is_unknown() => !update.effects().get(at).is_some_and(Effect::changes),
+            _ if failure.is_unknown() => {
+                sent.is_none_or(|sent| self.repeats_here(id, sent.record.version, failure, now))
+            }
             _ if now.moment >= pending.deadline => false,
-            // There may be space for some of the writes, such as deletes.
+            // There may be space for some of the writes, such as deletes without a lock.
             Failure::Owners(Outcome::NoSpace, _) => {
                 pending.is_alone = true;
-                round.requests.len() > 1
+                round.requests.len() > 1 || !pending.needs_lock()
             }
-            _ => now.moment >= round.terms.judge_by || !owns,
+            _ => now.moment >= round.terms.judge_by || leaves,
         };
         if !waits {
             let failure = match (update.is_judging(), round.lacks_stamps) {

@@ -5,30 +5,33 @@
 //! they are [judged](crate::request::judge) in order. So a popular key costs two round trips for all that wait, and
 //! none of them fails because of the others.
 
+use super::stall::STALL;
 use super::turns::Turn;
 use super::{
-    Asker, Coordinator, Due, Failure, Need, Note, Now, Operation, Pending, Place, Reply, Request, RequestId,
-    RoundId, Scanning, Ticket, TraceId, Waiter,
+    Asker, Coordinator, Declined, Due, Failure, Need, Note, Now, Operation, Pending, Place, Reply, Request,
+    RequestId, RoundId, Scanning, Ticket, TraceId, Waiter,
 };
+use crate::mutants::{Mutant, planted};
 use crate::record::Version;
+use crate::record::clock::Stamp;
 use crate::record::database::is_internal;
 use crate::record::intent::is_decision;
+use crate::repeat::label::Label;
 use crate::request::change::Edit;
-use crate::request::judge::{Judged, Judging};
+use crate::request::judge::{Effect, Judged, Judging};
 use crate::request::machine::{Action, Machine, Terms};
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::Consistency;
 use crate::request::read::Read;
 use crate::request::scan::Scan;
-use crate::request::update::{Update, Writing};
+use crate::request::update::{Update, Windows, Writing};
 use crate::request::write::Write;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::protocol::CONDITIONAL_WRITES;
 use crate::ring::token::Token;
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +57,8 @@ pub(super) struct Round {
     pub(super) since: Moment,
     /// Whether it waits for stamps that the clock's mark covers.
     pub(super) lacks_stamps: bool,
+    /// The stamp that the windows of its writes have to exceed, and the highest that they allow.
+    stamps: (Stamp, Stamp),
     tick_at: Moment,
     pause: Duration,
 }
@@ -128,8 +133,16 @@ impl<W> Pending<W> {
         if reads { Turn::Read } else { Turn::Write }
     }
 
-    fn needs_lock(&self) -> bool {
-        self.unlocks || self.request.is_conditional()
+    pub(super) fn needs_lock(&self) -> bool {
+        self.unlocks
+            || self.request.is_conditional()
+            || (self.is_repeat() && !planted(Mutant::PutRepeatedWithoutLock))
+    }
+
+    /// When a write or its transaction began. One without an age keeps its place among those that wait.
+    fn age(&self) -> Option<Version> {
+        let of_write = || self.window.map(|window| Version { hlc: window.floor, node: 0 });
+        self.request.lock().map(|(_, lock)| lock.age).or_else(of_write)
     }
 
     fn may_share_a_round(&self) -> bool {
@@ -164,6 +177,7 @@ impl<W: Waiter> Coordinator<W> {
         if !self.keeps(id, now) {
             return;
         }
+        self.open_window(id, now);
         let pending = &mut self.requests[id];
         if !now.knows_time && !pending.has_asked_time && pending.needs_time() {
             pending.place = Place::Time;
@@ -177,6 +191,15 @@ impl<W: Waiter> Coordinator<W> {
             return;
         }
         self.take_turn(id, is_free, now);
+    }
+
+    /// Moves a write that has begun to wait before those that are younger.
+    fn wait_by_age(&mut self, id: RequestId) {
+        let pending = &self.requests[id];
+        if let Some(age) = pending.age() {
+            let is_younger = |other| self.requests[other].age().is_some_and(|other| other > age);
+            self.turns.overtake(pending.request.token, is_younger);
+        }
     }
 
     /// A request that has waited for a permit gets it.
@@ -200,6 +223,7 @@ impl<W: Waiter> Coordinator<W> {
             }
         } else if self.turns.wait(token, turn, id) {
             pending.place = Place::Turn;
+            self.wait_by_age(id);
             self.waits_for_hold(id);
         } else {
             self.end(id, Err(Failure::Crowded), now);
@@ -211,7 +235,7 @@ impl<W: Waiter> Coordinator<W> {
         self.requests[id].place = Place::Round;
         let failure = match self.is_given_up(id) {
             true => Failure::Late,
-            false if now.moment >= self.requests[id].deadline => Failure::KeyBusy,
+            false if now.moment >= self.requests[id].deadline => self.waited_in_vain(id),
             false if self.is_lease_over(id, now) => Failure::NotHeld,
             false => return self.keeps(id, now),
         };
@@ -241,12 +265,17 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Takes the first writes, as far as they can share a round.
     fn next_writes(&mut self, waiting: &mut VecDeque<RequestId>, now: &Now<'_>) -> SmallVec<[RequestId; 1]> {
-        let (mut writes, can_lock) = (SmallVec::new(), self.layout.speaks(CONDITIONAL_WRITES));
+        let (mut writes, mut repeats) = (SmallVec::new(), BTreeSet::new());
         while let Some(&id) = waiting.front() {
+            // Two repeats of one write would both find that it was never done. A first attempt is above its ceiling.
+            let repeat = self.requests[id].window.filter(|window| window.is_repeat);
+            if repeat.is_some_and(|window| !repeats.insert(window.id)) && !planted(Mutant::TwiceInOneRound) {
+                break;
+            }
             if let Some(first) = writes.first().map(|first| &self.requests[*first]) {
                 let next = &self.requests[id];
                 let shares = first.may_share_a_round() && next.may_share_a_round();
-                if !(can_lock && shares && first.request.key == next.request.key) {
+                if !(self.can_lock && shares && first.request.key == next.request.key) {
                     break;
                 }
             }
@@ -271,7 +300,15 @@ impl<W: Waiter> Coordinator<W> {
         let pending = &self.requests[id];
         let (layout, terms) = (self.layout.clone(), pending.terms(now.moment));
         let segment = layout.segments.segment(pending.request.token);
-        let read = Read::start(self.me, layout, segment, terms, now.moment, now.liveness, &mut self.actions);
+        let read = Read::start(
+            self.me,
+            layout,
+            segment,
+            terms,
+            now.moment,
+            &self.contacts.liveness(now),
+            &mut self.actions,
+        );
         self.begin(smallvec![id], Task::Read(read, self.time_of_read(id, now)), Some(Turn::Read), terms, now);
     }
 
@@ -296,7 +333,7 @@ impl<W: Waiter> Coordinator<W> {
 
     fn begin_writes(&mut self, writes: SmallVec<[RequestId; 1]>, now: &Now<'_>) {
         let first = &self.requests[writes[0]];
-        if writes.len() == 1 && !first.needs_lock() {
+        if writes.len() == 1 && !first.needs_lock() && !self.stands_in(first, now) {
             self.actions.push(Action::Stamp);
             return self.begin(writes, Task::Unstamped, Some(Turn::Write), first.terms(now.moment), now);
         }
@@ -309,8 +346,18 @@ impl<W: Waiter> Coordinator<W> {
             if is_decision(&first.request.key) { Terms { patience: now.moment, ..terms } } else { terms };
         let mutations = all().map(|pending| pending.request.mutation(pending.is_routed)).collect();
         let (layout, segment) = (self.layout.clone(), self.layout.segments.segment(first.request.token));
-        let update =
-            Update::start(self.me, layout, segment, mutations, terms, now.liveness, &mut self.actions);
+        let windows = Windows::new(all().map(|pending| pending.window).collect(), &self.history);
+        let losses = all().map(|pending| pending.losses).max().unwrap_or(0);
+        let update = Update::start(
+            self.me,
+            layout,
+            segment,
+            mutations,
+            terms,
+            &self.contacts.liveness(now),
+            &mut self.actions,
+        )
+        .with_windows(windows, losses);
         self.begin(writes, Task::Update(Box::new(update)), Some(Turn::Write), terms, now);
     }
 
@@ -336,10 +383,12 @@ impl<W: Waiter> Coordinator<W> {
         terms: Terms,
         now: &Now<'_>,
     ) {
-        let mut traces = Vec::new();
+        let (mut traces, mut stamps) = (Vec::new(), (0, Stamp::MAX));
         for id in &requests {
-            self.requests[*id].place = Place::Round;
-            traces.extend(self.requests[*id].request.trace);
+            let pending = &mut self.requests[*id];
+            let (above, at_most) = pending.stamps();
+            (pending.place, stamps) = (Place::Round, (above.max(stamps.0), at_most.min(stamps.1)));
+            traces.extend(pending.request.trace);
         }
         self.out.note(&traces, || if matches!(task, Task::Glance(_)) { Note::Glances } else { Note::Began });
         let id = self.rounds.insert(Round {
@@ -352,6 +401,7 @@ impl<W: Waiter> Coordinator<W> {
             terms,
             since: now.moment,
             lacks_stamps: false,
+            stamps,
             tick_at: terms.judge_by.min(now.moment + PAUSE),
             pause: PAUSE,
         });
@@ -370,7 +420,7 @@ impl<W: Waiter> Coordinator<W> {
     /// Carries out what the machine of a round has asked for, and ends the round if it has an outcome.
     fn perform(&mut self, id: RoundId, now: &Now<'_>) {
         while !self.actions.is_empty() {
-            let (round, mut follows) = (&self.rounds[id], None);
+            let (round, mut follows) = (&mut self.rounds[id], None);
             for action in &self.actions {
                 match *action {
                     Action::Ask(to, epoch, ref ask) => {
@@ -378,13 +428,9 @@ impl<W: Waiter> Coordinator<W> {
                             self.cleanup.hurry();
                         }
                         let (ticket, trace) = (Ticket { round: id, epoch }, round.traces.first().copied());
-                        self.out.frame(to).questions.push(
-                            ticket,
-                            epoch,
-                            (&round.key, round.token),
-                            ask,
-                            trace,
-                        );
+                        let annex = round.task.machine().map_or(&[][..], |machine| machine.annex(ask));
+                        let key = (&round.key[..], round.token);
+                        self.out.frame(to).questions.push(ticket, epoch, key, (ask, annex), trace);
                     }
                     Action::Fetch(from, epoch) => self.out.fetch(from, epoch),
                     Action::Stamp | Action::Judge | Action::Decide(..) => follows = Some(action.clone()),
@@ -441,9 +487,13 @@ impl<W: Waiter> Coordinator<W> {
         let round = &mut self.rounds[id];
         let count = if let Task::Update(update) = &round.task { update.stamps() } else { 1 };
         let mut clock = (now.clock)();
+        clock.observe(round.stamps.0);
         let hlc = clock.tick(now.node_ms).and_then(|first| first.checked_add(count as u64 - 1));
         let version = Version { hlc: hlc.ok_or(Failure::NoStamps)?, node: self.me.low() };
         clock.observe(version.hlc);
+        if version.hlc > round.stamps.1 {
+            return Err(Failure::Declined(Declined::AboveCeiling(version.hlc)));
+        }
         round.lacks_stamps = clock.mark_due().is_some();
         drop(clock);
         if round.lacks_stamps {
@@ -465,13 +515,19 @@ impl<W: Waiter> Coordinator<W> {
         };
         // The expiry is computed once, like the version, so that all copies of the record expire at the same time.
         let record = change.apply(None, version, now.time).map_err(|why| Failure::Unmet(why, None))?;
-        let sent =
-            || Note::Sent { record: record.clone(), base: None, renews: false, now_ms: now.time.now_ms };
-        self.out.note(&round.traces, sent);
-        let layout = self.layout.clone();
-        let write =
-            Write::start(self.me, layout, segment, record, round.terms, now.liveness, &mut self.actions);
-        round.task = Task::Write(write, version);
+        let (earlier, now_ms) = (Vec::new(), now.time.now_ms);
+        self.out.note(&round.traces, || Note::Sent {
+            record: record.clone(),
+            base: None,
+            renews: false,
+            earlier,
+            now_ms,
+        });
+        let (layout, liveness) = (self.layout.clone(), self.contacts.liveness(now));
+        let write = Write::start(self.me, layout, segment, record, round.terms, &liveness, &mut self.actions);
+        let ids = pending.and_then(|pending| pending.window).map(|window| window.id).into_iter();
+        round.task =
+            Task::Write(write.labelled(ids.fold(Label::after(Version::ABSENT), Label::with_change)), version);
         Ok(())
     }
 
@@ -508,7 +564,12 @@ impl<W: Waiter> Coordinator<W> {
         let was_judging = update.is_judging();
         update.judged(judged, now.moment, &mut self.actions);
         if let Some(Writing { record, base, renews, now_ms }) = update.writing().filter(|_| was_judging) {
-            self.out.note(traces, || Note::Sent { record: record.clone(), base: Some(base), renews, now_ms });
+            let earlier =
+                update.effects().iter().enumerate().filter(|(_, it)| matches!(it, Effect::Earlier(_)));
+            self.out.note(traces, || {
+                let earlier = earlier.map(|(at, _)| at).collect();
+                Note::Sent { record: record.clone(), base: Some(base), renews, earlier, now_ms }
+            });
         }
     }
 
@@ -539,9 +600,19 @@ impl<W: Waiter> Coordinator<W> {
 
     pub(super) fn tick_rounds(&mut self, now: &Now<'_>) {
         self.admission.forget(|id| !self.requests.contains_key(id));
+        let is_stuck = |this: &Self, round: &Round| {
+            (round.turn.is_some() || matches!(round.task, Task::Held(_)))
+                && now.moment >= round.since + STALL
+                && this.gives_way(round.token, now)
+        };
         for id in self.rounds_that(|round| now.moment >= round.tick_at) {
+            // A node that gives way lets its rounds time out at once.
+            let moment = match is_stuck(self, &self.rounds[id]) {
+                true => now.moment.max(self.rounds[id].terms.deadline),
+                false => now.moment,
+            };
             let round = &mut self.rounds[id];
-            if matches!(round.task, Task::Unstamped) && now.moment >= round.terms.deadline {
+            if matches!(round.task, Task::Unstamped) && moment >= round.terms.deadline {
                 self.abandon(id, &Failure::SlowDisk, now);
                 continue;
             }
@@ -549,7 +620,7 @@ impl<W: Waiter> Coordinator<W> {
             let limits =
                 [round.terms.judge_by, round.terms.deadline].into_iter().filter(|at| *at > now.moment);
             round.tick_at = limits.fold(now.moment + round.pause, Moment::min);
-            self.tell(id, now, |machine, out| machine.tick(now.moment, out));
+            self.tell(id, now, |machine, out| machine.tick(moment, out));
         }
     }
 

@@ -11,6 +11,7 @@ use crate::replica::batch::{Batch, Kind};
 use crate::replica::engine::memory::MemoryEngine;
 use crate::request::change::{Change, Condition, Edit, Unmet};
 use crate::request::judge::{Judging, MOST_SENT};
+use crate::request::machine::Outcome;
 use crate::request::question::{Ask, Question};
 use crate::request::quorum::Consistency;
 use crate::ring::node::Liveness;
@@ -114,9 +115,8 @@ impl Rig {
         let out = take(self.coordinator.step([input], &now));
         assert_eq!(self.coordinator.check(), Ok(()));
         for Frame { to, questions, forwards } in out.frames {
-            self.forwards.extend(
-                forwards.into_iter().map(|(id, request, _)| (node(to), id, Arc::unwrap_or_clone(request))),
-            );
+            self.forwards
+                .extend(forwards.iter().map(|forwarded| (node(to), forwarded.id, forwarded.arrived())));
             self.batches.extend(
                 questions.into_batches().into_iter().map(|(batch, tickets)| (node(to), batch, tickets)),
             );
@@ -164,10 +164,7 @@ impl Rig {
     /// Asks the owners something about the key "k", as another coordinator would.
     fn ask_owners(&self, ask: &Ask) {
         for node in [A, B, C] {
-            self.ask(
-                node,
-                &Batch::from(&Question { epoch: self.layout.epoch, key: "k".into(), ask: ask.clone() }),
-            );
+            self.ask(node, &Batch::from(&Question::new(self.layout.epoch, "k", ask.clone())));
         }
     }
 
@@ -300,11 +297,11 @@ fn what_each_request_needs_stays_small() {
     use crate::request::{read::Read, write::Write};
     let sizes = [
         ("a submitted request", size_of::<Submitted<Client>>(), 72),
-        ("one in progress", size_of::<Pending<Client>>(), 384),
+        ("one in progress", size_of::<Pending<Client>>(), 416),
         ("one that has ended", size_of::<Ended<Client>>(), 96),
-        ("a round", size_of::<Round>(), 240),
+        ("a round", size_of::<Round>(), 256),
         ("a read", size_of::<Read>(), 352),
-        ("a write", size_of::<Write>(), 352),
+        ("a write", size_of::<Write>(), 368),
         ("an action", size_of::<Action>(), 112),
         ("an answer", size_of::<Answer>(), 32),
     ];
@@ -316,6 +313,7 @@ mod glances;
 mod keys;
 mod load;
 mod lost;
+mod repeats;
 mod routing;
 mod time;
 mod transactions;

@@ -11,7 +11,8 @@
 //! When a round of writes ends, all reads that wait run next, and then the next round of writes. So a read waits for
 //! one of these at most, and for the reads before that, however many writes wait.
 //!
-//! A transaction [holds](super::holds) the turn from its lock to its last write. It waits before younger transactions.
+//! A transaction [holds](super::holds) the turn from its lock to its last write. Writes and transactions wait
+//! in one order, by age. So neither starves, even if it has to begin again.
 //!
 //! A key is known by its token. So two keys with the same MD5 wait for each other.
 
@@ -95,13 +96,11 @@ impl Turns {
         true
     }
 
-    /// Moves the last write that waits for a key before the first one that it may overtake.
+    /// Moves the last write that waits for a key forward, up to one that it may not overtake.
     pub(super) fn overtake(&mut self, token: Token, may_overtake: impl Fn(RequestId) -> bool) {
         let Some(Key { writes, .. }) = self.0.get_mut(&token) else { return };
-        if let Some(at) = writes.iter().position(|id| may_overtake(*id))
-            && let Some(last) = writes.pop_back()
-        {
-            writes.insert(at, last);
+        if let Some(last) = writes.pop_back() {
+            writes.insert(writes.iter().rposition(|id| !may_overtake(*id)).map_or(0, |at| at + 1), last);
         }
     }
 

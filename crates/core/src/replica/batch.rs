@@ -7,11 +7,12 @@
 //!
 //! | bytes | content |
 //! |---|---|
-//! | 1 | the [`Kind`]; 128 is added if the request is traced |
+//! | 1 | the [`Kind`]; 128 is added if the request is traced, and 64 if the item has an annex |
 //! | 16, if traced | the id of the trace |
 //! | 16 | the token of the key |
 //! | 4 + n | the key; for a page, the prefix |
 //! | 4 + n | the body |
+//! | 4 + n, if it has one | the [annex](Question::annex). Nodes of version 0.3.0 know none |
 //!
 //! | kind | body |
 //! |---|---|
@@ -43,6 +44,9 @@ pub const LARGE: usize = 12 << 10;
 
 /// Marks the kind of an item whose request is traced.
 const TRACED: u8 = 128;
+
+/// Marks the kind of an item that has an annex.
+const ANNEXED: u8 = 64;
 
 /// The kinds of pages by their numbers: the direction, and whether they have only keys.
 const PAGES: [(Direction, bool); 3] =
@@ -129,21 +133,34 @@ impl Batch {
             let (before, [kind]) = (rest, first(&mut rest)?);
             let trace =
                 if kind >= TRACED { TraceId::new(u128::from_be_bytes(first(&mut rest)?)) } else { None };
-            let kind = *Kind::ALL.get(usize::from(kind % TRACED))?;
+            let (has_annex, kind) = (kind & ANNEXED != 0, *Kind::ALL.get(usize::from(kind % ANNEXED))?);
             let token = Token(u128::from_be_bytes(first(&mut rest)?));
             let mut field =
                 || first(&mut rest).and_then(|length| rest.split_off(..u32::from_be_bytes(length) as usize));
             let (key, body) = (field()?, field()?);
+            let annex = if has_annex { field()? } else { &[] };
             Some(Item {
                 kind,
                 trace,
                 token,
                 key,
                 body,
+                annex,
                 all: &before[..before.len() - rest.len()],
                 batch: self,
             })
         })
+    }
+
+    /// The same questions for a node that knows no annexes.
+    pub fn without_annexes(self) -> Batch {
+        let mut items = Vec::with_capacity(self.items.len());
+        for Item { all, annex, .. } in self.items() {
+            let annex_bytes = if all[0] & ANNEXED != 0 { size_of::<u32>() + annex.len() } else { 0 };
+            items.push(all[0] & !ANNEXED);
+            items.extend_from_slice(&all[1..all.len() - annex_bytes]);
+        }
+        Batch { items: items.into(), ..self }
     }
 
     /// Its last items; `None` if `count` is 0.
@@ -195,7 +212,8 @@ fn first<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 impl From<&Question> for Batch {
     fn from(question: &Question) -> Self {
         let mut alone = Questions::default();
-        alone.push((), question.epoch, (&question.key, Token::of(&question.key)), &question.ask, None);
+        let Question { epoch, key, ask, annex } = question;
+        alone.push((), *epoch, (key, Token::of(key)), (ask, annex), None);
         alone.into_batches().swap_remove(0).0
     }
 }
@@ -211,6 +229,8 @@ pub struct Item<'a> {
     pub token: Token,
     /// The key.
     pub key: &'a [u8],
+    /// See [`Question::annex`].
+    pub annex: &'a [u8],
     body: &'a [u8],
     all: &'a [u8],
     batch: &'a Batch,
@@ -261,7 +281,8 @@ impl Item<'_> {
 
     /// The same with its epoch and its key.
     pub fn question(&self) -> Option<Question> {
-        Some(Question { epoch: self.epoch(), key: self.shared_key(), ask: self.ask()? })
+        let annex = self.batch.items.slice_ref(self.annex);
+        Some(Question { annex, ..Question::new(self.epoch(), self.shared_key(), self.ask()?) })
     }
 
     /// The record of a write, or the [lock](Record::lock) of a prepare; `None` if it is invalid.
@@ -294,13 +315,13 @@ impl<T> Default for Questions<T> {
 }
 
 impl<T> Questions<T> {
-    /// Adds a question.
+    /// Adds a question, with its [annex](Question::annex).
     pub fn push(
         &mut self,
         tag: T,
         epoch: Epoch,
         (key, token): (&[u8], Token),
-        ask: &Ask,
+        (ask, annex): (&Ask, &[u8]),
         trace: Option<TraceId>,
     ) {
         let large = ask.record().and_then(|record| record.value.as_ref()).filter(|value| value.len() > LARGE);
@@ -325,7 +346,7 @@ impl<T> Questions<T> {
             self.tags.reserve(USUAL_ITEMS);
         }
         items.reserve(key.len() + 256);
-        items.put_u8(kind as u8 + if trace.is_some() { TRACED } else { 0 });
+        items.put_u8(kind as u8 + u8::from(trace.is_some()) * TRACED + u8::from(!annex.is_empty()) * ANNEXED);
         trace.into_iter().for_each(|trace| items.put_u128(trace.get()));
         items.put_u128(token.0);
         items.put_u32(key.len() as u32);
@@ -335,6 +356,10 @@ impl<T> Questions<T> {
         put_body(ask, large.is_some(), items);
         let length = (items.len() - body) as u32;
         items[body - size_of::<u32>()..body].copy_from_slice(&length.to_be_bytes());
+        if !annex.is_empty() {
+            items.extend_from_slice(&(annex.len() as u32).to_be_bytes());
+            items.extend_from_slice(annex);
+        }
         self.epoch = epoch;
         self.tags.push(tag);
         if large.is_some() {
@@ -386,7 +411,7 @@ mod tests {
     fn batches(asks: &[(Epoch, Ask)]) -> Vec<(Batch, Vec<usize>)> {
         let mut questions = Questions::default();
         for (at, (epoch, ask)) in asks.iter().enumerate() {
-            questions.push(at, *epoch, (b"k", Token::of(b"k")), ask, TraceId::new(at as u128));
+            questions.push(at, *epoch, (b"k", Token::of(b"k")), (ask, &[]), TraceId::new(at as u128));
         }
         questions.into_batches()
     }
@@ -433,6 +458,14 @@ mod tests {
             batch.items,
             [&[2][..], &token, &[0, 0, 0, 1, b'k', 0, 0, 0, 18], &version, &[1, 7]].concat()
         );
+    }
+
+    #[test]
+    fn an_annex_arrives_with_its_question_or_is_taken_off() {
+        let question = Question { annex: "label".into(), ..Question::new(1, "k", write(1)) };
+        let batch = Batch::from(&question);
+        assert_eq!(batch.items().next().unwrap().question().unwrap().annex, "label");
+        assert_eq!(batch.without_annexes(), batches(&[(1, write(1))]).remove(0).0);
     }
 
     #[test]

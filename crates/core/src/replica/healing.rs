@@ -123,6 +123,9 @@ impl<E: Engine> Replica<E> {
         if !planted(Mutant::HealedUnsynced) {
             self.sync()?;
         }
+        // The notes have nothing of what was lost.
+        let stamp = self.clock().last();
+        self.notes().raise_horizon(stamp);
         self.engine.healed(slots)?;
         self.lost.store(Arc::new(self.engine.lost()));
         Ok(())

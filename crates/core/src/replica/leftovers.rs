@@ -71,7 +71,7 @@ impl Leftovers {
         owners.rotate_left(turn);
         owners.sort_by_key(|id| down.contains(id));
         let (epoch, ask) = (self.layout.epoch, Ask::Page(self.stretch(slot)));
-        NextStep::Ask(owners[0], Question { epoch, key: Bytes::new(), ask })
+        NextStep::Ask(owners[0], Question::new(epoch, Bytes::new(), ask))
     }
 }
 

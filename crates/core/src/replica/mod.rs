@@ -21,7 +21,7 @@
 //! [`Replica::install`] has returned, no read can use an older layout.
 //!
 //! A replica also locks keys for conditional writes, see [`Ask::Prepare`]. The locks are stored with the records, so
-//! they survive restarts, and new owners copy them.
+//! they survive restarts, and new owners copy them. It keeps [notes](crate::repeat::notes) of what it has stored lately.
 //!
 //! A replica sends nothing before it is durable. If a request reads or writes a record that isn't synced yet, the
 //! result is [`Handled::AfterSync`]. The caller then holds the answer back until a [`Replica::sync`] has ended that
@@ -54,6 +54,7 @@ use crate::mutants::{Mutant, planted};
 use crate::quick::QuickMap;
 use crate::record::clock::{Clock, Stamp};
 use crate::record::{Record, Version};
+use crate::repeat::notes::Notes;
 use crate::replica::digest::{Digest, Parts};
 use crate::replica::engine::StorageError;
 use crate::replica::engine::{Engine, Entry, Merged, Sender, SlotStats};
@@ -148,6 +149,9 @@ pub struct Replica<E> {
     writing: RwLock<()>,
     clock: Mutex<Clock>,
     unsynced: Mutex<Unsynced>,
+    notes: Mutex<Notes>,
+    /// Taken shared from a merge to its notes, and exclusively to read the notes. So they lack no visible record.
+    noting: RwLock<()>,
     change_log: Mutex<Option<ChangeLog>>,
     expiries: count::Expiries,
     /// What the engine has [lost](Engine::lost).
@@ -166,7 +170,7 @@ pub struct Replica<E> {
 #[derive(Debug, Default)]
 struct Unsynced {
     /// Keys (by token) whose newest version isn't durable yet, with the number of the merge that wrote it.
-    notes: QuickMap<Token, u64>,
+    keys: QuickMap<Token, u64>,
     /// The number of the last merge that began.
     begun: u64,
     /// The numbers of the merges in progress. There are only few at a time.
@@ -174,12 +178,12 @@ struct Unsynced {
 }
 
 impl Unsynced {
-    /// Notes the keys of a merge that is about to begin. This must happen before the merge is visible, so that no
-    /// reader misses the note.
+    /// Adds the keys of a merge that is about to begin. This must happen before the merge is visible, so that no reader
+    /// misses them.
     fn begin(&mut self, entries: &[Entry]) -> u64 {
         self.begun += 1;
         self.merging.insert(self.begun);
-        self.notes.extend(entries.iter().map(|entry| (entry.token, self.begun)));
+        self.keys.extend(entries.iter().map(|entry| (entry.token, self.begun)));
         self.begun
     }
 
@@ -203,6 +207,8 @@ impl<E: Engine> Replica<E> {
             engine,
             installed: ArcSwap::new(layout),
             writing: RwLock::default(),
+            notes: Mutex::new(Notes::new(clock.last())),
+            noting: RwLock::default(),
             clock: Mutex::new(clock),
             unsynced: Mutex::default(),
             change_log: Mutex::default(),
@@ -232,6 +238,11 @@ impl<E: Engine> Replica<E> {
     /// This node's clock.
     pub fn clock(&self) -> MutexGuard<'_, Clock> {
         self.clock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The notes of what it has stored lately.
+    pub fn notes(&self) -> MutexGuard<'_, Notes> {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets whether the disk is too full for new values, and returns the old setting. A full replica refuses new
@@ -387,7 +398,7 @@ impl<E: Engine> Replica<E> {
     ) -> Result<Vec<Handled>, StorageError> {
         let count = batches.iter().map(Batch::count).sum();
         let (mut handled, mut entries) = (Vec::with_capacity(count), Vec::new());
-        // Where in `handled` the answer for each entry belongs. It is known after the merge.
+        // The annex of each entry, and where in `handled` its answer belongs. That is known after the merge.
         let mut writers = Vec::new();
         let lost = self.lost.load();
         let is_lost = |slot| lost.slots.contains(&slot) && !planted(Mutant::LostSegmentCounted);
@@ -448,24 +459,24 @@ impl<E: Engine> Replica<E> {
             let (token, key) = (item.token, item.shared_key());
             entries.push(Entry { slot, token, key, record, sender: Sender::Coordinator });
             if entries.pop_if(|entry| entry.check().is_err()).is_none() {
-                writers.push(handled.len());
+                writers.push((handled.len(), item.annex));
             }
             handled.push(Handled::Now(Answer::Silence));
         }
-        let merged = self.merge(&entries)?;
-        for ((at, entry), merged) in writers.into_iter().zip(&entries).zip(merged) {
+        let merged = self.merge_labelled(&entries, |at| writers[at].1)?;
+        for (((at, annex), entry), merged) in writers.into_iter().zip(&entries).zip(merged) {
             if is_lost(entry.slot) {
                 continue;
             }
             let answer = match (merged, entry.record.promised) {
-                (Merged::Newer | Merged::Equal, Some(version)) => self.granted(entry, version)?,
+                (Merged::Newer | Merged::Equal, Some(version)) => self.granted(entry, version, annex)?,
                 (Merged::Newer | Merged::Equal, None) => Answer::Accepted(entry.record.version),
                 (Merged::Older(version), _) => Answer::Superseded(version),
                 (Merged::Promised(version), _) => Answer::Promised(version),
             };
             handled[at] = match merged {
                 Merged::Equal if planted(Mutant::EqualAnsweredUnsynced) => Handled::Now(answer),
-                // This merge has just noted the key.
+                // This merge has just made the key unsynced.
                 Merged::Newer if self.waits_for_syncs() => Handled::AfterSync(answer),
                 _ => self.once_durable(entry.token, answer),
             };
@@ -485,28 +496,49 @@ impl<E: Engine> Replica<E> {
     }
 
     /// The answer to a request for whose version the key is locked.
-    fn granted(&self, entry: &Entry, version: Version) -> Result<Answer, StorageError> {
+    fn granted(&self, entry: &Entry, version: Version, annex: &[u8]) -> Result<Answer, StorageError> {
         let record = match self.engine.get(entry.slot, &entry.key) {
             // This must not fail the writes of the batch.
             Err(error) if !error.is_fatal() => return Ok(Answer::Silence),
             record => record?.and_then(Record::unlocked),
         };
-        Ok(match record {
+        Ok(match (record, annex.try_into().map(Stamp::from_be_bytes)) {
             // Another thread has written it since.
-            Some(newer) if newer.version.hlc >= version.hlc => Answer::Superseded(newer.version),
-            record => Answer::Granted(version, record.map(Box::new)),
+            (Some(newer), _) if newer.version.hlc >= version.hlc => Answer::Superseded(newer.version),
+            (record, Ok(floor)) => {
+                let _all_are_noted = self.noting.write().unwrap_or_else(PoisonError::into_inner);
+                let excerpt = self.notes().excerpt((&entry.key, entry.token.0), floor);
+                Answer::GrantedWithNotes(version, Box::new((record.map(Box::new), excerpt)))
+            }
+            (record, Err(_)) => Answer::Granted(version, record.map(Box::new)),
         })
     }
 
     /// Merges entries into the engine. The caller has checked their epoch and still holds the guard.
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
+        self.merge_labelled(entries, |_| &[])
+    }
+
+    /// The same for entries that may have labels. `label` gives that of the entry at a position.
+    fn merge_labelled<'a>(
+        &self,
+        entries: &[Entry],
+        label: impl Fn(usize) -> &'a [u8],
+    ) -> Result<Vec<Merged>, StorageError> {
         let stamp = |entry: &Entry| entry.record.promised.unwrap_or(entry.record.version).hlc;
         let Some(newest) = entries.iter().map(stamp).max() else {
             return Ok(Vec::new());
         };
         self.clock().observe(newest);
         let number = self.engine.needs_sync().then(|| self.unsynced().begin(entries));
+        let noting = self.noting.read().unwrap_or_else(PoisonError::into_inner);
         let merged = self.engine.merge(entries);
+        match &merged {
+            Ok(merged) => self.note(entries, merged, label),
+            // Some of them may have been stored.
+            Err(_) => self.notes().raise_horizon(newest),
+        }
+        drop(noting);
         if let Some(number) = number {
             self.unsynced().merging.remove(&number);
         }
@@ -517,12 +549,28 @@ impl<E: Engine> Replica<E> {
         merged
     }
 
+    fn note<'a>(&self, entries: &[Entry], merged: &[Merged], label: impl Fn(usize) -> &'a [u8]) {
+        let mut notes = self.notes();
+        for (at, (Entry { key, token, record, sender, .. }, merged)) in entries.iter().zip(merged).enumerate()
+        {
+            let is_noted = match (merged, label(at).is_empty()) {
+                (Merged::Newer, true) if *sender == Sender::Owner => !planted(Mutant::RepairLeavesNoNote),
+                (Merged::Newer, true) => !planted(Mutant::WriteBackLeavesNoNote),
+                (Merged::Newer | Merged::Equal, false) => true,
+                (_, is_unlabelled) => !is_unlabelled && planted(Mutant::RefusedCountsAsAccepted),
+            };
+            if is_noted {
+                notes.add((key, token.0), record.version, label(at));
+            }
+        }
+    }
+
     fn waits_for_syncs(&self) -> bool {
         self.engine.needs_sync() && !planted(Mutant::UnsyncedReported)
     }
 
     fn once_durable(&self, key: Token, answer: Answer) -> Handled {
-        match self.waits_for_syncs() && self.unsynced().notes.contains_key(&key) {
+        match self.waits_for_syncs() && self.unsynced().keys.contains_key(&key) {
             true => Handled::AfterSync(answer),
             false => Handled::Now(answer),
         }
@@ -533,7 +581,7 @@ impl<E: Engine> Replica<E> {
         // Merges that are still in progress may not be covered by this sync.
         let number = self.unsynced().ended();
         self.engine.sync()?;
-        self.unsynced().notes.retain(|_, of| *of > number);
+        self.unsynced().keys.retain(|_, of| *of > number);
         Ok(())
     }
 

@@ -21,8 +21,10 @@ impl<E: Engine> Replica<E> {
         let page = self.scan_page(slot, stretch)?;
         let durable = {
             let unsynced = self.unsynced();
-            let noted = |(key, _): &(Bytes, Record)| unsynced.notes.contains_key(&Token::of(key));
-            unsynced.notes.is_empty() || planted(Mutant::UnsyncedReported) || !page.records.iter().any(noted)
+            let is_unsynced = |(key, _): &(Bytes, Record)| unsynced.keys.contains_key(&Token::of(key));
+            unsynced.keys.is_empty()
+                || planted(Mutant::UnsyncedReported)
+                || !page.records.iter().any(is_unsynced)
         };
         let answer = Answer::Page(page);
         Ok(if durable { Handled::Now(answer) } else { Handled::AfterSync(answer) })

@@ -293,7 +293,7 @@ mod tests {
 
     fn write(replica: &Tested) {
         let ask = Ask::Write(Record::value(Version { hlc: 1, node: 1 }, "v").into());
-        replica.handle(&[Question { epoch: replica.layout().epoch, key: "k".into(), ask }]).unwrap();
+        replica.handle(&[Question::new(replica.layout().epoch, "k", ask)]).unwrap();
     }
 
     #[test]

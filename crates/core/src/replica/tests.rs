@@ -18,7 +18,7 @@ fn alone() -> Replica<FaultyEngine> {
 }
 
 fn ask(replica: &Replica<FaultyEngine>, key: &'static str, ask: Ask) -> Handled {
-    let request = Question { epoch: replica.layout().epoch, key: key.into(), ask };
+    let request = Question::new(replica.layout().epoch, key, ask);
     replica.handle(&[request]).unwrap().remove(0)
 }
 
@@ -67,7 +67,7 @@ fn a_sync_does_not_cover_merges_in_progress() {
     assert!(matches!(answer, Handled::AfterSync(Answer::Record(Some(_)))), "{answer:?}");
     replica.sync().unwrap();
     assert_eq!(ask(&replica, "k", Ask::Version), Handled::Now(Answer::Version(written(5).version)));
-    assert!(replica.unsynced().notes.is_empty() && replica.unsynced().merging.is_empty());
+    assert!(replica.unsynced().keys.is_empty() && replica.unsynced().merging.is_empty());
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_read_starts_again_if_a_layout_is_installed_meanwhile() {
         installer.engine.drop_slot(slot).unwrap();
     };
     *replica.engine.hook.during_read.lock().unwrap() = Some(Box::new(during));
-    let request = Question { epoch: old.epoch, key: "k".into(), ask: Ask::Read };
+    let request = Question::new(old.epoch, "k", Ask::Read);
     assert_eq!(replica.handle(&[request]).unwrap(), [Handled::Now(Answer::Stale(next.epoch))]);
 }
 
@@ -127,6 +127,7 @@ fn a_read_starts_again_if_a_layout_is_installed_meanwhile() {
 fn a_write_that_is_too_large_gets_no_answer_and_the_others_succeed() {
     let replica = alone();
     let write = |key: &'static str, record| Question {
+        annex: Bytes::new(),
         epoch: replica.layout().epoch,
         key: key.into(),
         ask: Ask::Write(record),
@@ -241,7 +242,7 @@ fn a_page_without_matching_keys_reads_almost_nothing() {
             keys_only: true,
             max_bytes: 1 << 16,
         };
-        let request = Question { epoch: layout.epoch, key: Bytes::new(), ask: Ask::Page(stretch) };
+        let request = Question::new(layout.epoch, Bytes::new(), Ask::Page(stretch));
         replica.handle(&[request]).unwrap();
         replica.engine.hook.scanned.swap(0, Ordering::Relaxed)
     };

@@ -90,6 +90,10 @@ impl<T> Owner<T> {
         self.liveness != Liveness::Down
     }
 
+    pub(crate) fn is_up(&self) -> bool {
+        self.liveness == Liveness::Up
+    }
+
     pub(crate) fn answers_reads(&self) -> bool {
         self.is_in(Set::Read)
     }
@@ -212,7 +216,7 @@ impl<T> OwnerAnswers<T> {
             let there = self.members(set).filter(|owner| chosen.contains(&owner.id)).count();
             let mut lacking = consistency.need(self.members(set).count()).saturating_sub(there);
             for is_up in [true, false] {
-                for owner in self.members(set).filter(|owner| (owner.liveness == Liveness::Up) == is_up) {
+                for owner in self.members(set).filter(|owner| owner.is_up() == is_up) {
                     if lacking > 0 && !chosen.contains(&owner.id) {
                         chosen.push(owner.id);
                         lacking -= 1;

@@ -25,6 +25,8 @@ pub enum Mutation {
     /// Commands or a script of Redis. The core doesn't look into it: the caller of [`Judging::judge`] runs it. If it
     /// returns more than this many bytes, it changes nothing and its output is empty.
     Program(Bytes, usize),
+    /// A [repeat](crate::repeat) that must not be judged, see [`Effect::Earlier`].
+    Earlier(Option<Box<Effect>>),
 }
 
 /// What a program has returned, and how it changes the key.
@@ -41,6 +43,8 @@ pub enum Effect {
     Unmet(Unmet, Option<Version>),
     /// It needs the key's value, which is [lost](Record::lost).
     ValueLost,
+    /// It is a repeat that has changed nothing now. Has what came of an earlier attempt, unless that is unknown.
+    Earlier(Option<Box<Effect>>),
 }
 
 /// The mutations of a locked key, with all that they are judged by.
@@ -113,7 +117,7 @@ impl Judging {
     pub fn programs(&self) -> impl Iterator<Item = &Bytes> {
         self.mutations.iter().filter_map(|mutation| match mutation {
             Mutation::Program(program, _) => Some(program),
-            Mutation::Change(_) => None,
+            Mutation::Change(_) | Mutation::Earlier(_) => None,
         })
     }
 
@@ -128,6 +132,7 @@ impl Judging {
             effects.push(match mutation {
                 _ if mutation.lacks_value(record.as_ref(), now_ms) => Effect::ValueLost,
                 Mutation::Change(change) => self.apply(change, version, &mut record, None),
+                Mutation::Earlier(effect) => Effect::Earlier(effect.clone()),
                 Mutation::Program(program, most_bytes) => {
                     let there = record.as_ref().filter(|record| record.visible(now_ms).is_some());
                     let Some(ran) = run(program, there) else { break };

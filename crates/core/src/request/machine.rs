@@ -62,6 +62,11 @@ pub trait Machine {
     /// The epoch at which owners are being asked.
     fn epoch(&self) -> Epoch;
 
+    /// The [annex](super::question::Question::annex) of a question that it has just asked.
+    fn annex(&self, _ask: &Ask) -> &[u8] {
+        &[]
+    }
+
     /// `from` answered a request of this `epoch`.
     fn answered(&mut self, from: NodeId, epoch: Epoch, answer: Answer, now: Moment, out: &mut Vec<Action>);
 

@@ -149,6 +149,16 @@ pub struct Question {
     pub key: Bytes,
     /// What to do.
     pub ask: Ask,
+    /// What a replica needs only for [repeats](crate::repeat); may be empty. A record has its
+    /// [label](crate::repeat::label) here. [`Ask::Prepare`] has a stamp (8 bytes) if it asks for the notes above that.
+    pub annex: Bytes,
+}
+
+impl Question {
+    /// A question without an annex.
+    pub fn new(epoch: Epoch, key: impl Into<Bytes>, ask: Ask) -> Self {
+        Question { epoch, key: key.into(), ask, annex: Bytes::new() }
+    }
 }
 
 /// The answer to an [`Ask`]. A replica only returns versions and records that are durable there.
@@ -160,6 +170,8 @@ pub enum Answer {
     Superseded(Version),
     /// The key is locked durably for the first version. Has the record of the key.
     Granted(Version, Option<Box<Record>>),
+    /// The same, with the [excerpt](crate::repeat::notes::Excerpt) of the notes that the question has asked for.
+    GrantedWithNotes(Version, Box<(Option<Box<Record>>, Bytes)>),
     /// The key is locked for this newer version of another request. Nothing was changed. It says nothing about the
     /// record.
     Promised(Version),
@@ -185,6 +197,9 @@ impl Answer {
         match self {
             Answer::Record(Some(record)) | Answer::Granted(_, Some(record)) => {
                 record.value.as_ref().map_or(0, Bytes::len)
+            }
+            Answer::GrantedWithNotes(_, grant) => {
+                grant.0.as_deref().map_or(0, Record::value_bytes) + grant.1.len()
             }
             Answer::Page(page) => page.bytes(),
             _ => 0,

@@ -484,7 +484,7 @@ impl Machine for Read {
                 self.stop_fetching(from);
                 self.answers.no_answer(from, now);
             }
-            Answer::Stale(_) | Answer::Granted(..) => {}
+            Answer::Stale(_) | Answer::Granted(..) | Answer::GrantedWithNotes(..) => {}
         }
         self.advance(now, out);
     }

@@ -14,9 +14,9 @@
 //!
 //! If an owner refuses in step 1, the coordinator begins again with a newer version after a pause. That is safe,
 //! because it has sent no record yet. Once it has sent one, it never uses another version: a reader could see the
-//! change twice. So a failure in the first two steps did nothing, and after a failure in the third the outcome is
-//! unknown. Nothing is judged after the deadline. So a read that begins later finds the change, or keeps it from ever
-//! taking effect.
+//! change twice. So a failure in the first two steps did nothing, and after a failure in the third only a
+//! [repeat](crate::repeat) can find out what has happened. Nothing is judged after the deadline. So a read that begins
+//! later finds the change, or keeps it from ever taking effect.
 //!
 //! A change that can't be made needs no lock in most cases. So the coordinator first looks at its own copy, and at a
 //! quorum if the change can't be made to that. If another coordinator has just locked the copy, it waits a little. Its
@@ -32,11 +32,15 @@
 //! A collecting layout separates old requests from new ones, see [`collection`](crate::replica::collection). The first
 //! two steps then begin again.
 
+mod prepare;
+mod windows;
+
+pub(crate) use windows::Windows;
+
 use crate::mutants::{Mutant, planted};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
-use crate::request::answers::{Consent, OwnerAnswers, Whom};
-use crate::request::judge::{Effect, Judged, Judging, Mutation, first_stamp};
+use crate::request::judge::{Effect, Judged, Judging, Mutation};
 use crate::request::machine::{Action, LAST_ANSWERS, Locks, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, Owners, Verdict, all_meet, everyone};
@@ -46,6 +50,7 @@ use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::{Epoch, Segment};
 use bytes::Bytes;
+use prepare::Prepare;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +60,9 @@ const PAUSE: Duration = Duration::from_millis(8);
 
 /// See [`PAUSE`].
 const MAX_PAUSE: Duration = Duration::from_millis(250);
+
+/// How long a write waits for this node's own copy. Its disk may hang, and the write can do without.
+const LONGEST_LOOK: Duration = Duration::from_millis(20);
 
 /// How a conditional write ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,8 +90,9 @@ pub struct Writing<'a> {
 
 #[derive(Debug)]
 enum Step {
-    /// This node's own copy is being read. If the change can be made to it, this version is prepared.
-    Look(Version),
+    /// This node's own copy is being read. If the change can be made to it, this version is prepared. Has the
+    /// moment of the first tick since.
+    Look(Version, Option<Moment>),
     /// A quorum is being read.
     Read(Box<Read>),
     /// The next attempt begins at this moment.
@@ -106,24 +115,13 @@ enum Step {
     },
 }
 
-#[derive(Debug)]
-struct Prepare {
-    version: Version,
-    /// The epoch of the first request.
-    began: Epoch,
-    answers: OwnerAnswers<Consent>,
-    base: Option<Record>,
-    no_space: Vec<NodeId>,
-    /// The version of the intent for which a decision was asked for, and whether it has committed, once that is known.
-    decision: Option<(Version, Option<bool>)>,
-}
-
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct Update {
     me: NodeId,
     segment: Segment,
     mutations: Vec<Mutation>,
+    windows: Windows,
     terms: Terms,
     layout: Arc<Layout>,
     /// The owners that were not up when the layout was installed or the request began.
@@ -135,6 +133,8 @@ pub struct Update {
     /// The locks of other coordinators that were found in this node's own copy.
     locks: Option<Locks>,
     attempts: u32,
+    /// Whether it pauses before its first attempt.
+    backs_off: bool,
     /// When an owner first refused to lock the key because of a newer version.
     refused_at: Option<Moment>,
     no_space: Vec<NodeId>,
@@ -161,6 +161,7 @@ impl Update {
             me,
             segment,
             mutations,
+            windows: Windows::default(),
             terms,
             layout,
             unresponsive: Vec::new(),
@@ -168,6 +169,7 @@ impl Update {
             has_read: false,
             locks: None,
             attempts: 0,
+            backs_off: false,
             refused_at: None,
             no_space: Vec::new(),
             step: Step::Stamp,
@@ -176,6 +178,12 @@ impl Update {
         update.note(liveness);
         out.extend(possible.then_some(Action::Stamp));
         update
+    }
+
+    /// Gives the mutations their windows, before the first stamp. If they have lost races before, the write begins with
+    /// a pause that grows with that number.
+    pub(crate) fn with_windows(self, windows: Windows, losses: u8) -> Self {
+        Update { windows, attempts: losses.into(), backs_off: losses > 0, ..self }
     }
 
     /// The outcome; `None` while the request is in progress.
@@ -230,7 +238,7 @@ impl Update {
             return;
         }
         self.time = time;
-        self.step = Step::Look(version);
+        self.step = Step::Look(version, None);
         out.push(Action::Ask(self.me, self.layout.epoch, Ask::Read));
     }
 
@@ -260,6 +268,7 @@ impl Update {
             self.outcome = Some(self.nothing_done());
             return None;
         }
+        let mutations = self.windows.to_judge(&self.mutations, prepare, self.segment);
         let silent = prepare.answers.those(|owner| !owner.has_answered());
         let has_committed = prepare.decision.is_some_and(|(_, decided)| decided == Some(true));
         let meaning = |base: Record| base.intent().map_or(base, |intent| intent.meaning(has_committed));
@@ -267,7 +276,7 @@ impl Update {
         self.step =
             Step::Judge { version, base: base.as_ref().map_or(Version::ABSENT, |base| base.version), silent };
         let time = if planted(Mutant::JudgedByEarlyTime) { self.time } else { time };
-        Some(Judging { key, mutations: self.mutations.clone(), base, version, time })
+        Some(Judging { key, mutations, base, version, time })
     }
 
     /// Writes the result of [`Update::judging`].
@@ -285,8 +294,10 @@ impl Update {
             return;
         }
         let (layout, record) = (self.layout.clone(), judged.record.clone());
-        let write =
-            Write::under_lock(self.me, layout, self.segment, record, judged.renews(), self.terms, out);
+        let mut write =
+            Write::under_lock(self.me, layout, self.segment, record, judged.renews(), self.terms, out)
+                .labelled(self.windows.label(*base, &judged.effects));
+        write.observe(&|id| self.liveness(id));
         self.step = Step::Write { write, judged, base: *base, silent: silent.clone() };
     }
 
@@ -302,7 +313,7 @@ impl Update {
 
     /// What comes of the mutations, if none of them can be made to this record.
     fn unmet(&self, record: Option<&Record>) -> Option<Vec<Effect>> {
-        if record.is_some_and(Record::is_intent) {
+        if record.is_some_and(Record::is_intent) || self.windows.has_repeats() {
             return None;
         }
         self.mutations.iter().map(|mutation| mutation.unmet(record, self.time.now_ms)).collect()
@@ -314,6 +325,15 @@ impl Update {
             owners.map(|id| (id, liveness(id))).filter(|(_, seen)| *seen != Liveness::Up).collect();
     }
 
+    fn liveness(&self, owner: NodeId) -> Liveness {
+        self.unresponsive.iter().find(|(id, _)| *id == owner).map_or(Liveness::Up, |(_, seen)| *seen)
+    }
+
+    /// Whether an owner that is up has not answered the first step yet.
+    fn awaits_more(&self, prepare: &Prepare) -> bool {
+        prepare.answers.missing().any(|owner| self.liveness(owner.id) == Liveness::Up)
+    }
+
     fn stamp(&mut self, out: &mut Vec<Action>) {
         self.step = Step::Stamp;
         out.push(Action::Stamp);
@@ -323,24 +343,19 @@ impl Update {
     fn prepare(&mut self, version: Version, now: Moment, out: &mut Vec<Action>) {
         self.attempts += 1;
         self.refused_at = None;
-        let mut prepare = Prepare {
-            version,
-            began: self.layout.epoch,
-            answers: OwnerAnswers::new(self.layout.clone()),
-            base: None,
-            no_space: Vec::new(),
-            decision: None,
-        };
-        prepare.answers.list(self.segment, Whom::Everyone, now);
-        prepare.ask(now, out);
-        self.step = Step::Prepare(Box::new(prepare));
+        self.step = Step::Prepare(Prepare::start(version, self.layout.clone(), self.segment, now, out));
     }
 
     /// This node's own copy was read.
     fn looked(&mut self, answer: Answer, version: Version, now: Moment, out: &mut Vec<Action>) {
+        if std::mem::take(&mut self.backs_off) {
+            return self.pause(now);
+        }
         let Answer::Record(record) = answer else { return self.prepare(version, now, out) };
         let locked_for = record.as_ref().and_then(|record| record.promised);
-        if let Some(locked_for) = locked_for.filter(|locked_for| locked_for.node != self.me.low()) {
+        let is_at_work =
+            |node| node != self.me.low() && self.unresponsive.iter().all(|(id, _)| id.low() != node);
+        if let Some(locked_for) = locked_for.filter(|locked_for| is_at_work(locked_for.node)) {
             let locks = Locks::found(self.locks, locked_for, now);
             self.locks = Some(locks);
             if locks.may_end(now) && now < self.terms.patience {
@@ -353,8 +368,7 @@ impl Update {
             return self.prepare(version, now, out);
         }
         self.has_read = true;
-        let seen =
-            |id| self.unresponsive.iter().find(|(of, _)| *of == id).map_or(Liveness::Up, |(_, seen)| *seen);
+        let seen = |id| self.liveness(id);
         let read = Read::start(self.me, self.layout.clone(), self.segment, self.terms, now, &seen, out);
         self.step = Step::Read(read);
     }
@@ -383,11 +397,12 @@ impl Update {
                 Some(_) => self.stamp(out),
             },
             Step::Prepare(prepare) => match prepare.verdict() {
-                Verdict::Pending if self.is_refused(now) => self.pause(now),
+                Verdict::Pending if self.is_refused(prepare, now) => self.pause(now),
                 Verdict::Pending => {}
                 // The owners have checked only the last stamp. The first one is a lock's token, too.
                 Verdict::Met if !prepare.is_above_base(&self.mutations) => self.stamp(out),
                 Verdict::Met if self.seeks_value(prepare) && now < self.terms.patience => {}
+                Verdict::Met if self.seeks_notes(prepare, now) => {}
                 Verdict::Met => self.judge(out),
                 Verdict::Lost if !prepare.no_space.is_empty() => {
                     self.no_space.clone_from(&prepare.no_space);
@@ -414,7 +429,7 @@ impl Update {
                     }
                 };
             }
-            Step::Look(_) | Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}
+            Step::Look(..) | Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}
         }
     }
 
@@ -440,9 +455,17 @@ impl Update {
             && prepare.answers.missing().any(|it| !self.unresponsive.contains(&(it.id, Liveness::Down)))
     }
 
+    /// Whether the fate of a repeat is unknown, and the notes of another owner may still show it.
+    fn seeks_notes(&self, prepare: &Prepare, now: Moment) -> bool {
+        self.windows.has_repeats()
+            && now < prepare.granted_at + LAST_ANSWERS
+            && self.awaits_more(prepare)
+            && self.windows.is_in_doubt(prepare, self.segment)
+    }
+
     /// Whether an owner has refused to lock the key, and the others had enough time to answer.
-    fn is_refused(&self, now: Moment) -> bool {
-        self.refused_at.is_some_and(|at| now >= at + LAST_ANSWERS)
+    fn is_refused(&self, prepare: &Prepare, now: Moment) -> bool {
+        self.refused_at.is_some_and(|at| now >= at + LAST_ANSWERS || !self.awaits_more(prepare))
     }
 
     /// Begins again after a pause of a length that differs from node to node.
@@ -462,6 +485,14 @@ impl Machine for Update {
         match &self.step {
             Step::Write { write, .. } => write.epoch(),
             _ => self.layout.epoch,
+        }
+    }
+
+    fn annex(&self, ask: &Ask) -> &[u8] {
+        match (ask, &self.step) {
+            (Ask::Prepare(_), _) => self.windows.floor(),
+            (_, Step::Write { write, .. }) => write.annex(ask),
+            _ => &[],
         }
     }
 
@@ -489,7 +520,7 @@ impl Machine for Update {
                 let answer = if is_unclear { Answer::Silence } else { answer };
                 write.answered(from, epoch, answer, now, out);
             }
-            Step::Look(version) => {
+            Step::Look(version, _) => {
                 let version = *version;
                 if from == self.me {
                     self.looked(answer, version, now, out);
@@ -516,20 +547,16 @@ impl Machine for Update {
             return;
         }
         self.layout = layout.clone();
+        self.windows.installed(&layout);
         self.note(liveness);
         match &mut self.step {
             Step::Read(read) => read.installed(layout, now, liveness, out),
             Step::Write { write, .. } => write.installed(layout, now, liveness, out),
-            Step::Look(_) | Step::Pause(_) | Step::Stamp => {}
+            Step::Look(..) | Step::Pause(_) | Step::Stamp => {}
             // The locks of this request may have been collected since.
             Step::Prepare(prepare) if layout.collected > prepare.began => self.stamp(out),
             Step::Judge { .. } => self.stamp(out),
-            Step::Prepare(prepare) => {
-                prepare.answers.begin_again(layout, (self.segment, Whom::Everyone), now, |_| false);
-                prepare.base = None;
-                prepare.no_space.clear();
-                prepare.ask(now, out);
-            }
+            Step::Prepare(prepare) => prepare.begin_again(layout, self.segment, now, out),
         }
         self.advance(now, out);
     }
@@ -542,7 +569,13 @@ impl Machine for Update {
             Step::Read(read) => read.tick(now, out),
             Step::Write { write, .. } => write.tick(now, out),
             Step::Pause(until) if now >= *until => self.stamp(out),
-            Step::Look(_) | Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}
+            Step::Look(version, since) => {
+                let version = *version;
+                if now >= *since.get_or_insert(now) + LONGEST_LOOK {
+                    self.looked(Answer::Silence, version, now, out);
+                }
+            }
+            Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}
             Step::Prepare(prepare) => prepare.ask(now, out),
         }
         self.advance(now, out);
@@ -554,51 +587,7 @@ impl Machine for Update {
 }
 
 fn is_grant_of(answer: &Answer, version: Version) -> bool {
-    matches!(answer, Answer::Granted(granted, _) if *granted == version)
-}
-
-impl Prepare {
-    /// Asks all owners that were not asked yet, or did not answer.
-    fn ask(&mut self, now: Moment, out: &mut Vec<Action>) {
-        let ask = Ask::Prepare(self.version);
-        self.answers.due(now).into_iter().for_each(|id| self.answers.ask(id, ask.clone(), out));
-    }
-
-    fn answered(&mut self, from: NodeId, answer: Answer, now: Moment) {
-        match answer {
-            Answer::Granted(version, record)
-                if version == self.version && self.answers.of(from).is_none() =>
-            {
-                self.base = match (self.base.take(), record.map(|record| *record)) {
-                    (Some(one), Some(other)) if !planted(Mutant::JudgedByFirstGrant) => {
-                        Some(one.merge(other))
-                    }
-                    (one, other) => one.or(other),
-                };
-                self.answers.set(from, Consent::Given);
-            }
-            Answer::Superseded(_) | Answer::Promised(_) => self.answers.refused(from),
-            Answer::NoSpace => {
-                self.no_space.push(from);
-                self.answers.refused(from);
-            }
-            Answer::Silence | Answer::Unsent if self.answers.of(from).is_none() => {
-                self.answers.no_answer(from, now);
-            }
-            _ => {}
-        }
-    }
-
-    /// Whether the stamps of all mutations are above that of the base.
-    fn is_above_base(&self, mutations: &[Mutation]) -> bool {
-        self.base.as_ref().is_none_or(|base| base.version.hlc < first_stamp(self.version, mutations))
-            || planted(Mutant::FirstStampUnchecked)
-    }
-
-    fn verdict(&self) -> Verdict {
-        let one = planted(Mutant::LockOfOne) && self.answers.verdict(Consistency::One) == Verdict::Met;
-        if one { Verdict::Met } else { self.answers.verdict(Consistency::Quorum) }
-    }
+    matches!(answer, Answer::Granted(granted, _) | Answer::GrantedWithNotes(granted, _) if *granted == version)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
+use crate::repeat::label::Label;
 use crate::request::answers::{Consent, Of, Owner, OwnerAnswers, Whom};
 use crate::request::machine::{Action, LAST_ANSWERS, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask};
@@ -31,10 +32,11 @@ pub struct Write {
     me: NodeId,
     segment: Segment,
     record: Arc<Record>,
+    label: Label,
     /// Whether full owners must accept the record, see [`Ask::WriteBack`].
     write_back: bool,
     is_under_lock: bool,
-    /// When an owner first refused a write under a lock because of a newer version.
+    /// When an owner first refused the write because of a newer version.
     refused_at: Option<Moment>,
     terms: Terms,
     consistency: Consistency,
@@ -94,6 +96,7 @@ impl Write {
             me,
             segment,
             record: Arc::new(record),
+            label: Label::default(),
             write_back: false,
             is_under_lock: false,
             refused_at: None,
@@ -108,6 +111,17 @@ impl Write {
         });
         write.answers.list(segment, Whom::Everyone, Moment::ZERO);
         write
+    }
+
+    /// Gives the record a label, before the first questions are sent.
+    pub(crate) fn labelled(mut self: Box<Self>, label: Label) -> Box<Self> {
+        self.label = label;
+        self
+    }
+
+    /// Notes which owners are up. After a refusal, the write waits only for these.
+    pub(crate) fn observe(&mut self, liveness: &dyn Fn(NodeId) -> Liveness) {
+        self.answers.observe(liveness);
     }
 
     /// The outcome; `None` while the write is in progress.
@@ -158,7 +172,10 @@ impl Write {
             })
         } else if now >= self.terms.deadline {
             Some(Outcome::TimedOut)
-        } else if self.refused_at.is_some_and(|at| now >= at + LAST_ANSWERS) {
+        } else if self
+            .refused_at
+            .is_some_and(|at| now >= at + LAST_ANSWERS || !self.answers.missing().any(Owner::is_up))
+        {
             Some(Outcome::Aborted)
         } else {
             None
@@ -184,6 +201,11 @@ impl Machine for Write {
         self.answers.epoch()
     }
 
+    fn annex(&self, ask: &Ask) -> &[u8] {
+        let is_own = ask.record().is_some_and(|record| record.version == self.record.version);
+        if is_own { self.label.as_bytes() } else { &[] }
+    }
+
     fn answered(&mut self, from: NodeId, epoch: Epoch, answer: Answer, now: Moment, out: &mut Vec<Action>) {
         if self.outcome.is_some() {
             return;
@@ -203,7 +225,9 @@ impl Machine for Write {
                 self.answers.set(from, Consent::Given);
             }
             Answer::Superseded(_) | Answer::Promised(_) => {
-                self.refused_at = self.refused_at.or(self.is_under_lock.then_some(now));
+                // Such a write can be repeated, so it needn't wait for an owner that may be dead.
+                let gives_up = self.terms.consistency == Consistency::Quorum && !self.terms.fallback_to_one;
+                self.refused_at = self.refused_at.or(gives_up.then_some(now));
                 self.answers.refused(from);
             }
             Answer::NoSpace => {
@@ -217,6 +241,7 @@ impl Machine for Write {
             | Answer::Unsent
             | Answer::Stale(_)
             | Answer::Granted(..)
+            | Answer::GrantedWithNotes(..)
             | Answer::Record(_)
             | Answer::Version(_)
             | Answer::Page(_) => {}

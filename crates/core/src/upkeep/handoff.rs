@@ -149,7 +149,7 @@ async fn carry_out(
         }
         Offer::Ask(heir, asks) => {
             let asks = asks.into_iter().map(|(key, ask)| async move {
-                (key.clone(), node.ask(heir, Question { epoch, key, ask }).await)
+                (key.clone(), node.ask(heir, Question::new(epoch, key, ask)).await)
             });
             let answers = join_all(asks).await;
             answers.iter().for_each(|(key, answer)| leaver.answered(key, answer));

@@ -159,7 +159,7 @@ async fn copy(node: &impl Driver, layout: &Layout, slot: Slot, key: &Bytes, vers
         if owner == node.replica().id() || node.liveness(owner) == Liveness::Down {
             continue;
         }
-        let question = Question { epoch, key: key.clone(), ask: Ask::Read };
+        let question = Question::new(epoch, key.clone(), Ask::Read);
         let Answer::Record(record) = node.ask(owner, question).await else {
             result = Copied::Unanswered;
             continue;

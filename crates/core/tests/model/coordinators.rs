@@ -18,8 +18,8 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Mutex;
 use thrifty_core::coordinator::{
-    self, Coordinator, Ended, Failure, Frame, Input, Limit, Note, Now, Operation, Outputs, Reply, RequestId,
-    Submitted, Ticket, TraceId, Waiter,
+    self, Coordinator, Ended, Failure, Forwarded, Frame, Input, Limit, Note, Now, Operation, Outputs, Reply,
+    RequestId, Submitted, Ticket, TraceId, Waiter,
 };
 use thrifty_core::record::clock::Clock;
 use thrifty_core::record::wall::Time;
@@ -276,7 +276,7 @@ impl Coordinators {
             let asker = number(&mut self.askers, Asker { node: from, op: op_of(item.trace), ticket });
             effects.push(Effect::Asks(asker, to, question.epoch, Put::of(&question.key, &question.ask)));
         }
-        for (id, request, _) in frame.forwards {
+        for Forwarded { id, request, .. } in frame.forwards {
             let op = op_of(request.trace);
             assert!(self.scenario.request(op).is_routed, "`settle` relies on knowing who may coordinate");
             effects.push(self.sends(Letter { op, from, to, id, result: None }));

@@ -168,7 +168,7 @@ impl Running {
     }
 
     fn ask(&self, epoch: Epoch, put: Put) -> Reply {
-        let request = Question { epoch, key: put.key().into(), ask: put.ask() };
+        let request = Question::new(epoch, put.key(), put.ask());
         let handled = self.replica.handle(&[request]).expect(SOUND).remove(0);
         let said = |answer| Said::of(&answer);
         match handled {

@@ -18,7 +18,8 @@
 //!
 //! 8. *A conditional write directly follows the record that it was judged by*: no other version that took effect comes
 //!    between the two.
-//! 9. *A conditional write takes effect once*, even if it sends its record under several versions.
+//! 9. *A write takes effect once*, however often it is sent. If its client hears that it has changed nothing, it never
+//!    does.
 //! 10. *What has expired stays expired*, also after a restart. No conditional write renews a value that a read found
 //!     expired, unless its coordinator's time was behind that of the read. `locks` checks that nothing expires early.
 //! 11. *A conditional write is not judged after its deadline.*
@@ -82,8 +83,10 @@ struct Key {
     writes: BTreeMap<Version, usize>,
     /// The version that each conditional write was judged by.
     bases: BTreeMap<Version, Version>,
-    /// When the round began that sent each conditional write. No two begin at the same time.
-    updates: BTreeMap<Version, u64>,
+    /// The requests whose changes each version has.
+    changes: BTreeMap<Version, Vec<u64>>,
+    /// The version with which each request has taken effect; `None` if its client has heard that it has changed nothing.
+    effects: BTreeMap<u64, Option<Version>>,
     /// The versions that took effect: they were acknowledged or returned, or a version that took effect is based on
     /// them.
     took: BTreeSet<Version>,
@@ -411,7 +414,6 @@ impl Checker {
         for (at, state) in self.keys.iter_mut().enumerate().filter(|(_, state)| state.of == of) {
             known = state.written.insert(version, record.clone());
             if !renews {
-                state.updates.insert(version, begun);
                 let to = value(record);
                 let what = if at == key { What::Update(from, to) } else { What::Write(to) };
                 state.writes.insert(version, state.history.len());
@@ -424,6 +426,20 @@ impl Checker {
         }
     }
 
+    /// Records that the record of this version has the changes of these requests.
+    pub(crate) fn changes(&mut self, key: usize, version: Version, requests: Vec<u64>) {
+        self.keys[key].changes.insert(version, requests);
+    }
+
+    /// Records that the client of a request has heard that it has changed nothing.
+    pub(crate) fn changed_nothing(&mut self, key: usize, request: u64) {
+        if let Some(Some(version)) = self.keys[key].effects.insert(request, None) {
+            self.fail(format!(
+                "key {key}: request {request} has changed nothing, but took effect as {version:?}"
+            ));
+        }
+    }
+
     /// Records that a version took effect. A conditional write must directly follow the one that it was judged by. This
     /// is not checked after a forced removal, because two rings may then write the same key.
     fn takes_effect(&mut self, key: usize, version: Version) {
@@ -432,9 +448,10 @@ impl Checker {
         }
         let (state, mut next, mut wrong, mut twice) = (&mut self.keys[key], version, None, None);
         while next != Version::ABSENT && state.took.insert(next) {
-            let number = state.updates.get(&next);
-            let same = |version: &&Version| **version != next && state.updates.get(version) == number;
-            twice = twice.or(number.and_then(|_| Some((next, *state.took.iter().find(same)?))));
+            for request in state.changes.get(&next).into_iter().flatten() {
+                twice =
+                    twice.or(state.effects.insert(*request, Some(next)).map(|other| (*request, next, other)));
+            }
             let base = state.bases.get(&next).copied();
             let after = (Bound::Excluded(next), Bound::Unbounded);
             let later = state.took.range(after).next().map(|later| (*later, state.bases.get(later)));
@@ -450,8 +467,10 @@ impl Checker {
             }
             next = base.unwrap_or_default();
         }
-        if let Some((one, other)) = twice {
-            self.fail(format!("key {key}: a conditional write took effect twice, as {one:?} and {other:?}"));
+        if let Some((request, version, other)) = twice {
+            self.fail(format!(
+                "key {key}: request {request} took effect as {version:?}, but its result is {other:?}"
+            ));
         }
         if let Some((between, base, version)) = wrong {
             self.fail(format!(
@@ -473,7 +492,7 @@ impl Checker {
         *floor = version.max(*floor);
         let state = &mut self.keys[key];
         if let Some(at) = state.writes.get(&version) {
-            state.history[*at].ended = ended;
+            state.history[*at].ended = state.history[*at].ended.or(ended);
         }
         state.written.get(&version).is_some_and(|record| record.value.is_none())
     }

@@ -1,7 +1,7 @@
 //! The workload: a few clients, each of which sends one request after the other, or several for one key at once.
 //!
 //! A client sends a request to a random live node, which is rarely the coordinator, and waits for the reply or its
-//! timeout. It never retries, so a request with an unknown outcome stays unknown.
+//! timeout. It never retries, but some clients [repeat](crate::repeats) their writes.
 
 use crate::coordinator::Outcome;
 use crate::counts::Kind;
@@ -166,6 +166,11 @@ fn command(env: &mut Env, key: Option<usize>) -> Command {
     let fallback = env.rng.chance(30);
     let longest = env.rng.pick(env.plan.deadlines);
     let patience = env.rng.range(100 * MS, longest);
+    let (consistency, fallback, patience) = if env.plan.is_plain {
+        (Consistency::Quorum, false, longest)
+    } else {
+        (consistency, fallback, patience)
+    };
     let key = key.unwrap_or_else(|| env.rng.below(env.plan.keys.len() as u64) as usize);
     let ttl = match key < env.plan.lasting {
         true => None,

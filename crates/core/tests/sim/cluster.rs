@@ -8,7 +8,7 @@ use crate::client::{self, Burst, Client, Command, Reply, Wish};
 use crate::counts::Kind;
 use crate::disk::Disk;
 use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, index_of, node_id};
-use crate::faults::{Fault, Theme};
+use crate::faults::{Fault, Plan, Theme};
 use crate::node::{Ended, Process};
 use crate::rest::AFTERGLOW;
 use crate::schedule::{Schedule, Strike};
@@ -63,11 +63,18 @@ pub(crate) struct Cluster {
     pub(crate) struck: Vec<Strike>,
     /// A majority was lost on purpose.
     pub(crate) forcing: bool,
+    /// A node to which no client sends requests.
+    pub(crate) without_clients: Option<Index>,
 }
 
 impl Cluster {
     pub(crate) fn new(schedule: &Schedule, traced: bool) -> Self {
-        let env = Env::new(schedule, traced);
+        Cluster::with_plan(schedule, traced, |plan| plan)
+    }
+
+    /// The same with a change of the seed's plan.
+    pub(crate) fn with_plan(schedule: &Schedule, traced: bool, change: impl FnOnce(Plan) -> Plan) -> Self {
+        let env = Env::new(schedule, traced, change);
         let client = |client| Client::new(schedule.seed, client);
         let clients = (0..env.plan.clients).map(client).collect();
         let (seats, ended, struck) = (Vec::new(), BTreeMap::new(), Vec::new());
@@ -80,6 +87,7 @@ impl Cluster {
             schedule: schedule.clone(),
             struck,
             forcing: false,
+            without_clients: None,
         };
         let plan = cluster.env.plan.clone();
         cluster.env.note(|| format!("{plan:?}"));
@@ -352,6 +360,7 @@ impl Cluster {
             Event::Watcher => self.wake_watcher(),
             Event::PollFailed(owner, ask_id) => self.poll_ended(owner, ask_id, None),
             Event::Client(client) => self.send_request(client),
+            Event::Repeat(write) => self.repeat(*write),
             Event::Replied { command, reply } => self.replied(command, Some(reply)),
             Event::GivenUp(command) => self.replied(command, None),
             Event::Fault => {
@@ -417,7 +426,8 @@ impl Cluster {
         if self.env.healed && self.env.now > self.env.plan.duration + AFTERGLOW {
             return;
         }
-        let running = self.running();
+        let mut running = self.running();
+        running.retain(|node| Some(*node) != self.without_clients);
         let luck = &mut self.clients[client].rng;
         let Some(node) = self.env.with_luck(luck, |env| client::choose(env, &running)) else {
             return self.think(client);

@@ -8,6 +8,7 @@ use crate::counts::Kind;
 use crate::env::{Env, Event, Index, MS, Micros, Packet, Timer, index_of};
 use crate::node::Process;
 use crate::programs;
+use crate::repeats;
 use crate::rounds::Rounds;
 use crate::scans::Scan;
 use crate::stragglers::Straggler;
@@ -18,15 +19,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::coordinator::{
-    self, Coordinator, Ended, Failure, Frame, Input, LeadId, Limit, Need, Now, Operation, Request, RequestId,
-    RoundId, Submitted, Ticket, TraceId, Waiter,
+    self, Coordinator, Declined, Ended, Failure, Frame, Input, LeadId, Limit, Need, Now, Operation, Request,
+    RequestId, RoundId, Submitted, Ticket, TraceId, Waiter,
 };
 use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::record::Record;
 use thrifty_core::record::clock::wall_ms;
 use thrifty_core::request::deadline::time_left;
 use thrifty_core::request::judge::Judging;
-use thrifty_core::request::question::{Answer, Ask, Question};
+use thrifty_core::request::question::{Answer, Ask};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
@@ -50,6 +51,8 @@ pub(crate) type Outcome = Result<coordinator::Reply, Failure>;
 /// The client or task that waits for a request.
 pub(crate) enum Caller {
     Client(Command),
+    /// A client that sends the write twice, see [`repeats`](crate::repeats). Says whether this is the repeat.
+    Origin(Command, bool),
     /// A node that has forwarded it under this id.
     Node(Index, u64),
     Scan(Box<Scan>),
@@ -186,7 +189,7 @@ impl Requests {
     }
 
     /// Queues a request under a trace id of its own, by which the checker follows its rounds on this node.
-    fn follow(&mut self, command: Command, mut submitted: Submitted<Caller>, env: &mut Env) {
+    pub(crate) fn follow(&mut self, command: Command, mut submitted: Submitted<Caller>, env: &mut Env) {
         let trace = TraceId::new(env.fresh().into()).expect("numbers start at 1");
         Arc::make_mut(&mut submitted.request).trace = Some(trace);
         self.rounds.follow(trace, command, submitted.limit);
@@ -214,6 +217,16 @@ impl Process {
             env.results.submitted(command.number, operation.clone(), follows);
             follows = sequence.and(Some(command.number));
             let request = Request { coordinate_here, ..command.request(operation, env) };
+            let is_origin =
+                !burst.is_sequence && !coordinate_here && env.rng.chance(env.plan.repeats.by_clients);
+            if is_origin
+                && !request.reads()
+                && command.consistency == Consistency::Quorum
+                && !command.fallback
+            {
+                self.submit_twice(command, request, env);
+                continue;
+            }
             let submitted = Caller::Client(command).submits(request, env.moment() + timeout);
             let limit = if burst.is_sequence { Limit::Patient(timeout) } else { submitted.limit };
             self.requests.follow(command, Submitted { sequence, limit, ..submitted }, env);
@@ -351,7 +364,7 @@ impl Process {
         for need in out.needs {
             if !self.requests.needs.contains(&need) {
                 self.requests.needs.push(need);
-                let delay = env.rng.below(env.plan.sync_delay);
+                let delay = env.rng.below(env.plan.sync_delay) + self.hangs_until.saturating_sub(env.now);
                 self.wake_after(delay, Timer::Provide(need), env);
             }
         }
@@ -381,14 +394,14 @@ impl Process {
             } else if to == self.id {
                 self.serve(self.index, ask_id, question, env);
             } else {
-                let Question { epoch, key, ask } = question;
-                env.send(self.index, index_of(to), Packet::Ask { ask_id, epoch, key, ask });
+                env.send(self.index, index_of(to), Packet::Ask { ask_id, question });
             }
         }
-        for (id, request, timeout) in forwards {
+        for forwarded in forwards {
+            let (id, request, timeout) = (forwarded.id, Arc::new(forwarded.arrived()), forwarded.left);
             let (ask_id, command) = (env.fresh(), self.requests.rounds.command(request.trace));
             // Some links break while they wait for the result.
-            let breaks = !env.healed && env.rng.chance(300);
+            let breaks = !env.healed && env.rng.chance(env.plan.repeats.breaks);
             let patience = command.map_or(timeout.as_micros() as Micros, |command| command.patience);
             let until = env.now + if breaks { env.plan.ask_timeout } else { 2 * patience };
             if command.is_none() {
@@ -397,6 +410,8 @@ impl Process {
             self.requests.forwarded.insert(ask_id, Awaited { id, to, until });
             if is_unsent {
                 self.requests.forward_ended(ask_id, Err(Failure::Unsent));
+            } else if request.window.is_some() && env.plan.repeats.is_older(index_of(to)) {
+                self.requests.forward_ended(ask_id, Err(Failure::Declined(Declined::Window)));
             } else {
                 let forward = Forward { ask_id, command, request, timeout, deadline: env.moment() + timeout };
                 env.send(self.index, index_of(to), Packet::Forward(forward));
@@ -411,14 +426,18 @@ impl Process {
         }
         match waiter {
             Caller::Client(command) => {
-                env.checker.verify(env.results.hears(command, &result));
+                env.hears(command, &result);
                 let reply = Reply::of(&result);
                 if let Some(found) = env.watched.get_mut(&command.number).filter(|_| reply == Reply::Done) {
                     *found = Some(result.map_or(Record::as_read(None, 0), coordinator::Reply::into_record));
                 }
                 env.after(0, Event::Replied { command: command.number, reply });
             }
+            Caller::Origin(command, is_repeat) => repeats::hears(command, is_repeat, &result, env),
             Caller::Node(from, ask_id) => {
+                env.counts.add(Kind::Stalled, (result == Err(Failure::Declined(Declined::Stalled))).into());
+                let is_too_narrow = matches!(result, Err(Failure::Declined(Declined::AboveCeiling(_))));
+                env.counts.add(Kind::AboveCeiling, is_too_narrow.into());
                 env.counts.add(Kind::PassedBack, matches!(result, Err(Failure::PassedBack(_))).into());
                 env.send(self.index, from, Packet::Done { ask_id, result });
             }

@@ -47,6 +47,12 @@ kinds! {
     DiskFull = "writes refused by a full disk",
     DiskSlow = "disks slow",
     SlowSync = "syncs on a slow disk",
+    DiskHung = "disks hung",
+    Stalled = "requests passed back by a node that waits for its disk or a layout",
+    AboveCeiling = "writes passed back because their window was too narrow",
+    Repeated = "writes judged again, after their change was sent",
+    Recalled = "writes whose repeat found that they were done",
+    InDoubt = "writes whose repeat found no certain fate",
     DiskFailed = "disks failed while in use",
     Wiped = "disks wiped, their nodes back under new ids",
     Rotted = "disks that lost their records",
@@ -166,6 +172,10 @@ impl Kind {
         Kind::HeldBack,
     ];
 
+    /// The events that are expected where most writes are repeated.
+    pub(crate) const OF_REPEATS: [Kind; 6] =
+        [Kind::DiskHung, Kind::Stalled, Kind::AboveCeiling, Kind::Repeated, Kind::Recalled, Kind::InDoubt];
+
     /// The events that need disks that rot.
     pub(crate) const OF_ROT: [Kind; 4] = [Kind::Rotted, Kind::ValueLost, Kind::Healed, Kind::Mended];
 
@@ -180,6 +190,7 @@ impl Kind {
             | Kind::ClockJump
             | Kind::ClockLeap
             | Kind::SlowSync
+            | Kind::DiskHung
             | Kind::Removed
             | Kind::Dropped
             | Kind::ForcedWrongly

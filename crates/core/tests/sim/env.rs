@@ -6,7 +6,7 @@
 
 use crate::backups::Backups;
 use crate::checker::Checker;
-use crate::client::Reply;
+use crate::client::{Command, Reply};
 use crate::coordinator::{Forward, Outcome};
 use crate::counts::{Counts, Kind};
 use crate::faults::Plan;
@@ -21,14 +21,14 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Arc;
 use thrifty_core::backup::Refused;
-use thrifty_core::coordinator::{LeadId, Need, RoundId};
+use thrifty_core::coordinator::{LeadId, Need, Request, RoundId};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::collection::DeadKeys;
 use thrifty_core::replica::digest::{Digest, Parts};
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
-use thrifty_core::request::question::{Answer, Ask};
+use thrifty_core::request::question::{Answer, Question};
 use thrifty_core::ring::census::Vitals;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::membership::Message;
@@ -45,9 +45,6 @@ pub(crate) const HOUR: Micros = 3_600 * SECOND;
 
 /// Wall clocks start here: a day in 2027, in milliseconds since 1970.
 const WALL_START_MS: u64 = 1_800_000_000_000;
-
-/// How many lines of a trace are kept for printing.
-const TAIL: usize = 400;
 
 /// The number of a node in the simulation. Its id ends with it, so each can be found from the other.
 pub(crate) type Index = usize;
@@ -76,7 +73,7 @@ pub(crate) enum Packet {
     /// The reply to `GetLayout`.
     Layout(Arc<Layout>),
     /// A request to a replica.
-    Ask { ask_id: u64, epoch: Epoch, key: Bytes, ask: Ask },
+    Ask { ask_id: u64, question: Question },
     /// Its reply.
     Answer { ask_id: u64, answer: Answer },
     /// Asks for the records of a segment after a key.
@@ -149,6 +146,8 @@ pub(crate) enum Event {
     Stop(Index),
     /// A client sends its next request.
     Client(usize),
+    /// A client repeats a write.
+    Repeat(Box<(Command, Request)>),
     /// The client that watches keys takes its next step.
     Watcher,
     /// The poll with this id fails, unless its owner has answered it.
@@ -208,7 +207,9 @@ impl Ord for Scheduled {
 #[derive(Default)]
 pub(crate) struct Trace {
     pub(crate) on: bool,
+    /// The last lines, and how many are kept.
     pub(crate) tail: VecDeque<String>,
+    most: usize,
     /// FNV-1a over all lines, also those that are no longer kept.
     pub(crate) hash: u64,
 }
@@ -220,7 +221,7 @@ impl Trace {
         for byte in text.bytes() {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
-        if self.tail.len() == TAIL {
+        if self.tail.len() >= self.most {
             self.tail.pop_front();
         }
         self.tail.push_back(text);
@@ -264,11 +265,12 @@ pub(crate) struct Env {
 }
 
 impl Env {
-    pub(crate) fn new(schedule: &Schedule, traced: bool) -> Self {
+    pub(crate) fn new(schedule: &Schedule, traced: bool, change: impl FnOnce(Plan) -> Plan) -> Self {
         let mut rng = Rng::new(schedule.seed);
         let mut plan = match (schedule.no_data, schedule.rotting) {
             (true, _) => Plan::without_data(&mut rng),
             (_, true) => Plan::with_rot(&mut rng),
+            _ if schedule.repeating => Plan::of_repeaters(&mut rng),
             _ if schedule.transacts && schedule.seed.is_multiple_of(8) => Plan::of_stragglers(&mut rng),
             _ => Plan::random(&mut rng),
         };
@@ -276,6 +278,7 @@ impl Env {
         let fate = Rng::new(rng.next());
         plan.calm(&schedule.calm);
         plan.duration = schedule.until.unwrap_or(plan.duration);
+        let plan = change(plan);
         if schedule.salt > 0 {
             rng = Rng::new(rng.next() ^ schedule.salt);
         }
@@ -296,7 +299,11 @@ impl Env {
             one_has: BTreeSet::new(),
             watched: BTreeMap::new(),
             counts: Counts::default(),
-            trace: Trace { on: traced, ..Trace::default() },
+            trace: Trace {
+                on: traced,
+                most: crate::setting("THRIFTY_SIM_TAIL", 150) as usize,
+                ..Trace::default()
+            },
             healed: false,
             queue: BinaryHeap::new(),
             numbers: 0,
@@ -376,7 +383,7 @@ impl Env {
             None if asks && self.gossip.is_numb(to, self.now) => Some(Kind::Numb),
             cut => cut,
         };
-        let writes = matches!(&packet, Packet::Ask { ask, .. } if ask.record().is_some());
+        let writes = matches!(&packet, Packet::Ask { question, .. } if question.ask.record().is_some());
         let brings =
             matches!(packet, Packet::Membership(Message::Install(_)) | Packet::Layout(_) | Packet::Forced(_));
         let lost = match () {

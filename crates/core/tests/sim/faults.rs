@@ -6,6 +6,7 @@
 
 use crate::env::{HOUR, MS, Micros, SECOND};
 use crate::no_data::Host;
+use crate::repeats::Repeats;
 use crate::stragglers::Straggler;
 use bytes::Bytes;
 use check::rng::Rng;
@@ -41,7 +42,7 @@ pub(crate) enum Fault {
     ClockLeap,
     /// A node's disk is full for a while, if possible of one that is pulling segments.
     DiskFull,
-    /// Syncs take long for a while.
+    /// Syncs take long for a while, or the disk hangs.
     DiskSlow,
     /// The disk fails at one of the next durable writes, and the process ends.
     DiskFails,
@@ -144,6 +145,7 @@ pub(crate) enum Theme {
     Rivals,
     Veterans,
     NoData,
+    Repeaters,
     Stragglers(Straggler),
 }
 
@@ -181,6 +183,8 @@ pub(crate) struct Plan {
     /// The longest time that a coordinator works on a request. Most are short, so that clients don't only wait; long
     /// ones outlive whole transitions.
     pub(crate) deadlines: &'static [Micros],
+    /// Whether all requests are at QUORUM, and have the longest of these times.
+    pub(crate) is_plain: bool,
     /// When the faults end.
     pub(crate) duration: Micros,
 
@@ -218,6 +222,7 @@ pub(crate) struct Plan {
     pub(crate) bursts: bool,
     /// How many requests in a thousand go to another owner than the first.
     pub(crate) raced: u64,
+    pub(crate) repeats: Repeats,
 
     pub(crate) theme: Theme,
     /// How often owners compare their segments while faults strike; 0 for never.
@@ -284,6 +289,7 @@ impl Plan {
             clients: rng.range(2, 10) as usize,
             think: rng.range(2 * MS, 40 * MS),
             deadlines: &[300 * MS, 300 * MS, 300 * MS, 1_000 * MS, 5_000 * MS],
+            is_plain: false,
             duration: rng.range(5 * SECOND, 16 * SECOND),
             delay: rng.pick(&[300, 1_000, 1_000, 3_000, 10_000]),
             late: rng.pick(&[0, 10, 30, 100]),
@@ -304,6 +310,7 @@ impl Plan {
             down: rng.pick(&[100 * MS, 500 * MS, SECOND, 3 * SECOND]),
             bursts: rng.chance(500),
             raced: rng.pick(&[0, 50, 300, 700]),
+            repeats: Repeats::random(&mut Rng::new(rng.clone().next() ^ 11)),
             repair_every: rng.pick(&[0, 0, 0, SECOND, 3 * SECOND]),
             fault_every: rng.range(100 * MS, 900 * MS),
             churn_every: rng.pick(&[0, 500 * MS, 1_000 * MS, 2_000 * MS]),

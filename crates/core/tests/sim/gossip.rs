@@ -28,13 +28,15 @@ pub(crate) enum Broken {
     From(u32),
     /// Packets between nodes that are not neighbours in this circle.
     Across(Vec<Index>),
+    /// Packets between these two nodes.
+    Link(Index, Index),
 }
 
 impl Broken {
     /// The counter for packets that this partition drops.
     fn kind(&self) -> Kind {
         match self {
-            Broken::Between(_) => Kind::Cut,
+            Broken::Between(_) | Broken::Link(..) => Kind::Cut,
             Broken::From(_) => Kind::OneWay,
             Broken::Across(_) => Kind::Ring,
         }
@@ -44,6 +46,7 @@ impl Broken {
         match self {
             Broken::Between(side) => (side >> from & 1) != (side >> to & 1),
             Broken::From(side) => side >> from & 1 != 0 && side >> to & 1 == 0,
+            Broken::Link(one, other) => [(*one, *other), (*other, *one)].contains(&(from, to)),
             Broken::Across(circle) => {
                 let place = |node| circle.iter().position(|other| *other == node);
                 let (Some(from), Some(to)) = (place(from), place(to)) else { return false };

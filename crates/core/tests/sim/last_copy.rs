@@ -195,7 +195,7 @@ impl Cluster {
 fn first_failure(story: Story) -> Option<String> {
     let calm = |seed| Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..Schedule::of(seed) };
     let fits = |schedule: &Schedule| {
-        let plan = Env::new(schedule, false).plan;
+        let plan = Env::new(schedule, false, |plan| plan).plan;
         let replicas = match story {
             Story::ManyFingerprints | Story::FullInBetween => 1,
             // The joining node reads only one owner, so it lists its records once.

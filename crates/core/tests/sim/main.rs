@@ -32,6 +32,7 @@
 //! | `watches` | a client that watches keys, and what it must get |
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
+//! | `repeats`, `unnoticed` | writes that are sent again; one node fails, and no client of the others gets an error |
 //! | `backups` | backups of one moment, and what they must have |
 //! | `rounds`, `checker`, `results`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
@@ -58,6 +59,7 @@ mod node;
 mod one_fault;
 mod programs;
 mod renewals;
+mod repeats;
 mod rest;
 mod results;
 mod rot;
@@ -70,6 +72,7 @@ mod stragglers;
 mod strikes;
 mod transactions;
 mod trouble;
+mod unnoticed;
 mod upkeep;
 mod watches;
 
@@ -147,9 +150,7 @@ fn shrunk(schedule: Schedule) -> Schedule {
 /// Repeats a schedule with tracing, prints the end of the trace, and returns the reason of the failure.
 fn report_failure(schedule: &Schedule) -> String {
     let (result, cluster) = run(schedule, true);
-    let tail = setting("THRIFTY_SIM_TAIL", 150) as usize;
-    let lines = &cluster.env.trace.tail;
-    for line in lines.iter().skip(lines.len().saturating_sub(tail)) {
+    for line in &cluster.env.trace.tail {
         eprintln!("{line}");
     }
     eprint!("{}", cluster.env.counts);
@@ -194,6 +195,11 @@ fn simulate_backups() {
     check_seeds(Schedule::backing_up);
 }
 
+#[test]
+fn simulate_repeats() {
+    check_seeds(Schedule::repeating);
+}
+
 fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), seeds());
     let begun = Instant::now();
@@ -205,8 +211,11 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
         eprintln!("seed {seed}: {why}\nnow shrinking it");
         panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
-    let Schedule { watched, no_data, rotting, transacts, backs_up, .. } = schedule_of(first);
+    let Schedule { watched, no_data, rotting, transacts, backs_up, repeating, .. } = schedule_of(first);
     let fits = |kind: &&Kind| {
+        if repeating || Kind::OF_REPEATS.contains(kind) {
+            return repeating && Kind::OF_REPEATS.contains(kind);
+        }
         if backs_up || Kind::OF_BACKUPS.contains(kind) {
             return backs_up && Kind::OF_BACKUPS.contains(kind);
         }
@@ -362,6 +371,7 @@ fn every_mutant_is_caught() {
         .chain(Mutant::ROTTING)
         .chain(Mutant::TRANSACTIONS)
         .chain(Mutant::BACKUPS)
+        .chain(Mutant::REPEATS)
         .filter(|m| only.as_ref().is_none_or(|only| only.split(',').any(|name| name == format!("{m:?}"))));
     let mutants: Vec<Mutant> = mutants.collect();
     let schedule = |mutant, seed| match Mutant::BACKUPS.contains(&mutant) {
@@ -371,6 +381,7 @@ fn every_mutant_is_caught() {
             no_data: Mutant::WITHOUT_DATA.contains(&mutant),
             rotting: Mutant::ROTTING.contains(&mutant),
             transacts: Mutant::TRANSACTIONS.contains(&mutant),
+            repeating: Mutant::REPEATS.contains(&mutant),
             ..Schedule::of(seed)
         },
     };

@@ -75,6 +75,8 @@ pub(crate) struct Process {
     pub(crate) barred: Vec<(Index, u64, Question)>,
     /// The factor by which syncs are slower, and until when.
     pub(crate) slow: (u64, Micros),
+    /// Until then, nothing becomes durable that requests wait for.
+    pub(crate) hangs_until: Micros,
     /// How many more writes become durable before the disk fails.
     pub(crate) fails_after: Option<u32>,
     /// When it frees expired values the next time.
@@ -108,6 +110,7 @@ impl Process {
         let replica = Replica::new(member.id, disk.engine.clone(), layout.clone(), clock);
         let replica = Arc::new(replica.expect("no engine fails here"));
         replica.tidy(&replica.layout()).expect("no engine fails here");
+        replica.notes().limit(env.plan.repeats.notes);
         let mut process = Process {
             index,
             id: member.id,
@@ -125,6 +128,7 @@ impl Process {
             held: Vec::new(),
             barred: Vec::new(),
             slow: (1, 0),
+            hangs_until: 0,
             fails_after: None,
             frees_at: 0,
             polls: Vec::new(),
@@ -311,9 +315,7 @@ impl Process {
                 self.carry_out(outputs, env);
                 self.fetch_wanted(env);
             }
-            Packet::Ask { ask_id, epoch, key, ask } => {
-                self.serve(from, ask_id, Question { epoch, key, ask }, env)
-            }
+            Packet::Ask { ask_id, question } => self.serve(from, ask_id, question, env),
             Packet::Answer { ask_id, .. }
             | Packet::Page { ask_id, .. }
             | Packet::Compared { ask_id, .. }
@@ -478,13 +480,18 @@ impl Process {
     }
 
     /// Replies to a coordinator: now, after a sync, or once the layout of the request is installed.
-    pub(crate) fn serve(&mut self, from: Index, ask_id: u64, request: Question, env: &mut Env) {
+    pub(crate) fn serve(&mut self, from: Index, ask_id: u64, mut request: Question, env: &mut Env) {
+        if env.plan.repeats.is_older(from) || env.plan.repeats.is_older(self.index) {
+            request.annex.clear();
+        }
         if request.ask.writes() && self.holds_back(env) {
             env.count(Kind::HeldBack);
             return self.barred.push((from, ask_id, request));
         }
         let handled = self.replica.handle(std::slice::from_ref(&request)).expect("no engine fails here");
-        self.keep_mark();
+        if env.now >= self.hangs_until {
+            self.keep_mark();
+        }
         if request.ask.record().is_some() {
             self.sync_soon(env);
         }
@@ -586,7 +593,7 @@ impl Process {
                 env.count(Kind::SlowSync);
                 delay *= self.slow.0;
             }
-            self.wake_after(delay, Timer::Sync, env);
+            self.wake_after(delay + self.hangs_until.saturating_sub(env.now), Timer::Sync, env);
         }
     }
 
@@ -596,6 +603,7 @@ impl Process {
             return;
         }
         self.replica.sync().expect("no engine fails here");
+        self.keep_mark();
         for (to, ask_id, answer) in std::mem::take(&mut self.held) {
             self.answer(to, ask_id, answer, env);
         }

@@ -6,6 +6,7 @@ use crate::client::{Command, Wish};
 use crate::coordinator;
 use crate::counts::Kind;
 use crate::env::{Env, Index};
+use crate::results::Judge;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use thrifty_core::coordinator::{Failure, Limit, Note, TraceId};
@@ -35,6 +36,8 @@ struct Round {
     traces: Vec<TraceId>,
     /// Its requests, in order.
     commands: Vec<Command>,
+    /// The positions of the repeats that its last record has not judged.
+    earlier: Vec<usize>,
     /// The earliest of their deadlines.
     deadline: Moment,
     /// The checker's account of the key in this node's ring when the round began, and the newest version in it that
@@ -99,8 +102,9 @@ impl Rounds {
                 Note::Forwarded(_) => {}
                 Note::Began | Note::Glances => self.began(traces, ring, reading, env),
                 Note::GlanceFailed => self.running.remove(at()).end(&Outcome::Aborted, ring, 0, env),
-                Note::Sent { record, base, renews, now_ms } => {
+                Note::Sent { record, base, renews, earlier, now_ms } => {
                     let at = at();
+                    self.running[at].earlier = earlier;
                     match base {
                         Some(base) => {
                             self.running[at].updates(Writing { record: &record, base, renews, now_ms }, env)
@@ -137,6 +141,7 @@ impl Rounds {
         self.running.push(Round {
             traces,
             commands,
+            earlier: Vec::new(),
             deadline,
             account,
             floor,
@@ -174,11 +179,7 @@ impl Round {
     fn writes(&mut self, record: &Record, env: &mut Env) {
         (self.sent, self.is_plain) = (Some(record.version), true);
         env.checker.begins(self.account, record, self.begun);
-        env.checker.verify(env.results.judged(
-            &self.commands,
-            (Version::ABSENT, None),
-            record.value.as_deref(),
-        ));
+        self.judged(None, (record.version, record.value.as_ref()), 0, env);
     }
 
     fn updates(&mut self, writing: Writing<'_>, env: &mut Env) {
@@ -193,17 +194,37 @@ impl Round {
         } else {
             let before = env.checker.written(self.account, base).cloned();
             let after = if renews { record.visible(now_ms) } else { record.value.as_ref() };
-            self.judged(before.as_ref(), after, now_ms, env);
+            self.judged(before.as_ref(), (record.version, after), now_ms, env);
         }
         if env.moment() >= self.deadline {
             env.checker.fail(format!("{:?} was judged after a deadline", record.version));
         }
     }
 
-    fn judged(&self, before: Option<&Record>, after: Option<&Bytes>, now_ms: u64, env: &mut Env) {
+    /// Its repeats that were not judged, or the other requests.
+    fn commands(&self, are_earlier: bool) -> Vec<Command> {
+        let such =
+            self.commands.iter().enumerate().filter(|(at, _)| self.earlier.contains(at) == are_earlier);
+        such.map(|(_, command)| *command).collect()
+    }
+
+    /// It has judged its requests by a record, and leaves a value under this version.
+    fn judged(
+        &self,
+        before: Option<&Record>,
+        (version, after): (Version, Option<&Bytes>),
+        now_ms: u64,
+        env: &mut Env,
+    ) {
         let base = before.map_or(Version::ABSENT, |record| record.version);
         let there = before.filter(|record| record.visible(now_ms).is_some());
-        env.checker.verify(env.results.judged(&self.commands, (base, there), after.map(|value| &**value)));
+        let round = Judge { begun: self.begun, account: self.account, floor: self.floor, base, version };
+        let commands = self.commands(false);
+        env.counts.add(Kind::Repeated, commands.iter().filter(|it| env.results.is_sent(it)).count() as u64);
+        match env.results.judged(&commands, (round, there), after.map(|value| &**value)) {
+            Ok(changes) => env.checker.changes(self.account, version, changes),
+            Err(why) => env.checker.fail(why),
+        }
     }
 
     fn end(mut self, outcome: &Outcome<Option<Record>>, ring: RingId, now_ms: u64, env: &mut Env) {
@@ -232,14 +253,14 @@ impl Round {
                 env.count(Kind::NothingDone);
                 if let Some(version) = sent {
                     env.checker.refused(account, version);
-                    env.results.refused(&self.commands);
+                    env.results.refused(&self.commands, version);
                 }
             }
             _ if reads => env.count(Kind::ReadFailed),
             _ => env.count(if self.is_plain { Kind::Unknown } else { Kind::UpdateUnknown }),
         }
         if matches!(outcome, Outcome::Done(..)) {
-            env.results.succeeded(&self.commands);
+            env.results.succeeded(self.begun, &self.commands(false), &self.commands(true));
         }
     }
 
@@ -248,7 +269,12 @@ impl Round {
         let whole = record.map(|record| env.checker.whole(self.account, record.version, record));
         match record.is_some_and(Record::is_lost) {
             true => env.results.judged_unclearly(&self.commands),
-            false => self.judged(record, record.and_then(|record| record.visible(now_ms)), now_ms, env),
+            false => self.judged(
+                record,
+                (Version::ABSENT, record.and_then(|record| record.visible(now_ms))),
+                now_ms,
+                env,
+            ),
         }
         let record = whole.as_ref();
         let linear = consistency != Consistency::One;

@@ -45,6 +45,8 @@ pub(crate) struct Schedule {
     pub(crate) ordered: bool,
     /// Whether nodes take [backups](crate::backups).
     pub(crate) backs_up: bool,
+    /// Whether most writes are [repeated](crate::repeats).
+    pub(crate) repeating: bool,
     /// When the faults end; `None` to use the seed's time.
     pub(crate) until: Option<Micros>,
     /// The clients that send requests; `None` for all.
@@ -81,6 +83,11 @@ impl Schedule {
         Schedule { transacts: true, watched: seed % 8 == 3, rotting: seed % 8 == 5, ..Schedule::of(seed) }
     }
 
+    /// What a seed generates for a ring in which most writes are repeated. Some of these have transactions.
+    pub(crate) fn repeating(seed: u64) -> Self {
+        Schedule { repeating: true, transacts: seed % 8 == 7, ..Schedule::of(seed) }
+    }
+
     /// One of the other kinds with data, and with backups. Half of them have transactions.
     pub(crate) fn backing_up(seed: u64) -> Self {
         let kinds =
@@ -105,6 +112,7 @@ impl Schedule {
                 "transacts" => schedule.transacts = true,
                 "ordered" => schedule.ordered = true,
                 "backs-up" => schedule.backs_up = true,
+                "repeating" => schedule.repeating = true,
                 "until" => schedule.until = Some(number(1)?),
                 "clients" => {
                     let clients: Result<Vec<_>, _> = (1..words.len()).map(number).collect();
@@ -152,6 +160,9 @@ impl fmt::Display for Schedule {
         if self.backs_up {
             writeln!(f, "backs-up")?;
         }
+        if self.repeating {
+            writeln!(f, "repeating")?;
+        }
         if let Some(until) = self.until {
             writeln!(f, "until {until}")?;
         }
@@ -185,6 +196,7 @@ fn schedule_survives_formatting_and_parsing() {
         transacts: true,
         ordered: true,
         backs_up: true,
+        repeating: true,
         until: Some(9),
         clients: Some(vec![0, 3]),
         calm: vec!["late"],

@@ -89,8 +89,8 @@ impl Env {
                     (_, stall) => stall,
                 }
             }
-            (Straggler::Replacement, Packet::Ask { ask, .. })
-                if ask.record().is_some_and(replaces_an_intent) =>
+            (Straggler::Replacement, Packet::Ask { question, .. })
+                if question.ask.record().is_some_and(replaces_an_intent) =>
             {
                 self.plan.lateness
             }

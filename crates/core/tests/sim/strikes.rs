@@ -127,6 +127,10 @@ impl Cluster {
                 let delay = self.env.rng.range(50 * MS, SECOND);
                 self.env.after(delay, Event::DiskEmptied(victim));
             }
+            Fault::DiskSlow if self.env.rng.chance(300) => {
+                let time = self.env.rng.below(3 * SECOND);
+                self.hang_disk(victim, time);
+            }
             Fault::DiskSlow => {
                 self.env.count(Kind::DiskSlow);
                 let (times, until) =
@@ -156,6 +160,11 @@ impl Cluster {
                 }
             }
         }
+    }
+
+    pub(crate) fn hang_disk(&mut self, index: Index, time: Micros) {
+        self.env.count(Kind::DiskHung);
+        self.seats[index].process.iter_mut().for_each(|process| process.hangs_until = self.env.now + time);
     }
 
     fn cut(&mut self, broken: Broken, noticed: bool) {

@@ -435,9 +435,9 @@ impl Driver for Shell {
         let _in_any_case = ended.await;
     }
 
-    async fn ask(&self, owner: NodeId, Question { epoch, key, ask }: Question) -> Answer {
-        self.count(Kind::Offered, matches!(ask, Ask::WriteBack(_)).into());
-        match self.call(owner, move |ask_id| Packet::Ask { ask_id, epoch, key, ask }).await {
+    async fn ask(&self, owner: NodeId, question: Question) -> Answer {
+        self.count(Kind::Offered, matches!(question.ask, Ask::WriteBack(_)).into());
+        match self.call(owner, move |ask_id| Packet::Ask { ask_id, question }).await {
             Ok(Packet::Answer { answer, .. }) => answer,
             _ => Answer::Silence,
         }

@@ -34,8 +34,10 @@ fn put(value: impl Into<Bytes>, ttl: Option<Ttl>, condition: Option<Condition>) 
 }
 
 fn forwarded(request: Request) -> Option<Vec<u8>> {
-    let (forward, mut flat) =
-        (Forward { request: request.into(), timeout_ms: 7, deadline_us: 8 }, Vec::new());
+    let (forward, mut flat) = (
+        Forward { window: request.window, request: request.into(), timeout_ms: 7, deadline_us: 8 },
+        Vec::new(),
+    );
     put_request(9, &forward, &mut flat).then_some(flat)
 }
 
@@ -58,6 +60,8 @@ fn answers_arrive_as_they_were_given() {
     );
 }
 
+const WINDOW: Window = Window { id: 1, epoch: 2, floor: 3, ceiling: 4, is_repeat: true };
+
 #[test]
 fn results_arrive_as_they_were_given() {
     for (kind, consistency) in REPLIES.into_iter().zip(CONSISTENCIES.into_iter().cycle()) {
@@ -78,9 +82,10 @@ fn requests_arrive_as_they_were_sent() {
         of(Operation::Change(Change { condition: None, edit: Edit::Delete }), Consistency::All),
         of(Operation::Run("program".into()), Consistency::Quorum),
         put("", None, None),
+        Request { window: Some(WINDOW), ..put("v", None, None) },
         put("v", Ttl::from_ms(5).ok(), None),
     ] {
-        let Forward { request: got, timeout_ms, deadline_us } =
+        let Forward { request: got, timeout_ms, deadline_us, .. } =
             only(forwarded(request.clone()).unwrap()).request().unwrap();
         assert_eq!((&*got, timeout_ms, deadline_us), (&request, 7, 8));
     }
@@ -116,7 +121,7 @@ fn what_the_format_would_cut_short_and_what_is_large_has_no_flat_form() {
 #[test]
 fn only_a_node_that_has_said_so_gets_flat_requests() {
     let frame = |headers: &_| {
-        let asking = Asking::forward(put("v", None, None).into(), Duration::from_secs(1));
+        let asking = Asking::forward(put("v", None, None).into(), None, Duration::from_secs(1));
         let frame = Link::frame(vec![(9, asking)], Vec::new(), headers);
         (frame.questions.len(), items(frame.flat).count())
     };
@@ -125,6 +130,17 @@ fn only_a_node_that_has_said_so_gets_flat_requests() {
     assert_eq!(frame(&headers), (1, 0));
     headers.insert(TAKES_FLAT, 1.into());
     assert_eq!(frame(&headers), (0, 1));
+}
+
+#[test]
+fn only_a_node_that_has_said_so_gets_windows() {
+    let is_sent = |window, headers: &_| {
+        Link::is_understood(&Asking::forward(put("v", None, None).into(), window, Duration::ZERO), headers)
+    };
+    let mut headers = MetadataMap::new();
+    assert!(is_sent(None, &headers) && !is_sent(Some(WINDOW), &headers));
+    headers.insert(crate::wire::pipe::TAKES_WINDOWS, 1.into());
+    assert!(is_sent(Some(WINDOW), &headers));
 }
 
 #[test]

@@ -4,7 +4,8 @@
 //!
 //! Until it has sent its commit, an attempt may abort for any reason. Afterwards it never says that nothing was done,
 //! unless the commit was refused with that promise, or the decision is [aborted]. A missing decision proves nothing,
-//! because a [sweep](super::sweep) may have deleted it.
+//! because a [sweep](super::sweep) may have deleted it. A commit without a decision has a receipt, and a
+//! [repeat](crate::repeat) that changes nothing asks for that.
 
 use super::super::holds::{LEASE, STEP_TIMEOUT};
 use super::super::{Failure, Operation, Reply, Request};
@@ -15,6 +16,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::intent::{AttemptId, aborted};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
+use crate::repeat;
 use crate::request::change::{Change, Edit};
 use crate::request::machine::Outcome;
 use crate::request::quorum::Consistency;
@@ -32,9 +34,9 @@ const KEEP_EVERY: Duration = LEASE.checked_div(4).unwrap();
 /// When it first does so, if it still waits for locks. Transactions that wait in a circle stand still until then.
 const FIRST_KEEP: Duration = Duration::from_millis(10);
 
-/// A small attempt aborts if a coordinator answers nothing for this long. Otherwise a node that hangs would block the
-/// keys of other nodes until the deadline. A large one has too much to lose, and waits until a step times out.
-pub(super) const KEEP_TIMEOUT: Duration = Duration::from_millis(400);
+/// The timeout of a renewal. A small attempt aborts if that coordinator is silent. Otherwise a node that hangs would
+/// block the keys of other nodes until the deadline. A large one has too much to lose, and waits until a step times out.
+const KEEP_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The number of the requests that renew leases.
 const KEEP: usize = usize::MAX;
@@ -47,7 +49,7 @@ enum Stage {
     /// Intents and old contents are written.
     Write,
     Commit,
-    /// The commit may have failed, so the decision is read.
+    /// The commit may have failed, so the decision or the receipt is read.
     Verify,
     /// The intents are replaced.
     Finish,
@@ -66,10 +68,8 @@ pub(super) struct Attempt {
     decision: Bytes,
     stage: Stage,
     window: Window,
-    /// The node that holds each key, and the version of its lock.
-    holds: Vec<Option<(NodeId, Version)>>,
-    /// The epoch at which the decision was locked.
-    locked_at: Epoch,
+    /// The node that holds each key, the version of its lock, and the epoch at which it got that.
+    holds: Vec<Option<(NodeId, Version, Epoch)>>,
     found: Found,
     draft: Option<Draft>,
     /// The key whose write is the commit; `None` if nothing changes.
@@ -79,6 +79,8 @@ pub(super) struct Attempt {
     keep_at: Moment,
     /// The first failure of this stage, with the number of its key. In [`Stage::Verify`], that of the commit.
     failure: Option<(usize, Failure)>,
+    /// Whether [`Stage::Verify`] has shown that the commit will never take effect.
+    is_refuted: bool,
     /// The keys whose intents may not have been replaced.
     unsettled: Vec<usize>,
 }
@@ -102,13 +104,13 @@ impl Attempt {
             stage: Stage::Lock,
             window: Window::of(0..locks),
             holds: vec![None; locks],
-            locked_at: 0,
             found: Found::new(keys, most_bytes),
             draft: None,
             commits: None,
             nodes: BTreeMap::new(),
             keep_at: now + FIRST_KEEP,
             failure: None,
+            is_refuted: false,
             unsettled: Vec::new(),
         }
     }
@@ -137,8 +139,8 @@ impl Attempt {
     /// The request of this stage for a key.
     fn request(&self, at: usize, Times { now, deadline, .. }: Times) -> Next {
         let hold = self.holds.get(at).copied().flatten();
-        let (to, version) =
-            (hold.map(|(node, _)| node), hold.map_or(Version::ABSENT, |(_, version)| version));
+        let (to, version, epoch) =
+            hold.map_or((None, Version::ABSENT, 0), |(node, version, epoch)| (Some(node), version, epoch));
         let deadline = match self.stage {
             Stage::Lock => deadline,
             Stage::Write | Stage::Commit => deadline.min(now + STEP_TIMEOUT),
@@ -165,7 +167,15 @@ impl Attempt {
                 );
             }
             (Stage::Commit, None) => Step::Commit(Record::value(version, decision())),
-            (Stage::Verify, _) => return Next::ask(at, self.key(at), Operation::Look(false), deadline),
+            (Stage::Verify, Some(_)) => {
+                let (floor, ceiling) = (version.hlc.saturating_sub(1), version.hlc);
+                let window =
+                    Some(repeat::Window { id: self.id.commit(), epoch, floor, ceiling, is_repeat: true });
+                let request =
+                    Request { window, ..Request::new(self.key(at), Operation::Unlock, Consistency::Quorum) };
+                return Next::Ask { number: at, request, to: None, deadline };
+            }
+            (Stage::Verify, None) => return Next::ask(at, self.key(at), Operation::Look(false), deadline),
             (Stage::Finish, _) => Step::Finish,
             (Stage::Settle, _) => return Next::ask(at, self.key(at), Operation::Unlock, deadline),
             (Stage::Delete, _) => return sweep::delete(self.decision.clone(), now),
@@ -192,11 +202,11 @@ impl Attempt {
                 self.begin(Stage::Write, (0..self.holds.len()).filter(|at| Some(*at) != commits));
             }
             (Stage::Write, _) => self.begin(Stage::Commit, self.commits),
-            (Stage::Commit, Some(failure)) if self.has_intents() => {
+            (Stage::Commit, Some(failure)) => {
                 self.failure = Some(failure);
                 self.begin(Stage::Verify, self.commits);
             }
-            (Stage::Commit | Stage::Verify, Some((at, why))) => {
+            (Stage::Verify, Some((at, why))) => {
                 out.push(Next::Reply(Err(Failure::Undecided(self.key(at), Box::new(why))), None));
                 return false;
             }
@@ -231,7 +241,7 @@ impl Attempt {
         self.failure.as_ref().is_some_and(|(_, why)| match self.stage {
             Stage::Lock | Stage::Judge | Stage::Write => true,
             Stage::Commit => !why.is_unknown() || planted(Mutant::UnknownCommitTakenAsAbort),
-            Stage::Verify => *why == Failure::NotHeld,
+            Stage::Verify => self.is_refuted,
             Stage::Finish | Stage::Settle | Stage::Delete => false,
         })
     }
@@ -291,7 +301,8 @@ impl Attempt {
     fn release_early(&self, out: &mut Vec<Next>) {
         for (at, _) in self.transaction.keys().iter().enumerate().filter(|(_, key)| !key.usage.writes) {
             out.extend(
-                self.holds[at].map(|(node, version)| Next::Tell(node, self.step(at, Step::Release(version)))),
+                self.holds[at]
+                    .map(|(node, version, _)| Next::Tell(node, self.step(at, Step::Release(version)))),
             );
         }
     }
@@ -299,12 +310,13 @@ impl Attempt {
     /// The decision was read after a commit that may have failed. At a later epoch, even one that says "aborted" may
     /// have been committed, deleted and collected before.
     fn verified(&mut self, at: usize, Reply { record, epoch, .. }: &Reply) {
-        let is_current = *epoch == self.locked_at || planted(Mutant::AbortTrustedPastCollection);
+        let is_current = self.holds[at].is_some_and(|(.., locked_at)| locked_at == *epoch)
+            || planted(Mutant::AbortTrustedPastCollection);
         let is_aborted = record.as_ref().is_some_and(|record| **record == aborted(record.version));
         if record.as_ref().is_some_and(|record| record.value.is_some()) {
             self.failure = None;
         } else if (is_aborted && is_current) || planted(Mutant::MissingDecisionTakenAsAbort) {
-            self.failure = Some((at, Failure::NotHeld));
+            self.is_refuted = true;
         }
     }
 
@@ -317,7 +329,7 @@ impl Attempt {
             Ok(reply) if self.stage == Stage::Lock => {
                 for at in positions(&reply) {
                     let held =
-                        self.holds.get_mut(at).and_then(|hold| hold.take_if(|(node, _)| *node == from));
+                        self.holds.get_mut(at).and_then(|hold| hold.take_if(|(node, ..)| *node == from));
                     held.into_iter().for_each(|_| self.window.add(at));
                 }
             }
@@ -379,17 +391,21 @@ impl Plan for Attempt {
         let Part { number: at, from, result, .. } = part;
         let failure = match (self.stage, result) {
             (Stage::Lock, Ok(reply)) => {
-                self.holds[at] = Some((from, reply.version));
+                self.holds[at] = Some((from, reply.version, reply.epoch));
                 if at == self.transaction.keys().len() {
-                    return self.locked_at = reply.epoch;
+                    return;
                 }
                 self.found.set(at, reply).err()
             }
             // Its lease has run out while it waited for the key.
             (Stage::Lock, Err(Failure::NotHeld)) => return self.window.add(at),
             (Stage::Write, Err(_)) if self.change(at).is_none() && planted(Mutant::ReadKeysUnchecked) => None,
+            (Stage::Verify, Ok(receipt)) if !self.has_intents() => {
+                self.is_refuted = receipt.version == Version::ABSENT;
+                return self.failure = self.failure.take().filter(|_| self.is_refuted);
+            }
             (Stage::Verify, Ok(decision)) => return self.verified(at, &decision),
-            (Stage::Verify, Err(Failure::ValueLost)) => return self.failure = None,
+            (Stage::Verify, Err(Failure::ValueLost)) if self.has_intents() => return self.failure = None,
             (Stage::Finish, Err(_)) if planted(Mutant::RefusedIntentLeftAlone) => None,
             (Stage::Finish, Err(_)) => return self.unsettled.push(at),
             (_, result) => result.err(),

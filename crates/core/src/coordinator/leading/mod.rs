@@ -115,6 +115,11 @@ impl Leads {
         self.running.contains_key(id)
     }
 
+    /// Whether a lead loses little if it begins again.
+    pub(super) fn is_small(&self, id: LeadId) -> bool {
+        self.running.get(id).is_some_and(|lead| lead.weight.0 == 0)
+    }
+
     /// A request of a lead is given to this node.
     pub(super) fn sent(&mut self, id: LeadId, to: NodeId) {
         self.running.get_mut(id).into_iter().for_each(|lead| lead.plan.sent(to));
@@ -192,8 +197,8 @@ impl<W: Waiter> Coordinator<W> {
 
     fn new_attempt(&mut self, now: &Now<'_>) -> AttemptId {
         let is_here = |id: &AttemptId| {
-            self.layout.candidates(self.layout.segment(&id.decision()), now.liveness).first()
-                == Some(&self.me)
+            let segment = self.layout.segment(&id.decision());
+            self.layout.candidates(segment, &self.contacts.liveness(now)).first() == Some(&self.me)
         };
         let here = (0..IDS_TRIED).map(|_| self.leads.new_id()).find(is_here);
         here.unwrap_or_else(|| self.leads.new_id())
@@ -253,8 +258,7 @@ impl<W: Waiter> Coordinator<W> {
         let result = result
             .map(|reply| *reply)
             .map_err(|why| if why == Failure::PutOff { Failure::KeyBusy } else { why });
-        let is_silent = matches!(result, Err(Failure::CoordinatorSilent(_)))
-            && self.heard.get(&from).is_none_or(|heard| now.moment >= *heard + attempt::KEEP_TIMEOUT);
+        let is_silent = matches!(result, Err(Failure::CoordinatorSilent(_))) && self.contacts.is_silent(from);
         self.tell_lead(id, |plan| {
             plan.ended(Part { number, key: request.key.clone(), from, is_silent, result })
         });

@@ -70,7 +70,7 @@ pub(super) struct Part {
     pub(super) key: Bytes,
     /// The node that had it last, or the one for which it was meant.
     pub(super) from: NodeId,
-    /// Whether that node has answered nothing at all for [`KEEP_TIMEOUT`](super::attempt::KEEP_TIMEOUT).
+    /// Whether that node is [silent](super::super::contacts).
     pub(super) is_silent: bool,
     pub(super) result: Result<Reply, Failure>,
 }

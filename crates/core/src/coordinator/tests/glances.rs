@@ -41,7 +41,7 @@ fn any_other_get_goes_to_the_first_owner_and_nothing_is_written() {
         (expiring(1_000), &[A, B, C]),
     ] {
         let mut rig = Rig::at(C);
-        let batch = Batch::from(&Question { epoch: rig.layout.epoch, key: "k".into(), ask });
+        let batch = Batch::from(&Question::new(rig.layout.epoch, "k", ask));
         owners.iter().for_each(|node| drop(rig.ask(*node, &batch)));
         rig.submit([get("k")]);
         rig.deliver();
@@ -78,8 +78,8 @@ fn after_a_failure_some_gets_go_without_a_glance() {
 fn a_glance_without_a_quorum_leaves_most_of_the_time_to_the_first_owner() {
     let mut rig = Rig::at(C);
     rig.slow = vec![A, B];
-    rig.submit([get("k")]);
-    rig.pass(TIMEOUT_MS / 8);
+    rig.submit_as([get("k")], |it| it.limit = until(400));
+    rig.pass(400 / 8);
     assert_eq!(rig.away(), [A]);
     not_found(&mut rig);
 }

@@ -89,9 +89,9 @@ fn a_change_that_is_unmet_in_a_round_that_fails_is_judged_again() {
     rig.submit([get("k"), acquire("first"), acquire("second"), acquire("third")]);
     rig.until_judged(1);
     rig.ask_owners(&Ask::Write(Record::tombstone(version(START_MS + 1)).into()));
-    rig.settle();
-    assert_eq!(rig.rounds, [vec![0], vec![1, 2, 3], vec![2, 3]]);
-    assert!(rig.failure(1).is_unknown());
+    rig.pass(100);
+    assert_eq!(rig.rounds, [vec![0], vec![1, 2, 3], vec![1, 2, 3]]);
+    assert_eq!(rig.failure(1), Failure::InDoubt(None), "the other record has no label");
     assert_eq!(rig.failure(3), Failure::Unmet(Unmet::Condition, Some(rig.ok(2).version)));
     assert_eq!(rig.run(get("k")).unwrap().value, "second");
 }

@@ -44,10 +44,10 @@ fn a_write_that_was_not_sent_goes_to_the_next_owner_until_its_deadline() {
 }
 
 #[test]
-fn a_lost_read_is_sent_again_but_a_lost_or_slow_write_is_not() {
+fn a_lost_read_is_sent_again_but_a_lost_or_slow_write_at_all_is_not() {
     let mut rig = Rig::at(B);
     let lost = Failure::CoordinatorLost(rig.nodes[A]);
-    rig.submit([Request { consistency: Consistency::All, ..get("k") }, put("x"), put("y")]);
+    rig.submit([get("k"), put("x"), put("y")].map(|it| Request { consistency: Consistency::All, ..it }));
     (0..2).for_each(|_| rig.reply(A, Err(lost.clone())));
     rig.pass(TIMEOUT_MS);
     let silent = Failure::CoordinatorSilent(rig.nodes[A]);
@@ -56,28 +56,51 @@ fn a_lost_read_is_sent_again_but_a_lost_or_slow_write_is_not() {
 }
 
 #[test]
-fn an_owner_that_passes_a_request_back_gets_a_second_try() {
+fn a_request_that_is_passed_back_goes_to_the_next_owner() {
     let mut rig = Rig::at(OUTSIDER);
     rig.submit([put("x")]);
-    for node in [A, A, B, B] {
-        rig.reply(node, Err(Failure::PassedBack(rig.layout.epoch)));
-    }
+    [A, B].into_iter().for_each(|node| rig.reply(node, Err(Failure::PassedBack(rig.layout.epoch))));
     rig.reply(C, Err(Failure::Crowded));
     assert_eq!(rig.failure(0), Failure::Crowded);
 }
 
 #[test]
-fn a_conditional_write_stays_with_an_owner_that_was_suspended_unless_that_goes_on_passing_it_back() {
-    let mut rig = Rig::at(OUTSIDER);
-    rig.submit([add(1)]);
-    while rig.away() != [B] {
-        rig.pass(5);
-        while rig.away() == [A] {
-            rig.reply(A, Err(Failure::PassedBack(rig.layout.epoch)));
-        }
-    }
-    assert_eq!(Duration::from_millis(rig.ms - 5), suspension::READ_AFTER);
+fn a_node_whose_disk_hangs_passes_requests_back_until_it_answers() {
+    let mut rig = Rig::at(A);
+    rig.replicas[A].clock().observe(at_ms(3 * START_MS));
+    rig.submit_as([put("x"), add(1)], |it| it.is_routed = true);
+    rig.submit([put("y")]);
+    rig.pass(400);
+    assert_eq!([rig.failure(0), rig.failure(1)], [(); 2].map(|()| Failure::Declined(Declined::Stalled)));
     rig.reply(B, found(version(1)));
+
+    rig.replicas[A].clock().marked(at_ms(4 * START_MS));
+    rig.needs.dedup();
+    rig.provide(Need::Mark);
+    rig.submit_as([put("z")], |it| it.is_routed = true);
+    rig.settle();
+    rig.ok(3);
+}
+
+#[test]
+fn a_node_that_is_stalled_is_avoided_for_a_while() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.submit([put("x")]);
+    rig.reply(A, Err(Failure::Declined(Declined::Stalled)));
+    rig.submit([put("y")]);
+    (0..2).for_each(|_| rig.reply(B, found(version(1))));
+    rig.pass(500);
+    rig.submit([put("z")]);
+    rig.reply(A, found(version(2)));
+}
+
+#[test]
+fn a_conditional_write_does_without_an_own_copy_that_hangs() {
+    let mut rig = Rig::at(A);
+    rig.slow = vec![A];
+    rig.submit([add(1)]);
+    rig.pass(50);
+    assert_eq!(rig.ok(0).sum, 1);
 }
 
 #[test]
@@ -104,6 +127,7 @@ fn a_waiting_write_is_passed_back_if_a_new_layout_has_another_first_owner() {
 #[test]
 fn a_read_also_goes_to_the_next_owner_if_the_first_answers_nothing() {
     let mut rig = Rig::at(OUTSIDER);
+    rig.slow = vec![A];
     rig.submit(gets(2));
     rig.pass(25);
     rig.reply(A, Err(Failure::NotFound));
@@ -119,7 +143,8 @@ fn a_read_also_goes_to_the_next_owner_if_the_first_answers_nothing() {
 #[test]
 fn a_request_that_has_failed_on_the_way_is_no_sign_of_life() {
     let mut rig = Rig::at(OUTSIDER);
-    rig.submit([put("x"), get("k")]);
+    rig.slow = vec![A];
+    rig.submit([Request { consistency: Consistency::All, ..put("x") }, get("k")]);
     rig.pass(25);
     rig.reply(A, Err(Failure::CoordinatorLost(rig.nodes[A])));
     let ticket = Ticket { round: RoundId::default(), epoch: rig.layout.epoch };

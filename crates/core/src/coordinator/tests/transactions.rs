@@ -40,7 +40,7 @@ impl Rig {
 
     /// Asks some owners something, as another coordinator would.
     fn tell_owners(&self, nodes: &[usize], key: impl Into<Bytes>, ask: Ask) {
-        let batch = Batch::from(&Question { epoch: self.layout.epoch, key: key.into(), ask });
+        let batch = Batch::from(&Question::new(self.layout.epoch, key, ask));
         nodes.iter().for_each(|node| _ = self.ask(*node, &batch));
     }
 

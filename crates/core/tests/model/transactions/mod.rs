@@ -1,7 +1,8 @@
-//! A transaction that writes two keys, beside a rival, while the owners of the keys change.
+//! A transaction that writes two keys, or a write that is repeated, beside a rival, while the owners of the keys change.
 //!
 //! Node A leads a transaction that adds 1 to `x` and `y`. The rival reads both keys, or adds 10 to `y`. In the end, new
-//! coordinators read both keys. These reads and the results of both clients must fit one order.
+//! coordinators read both keys. These reads and the results of both clients must fit one order. In the scenarios of
+//! repeats, A adds 1 only to `y`, and its links may break.
 //!
 //! There are too many orders of events to try all. So there is a *default order*, and the search visits every schedule
 //! with a bounded number of *departures* from it. `world` defines both. `THRIFTY_MODEL_DEPTH=n` allows at
@@ -10,7 +11,7 @@
 //! These reductions apply, too:
 //!
 //! - What one step of a coordinator asks of a replica is one message. So are the requests that it forwards to a node,
-//!   and the results that it returns to one. No message arrives twice, and no link reports that it is broken.
+//!   and the results that it returns to one. No message arrives twice, and only the links of repeats break.
 //! - A replica's answers arrive at once or never. A node's own replica always answers at once, and needs no sync.
 //! - A vote is one step. New owners copy their segments in the step that decides the ReadNew. A collection is one step.
 //! - Time passes in coarse steps, and only for nodes that have work. Versions follow no wall clock.
@@ -36,11 +37,23 @@ struct Scenario {
     /// The owners of `x` and of `y` before the change. Decisions lie in the same two segments.
     before: [&'static str; 2],
     after: [&'static str; 2],
+    ours: Ours,
     rival: Rival,
     /// The node that has the rival's client.
     rival_at: Node,
     /// The most departures of a schedule, unless the depth is higher.
     departures: usize,
+}
+
+/// What the client of node A asks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Ours {
+    /// A transaction that adds 1 to both keys.
+    Both,
+    /// An increment of `y`.
+    Increment,
+    /// The same as a transaction, whose commit has no decision.
+    Commit,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,8 +65,14 @@ enum Rival {
 }
 
 /// Two owners swap the keys, and the leader owns nothing.
-const SWAP: Scenario =
-    Scenario { before: ["B", "C"], after: ["C", "B"], rival: Rival::Reader, rival_at: 1, departures: 2 };
+const SWAP: Scenario = Scenario {
+    before: ["B", "C"],
+    after: ["C", "B"],
+    ours: Ours::Both,
+    rival: Rival::Reader,
+    rival_at: 1,
+    departures: 2,
+};
 
 /// Both keys move to another owner.
 const MOVE: Scenario = Scenario { before: ["B", "B"], after: ["C", "C"], rival: Rival::Writer, ..SWAP };
@@ -62,7 +81,23 @@ const MOVE: Scenario = Scenario { before: ["B", "B"], after: ["C", "C"], rival: 
 const REPLACE: Scenario =
     Scenario { before: ["ABC", "BCA"], after: ["DBC", "BCD"], rival_at: 2, departures: 1, ..SWAP };
 
-const SCENARIOS: [Scenario; 5] = [
+/// Node A owns nothing, and E replaces its coordinator.
+const REPEAT: Scenario = Scenario {
+    before: ["BCD", "BCD"],
+    after: ["ECD", "ECD"],
+    ours: Ours::Increment,
+    rival: Rival::Writer,
+    rival_at: 2,
+    departures: 2,
+};
+
+/// The only owner of the key changes.
+const REPEAT_ALONE: Scenario = Scenario { ours: Ours::Increment, departures: 3, ..MOVE };
+
+const SCENARIOS: [Scenario; 8] = [
+    REPEAT,
+    REPEAT_ALONE,
+    Scenario { ours: Ours::Commit, departures: 2, ..REPEAT_ALONE },
     MOVE,
     SWAP,
     Scenario { rival: Rival::Writer, ..SWAP },
@@ -86,7 +121,7 @@ fn explore(scenario: Scenario, departures: usize) -> (usize, Option<String>) {
                         break;
                     }
                     next = world.default_step(&nodes);
-                    if steps.len() > MOST_STEPS || (next.is_none() && !world.fits_one_order(scenario.rival)) {
+                    if steps.len() > MOST_STEPS || (next.is_none() && !world.fits_one_order(scenario)) {
                         return (seen.len(), Some(story(&mut nodes, &steps)));
                     }
                     level.extend((taken < departures).then(|| (world.clone(), steps.clone())));
@@ -113,13 +148,14 @@ fn story(nodes: &mut Nodes, steps: &[Step]) -> String {
 
 #[test]
 #[ignore = "takes 15 seconds: `just model`"]
-fn a_transaction_takes_effect_wholly_or_not_at_all() {
+fn a_request_takes_effect_wholly_and_once_or_not_at_all() {
     for scenario in SCENARIOS {
         let (begun, departures) = (Instant::now(), scenario.departures.max(crate::depth()));
         let (states, failure) = explore(scenario, departures);
-        let (Scenario { before, after, rival, .. }, seconds) = (scenario, begun.elapsed().as_secs_f64());
+        let (Scenario { before, after, ours, rival, .. }, seconds) =
+            (scenario, begun.elapsed().as_secs_f64());
         eprintln!(
-            "{before:?} to {after:?}, {rival:?}, {departures} departures: {states} states, {seconds:.1} s"
+            "{before:?} to {after:?}, {ours:?}, {rival:?}, {departures} departures: {states} states, {seconds:.1} s"
         );
         assert!(failure.is_none(), "{}", failure.unwrap_or_default());
     }
@@ -127,7 +163,7 @@ fn a_transaction_takes_effect_wholly_or_not_at_all() {
 
 #[test]
 #[ignore = "takes seconds: `just model`"]
-fn mistakes_in_transactions_are_found() {
+fn mistakes_in_transactions_and_repeats_are_found() {
     for (mutant, scenario) in [
         (Mutant::DecisionUnlocked, MOVE),
         (Mutant::SilenceTakenAsAbort, MOVE),
@@ -137,6 +173,11 @@ fn mistakes_in_transactions_are_found() {
         (Mutant::HeldPastCollection, MOVE),
         (Mutant::SnapshotReadsOnce, SWAP),
         (Mutant::IntentReadAsOld, REPLACE),
+        (Mutant::LostWriteForwardedAgain, REPEAT),
+        (Mutant::RepeatBelowCeiling, REPEAT),
+        (Mutant::CeilingIgnored, REPEAT),
+        (Mutant::UnlabelledIsHarmless, REPEAT_ALONE),
+        (Mutant::CommitLeavesNoReceipt, Scenario { ours: Ours::Commit, ..REPEAT_ALONE }),
     ] {
         plant(Some(mutant));
         let (states, failure) = explore(scenario, scenario.departures);

@@ -1,7 +1,7 @@
 //! A real coordinator with its real replica, as an automaton. Two states are the same if they print the same. A state
 //! is rebuilt by replaying its events, and the effect of each event on each state is computed once.
 
-use super::{Rival, Scenario};
+use super::{Ours, Rival, Scenario};
 use crate::explore::print;
 use crate::parts::{Id, Node};
 use bytes::Bytes;
@@ -11,8 +11,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::coordinator::{
-    Coordinator, Ended, Failure, Frame, Input, Limit, Now, Operation, Outputs, Reply, Request, RequestId,
-    Submitted, Ticket, Waiter,
+    Coordinator, Ended, Failure, Forwarded, Frame, Input, Limit, Now, Operation, Outputs, Reply, Request,
+    RequestId, Submitted, Ticket, Waiter,
 };
 use thrifty_core::record::clock::Clock;
 use thrifty_core::record::wall::Time;
@@ -25,7 +25,7 @@ use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::{Cell, Kind, Layout, Member, Phase, Replicas, Standing, Table};
 use thrifty_core::ring::node::{Liveness, Moment, NodeId, RingId};
 use thrifty_core::ring::protocol::Protocols;
-use thrifty_core::ring::token::{Epoch, Segment, SegmentCount};
+use thrifty_core::ring::token::{Epoch, Segment, SegmentCount, Token};
 use thrifty_core::transaction::{Item, Transaction};
 
 pub(super) const LEADER: Node = 0;
@@ -40,7 +40,7 @@ const TICK: Duration = Duration::from_millis(160);
 const SHORT_TICKS: u32 = 5;
 
 /// The final reads have stamps above this, which makes the earlier clocks irrelevant.
-const LATE_STAMP: u64 = 1 << 20;
+const LATE_STAMP: u64 = 1 << 40;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Client {
@@ -79,7 +79,7 @@ pub(super) enum Event {
 pub(super) enum Body {
     Questions(Vec<(Ticket, Question)>),
     Answers(Vec<(Ticket, Answer)>),
-    Forwards(Vec<(RequestId, Arc<Request>, Duration)>),
+    Forwards(Vec<Forwarded>),
     Results(Vec<(RequestId, Result<Box<Reply>, Failure>)>),
     Page(Segment, SnapshotPage),
     /// Tombstones that the sender confirms, or that the receiver has to forget.
@@ -156,7 +156,11 @@ impl Nodes {
     fn number(&mut self, before: Option<(Id, Event)>, running: Running) -> Id {
         let Running { node, coordinator, replica, moment, is_leader_down } = &running;
         let pages = [Segment(0), Segment(1)].map(|segment| running.page(segment));
-        let text = format!("{:?}", (coordinator, pages, replica.clock().last(), moment, is_leader_down));
+        let has_notes = self.scenario.ours != Ours::Both;
+        let notes = has_notes
+            .then(|| replica.notes().excerpt((KEYS[1].as_bytes(), Token::of(KEYS[1].as_bytes()).0), 0));
+        let text =
+            format!("{:?}", (coordinator, pages, notes, replica.clock().last(), moment, is_leader_down));
         let next = self.states.len() as Id;
         let id = *self.numbers.entry(print(&text)).or_insert(next);
         let state =
@@ -229,7 +233,7 @@ impl Running {
         let (mut inputs, mut sent) = (Vec::new(), Vec::new());
         match event {
             Event::Submit(client) => {
-                let (request, timeout) = request(client, nodes.scenario.rival);
+                let (request, timeout) = request(client, nodes.scenario);
                 inputs.push(Input::Requests(vec![self.submitted(request, Caller::Client(client), timeout)]));
             }
             Event::Receive(id) => inputs.extend(self.receive(&nodes.messages[id as usize], &mut sent)),
@@ -274,7 +278,8 @@ impl Running {
             Body::Answers(answers) => return Some(Input::Answers(node_id(*from), answers)),
             Body::Results(results) => return Some(Input::Results(node_id(*from), results)),
             Body::Forwards(all) => {
-                let submitted = |(id, request, left)| self.submitted(request, Caller::Node(*from, id), left);
+                let submitted =
+                    |it: Forwarded| self.submitted(it.arrived(), Caller::Node(*from, it.id), it.left);
                 return Some(Input::Requests(all.into_iter().map(submitted).collect()));
             }
             Body::Questions(questions) => sent.push((*from, Body::Answers(self.answer(questions)))),
@@ -349,7 +354,7 @@ pub(super) fn node_of(id: NodeId) -> Node {
 }
 
 /// The request of a client, and its timeout.
-fn request(client: Client, rival: Rival) -> (Request, Duration) {
+fn request(client: Client, Scenario { ours, rival, .. }: Scenario) -> (Request, Duration) {
     let add = |by| Change { condition: None, edit: Edit::Increment { by, ttl: None } };
     let both = |item: Item| {
         Operation::Transact(Arc::new(Transaction::of(
@@ -357,6 +362,11 @@ fn request(client: Client, rival: Rival) -> (Request, Duration) {
         )))
     };
     let (key, operation, seconds) = match (client, rival) {
+        (Client::Transaction, _) if ours == Ours::Increment => (KEYS[1], Operation::Change(add(1)), 2),
+        (Client::Transaction, _) if ours == Ours::Commit => {
+            let items = vec![(KEYS[1].into(), Item::Change(add(1)))];
+            ("", Operation::Transact(Arc::new(Transaction::of(items))), 2)
+        }
         (Client::Transaction, _) => ("", both(Item::Change(add(1))), 2),
         (Client::Rival, Rival::Reader) => ("", both(Item::Get), 3),
         (Client::Rival, Rival::Writer) => (KEYS[1], Operation::Change(add(10)), 3),
@@ -372,6 +382,7 @@ fn heard(result: Result<Reply, Failure>) -> Heard {
     match result {
         Ok(reply) => match &reply.replies[..] {
             [x, y] => Heard::Done(x.as_ref().map_or(0, number), Some(y.as_ref().map_or(0, number))),
+            [y] => Heard::Done(y.as_ref().map_or(0, number), None),
             _ => Heard::Done(number(&reply), None),
         },
         Err(Failure::NotFound) => Heard::Done(0, None),

@@ -1,11 +1,11 @@
 //! The state of the ring: its default order of events, the departures from that, and what must hold in the end.
 
-use super::Rival;
 use super::node::{Body, Client, Event, Heard, LEADER, Message, Nodes, State, node_id, node_of};
+use super::{Ours, Rival, Scenario};
 use crate::parts::{Id, Node};
 use crate::steps::name;
 use std::collections::BTreeSet;
-use thrifty_core::coordinator::Operation;
+use thrifty_core::coordinator::{Failure, Forwarded, Operation, RequestId};
 use thrifty_core::replica::collection::DeadKeys;
 use thrifty_core::ring::token::Epoch;
 
@@ -42,6 +42,10 @@ pub(super) enum Fate {
     Delayed,
     Lost,
     AnswersLost,
+    /// The link breaks. Results are lost, and requests are delayed or arrive nevertheless.
+    LinkBreaks {
+        is_delayed: bool,
+    },
 }
 
 #[derive(Clone, Hash, Default)]
@@ -90,6 +94,13 @@ impl World {
             let asks = matches!(nodes.messages[oldest as usize].body, Body::Questions(_));
             steps.extend([Fate::Overtaken, Fate::Delayed, Fate::Lost].map(Step::Carry));
             steps.extend(asks.then_some(Step::Carry(Fate::AnswersLost)));
+            let delays: &[bool] = match nodes.messages[oldest as usize].body {
+                _ if nodes.scenario.ours == Ours::Both => &[],
+                Body::Forwards(_) => &[false, true],
+                Body::Results(_) => &[false],
+                _ => &[],
+            };
+            steps.extend(delays.iter().map(|&is_delayed| Step::Carry(Fate::LinkBreaks { is_delayed })));
         }
         steps.extend(self.rival_follows.is_none().then_some(Step::RivalBegins));
         steps.extend((!self.late.is_empty()).then_some(Step::LateMessagesGoOn));
@@ -116,6 +127,7 @@ impl World {
                 (id, Fate::Overtaken) => self.mail.push(id),
                 (id, Fate::Delayed) => self.late.push(id),
                 (_, Fate::Lost) => {}
+                (id, Fate::LinkBreaks { is_delayed }) => self.break_link(nodes, id, is_delayed),
             },
             Step::LateMessagesGoOn => self.mail.append(&mut self.late),
             Step::Tick(Some(node)) => self.feed(nodes, node, Event::Tick),
@@ -149,14 +161,18 @@ impl World {
     }
 
     /// Whether some order of the transaction and the rival explains all results. The final reads must succeed.
-    pub(super) fn fits_one_order(&self, rival: Rival) -> bool {
+    pub(super) fn fits_one_order(&self, Scenario { ours: kind, rival, .. }: Scenario) -> bool {
         let (ours, theirs) = (Client::Transaction, Client::Rival);
         let heard = |client: Client| self.heard[client as usize].unwrap_or(Heard::Unknown);
         let fits = |order: &[Client]| {
             let (mut x, mut y) = (0, 0);
             let are_results_right = order.iter().all(|&client| {
-                let writes_one = client == theirs && rival == Rival::Writer;
-                (x, y) = if client == ours { (x + 1, y + 1) } else { (x, y + 10 * i64::from(writes_one)) };
+                let writes_one = if client == ours { kind != Ours::Both } else { rival == Rival::Writer };
+                (x, y) = if client == ours {
+                    (x + i64::from(!writes_one), y + 1)
+                } else {
+                    (x, y + 10 * i64::from(writes_one))
+                };
                 let result = if writes_one { Heard::Done(y, None) } else { Heard::Done(x, Some(y)) };
                 [result, Heard::Unknown].contains(&heard(client))
             });
@@ -214,6 +230,26 @@ impl World {
             Fate::AnswersLost => _ = self.give(nodes, to, Event::Receive(id)),
             _ => self.feed(nodes, to, Event::Receive(id)),
         }
+    }
+
+    /// The node that has forwarded the requests of a message hears that their results are lost.
+    fn break_link(&mut self, nodes: &mut Nodes, id: Id, is_delayed: bool) {
+        let Message { from, to, ref body } = nodes.messages[id as usize];
+        let (origin, coordinator, lost): (_, _, Vec<RequestId>) = match body.clone() {
+            Body::Results(all) => (to, from, all.into_iter().map(|(id, _)| id).collect()),
+            Body::Forwards(mut all) => {
+                // No request has the default id, so the later results reach nobody.
+                let lost = all.iter_mut().map(|it| std::mem::take(&mut it.id)).collect();
+                let orphans = nodes.post(Message { from, to, body: Body::Forwards(all) });
+                if is_delayed { &mut self.late } else { &mut self.mail }.push(orphans);
+                (from, to, lost)
+            }
+            _ => unreachable!("only links of requests break"),
+        };
+        let results = lost.into_iter().map(|id| (id, Err(Failure::CoordinatorLost(node_id(coordinator)))));
+        let news =
+            nodes.post(Message { from: coordinator, to: origin, body: Body::Results(results.collect()) });
+        self.deliver(nodes, news, Fate::Arrives);
     }
 
     fn install(&mut self, nodes: &mut Nodes, node: Node, epoch: Epoch) {
@@ -292,7 +328,7 @@ impl World {
         let parts: Vec<String> = match body {
             Body::Questions(all) => all.iter().map(|(_, it)| about(word(&it.ask), &it.key)).collect(),
             Body::Forwards(all) => {
-                Vec::from_iter(all.iter().map(|(_, request, _)| match &request.operation {
+                Vec::from_iter(all.iter().map(|Forwarded { request, .. }| match &request.operation {
                     Operation::Step(_, step) => about(word(step), &request.key),
                     operation => about(word(operation), &request.key),
                 }))

@@ -18,7 +18,7 @@ fn replica_of(engine: Shared, me: u128, layout: &Layout) -> Replica<Shared> {
 }
 
 fn write(replica: &Replica<Shared>, epoch: Epoch, record: &Record) -> Answer {
-    let request = Question { epoch, key: KEY, ask: Ask::Write(record.clone().into()) };
+    let request = Question::new(epoch, KEY, Ask::Write(record.clone().into()));
     match replica.handle(&[request]).unwrap().remove(0) {
         Handled::Now(answer) | Handled::AfterSync(answer) => answer,
         Handled::Behind => Answer::Silence,

@@ -1,0 +1,143 @@
+//! Contacts: which other nodes answer this one, and which should get no requests for now.
+//!
+//! Gossip needs a second or more to suspect a node, and a node that only this one can't reach stays up. So the
+//! coordinator judges for itself. If a node has not answered for a moment, it gets a *ping*: a question that needs no
+//! disk. So a slow sync or a long queue is not taken for a hang. A node is *silent* while it answers neither, or while
+//! its link is broken. The time allowed grows with the node's recent delays, and only counts while this process runs.
+//!
+//! Nodes that are silent or [stalled](super::stall) count as suspect. A wrong suspicion only costs time.
+
+use super::Now;
+use crate::ring::node::{Liveness, Moment, NodeId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A node that has not answered for this long gets a ping.
+pub(super) const PING_AFTER: Duration = Duration::from_millis(25);
+
+/// A node that has not answered for this long is silent, unless it has been slow lately.
+const SILENCE: Duration = Duration::from_millis(100);
+
+/// A slow node has this many times its longest recent delay.
+const DELAYS: u32 = 3;
+
+/// The most time that it has. A longer delay was a fault, and says nothing about the next answer.
+const LONGEST_SILENCE: Duration = Duration::from_secs(1);
+
+/// A delay counts until a later one is known, and at least for this long.
+const RECENT: Duration = Duration::from_secs(2);
+
+/// The most that the time between two ticks counts. If it is longer, this process may not have read its sockets.
+const LONGEST_TICK: Duration = Duration::from_millis(20);
+
+/// How long a node that is stalled gets no requests. The next ones then find out whether it still is.
+const AVOID_STALLED: Duration = Duration::from_millis(500);
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(super) struct Contacts {
+    all: BTreeMap<NodeId, Contact>,
+    /// The nodes that count as suspect. Each request looks here, and usually there are none.
+    avoided: Vec<NodeId>,
+    ticked_at: Moment,
+}
+
+#[derive(Debug, Default)]
+struct Contact {
+    heard_at: Option<Moment>,
+    /// Since when this node waits for any answer.
+    asked_at: Option<Moment>,
+    /// When the last ping was sent, and how long the first one has had no answer.
+    ping: Option<(Moment, Duration)>,
+    is_cut: bool,
+    /// How much longer than [`SILENCE`] it may take, and until when at least.
+    slack: (Duration, Moment),
+    stalled_until: Moment,
+}
+
+impl Contact {
+    fn is_silent(&self) -> bool {
+        self.is_cut || self.ping.is_some_and(|(_, waited)| PING_AFTER + waited >= SILENCE + self.slack.0)
+    }
+}
+
+impl Contacts {
+    /// What gossip says about each node, unless this node knows worse.
+    pub(super) fn liveness<'a>(&'a self, now: &'a Now<'_>) -> impl Fn(NodeId) -> Liveness + 'a {
+        |id| match (now.liveness)(id) {
+            Liveness::Up if self.avoided.contains(&id) => Liveness::Suspect,
+            liveness => liveness,
+        }
+    }
+
+    pub(super) fn is_silent(&self, node: NodeId) -> bool {
+        self.avoided.contains(&node) && self.all.get(&node).is_some_and(Contact::is_silent)
+    }
+
+    /// Whether a node has answered anything within this time.
+    pub(super) fn has_heard(&self, node: NodeId, within: Duration, now: Moment) -> bool {
+        self.all.get(&node).and_then(|it| it.heard_at).is_some_and(|at| now < at + within)
+    }
+
+    /// This node waits for an answer to something that it has sent at this moment.
+    pub(super) fn awaits(&mut self, node: NodeId, sent_at: Moment) {
+        let contact = self.all.entry(node).or_default();
+        contact.asked_at.get_or_insert(sent_at.max(contact.heard_at.unwrap_or_default()));
+    }
+
+    /// A node has answered something.
+    pub(super) fn heard(&mut self, node: NodeId, now: Moment) {
+        let contact = self.all.entry(node).or_default();
+        let delay = contact.asked_at.take().map(|at| now.saturating_sub(at));
+        if let Some(delay) = delay.filter(|delay| *delay < LONGEST_SILENCE && !contact.is_cut) {
+            let slack = (DELAYS * delay).min(LONGEST_SILENCE).saturating_sub(SILENCE);
+            if slack > contact.slack.0 {
+                contact.slack = (slack, now + RECENT);
+            } else if now >= contact.slack.1 {
+                contact.slack.0 = slack;
+            }
+        }
+        (contact.heard_at, contact.ping, contact.is_cut) = (Some(now), None, false);
+        if self.avoided.contains(&node) {
+            self.review(now);
+        }
+    }
+
+    /// The link to a node has broken, or could not be opened.
+    pub(super) fn cut(&mut self, node: NodeId, now: Moment) {
+        self.awaits(node, now);
+        self.all.entry(node).or_default().is_cut = true;
+        self.review(now);
+    }
+
+    /// A node is stalled. It may be this one.
+    pub(super) fn stalled(&mut self, node: NodeId, now: Moment) {
+        self.all.entry(node).or_default().stalled_until = now + AVOID_STALLED;
+        self.review(now);
+    }
+
+    /// Returns the nodes to ping.
+    pub(super) fn tick(&mut self, now: &Now<'_>) -> Vec<NodeId> {
+        let passed = now.moment.saturating_sub(std::mem::replace(&mut self.ticked_at, now.moment));
+        let mut pinged = Vec::new();
+        for (node, Contact { asked_at, ping, .. }) in &mut self.all {
+            ping.iter_mut().for_each(|(_, waited)| *waited += passed.min(LONGEST_TICK));
+            let due = ping.map(|(at, _)| at + SILENCE).or(asked_at.map(|at| at + PING_AFTER));
+            if due.is_some_and(|due| now.moment >= due) && (now.liveness)(*node) != Liveness::Down {
+                ping.get_or_insert_default().0 = now.moment;
+                pinged.push(*node);
+            }
+        }
+        self.review(now.moment);
+        pinged
+    }
+
+    pub(super) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.all.retain(|id, _| is_member(*id));
+    }
+
+    fn review(&mut self, now: Moment) {
+        let avoided = self.all.iter().filter(|(_, it)| it.is_silent() || now < it.stalled_until);
+        self.avoided = avoided.map(|(id, _)| *id).collect();
+    }
+}

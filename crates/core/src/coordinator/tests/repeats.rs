@@ -1,0 +1,134 @@
+//! When a write is repeated, and which result counts.
+
+use super::*;
+use crate::repeat::Window;
+
+impl Rig {
+    /// The window of the last request that was forwarded.
+    fn window(&self) -> Window {
+        self.forwards.last().and_then(|(.., request)| request.window).unwrap()
+    }
+}
+
+fn window(is_repeat: bool) -> Option<Window> {
+    let (floor, ceiling) = (at_ms(START_MS), at_ms(START_MS + 50));
+    Some(Window { id: 7, epoch: ring_of(4, 3, 1).epoch, floor, ceiling, is_repeat })
+}
+
+#[test]
+fn a_write_is_repeated_at_the_next_owner_if_its_coordinator_answers_no_ping() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.submit([add(1)]);
+    rig.pass(500);
+    assert_eq!(rig.away(), [A], "it is only slow");
+    let first = rig.window();
+    rig.slow = vec![A];
+    rig.pass(105);
+    assert_eq!((rig.away(), rig.window()), (vec![A, B], Window { is_repeat: true, ..first }));
+
+    rig.reply(A, Err(Failure::Unmet(Unmet::NotANumber, None)));
+    assert_eq!(rig.results[0], None, "that has no receipt");
+    rig.reply(B, Err(Failure::Overloaded));
+    rig.reply(C, found(version(1)));
+    assert_eq!(rig.ok(0).version, version(1));
+}
+
+#[test]
+fn a_node_that_has_been_slow_gets_more_time_and_a_pause_of_this_one_does_not_count() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.slow = vec![A];
+    rig.submit([add(1), add(1)]);
+    rig.pass(90);
+    rig.reply(A, found(version(1)));
+    rig.pass(250);
+    rig.ms += 1_000;
+    assert_eq!(rig.away(), [A]);
+    rig.pass(30);
+    assert_eq!(rig.away(), [A, B]);
+    rig.reply(B, found(version(2)));
+
+    let mut rig = Rig::at(OUTSIDER);
+    rig.slow = vec![A];
+    rig.submit([add(1)]);
+    rig.pass(30);
+    rig.ms += 1_000;
+    rig.pass(5);
+    assert_eq!(rig.away(), [A]);
+    rig.reply(A, found(version(1)));
+}
+
+#[test]
+fn after_a_repeat_in_doubt_the_first_attempt_may_still_answer() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.slow = vec![A];
+    rig.submit([add(1), add(1)]);
+    rig.pass(105);
+    (0..2).for_each(|_| rig.reply(B, Err(Failure::InDoubt(None))));
+    rig.reply(A, found(version(1)));
+    rig.reply(A, Err(Failure::Overloaded));
+    assert_eq!((rig.ok(0).version, rig.failure(1)), (version(1), Failure::InDoubt(None)));
+}
+
+#[test]
+fn a_repeat_gets_the_result_of_the_first_attempt_and_fences_a_late_one() {
+    let mut rig = Rig::at(A);
+    let mut run = |id, is_repeat| {
+        rig.run(Request { window: window(is_repeat).map(|it| Window { id, ..it }), ..add(1) })
+    };
+    let first = run(1, false).unwrap();
+    assert_eq!([run(1, true), run(1, true)], [Ok(first.clone()), Ok(first)]);
+    assert_eq!(run(2, true).unwrap().sum, 2);
+    assert!(matches!(run(2, false), Err(Failure::Declined(Declined::AboveCeiling(_)))));
+    assert_eq!(rig.run(get("k")).unwrap().value, "2");
+}
+
+#[test]
+fn a_window_that_is_too_narrow_moves_and_an_older_coordinator_gets_none() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.submit([put("x")]);
+    let (first, ahead) = (rig.window(), at_ms(START_MS + 10_000));
+    rig.reply(A, Err(Failure::Declined(Declined::AboveCeiling(ahead))));
+    assert!(rig.window().ceiling > ahead && rig.window().floor == first.floor);
+    rig.reply(A, Err(Failure::Declined(Declined::Window)));
+    assert_eq!(rig.forwards[0].2.window, None);
+    rig.reply(A, Err(Failure::CoordinatorLost(rig.nodes[A])));
+    assert_eq!(rig.failure(0), Failure::CoordinatorLost(rig.nodes[A]));
+}
+
+#[test]
+fn the_window_of_a_client_can_not_put_the_clock_far_ahead() {
+    let mut rig = Rig::at(A);
+    let far = at_ms(START_MS + 61_000);
+    let mut run = |window, request| rig.run(Request { window: Some(window), ..request });
+    let [first, repeat] = [false, true].map(|is_repeat| window(is_repeat).unwrap());
+    assert_eq!(run(Window { floor: far, ..first }, put("x")), Err(Failure::Declined(Declined::Window)));
+    assert_eq!(run(first, get("k")), Err(Failure::Declined(Declined::Window)));
+    assert_eq!(
+        run(Window { ceiling: far, ..repeat }, put("x")),
+        Err(Failure::Declined(Declined::Unfinished))
+    );
+    assert!(run(Window { ceiling: u64::MAX, ..first }, put("x")).unwrap().version.hlc < far);
+}
+
+#[test]
+fn a_later_owner_locks_the_key_for_a_plain_put_until_the_first_is_down() {
+    for (down, locks) in [(vec![], true), (vec![A], false)] {
+        let mut rig = Rig::at(B);
+        rig.down = down;
+        rig.submit_as([put("x")], |it| it.is_routed = true);
+        rig.deliver();
+        assert_eq!(rig.results[0].is_none(), locks);
+        rig.settle();
+        rig.ok(0);
+    }
+}
+
+#[test]
+fn writes_wait_for_a_key_by_age() {
+    let mut rig = Rig::at(A);
+    let aged =
+        |id, ms| Request { window: window(false).map(|it| Window { id, floor: at_ms(ms), ..it }), ..add(1) };
+    rig.submit([get("k"), aged(1, 30), aged(2, 10), aged(3, 20)]);
+    rig.settle();
+    assert_eq!([1, 2, 3].map(|number| rig.ok(number).sum), [3, 1, 2]);
+}

@@ -1,0 +1,88 @@
+//! Each rule in its smallest case. The write has the id 7, and its first attempt the version 11.
+
+use super::*;
+use crate::repeat::label::Label;
+use crate::testing::{member, ring_of};
+use bytes::Bytes;
+
+const ID: WriteId = 7;
+const FLOOR: u64 = 10;
+const SEGMENT: Segment = Segment(0);
+
+type Note = (Version, Bytes);
+
+fn at(hlc: u64) -> Version {
+    Version { hlc, node: u64::from(hlc > 0) }
+}
+
+/// A record with a label; the base 0 stands for none.
+fn note(hlc: u64, base: u64, id: WriteId) -> Note {
+    (at(hlc), Bytes::copy_from_slice(Label::after(at(base)).with_change(id).as_bytes()))
+}
+
+fn attempt() -> Note {
+    note(11, 5, ID)
+}
+
+fn done() -> Fate {
+    Fate::Done(Effect::Changed(at(11), Bytes::new()))
+}
+
+/// The fate by the horizons and notes of some owners, if the write began at the first of these layouts.
+fn fate_in(layouts: &[Layout], base: u64, owners: &[(u128, u64, &[Note])]) -> Fate {
+    let (mut history, mut evidence) = (History::new(layouts[0].clone().into()), Evidence::default());
+    layouts[1..].iter().for_each(|layout| history.add(layout.clone().into()));
+    for &(id, horizon, notes) in owners {
+        evidence.add(NodeId(id), Excerpt { horizon, notes: notes.to_vec() });
+    }
+    let window = Window { id: ID, epoch: layouts[0].epoch, floor: FLOOR, ceiling: 20, is_repeat: true };
+    evidence.fate(&window, at(base), &history, SEGMENT)
+}
+
+/// The same for the first of three owners, whose notes are complete.
+fn fate(base: u64, owners: &[&[Note]]) -> Fate {
+    let owners = Vec::from_iter(owners.iter().zip(1..).map(|(notes, id)| (id, FLOOR, *notes)));
+    fate_in(&[ring_of(3, 3, 1)], base, &owners)
+}
+
+#[test]
+fn a_write_is_done_if_a_majority_has_accepted_it_or_the_key_builds_on_it() {
+    assert_eq!(fate(11, &[&[attempt()], &[]]), done());
+    assert_eq!(fate(12, &[&[attempt()], &[note(12, 11, 1)]]), done());
+    assert_eq!(fate(12, &[&[attempt()], &[attempt(), note(12, 0, 1)]]), done());
+}
+
+#[test]
+fn it_was_never_done_if_a_majority_lacks_it_or_a_lock_has_passed_it() {
+    assert_eq!(fate(5, &[&[], &[]]), Fate::Never);
+    assert_eq!(fate(12, &[&[attempt(), note(12, 0, 1)], &[], &[]]), Fate::Never);
+    assert_eq!(fate(12, &[&[attempt(), note(12, 5, 1)], &[]]), Fate::Never);
+}
+
+#[test]
+fn its_fate_is_unknown_if_a_silent_owner_may_have_it_or_a_record_has_no_label() {
+    assert_eq!(fate(12, &[&[attempt(), note(12, 0, 1)], &[]]), Fate::Unknown);
+    assert_eq!(fate(12, &[&[(at(12), Bytes::new())], &[]]), Fate::Unknown);
+    assert_eq!(fate(12, &[&[note(12, 11, 1)], &[]]), Fate::Unknown);
+}
+
+#[test]
+fn an_owner_whose_notes_end_above_the_floor_proves_nothing() {
+    assert_eq!(fate_in(&[ring_of(3, 3, 1)], 5, &[(1, FLOOR, &[]), (2, FLOOR + 1, &[])]), Fate::Unknown);
+}
+
+#[test]
+fn only_owner_sets_count_that_the_key_has_had_since_the_write_began() {
+    let ring = ring_of(3, 3, 1);
+    let dual = ring.dual(&[member(4)], &[NodeId(1)].into()).unwrap();
+    let all = [ring, dual.clone(), dual.read_new(), dual.read_new().settled()];
+    let lacking = |layouts, one, other| fate_in(layouts, 5, &[(one, 0, &[]), (other, 0, &[])]);
+    assert_eq!([lacking(&all[..3], 1, 2), lacking(&all[..3], 3, 4)], [Fate::Never, Fate::Unknown]);
+    assert_eq!([lacking(&all[1..], 3, 4), lacking(&all, 2, 3)], [Fate::Never, Fate::Unknown]);
+    let with_a_gap = [all[1].clone(), all[3].clone()];
+    assert_eq!(lacking(&with_a_gap, 2, 3), Fate::Unknown);
+
+    let notes = [attempt(), note(12, 0, 1)];
+    let accepted = |one, other| fate_in(&all[1..3], 12, &[(one, 0, &notes), (other, 0, &notes)]);
+    assert_eq!([accepted(2, 3), accepted(1, 2)], [done(), Fate::Unknown]);
+}

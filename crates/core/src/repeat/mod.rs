@@ -1,0 +1,59 @@
+//! Repeats: how a write is sent again without taking effect twice.
+//!
+//! When a coordinator dies, hangs or loses a race, its write may have taken effect or not. The write is then *repeated*
+//! under the key's lock. The owners remember their last writes, so the lock step finds out what has happened. If they
+//! can't tell, the outcome stays unknown.
+//!
+//! 1. The write's *origin* is the node that has the client, or a client that knows the ring. It gives the write a
+//!    [`Window`]: an id, and the range of stamps that the first attempt may get.
+//! 2. A coordinator sends a [`label`] beside each new record. It names the record's base, and has a *receipt* for each
+//!    write in it: the id and the result.
+//! 3. Each owner keeps [`notes`] of the records that it stores, with their labels.
+//! 4. A repeat always locks its key, above the window. So the first attempt can't take effect later. The owners send
+//!    their notes with their grants, and these show the [`fate`] of the earlier attempts.
+//! 5. A repeat that is judged leaves a receipt even if it changes nothing, so that a later repeat changes nothing
+//!    either. It is answered only after its round has written the key.
+//!
+//! The [coordinator](crate::coordinator) decides when to repeat a write, in its module `repeats`.
+
+pub mod fate;
+pub mod label;
+pub mod notes;
+
+use crate::mutants::{Mutant, planted};
+use crate::record::clock::Stamp;
+use crate::ring::token::Epoch;
+
+/// Names a write in all its attempts. It is random, and has to differ only from those of the key's recent writes.
+pub type WriteId = u64;
+
+/// Where the attempts of a write can be found.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Window {
+    /// The id of the write.
+    pub id: WriteId,
+    /// No attempt is carried out at an earlier epoch.
+    pub epoch: Epoch,
+    /// Each attempt gets a stamp above this one. It is also the write's age among those that wait for its key.
+    pub floor: Stamp,
+    /// The first attempt gets no stamp above this one, and each repeat does.
+    pub ceiling: Stamp,
+    /// Whether an earlier attempt may have sent a record.
+    pub is_repeat: bool,
+}
+
+impl Window {
+    /// The stamp that this attempt has to exceed. Its coordinator raises its clock to that.
+    pub fn above(&self) -> Stamp {
+        match self.is_repeat && !planted(Mutant::RepeatBelowCeiling) {
+            true => self.ceiling.max(self.floor),
+            false if planted(Mutant::FloorIgnored) => 0,
+            false => self.floor,
+        }
+    }
+
+    /// The highest stamp that this attempt may get.
+    pub fn at_most(&self) -> Stamp {
+        if self.is_repeat || planted(Mutant::CeilingIgnored) { Stamp::MAX } else { self.ceiling }
+    }
+}

@@ -1,0 +1,87 @@
+//! What a conditional write does for [repeats](crate::repeat): it finds out their fates, and leaves receipts.
+
+use super::prepare::Prepare;
+use crate::mutants::{Mutant, planted};
+use crate::record::Version;
+use crate::record::clock::Stamp;
+use crate::repeat::Window;
+use crate::repeat::fate::{Fate, History};
+use crate::repeat::label::Label;
+use crate::request::judge::{Effect, Mutation};
+use crate::ring::layout::Layout;
+use crate::ring::token::Segment;
+use std::sync::Arc;
+
+/// The windows of a conditional write's mutations, in their order.
+#[derive(Debug, Default)]
+pub(crate) struct Windows {
+    all: Vec<Option<Window>>,
+    /// If there are repeats: the lowest of their floors as an annex, and the layouts so far.
+    repeats: Option<([u8; size_of::<Stamp>()], History)>,
+}
+
+impl Windows {
+    pub(crate) fn new(all: Vec<Option<Window>>, history: &History) -> Self {
+        let floor = all.iter().flatten().filter(|it| it.is_repeat).map(|it| it.floor).min();
+        Windows { all, repeats: floor.map(|floor| (floor.to_be_bytes(), history.clone())) }
+    }
+
+    pub(super) fn has_repeats(&self) -> bool {
+        self.repeats.is_some()
+    }
+
+    /// The annex that asks the owners for their notes, if these are needed.
+    pub(super) fn floor(&self) -> &[u8] {
+        self.repeats.as_ref().map_or(&[], |(floor, _)| floor)
+    }
+
+    pub(super) fn installed(&mut self, layout: &Arc<Layout>) {
+        self.repeats.iter_mut().for_each(|(_, history)| history.add(layout.clone()));
+    }
+
+    /// The fate of the mutation at a position. A first attempt has no earlier ones.
+    fn fate(&self, at: usize, prepare: &Prepare, segment: Segment) -> Fate {
+        let (Some((_, history)), Some(Some(window @ Window { is_repeat: true, .. }))) =
+            (&self.repeats, self.all.get(at))
+        else {
+            return Fate::Never;
+        };
+        let base = prepare.base.as_ref().map_or(Version::ABSENT, |base| base.version);
+        prepare.evidence.fate(window, base, history, segment)
+    }
+
+    pub(super) fn is_in_doubt(&self, prepare: &Prepare, segment: Segment) -> bool {
+        (0..self.all.len()).any(|at| self.fate(at, prepare, segment) == Fate::Unknown)
+    }
+
+    /// The mutations, without those that may have been judged before.
+    pub(super) fn to_judge(
+        &self,
+        mutations: &[Mutation],
+        prepare: &Prepare,
+        segment: Segment,
+    ) -> Vec<Mutation> {
+        let to_judge = |(at, mutation): (usize, &Mutation)| match self.fate(at, prepare, segment) {
+            Fate::Never => mutation.clone(),
+            Fate::Done(effect) => Mutation::Earlier(Some(Box::new(effect))),
+            Fate::Unknown => Mutation::Earlier(None),
+        };
+        mutations.iter().enumerate().map(to_judge).collect()
+    }
+
+    /// The label of the record that these effects have made of its base.
+    pub(super) fn label(&self, base: Version, effects: &[Effect]) -> Label {
+        let mut label = Label::after(base);
+        for (window, effect) in self.all.iter().zip(effects) {
+            let is_judged_repeat = |window: &Window| {
+                window.is_repeat
+                    && !matches!(effect, Effect::Earlier(_))
+                    && !planted(Mutant::UnchangedRepeatLeavesNoReceipt)
+            };
+            if let Some(window) = window.filter(|window| effect.changes() || is_judged_repeat(window)) {
+                label.add(window.id, effect);
+            }
+        }
+        label
+    }
+}

@@ -1,0 +1,101 @@
+//! One node fails, and the clients of the others get no error.
+//!
+//! Nothing else goes wrong in these runs. Their clients write a few keys all the time, half of them with conditions.
+
+use crate::client::Reply;
+use crate::cluster::Cluster;
+use crate::env::{Event, Index, MS, Micros, SECOND};
+use crate::faults::{CALMED, Plan};
+use crate::gossip::Broken;
+use crate::repeats::Repeats;
+use crate::schedule::Schedule;
+use thrifty_core::ring::layout::Replicas;
+
+/// How long the fault lasts. A disk has to hang for longer than the mark of the clock covers.
+const LASTS: Micros = 12 * SECOND;
+
+/// The node that fails. No client talks to it.
+const FAULTY: Index = 0;
+
+#[derive(Clone, Copy, Debug)]
+enum Trouble {
+    Killed,
+    Hangs,
+    DiskHangs,
+    LinkCut,
+    Restarts,
+    Joins,
+    Leaves,
+}
+
+impl Cluster {
+    fn without_other_faults(seed: u64, nodes: usize) -> Self {
+        let schedule =
+            Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..Schedule::repeating(8 * seed) };
+        let mut cluster = Cluster::with_plan(&schedule, false, |plan| Plan {
+            nodes,
+            replicas: Replicas::Count(3),
+            segments: 8,
+            keys: ["a", "b", "c", "d"].map(Into::into).into(),
+            lasting: 4,
+            conditional: 500,
+            clients: 8,
+            think: 40 * MS,
+            deadlines: &[2 * SECOND],
+            is_plain: true,
+            delay: 300,
+            sync_delay: MS,
+            detect: 2 * SECOND,
+            patience: Default::default(),
+            repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0, older: 0 },
+            ..plan
+        });
+        cluster.without_clients = Some(FAULTY);
+        cluster
+    }
+
+    /// Returns how many requests have failed or have no known outcome.
+    fn errors_with(&mut self, trouble: Trouble) -> Result<usize, String> {
+        self.start_clients();
+        self.run_until(|cluster| cluster.env.now >= SECOND)?;
+        match trouble {
+            Trouble::Killed => self.crash(FAULTY),
+            Trouble::Hangs => {
+                self.seats[FAULTY].paused_until = self.env.now + 3 * SECOND;
+                self.env.gossip.turned(FAULTY, false, self.env.now);
+                self.env.after(3 * SECOND, Event::Resume(FAULTY));
+            }
+            Trouble::DiskHangs => self.hang_disk(FAULTY, LASTS),
+            Trouble::LinkCut => _ = self.env.gossip.cut(Broken::Link(FAULTY, 1), false, self.env.now),
+            Trouble::Restarts => {
+                self.crash(FAULTY);
+                self.restart_later(FAULTY, 4 * SECOND);
+            }
+            Trouble::Joins => self.join(),
+            Trouble::Leaves => self.leave(FAULTY),
+        }
+        self.run_until(|cluster| cluster.env.now >= SECOND + LASTS)?;
+        Ok(self.ended.values().filter(|reply| matches!(reply, Reply::Refused | Reply::Unknown)).count())
+    }
+}
+
+#[test]
+fn the_clients_of_the_others_get_no_error_in_nine_of_ten_runs() {
+    use Trouble::*;
+    let runs = crate::seeds().max(100) / 10;
+    let mut noticed = Vec::new();
+    for (trouble, nodes) in [Killed, Hangs, DiskHangs, LinkCut, Restarts, Joins, Leaves]
+        .into_iter()
+        .flat_map(|it| [(it, 3), (it, 5)])
+    {
+        let errors = |seed| Cluster::without_other_faults(seed, nodes).errors_with(trouble).unwrap();
+        let with_errors =
+            Vec::from_iter((0..runs).map(|seed| (seed, errors(seed))).filter(|(_, errors)| *errors > 0));
+        eprintln!(
+            "{trouble:?}, {nodes} nodes: errors in {} of {runs} runs {with_errors:?}",
+            with_errors.len()
+        );
+        noticed.extend((10 * with_errors.len() as u64 > runs).then_some((trouble, nodes)));
+    }
+    assert!(noticed.is_empty(), "{noticed:?}");
+}
