@@ -71,9 +71,17 @@ impl Backups {
     }
 
     /// When the last complete backup of this ring began, as far as this node has heard.
+    ///
+    /// A time in the future comes from clocks that were ahead, and would hide later backups and silence the alert. The
+    /// present replaces it. Without any time, the alert would never fire.
     pub(super) fn last_ms(&self) -> Option<u64> {
-        let (layout, (ring, at_ms)) = (self.ring.layout().ok()?, (*self.last.lock())?);
-        (layout.ring == ring || layout.succeeds(ring)).then_some(at_ms)
+        let (layout, location) = (self.ring.layout().ok()?, self.ring.location());
+        let latest_ms = location.ring_time().latest_ms;
+        let latest_ms = if location.knows_time() { latest_ms } else { u64::MAX };
+        let mut last = self.last.lock();
+        let (ring, at_ms) = last.as_mut()?;
+        *at_ms = latest_ms.min(*at_ms);
+        (layout.ring == *ring || layout.succeeds(*ring)).then_some(*at_ms)
     }
 
     /// Saves when a complete backup began, and tells the other members. Those that don't answer are left out.

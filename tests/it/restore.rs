@@ -2,7 +2,7 @@
 
 use crate::rig::http::ask;
 use crate::rig::redis::{Connection, connect};
-use crate::rig::{Node, Ran, Rig, addresses, setting, until};
+use crate::rig::{Node, Ran, Rig, addresses, not_tested, setting, until};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -11,6 +11,8 @@ use redis::{ConnectionLike, Value, cmd};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::FileExt;
+use std::process::Command;
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig, ClientError, PutOptions, ScanOptions, Transaction};
 use thrifty::core::record::database::{Database, OTHER_DATABASES};
@@ -169,6 +171,55 @@ fn list_of_restores_is_not_shown_or_counted() {
     }
     let keyspace: String = cmd("INFO").arg("keyspace").query(&mut connect(&node)).unwrap();
     assert!(keyspace.contains("db0:keys=2,"), "{keyspace}");
+}
+
+#[test]
+fn time_of_the_last_backup_does_not_stay_in_the_future() {
+    let rig = Rig::new();
+    let Some(clock) = FakeClock::new(&rig, 30) else { return };
+    let place = ["--listen", &rig.any_port(), "--ring", rig.ring(), "--bootstrap", "--memory"];
+    let node = clock.spawn("storeserver", &place);
+    rig.settled(std::slice::from_ref(&node));
+    let shown = || rig.status(&node.address())?.nodes[0].health.as_ref()?.backed_up_at_ms;
+    storectl(&rig, &node, &["backup", "b"]).ok();
+    assert!(shown() > Some(now_ms() + DAY_MS));
+
+    clock.set(0);
+    let corrected = until("the time is in the past", || shown().filter(|at_ms| *at_ms < now_ms()));
+    assert_eq!(shown(), Some(corrected), "the backup grows older");
+    storectl(&rig, &node, &["backup", "c"]).ok();
+    assert!(shown().is_some_and(|at_ms| corrected <= at_ms && at_ms < now_ms() + DAY_MS));
+}
+
+/// A wall clock for programs, which the test can set.
+struct FakeClock<'r>(&'r Rig);
+
+impl<'r> FakeClock<'r> {
+    /// A clock that is so many days ahead. Prints a note and returns `None` where there is no C compiler.
+    fn new(rig: &'r Rig, days: i64) -> Option<Self> {
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/thorough/fake_clock.c");
+        let made =
+            Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(rig.data("clock.so")).status();
+        let made =
+            made.inspect_err(|why| not_tested(&format!("wrong clocks, which need a C compiler: {why}")));
+        assert!(made.ok()?.success(), "{source} does not compile");
+        fs::write(rig.data("clock"), []).unwrap();
+        let clock = FakeClock(rig);
+        clock.set(days);
+        Some(clock)
+    }
+
+    fn set(&self, days: i64) {
+        // Running programs have mapped the file, so it must not be truncated.
+        let file = fs::OpenOptions::new().write(true).open(self.0.data("clock")).unwrap();
+        file.write_all_at(&(days * 86_400).to_ne_bytes(), 0).unwrap();
+    }
+
+    fn spawn(&self, name: &str, arguments: &[&str]) -> Node<'r> {
+        let (library, file) = (self.0.data("clock.so"), self.0.data("clock"));
+        let variables = [("LD_PRELOAD", library.to_str().unwrap()), ("FAKE_CLOCK", file.to_str().unwrap())];
+        self.0.spawn_with(&variables, name, arguments)
+    }
 }
 
 fn storectl(rig: &Rig, node: &Node<'_>, arguments: &[&str]) -> Ran {
