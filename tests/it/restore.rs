@@ -174,6 +174,32 @@ fn list_of_restores_is_not_shown_or_counted() {
 }
 
 #[test]
+fn restore_and_import_judge_expiry_by_the_time_of_the_ring() {
+    let rig = Rig::new();
+    let Some(clock) = FakeClock::new(&rig, 30) else { return };
+    let node = alone(&rig, "1", &[]);
+    storectl(&rig, &node, &["put", "a", "apple", "--ttl", "1d"]).ok();
+    storectl(&rig, &node, &["backup", "b"]).ok();
+    storectl(&rig, &node, &["export", "--output", "all.jsonl"]).ok();
+    let expected = contents(&rig, &node);
+    let with_clock = |arguments: &[&str]| {
+        clock.spawn("storectl", &[&["--peer", &node.address()], arguments].concat()).ends_well();
+    };
+    for command in [&["restore", "b"][..], &["restore", "b", "--exactly"], &["import", "all.jsonl"]] {
+        storectl(&rig, &node, &["del", "a"]).ok();
+        with_clock(command);
+        assert_same(&command.join(" "), &contents(&rig, &node), &expected);
+    }
+
+    // With a slow clock, a value that has expired must not replace one that lasts.
+    clock.set(-30);
+    let expired = json!({"key": "a", "value": "old", "expires_at_ms": now_ms() - DAY_MS});
+    fs::write(rig.data("expired.jsonl"), expired.to_string()).unwrap();
+    with_clock(&["import", "expired.jsonl"]);
+    assert_same("the import of an expired value", &contents(&rig, &node), &expected);
+}
+
+#[test]
 fn time_of_the_last_backup_does_not_stay_in_the_future() {
     let rig = Rig::new();
     let Some(clock) = FakeClock::new(&rig, 30) else { return };

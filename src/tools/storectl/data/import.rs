@@ -13,6 +13,7 @@ mod from;
 mod lines;
 mod sending;
 
+use super::clock::RingClock;
 use super::note::{self, START_AGAIN};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
@@ -207,7 +208,8 @@ impl Import {
             }
         };
         let length = source.as_ref().and_then(|source| source.file.metadata().ok()).map(|file| file.len());
-        self.store(&client, input, &mut state, source.as_ref(), length).await;
+        let clock = RingClock::read(&client).await?;
+        self.store(&client, clock, input, &mut state, source.as_ref(), length).await;
         self.report(state, source.as_ref())
     }
 
@@ -248,6 +250,16 @@ impl Import {
         receiver
     }
 
+    /// Redis reports the time that is left, and its reader adds that to this machine's clock. Files have the expiry.
+    fn in_ring_time(&self, mut chunk: Chunk, clock: RingClock) -> Chunk {
+        if matches!(self.from, Some(Origin::Redis(_))) {
+            for (_, line) in &mut chunk.lines {
+                line.expires_at_ms = line.expires_at_ms.map(|own_ms| clock.at_own(own_ms));
+            }
+        }
+        chunk
+    }
+
     fn replaces(&self) -> Replaces {
         match (self.only_newer, self.exactly) {
             (true, _) => Replaces::Older,
@@ -257,14 +269,15 @@ impl Import {
     }
 
     /// Stores all lines of an input of this length, and says what was stored.
-    pub(crate) async fn store_all(
+    pub(super) async fn store_all(
         &self,
         client: &Client,
+        clock: RingClock,
         input: Box<dyn Read + Send>,
         length: u64,
     ) -> Result<Tally, Failure> {
         let mut state = State::default();
-        self.store(client, input, &mut state, None, Some(length)).await;
+        self.store(client, clock, input, &mut state, None, Some(length)).await;
         match &state.stopped {
             None => Ok(state.tally),
             Some(Failure { exit, message }) => {
@@ -305,6 +318,7 @@ impl Import {
     async fn store(
         &self,
         client: &Client,
+        clock: RingClock,
         input: Box<dyn Read + Send>,
         state: &mut State,
         source: Option<&Source>,
@@ -322,7 +336,13 @@ impl Import {
             let room = under_way.len() < usize::from(self.concurrency);
             if let Some(chunk) = waiting.take_if(|chunk| room && (under_way.is_empty() || apart(chunk))) {
                 keys.extend(chunk.lines.iter().map(|(_, line)| line.key.clone()));
-                under_way.push_back(sending::send(client, (chunk, self.unit()), self.replaces(), &trouble));
+                under_way.push_back(sending::send(
+                    client,
+                    clock,
+                    (chunk, self.unit()),
+                    self.replaces(),
+                    &trouble,
+                ));
             }
             if under_way.is_empty() && waiting.is_none() && (ended || state.stopped.is_some()) {
                 return;
@@ -330,7 +350,7 @@ impl Import {
             tokio::select! {
                 chunk = chunks.recv(), if waiting.is_none() && !ended => {
                     ended = chunk.is_none();
-                    waiting = chunk;
+                    waiting = chunk.map(|chunk| self.in_ring_time(chunk, clock));
                 }
                 Some(sent) = under_way.next(), if !under_way.is_empty() => {
                     sent.keys.iter().for_each(|key| _ = keys.remove(key));

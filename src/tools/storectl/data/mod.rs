@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod batch;
+mod clock;
 pub(crate) mod export;
 pub(crate) mod import;
 mod line;

@@ -5,10 +5,11 @@
 //! the restore of Tuesday's backup that the values which it keeps may be older than its own.
 
 use super::batch::{self, Ended, Trouble};
+use super::clock::RingClock;
 use crate::cli::{Exit, Failure, notice};
 use crate::client::{Client, ClientError, Done, Item, PutOptions};
 use crate::core::record::clock::Stamp;
-use crate::text::{now_ms, of_step};
+use crate::text::of_step;
 use crate::tools::storectl::TOOL;
 use bytes::Bytes;
 use serde_json::json;
@@ -18,15 +19,23 @@ use std::collections::BTreeMap;
 /// it with all values. But it is in no database, so no listing shows it.
 pub(super) const KEY: &str = "~thrifty-6f99afde733d20c3ac091cb9/db/restores";
 
-/// For the stamp of each backup, when its restore last wrote to the ring, in milliseconds since 1970.
-pub(super) struct Restores(BTreeMap<Stamp, u64>);
+/// See the module's documentation.
+pub(super) struct Restores {
+    /// For the stamp of each backup, the ring's time when its restore last wrote, in milliseconds since 1970.
+    list: BTreeMap<Stamp, u64>,
+    clock: RingClock,
+}
 
 impl Restores {
     /// Reads the list, and adds a backup whose restore begins. `None` if this user may not keep the list.
-    pub(super) async fn begin(client: &Client, backup: Stamp) -> Result<Option<Self>, Failure> {
+    pub(super) async fn begin(
+        client: &Client,
+        clock: RingClock,
+        backup: Stamp,
+    ) -> Result<Option<Self>, Failure> {
         let begun = async {
             let list = carry_out(client, Item::Get(KEY.into())).await?.unwrap_or_default();
-            let mut restores = Restores(serde_json::from_slice(&list).unwrap_or_default());
+            let mut restores = Restores { list: serde_json::from_slice(&list).unwrap_or_default(), clock };
             restores.add(client, backup).await.map(|()| restores)
         };
         match begun.await {
@@ -47,7 +56,7 @@ impl Restores {
     /// Records that the restore of a backup has ended. After one that ran `exactly`, no value of another one is left.
     pub(super) async fn end(&mut self, client: &Client, backup: Stamp, exactly: bool) -> Result<(), Failure> {
         if exactly {
-            self.0.clear();
+            self.list.clear();
         }
         self.add(client, backup).await.map_err(|Failure { exit, message }| {
             Failure::new(
@@ -59,14 +68,14 @@ impl Restores {
 
     /// Records that the ring has got values of this backup until now.
     async fn add(&mut self, client: &Client, backup: Stamp) -> Result<(), Failure> {
-        self.0.insert(backup, now_ms());
-        let list = json!(self.0).to_string();
+        self.list.insert(backup, self.clock.now_ms());
+        let list = json!(self.list).to_string();
         carry_out(client, Item::Put(KEY.into(), list.into(), PutOptions::default())).await.map(drop)
     }
 
     /// The latest backup that is older than this one, and whose restore had not ended before `since_ms`.
     pub(super) fn older_than(&self, backup: Stamp, since_ms: u64) -> Option<Stamp> {
-        self.0.range(..backup).rfind(|(_, ended_ms)| **ended_ms >= since_ms).map(|(older, _)| *older)
+        self.list.range(..backup).rfind(|(_, ended_ms)| **ended_ms >= since_ms).map(|(older, _)| *older)
     }
 }
 

@@ -13,6 +13,7 @@ use crate::text::{self, counted};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::access::user;
 use crate::tools::storectl::data::batch::{self, Trouble};
+use crate::tools::storectl::data::clock::RingClock;
 use crate::tools::storectl::data::export::next;
 use crate::tools::storectl::data::import::Import;
 use crate::tools::storectl::data::line::{self, Line};
@@ -147,15 +148,16 @@ impl Restore {
     }
 
     async fn restore(&self, client: &Client, index: &Index, checked: &Checked) -> Result<(), Failure> {
-        let mut restores = Restores::begin(client, checked.stamp).await?;
+        let clock = RingClock::read(client).await?;
+        let mut restores = Restores::begin(client, clock, checked.stamp).await?;
         let paths = index.parts.iter().flatten().filter(|part| part.keys > 0);
         let files = Files { paths: paths.map(|part| self.folder.join(&part.file)).collect(), open: None };
         let stored =
-            Import::of_backup(self.exactly).store_all(client, Box::new(files), checked.bytes).await?;
+            Import::of_backup(self.exactly).store_all(client, clock, Box::new(files), checked.bytes).await?;
         if self.exactly {
             let mut deleted = 0;
             if let Err(Failure { exit, message }) =
-                self.find_others(client, index, checked, &mut deleted).await
+                self.find_others(client, clock, index, checked, &mut deleted).await
             {
                 let so_far = format!(
                     "all keys are restored, and at least {} deleted so far",
@@ -180,7 +182,7 @@ impl Restore {
         let (as_of_ms, is_own) = (index.as_of_ms.unwrap_or(0), is_ring_of(index, client));
         if !is_own {
             // Otherwise no alert would notice that the backups of a new ring never begin.
-            tell_ring(client, Duration::from_millis(text::now_ms().saturating_sub(as_of_ms))).await;
+            tell_ring(client, Duration::from_millis(clock.now_ms().saturating_sub(as_of_ms))).await;
         }
         // A backup of this ring has the versions that restores before it have given.
         let since_ms = if is_own { as_of_ms } else { 0 };
@@ -188,7 +190,7 @@ impl Restore {
         let mut kept = stored.differing;
         if older.is_some() {
             // These may have been deleted between the two backups.
-            self.find_others(client, index, checked, &mut kept).await?;
+            self.find_others(client, clock, index, checked, &mut kept).await?;
         }
         if kept > 0 {
             self.report_kept(client, kept, older)?;
@@ -236,6 +238,7 @@ impl Restore {
     async fn find_others(
         &self,
         client: &Client,
+        clock: RingClock,
         index: &Index,
         checked: &Checked,
         count: &mut u64,
@@ -253,7 +256,9 @@ impl Restore {
             }
             let keys = match parts.entry(part) {
                 Entry::Occupied(keys) => keys.into_mut(),
-                Entry::Vacant(place) => place.insert(self.keys_of(index.parts[part].as_ref())?),
+                Entry::Vacant(place) => {
+                    place.insert(self.keys_of(index.parts[part].as_ref(), clock.now_ms())?)
+                }
             };
             match keys.contains(&key) {
                 true => {}
@@ -269,11 +274,11 @@ impl Restore {
         Ok(())
     }
 
-    /// The keys of a part.
-    fn keys_of(&self, part: Option<&Part>) -> Result<HashSet<Bytes>, Failure> {
+    /// The keys of a part whose values still last at `now_ms`.
+    fn keys_of(&self, part: Option<&Part>, now_ms: u64) -> Result<HashSet<Bytes>, Failure> {
         let Some(part) = part else { return Ok(HashSet::new()) };
         // These were there at the time of the backup, and may have been mended since.
-        let (mut keys, now_ms): (HashSet<_>, _) = (part.lost().collect(), text::now_ms());
+        let mut keys: HashSet<_> = part.lost().collect();
         // Values that have expired since are not restored, so newer ones under their keys don't stay either.
         self.read(part, |_, line| {
             keys.extend(line.ok().filter(|it| !it.has_expired(now_ms)).map(|it| it.key))

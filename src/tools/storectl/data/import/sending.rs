@@ -7,9 +7,10 @@ use crate::core::record::database::Database;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
 use crate::core::request::quorum::Consistency;
-use crate::text::{counted, now_ms};
+use crate::text::counted;
 pub(super) use crate::tools::storectl::data::batch::Trouble;
 use crate::tools::storectl::data::batch::{self, Ended};
+use crate::tools::storectl::data::clock::RingClock;
 use crate::tools::storectl::data::line::{Line, named};
 use crate::tools::storectl::data::lost;
 use crate::wire::convert::{self, Cursor};
@@ -102,6 +103,7 @@ pub(super) struct Sent {
 /// Stores a chunk, with retries.
 pub(super) async fn send(
     client: &Client,
+    clock: RingClock,
     (chunk, unit): (Chunk, Unit),
     replaces: Replaces,
     trouble: &Trouble,
@@ -109,7 +111,7 @@ pub(super) async fn send(
     let Chunk { lines, end, broken, stop } = chunk;
     let keys = lines.iter().map(|(_, line)| line.key.clone()).collect();
     let mut tally = Tally { broken, ..Tally::default() };
-    let (achieved, failed) = match store(client, &lines, replaces, &mut tally, trouble).await {
+    let (achieved, failed) = match store(client, clock, &lines, replaces, &mut tally, trouble).await {
         Ok(achieved) => (achieved, None),
         Err((number, error)) => {
             let line = lines.iter().find(|(other, _)| *other == number);
@@ -125,19 +127,20 @@ pub(super) async fn send(
 
 async fn store(
     client: &Client,
+    clock: RingClock,
     lines: &[(u64, Line)],
     replaces: Replaces,
     tally: &mut Tally,
     trouble: &Trouble,
 ) -> Result<Option<Consistency>, OnLine> {
-    let (lines, mut puts) = (one_for_each_key(lines, replaces, tally), Vec::new());
+    let (lines, mut puts) = (one_for_each_key(lines, replaces, clock.now_ms(), tally), Vec::new());
     if replaces != Replaces::All {
         let gets = lines.iter().map(|(number, line)| (*number, Item::Get(line.key.clone()))).collect();
         for ((number, line), found) in lines.iter().zip(carried_out(client, gets, trouble).await?) {
             let found = match found {
                 Ended::Lost if replaces == Replaces::Older => {
                     let condition = lost_version(client, line).await.map_err(|error| (*number, error))?;
-                    puts.push((*number, put(line, Some(condition))));
+                    puts.push((*number, put(line, Some(condition), clock.now_ms())));
                     continue;
                 }
                 Ended::Done(Done::Got(found)) => found,
@@ -146,7 +149,7 @@ async fn store(
             if replaces == Replaces::Different {
                 match found.is_some_and(|found| line.is(&found)) {
                     true => tally.same += 1,
-                    false => puts.push((*number, put(line, None))),
+                    false => puts.push((*number, put(line, None, clock.now_ms()))),
                 }
                 continue;
             }
@@ -159,10 +162,10 @@ async fn store(
                 Some(found) => Condition::Version(found.version),
                 None => Condition::Absent,
             };
-            puts.push((*number, put(line, Some(condition))));
+            puts.push((*number, put(line, Some(condition), clock.now_ms())));
         }
     } else {
-        puts.extend(lines.iter().map(|(number, line)| (*number, put(line, None))));
+        puts.extend(lines.iter().map(|(number, line)| (*number, put(line, None, clock.now_ms()))));
     }
     let all = puts.len();
     let puts: Vec<_> = puts.into_iter().filter_map(|(number, put)| Some((number, put?))).collect();
@@ -186,9 +189,9 @@ async fn store(
 fn one_for_each_key<'a>(
     lines: &'a [(u64, Line)],
     replaces: Replaces,
+    now_ms: u64,
     tally: &mut Tally,
 ) -> Vec<&'a (u64, Line)> {
-    let now_ms = now_ms();
     let rank = |(number, line): &(u64, Line)| {
         (line.version.filter(|_| replaces == Replaces::Older), !line.has_expired(now_ms), *number)
     };
@@ -233,13 +236,13 @@ async fn lost_version(client: &Client, line: &Line) -> Result<Condition, ClientE
     Ok(Condition::Version(version))
 }
 
-/// The request that stores a line if this condition holds; `None` if its value has expired.
-fn put(line: &Line, condition: Option<Condition>) -> Option<Item> {
+/// The request that stores a line if this condition holds; `None` if its value has expired by `now_ms`.
+fn put(line: &Line, condition: Option<Condition>, now_ms: u64) -> Option<Item> {
     let ttl = match line.expires_at_ms {
         None => None,
         Some(at) => {
             // Only nodes of version 0.1.0 use the time that is left. All others take the expiry, however far it is.
-            let left = at.saturating_sub(now_ms()).min(Ttl::MOST.as_millis() as u64);
+            let left = at.saturating_sub(now_ms).min(Ttl::MOST.as_millis() as u64);
             Some(Ttl::from_ms(left).ok()?.ending_at(Some(at)))
         }
     };
@@ -263,6 +266,8 @@ mod tests {
     use super::*;
     use crate::core::record::Version;
 
+    const NOW_MS: u64 = 1_800_000_000_000;
+
     fn line(expires_at_ms: Option<u64>) -> Line {
         Line { expires_at_ms, ..Line::new(0, "a".into(), "apple".into(), "text/plain").unwrap() }
     }
@@ -274,7 +279,8 @@ mod tests {
         let lines = [(1, of(9, line(None))), (2, other), (3, of(5, line(None))), (4, of(7, line(Some(1))))];
         let check = |replaces, numbers: [u64; 2], others: Tally| {
             let mut tally = Tally::default();
-            let kept: Vec<_> = one_for_each_key(&lines, replaces, &mut tally).iter().map(|it| it.0).collect();
+            let kept: Vec<_> =
+                one_for_each_key(&lines, replaces, NOW_MS, &mut tally).iter().map(|it| it.0).collect();
             assert_eq!((kept, tally), (numbers.into(), others));
         };
         check(Replaces::All, [2, 3], Tally { stored: 1, expired: 1, ..Tally::default() });
@@ -283,7 +289,7 @@ mod tests {
 
     #[test]
     fn an_expiry_beyond_the_longest_time_to_live_is_kept() {
-        let Some(Item::Put(_, _, options)) = put(&line(Some(u64::MAX)), None) else {
+        let Some(Item::Put(_, _, options)) = put(&line(Some(u64::MAX)), None, NOW_MS) else {
             panic!("it has expired")
         };
         assert_eq!(options.ttl.and_then(Ttl::ends_at_ms), Some(u64::MAX));
@@ -291,14 +297,13 @@ mod tests {
 
     #[test]
     fn a_value_is_stored_with_the_rest_of_its_time_to_live() {
-        let ttl = |expires_at_ms| match put(&line(expires_at_ms), None) {
+        let ttl = |expires_at_ms| match put(&line(expires_at_ms), None, NOW_MS) {
             Some(Item::Put(_, _, options)) => Some(options.ttl.map(Ttl::as_ms)),
             _ => None,
         };
         assert_eq!(ttl(None), Some(None));
-        assert_eq!((ttl(Some(0)), ttl(Some(now_ms() - 1))), (None, None));
-        let left = ttl(Some(now_ms() + 60_000)).unwrap().unwrap();
-        assert!((50_000..=60_000).contains(&left), "{left}");
+        assert_eq!((ttl(Some(0)), ttl(Some(NOW_MS))), (None, None));
+        assert_eq!(ttl(Some(NOW_MS + 60_000)), Some(Some(60_000)));
         assert_eq!(ttl(Some(u64::MAX)), Some(Some(Ttl::MOST.as_millis() as u64)));
     }
 }
