@@ -41,10 +41,10 @@ starts rounds="20":
 heal keys="100000":
     THRIFTY_HEAL_KEYS={{keys}} cargo test --release --test thorough partition:: -- --nocapture
 
-# Kill one of three nodes under load, and measure how requests are affected and for how long.
-killed rate="2000" seconds="10":
-    THRIFTY_KILLED_RATE={{rate}} THRIFTY_KILLED_SECONDS={{seconds}} \
-        cargo test --release --test thorough killed:: -- --nocapture
+# Measure what the faults of one node cost the clients of the others, beside etcd: `just killed --faults hangs --runs 3`.
+killed *flags:
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-dist}" --bin storeserver --bin storectl
+    python3 -B benches/killed --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-dist}}" {{flags}}
 
 # Damage a random file of a stopped node again and again, and check that the ring heals each time: `just damage 200 1`.
 damage rounds="200" seed="1":

@@ -1,0 +1,205 @@
+"""Clients of thrifty and of etcd, and the load that they send."""
+
+import asyncio
+import base64
+import itertools
+import json
+import time
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any, Self
+
+RATE = 1000
+"""Writes per second."""
+
+COUNTERS = 16
+"""Few enough that writes compete for each, and enough that each of five nodes nearly always coordinates one."""
+
+KEYS = 1000
+VALUE = "x" * 100
+
+TIMEOUT = 15.0
+"""Seconds until a request gives up: longer than the timeouts of both stores, so that their own errors show."""
+
+
+class RequestError(Exception):
+    """A request has failed. Unless it was `refused`, it may have taken effect."""
+
+    def __init__(self, text: str, *, refused: bool = False) -> None:
+        super().__init__(text)
+        self.refused = refused
+
+
+class Client(ABC):
+    """A client of one server. It never retries.
+
+    Each running request has a connection of its own, so that a slow one delays no other.
+    """
+
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self.idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
+
+    @abstractmethod
+    async def put(self, key: str) -> None: ...
+
+    @abstractmethod
+    async def increment(self, key: str) -> None: ...
+
+    @abstractmethod
+    async def count(self, key: str) -> int: ...
+
+    @abstractmethod
+    async def read_reply(self, reader: asyncio.StreamReader) -> bytes | RequestError: ...
+
+    async def send(self, request: bytes) -> bytes:
+        writer, reply = None, None
+        try:
+            async with asyncio.timeout(TIMEOUT):
+                reader, writer = self.idle.pop() if self.idle else await asyncio.open_connection("127.0.0.1", self.port)
+                writer.write(request)
+                reply = await self.read_reply(reader)
+        except (OSError, EOFError) as error:
+            raise RequestError(f"no reply: {type(error).__name__}", refused=writer is None) from error
+        finally:
+            if writer is not None and reply is None:
+                writer.close()
+        self.idle.append((reader, writer))
+        if isinstance(reply, RequestError):
+            raise reply
+        return reply
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        while self.idle:
+            self.idle.pop()[1].close()
+
+
+class Redis(Client):
+    """Speaks the protocol of Redis to a node of thrifty."""
+
+    async def put(self, key: str) -> None:
+        await self.call("SET", key, VALUE)
+
+    async def increment(self, key: str) -> None:
+        await self.call("INCR", key)
+
+    async def count(self, key: str) -> int:
+        return int(await self.call("GET", key) or 0)
+
+    async def call(self, *words: str) -> bytes:
+        return await self.send((f"*{len(words)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words)).encode())
+
+    async def read_reply(self, reader: asyncio.StreamReader) -> bytes | RequestError:
+        line = await reader.readuntil(b"\r\n")
+        kind, text = line[:1], line[1:-2]
+        if kind == b"-":
+            return RequestError(text.decode(), refused=not text.startswith(b"UNKNOWN"))
+        if kind == b"$":
+            return b"" if text == b"-1" else (await reader.readexactly(int(text) + 2))[:-2]
+        return text
+
+
+class Http(Client):
+    """Speaks JSON over HTTP: to the gateway of etcd, and to thrifty for its status.
+
+    etcd has no increment. A put stands in for it, because a key's `version` counts its puts.
+    """
+
+    async def put(self, key: str) -> None:
+        await self.call("/v3/kv/put", key=key, value=VALUE)
+
+    async def increment(self, key: str) -> None:
+        await self.call("/v3/kv/put", key=key, value="1")
+
+    async def count(self, key: str) -> int:
+        return sum(int(found["version"]) for found in (await self.call("/v3/kv/range", key=key)).get("kvs", []))
+
+    async def get(self, path: str) -> Any:
+        return json.loads(await self.send(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()))
+
+    async def call(self, path: str, **fields: str) -> Any:
+        body = json.dumps({name: base64.b64encode(text.encode()).decode() for name, text in fields.items()})
+        head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
+        return json.loads(await self.send((head + body).encode()))
+
+    async def read_reply(self, reader: asyncio.StreamReader) -> bytes | RequestError:
+        status, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().lower().strip().split("\r\n")
+        headers = dict(line.split(": ", 1) for line in lines)
+        if "content-length" in headers:
+            body = await reader.readexactly(int(headers["content-length"]))
+        else:
+            body = b""
+            while length := int(await reader.readuntil(b"\r\n"), 16):
+                body += (await reader.readexactly(length + 2))[:-2]
+            while await reader.readuntil(b"\r\n") != b"\r\n":
+                pass  # A trailer.
+        if status.split()[1] == "200":
+            return body
+        try:
+            return RequestError(str(json.loads(body)["error"]))
+        except (ValueError, KeyError):
+            return RequestError(status)
+
+
+@dataclass
+class Run:
+    """The writes around one fault, and what became of them."""
+
+    name: str
+    errors: list[str] = field(default_factory=list)
+    longest_wait: float = 0.0
+    """Seconds from when a write was due until its reply or its error."""
+    acknowledged: Counter[str] = field(default_factory=Counter)
+    unknown: Counter[str] = field(default_factory=Counter)
+    wrong_counters: list[str] = field(default_factory=list)
+
+    @asynccontextmanager
+    async def load(self, clients: Sequence[Client]) -> AsyncIterator[None]:
+        """Starts writes on a fixed schedule, whether or not replies arrive. In the end, waits for all of them."""
+
+        async def schedule() -> None:
+            begun = time.monotonic()
+            for number in itertools.count():
+                due = begun + number / RATE
+                if due > time.monotonic():
+                    await asyncio.sleep(due - time.monotonic())
+                # Each counter is written through all nodes in turn.
+                client = clients[(number // (2 * COUNTERS) + number % (2 * COUNTERS) // 2) % len(clients)]
+                writes.create_task(self.write(client, number, due))
+
+        async with asyncio.TaskGroup() as writes:
+            scheduler = writes.create_task(schedule())
+            yield
+            scheduler.cancel()
+
+    async def write(self, client: Client, number: int, due: float) -> None:
+        counter = self.counter(number // 2 % COUNTERS) if number % 2 else None
+        try:
+            if counter:
+                await client.increment(counter)
+                self.acknowledged[counter] += 1
+            else:
+                await client.put(f"value/{number // 2 % KEYS}")
+        except RequestError as error:
+            self.errors.append(str(error))
+            if counter and not error.refused:
+                self.unknown[counter] += 1
+        self.longest_wait = max(self.longest_wait, time.monotonic() - due)
+
+    async def check_counters(self, client: Client) -> bool:
+        """Notes each counter that has lost an increment, or has counted one that was refused or counted before."""
+        sums = {key: await client.count(key) for key in map(self.counter, range(COUNTERS))}
+        for key, found in sums.items():
+            least, most = self.acknowledged[key], self.acknowledged[key] + self.unknown[key]
+            if not least <= found <= most:
+                self.wrong_counters.append(f"{key} is {found} after {least} to {most} increments")
+        return True
+
+    def counter(self, number: int) -> str:
+        return f"{self.name}/{number}"

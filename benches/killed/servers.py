@@ -1,0 +1,206 @@
+"""A ring of thrifty and a cluster of etcd, on loopback. They end only processes that they started."""
+
+import asyncio
+import itertools
+import os
+import signal
+import subprocess
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from clients import Client, Http, Redis, RequestError
+
+GIVE_UP_AFTER = 90.0
+"""Seconds that a condition may take. A ring settles in a few."""
+
+LOOK_AGAIN = 0.1
+"""Seconds between two checks of a condition. For each status, a node asks all others."""
+
+PORTS = itertools.count(19000)
+"""No port is used twice. They are below those that Linux gives to outgoing connections."""
+
+
+class BenchmarkError(Exception):
+    """The servers don't do what the measurement needs."""
+
+
+async def until(what: str, holds: Callable[[], Awaitable[bool]]) -> None:
+    deadline, why = time.monotonic() + GIVE_UP_AFTER, ""
+    while time.monotonic() < deadline:
+        try:
+            if await holds():
+                return
+        except RequestError as error:
+            why = f"; the last error was: {error}"
+        await asyncio.sleep(LOOK_AGAIN)
+    raise BenchmarkError(f"waited {GIVE_UP_AFTER:.0f} s in vain until {what}{why}")
+
+
+async def command(*words: str | Path) -> None:
+    """Runs a program to its end, without delaying the load."""
+    ran = await asyncio.to_thread(subprocess.run, words, capture_output=True, text=True, env=environment())
+    if ran.returncode != 0:
+        raise BenchmarkError(f"`{' '.join(map(str, words))}` failed: {ran.stderr.strip()}")
+
+
+def environment() -> dict[str, str]:
+    """Settings from the caller's environment must not reach the servers."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("THRIFTY_", "ETCD_"))}
+
+
+class Server:
+    """A process with a folder of its own."""
+
+    def __init__(self, work: Path, port: int, words: list[str], group: int | None = None) -> None:
+        self.port, self.words, self.group = port, words, group
+        self.folder = work / str(port)
+        self.folder.mkdir()
+        self.process: subprocess.Popen[bytes] | None = None
+
+    async def start(self, *more: str) -> None:
+        with (self.folder / "log").open("a") as log:
+            self.process = subprocess.Popen(
+                [*self.words, *more], cwd=self.folder, stdout=log, stderr=log, env=environment(), group=self.group
+            )
+
+    def signal(self, number: signal.Signals) -> None:
+        if self.process:
+            self.process.send_signal(number)
+
+    async def ended(self) -> None:
+        async def has_ended() -> bool:
+            return self.process is None or self.process.poll() is not None
+
+        await until(f"the server on port {self.port} ends", has_ended)
+
+
+class Cluster(ABC):
+    """The servers of one store."""
+
+    name: str
+
+    def __init__(self, work: Path) -> None:
+        self.work = work
+        self.members: list[Server] = []
+
+    @abstractmethod
+    async def start(self, size: int) -> None: ...
+
+    @abstractmethod
+    def client(self, member: Server) -> Client: ...
+
+    @abstractmethod
+    async def is_settled(self) -> bool:
+        """Whether all members are up, agree on that, and have nothing to change."""
+
+    @abstractmethod
+    async def victim(self, run: int) -> Server:
+        """The member that has the fault in this run."""
+
+    async def settled(self) -> None:
+        await until(f"all members of {self.name} are up and stable", self.is_settled)
+
+    def last_words(self) -> str:
+        """The end of each member's log."""
+        logs = ((it.port, (it.folder / "log").read_text(errors="replace").splitlines()) for it in self.members)
+        return "\n".join(f"{port}: {line}" for port, lines in logs for line in lines[-5:])
+
+    def close(self) -> None:
+        for member in self.members:
+            if member.process:
+                member.process.kill()
+                member.process.wait()
+
+
+class Ring(Cluster):
+    """Nodes of thrifty on disk, with default settings.
+
+    With `groups`, each node runs with its port as its group id. A firewall can then tell whose connection it sees.
+    """
+
+    name = "thrifty"
+
+    def __init__(self, work: Path, programs: Path, preload: Path | None, *, groups: bool) -> None:
+        super().__init__(work)
+        self.programs, self.preload, self.groups = programs, preload, groups
+
+    async def start(self, size: int) -> None:
+        await self.add()
+        await self.settled()
+        for _ in range(size - 1):
+            await self.add()
+        await self.settled()
+
+    async def add(self) -> None:
+        port = next(PORTS)
+        words = ["env", f"LD_PRELOAD={self.preload}"] if self.preload else []
+        words += [str(self.programs / "storeserver"), "--port", str(port), "--data-dir", "data"]
+        place = ["--peer", f"127.0.0.1:{self.members[0].port}"] if self.members else ["--bootstrap"]
+        self.members.append(Server(self.work, port, words, port if self.groups else None))
+        await self.members[-1].start(*place)
+
+    async def end(self, node: Server, how: str) -> None:
+        """Ends a node with `storectl shutdown` or `storectl leave`."""
+        await command(self.programs / "storectl", "--peer", f"127.0.0.1:{node.port}", how)
+        await node.ended()
+
+    def client(self, member: Server) -> Client:
+        return Redis(member.port)
+
+    async def is_settled(self) -> bool:
+        epochs = set()
+        for member in self.members:
+            with Http(member.port) as client:
+                status = await client.get("/v1/status")
+            # A node's keys are missing if it hasn't answered.
+            well = [it["state"] == "up" and it["keys"] is not None for it in status["nodes"]]
+            hangs = any(it["disk"] and it["disk"].get("hangs") for it in status["nodes"])
+            if status["phase"] != "stable" or well != [True] * len(self.members) or hangs:
+                return False
+            epochs.add(status["epoch"])
+        return len(epochs) == 1
+
+    async def victim(self, run: int) -> Server:
+        return self.members[run % len(self.members)]
+
+
+class Etcd(Cluster):
+    """Members of etcd with default settings. Its leader has the faults."""
+
+    name = "etcd"
+
+    async def start(self, size: int) -> None:
+        ports = {next(PORTS): f"http://127.0.0.1:{next(PORTS)}" for _ in range(size)}
+        everyone = ",".join(f"{port}={peer}" for port, peer in ports.items())
+        for port, peer in ports.items():
+            url = f"http://127.0.0.1:{port}"
+            words = ["etcd", "--name", str(port), "--data-dir", "data", "--initial-cluster", everyone]
+            words += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+            words += ["--listen-client-urls", url, "--advertise-client-urls", url]
+            self.members.append(Server(self.work, port, words))
+            await self.members[-1].start()
+        await self.settled()
+
+    def client(self, member: Server) -> Client:
+        return Http(member.port)
+
+    async def leaders(self) -> list[Server | None]:
+        """The leader that each member follows."""
+        by_id, followed = {}, []
+        for member in self.members:
+            with Http(member.port) as client:
+                status = await client.call("/v3/maintenance/status")
+            by_id[status["header"]["member_id"]] = member
+            followed.append(status.get("leader"))
+        return [by_id.get(leader) for leader in followed]
+
+    async def is_settled(self) -> bool:
+        leaders = set(await self.leaders())
+        return len(leaders) == 1 and None not in leaders
+
+    async def victim(self, run: int) -> Server:
+        if leader := (await self.leaders())[0]:
+            return leader
+        raise BenchmarkError("etcd has lost its leader without a fault")
