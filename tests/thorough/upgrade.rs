@@ -8,6 +8,9 @@ use thrifty::core::ring::protocol::TRANSACTIONS;
 
 /// Replaces the nodes of a ring under load, one by one: from an earlier version to this one, and back if that version
 /// knows the format of the data directories. The upgrade can't be finished while a node without transactions runs.
+///
+/// The load includes increments. The verdict is wrong unless each counter has counted all that were acknowledged, and
+/// besides them only some whose outcome is unknown.
 #[test]
 #[ignore = "it needs the build of an earlier version: `just upgrade`"]
 fn nodes_are_upgraded_and_downgraded_under_load() {
