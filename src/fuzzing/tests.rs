@@ -243,6 +243,7 @@ fn store_seeds() -> Vec<Seed> {
     let forwarded = |request| {
         question::Ask::Forward(sp::ForwardedRequest {
             window: None,
+            withdraw: false,
             program: None,
             step: None,
             unlock: false,

@@ -210,10 +210,6 @@ mutants! {
         CeilingIgnored,
         /// A first attempt gets a stamp below its floor.
         FloorIgnored,
-        /// A first attempt is carried out before the epoch of its window.
-        WindowsEpochIgnored,
-        /// A record that repair has copied leaves no note.
-        RepairLeavesNoNote,
         /// A record that a read has written back leaves no note.
         WriteBackLeavesNoNote,
         /// An owner notes a record that it has refused.
@@ -224,8 +220,6 @@ mutants! {
         NoHorizonAfterDropping,
         /// The notes of owners count for the time before they got the key.
         NotesOfNewOwnersTrusted,
-        /// After a repeat was sent, a result of the first attempt counts without a receipt.
-        FirstAttemptBelieved,
         /// A repeat that fails tells its client that nothing was done.
         RepeatSaysNothingDone,
         /// A repeat locks its key below the ceiling, so the first attempt may still follow.
@@ -238,8 +232,6 @@ mutants! {
         TwiceInOneRound,
         /// A receipt counts although only one owner has its record.
         AnyReceiptCounts,
-        /// In a transition, a receipt counts if a majority of one owner set has its record.
-        OneSetMakesCertain,
         /// A record that was overwritten counts as never having taken effect.
         OverwrittenMeansNever,
         /// An owner that has sent no notes counts as not having stored a record.
@@ -473,6 +465,14 @@ mutants! {
         YoungerKeepsKeys,
         /// A read takes over the lock of a coordinator that is alive.
         HeldKeyTakenOver,
+        /// A first attempt is carried out before the epoch of its window.
+        WindowsEpochIgnored,
+        /// A record that repair has copied leaves no note.
+        RepairLeavesNoNote,
+        /// After a repeat was sent, a result of the first attempt counts without a receipt.
+        FirstAttemptBelieved,
+        /// In a transition, a receipt counts if a majority of one owner set has its record.
+        OneSetMakesCertain,
     }
 }
 

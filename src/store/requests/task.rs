@@ -7,7 +7,7 @@
 
 use super::Requests;
 use crate::core::coordinator::{
-    Coordinator, Ended, Failure, Input, Need, Note, Now, Operation, Outputs, Request, RequestKind, Ticket,
+    Coordinator, Ended, Failure, Input, Need, Now, Operation, Outputs, Request, RequestKind, Ticket, Traced,
 };
 use crate::core::record::database::is_internal;
 use crate::core::request::machine::Outcome;
@@ -215,8 +215,8 @@ impl Task {
 
     fn carry_out(&mut self, outputs: &mut Outputs<Caller>) {
         let requests = self.requests.clone();
-        for (traces, note) in outputs.notes.drain(..) {
-            traces.iter().for_each(|trace| Trace::from(*trace).say(describe(&note, traces.len())));
+        for (traces, step) in outputs.traced.drain(..) {
+            traces.iter().for_each(|trace| Trace::from(*trace).say(describe(&step, traces.len())));
         }
         // The other nodes work on their frames while this one reads its own replica.
         let own = outputs.frames.iter().position(|frame| frame.to == requests.ring.me);
@@ -280,9 +280,10 @@ impl Task {
             requests.refused.fetch_add(1, Ordering::Relaxed);
         }
         let mut result = result.map_err(|failure| requests.explain(failure, &request, &self.layout));
-        let is_own = matches!(request.operation, Operation::GetLocal | Operation::Unlock)
-            || request.kind() == RequestKind::Step
-            || request.keys().all(|(key, ..)| is_internal(key));
+        let is_own =
+            matches!(request.operation, Operation::GetLocal | Operation::Unlock | Operation::Withdraw)
+                || request.kind() == RequestKind::Step
+                || request.keys().all(|(key, ..)| is_internal(key));
         if let Some(took) = took.filter(|_| !is_own) {
             requests.counters.ended(request.kind(), request.consistency, Ending::of(&request, &result), took);
             if let Some(trace) = request.trace.map(Trace::from) {
@@ -317,19 +318,19 @@ async fn provide(requests: Arc<Requests>, need: Need) -> Input<Caller> {
     Input::Provided(need)
 }
 
-/// A note about so many requests, for the log.
-fn describe(note: &Note, requests: usize) -> String {
-    match note {
-        Note::Forwarded(node) => format!("this node forwards it to node {node:.8}"),
-        Note::Glances => "this node is an owner of the key, and asks a quorum itself".into(),
-        Note::GlanceFailed => "their answers need the key's coordinator".into(),
-        Note::Began if requests == 1 => "it is its turn on the key".into(),
-        Note::Began => "it is its turn on the key, together with others".into(),
-        Note::Sent { record, base: None, .. } => format!("this node writes version {}", record.version),
-        Note::Sent { record, base: Some(base), .. } => {
+/// A step of so many requests, for the log.
+fn describe(step: &Traced, requests: usize) -> String {
+    match step {
+        Traced::Forwarded(node) => format!("this node forwards it to node {node:.8}"),
+        Traced::Glances => "this node is an owner of the key, and asks a quorum itself".into(),
+        Traced::GlanceFailed => "their answers need the key's coordinator".into(),
+        Traced::Began if requests == 1 => "it is its turn on the key".into(),
+        Traced::Began => "it is its turn on the key, together with others".into(),
+        Traced::Sent { record, base: None, .. } => format!("this node writes version {}", record.version),
+        Traced::Sent { record, base: Some(base), .. } => {
             format!("this node has locked the key at version {base}, and writes version {}", record.version)
         }
-        Note::Ended { outcome, .. } => match outcome {
+        Traced::Ended { outcome, .. } => match outcome {
             Outcome::Done(_, consistency) => {
                 format!("the owners have answered: done at {}", consistency.name())
             }

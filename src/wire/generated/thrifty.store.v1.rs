@@ -1128,6 +1128,9 @@ pub struct ForwardedRequest {
     /// Only if the node has sent the header `thrifty-windows` when it accepted the link.
     #[prost(message, optional, tag = "12")]
     pub window: ::core::option::Option<Window>,
+    /// The client of the write with this window has gone, so it need not begin any more. `get` has its key.
+    #[prost(bool, tag = "13")]
+    pub withdraw: bool,
     /// The request.
     #[prost(oneof = "forwarded_request::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<forwarded_request::Request>,

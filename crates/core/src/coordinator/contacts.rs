@@ -103,7 +103,7 @@ impl Contacts {
         }
     }
 
-    /// The link to a node has broken, or could not be opened.
+    /// The link to a node has broken.
     pub(super) fn cut(&mut self, node: NodeId, now: Moment) {
         self.awaits(node, now);
         self.all.entry(node).or_default().is_cut = true;

@@ -132,7 +132,7 @@ pub struct Outputs<W> {
     /// A node from which to fetch a layout of at least this epoch.
     pub fetch: Option<(NodeId, Epoch)>,
     /// What has happened to requests that are followed through the logs.
-    pub notes: Vec<(Vec<TraceId>, Note)>,
+    pub traced: Vec<(Vec<TraceId>, Traced)>,
 }
 
 /// All that one step sends to one node.
@@ -182,7 +182,7 @@ pub struct Ended<W> {
 
 /// A step of some requests.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Note {
+pub enum Traced {
     /// It was sent to this coordinator.
     Forwarded(NodeId),
     /// They have the turn on their key, and share a round.
@@ -216,7 +216,7 @@ pub enum Note {
 impl<W> Default for Outputs<W> {
     fn default() -> Self {
         let (frames, ended, judgings, programs) = Default::default();
-        Outputs { frames, ended, judgings, programs, needs: Vec::new(), fetch: None, notes: Vec::new() }
+        Outputs { frames, ended, judgings, programs, needs: Vec::new(), fetch: None, traced: Vec::new() }
     }
 }
 
@@ -241,9 +241,9 @@ impl<W> Outputs<W> {
         }
     }
 
-    pub(super) fn note(&mut self, traces: &[TraceId], note: impl FnOnce() -> Note) {
+    pub(super) fn trace(&mut self, traces: &[TraceId], step: impl FnOnce() -> Traced) {
         if !traces.is_empty() {
-            self.notes.push((traces.to_vec(), note()));
+            self.traced.push((traces.to_vec(), step()));
         }
     }
 }

@@ -11,7 +11,7 @@
 //! | `contacts`, `stall` | which nodes routing avoids: those that are silent, or wait for their disks |
 //! | `repeats` | when a write is sent again although it may have been done, and which result counts then |
 //! | `glances` | whether this node can answer a get without forwarding it |
-//! | `turns` | on that owner, when it is the request's turn to work on its key |
+//! | `beginning`, `turns` | on that owner, when it is the request's turn to work on its key |
 //! | `rounds` | which questions the owners get. All writes that have waited for a key share one round |
 //! | `results` | what the outcome of a round means for each of its requests |
 //!
@@ -19,7 +19,7 @@
 //! own for the single keys. These pass the same stages, and `holds` keeps a key's turn from one of them to the next.
 //! `cleanup` defers those that follow the reply, and `slack` lengthens leases on a slow ring.
 //!
-//! `suspension` keeps writes from beginning late after the process was suspended. `own_writes` lets reads at ONE see
+//! `suspension` and `withdrawals` keep writes from beginning after their clients have gone. `own_writes` lets reads at ONE see
 //! what was written through this node.
 //!
 //! **Order.** Requests that run at the same time may take effect in any order. Only those of one *sequence*, such as
@@ -35,6 +35,7 @@
 //! A new kind of request is an [`Operation`]. If it asks the owners in a new way, it also gets a kind of round.
 
 mod admission;
+mod beginning;
 mod cleanup;
 mod contacts;
 mod glances;
@@ -55,11 +56,12 @@ mod stall;
 mod suspension;
 mod ticks;
 mod turns;
+mod withdrawals;
 
 pub use crate::request::question::TraceId;
 pub use messages::{
-    Ended, Forwarded, Frame, Input, LeadId, Limit, Need, Note, Now, Outputs, RequestId, RoundId, Submitted,
-    Ticket, Waiter,
+    Ended, Forwarded, Frame, Input, LeadId, Limit, Need, Now, Outputs, RequestId, RoundId, Submitted, Ticket,
+    Traced, Waiter,
 };
 pub use request::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Scanning};
 
@@ -94,6 +96,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use suspension::{Pauses, Reading};
 use turns::Turns;
+use withdrawals::Withdrawals;
 
 /// How often the coordinator needs a tick while it has requests.
 const TICK: Duration = Duration::from_millis(5);
@@ -124,6 +127,7 @@ pub struct Coordinator<W> {
     cleanup: Cleanup,
     contacts: Contacts,
     stall: Stall,
+    withdrawals: Withdrawals,
     slack: Slack,
     pauses: Pauses,
     own_writes: OwnWrites,
@@ -247,6 +251,7 @@ impl<W: Waiter> Coordinator<W> {
             cleanup: Cleanup::default(),
             contacts: Contacts::default(),
             stall: Stall::default(),
+            withdrawals: Withdrawals::default(),
             slack: Slack::default(),
             pauses: Pauses::default(),
             own_writes: OwnWrites::new(hasher),
@@ -278,9 +283,10 @@ impl<W: Waiter> Coordinator<W> {
                 }
                 Input::Results(from, results) => {
                     let is_lost = |it: &_| matches!(it, Err(Failure::Unsent | Failure::CoordinatorLost(_)));
-                    match results.iter().all(|(_, result)| is_lost(result)) {
-                        true => self.contacts.cut(from, now.moment),
-                        false => self.contacts.heard(from, now.moment),
+                    if !results.iter().all(|(_, result)| is_lost(result)) {
+                        self.contacts.heard(from, now.moment);
+                    } else if results.iter().any(|(_, result)| *result != Err(Failure::Unsent)) {
+                        self.contacts.cut(from, now.moment);
                     }
                     results.into_iter().for_each(|(id, result)| self.forward_ended(id, from, result, now));
                 }
@@ -392,7 +398,7 @@ impl<W: Waiter> Coordinator<W> {
     /// Whether the client, lead or round that has made a request is gone.
     fn is_given_up(&self, id: RequestId) -> bool {
         match &self.requests[id].asker {
-            Asker::Waiter(waiter) => waiter.is_gone(),
+            Asker::Waiter(waiter) => waiter.is_gone() || self.withdrawals.has(self.requests[id].window),
             Asker::Lead(lead, _) => !self.leads.is_running(*lead),
             Asker::Round(round, _) => !self.rounds.contains_key(*round),
             Asker::Nobody => false,

@@ -42,6 +42,8 @@ pub enum Operation {
     Step(AttemptId, Box<Step>),
     /// Finish the transaction of which it is the decision.
     Sweep,
+    /// Don't begin the write with the same [window](Request::window), because its client has gone.
+    Withdraw,
     /// Read a part of a segment. The request has no key.
     Scan(Box<Scanning>),
 }
@@ -209,7 +211,7 @@ impl Request {
             Operation::Change(_) | Operation::Run(_) | Operation::Unlock => true,
             Operation::Transact(_) | Operation::Step(..) | Operation::Sweep => true,
             Operation::Get | Operation::GetLocal | Operation::GetRecord => false,
-            Operation::Look(_) | Operation::Scan(_) => false,
+            Operation::Look(_) | Operation::Withdraw | Operation::Scan(_) => false,
         }
     }
 

@@ -9,8 +9,8 @@
 
 use super::rounds::{Round, Task};
 use super::{
-    Coordinator, Declined, Due, Failure, Need, Note, Now, Operation, Place, Reply, Request, RequestId,
-    RequestKind, RoundId, TraceId, Waiter,
+    Coordinator, Declined, Due, Failure, Need, Now, Operation, Place, Reply, Request, RequestId, RequestKind,
+    RoundId, TraceId, Traced, Waiter,
 };
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
@@ -110,12 +110,12 @@ impl<W: Waiter> Coordinator<W> {
                 self.has_read(first, &round.traces, read, Some(now.time.now_ms), now);
             }
             Task::Glance(_) => {
-                self.out.note(&round.traces, || Note::GlanceFailed);
+                self.out.trace(&round.traces, || Traced::GlanceFailed);
                 kind.into_iter().for_each(|_| self.route(first, now));
             }
             Task::Write(write, version) => {
                 let outcome = ended(write.outcome());
-                self.out.note(&round.traces, || Note::Ended {
+                self.out.trace(&round.traces, || Traced::Ended {
                     outcome: outcome.clone().map(|()| None),
                     now_ms: 0,
                 });
@@ -153,7 +153,7 @@ impl<W: Waiter> Coordinator<W> {
     /// Ends a round that has sent no record.
     pub(super) fn abandon(&mut self, id: RoundId, failure: &Failure, now: &Now<'_>) {
         let Some(round) = self.remove_round(id, now) else { return };
-        self.out.note(&round.traces, || Note::Ended { outcome: Outcome::Unavailable, now_ms: 0 });
+        self.out.trace(&round.traces, || Traced::Ended { outcome: Outcome::Unavailable, now_ms: 0 });
         let mut again = VecDeque::new();
         for id in round.requests {
             let Some(pending) = self.requests.get(id) else { continue };
@@ -197,11 +197,11 @@ impl<W: Waiter> Coordinator<W> {
         now: &Now<'_>,
     ) {
         let outcome = read.outcome().unwrap_or(Outcome::TimedOut);
-        let note = || Note::Ended {
+        let step = || Traced::Ended {
             outcome: outcome.clone().map(Option::<&_>::cloned),
             now_ms: now_ms.unwrap_or(0),
         };
-        self.out.note(traces, note);
+        self.out.trace(traces, step);
         let Some(pending) = self.requests.get(id) else { return };
         let may_move = now.moment < pending.deadline && pending.request.operation != Operation::GetLocal;
         if matches!(outcome, Outcome::TimedOut) && may_move && !self.keeps(id, now) {
@@ -236,9 +236,9 @@ impl<W: Waiter> Coordinator<W> {
     fn has_updated(&mut self, round: &Round, now: &Now<'_>) {
         let Task::Update(update) = &round.task else { return };
         let outcome = ended(update.outcome());
-        self.out.note(&round.traces, || {
+        self.out.trace(&round.traces, || {
             let now_ms = if let Outcome::Done(updated, _) = outcome { updated.now_ms } else { 0 };
-            Note::Ended { outcome: outcome.as_ref().map(|updated| updated.record.clone()), now_ms }
+            Traced::Ended { outcome: outcome.as_ref().map(|updated| updated.record.clone()), now_ms }
         });
         let (result, mut again) = (done(outcome, update.without_space()), VecDeque::new());
         for (at, &id) in round.requests.iter().enumerate() {

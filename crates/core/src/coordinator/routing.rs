@@ -9,8 +9,8 @@
 
 use super::stall::STALL;
 use super::{
-    Asker, Coordinator, Declined, Failure, Forwarded, Note, Now, Operation, Pending, Place, Reply, RequestId,
-    Waiter,
+    Asker, Coordinator, Declined, Failure, Forwarded, Now, Operation, Pending, Place, Reply, RequestId,
+    Traced, Waiter,
 };
 use crate::mutants::{Mutant, planted};
 use crate::request::machine::LOCK_PATIENCE;
@@ -42,6 +42,8 @@ pub(super) struct Route {
     first_at: Option<u64>,
     /// How often a coordinator has found the window of a write too narrow.
     pub(super) widenings: u8,
+    /// Whether its coordinator was told that its client has gone.
+    pub(super) is_withdrawn: bool,
     /// The only node that may get it, because it holds the key.
     pinned: Option<NodeId>,
 }
@@ -88,6 +90,7 @@ impl<W: Waiter> Coordinator<W> {
             }
             Operation::Transact(_) => return self.lead(id, now),
             Operation::Sweep => return self.sweep(id),
+            Operation::Withdraw if *is_routed => return self.withdraw(id, now),
             _ => {}
         }
         if let Some(node) = route.pinned {
@@ -157,7 +160,7 @@ impl<W: Waiter> Coordinator<W> {
         if window.is_some_and(|window| !window.is_repeat) {
             route.first_at = Some(to.low());
         }
-        self.out.note(request.trace.as_slice(), || Note::Forwarded(to));
+        self.out.trace(request.trace.as_slice(), || Traced::Forwarded(to));
         self.out.frame(to).forwards.push(Forwarded { id, request: request.clone(), window: *window, left });
     }
 
@@ -205,9 +208,11 @@ impl<W: Waiter> Coordinator<W> {
             Ok(_) | Err(Failure::NotFound) => self.end_as(id, result, false, now),
             // Another coordinator of this read may have a better result.
             Err(_) if !is_last => {}
-            Err(why) if why.asks_for_repeat() && window.is_some() => self.repeat(id, now),
+            Err(why) if why.asks_for_repeat() && window.is_some() && !request.reads() => self.repeat(id, now),
             Err(Failure::Unsent) if route.pinned.is_none() => self.try_next(id, now),
-            Err(Failure::CoordinatorLost(_)) if request.reads() => self.try_next(id, now),
+            Err(Failure::CoordinatorLost(_)) if request.reads() && route.pinned.is_none() => {
+                self.try_next(id, now)
+            }
             // The other node may never have seen the request, so this one counts it.
             Err(Failure::CoordinatorLost(_)) => self.end(id, result, now),
             Err(Failure::PassedBack(epoch)) if epoch > self.layout.epoch => {

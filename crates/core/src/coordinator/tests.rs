@@ -121,7 +121,7 @@ impl Rig {
                 questions.into_batches().into_iter().map(|(batch, tickets)| (node(to), batch, tickets)),
             );
         }
-        for (traces, _) in out.notes.iter().filter(|(_, note)| *note == Note::Began) {
+        for (traces, _) in out.traced.iter().filter(|(_, step)| *step == Traced::Began) {
             self.rounds.push(traces.iter().map(|trace| trace.get() as usize - 1).collect());
         }
         for Ended { waiter, result, .. } in out.ended {

@@ -18,6 +18,7 @@ const PING: &[u8] = b"ping";
 impl<W: Waiter> Coordinator<W> {
     pub(super) fn tick(&mut self, now: &Now<'_>) {
         self.tick_contacts(now);
+        self.tick_withdrawals(now);
         // Rounds first: at the deadline of a request, its round knows better whether anything was done.
         self.tick_rounds(now);
         for id in self.waiting(|pending| self.is_overdue(pending, now)) {
@@ -68,8 +69,10 @@ impl<W: Waiter> Coordinator<W> {
                     && self.waits_for_transactions(request)
             }
             Place::SavedTime(_) => {
-                !matches!(request.operation, Operation::Transact(_) | Operation::GetLocal)
-                    && self.gives_way(request.token, now)
+                !matches!(
+                    request.operation,
+                    Operation::Transact(_) | Operation::GetLocal | Operation::Scan(_)
+                ) && self.gives_way(request.token, now)
             }
             _ => false,
         }
@@ -82,6 +85,9 @@ impl<W: Waiter> Coordinator<W> {
             return now.moment >= route.sent_at + HEDGE
                 && route.has_untried()
                 && !self.contacts.has_heard(node, HEDGE, now.moment);
+        }
+        if request.operation == Operation::Withdraw {
+            return false;
         }
         let may_leave =
             || window.is_some() || matches!(asker, Asker::Lead(lead, _) if self.leads.is_small(*lead));

@@ -249,3 +249,21 @@ fn a_page_without_matching_keys_reads_almost_nothing() {
     // A scan of no bytes returns one record.
     assert_eq!([ask("a"), ask("z"), ask("m")], [0, 0, 1 << 16]);
 }
+
+#[test]
+fn a_record_that_repair_has_copied_leaves_a_note() {
+    let noted = || {
+        let layout = Arc::new(crate::testing::ring_of(1, 1, 1));
+        let engine = engine::memory::MemoryEngine::new();
+        let replica = Replica::new(NodeId(1), engine, layout.clone(), Clock::resume(0)).unwrap();
+        let records = vec![("k".into(), Record::value(Version { hlc: 1, node: 2 }, "v"))];
+        replica
+            .absorb(layout.epoch, layout.slots(NodeId(1))[0], SnapshotPage { records, next: None, clock: 1 })
+            .unwrap();
+        let excerpt = replica.notes().excerpt((b"k", Token::of(b"k").0), 0);
+        crate::repeat::notes::Excerpt::read(excerpt).unwrap().notes
+    };
+    assert_eq!(noted(), [(Version { hlc: 1, node: 2 }, Bytes::new())]);
+    crate::mutants::plant(Some(Mutant::RepairLeavesNoNote));
+    assert_eq!(noted(), []);
+}

@@ -18,8 +18,8 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Mutex;
 use thrifty_core::coordinator::{
-    self, Coordinator, Ended, Failure, Forwarded, Frame, Input, Limit, Note, Now, Operation, Outputs, Reply,
-    RequestId, Submitted, Ticket, TraceId, Waiter,
+    self, Coordinator, Ended, Failure, Forwarded, Frame, Input, Limit, Now, Operation, Outputs, Reply,
+    RequestId, Submitted, Ticket, TraceId, Traced, Waiter,
 };
 use thrifty_core::record::clock::Clock;
 use thrifty_core::record::wall::Time;
@@ -242,17 +242,17 @@ impl Coordinators {
         out: Outputs<Caller>,
         effects: &mut Vec<Effect>,
     ) -> Vec<Input<Caller>> {
-        for (traces, note) in out.notes {
+        for (traces, step) in out.traced {
             let op = op_of(traces.first().copied());
-            match note {
-                Note::Began | Note::Glances => _ = running.rounds.insert(op, false),
-                Note::Ended { .. } | Note::GlanceFailed => _ = running.rounds.remove(&op),
-                Note::Sent { record, base: Some(base), .. } => {
+            match step {
+                Traced::Began | Traced::Glances => _ = running.rounds.insert(op, false),
+                Traced::Ended { .. } | Traced::GlanceFailed => _ = running.rounds.remove(&op),
+                Traced::Sent { record, base: Some(base), .. } => {
                     running.rounds.insert(op, true);
                     let (first, last) = (self.scenario.request(op).writes, rank(record.version));
                     effects.extend(first.map(|first| Effect::Replaces { base: rank(base), first, last }));
                 }
-                Note::Sent { .. } | Note::Forwarded(_) => {}
+                Traced::Sent { .. } | Traced::Forwarded(_) => {}
             }
         }
         out.frames.into_iter().for_each(|frame| self.carry(running.node, frame, effects));

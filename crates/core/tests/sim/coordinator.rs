@@ -343,7 +343,7 @@ impl Process {
                 env.results.ends(command);
             }
         }
-        rounds.stepped(self.index, layout.ring, time.now_ms, out.notes, env);
+        rounds.stepped(self.index, layout.ring, time.now_ms, out.traced, env);
         out.frames.into_iter().for_each(|frame| self.carry(frame, env));
         out.ended.into_iter().for_each(|ended| self.reply(ended, env));
         for (round, judging) in out.judgings {

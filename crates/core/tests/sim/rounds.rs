@@ -9,7 +9,7 @@ use crate::env::{Env, Index};
 use crate::results::Judge;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use thrifty_core::coordinator::{Failure, Limit, Note, TraceId};
+use thrifty_core::coordinator::{Failure, Limit, TraceId, Traced};
 use thrifty_core::record::{LOST_CONTENT_TYPE, Record, Version};
 use thrifty_core::request::machine::Outcome;
 use thrifty_core::request::quorum::Consistency;
@@ -87,7 +87,7 @@ impl Rounds {
         node: Index,
         ring: RingId,
         now_ms: u64,
-        notes: Vec<(Vec<TraceId>, Note)>,
+        traced: Vec<(Vec<TraceId>, Traced)>,
         env: &mut Env,
     ) {
         env.checker.judges_by(node, now_ms);
@@ -95,14 +95,14 @@ impl Rounds {
         for round in self.running.iter_mut().filter(|round| round.readings.last() != Some(&reading)) {
             round.readings.push(reading);
         }
-        for (traces, note) in notes {
-            env.note(|| format!("{node} notes for {traces:?}: {note:?}"));
+        for (traces, step) in traced {
+            env.note(|| format!("{node} traces {traces:?}: {step:?}"));
             let at = || self.running.iter().position(|round| round.traces == traces).expect("it has begun");
-            match note {
-                Note::Forwarded(_) => {}
-                Note::Began | Note::Glances => self.began(traces, ring, reading, env),
-                Note::GlanceFailed => self.running.remove(at()).end(&Outcome::Aborted, ring, 0, env),
-                Note::Sent { record, base, renews, earlier, now_ms } => {
+            match step {
+                Traced::Forwarded(_) => {}
+                Traced::Began | Traced::Glances => self.began(traces, ring, reading, env),
+                Traced::GlanceFailed => self.running.remove(at()).end(&Outcome::Aborted, ring, 0, env),
+                Traced::Sent { record, base, renews, earlier, now_ms } => {
                     let at = at();
                     self.running[at].earlier = earlier;
                     match base {
@@ -112,7 +112,7 @@ impl Rounds {
                         None => self.running[at].writes(&record, env),
                     }
                 }
-                Note::Ended { outcome, now_ms } => {
+                Traced::Ended { outcome, now_ms } => {
                     let round = self.running.remove(at());
                     let expires_at_ms = match &outcome {
                         Outcome::Done(Some(record), _) if round.sent.is_none() => record.expires_at_ms,

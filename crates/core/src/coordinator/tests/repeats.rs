@@ -1,6 +1,7 @@
 //! When a write is repeated, and which result counts.
 
 use super::*;
+use crate::mutants::plant;
 use crate::repeat::Window;
 
 impl Rig {
@@ -26,11 +27,57 @@ fn a_write_is_repeated_at_the_next_owner_if_its_coordinator_answers_no_ping() {
     rig.pass(105);
     assert_eq!((rig.away(), rig.window()), (vec![A, B], Window { is_repeat: true, ..first }));
 
-    rig.reply(A, Err(Failure::Unmet(Unmet::NotANumber, None)));
-    assert_eq!(rig.results[0], None, "that has no receipt");
     rig.reply(B, Err(Failure::Overloaded));
     rig.reply(C, found(version(1)));
     assert_eq!(rig.ok(0).version, version(1));
+}
+
+#[test]
+fn after_a_repeat_the_first_attempt_counts_only_with_a_receipt() {
+    let result = || {
+        let mut rig = Rig::at(OUTSIDER);
+        rig.slow = vec![A];
+        rig.submit([add(1)]);
+        rig.pass(105);
+        rig.reply(A, Err(Failure::Unmet(Unmet::NotANumber, None)));
+        rig.reply(B, found(version(1)));
+        rig.results[0].clone().unwrap()
+    };
+    assert!(result().is_ok());
+    plant(Some(Mutant::FirstAttemptBelieved));
+    assert!(result().is_err(), "although the repeat was done");
+}
+
+#[test]
+fn a_write_waits_for_the_epoch_of_its_window() {
+    let epoch = || {
+        let mut rig = Rig::at(A);
+        rig.submit([Request {
+            window: window(false).map(|it| Window { epoch: it.epoch + 1, ..it }),
+            ..put("x")
+        }]);
+        rig.pass(20);
+        rig.install_next();
+        rig.settle();
+        rig.ok(0).epoch - window(false).unwrap().epoch
+    };
+    assert_eq!(epoch(), 1);
+    plant(Some(Mutant::WindowsEpochIgnored));
+    assert_eq!(epoch(), 0, "a repeat would not look at the owners of that epoch");
+}
+
+#[test]
+fn a_forwarded_write_whose_client_has_gone_does_not_begin() {
+    let (mut origin, mut rig) = (Rig::at(OUTSIDER), Rig::at(A));
+    origin.submit([add(1)]);
+    origin.are_gone.set(true);
+    origin.pass(200);
+    assert_eq!(origin.away(), [A, A], "it is withdrawn once");
+    rig.submit([get("k")]);
+    rig.submit_as(origin.forwards.iter().map(|(.., request)| request.clone()), |it| it.is_routed = true);
+    rig.settle();
+    assert_eq!((rig.failure(1), rig.run(get("k"))), (Failure::Late, Err(Failure::NotFound)));
+    [1, 2].into_iter().for_each(|number| origin.reply(A, rig.results[number].clone().unwrap()));
 }
 
 #[test]

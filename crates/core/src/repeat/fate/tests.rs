@@ -1,6 +1,7 @@
 //! Each rule in its smallest case. The write has the id 7, and its first attempt the version 11.
 
 use super::*;
+use crate::mutants::plant;
 use crate::repeat::label::Label;
 use crate::testing::{member, ring_of};
 use bytes::Bytes;
@@ -85,4 +86,6 @@ fn only_owner_sets_count_that_the_key_has_had_since_the_write_began() {
     let notes = [attempt(), note(12, 0, 1)];
     let accepted = |one, other| fate_in(&all[1..3], 12, &[(one, 0, &notes), (other, 0, &notes)]);
     assert_eq!([accepted(2, 3), accepted(1, 2)], [done(), Fate::Unknown]);
+    plant(Some(Mutant::OneSetMakesCertain));
+    assert_eq!(accepted(1, 2), done(), "although 3 and 4 would say that it was never done");
 }

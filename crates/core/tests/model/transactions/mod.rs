@@ -13,6 +13,7 @@
 //! - What one step of a coordinator asks of a replica is one message. So are the requests that it forwards to a node,
 //!   and the results that it returns to one. No message arrives twice, and only the links of repeats break.
 //! - A replica's answers arrive at once or never. A node's own replica always answers at once, and needs no sync.
+//!   Every ping is answered at once, so no node is silent. To a write, a broken link is the same.
 //! - A vote is one step. New owners copy their segments in the step that decides the ReadNew. A collection is one step.
 //! - Time passes in coarse steps, and only for nodes that have work. Versions follow no wall clock.
 //! - Without a departure, no time passes while a message is on its way. Nothing disturbs the final reads.
@@ -147,7 +148,7 @@ fn story(nodes: &mut Nodes, steps: &[Step]) -> String {
 }
 
 #[test]
-#[ignore = "takes 15 seconds: `just model`"]
+#[ignore = "takes half a minute: `just model`"]
 fn a_request_takes_effect_wholly_and_once_or_not_at_all() {
     for scenario in SCENARIOS {
         let (begun, departures) = (Instant::now(), scenario.departures.max(crate::depth()));

@@ -302,6 +302,9 @@ impl Running {
                 let items = batches.iter().flat_map(|(batch, tickets)| tickets.iter().zip(batch.items()));
                 let questions: Vec<_> =
                     items.map(|(to, item)| (*to, item.question().expect("valid"))).collect();
+                let (pings, questions): (Vec<_>, Vec<_>) =
+                    questions.into_iter().partition(|(_, it)| it.epoch == 0);
+                inputs.extend((!pings.is_empty()).then(|| Input::Answers(node_id(to), self.answer(pings))));
                 if to == self.node {
                     inputs.push(Input::Answers(node_id(to), self.answer(questions)));
                 } else if !questions.is_empty() {
