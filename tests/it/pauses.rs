@@ -30,7 +30,7 @@ fn put_http(node: &Node<'_>, key: &str, headers: &str, value: &str) -> TcpStream
     stream
 }
 
-/// Starts writes over gRPC. The clients give up after `patience`.
+/// Writes over gRPC through these nodes in turn, of which the first is stopped. The clients give up after `patience`.
 fn put_grpc(rig: &Rig, nodes: &[&Node<'_>], keys: &[String], patience: Duration, stopped: impl FnOnce()) {
     rig.wait(async {
         let mut clients = Vec::new();
@@ -42,17 +42,18 @@ fn put_grpc(rig: &Rig, nodes: &[&Node<'_>], keys: &[String], patience: Duration,
         }
         stopped();
         let mut puts = JoinSet::new();
-        for (key, client) in keys.iter().zip(clients.iter().cycle()) {
+        for (key, (at, client)) in keys.iter().zip(clients.iter().enumerate().cycle()) {
             let (mut client, key) = (client.clone(), key.clone().into());
             puts.spawn(async move {
                 let put = PutRequest { key, value: "old".into(), ..PutRequest::default() };
                 let mut request = tonic::Request::new(put);
                 request.set_timeout(patience);
-                tokio::time::timeout(patience, client.put(request)).await
+                (at, tokio::time::timeout(patience, client.put(request)).await)
             });
         }
         while let Some(put) = puts.join_next().await {
-            assert!(!matches!(put.unwrap(), Ok(Ok(_))), "a node that is stopped acknowledges nothing");
+            let (at, put) = put.unwrap();
+            assert_eq!(matches!(put, Ok(Ok(_))), at > 0, "only the others repeat their writes: {put:?}");
         }
     });
 }

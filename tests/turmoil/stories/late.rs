@@ -18,23 +18,33 @@ fn text(text: &str) -> Reply {
     Reply::Text(Some(text.into()))
 }
 
-#[test]
-fn forwarded_write_does_not_begin_after_its_client_got_an_error() {
-    story(async |rig| {
+/// The second node can't reach these, and forwards a write to the first. That arrives after a newer one.
+fn late_write_does_not_replace_a_newer_one(unreached: &'static [usize], is_repeated: bool) {
+    story(async move |rig| {
         let nodes = rig.ring_of(3).await;
         let (key, mut cut_off, mut other) =
             (&rig.keys_of(0).next().unwrap(), connect(1).await, connect(2).await);
         insist(&mut cut_off, &["SET", key, "first"]).await;
-        turmoil::hold(name(1), name(0));
+        unreached.iter().for_each(|node| turmoil::hold(name(1), name(*node)));
         let old = ask(&mut cut_off, &["SET", key, "old"]).await;
-        assert!(matches!(old, Reply::Error(_)), "{old:?}");
+        assert_eq!(!matches!(old, Reply::Error(_)), is_repeated, "{old:?}");
         insist(&mut other, &["SET", key, "new"]).await;
-        turmoil::release(name(1), name(0));
+        unreached.iter().for_each(|node| turmoil::release(name(1), name(*node)));
         rig.settled(&nodes).await;
         // This follows the late write on its link, and then waits for the key's turn.
         assert_eq!(insist(&mut cut_off, &["SETNX", key, "other"]).await, Reply::Integer(0));
         assert_eq!(insist(&mut other, &["GET", key]).await, text("new"));
     });
+}
+
+#[test]
+fn forwarded_write_does_not_begin_after_its_client_got_an_error() {
+    late_write_does_not_replace_a_newer_one(&[0, 2], false);
+}
+
+#[test]
+fn forwarded_write_does_not_begin_after_its_repeat() {
+    late_write_does_not_replace_a_newer_one(&[0], true);
 }
 
 #[test]

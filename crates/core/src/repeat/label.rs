@@ -9,7 +9,7 @@
 //! | 0 changed, with the record's version and without output | nothing |
 //! | 1 changed | the stamp (8), and the output (2 + n) |
 //! | 2 unchanged | the output (2 + n) |
-//! | 3 unmet | the [reason](REASONS) (1), and the version of the key's value or zeros (16) |
+//! | 3 unmet | the reason (1), and the version of the key's value or zeros (16) |
 //! | 4 a result that is not kept | nothing |
 
 use super::WriteId;
