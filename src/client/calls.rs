@@ -1,7 +1,7 @@
 //! Sends one request: chooses the node, and decides whether and when to retry.
 
 use super::Client;
-use super::connection::{Connection, wrong_answer};
+use super::connection::{Attempt, Connection, wrong_answer};
 use super::find::unusable;
 use super::routes::Node;
 use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
@@ -10,15 +10,15 @@ use crate::core::ring::protocol::CONDITIONAL_WRITES;
 use crate::wire::pipe::FRAME_BYTES;
 use crate::wire::status::never_sent;
 use crate::wire::store::{
-    BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, IncrementRequest,
-    IncrementResponse, PipelinedResponse, PutRequest, PutResponse, TouchRequest, TouchResponse,
-    TransactRequest, batch_item, pipelined_request, pipelined_response,
+    BatchRequest, BatchResponse, Consistency, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
+    IncrementRequest, IncrementResponse, Options, PipelinedResponse, PutRequest, PutResponse, TouchRequest,
+    TouchResponse, TransactRequest, Window, batch_item, pipelined_request, pipelined_response,
 };
 use crate::wire::{
     MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES, MAX_STREAMS, PIPELINED_BYTES, REQUEST_BYTES, status,
 };
 use prost::Message;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::SemaphorePermit;
@@ -32,7 +32,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// A request that has less time left than this is not sent, because its answer would come too late.
-const LEAST_TIME: Duration = Duration::from_millis(5);
+pub(super) const LEAST_TIME: Duration = Duration::from_millis(5);
 
 /// Larger requests for single keys are not sent, because they would not fit into a message with others. The node would
 /// refuse them anyway, and some smaller ones.
@@ -41,20 +41,25 @@ const LARGEST: usize = 2 * MAX_VALUE_BYTES;
 /// Larger transactions are not sent, because they would not fit into a message with the requests before them.
 const LARGEST_TRANSACTION: usize = MAX_MESSAGE_BYTES - 2 * FRAME_BYTES;
 
+/// A transaction of up to this size has so few keys that it takes about as long as a request for one.
+const QUICK_TRANSACTION: usize = 1 << 10;
+
 /// Whether a request changes anything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Op {
     /// It changes nothing, so it is always safe to retry.
     Read,
-    /// It is only safe to retry if nothing was done.
+    /// It is only safe to retry if nothing was done, or as a repeat with its window.
     Write,
 }
 
 /// How to continue after a failed try.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Next {
+pub(super) enum Next {
     /// Return the failure to the caller.
     Nothing,
+    /// Try again at once, also at the same node, because only the window was in the way.
+    Again,
     /// Try another node at once, because only this node failed.
     Another,
     /// Try another node after a pause, because the ring can't carry out the request now.
@@ -64,6 +69,7 @@ enum Next {
 fn next_after(status: &Status, op: Op) -> Next {
     match op {
         _ if never_sent(status) => Next::Another,
+        _ if status::is_window_refused(status) => Next::Again,
         _ if retryable(status) => Next::Later,
         Op::Read if made_here(status) => Next::Another,
         Op::Read if is_temporary(status.code()) => Next::Later,
@@ -83,11 +89,62 @@ fn is_temporary(code: Code) -> bool {
 }
 
 /// Why a try failed, and how to continue.
-struct Failure {
-    status: Status,
-    next: Next,
+pub(super) struct Failure {
+    pub(super) status: Status,
+    pub(super) next: Next,
     /// The node did not answer.
-    silent: bool,
+    pub(super) silent: bool,
+    /// The request was held back in this process.
+    pub(super) is_unsent: bool,
+}
+
+impl Failure {
+    /// Whether the node may have carried out a write without answering. For a read, any missing answer counts.
+    pub(super) fn is_lost(&self, op: Op) -> bool {
+        self.silent && (op == Op::Read || self.next == Next::Nothing)
+    }
+}
+
+/// The pauses between the retries of one request.
+pub(super) struct Backoff(Duration);
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Backoff(FIRST_PAUSE)
+    }
+}
+
+impl Backoff {
+    pub(super) fn pause(&mut self) -> Duration {
+        let pause = self.0.mul_f64(rand::random_range(0.5..1.5));
+        self.0 = (self.0 * 2).min(LONGEST_PAUSE);
+        pause
+    }
+}
+
+/// What all attempts of a request have in common.
+pub(super) struct Call<'a, Q> {
+    pub(super) key: &'a [u8],
+    pub(super) op: Op,
+    pub(super) message: Q,
+    pub(super) deadline: Instant,
+}
+
+impl<Q: Routed> Call<'_, Q> {
+    /// What the caller may conclude after an unknown outcome.
+    pub(super) fn advice(&self) -> String {
+        status::after_unknown_outcome(Q::HAS_DEADLINE && self.message.is_conditional())
+    }
+}
+
+/// A node that is alive, and a connection to it with capacity for one attempt.
+pub(super) struct Ready<'a> {
+    node: &'a Node,
+    connection: &'a Connection,
+    _permit: Option<SemaphorePermit<'a>>,
+    /// When the attempt may begin, and when it times out.
+    now: Instant,
+    end: Instant,
 }
 
 /// A request for the node that coordinates its keys.
@@ -104,6 +161,21 @@ pub(super) trait Routed: Message + Clone {
     /// Whether only a node that knows conditional writes can carry out the request.
     fn is_conditional(&self) -> bool;
 
+    /// Whether a node usually answers at once, so that a long wait is a sign that it hangs.
+    fn is_quick(&self) -> bool {
+        false
+    }
+
+    /// Whether the request may carry a window, if it is a write.
+    fn takes_window(&self) -> bool {
+        false
+    }
+
+    /// The stamp of the version in the answer for a single key.
+    fn stamp(_answer: &Self::Answer) -> Option<u64> {
+        None
+    }
+
     /// The memory that the request takes on the node, without its answer.
     fn size(&self) -> usize;
 
@@ -113,7 +185,13 @@ pub(super) trait Routed: Message + Clone {
     }
 
     /// Sends the request, and waits for the answer.
-    async fn send(self, connection: &Connection, timeout: Duration) -> Result<Self::Answer, Status>;
+    async fn send(self, connection: &Connection, attempt: Attempt<'_>) -> Result<Self::Answer, Status>;
+}
+
+/// Whether these options ask for a quorum, and for nothing less if there is none.
+fn is_quorum(options: &Options) -> bool {
+    matches!(options.consistency(), Consistency::Unspecified | Consistency::Quorum)
+        && !options.fallback_to_one
 }
 
 macro_rules! pipelined {
@@ -130,6 +208,18 @@ macro_rules! pipelined {
                 is_conditional(self)
             }
 
+            fn is_quick(&self) -> bool {
+                true
+            }
+
+            fn takes_window(&self) -> bool {
+                self.options.as_ref().is_none_or(is_quorum)
+            }
+
+            fn stamp(answer: &$answer) -> Option<u64> {
+                answer.version.as_ref().map(|version| version.hlc)
+            }
+
             fn size(&self) -> usize {
                 (REQUEST_BYTES + self.encoded_len()).max(PIPELINED_BYTES)
             }
@@ -143,8 +233,8 @@ macro_rules! pipelined {
                 }
             }
 
-            async fn send(self, connection: &Connection, timeout: Duration) -> Result<$answer, Status> {
-                match connection.pipelined(pipelined_request::Request::$kind(self), timeout).await? {
+            async fn send(self, connection: &Connection, attempt: Attempt<'_>) -> Result<$answer, Status> {
+                match connection.pipelined(pipelined_request::Request::$kind(self), attempt).await? {
                     pipelined_response::Response::$kind(answer) => Ok(answer),
                     _ => Err(wrong_answer()),
                 }
@@ -173,6 +263,10 @@ impl Routed for TransactRequest {
         true
     }
 
+    fn is_quick(&self) -> bool {
+        self.encoded_len() <= QUICK_TRANSACTION
+    }
+
     fn size(&self) -> usize {
         (REQUEST_BYTES + self.encoded_len()).max(PIPELINED_BYTES)
     }
@@ -186,8 +280,8 @@ impl Routed for TransactRequest {
         }
     }
 
-    async fn send(self, connection: &Connection, timeout: Duration) -> Result<PipelinedResponse, Status> {
-        let response = connection.pipelined(pipelined_request::Request::Transact(self), timeout).await?;
+    async fn send(self, connection: &Connection, attempt: Attempt<'_>) -> Result<PipelinedResponse, Status> {
+        let response = connection.pipelined(pipelined_request::Request::Transact(self), attempt).await?;
         Ok(PipelinedResponse { number: 0, response: Some(response) })
     }
 }
@@ -222,8 +316,8 @@ impl Routed for BatchRequest {
         (REQUEST_BYTES + self.encoded_len()).max(2 * MAX_CONNECTION_BYTES / MAX_STREAMS as usize)
     }
 
-    async fn send(self, connection: &Connection, timeout: Duration) -> Result<BatchResponse, Status> {
-        connection.batch(self, timeout).await
+    async fn send(self, connection: &Connection, attempt: Attempt<'_>) -> Result<BatchResponse, Status> {
+        connection.batch(self, attempt.timeout).await
     }
 }
 
@@ -251,12 +345,11 @@ impl Client {
             Op::Read => self.config.timeout * 3 / 4,
             Op::Write => self.config.timeout,
         };
-        match self.ask(&first, op, self.addressed(&message, key, &first, bypasses), time_limit).await {
+        let call = Call { key, op, message, deadline };
+        match self.ask(&call, &first, bypasses, time_limit).await {
             Ok(answer) => Ok(answer),
             Err(Failure { status, next: Next::Nothing, .. }) => Err(status),
-            Err(failed) => {
-                Box::pin(self.call_again(key, op, message, deadline, bypasses, (&first, failed))).await
-            }
+            Err(failed) => Box::pin(self.call_again(&call, bypasses, (&first, failed))).await,
         }
     }
 
@@ -264,27 +357,27 @@ impl Client {
     /// future, to keep its own small for the common case without retries.
     async fn call_again<Q: Routed>(
         &self,
-        key: &[u8],
-        op: Op,
-        message: Q,
-        deadline: Instant,
+        call: &Call<'_, Q>,
         mut bypasses: bool,
         (first, mut last): (&Node, Failure),
     ) -> Result<Q::Answer, Status> {
+        let Call { key, deadline, .. } = *call;
         let mut tried = vec![first.address.clone()];
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = Backoff::default();
         let mut next = last.next;
         // A retry with little time left may time out, which would turn "nothing was done" into an unknown outcome.
         let least = LEAST_TIME.max(self.config.timeout / 10);
         loop {
+            if next == Next::Again {
+                tried.pop();
+            }
             let all_tried = self.ring.untried(key, &tried).is_empty();
             if next == Next::Later || all_tried {
-                let pausing = pause.mul_f64(rand::random_range(0.5..1.5));
+                let pausing = backoff.pause();
                 if Instant::now() + pausing + least >= deadline {
                     return Err(last.status);
                 }
                 tokio::time::sleep(pausing).await;
-                pause = (pause * 2).min(LONGEST_PAUSE);
                 self.refreshed(deadline).await;
                 if all_tried {
                     tried.clear();
@@ -296,8 +389,7 @@ impl Client {
             }
             let Some(node) = self.ring.another(key, &tried) else { return Err(last.status) };
             bypasses |= last.silent;
-            let addressed = self.addressed(&message, key, &node, bypasses);
-            let failure = match self.ask(&node, op, addressed, left).await {
+            let failure = match self.ask(call, &node, bypasses, left).await {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
@@ -306,7 +398,7 @@ impl Client {
                 return Err(failure.status);
             }
             // The answer of a node says more to the caller than another node's silence, so it is kept.
-            if last.silent || !failure.silent {
+            if last.silent || last.next == Next::Again || !failure.silent {
                 last = failure;
             }
             tried.push(node.address.clone());
@@ -326,47 +418,117 @@ impl Client {
         message
     }
 
-    /// Sends a request to one node and waits for its answer.
-    ///
-    /// First it makes sure that the node is alive, and waits until a connection has capacity. The request then carries
-    /// the time that is left, so that the node knows its deadline.
+    /// Sends a request to one node as a first attempt, and waits for its answer. If that node fails, the request is
+    /// [repeated](super::repeat) where that is safe.
     async fn ask<Q: Routed>(
         &self,
+        call: &Call<'_, Q>,
         node: &Node,
-        op: Op,
-        message: Q,
+        bypasses: bool,
         time_limit: Duration,
     ) -> Result<Q::Answer, Failure> {
-        let end = Instant::now() + time_limit;
-        self.ring.must_answer(node, time_limit).await.map_err(|status| Failure {
+        let ready = self.ready(call, node, Instant::now() + time_limit).await?;
+        let window = match call.op == Op::Write && call.message.takes_window() {
+            true => self.ring.windows.open(self.ring.epoch(), self.ring.ms(ready.now)),
+            false => None,
+        };
+        let is_silent = AtomicBool::new(false);
+        let found_silent = || is_silent.store(true, Ordering::Relaxed);
+        let mut first = std::pin::pin!(self.send(call, ready, window, bypasses, found_silent));
+        // The flag needs no waker, because the attempt sets it only while it is polled.
+        let ended = std::future::poll_fn(|context| match first.as_mut().poll(context) {
+            Poll::Pending if is_silent.load(Ordering::Relaxed) => Poll::Ready(None),
+            polled => polled.map(Some),
+        });
+        let ended = match ended.await {
+            None => Box::pin(self.repeat(call, node, window, first)).await,
+            Some(Err(failure)) if window.is_some() && failure.is_lost(call.op) => {
+                Box::pin(self.repeat(call, node, window, std::future::ready(Err(failure)))).await
+            }
+            Some(ended) => ended,
+        };
+        if matches!(ended, Err(Failure { next: Next::Again, .. })) {
+            self.ring.windows.refused(self.ring.elapsed_ms());
+        }
+        ended
+    }
+
+    /// Makes sure that a node is alive, and waits until a connection has capacity.
+    pub(super) async fn ready<'a, Q: Routed>(
+        &self,
+        call: &Call<'_, Q>,
+        node: &'a Node,
+        end: Instant,
+    ) -> Result<Ready<'a>, Failure> {
+        self.ring.must_answer_first(node, call.key, end).await.map_err(|status| Failure {
             status: unsent(&status, &node.address),
             next: Next::Another,
             silent: true,
+            is_unsent: true,
         })?;
-        let Some((connection, _permit)) = permit(node, message.size(), op == Op::Read, end).await else {
+        let Some((connection, _permit)) = permit(node, call.message.size(), call.op == Op::Read, end).await
+        else {
             let text =
                 format!("too many requests to {} are in progress: this one was not sent", node.address);
-            return Err(Failure { status: status::exhausted(text), next: Next::Nothing, silent: false });
+            let status = status::exhausted(text);
+            return Err(Failure { status, next: Next::Nothing, silent: false, is_unsent: true });
         };
-        let left = end.saturating_duration_since(Instant::now());
-        let advice = status::after_unknown_outcome(Q::HAS_DEADLINE && message.is_conditional());
-        let answer = message.send(connection, left).await;
-        if op == Op::Read && !answer.as_ref().is_err_and(made_here) {
-            node.brought(answer.as_ref().map_or(0, Message::encoded_len));
+        Ok(Ready { node, connection, _permit, now: Instant::now(), end })
+    }
+
+    /// Sends one attempt with the time that is left, so that the node knows its deadline, and waits for the answer. If
+    /// the request can be repeated and the node is silent, this calls `found_silent` and goes on waiting.
+    pub(super) async fn send<Q: Routed>(
+        &self,
+        call: &Call<'_, Q>,
+        ready: Ready<'_>,
+        window: Option<Window>,
+        bypasses: bool,
+        found_silent: impl Fn() + Sync,
+    ) -> Result<Q::Answer, Failure> {
+        let (node, op, sent_ms) = (ready.node, call.op, self.ring.ms(ready.now));
+        let is_quick = call.message.is_quick();
+        let can_be_repeated = window.is_some() || (op == Op::Read && is_quick);
+        let check = |now| {
+            let again = can_be_repeated.then(|| self.ring.silent_at(node, sent_ms, now))?;
+            if again.is_none() {
+                found_silent();
+            }
+            again
+        };
+        // For a write with a window, the nodes find a coordinator that answers.
+        let message = self.addressed(&call.message, call.key, node, bypasses && window.is_none());
+        let attempt = Attempt { timeout: ready.end - ready.now, window, check: &check };
+        let answer = message.send(ready.connection, attempt).await;
+        let now_ms = self.ring.elapsed_ms();
+        if !answer.as_ref().is_err_and(made_here) {
+            if is_quick {
+                node.took(now_ms - sent_ms, now_ms);
+            }
+            if op == Op::Read {
+                node.brought(answer.as_ref().map_or(0, Message::encoded_len));
+            }
         }
         match answer {
             Ok(answer) => {
-                self.ring.answered(node);
+                node.answered(now_ms);
+                if let Some(stamp) = Q::stamp(&answer).filter(|_| op == Op::Write) {
+                    self.ring.windows.wrote(stamp, now_ms);
+                }
                 Ok(answer)
+            }
+            Err(status) if status::not_understood(&status) => {
+                let status = status::unavailable(format!("{} can't repeat writes", node.address));
+                Err(Failure { status, next: Next::Again, silent: false, is_unsent: true })
             }
             Err(status) => {
                 self.ring.failed(node, &status);
                 let (next, silent) = (next_after(&status, op), made_here(&status));
                 let mut status = explained(status, &node.address);
                 if silent && next == Next::Nothing {
-                    status = Status::new(status.code(), format!("{}; {advice}", status.message()));
+                    status = Status::new(status.code(), format!("{}; {}", status.message(), call.advice()));
                 }
-                Err(Failure { status, next, silent })
+                Err(Failure { status, next, silent, is_unsent: false })
             }
         }
     }
@@ -388,6 +550,7 @@ impl Client {
     /// Handles the epoch of a reply. If it is newer than this client's, a background task fetches the layout.
     pub(super) fn seen(&self, epoch: u64) {
         if epoch > self.ring.epoch() {
+            self.ring.windows.saw_epoch(epoch);
             let _nobody_waits = self.refresher.start(&self.ring, epoch);
         }
     }
@@ -529,9 +692,30 @@ mod tests {
     }
 
     #[test]
+    fn only_a_write_at_quorum_without_fallback_takes_a_window() {
+        let check = |consistency: Consistency, fallback_to_one| {
+            let options = Options { consistency: consistency.into(), fallback_to_one, ..Options::default() };
+            PutRequest { options: Some(options), ..PutRequest::default() }.takes_window()
+        };
+        assert!(check(Consistency::Quorum, false) && IncrementRequest::default().takes_window());
+        assert!(
+            !check(Consistency::Quorum, true)
+                && !check(Consistency::One, false)
+                && !check(Consistency::All, false)
+        );
+        assert!(!BatchRequest::default().takes_window() && !TransactRequest::default().takes_window());
+    }
+
+    #[test]
     fn a_write_is_retried_only_if_nothing_was_done() {
         let broken = Status::from_error(io::Error::from(io::ErrorKind::ConnectionReset).into());
+        let refusal = crate::wire::store::Failure {
+            code: Code::Unavailable.into(),
+            reason: crate::wire::store::Reason::WindowRefused.into(),
+            ..Default::default()
+        };
         let cases = [
+            (status::of_failure(refusal), Next::Again, Next::Again),
             (broken, Next::Another, Next::Nothing),
             (status::unavailable("no quorum"), Next::Later, Next::Later),
             (status::unknown(Code::Aborted, "lost a race"), Next::Later, Next::Nothing),

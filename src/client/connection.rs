@@ -7,11 +7,12 @@ use super::calls::is_denied;
 use super::store;
 use crate::core::ring::node::{Address, RingId};
 use crate::wire::channel::Channel;
-use crate::wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol, Unanswered};
+use crate::wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol, TAKES_WINDOWS, Unanswered};
 use crate::wire::store::pipelined_request::Request;
 use crate::wire::store::pipelined_response::Response;
 use crate::wire::store::{
     BatchRequest, BatchResponse, PipelineRequest, PipelineResponse, PipelinedRequest, PipelinedResponse,
+    Window,
 };
 use crate::wire::tls::Tls;
 use crate::wire::{channel, status};
@@ -45,6 +46,11 @@ impl Protocol for Pipeline {
         Some((&mut ask.timeout_ms, &mut ask.deadline_us))
     }
 
+    fn is_understood(ask: &PipelinedRequest, headers: &MetadataMap) -> bool {
+        // An earlier version ignores the window, and would carry out a write again when it is repeated.
+        ask.window.is_none() || headers.contains_key(TAKES_WINDOWS)
+    }
+
     fn age_us(frame: &PipelineResponse) -> u64 {
         frame.age_us
     }
@@ -61,6 +67,16 @@ impl Protocol for Pipeline {
     fn answers(frame: PipelineResponse) -> impl Iterator<Item = (u64, Option<Response>)> {
         frame.responses.into_iter().map(|PipelinedResponse { number, response }| (number, response))
     }
+}
+
+/// How one attempt of a request is sent.
+#[derive(Clone, Copy)]
+pub(super) struct Attempt<'a> {
+    pub(super) timeout: Duration,
+    pub(super) window: Option<Window>,
+    /// Called with the present time while there is no answer. Returns when it wants to be called again. It shares the
+    /// timer of the timeout, because a second one would slow down every request.
+    pub(super) check: &'a (dyn Fn(Instant) -> Option<Instant> + Sync),
 }
 
 /// A connection to a node, which is made when it is first needed.
@@ -103,9 +119,9 @@ impl Connection {
         self.tls.as_ref().and_then(Tls::authorization)
     }
 
-    fn ask(&self, request: Request, timeout: Duration) -> PendingAnswer<Pipeline> {
+    fn ask(&self, request: Request, window: Option<Window>, timeout: Duration) -> PendingAnswer<Pipeline> {
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let request = PipelinedRequest { timeout_ms, request: Some(request), ..Default::default() };
+        let request = PipelinedRequest { timeout_ms, request: Some(request), window, ..Default::default() };
         let mut pipelines = self.pipelines();
         if pipelines.bearer.is_none() {
             pipelines.bearer = self.bearer();
@@ -141,31 +157,45 @@ impl Connection {
 
     /// Sends a request through a pipeline, and waits for the answer. The failed condition of a transaction counts as
     /// an answer.
-    pub(super) async fn pipelined(&self, request: Request, timeout: Duration) -> Result<Response, Status> {
-        let Some(bearer) = self.bearer() else { return self.pipelined_once(request, timeout).await };
+    pub(super) async fn pipelined(&self, request: Request, attempt: Attempt<'_>) -> Result<Response, Status> {
+        let Some(bearer) = self.bearer() else { return self.pipelined_once(request, attempt).await };
         let used = self.pipelines().bearer.clone().unwrap_or(bearer);
-        match self.pipelined_once(request.clone(), timeout).await {
+        match self.pipelined_once(request.clone(), attempt).await {
             Err(refused) if self.has_other_token(Some(used), &refused).await => {
-                self.pipelined_once(request, timeout).await
+                self.pipelined_once(request, attempt).await
             }
             ended => ended,
         }
     }
 
-    async fn pipelined_once(&self, request: Request, timeout: Duration) -> Result<Response, Status> {
-        let (began, mut asked) = (Instant::now(), self.ask(request.clone(), timeout));
+    async fn pipelined_once(&self, request: Request, attempt: Attempt<'_>) -> Result<Response, Status> {
+        let Attempt { timeout, window, check } = attempt;
+        let (began, mut asked) = (Instant::now(), self.ask(request.clone(), window, timeout));
         let denied = || self.denied.lock().clone();
         let answer = async {
             loop {
                 match (&mut asked).await {
                     Err(Unanswered::PipeFull) => {
-                        asked = self.ask(request.clone(), timeout.saturating_sub(began.elapsed()))
+                        asked = self.ask(request.clone(), window, timeout.saturating_sub(began.elapsed()))
                     }
-                    answer => return answer.map_err(|why| denied().unwrap_or_else(|| unanswered(why))),
+                    Err(why @ Unanswered::NeverSent) => {
+                        return Err(denied().unwrap_or_else(|| unanswered(why)));
+                    }
+                    answer => return answer.map_err(unanswered),
                 }
             }
         };
-        match channel::within(timeout, answer).await {
+        let ended = 'ended: {
+            let (mut answer, mut now) = (std::pin::pin!(answer), began);
+            while let Some(again) = check(now).filter(|again| *again - began < timeout) {
+                match tokio::time::timeout_at(again, &mut answer).await {
+                    Ok(ended) => break 'ended ended,
+                    Err(_elapsed) => now = Instant::now(),
+                }
+            }
+            channel::within(timeout.saturating_sub(now - began), answer).await
+        };
+        match ended {
             Ok(Response::Failure(failure)) if failure.position.is_none() => {
                 if failure.node_stops {
                     // As if the node could not be reached any more, so that the client avoids it from now on.
@@ -211,4 +241,19 @@ fn unanswered(why: Unanswered) -> Status {
 /// A node answered with something else than what it was asked for.
 pub(super) fn wrong_answer() -> Status {
     status::unknown(Code::Aborted, "the node sent the wrong kind of answer")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_is_sent_only_to_a_node_that_takes_windows() {
+        let windowed = PipelinedRequest { window: Some(Window::default()), ..Default::default() };
+        let mut headers = MetadataMap::new();
+        assert!(Pipeline::is_understood(&PipelinedRequest::default(), &headers));
+        assert!(!Pipeline::is_understood(&windowed, &headers));
+        headers.insert(TAKES_WINDOWS, "1".parse().unwrap());
+        assert!(Pipeline::is_understood(&windowed, &headers));
+    }
 }

@@ -12,18 +12,23 @@
 //!
 //! Together with the layout, a node reports which members don't answer it. The client avoids these from the start.
 //!
-//! A write that was sent to a hanging node can't be sent to another one, because the first may still carry it out. So
-//! the client checks that a node is alive before it sends a request, unless the node has answered within the last
-//! second.
+//! If the connection breaks, or the node answers nothing for 150 ms, the client repeats a request at another node. It
+//! waits longer for a node that was slow lately. It does that for small reads, and for a put, delete, increment or
+//! touch at `QUORUM` without fallback. Such a write carries a window, so that it takes effect at most once.
 //!
-//! If a request goes to another owner instead of the first one, the client asks that owner to coordinate the request
-//! itself. Otherwise the owner could forward it to the first one, because it may not know yet that the first one hangs.
+//! Batches, transactions and the first write of a client have no window. Once they were sent to a hanging node, they
+//! can't go to another one. So the client checks that a node is alive before it sends a request, unless the node has
+//! answered within the last second.
+//!
+//! If a request without a window goes to another owner instead of the first one, the client asks that owner to
+//! coordinate the request itself. Otherwise the owner could forward it to the first one, because it may not know yet
+//! that the first one hangs.
 //!
 //! Requests for keys name the client's ring. A node of another ring at a member's address refuses them.
 //!
 //! The client retries what is safe to retry, with another node first, and within the request's timeout. That is any
-//! read, and a write of which nothing was done. If the outcome of a write is unknown, the client returns
-//! [`ClientError::OutcomeUnknown`]. Sending that write again would make a second version of it, and only the caller
+//! read, and a write of which nothing was done. If the outcome of a write stays unknown, the client returns
+//! [`ClientError::OutcomeUnknown`]. Sending it as a new write would make a second version of it, and only the caller
 //! knows whether that matters.
 
 mod batch;
@@ -37,6 +42,7 @@ mod group;
 mod lock;
 mod race;
 mod refresher;
+mod repeat;
 mod replacement;
 mod routes;
 mod scan;

@@ -4,6 +4,8 @@ use super::calls::{made_here, timed_out_here};
 use super::connection::Connection;
 use super::contended::Contended;
 use super::race::first_good;
+use super::repeat::Windows;
+use super::repeat::rules::Slowest;
 use super::shun::Shun;
 use super::{ClientConfig, location, replacement};
 use crate::core::record::MAX_VALUE_BYTES;
@@ -55,8 +57,10 @@ pub(super) struct Node {
     found: AtomicUsize,
     /// The bits of a [`Shun`], in milliseconds since [`Ring::started`].
     shun: AtomicU64,
-    /// When the node answered last, in milliseconds since [`Ring::started`]; 0 = never.
+    /// When the node answered last, in milliseconds since [`Ring::started`]; 0 = never, or it was silent since.
     answered_ms: AtomicU64,
+    /// The bits of its [`Slowest`] recent answer.
+    slowest: AtomicU64,
     /// Held while one request checks whether the node is alive, so that others wait for its result.
     greeting: tokio::sync::Mutex<()>,
     /// The connections for watches. A node closes one whose messages are not read, and that must not break requests.
@@ -78,6 +82,7 @@ impl Node {
             shun: AtomicU64::new(0),
             for_watches: Mutex::default(),
             answered_ms: AtomicU64::new(0),
+            slowest: AtomicU64::new(0),
             greeting: tokio::sync::Mutex::default(),
         }
     }
@@ -114,6 +119,25 @@ impl Node {
         let found = bytes.max(before - before / 16);
         if found != before {
             self.found.store(found, Ordering::Relaxed);
+        }
+    }
+
+    /// After this time without any answer, the node is silent.
+    fn silence_ms(&self, now_ms: u64) -> u64 {
+        Slowest(self.slowest.load(Ordering::Relaxed)).silence_ms(now_ms)
+    }
+
+    /// Records how long an answer took.
+    pub(super) fn took(&self, took_ms: u64, now_ms: u64) {
+        let change = |bits| Slowest(bits).answered(took_ms, now_ms).map(|slowest| slowest.0);
+        let _changed = self.slowest.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change);
+    }
+
+    /// Records that the node has answered, and forgets its failures.
+    pub(super) fn answered(&self, now_ms: u64) {
+        self.answered_ms.store(now_ms.max(1), Ordering::Relaxed);
+        if self.shun.load(Ordering::Relaxed) != 0 {
+            self.shun.store(0, Ordering::Relaxed);
         }
     }
 
@@ -190,6 +214,7 @@ pub(super) struct Ring {
     nodes: Mutex<HashMap<Address, Arc<Node>>>,
     started: Instant,
     pub(super) contended: Contended,
+    pub(super) windows: Windows,
 }
 
 impl Ring {
@@ -207,6 +232,7 @@ impl Ring {
             nodes: Mutex::default(),
             started: Instant::now(),
             contended: Contended::default(),
+            windows: Windows::default(),
         }
     }
 
@@ -312,16 +338,33 @@ impl Ring {
         others.iter().find(|node| self.may_ask(node)).or(others.first()).cloned()
     }
 
-    fn elapsed_ms(&self) -> u64 {
-        self.started.elapsed().as_millis() as u64
+    /// A time on the client's clock, in milliseconds.
+    pub(super) fn ms(&self, time: Instant) -> u64 {
+        (time - self.started).as_millis() as u64
+    }
+
+    pub(super) fn elapsed_ms(&self) -> u64 {
+        self.ms(Instant::now())
     }
 
     /// Records that a node has answered, and forgets its failures.
     pub(super) fn answered(&self, node: &Node) {
-        node.answered_ms.store(self.elapsed_ms().max(1), Ordering::Relaxed);
-        if node.shun.load(Ordering::Relaxed) != 0 {
-            node.shun.store(0, Ordering::Relaxed);
+        node.answered(self.elapsed_ms());
+    }
+
+    /// When a node will be silent, unless it answers any request before. It has owed an answer since `sent_ms`.
+    ///
+    /// Returns `None` if it is silent now. It then gets no request until it has shown that it is alive. The first
+    /// check comes soon, because the node may only have waited for a lock.
+    pub(super) fn silent_at(&self, node: &Node, sent_ms: u64, now: Instant) -> Option<Instant> {
+        let now_ms = self.ms(now);
+        let silent_ms = sent_ms.max(node.answered_ms.load(Ordering::Relaxed)) + node.silence_ms(now_ms);
+        if now_ms < silent_ms {
+            return Some(now + Duration::from_millis(silent_ms - now_ms));
         }
+        node.answered_ms.store(0, Ordering::Relaxed);
+        node.judge(|shun| Some(shun.failed(now_ms)));
+        None
     }
 
     /// Records a failed request. The client avoids the node only if it did not answer at all, or is in another ring.
@@ -343,25 +386,74 @@ impl Ring {
     }
 
     /// Makes sure that a node is alive before a request is sent to it. A hanging node may still carry out a write
-    /// later, so that write could not be sent to another node.
+    /// later, so a write without a window could not be sent to another node.
     ///
     /// This costs nothing if the node has just answered another request. Otherwise it sends a short request, which
     /// takes at most a quarter of `time`.
     pub(super) async fn must_answer(&self, node: &Node, time: Duration) -> Result<(), Status> {
-        let trusted = || {
-            let answered = node.answered_ms.load(Ordering::Relaxed);
-            answered != 0 && self.elapsed_ms().saturating_sub(answered) <= TRUSTED_MS
-        };
-        if trusted() {
+        match self.trusts(node) {
+            true => Ok(()),
+            false => self.greet(node, time, || self.trusts(node)).await,
+        }
+    }
+
+    /// The same for a request that other nodes can take. It also fails if the node is silent, and the next node for
+    /// the key answers first. So a slow network is not mistaken for a node that hangs.
+    pub(super) async fn must_answer_first(
+        &self,
+        node: &Node,
+        key: &[u8],
+        end: Instant,
+    ) -> Result<(), Status> {
+        if self.trusts(node) {
             return Ok(());
         }
-        // `u64::MAX` keeps the node from sending its layout, which is large. The background task fetches a newer one.
+        let time = end - Instant::now();
+        let another_answers = || async {
+            tokio::time::sleep(Duration::from_millis(node.silence_ms(self.elapsed_ms()))).await;
+            let other = self.another(key, std::slice::from_ref(&node.address))?;
+            let asked_ms = self.elapsed_ms();
+            self.greet(&other, time, || other.answered_ms.load(Ordering::Relaxed) > asked_ms).await.ok()
+        };
+        // The box keeps the future of every request small.
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                answered = self.must_answer(node, time) => answered,
+                Some(()) = another_answers() => {
+                    node.judge(|shun| Some(shun.was_silent(self.elapsed_ms())));
+                    Err(Status::deadline_exceeded("no answer in time"))
+                }
+            }
+        })
+        .await
+    }
+
+    fn trusts(&self, node: &Node) -> bool {
+        let answered = node.answered_ms.load(Ordering::Relaxed);
+        answered != 0 && self.elapsed_ms().saturating_sub(answered) <= TRUSTED_MS
+    }
+
+    /// Sends a short request to a node, unless it `has_answered` when the checks of other requests have ended.
+    async fn greet(
+        &self,
+        node: &Node,
+        time: Duration,
+        has_answered: impl Fn() -> bool,
+    ) -> Result<(), Status> {
         let greeted = async {
             let _others_wait = node.greeting.lock().await;
-            if trusted() { Ok(true) } else { self.learn_from(node, u64::MAX, 0).await }
+            if !has_answered() {
+                let sent_ms = self.elapsed_ms();
+                // `u64::MAX` keeps the node from sending its layout, which is large. The background task fetches it.
+                self.learn_from(node, u64::MAX, 0).await?;
+                let now_ms = self.elapsed_ms();
+                node.took(now_ms - sent_ms, now_ms);
+            }
+            Ok(())
         };
         let greeted = channel::within(SIGN_OF_LIFE.min(time / 4), greeted).await;
-        greeted.map(drop).inspect_err(|status| self.failed(node, status))
+        greeted.inspect_err(|status| self.failed(node, status))
     }
 
     /// All nodes, for a request that any of them can answer. Nodes that the client avoids come last; this is decided
@@ -397,6 +489,7 @@ impl Ring {
         {
             tracing::warn!(ring = %new.name, "the client's ring is gone, so it uses a new one of the same name");
             self.routes.store(Routes::new(Arc::new(new), &[]));
+            self.windows.forget();
         }
     }
 

@@ -13,7 +13,7 @@
 
 use super::convert;
 use super::pipe::Unanswered;
-use super::store::Failure;
+use super::store::{Failure, Reason};
 use super::texts::{LOST_VALUE, MAYBE};
 use crate::core::record::Version;
 use crate::core::ring::layout::Layout;
@@ -28,6 +28,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 const OUTCOME_UNKNOWN: &str = "OUTCOME_UNKNOWN";
 const CONDITION_NOT_MET: &str = "CONDITION_NOT_MET";
 const OTHER_RING: &str = "OTHER_RING";
+const WINDOW_REFUSED: &str = "WINDOW_REFUSED";
 
 /// The metadata of [`CONDITION_NOT_MET`] that has the version of the current value.
 const VERSION: &str = "version";
@@ -57,6 +58,13 @@ pub fn other_ring(layout: &Layout) -> Status {
     let mut details = ErrorDetails::with_retry_info(Some(RETRY_DELAY));
     details.set_error_info(OTHER_RING, "thrifty", HashMap::new());
     let message = format!("the node belongs to another ring, {:.8}, named {}", layout.ring, layout.name);
+    Status::with_error_details(Code::Unavailable, message, details)
+}
+
+/// This attempt did nothing, because of its window.
+fn window_refused(message: String) -> Status {
+    let mut details = ErrorDetails::with_retry_info(Some(Duration::ZERO));
+    details.set_error_info(WINDOW_REFUSED, "thrifty", HashMap::new());
     Status::with_error_details(Code::Unavailable, message, details)
 }
 
@@ -131,6 +139,7 @@ pub fn of_failure(failure: Failure) -> Status {
             not_met_at(failure.position, current, failure.message)
         }
         _ if failure.outcome_unknown => unknown(code, failure.message),
+        Code::Unavailable if failure.reason() == Reason::WindowRefused => window_refused(failure.message),
         Code::Unavailable => unavailable(failure.message),
         Code::ResourceExhausted => exhausted(failure.message),
         _ => Status::new(code, failure.message),
@@ -159,6 +168,11 @@ pub fn is_other_ring(status: &Status) -> bool {
     status.get_details_error_info().is_some_and(|info| info.reason == OTHER_RING)
 }
 
+/// Whether the server refused the window of a write.
+pub fn is_window_refused(status: &Status) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.reason == WINDOW_REFUSED)
+}
+
 /// Whether the server said that nothing was done.
 pub fn nothing_done(status: &Status) -> bool {
     status.get_details_retry_info().is_some()
@@ -174,6 +188,11 @@ pub fn never_sent(status: &Status) -> bool {
     caused_by(status, |error| {
         error.is::<tonic::ConnectError>() || error.downcast_ref() == Some(&Unanswered::NeverSent)
     })
+}
+
+/// Whether the request was not sent, because the node is too old for it.
+pub fn not_understood(status: &Status) -> bool {
+    caused_by(status, |error| error.downcast_ref() == Some(&Unanswered::NotUnderstood))
 }
 
 /// Whether nothing came back in time, neither to the request nor to the attempt to connect.

@@ -1,0 +1,261 @@
+//! The rules of repeats, without a clock or I/O. Times are in milliseconds on the client's steady clock.
+//!
+//! Only [`Attempts`] protects data. A wrong [`Reading`] gets a window refused, and a wrong [`Slowest`] costs time or a
+//! needless repeat.
+
+/// How far a window reaches on each side of the estimated stamp. It covers clocks that differ, and time in queues.
+const MARGIN_MS: u64 = 1_000;
+
+/// The bits of a stamp below its milliseconds.
+const COUNTER_BITS: u32 = 16;
+
+/// After a window was refused, writes have none for this long. Each refusal costs a round trip.
+pub(in crate::client) const NO_WINDOWS_MS: u64 = 1_000;
+
+/// The shortest time without an answer that makes a node silent. A repeat then ends within about 300 ms.
+const LEAST_SILENCE_MS: u64 = 150;
+
+/// The longest such time. It leaves half of the default timeout for the repeat.
+const MOST_SILENCE_MS: u64 = 1_000;
+
+/// A node is silent after this many times its slowest recent answer, so that repeats don't add to an overload.
+const SLOWEST_TIMES: u64 = 3;
+
+/// A slow answer counts for this long.
+const RECENT_MS: u64 = 2_000;
+
+/// The attempts of a request whose first attempt has lost its connection, or waits for a silent node.
+#[derive(Debug, Default)]
+pub(super) struct Attempts {
+    first: Option<Outcome>,
+    /// How many repeats have begun. They are numbered from 1.
+    repeats: usize,
+    /// How many of them have not ended.
+    open: usize,
+    /// The newest repeat, until it ends or its node is silent.
+    awaited: Option<usize>,
+    /// Whether a repeat that is no longer awaited may have reached a node.
+    was_repeated: bool,
+    /// Whether a node has tried a repeat, and could not find out what has happened.
+    is_undecidable: bool,
+}
+
+/// The number of the first attempt.
+pub(super) const FIRST: usize = 0;
+
+/// How an attempt has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Outcome {
+    /// It has the request's result.
+    Succeeded,
+    /// The key's value does not allow the write.
+    Rejected,
+    /// The node says that the outcome is unknown.
+    Unknown,
+    /// Any other failure that a node has sent.
+    Refused,
+    /// It was sent, and got no answer.
+    Lost,
+    /// It never left this process.
+    Unsent,
+}
+
+/// What to do while no answer counts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Step {
+    /// Send a repeat, and go on waiting for the open attempts.
+    Repeat,
+    /// Wait for the open attempts.
+    Wait,
+    /// No repeat was sent, so the failure of the first attempt is true of the whole request.
+    TakeFirst,
+    /// End with an unknown outcome.
+    GiveUp,
+}
+
+impl Attempts {
+    /// `has_time` says whether a repeat could still be answered before the deadline.
+    pub(super) fn step(&self, has_time: bool) -> Step {
+        let first_is_known = self.first.is_some_and(|first| first != Outcome::Lost);
+        match self.awaited {
+            Some(_) => Step::Wait,
+            None if first_is_known && !self.was_repeated => Step::TakeFirst,
+            None if has_time && !self.is_undecidable => Step::Repeat,
+            None if self.first.is_none() || self.open > 0 => Step::Wait,
+            None => Step::GiveUp,
+        }
+    }
+
+    /// Begins a repeat, and returns its number.
+    pub(super) fn begin(&mut self) -> usize {
+        (self.repeats, self.open) = (self.repeats + 1, self.open + 1);
+        *self.awaited.insert(self.repeats)
+    }
+
+    /// A repeat was sent, and its node is silent.
+    pub(super) fn silent(&mut self, number: usize) {
+        self.was_repeated = true;
+        self.awaited.take_if(|awaited| *awaited == number);
+    }
+
+    /// Records the end of an attempt. Returns whether its answer counts, and so ends the request.
+    ///
+    /// A rejection of the first attempt doesn't count: the value that it has met may be the work of a repeat.
+    pub(super) fn ended(&mut self, number: usize, outcome: Outcome) -> bool {
+        if number == FIRST {
+            self.first = Some(outcome);
+            return outcome == Outcome::Succeeded;
+        }
+        self.open -= 1;
+        self.awaited.take_if(|awaited| *awaited == number);
+        self.was_repeated |= outcome != Outcome::Unsent;
+        self.is_undecidable |= outcome == Outcome::Unknown;
+        matches!(outcome, Outcome::Succeeded | Outcome::Rejected)
+    }
+}
+
+/// A reading of the ring's version clock. Each field is useful with the other one of a later reading, so threads can
+/// share them without a lock.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reading {
+    /// The stamp of a write.
+    pub(super) stamp: u64,
+    /// The ring's clock minus the client's, in the unit of stamps. It may wrap around.
+    pub(super) offset: u64,
+}
+
+impl Reading {
+    pub(super) fn new(stamp: u64, now_ms: u64) -> Self {
+        Reading { stamp, offset: stamp.wrapping_sub(now_ms << COUNTER_BITS) }
+    }
+
+    /// The floor and the ceiling for a write that is sent now.
+    pub(super) fn window(self, now_ms: u64) -> (u64, u64) {
+        let estimate = self.offset.wrapping_add(now_ms << COUNTER_BITS).max(self.stamp);
+        let margin = MARGIN_MS << COUNTER_BITS;
+        (estimate.saturating_sub(margin).max(self.stamp), estimate.saturating_add(margin))
+    }
+}
+
+/// The slowest recent answer of a node, packed into one word for atomic updates. The lower bits have the silence that
+/// follows from it, and the upper ones the time until which it counts.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::client) struct Slowest(pub(in crate::client) u64);
+
+impl Slowest {
+    const SILENCE_BITS: u32 = 16;
+
+    /// The state after an answer that took this long; `None` if it stays the same.
+    pub(in crate::client) fn answered(self, took_ms: u64, now_ms: u64) -> Option<Self> {
+        let silence = (SLOWEST_TIMES * took_ms).min(MOST_SILENCE_MS);
+        let counts = silence >= self.silence_ms(now_ms);
+        counts.then_some(Slowest((now_ms + RECENT_MS) << Self::SILENCE_BITS | silence))
+    }
+
+    /// After this time without any answer, the node is silent.
+    pub(in crate::client) fn silence_ms(self, now_ms: u64) -> u64 {
+        match now_ms < self.0 >> Self::SILENCE_BITS {
+            true => self.0 & ((1 << Self::SILENCE_BITS) - 1),
+            false => LEAST_SILENCE_MS,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Outcome::*;
+    use super::*;
+
+    const FAILURES: [Outcome; 5] = [Rejected, Unknown, Refused, Lost, Unsent];
+
+    /// The attempts after repeats that have ended like this, one after the other. The first attempt is open.
+    fn after(repeats: &[Outcome]) -> Attempts {
+        let mut attempts = Attempts::default();
+        for outcome in repeats {
+            assert_eq!(attempts.step(true), Step::Repeat);
+            let number = attempts.begin();
+            assert_eq!(attempts.step(true), Step::Wait);
+            assert!(!attempts.ended(number, *outcome));
+        }
+        attempts
+    }
+
+    #[test]
+    fn only_a_success_or_the_rejection_of_a_repeat_counts() {
+        for outcome in FAILURES.into_iter().chain([Succeeded]) {
+            let mut attempts = Attempts::default();
+            let repeat = attempts.begin();
+            assert_eq!(attempts.ended(FIRST, outcome), outcome == Succeeded);
+            assert_eq!(attempts.ended(repeat, outcome), matches!(outcome, Succeeded | Rejected));
+        }
+    }
+
+    #[test]
+    fn failed_repeats_are_retried_while_there_is_time() {
+        let mut attempts = after(&[Refused, Lost, Unsent]);
+        assert_eq!((attempts.step(true), attempts.step(false)), (Step::Repeat, Step::Wait));
+        attempts.ended(FIRST, Lost);
+        assert_eq!((attempts.step(true), attempts.step(false)), (Step::Repeat, Step::GiveUp));
+    }
+
+    #[test]
+    fn an_unknown_outcome_of_a_repeat_ends_repeating_but_not_waiting() {
+        let mut attempts = Attempts::default();
+        let silent = attempts.begin();
+        attempts.silent(silent);
+        assert_eq!(attempts.step(true), Step::Repeat);
+        let unknown = attempts.begin();
+        for (number, outcome) in [(unknown, Unknown), (FIRST, Lost), (silent, Lost)] {
+            assert_eq!(attempts.step(true), Step::Wait);
+            attempts.ended(number, outcome);
+        }
+        assert_eq!(attempts.step(true), Step::GiveUp);
+    }
+
+    #[test]
+    fn a_failure_of_the_first_attempt_is_taken_only_if_no_repeat_was_sent() {
+        for first in FAILURES {
+            for repeat in [Unknown, Refused, Lost, Unsent] {
+                let mut attempts = after(&[Unsent]);
+                let number = attempts.begin();
+                attempts.ended(FIRST, first);
+                assert_eq!(attempts.step(false), Step::Wait);
+                attempts.ended(number, repeat);
+                let expected = if repeat == Unsent && first != Lost { Step::TakeFirst } else { Step::GiveUp };
+                assert_eq!(attempts.step(false), expected, "{first:?} {repeat:?}");
+            }
+            let mut attempts = Attempts::default();
+            let number = attempts.begin();
+            attempts.silent(number);
+            attempts.ended(FIRST, first);
+            assert_eq!(attempts.step(false), Step::Wait, "a silent node may still carry out the repeat");
+        }
+    }
+
+    #[test]
+    fn a_window_follows_the_time_since_the_reading() {
+        let stamp = |ms: u64| ms << COUNTER_BITS | 7;
+        for arrived in [0, 1 << 40] {
+            let reading = Reading::new(stamp(50_000), arrived);
+            assert_eq!(reading.window(arrived), (stamp(50_000), stamp(51_000)));
+            assert_eq!(reading.window(arrived + 900), (stamp(50_000), stamp(51_900)));
+            assert_eq!(reading.window(arrived + 60_000), (stamp(109_000), stamp(111_000)));
+        }
+        let by_another_thread = Reading::new(stamp(50_000), 10);
+        assert_eq!(by_another_thread.window(9), (stamp(50_000), stamp(51_000)));
+    }
+
+    #[test]
+    fn slow_answers_allow_a_longer_silence_for_a_while() {
+        let check = |answers: &[(u64, u64)], now, expected| {
+            let answered = |slowest: Slowest, &(took, at)| slowest.answered(took, at).unwrap_or(slowest);
+            assert_eq!(answers.iter().fold(Slowest::default(), answered).silence_ms(now), expected);
+        };
+        check(&[], 0, 150);
+        check(&[(20, 0)], 1, 150);
+        check(&[(100, 0), (60, 1)], 2, 300);
+        check(&[(5_000, 0), (1, 1_000)], 1_999, 1_000);
+        check(&[(5_000, 0), (1, 1_000)], 2_000, 150);
+        check(&[(5_000, 0), (60, 2_000)], 2_001, 180);
+    }
+}
