@@ -1,13 +1,18 @@
 //! What the Rust client does in the background, and how long its callers wait.
 
-use crate::rig::{setup, silent, story, until_true};
-use crate::ring::address;
+use crate::rig::{Rig, setup, silent, story, until_true};
+use crate::ring::{CLIENT, LATENCY, address, name};
 use futures_util::future::{join, join_all};
+use std::cell::Cell;
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig, ClientError, Done, Item, PutOptions, ScanOptions};
+use thrifty::core::request::change::Condition;
 use thrifty::wire::location::GetLayoutRequest;
 use thrifty::wire::store::ScanRequest;
 use tokio::time::{Instant, sleep};
+
+/// The longest that a caller may wait when its node fails.
+const FAILOVER: Duration = Duration::from_millis(350);
 
 fn within(ms: u64) -> ClientConfig {
     ClientConfig { timeout: Duration::from_millis(ms), ..ClientConfig::default() }
@@ -68,7 +73,7 @@ fn write_that_reached_no_node_is_reported_as_not_done() {
 }
 
 #[test]
-fn read_is_retried_on_another_node_when_its_connection_breaks() {
+fn requests_go_to_another_node_when_their_connection_breaks() {
     story(async |rig| {
         let client = rig.client(&rig.ring_of(3).await).await;
         let keys: Vec<_> = rig.keys_of(0).take(40).collect();
@@ -83,11 +88,146 @@ fn read_is_retried_on_another_node_when_its_connection_breaks() {
         };
         let ((reads, writes), ()) = join(join(reads, writes), dies).await;
         reads.into_iter().for_each(|found| assert_eq!(found.unwrap().unwrap().value, "apple"));
-        for written in writes.into_iter().map(Result::unwrap_err) {
-            assert!(
-                matches!(&written, ClientError::OutcomeUnknown(why) if why.contains("broke")),
-                "{written:?}"
-            );
+        for (key, written) in keys[20..].iter().zip(writes) {
+            let found = client.get(key.clone()).await.unwrap().unwrap();
+            assert_eq!((found.value, found.version), ("pear".into(), written.unwrap().version));
+        }
+    });
+}
+
+#[test]
+fn write_with_fallback_is_not_repeated() {
+    story(async |rig| {
+        let config = ClientConfig { fallback_to_one: true, ..ClientConfig::default() };
+        let client = rig.client_with(&rig.ring_of(3).await, config).await;
+        let key = rig.keys_of(0).next().unwrap();
+        client.put(key.clone(), "apple").await.unwrap();
+        rig.pause(0);
+        let dies = async {
+            sleep(Duration::from_millis(500)).await;
+            rig.crash(0).await;
+            rig.resume(0);
+        };
+        let (written, ()) = join(client.put(key, "pear"), dies).await;
+        assert!(
+            matches!(&written, Err(ClientError::OutcomeUnknown(why)) if why.contains("broke")),
+            "{written:?}"
+        );
+    });
+}
+
+/// Increments a key of each node from several callers, while `fault` strikes. Checks that each increment succeeds and
+/// counts once, and returns the longest wait.
+async fn increments_during(rig: &Rig, fault: impl Future<Output = ()>) -> Duration {
+    const CALLERS: usize = 4;
+    let client = &rig.client(&[0, 1, 2]).await;
+    client.put("first", "has no window").await.unwrap();
+    let (end, longest) = (Instant::now() + Duration::from_secs(5), &Cell::new(Duration::ZERO));
+    let count = async |host| {
+        let key = rig.keys_of(host).next().unwrap();
+        let caller = async |_| {
+            let mut sums = Vec::new();
+            while Instant::now() < end {
+                let began = Instant::now();
+                sums.push(client.increment(key.clone(), 1, None).await.unwrap());
+                longest.set(longest.get().max(began.elapsed()));
+                sleep(Duration::from_millis(sums.len() as u64 % 7)).await;
+            }
+            sums
+        };
+        let mut sums = join_all((0..CALLERS).map(caller)).await.concat();
+        sums.sort_unstable();
+        assert_eq!(sums, Vec::from_iter(1..=sums.len() as i64));
+        assert_eq!(client.get(key).await.unwrap().unwrap().value, sums.len().to_string());
+    };
+    let strikes = async {
+        sleep(Duration::from_millis(500)).await;
+        fault.await;
+    };
+    join(join_all((0..3).map(count)), strikes).await;
+    longest.get()
+}
+
+#[test]
+fn increments_count_once_when_their_node_is_killed() {
+    story(async |rig| {
+        rig.ring_of(3).await;
+        let longest = increments_during(rig, rig.crash(0)).await;
+        assert!(longest < FAILOVER, "{longest:?}");
+    });
+}
+
+#[test]
+fn increments_count_once_when_their_node_hangs_and_wakes_up() {
+    story(async |rig| {
+        rig.ring_of(3).await;
+        let hangs = async {
+            rig.pause(0);
+            sleep(Duration::from_millis(1_500)).await;
+            rig.resume(0);
+        };
+        let longest = increments_during(rig, hangs).await;
+        assert!(longest < FAILOVER, "{longest:?}");
+    });
+}
+
+#[test]
+fn write_whose_answer_is_held_back_gets_its_own_result() {
+    story(async |rig| {
+        let client = rig.client(&rig.ring_of(3).await).await;
+        let key = rig.keys_of(0).next().unwrap();
+        let old = client.put(key.clone(), "apple").await.unwrap().version;
+        let options = PutOptions { condition: Some(Condition::Version(old)), ..PutOptions::default() };
+        let holds = async {
+            // The request has arrived by then, and the node needs a round trip to the other owners.
+            sleep(2 * LATENCY).await;
+            turmoil::hold(name(0), CLIENT);
+        };
+        let (written, ()) = join(client.put_with(key.clone(), "pear", options), holds).await;
+        assert_eq!(client.get(key).await.unwrap().unwrap().version, written.unwrap().version);
+    });
+}
+
+#[test]
+fn write_waits_for_the_only_node() {
+    story(async |rig| {
+        let client = rig.client(&rig.ring_of(1).await).await;
+        client.increment("a", 1, None).await.unwrap();
+        rig.pause(0);
+        let goes_on = async {
+            sleep(Duration::from_millis(600)).await;
+            rig.resume(0);
+        };
+        assert_eq!(join(client.increment("a", 1, None), goes_on).await.0.unwrap(), 2);
+    });
+}
+
+#[test]
+fn write_that_no_repeat_can_decide_has_an_unknown_outcome() {
+    story(async |rig| {
+        let client = rig.client(&rig.ring_of(3).await).await;
+        let key = rig.keys_of(0).next().unwrap();
+        client.increment(key.clone(), 1, None).await.unwrap();
+        rig.crash(1).await;
+        rig.pause(0);
+        let ended = client.increment(key, 1, None).await;
+        assert!(matches!(ended, Err(ClientError::OutcomeUnknown(_))), "{ended:?}");
+    });
+}
+
+#[test]
+fn reads_do_not_wait_long_for_a_node_that_hangs() {
+    story(async |rig| {
+        let nodes = rig.ring_of(3).await;
+        let key = rig.keys_of(0).next().unwrap();
+        let (busy, idle) = (rig.client(&nodes).await, rig.client(&nodes).await);
+        sleep(Duration::from_secs(2)).await;
+        busy.put(key.clone(), "apple").await.unwrap();
+        rig.pause(0);
+        for client in [&busy, &idle].repeat(3) {
+            let began = Instant::now();
+            assert_eq!(client.get(key.clone()).await.unwrap().unwrap().value, "apple");
+            assert!(began.elapsed() < FAILOVER, "{:?}", began.elapsed());
         }
     });
 }
