@@ -1,6 +1,8 @@
 //! Transactions through the tools. Those of the Rust client run in simulated time.
 
-use crate::rig::{Rig, addresses};
+use crate::rig::gates::{get, is, post};
+use crate::rig::redis::connect;
+use crate::rig::{Node, Rig, addresses};
 use thrifty::client::Found;
 
 fn number(found: Option<Found>) -> i64 {
@@ -56,4 +58,31 @@ fn the_tools_run_transactions() {
             0
         );
     }
+}
+
+#[test]
+fn a_request_with_the_idempotency_key_of_the_manual_takes_effect_once() {
+    let (_, recipe) =
+        include_str!("../../docs/use/transactions.md").split_once("## An idempotency key").unwrap();
+    let quoted = |before, quote| recipe.split_once(before).unwrap().1.split(quote).nth(1).unwrap();
+    let (script, transaction) = (quoted(" eval ", '"'), quoted(" -d ", '\''));
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let send = |node: &Node<'_>| {
+        let mut eval = redis::cmd("EVAL");
+        let sum: String =
+            eval.arg(script).arg(&["2", "receipt/41", "bob", "30"]).query(&mut connect(node)).unwrap();
+        assert_eq!(sum, "30");
+        post(&node.address(), "/v1/transaction", transaction.as_bytes())
+    };
+    assert_eq!(send(&nodes[0]).status, 200);
+    let gone = nodes[0].address();
+    nodes[0].kill();
+    nodes[1..].iter().for_each(|node| rig.sees_down(&node.address(), &gone));
+    let again = send(&nodes[1]);
+    assert_eq!(again.status, 412);
+    assert_eq!(serde_json::from_str::<serde_json::Value>(again.text()).unwrap()["position"], 0);
+    is(&get(&nodes[2].address(), "/v1/kv/bob"), 200, "60");
+    let receipts = rig.wait(rig.client(&addresses(&nodes[1..])).get_many(["receipt/41", "receipt/42"]));
+    assert!(receipts.unwrap().into_iter().all(|receipt| receipt.unwrap().expires_at_ms.is_some()));
 }
