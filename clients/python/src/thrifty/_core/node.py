@@ -1,7 +1,8 @@
 """One address, and whether requests may go there.
 
-A write that was sent to a hanging node can't be sent to another one. So a node gets requests only if it has answered
-lately. Otherwise a background task checks it first: the task pings the node, or connects and verifies its ring.
+Only a write with a window can go to another node after it was sent to a hanging one. So a node gets requests only if it
+has answered lately. Otherwise a background task checks it first: the task pings the node, or connects and verifies its
+ring. A pipeline also starts that check when its requests wait unusually long.
 """
 
 import asyncio
@@ -41,6 +42,7 @@ class Node:
         self._tls = tls
         self._view = view
         self._link: _Link | None = None
+        self._is_closed = False
 
     @property
     def connection(self) -> Connection:
@@ -53,12 +55,21 @@ class Node:
         return self._link.pipeline
 
     @property
-    def is_alive(self) -> bool:
+    def is_trusted(self) -> bool:
         return bool(self._link) and self.pipeline.is_open and monotonic() - self.pipeline.answered_at < TRUSTED
+
+    @property
+    def is_silent(self) -> bool:
+        return bool(self._link) and self.pipeline.is_silent
+
+    @property
+    def is_alive(self) -> bool:
+        return self.is_trusted and not self.pipeline.is_silent
 
     def check(self) -> None:
         """Starts a check, unless one is in progress or has just failed."""
-        if not self.checking and (not self.failure or monotonic() - self.checked_at >= RECONNECT_INTERVAL):
+        is_due = not self.failure or monotonic() - self.checked_at >= RECONNECT_INTERVAL
+        if is_due and not self.checking and not self._is_closed:
             self.checked_at = monotonic()
             self.checking = self._spawn(self._check())
 
@@ -68,6 +79,7 @@ class Node:
             self.pipeline.retire()
 
     async def aclose(self) -> None:
+        self._is_closed = True
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
@@ -95,19 +107,19 @@ class Node:
             raise
         if pipeline.is_open:  # Otherwise gRPC may have reconnected, to an unknown node.
             self._view.update(report)
-            pipeline.answered_at = monotonic()
+            pipeline.heard()
 
     async def _connect(self) -> None:
         connection = Connection(self.address, self._tls)
         # The stream begins first. If the node is replaced after it has sent its layout, the stream breaks.
-        pipeline = Pipeline(connection)
+        pipeline = Pipeline(connection, self.check)
         try:
             layout = await connection.layout()
             self._view.accept(self.address, layout)
         except BaseException:
             await connection.aclose()
             raise
-        pipeline.answered_at = monotonic()
+        pipeline.heard()
         self._link = _Link(connection, pipeline)
         self._spawn(self._serve(connection, pipeline, layout.ring_id))
 

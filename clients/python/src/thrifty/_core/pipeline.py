@@ -5,6 +5,8 @@ nothing was done. After that, only the node's answer can say so. A call for each
 because gRPC reports a refused connection and a broken one alike. gRPC would also reconnect by itself, perhaps to a node
 of another ring.
 
+While requests wait, one timer checks whether the node is silent. The pipeline only reports that to their callers.
+
 nginx counts a whole stream as one request body, and cuts it at its limit. So behind nginx, the pipeline ends each
 stream before that limit, and goes on with a new one. The old stream still delivers its answers.
 """
@@ -12,10 +14,12 @@ stream before that limit, and goes on with a new one. The old stream still deliv
 import asyncio
 import itertools
 import math
+import random
 import re
 from collections import OrderedDict
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from time import monotonic
 
 import grpc
@@ -33,6 +37,7 @@ from .._requests import MAX_MESSAGE_BYTES, MAX_VALUE_BYTES, is_read, key_at
 from .._results import version_of
 from ..store.v1 import store_pb2 as pb
 from .connection import REFUSALS, Connection
+from .repeats import TICK, WINDOWS_HEADER, Liveness, Windows
 
 # The memory that unanswered requests may take on the node: half of what it grants to a connection.
 MAX_SENT_BYTES = 16 << 20
@@ -42,8 +47,8 @@ MIN_REQUEST_BYTES = 32 << 10
 FRAME_BYTES = 2 << 20
 # The most bytes of a stream with several requests behind nginx, whose `client_max_body_size` is 1 MiB by default.
 NGINX_STREAM_BYTES = 1_000_000
-# What a request adds to a stream besides its own size, at most: its times, and the headers of its frame.
-OVERHEAD_BYTES = 32
+# What a request adds to a stream besides its own size, at most: its times, its window, and the headers of its frame.
+OVERHEAD_BYTES = 80
 # How nginx names itself in the header `server`. A node sends no such header.
 NGINX = re.compile("nginx|openresty")
 # A request may wait in the queue for this share of its time. With less time left, its outcome would often be unknown.
@@ -77,71 +82,104 @@ class _Stream:
     written_bytes: int = 0
     max_bytes: float = math.inf
     is_full: bool = False
+    takes_windows: bool = False
 
 
-@dataclass(slots=True)
-class _Pending:
-    request: pb.PipelinedRequest
-    send_by: float
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """One request on one pipeline. Its caller has to `remove` it in the end."""
+
     deadline: float
-    response: asyncio.Future[pb.PipelinedResponse | None]
+    changed: asyncio.Event  # Set when the attempt is done, and when its node becomes silent.
+    coordinate_here: bool  # Only if it gets no window.
+    windows: Windows | None = None  # For a first attempt that wants a window.
+    repeats: pb.Window | None = None  # For a repeat: the window of the first attempt.
+
+    # The pipeline sets the rest.
+    window: pb.Window | None = None  # With which it was sent.
+    is_done: bool = False
+    response: pb.PipelinedResponse | None = None
+    request: pb.PipelinedRequest = field(init=False)
+    timer: asyncio.TimerHandle = field(init=False)
+    send_by: float = 0
+    sent_at: float = 0
     memory: int = 0
-    stream: _Stream | None = None  # Set when it is sent.
+    stream: _Stream | None = None
+
+    @property
+    def is_sent(self) -> bool:
+        return self.stream is not None
 
     def finish(self, response: pb.PipelinedResponse | None = None) -> None:
-        if not self.response.done():
-            self.response.set_result(response)
+        if not self.is_done:
+            self.is_done, self.response = True, response
+            self.changed.set()
 
 
 class Pipeline:
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, ping: Callable[[], None]) -> None:
+        """`ping` starts a ping, whose answer leads to `heard`."""
         self.is_open = True
         self.answered_at = -math.inf
-        self._address = connection.address
+        self.address = connection.address
         self._store = connection.store
+        self._ping = ping
         self._stream = _Stream(self._store.Pipeline())
         self._was_accepted = False
         self._readers: set[asyncio.Task[None]] = set()
         self._numbers = itertools.count()
-        # Each entry belongs to a caller that waits in `send`, and leaves with it.
-        self._queued: OrderedDict[int, _Pending] = OrderedDict()
-        self._sent: dict[int, _Pending] = {}
+        # For the ids of windows. Neither `random.seed` nor a fork before the first request can make two of these equal.
+        self._random = random.Random()
+        self._queued: OrderedDict[int, Attempt] = OrderedDict()
+        self._sent: dict[int, Attempt] = {}
         self._sent_bytes = 0
         # The expected size of a value. It grows at once and shrinks slowly.
         self._value_bytes = MAX_VALUE_BYTES
         self._changed = asyncio.Event()
+        self._liveness = Liveness()
+        self._is_ticking = False
 
-    async def send(self, message: pb.PipelinedRequest, coordinate_here: bool, deadline: float) -> pb.PipelinedResponse:
-        """Sends a request once. The pipeline must be open."""
+    @property
+    def is_silent(self) -> bool:
+        return self._liveness.is_silent
+
+    def heard(self) -> None:
+        self.answered_at = monotonic()
+        self._liveness.heard(self.answered_at)
+
+    def send(self, message: pb.PipelinedRequest, attempt: Attempt) -> None:
+        """Queues a request. The pipeline must be open."""
         assert self.is_open
-        request = pb.PipelinedRequest(number=next(self._numbers))
-        request.MergeFrom(message)
-        if coordinate_here:
-            getattr(request, str(request.WhichOneof("request"))).options.coordinate_here = True
-        loop = asyncio.get_running_loop()
-        send_by = monotonic() + (deadline - monotonic()) * QUEUE_SHARE
-        pending = self._queued[request.number] = _Pending(request, send_by, deadline, loop.create_future())
-        timer = loop.call_later(deadline - monotonic(), pending.finish)
+        loop, now = asyncio.get_running_loop(), monotonic()
+        if not self._queued and not self._sent:
+            self._liveness.begin(now)
+        if not self._is_ticking:
+            self._is_ticking = True
+            loop.call_later(TICK, self._tick)
+        attempt.request = pb.PipelinedRequest(number=next(self._numbers))
+        attempt.request.MergeFrom(message)
+        attempt.send_by = now + (attempt.deadline - now) * QUEUE_SHARE
+        attempt.timer = loop.call_later(attempt.deadline - now, attempt.finish)
+        self._queued[attempt.request.number] = attempt
         self._changed.set()
-        try:
-            response = await pending.response
-        finally:
-            timer.cancel()
-            self._queued.pop(request.number, None)
-            was_sent = self._sent.pop(request.number, None)
-            self._sent_bytes -= pending.memory
-            self._changed.set()
-        if not was_sent and self.is_open and not self._was_accepted:
-            self.answered_at = -math.inf
-            raise UnavailableError(f"the request was not sent, because {self._address} does not answer: try again")
-        if not was_sent and self.is_open:
-            raise BacklogError("the request was not sent, because too many are in progress: send fewer, or use batch")
-        if not was_sent:
-            raise UnavailableError(f"the request was not sent, because {self._address} has disconnected: try again")
+
+    def remove(self, attempt: Attempt) -> None:
+        """Forgets an attempt. If it is still queued, it will never be sent."""
+        attempt.timer.cancel()
+        self._queued.pop(attempt.request.number, None)
+        self._sent.pop(attempt.request.number, None)
+        self._sent_bytes -= attempt.memory
+        self._changed.set()
+
+    def result(self, attempt: Attempt) -> pb.PipelinedResponse:
+        """Returns the response to an attempt that is done, or raises its error."""
+        request, response = attempt.request, attempt.response
+        if not attempt.stream:
+            raise self._why_not_sent()
         if response is None:
             self.answered_at = -math.inf
-            why = "the connection ended" if pending.stream and pending.stream.call.done() else "the timeout"
-            raise _in_doubt(request, f"{self._address} did not answer before {why}")
+            why = "the connection ended" if attempt.stream.call.done() else "the timeout"
+            raise in_doubt(request, f"{self.address} did not answer before {why}")
         if response.HasField("failure") and (error := error_of(request, response.failure)):
             raise error
         return response
@@ -156,15 +194,36 @@ class Pipeline:
             self._stream.call.cancel()
             for reader in self._readers:
                 reader.cancel()
-            for pending in self._sent.values():
-                pending.finish()
+            for attempt in self._sent.values():
+                attempt.finish()
 
     def retire(self) -> None:
         """Sends no more requests. Those that were sent can still get their answers."""
         self.is_open = False
-        for pending in self._queued.values():
-            pending.finish()
+        for attempt in self._queued.values():
+            attempt.finish()
         self._changed.set()
+
+    def _why_not_sent(self) -> UnavailableError:
+        if not self.is_open:
+            return UnavailableError(f"the request was not sent, because {self.address} has disconnected: try again")
+        if not self._was_accepted:
+            self.answered_at = -math.inf
+            return UnavailableError(f"the request was not sent, because {self.address} does not answer: try again")
+        return BacklogError("the request was not sent, because too many are in progress: send fewer, or use batch")
+
+    def _tick(self) -> None:
+        if not self._queued and not self._sent:
+            self._is_ticking = False
+            return
+        asyncio.get_running_loop().call_later(TICK, self._tick)
+        was_silent = self.is_silent
+        self._liveness.tick(monotonic())
+        if self._liveness.needs_ping and self.is_open:
+            self._ping()
+        if self.is_silent and not was_silent:
+            for attempt in (*self._queued.values(), *self._sent.values()):
+                attempt.changed.set()
 
     async def _write(self, ring_id: bytes) -> None:
         while self.is_open or self._sent:
@@ -191,28 +250,44 @@ class Pipeline:
     def _next_frame(self) -> list[pb.PipelinedRequest]:
         stream, requests, frame_bytes = self._stream, [], 0
         while stream.age and self._queued and self._sent_bytes < MAX_SENT_BYTES:
-            number, pending = next(iter(self._queued.items()))
-            request, size, now = pending.request, pending.request.ByteSize(), monotonic()
+            number, attempt = next(iter(self._queued.items()))
+            request, size, now = attempt.request, attempt.request.ByteSize(), monotonic()
             if frame_bytes and frame_bytes + size > FRAME_BYTES:
                 break
             if stream.written_bytes and stream.written_bytes + size + OVERHEAD_BYTES > stream.max_bytes:
                 stream.is_full = True
                 break
             del self._queued[number]
-            if pending.response.done() or now >= pending.send_by:
-                pending.finish()
+            # A node that doesn't know windows would carry out a repeat a second time.
+            if attempt.is_done or now >= attempt.send_by or (attempt.repeats and not stream.takes_windows):
+                attempt.finish()
                 continue
-            request.timeout_ms = math.ceil((pending.deadline - now) * 1000)
+            # nginx would cut the stream of each repeat of a request that is too large for it.
+            self._complete(attempt, stream.takes_windows and size <= stream.max_bytes, now)
+            request.timeout_ms = math.ceil((attempt.deadline - now) * 1000)
             age_us, heard_at = stream.age
-            request.deadline_us = age_us + math.ceil((pending.deadline - heard_at) * CLOCK_RATE * 1e6)
-            pending.memory = max(size, MIN_REQUEST_BYTES, min(_gets(request) * self._value_bytes, MAX_MESSAGE_BYTES))
-            pending.stream = stream
+            request.deadline_us = age_us + math.ceil((attempt.deadline - heard_at) * CLOCK_RATE * 1e6)
+            attempt.memory = max(size, MIN_REQUEST_BYTES, min(_gets(request) * self._value_bytes, MAX_MESSAGE_BYTES))
+            attempt.stream, attempt.sent_at = stream, now
             stream.written_bytes += size + OVERHEAD_BYTES
-            self._sent[number] = pending
-            self._sent_bytes += pending.memory
+            self._sent[number] = attempt
+            self._sent_bytes += attempt.memory
             requests.append(request)
             frame_bytes += size
         return requests
+
+    def _complete(self, attempt: Attempt, may_get_window: bool, now: float) -> None:
+        """Adds what depends on the stream, and on the moment of sending."""
+        request = attempt.request
+        if attempt.repeats:
+            attempt.window = attempt.repeats
+        elif attempt.windows and may_get_window:
+            attempt.window = attempt.windows.new(self._random.getrandbits(64), now)
+        if attempt.window:
+            request.window.CopyFrom(attempt.window)
+            request.window.is_repeat = bool(attempt.repeats)
+        elif attempt.coordinate_here:
+            getattr(request, str(request.WhichOneof("request"))).options.coordinate_here = True
 
     def _start_reader(self) -> None:
         stream = self._stream
@@ -222,9 +297,9 @@ class Pipeline:
             stream.call.cancel()
             if stream is self._stream:
                 self.retire()
-            for pending in self._sent.values():
-                if pending.stream is stream:
-                    pending.finish()
+            for attempt in self._sent.values():
+                if attempt.stream is stream:
+                    attempt.finish()
 
         reader = asyncio.create_task(self._read(stream))
         reader.add_done_callback(ended)
@@ -232,17 +307,20 @@ class Pipeline:
 
     async def _read(self, stream: _Stream) -> None:
         with suppress(grpc.RpcError):
-            if NGINX.search(str((await stream.call.initial_metadata()).get("server"))):
+            headers = await stream.call.initial_metadata()
+            stream.takes_windows = headers.get(WINDOWS_HEADER) is not None
+            if NGINX.search(str(headers.get("server"))):
                 stream.max_bytes = NGINX_STREAM_BYTES
             stream.age, self._was_accepted = (0, monotonic()), True
             self._changed.set()
             async for frame in stream.call:
-                self.answered_at = monotonic()
+                self.heard()
                 stream.age = frame.age_us, self.answered_at
                 for response in frame.responses:
-                    if pending := self._sent.get(response.number):
-                        pending.finish(response)
-                        if gets := _gets(pending.request):
+                    if attempt := self._sent.get(response.number):
+                        attempt.finish(response)
+                        self._liveness.answered(attempt.sent_at, self.answered_at)
+                        if gets := _gets(attempt.request):
                             self._value_bytes = max(response.ByteSize() // gets, self._value_bytes * 15 // 16)
                     if response.failure.node_stops or CODES.get(response.failure.code) == StatusCode.UNAUTHENTICATED:
                         self.retire()
@@ -254,7 +332,7 @@ def error_of(request: pb.PipelinedRequest, failure: pb.Failure) -> ThriftyError 
     if code == StatusCode.NOT_FOUND and request.HasField("get"):
         return None
     if failure.outcome_unknown or code not in REFUSALS:
-        return _in_doubt(request, failure.message)
+        return in_doubt(request, failure.message)
     if failure.condition_not_met:
         return _not_met(request, failure)
     if request.HasField("transact") and code == StatusCode.INVALID_ARGUMENT and failure.message.startswith(EMPTY):
@@ -285,7 +363,7 @@ def _not_met(request: pb.PipelinedRequest, failure: pb.Failure) -> ConditionNotM
     return error
 
 
-def _in_doubt(request: pb.PipelinedRequest, why: str) -> ThriftyError:
+def in_doubt(request: pb.PipelinedRequest, why: str) -> ThriftyError:
     if is_read(request):
         return UnavailableError(f"the read failed: {why}; try again later")
     if MAYBE in why:

@@ -21,7 +21,7 @@ LOCAL_ADDRESSES = [f"127.0.0.1:{port}" for port in range(9900, 9926)]
 # The share of the timeout for which the search there waits for a port that does not answer.
 SEARCH_SHARE = 0.5
 # How long the check of a node may take before requests go to the next node.
-HEAD_START = 0.25
+HEAD_START = 0.15
 # How often a request looks for a live node while there is none.
 POLL_INTERVAL = 0.05
 # How often a client pings one node. This also keeps an idle client connected, so that it learns of new members.
@@ -54,14 +54,27 @@ class Ring:
                 if not node.is_alive:
                     await self._check(node, owners, deadline)
                 if node.is_alive:
-                    self.check_open()
-                    self._refresher = self._refresher or asyncio.create_task(self._refresh())
-                    return node
+                    return self._use(node)
             nodes = list(self._candidates(owners, tried))
+            for node in nodes:
+                if node.is_trusted:  # It is silent, but no other node is better.
+                    return self._use(node)
             is_denied = any(isinstance(node.failure, DeniedError) and not node.checking for node in nodes)
             if is_denied or monotonic() + POLL_INTERVAL >= deadline:
                 raise _no_node([node.failure or NoNodeError(f"{node.address} does not answer") for node in nodes])
             await asyncio.sleep(POLL_INTERVAL)
+
+    def spare(self, owners: list[str], tried: Collection[str]) -> Node | None:
+        """Like `choose`, but it doesn't wait for the checks that it starts, and never returns a silent node."""
+        for node in self._candidates(owners, tried):
+            if node.is_alive:
+                return node
+            node.check()
+        return None
+
+    def has_just_paused(self, address: str) -> bool:
+        node = self._node(address)
+        return node.is_trusted and node.is_silent
 
     def check_open(self) -> None:
         if self.is_closed:
@@ -73,6 +86,11 @@ class Ring:
             self._refresher.cancel()
         while self._nodes:
             await self._nodes.popitem()[1].aclose()
+
+    def _use(self, node: Node) -> Node:
+        self.check_open()
+        self._refresher = self._refresher or asyncio.create_task(self._refresh())
+        return node
 
     def _candidates(self, owners: list[str], tried: Collection[str]) -> Iterator[Node]:
         addresses = dict.fromkeys(owners + self._seeds + self.view.addresses)
@@ -90,7 +108,7 @@ class Ring:
             if not other.is_alive:
                 other.check()
         wait = min(node.checked_at + HEAD_START - monotonic(), (deadline - monotonic()) / 4)
-        if node.checking and not node.failure and wait > 0:
+        if node.checking and not node.failure and not node.is_silent and wait > 0:
             await asyncio.wait([node.checking], timeout=wait)
 
     async def _refresh(self) -> None:

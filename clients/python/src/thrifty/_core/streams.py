@@ -18,8 +18,8 @@ import grpc
 from .._errors import DeniedError, ExhaustedError, RefusedError, UnavailableError
 from .._results import DeleteEvent, Event, Found, InterruptedEvent, PutEvent, ResetEvent, SyncedEvent, found_of
 from ..store.v1 import store_pb2 as pb
-from .calls import LONGEST_PAUSE, Retries
 from .connection import Connection
+from .retries import LONGEST_PAUSE, Retries
 from .ring import Ring
 
 # After this time without a message, the client pings the node.

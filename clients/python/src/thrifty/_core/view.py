@@ -1,9 +1,10 @@
-"""What a client knows about its ring: the members, their addresses, and the owners of each key."""
+"""What a client knows about its ring: the members, their addresses, the owners of each key, and the clock."""
 
 import hashlib
 
 from .._errors import UnavailableError
 from ..location.v1 import location_pb2 as pb
+from .repeats import Windows
 
 
 class View:
@@ -11,6 +12,7 @@ class View:
         self.ring_name = ring_name
         self.addresses: list[str] = []
         self.unresponsive: set[str] = set()
+        self.windows = Windows()
         self._layout = pb.Layout()
         self._next_rows: dict[int, int] = {}
 
@@ -24,6 +26,9 @@ class View:
         # A forced removal gives a ring a new id.
         if known.ring_id and known.ring_id not in (layout.ring_id, *layout.former_ring_ids):
             raise UnavailableError(f"{address} belongs to another ring, which only a new client can use")
+        if layout.ring_id != known.ring_id:
+            self.windows = Windows()
+        self.windows.saw_epoch(layout.epoch)
         if layout.epoch > known.epoch or layout.ring_id != known.ring_id:
             self._layout = layout
             self._next_rows = {segment: row for row, segment in enumerate(layout.next.segments)}

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from ..._errors import ThriftyError, UnavailableError
-from ..calls import Retries
 from ..node import Node
+from ..retries import Retries
 from ..ring import Ring
 
 # The average pause after all nodes have failed. It is short beside the shortest lease.

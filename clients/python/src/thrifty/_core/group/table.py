@@ -15,8 +15,8 @@ from ..._requests import group_name
 from ..._results import Owner, Worker
 from ...group.v1 import group_pb2 as pb
 from .. import thread
-from ..calls import READ_SHARE
 from ..node import Node
+from ..retries import READ_SHARE
 from ..ring import Ring
 from ..streams import messages_of
 from ..view import segment_of

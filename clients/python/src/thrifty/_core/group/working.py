@@ -15,9 +15,9 @@ import grpc
 from ..._errors import InvalidError, LockLostError, NotMine, ThriftyError, UnavailableError
 from ..._requests import group_name
 from ...group.v1 import group_pb2 as pb
-from ..calls import READ_SHARE
 from ..connection import CONNECT_TIMEOUT, Connection
 from ..node import Node
+from ..retries import READ_SHARE
 from ..ring import Ring
 from ..view import segment_of
 from .claim import Claim, Stage

@@ -1,0 +1,99 @@
+"""The rules for windows, repeats and silent nodes. They need no node."""
+
+import pytest
+from grpc import StatusCode
+
+from thrifty import Delete, Get, Put
+from thrifty._core.repeats import TICK, Liveness, Verdict, Windows, is_repeatable, judge
+from thrifty._requests import Increment, Touch, Transact
+from thrifty.store.v1 import store_pb2 as pb
+
+HLC = (1_800_000_000_000 << 16) + 7
+
+REFUSED = pb.Failure(code=StatusCode.UNAVAILABLE.value[0], reason=pb.REASON_WINDOW_REFUSED)
+STOPPING = pb.Failure(code=StatusCode.UNAVAILABLE.value[0], node_stops=True)
+OVERLOADED = pb.Failure(code=StatusCode.RESOURCE_EXHAUSTED.value[0], reason=pb.REASON_OVERLOADED)
+NOT_MET = pb.Failure(code=StatusCode.FAILED_PRECONDITION.value[0], condition_not_met=True)
+NO_NUMBER = pb.Failure(code=StatusCode.FAILED_PRECONDITION.value[0])
+UNKNOWN = pb.Failure(code=StatusCode.ABORTED.value[0], outcome_unknown=True)
+
+
+def test_only_writes_of_one_key_at_quorum_are_repeatable() -> None:
+    for write in Put("a", ""), Delete("a", if_exists=True), Increment("a", 1, None), Touch("a", 1, ...):
+        assert is_repeatable(write.message)
+    falls_back = Put("a", "")
+    falls_back.message.put.options.fallback_to_one = True
+    others = Put("a", "", consistency="one"), Delete("a", consistency="all"), Get("a"), Transact([], [Put("a", "")])
+    for other in (*others, falls_back):
+        assert not is_repeatable(other.message)
+
+
+@pytest.mark.parametrize(("elapsed", "floor_ms", "ceiling_ms"), [(0, 0, 1000), (1, 0, 2000), (60.5, 59_500, 61_500)])
+def test_window_follows_the_last_write(elapsed: float, floor_ms: int, ceiling_ms: int) -> None:
+    windows = Windows()
+    assert windows.new(9, 0) is None
+    windows.saw_write(HLC + 1, 5)
+    windows.saw_write(HLC, 10)
+    windows.saw_epoch(4)
+    windows.saw_epoch(3)
+    expected = pb.Window(id=9, epoch=4, floor=HLC + (floor_ms << 16), ceiling=HLC + (ceiling_ms << 16))
+    assert windows.new(9, 10 + elapsed) == expected
+
+
+def test_after_a_refusal_windows_need_a_second_and_a_new_reading() -> None:
+    windows = Windows()
+    windows.saw_write(HLC, 10)
+    windows.refused(10)
+    assert windows.new(9, 12) is None
+    windows.saw_write(HLC, 10.5)
+    assert windows.new(9, 10.9) is None
+    assert windows.new(9, 11)
+
+
+@pytest.mark.parametrize(
+    ("failure", "of_only_attempt", "of_repeated_attempt", "of_repeat"),
+    [
+        (None, Verdict.REPEAT, Verdict.REPEAT, Verdict.REPEAT),
+        (REFUSED, Verdict.RESEND, Verdict.REPEAT, Verdict.REPEAT),
+        (STOPPING, Verdict.COUNTS, Verdict.REPEAT, Verdict.REPEAT),
+        (OVERLOADED, Verdict.COUNTS, Verdict.REPEAT, Verdict.REPEAT),
+        (NOT_MET, Verdict.COUNTS, Verdict.REPEAT, Verdict.COUNTS),
+        (NO_NUMBER, Verdict.COUNTS, Verdict.REPEAT, Verdict.COUNTS),
+        (UNKNOWN, Verdict.COUNTS, Verdict.STOP, Verdict.STOP),
+    ],
+)
+def test_which_failures_count(
+    failure: pb.Failure | None, of_only_attempt: Verdict, of_repeated_attempt: Verdict, of_repeat: Verdict
+) -> None:
+    assert judge(failure, is_repeat=False, was_repeated=False) is of_only_attempt
+    assert judge(failure, is_repeat=False, was_repeated=True) is of_repeated_attempt
+    assert judge(failure, is_repeat=True, was_repeated=True) is of_repeat
+
+
+def test_quiet_node_is_pinged_and_then_silent_until_it_answers() -> None:
+    liveness, states = Liveness(), []
+    liveness.begin(10)
+    for now in 10.04, 10.08, 10.12, 10.16:
+        liveness.tick(now)
+        states.append((liveness.needs_ping, liveness.is_silent))
+    assert states == [(False, False), (True, False), (True, False), (True, True)]
+    liveness.begin(11)
+    liveness.tick(11 + TICK)
+    assert liveness.is_silent
+    liveness.heard(12)
+    assert (liveness.needs_ping, liveness.is_silent) == (False, False)
+
+
+def test_blocked_client_does_not_blame_the_node() -> None:
+    liveness = Liveness()
+    liveness.begin(10)
+    liveness.tick(20)
+    assert not liveness.is_silent
+
+
+@pytest.mark.parametrize(("took", "limit"), [(0.01, 0.15), (0.1, 0.3), (5, 1)])
+def test_slow_answer_raises_the_limit_for_a_while(took: float, limit: float) -> None:
+    liveness = Liveness()
+    liveness.answered(10.5 - took, 10.5)
+    liveness.answered(10.6, 10.6)
+    assert [liveness.limit(now) for now in (10.7, 11.5, 12.5)] == pytest.approx([limit, limit, 0.15])
