@@ -20,13 +20,37 @@ from thrifty import (
 )
 
 
-def wait_until_distrusted(client: Client, node: Node) -> None:
-    """Until then, the client may send a write to a node that has just failed, with an unknown outcome."""
-    known = client._ring._nodes[node.address]
-    wait_until(lambda: not known.is_alive)
+@pytest.mark.parametrize("fail", [Node.kill, Node.pause])
+def test_increments_survive_the_node_in_use(three: Ring, fail: Callable[[Node], None]) -> None:
+    owner = three.owners("counter")[0]
+    client = three.client(owner.address)
+    client.increment("counter")  # A client's first write has no window.
+
+    def increment(_: int) -> int:
+        if (count := client.increment("counter")) == 200:
+            fail(owner)
+        return count
+
+    with ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(increment, range(399))) == list(range(2, 401))
+    owner.resume()  # It may still have first attempts, which must do nothing.
+    assert value(three.client(three.peers[-1]), "counter") == b"400"
 
 
-def test_write_whose_answer_is_lost_is_not_repeated(ring: Ring, silent: str) -> None:
+def test_write_whose_answer_is_lost_gets_its_result_from_a_repeat(ring: Ring, silent: str) -> None:
+    node = ring.start("--advertise", silent)
+    with closing(Proxy(ring.host, node.address)) as proxy, ThreadPoolExecutor() as pool:
+        client, direct = ring.client(proxy.address), ring.client()
+        client.put("first", "")
+        proxy.drop_answers_after = b"counter"
+        increment = pool.submit(client.increment, "counter")
+        wait_until(lambda: direct.get("counter"))
+        proxy.cut()
+        assert increment.result() == 1
+        assert value(client, "counter") == b"1"
+
+
+def test_first_write_whose_answer_is_lost_is_not_repeated(ring: Ring, silent: str) -> None:
     node = ring.start("--advertise", silent)
     with closing(Proxy(ring.host, node.address)) as proxy, ThreadPoolExecutor() as pool:
         client, direct = ring.client(proxy.address), ring.client()
@@ -57,16 +81,15 @@ def test_counter_stays_exact_while_connections_break(ring: Ring, silent: str) ->
     with closing(Proxy(ring.host, node.address)) as proxy, ThreadPoolExecutor(8) as pool:
         client = ring.client(proxy.address)
 
-        def increment(_: int) -> bool:
-            try:
-                if client.increment("counter") % 50 == 0:
-                    proxy.cut()
-            except OutcomeUnknownError:
-                return False
-            return True
+        client.put("first", "")
 
-        acknowledged = sum(pool.map(increment, range(1000)))
-        assert 0 < acknowledged <= int(value(client, "counter") or 0) <= 1000
+        def increment(_: int) -> int:
+            if (count := client.increment("counter")) % 50 == 0:
+                proxy.cut()
+            return count
+
+        assert sorted(pool.map(increment, range(1000))) == list(range(1, 1001))
+        assert value(client, "counter") == b"1000"
 
 
 def test_lock_is_taken_although_the_answer_is_lost(ring: Ring, silent: str) -> None:
@@ -95,8 +118,8 @@ def test_writes_and_watches_move_away_from_a_failed_owner(three: Ring, fail: Cal
     watch = client.watch("a")
     assert [next(watch).type, next(watch).type] == ["reset", "synced"]
     wait_until(lambda: client._ring.view.owners(b"a") == [owner.address for owner in owners])
+    client.put("first", "")
     fail(owners[0])
-    wait_until_distrusted(client, owners[0])
     assert client.increment("a") == 1
     assert next(event.found for event in watch if event.type == "put").text == "1"
 
