@@ -28,7 +28,7 @@ export async function batch(ring: Ring, requests: pb.Request[]): Promise<BatchRe
     if (outage) return { status: "rejected", reason: outage };
     const startedAt = performance.now();
     try {
-      const response = await send(ring, request);
+      const response = await send(ring, request, { mayRepeat: false });
       answeredAt = performance.now();
       return { status: "fulfilled", value: request.kind === "get" ? got(request.key, response) : written(response) };
     } catch (reason) {

@@ -27,8 +27,9 @@ const MIN_TIMEOUT_MS = 100;
 /**
  * A client of one ring. It connects at its first request, and one is enough for a whole process.
  *
- * It sends each request to an owner of the key. If that node fails, it tries another one: for reads always, for writes
- * only if it is certain that nothing was done. Otherwise the write fails with `OutcomeUnknownError`.
+ * It sends each request to an owner of the key. If that node fails, it tries another one: for reads, for writes of one
+ * key that it can repeat safely, and for other writes if it is certain that nothing was done. No write takes effect
+ * twice. If the client can't find out whether one has happened, it fails with `OutcomeUnknownError`.
  */
 export class Client {
   readonly #closing = new AbortController();

@@ -1,10 +1,11 @@
-// Decides whether, when and where a request is tried again. A write is retried only if nothing was done.
+// Decides whether, when and where a request is tried again. A new exchange begins only if nothing was done.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { ExhaustedError, UnavailableError } from "../errors";
 import * as clock from "../wire/clock";
-import type { Schedule } from "../wire/pipeline";
 import * as pb from "../wire/protocol";
+import { isRepeatable } from "../wire/repeats";
+import { Exchange, type Plan, WindowRefusedError } from "./exchange";
 import type { Node } from "./node";
 import type { Ring, Route } from "./ring";
 
@@ -25,38 +26,32 @@ export interface AttemptOptions {
   signal?: AbortSignal;
   /** Whether to wait a moment for a better node than those that are connected. That pays for a stream that lasts. */
   waitsForBest?: boolean;
+  /** False for a write that must not get a window. */
+  mayRepeat?: boolean;
 }
 
 /** Carries out a request. */
 export async function send(ring: Ring, request: pb.Request, options?: AttemptOptions): Promise<pb.Response> {
   const attempts = new Attempts(ring, request.key, options);
+  let wantsWindow = (options?.mayRepeat ?? true) && isRepeatable(request);
   for (;;) {
     const route = await attempts.next();
     try {
       if ("condition" in request && request.condition) ring.requireConditions();
-      request.options = { ...request.options, coordinateHere: bypassesPrimary(request, route) };
-      const response = await route.pipeline.send(request, attempts);
-      ring.seen(response[request.kind]?.epoch ?? "0", route);
-      return response;
+      return await new Exchange(ring, request, attempts).run(route, wantsWindow);
     } catch (error) {
       // A read is retried, because its answer may only have been larger than the pipeline expected.
       if (error instanceof ExhaustedError && !pb.isRead(request)) throw error;
-      attempts.failed(error);
+      if (error instanceof WindowRefusedError) {
+        wantsWindow = false;
+        attempts.again();
+      } else attempts.failed(error);
     }
   }
 }
 
-/**
- * Whether the node should coordinate a request itself, because the key's first owner may hang. Writes of one key with
- * different coordinators abort each other. So writes still go to a first owner that this client has never reached.
- */
-function bypassesPrimary(request: pb.Request, { primary }: Route): boolean {
-  if (!primary || primary.pipeline) return false;
-  return primary.isLost || pb.isRead(request);
-}
-
 /** The attempts of one request. No node is asked twice before all others were asked. */
-export class Attempts implements Schedule {
+export class Attempts implements Plan {
   deadline: number;
   readonly leastMs: number;
   readonly urgent: boolean;
@@ -101,6 +96,33 @@ export class Attempts implements Schedule {
     }
   }
 
+  get hasTime(): boolean {
+    return this.#spareMs() > 0;
+  }
+
+  spare(): Route | undefined {
+    let route = this.#ring.spare(this.#key, this.#tried);
+    if (!route && (route = this.#ring.spare(this.#key, []))) this.#tried = [];
+    return route;
+  }
+
+  /** Records that an attempt goes to a spare node. */
+  use({ node }: Route): void {
+    this.#tried.push(node);
+  }
+
+  nextPauseMs(): number {
+    const pauseMs = Math.round(this.#pauseMs * (0.5 + Math.random()));
+    this.#pauseMs = Math.min(this.#pauseMs * 2, MAX_PAUSE_MS);
+    return pauseMs;
+  }
+
+  /** The last node gets another attempt, without a pause. */
+  again(): void {
+    this.#tried.pop();
+    this.#error = undefined;
+  }
+
   /** Records why an attempt has failed. Throws the error unless a retry is safe and may succeed. */
   failed(error: unknown): void {
     if (!(error instanceof UnavailableError || error instanceof ExhaustedError)) throw error;
@@ -125,8 +147,7 @@ export class Attempts implements Schedule {
   }
 
   async #pause(error: Error): Promise<void> {
-    const pauseMs = Math.round(this.#pauseMs * (0.5 + Math.random()));
-    this.#pauseMs = Math.min(this.#pauseMs * 2, MAX_PAUSE_MS);
+    const pauseMs = this.nextPauseMs();
     if (pauseMs >= this.#spareMs()) throw error instanceof ExhaustedError ? error : unavailable(error.message);
     await sleep(pauseMs);
   }

@@ -32,6 +32,11 @@ export class Node {
     return this.isLost ? undefined : this.#pipeline;
   }
 
+  /** Whether the client is connected, and the node is not silent. */
+  get isResponsive(): boolean {
+    return this.pipeline?.isSilent === false;
+  }
+
   /** Whether the connection has ended. A node that was never reached may be well, but in another network. */
   get isLost(): boolean {
     return this.#pipeline?.connection.closed.aborted ?? false;

@@ -11,6 +11,7 @@ import { UnavailableError } from "../errors";
 import { Connection, type Settings } from "../wire/connection";
 import type { Pipeline } from "../wire/pipeline";
 import type * as pb from "../wire/protocol";
+import { Windows } from "../wire/repeats";
 import { Backoff } from "./backoff";
 import { findLocalRing, LOCAL_PEERS } from "./find";
 import { coordinators } from "./layout";
@@ -36,6 +37,7 @@ export interface Route {
 }
 
 export class Ring {
+  windows = new Windows();
   readonly #peers: string[];
   readonly #name: string | undefined;
   /** The members and the peers, by address. Without given peers, it is empty until the finder has succeeded. */
@@ -63,16 +65,18 @@ export class Ring {
     return false;
   }
 
-  /** The best connected node for a key, except those in `tried`. Starts to connect to all better ones. */
+  /**
+   * The best connected node for a key, except those in `tried`. Starts to connect to all better ones. It takes a silent
+   * node only if all connected ones are silent.
+   */
   route(key: Uint8Array, tried: Node[]): Route | undefined {
-    const owners = this.#layout ? coordinators(this.#layout, key) : [];
-    const primary = this.#nodes.get(owners[0] ?? "");
-    for (const address of this.#candidates(owners)) {
-      const node = this.#nodes.get(address)!;
-      if (!node.pipeline) void node.connector.start();
-      else if (!tried.includes(node)) return { node, pipeline: node.pipeline, primary };
-    }
-    return undefined;
+    const isUsable = (node: Node) => node.isResponsive || ![...this.#nodes.values()].some((each) => each.isResponsive);
+    return this.#best(key, (node) => !tried.includes(node) && isUsable(node), { eager: false });
+  }
+
+  /** The same for a request whose node has failed. It never takes a silent node. */
+  spare(key: Uint8Array, tried: Node[]): Route | undefined {
+    return this.#best(key, (node) => !tried.includes(node) && node.isResponsive, { eager: true });
   }
 
   /** Waits until the best node for a key, except those in `tried`, is connected. Nodes that have failed don't count. */
@@ -93,7 +97,9 @@ export class Ring {
 
   /** Handles the epoch of a node's response. If it is newer than the client's, this fetches the node's layout. */
   seen(epoch: string, { pipeline }: Route): void {
-    if (BigInt(epoch) <= this.#epoch || this.#isRefreshing) return;
+    if (BigInt(epoch) <= this.#epoch) return;
+    this.windows.sawEpoch(BigInt(epoch));
+    if (this.#isRefreshing) return;
     this.#isRefreshing = true;
     void this.#refresh(pipeline.connection).then(() => (this.#isRefreshing = false));
   }
@@ -102,6 +108,17 @@ export class Ring {
   requireConditions(): void {
     const old = this.#layout?.members.find((member) => member.newestProtocol < CONDITIONAL_WRITES);
     if (old) throw new UnavailableError(`conditional writes need a newer version of thrifty: upgrade ${old.address}`);
+  }
+
+  #best(key: Uint8Array, accepts: (node: Node) => boolean, connecting: { eager: boolean }): Route | undefined {
+    const owners = this.#layout ? coordinators(this.#layout, key) : [];
+    const primary = this.#nodes.get(owners[0] ?? "");
+    for (const address of this.#candidates(owners)) {
+      const node = this.#nodes.get(address)!;
+      if (!node.pipeline) void node.connector.start(connecting);
+      else if (accepts(node)) return { node, pipeline: node.pipeline, primary };
+    }
+    return undefined;
   }
 
   *#candidates(owners: string[]): Generator<string> {
@@ -166,11 +183,14 @@ export class Ring {
     const layout = view.layout ?? known;
     if (!layout) return;
     // A forced removal gives the ring a new id. The removed nodes may still run, so all nodes are verified again.
-    if (known && !layout.ringId.equals(known.ringId)) this.#setAddresses([]);
-    else if (BigInt(view.epoch) < this.#epoch) return;
+    if (known && !layout.ringId.equals(known.ringId)) {
+      this.#setAddresses([]);
+      this.windows = new Windows();
+    } else if (BigInt(view.epoch) < this.#epoch) return;
     if (!known) void this.#follow();
     this.#layout = layout;
     this.#epoch = BigInt(layout.epoch);
+    this.windows.sawEpoch(this.#epoch);
 
     const { members } = layout;
     for (const member of members) {

@@ -119,6 +119,11 @@ export class Connection {
     });
   }
 
+  /** Resolves when the node has answered, even with an error, or when the connection has closed. */
+  ping(): Promise<void> {
+    return this.view(LAST_EPOCH).then(this.#heard, this.#heard);
+  }
+
   /** Starts a pipeline. The caller has to end it after the connection has closed. */
   pipeline(): grpc.ClientDuplexStream<pb.PipelineRequest, pb.PipelineResponse> {
     const { path, requestSerialize: encode, responseDeserialize: decode } = pb.store.Pipeline;
@@ -206,7 +211,7 @@ export class Connection {
 
   #tick(): void {
     this.#silentTicks++;
-    if (this.#silentTicks === PING_TICKS) this.view(LAST_EPOCH).then(this.#heard, this.#heard);
+    if (this.#silentTicks === PING_TICKS) void this.ping();
     if (this.#silentTicks === HANG_TICKS) this.close(`${this.address} does not answer`);
   }
 

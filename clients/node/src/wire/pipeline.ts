@@ -4,14 +4,18 @@
 // node's answer to this very request can say so. Requests stay queued until the node has accepted the stream, which
 // shows that it is alive, and until they fit into the memory that the node grants to a connection.
 //
+// While requests wait, one timer checks whether the node is silent. The pipeline only reports that to their callers.
+//
 // nginx counts a whole stream as one request body, and cuts it at its limit. So behind nginx, the pipeline goes on with
 // a new stream before that limit. The old stream stays open until its requests have ended.
 
 import { status, type StatusObject } from "@grpc/grpc-js";
+import { randomFillSync } from "node:crypto";
 import { ExhaustedError, type ThriftyError, UnavailableError } from "../errors";
 import * as clock from "./clock";
 import type { Connection } from "./connection";
 import * as pb from "./protocol";
+import { Liveness, TICK_MS, type Window, type Windows, WINDOWS_HEADER } from "./repeats";
 import { ofFailure, unanswered } from "./status";
 
 /** The most requests that wait to be sent. */
@@ -29,8 +33,8 @@ const MESSAGE_BYTES = 2 << 20;
 /** The most bytes of a stream with several requests behind nginx, whose `client_max_body_size` is 1 MiB by default. */
 const NGINX_STREAM_BYTES = 1_000_000;
 
-/** What a request adds to a stream besides its own size, at most: its number, times, framing and cancellation. */
-const OVERHEAD_BYTES = 64;
+/** What a request adds to a stream besides its own size, at most: number, times, window, framing and cancellation. */
+const OVERHEAD_BYTES = 112;
 
 /** How nginx names itself in the header `server`. A node sends no such header. */
 const NGINX = /nginx|openresty/;
@@ -56,12 +60,59 @@ export interface Schedule {
   readonly urgent: boolean;
 }
 
-interface Queued {
-  request: pb.Request;
-  schedule: Schedule;
-  queuedAt: number;
-  resolve(response: pb.Response): void;
-  reject(error: ThriftyError): void;
+/** The pipeline calls these from a microtask, so they may send and withdraw attempts. */
+export interface Listener {
+  /** The response to a read has no `get` if the key has no value. */
+  onResponse(response: pb.Response): void;
+  onError(error: ThriftyError): void;
+  onSilence(): void;
+}
+
+/** One request on one pipeline. */
+export class Attempt {
+  /** Applies only if the request gets no window. */
+  coordinateHere = false;
+  /** For a first attempt that wants a window. */
+  windows: Windows | undefined;
+  /** For a repeat: the window of the first attempt. */
+  repeats: Window | undefined;
+
+  // The pipeline sets the rest.
+  readonly queuedAt = clock.now();
+  /** Whether the listener still waits for the result. */
+  isOpen = true;
+  /** The number and the window with which it was sent. */
+  number: number | undefined;
+  window: Window | undefined;
+  /** The node's answer, if that is a failure. */
+  failure: pb.Failure | undefined;
+
+  constructor(
+    readonly pipeline: Pipeline,
+    readonly request: pb.Request,
+    readonly schedule: Schedule,
+    readonly listener: Listener,
+  ) {}
+
+  get isSent(): boolean {
+    return this.number !== undefined;
+  }
+
+  resolve(response: pb.Response): void {
+    this.#finish(() => this.listener.onResponse(response));
+  }
+
+  reject(error: ThriftyError): void {
+    this.#finish(() => this.listener.onError(error));
+  }
+
+  #finish(report: () => void): void {
+    soon(() => {
+      if (!this.isOpen) return;
+      this.isOpen = false;
+      report();
+    });
+  }
 }
 
 interface Age {
@@ -74,13 +125,16 @@ interface Stream {
   readonly call: ReturnType<Connection["pipeline"]>;
   /** Its age by the node's clock, and when that reading arrived. Set once the node has accepted the stream. */
   age?: Age;
+  takesWindows?: boolean;
   /** Counted only behind nginx. */
   writtenBytes?: number;
   /** How many of its requests wait for their answers. */
   waiting: number;
 }
 
-interface Sent extends Queued {
+interface Sent {
+  attempt: Attempt;
+  sentAt: number;
   stream: Stream;
   bytes: number;
   expiresAt: number;
@@ -89,7 +143,7 @@ interface Sent extends Queued {
 export class Pipeline {
   /** The stream for new requests. */
   #stream: Stream | undefined;
-  #queued: Queued[] = [];
+  #queued: Attempt[] = [];
   readonly #sent = new Map<number, Sent>();
   #sentBytes = 0;
   #nextNumber = 0;
@@ -99,23 +153,42 @@ export class Pipeline {
   #progressAt = 0;
   #flushing: NodeJS.Immediate | undefined;
   #sweeper: NodeJS.Timeout | undefined;
+  #ticker: NodeJS.Timeout | undefined;
+  readonly #liveness = new Liveness();
+  #isPinging = false;
 
   constructor(readonly connection: Connection) {
     connection.closed.addEventListener("abort", () => this.#drain(connection.closed.reason));
   }
 
-  /** Sends a request once. The response to a read has no `get` if the key has no value. */
-  send(request: pb.Request, schedule: Schedule): Promise<pb.Response> {
-    return new Promise((resolve, reject) => {
-      const { closed, address } = this.connection;
-      closed.throwIfAborted();
-      const queued = { request, schedule, queuedAt: clock.now(), resolve, reject };
-      if (schedule.urgent) this.#queued.unshift(queued);
-      else if (this.#queued.length < MAX_QUEUED) this.#queued.push(queued);
-      else throw new ExhaustedError(`${MAX_QUEUED} requests wait for ${address}; nothing was done: use batch`);
-      if (!this.#stream) this.#open();
-      this.#flushSoon();
-    });
+  get isSilent(): boolean {
+    return this.#liveness.isSilent;
+  }
+
+  /** Sends a request once. */
+  send(attempt: Attempt): void {
+    const { closed, address } = this.connection;
+    if (closed.aborted) return attempt.reject(closed.reason);
+    if (this.#isIdle) this.#liveness.begin(attempt.queuedAt);
+    if (attempt.schedule.urgent) this.#queued.unshift(attempt);
+    else if (this.#queued.length < MAX_QUEUED) this.#queued.push(attempt);
+    else
+      return attempt.reject(
+        new ExhaustedError(`${MAX_QUEUED} requests wait for ${address}; nothing was done: use batch`),
+      );
+    if (!this.#stream) this.#open();
+    this.#flushSoon();
+  }
+
+  /** Gives up an attempt. If it is still queued, it will never be sent. */
+  withdraw(attempt: Attempt): void {
+    attempt.isOpen = false;
+    if (attempt.number === undefined) attempt.schedule.deadline = this.#deadline(attempt);
+    else this.#cancel(attempt.number);
+  }
+
+  get #isIdle(): boolean {
+    return this.#queued.length + this.#sent.size === 0;
   }
 
   #open(): void {
@@ -123,18 +196,23 @@ export class Pipeline {
     const stream: Stream = (this.#stream = { call: this.connection.pipeline(), waiting: 0 });
     stream.call.on("metadata", (metadata) => {
       stream.age = { us: 0, heardAt: performance.now() };
+      stream.takesWindows = metadata.get(WINDOWS_HEADER).length > 0;
+      this.#liveness.heard(clock.now());
       if (NGINX.test(String(metadata.get("server")))) stream.writtenBytes = 0;
       this.#flushSoon();
     });
     stream.call.on("data", ({ responses, ageUs }: pb.PipelineResponse) => {
       stream.age = { us: Number(ageUs), heardAt: performance.now() };
-      responses.forEach((response) => this.#receive(response));
+      const now = clock.now();
+      this.#liveness.heard(now);
+      responses.forEach((response) => this.#receive(response, now));
     });
     stream.call.on("status", (ended: StatusObject) => {
       if (this.#stream === stream || stream.waiting > 0) this.#fail(stream, this.connection.errorOf(ended));
     });
     // `setImmediate` lets the event loop read the answers that have arrived while it was busy.
     this.#sweeper ??= setInterval(() => setImmediate(() => this.#sweep()), SWEEP_MS);
+    this.#ticker ??= setInterval(() => setImmediate(() => this.#tick()), TICK_MS);
   }
 
   /** Sends no more requests on the present stream. It ends with the last one that it carries. */
@@ -145,7 +223,8 @@ export class Pipeline {
 
   #end(): void {
     clearInterval(this.#sweeper);
-    this.#sweeper = undefined;
+    clearInterval(this.#ticker);
+    this.#sweeper = this.#ticker = undefined;
     this.#retire();
   }
 
@@ -165,22 +244,30 @@ export class Pipeline {
     const requests: pb.PipelinedRequest[] = [];
     let taken = 0;
     let isFull = false;
-    for (const queued of this.#queued) {
-      const bytes = REQUEST_BYTES + this.#valueBytes(queued.request);
+    for (const attempt of this.#queued) {
+      const { request, schedule } = attempt;
+      const bytes = REQUEST_BYTES + this.#valueBytes(request);
       if (this.#sentBytes >= MAX_SENT_BYTES || (requests.length > 0 && this.#sentBytes + bytes > limit)) break;
-      isFull = !reserve(stream, queued.request);
+      isFull = !reserve(stream, request);
       if (isFull) break;
       taken++;
-      if (this.#rejectIfLate(queued, now)) continue;
-      const { request, schedule } = queued;
-      schedule.deadline = this.#deadline(queued);
+      if (!attempt.isOpen || this.#rejectIfLate(attempt, now)) continue;
+      if (attempt.repeats && !stream.takesWindows) {
+        attempt.reject(new UnavailableError(`${this.connection.address} would carry out a repeat a second time`));
+        continue;
+      }
+      schedule.deadline = this.#deadline(attempt);
       const timeoutMs = Math.floor((schedule.deadline - now) * (pb.isRead(request) ? READ_SHARE : 1));
-      const number = this.#nextNumber++;
-      this.#sent.set(number, { ...queued, stream, bytes, expiresAt: now + timeoutMs });
+      const number = (attempt.number = this.#nextNumber++);
+      this.#sent.set(number, { attempt, stream, bytes, sentAt: now, expiresAt: now + timeoutMs });
       stream.waiting++;
       this.#sentBytes += bytes;
-      const deadlineUs = age.us + Math.floor((performance.now() - age.heardAt + timeoutMs) * CLOCK_RATE * 1000);
-      requests.push({ number, timeoutMs, deadlineUs, [request.kind]: request });
+      const time = performance.now();
+      const deadlineUs = age.us + Math.floor((time - age.heardAt + timeoutMs) * CLOCK_RATE * 1000);
+      // nginx would cut the stream of each repeat of a request that is too large for it.
+      const mayGetWindow = stream.takesWindows && (stream.writtenBytes ?? 0) <= NGINX_STREAM_BYTES;
+      attempt.window = attempt.repeats ?? (mayGetWindow ? attempt.windows?.create(randomId(), time) : undefined);
+      requests.push({ number, timeoutMs, deadlineUs, window: windowOf(attempt), [request.kind]: bodyOf(attempt) });
     }
     this.#queued.splice(0, taken);
     if (requests.length > 0) stream.call.write({ requests });
@@ -195,32 +282,35 @@ export class Pipeline {
   }
 
   /** Time in the queue doesn't count while the node makes progress. So a burst of requests doesn't time out. */
-  #deadline({ schedule, queuedAt }: Queued): number {
+  #deadline({ schedule, queuedAt }: Attempt): number {
     return schedule.deadline + Math.max(0, this.#progressAt - queuedAt);
   }
 
-  #rejectIfLate(queued: Queued, now: number): boolean {
-    const isLate = this.#deadline(queued) - now < queued.schedule.leastMs;
-    if (isLate) queued.reject(new UnavailableError(`the request timed out before ${this.connection.address} took it`));
+  #rejectIfLate(attempt: Attempt, now: number): boolean {
+    const isLate = this.#deadline(attempt) - now < attempt.schedule.leastMs;
+    if (isLate) attempt.reject(new UnavailableError(`the request timed out before ${this.connection.address} took it`));
     return isLate;
   }
 
-  #receive(response: pb.Response): void {
+  #receive(response: pb.Response, now: number): void {
     const { failure } = response;
     if (failure?.nodeStops) this.connection.close(`${this.connection.address} is stopping`);
     const sent = this.#take(Number(response.number));
     if (!sent) return;
-    if (!failure || (sent.request.kind === "get" && failure.code === status.NOT_FOUND)) {
-      for (const { get } of pb.isRead(sent.request) ? (response.transact?.results ?? [response]) : []) {
+    const { attempt } = sent;
+    this.#liveness.answered(sent.sentAt, now);
+    attempt.failure = failure ?? undefined;
+    if (!failure || (attempt.request.kind === "get" && failure.code === status.NOT_FOUND)) {
+      for (const { get } of pb.isRead(attempt.request) ? (response.transact?.results ?? [response]) : []) {
         this.#readBytes = Math.max(get?.value.length ?? 0, Math.floor((this.#readBytes * 15) / 16));
       }
-      this.#progressAt = clock.now();
-      sent.resolve(response);
+      this.#progressAt = now;
+      attempt.resolve(response);
     } else if (failure.code === status.UNAUTHENTICATED) {
-      sent.reject(this.connection.errorOf({ code: failure.code, details: failure.message }));
+      attempt.reject(this.connection.errorOf({ code: failure.code, details: failure.message }));
     } else {
-      if (failure.conditionNotMet) this.#progressAt = clock.now();
-      sent.reject(ofFailure(sent.request, failure));
+      if (failure.conditionNotMet) this.#progressAt = now;
+      attempt.reject(ofFailure(attempt.request, failure));
     }
   }
 
@@ -234,37 +324,92 @@ export class Pipeline {
     return sent;
   }
 
+  /** After a pause, the node must not begin a write that the client has given up. */
+  #cancel(number: number): void {
+    this.#sent.get(number)?.stream.call.write({ cancelled: [number] });
+    this.#take(number);
+  }
+
   #sweep(): void {
     const now = clock.now();
-    for (const [number, { request, stream, expiresAt }] of this.#sent) {
+    for (const [number, { attempt, expiresAt }] of this.#sent) {
       if (now < expiresAt) continue;
-      // After a pause, the node must not begin a write that the client has given up.
-      stream.call.write({ cancelled: [number] });
-      this.#take(number)?.reject(unanswered(request, `${this.connection.address} did not answer in time`));
+      this.#cancel(number);
+      attempt.reject(unanswered(attempt.request, `${this.connection.address} did not answer in time`));
     }
-    this.#queued = this.#queued.filter((queued) => !this.#rejectIfLate(queued, now));
-    if (this.#queued.length + this.#sent.size === 0 && now - this.#progressAt >= SWEEP_MS) this.#end();
+    this.#queued = this.#queued.filter((attempt) => attempt.isOpen && !this.#rejectIfLate(attempt, now));
+    if (this.#isIdle && now - this.#progressAt >= SWEEP_MS) this.#end();
+  }
+
+  #tick(): void {
+    if (this.#isIdle) return;
+    const wasSilent = this.isSilent;
+    this.#liveness.tick(clock.now());
+    if (this.#liveness.needsPing && !this.#isPinging) void this.#ping();
+    if (wasSilent || !this.isSilent) return;
+    const attempts = [...this.#queued, ...Array.from(this.#sent.values(), ({ attempt }) => attempt)];
+    soon(() => attempts.forEach(({ listener }) => listener.onSilence()));
+  }
+
+  async #ping(): Promise<void> {
+    this.#isPinging = true;
+    await this.connection.ping();
+    if (this.connection.closed.aborted) return;
+    this.#isPinging = false;
+    this.#liveness.heard(clock.now());
   }
 
   /** Fails the requests that may go to another node. Writes that were sent keep waiting for their answers. */
   #drain(error: ThriftyError): void {
-    for (const queued of this.#queued.splice(0)) {
-      queued.schedule.deadline = this.#deadline(queued);
-      queued.reject(error);
+    for (const attempt of this.#queued.splice(0)) {
+      if (attempt.isOpen) attempt.schedule.deadline = this.#deadline(attempt);
+      attempt.reject(error);
     }
-    for (const [number, { request }] of this.#sent) if (pb.isRead(request)) this.#take(number)?.reject(error);
+    for (const [number, { attempt }] of this.#sent) {
+      if (pb.isRead(attempt.request)) this.#take(number)?.attempt.reject(error);
+    }
     if (this.#sent.size === 0) this.#end();
   }
 
   /** Fails the requests of a stream that has ended. Its status says nothing about the writes that were sent. */
   #fail(stream: Stream, error: ThriftyError): void {
     for (const [number, sent] of this.#sent) {
-      if (sent.stream === stream) this.#take(number)?.reject(unanswered(sent.request, error.message));
+      if (sent.stream === stream) this.#take(number)?.attempt.reject(unanswered(sent.attempt.request, error.message));
     }
     if (this.#stream !== stream) return;
     this.#retire();
     this.#drain(error);
   }
+}
+
+function bodyOf({ request, coordinateHere, window }: Attempt): pb.Request {
+  return coordinateHere && !window ? { ...request, options: { ...request.options, coordinateHere } } : request;
+}
+
+function windowOf({ window, repeats }: Attempt): pb.PipelinedRequest["window"] {
+  if (!window) return undefined;
+  const { id, epoch, floor, ceiling } = window;
+  return {
+    id: pb.long(id),
+    epoch: pb.long(epoch),
+    floor: pb.long(floor),
+    ceiling: pb.long(ceiling),
+    isRepeat: !!repeats,
+  };
+}
+
+/** Random numbers are fetched many at a time, which is much faster. */
+const randomIds = new BigUint64Array(512);
+let unusedIds = 0;
+
+function randomId(): bigint {
+  if (unusedIds === 0) unusedIds = randomFillSync(randomIds).length;
+  return randomIds[--unusedIds]!;
+}
+
+/** Test runners may replace `queueMicrotask`. */
+function soon(work: () => void): void {
+  void Promise.resolve().then(work);
 }
 
 /** Counts a request towards the limit of a stream, unless it would pass it. The first request always fits. */

@@ -1,7 +1,7 @@
 // The parts of the protocol that the client uses. prepare.sh writes the folder `generated`. Numbers of 64 bits are
 // decimal strings in all messages, so they lose no precision.
 
-import { fromJSON } from "@grpc/proto-loader";
+import { fromJSON, type Long } from "@grpc/proto-loader";
 import schema from "./generated/schema.json";
 import type { GroupServiceDefinition } from "./generated/thrifty/group/v1/GroupService";
 import type { LocationServiceDefinition } from "./generated/thrifty/location/v1/LocationService";
@@ -71,6 +71,15 @@ export const store = definitions["thrifty.store.v1.StoreService"] as StoreServic
 /** Whether a request changes nothing, so that it can always be sent again. */
 export function isRead(request: Request): boolean {
   return request.kind === "transact" ? request.gets === request.operations!.length : request.kind === "get";
+}
+
+/** A number of 64 bits for a request. The encoder takes these halves much faster than a decimal string. */
+export function long(number: bigint): Long {
+  return {
+    low: Number(BigInt.asIntN(32, number)),
+    high: Number(BigInt.asIntN(32, number >> 32n)),
+    unsigned: true,
+  } as Long;
 }
 
 export function formatVersion({ hlc, node }: Version): string {

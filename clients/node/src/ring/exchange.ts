@@ -1,0 +1,146 @@
+// Sends a request to one node, and to others as well if that node fails.
+//
+// Usually the first attempt gets its answer, and that is all. If its node is silent, a read or a write with a window
+// also goes to another node, and the earlier attempts stay open. A write with a window also goes there if its stream
+// breaks. wire/repeats.ts decides which answers count. Any other write can only move while it has not been sent.
+
+import { ExhaustedError, OutcomeUnknownError, UnavailableError } from "../errors";
+import { Attempt, type Schedule } from "../wire/pipeline";
+import * as pb from "../wire/protocol";
+import { judge } from "../wire/repeats";
+import { unanswered } from "../wire/status";
+import type { Ring, Route } from "./ring";
+
+/** Nothing was done. The write can be sent again at once, without a window. */
+export class WindowRefusedError extends UnavailableError {}
+
+/** When and where further attempts may be sent. */
+export interface Plan extends Schedule {
+  readonly hasTime: boolean;
+  /** Another node that is connected and not silent. */
+  spare(): Route | undefined;
+  use(route: Route): void;
+  nextPauseMs(): number;
+}
+
+export class Exchange {
+  readonly #ring: Ring;
+  readonly #request: pb.Request;
+  readonly #plan: Plan;
+  readonly #attempts: Attempt[] = [];
+  #resolve!: (response: pb.Response) => void;
+  #reject!: (error: Error) => void;
+  #isOver = false;
+  #isStopped = false;
+  #pause: NodeJS.Timeout | undefined;
+  /** The error of the last attempt whose outcome is unknown. */
+  #unknown: OutcomeUnknownError | undefined;
+
+  constructor(ring: Ring, request: pb.Request, plan: Plan) {
+    this.#ring = ring;
+    this.#request = request;
+    this.#plan = plan;
+  }
+
+  /** Rejects with an `UnavailableError` only if no attempt has done anything. */
+  run(route: Route, wantsWindow: boolean): Promise<pb.Response> {
+    return new Promise((resolve, reject) => {
+      this.#resolve = resolve;
+      this.#reject = reject;
+      this.#send(route, wantsWindow);
+      if (route.pipeline.isSilent) this.#failOver();
+    });
+  }
+
+  get #open(): Attempt[] {
+    return this.#attempts.filter((attempt) => attempt.isOpen);
+  }
+
+  #send(route: Route, wantsWindow: boolean): void {
+    const attempt = new Attempt(route.pipeline, this.#request, this.#plan, {
+      onResponse: (response) => this.#succeed(response, route),
+      onError: (error) => this.#failed(attempt, error),
+      onSilence: () => this.#failOver(),
+    });
+    attempt.coordinateHere = bypassesPrimary(this.#request, route);
+    attempt.repeats = this.#attempts[0]?.window;
+    if (wantsWindow) attempt.windows = this.#ring.windows;
+    this.#attempts.push(attempt);
+    route.pipeline.send(attempt);
+  }
+
+  /** Turns to another node if no open attempt is likely to answer. */
+  #failOver(): void {
+    const open = this.#open;
+    if (this.#isOver || this.#pause || !open.every(({ pipeline }) => pipeline.isSilent)) return;
+    const first = this.#attempts[0]!;
+    const canMove = pb.isRead(this.#request) || first.window || !first.isSent;
+    if (!canMove || this.#isStopped || this.#ring.settings.closed.aborted || !this.#plan.hasTime) {
+      const why = "a node was too slow, and no other one has confirmed the write";
+      if (open.length === 0) this.#fail(this.#unknown ?? unanswered(this.#request, why));
+      return;
+    }
+    const route = this.#plan.spare();
+    if (!route) return this.#failOverLater();
+    if (!first.isSent) return this.#fail(new UnavailableError(`${first.pipeline.connection.address} does not answer`));
+    this.#plan.use(route);
+    this.#send(route, false);
+  }
+
+  #failOverLater(): void {
+    this.#pause ??= setTimeout(() => {
+      this.#pause = undefined;
+      this.#failOver();
+    }, this.#plan.nextPauseMs());
+  }
+
+  #succeed(response: pb.Response, route: Route): void {
+    if (this.#isOver) return;
+    this.#end();
+    this.#ring.seen(response[this.#request.kind]?.epoch ?? "0", route);
+    const version = (response.put ?? response.delete ?? response.increment ?? response.touch)?.version;
+    if (version) this.#ring.windows.sawWrite(BigInt(version.hlc), performance.now());
+    this.#resolve(response);
+  }
+
+  #failed(attempt: Attempt, error: Error): void {
+    if (this.#isOver) return;
+    const [first, ...repeats] = this.#attempts;
+    const isRepeat = attempt !== first;
+    if (first!.window) {
+      const verdict = judge(attempt.failure, { isRepeat, wasRepeated: repeats.some(({ isSent }) => isSent) });
+      if (verdict === "counts") return this.#fail(error);
+      if (verdict === "resend") {
+        this.#ring.windows.refused(performance.now());
+        return this.#fail(new WindowRefusedError(error.message));
+      }
+      this.#isStopped ||= verdict === "stop";
+      if (error instanceof OutcomeUnknownError) this.#unknown = error;
+    } else if (this.#open.length === 0 || !(error instanceof UnavailableError || error instanceof ExhaustedError)) {
+      return this.#fail(error);
+    }
+    if (isRepeat) this.#failOverLater();
+    else this.#failOver();
+  }
+
+  #fail(error: Error): void {
+    this.#end();
+    this.#reject(error);
+  }
+
+  #end(): void {
+    this.#isOver = true;
+    clearTimeout(this.#pause);
+    for (const attempt of this.#attempts) if (attempt.isOpen) attempt.pipeline.withdraw(attempt);
+  }
+}
+
+/**
+ * Whether the node should coordinate a request itself, because the key's first owner may hang. Writes of one key with
+ * different coordinators abort each other. So writes still go to a first owner that has only paused, or that this
+ * client has never reached.
+ */
+function bypassesPrimary(request: pb.Request, { node, primary }: Route): boolean {
+  if (!primary || primary === node || primary.isResponsive) return false;
+  return primary.isLost || pb.isRead(request);
+}

@@ -1,0 +1,272 @@
+// The rules for windows, repeats and silent nodes, and what the client sends by them. The nodes are mocks, so that each
+// test decides their answers.
+
+import * as grpc from "@grpc/grpc-js";
+import assert from "node:assert/strict";
+import { createRequire } from "node:module";
+import { describe, test, type TestContext } from "node:test";
+import { promisify } from "node:util";
+import { Client, ConditionNotMetError, OutcomeUnknownError } from "thrifty-kv";
+import { range, TIMEOUT_MS, until } from "./support.mjs";
+
+// The package doesn't export these modules.
+const require = createRequire(import.meta.url);
+const requests = require("./node_modules/thrifty-kv/dist/requests.js");
+const pb = require("./node_modules/thrifty-kv/dist/wire/protocol.js");
+const { isRepeatable, judge, Liveness, Windows } = require("./node_modules/thrifty-kv/dist/wire/repeats.js");
+
+const HLC = (1_800_000_000_000n << 16n) + 0x8007n;
+
+const REFUSED = { code: grpc.status.UNAVAILABLE, reason: "REASON_WINDOW_REFUSED" };
+const STOPPING = { code: grpc.status.UNAVAILABLE, nodeStops: true };
+const OVERLOADED = { code: grpc.status.RESOURCE_EXHAUSTED, reason: "REASON_OVERLOADED" };
+const NOT_MET = { code: grpc.status.FAILED_PRECONDITION, conditionNotMet: true };
+const NO_NUMBER = { code: grpc.status.FAILED_PRECONDITION };
+const UNKNOWN = { code: grpc.status.ABORTED, outcomeUnknown: true };
+
+describe("the rules", () => {
+  test("only writes of one key at quorum are repeatable", () => {
+    const put = requests.put("a", "");
+    const writes = [put, requests.remove("a"), requests.increment("a", 1), requests.touch("a", { ttlMs: 1 })];
+    assert.ok(writes.every(isRepeatable));
+    const others = [
+      requests.put("a", "", { consistency: "one" }),
+      requests.remove("a", { consistency: "all" }),
+      { ...put, options: { fallbackToOne: true } },
+      requests.get("a"),
+      requests.transact([], [put]),
+    ];
+    assert.ok(!others.some(isRepeatable));
+  });
+
+  test("a window follows the last write", () => {
+    const windows = new Windows();
+    assert.equal(windows.create(9n, 0), undefined);
+    windows.sawWrite(HLC + 1n, 50);
+    windows.sawWrite(HLC, 100);
+    windows.sawEpoch(4n);
+    windows.sawEpoch(3n);
+    const check = (elapsedMs: number, floorMs: bigint, ceilingMs: bigint) => {
+      const expected = { id: 9n, epoch: 4n, floor: HLC + (floorMs << 16n), ceiling: HLC + (ceilingMs << 16n) };
+      assert.deepEqual(windows.create(9n, 100 + elapsedMs), expected);
+    };
+    check(0.5, 0n, 1000n);
+    check(1000, 0n, 2000n);
+    check(60_500, 59_500n, 61_500n);
+  });
+
+  test("all 64 bits of a window reach the node", () => {
+    const { requestSerialize, requestDeserialize } = pb.store.Pipeline;
+    for (const id of [0n, 2n ** 31n, HLC, 2n ** 64n - 1n]) {
+      const sent = requestSerialize({ requests: [{ window: { id: pb.long(id), epoch: pb.long(id) } }] });
+      const { window } = requestDeserialize(sent).requests[0];
+      assert.deepEqual([window.id, window.epoch], [String(id), String(id)]);
+    }
+  });
+
+  test("after a refusal, windows need a second and a new reading", () => {
+    const windows = new Windows();
+    windows.sawWrite(HLC, 0);
+    windows.refused(0);
+    assert.equal(windows.create(9n, 2000), undefined);
+    windows.sawWrite(HLC, 500);
+    assert.equal(windows.create(9n, 999), undefined);
+    assert.ok(windows.create(9n, 1000));
+  });
+
+  test("which failures count for an only attempt, a repeated one, and a repeat", () => {
+    const check = (failure: object | undefined, expected: string) => {
+      const verdict = (isRepeat: boolean, wasRepeated: boolean) => judge(failure, { isRepeat, wasRepeated });
+      assert.equal([verdict(false, false), verdict(false, true), verdict(true, true)].join(" "), expected);
+    };
+    check(undefined, "repeat repeat repeat");
+    check(REFUSED, "resend repeat repeat");
+    check(STOPPING, "counts repeat repeat");
+    check(OVERLOADED, "counts repeat repeat");
+    check(NOT_MET, "counts repeat counts");
+    check(NO_NUMBER, "counts repeat counts");
+    check(UNKNOWN, "counts stop stop");
+  });
+
+  test("a quiet node is pinged, and then silent until it answers", () => {
+    const liveness = new Liveness();
+    const stateAt = (now: number) => {
+      liveness.tick(now);
+      return liveness.isSilent ? "silent" : liveness.needsPing ? "ping" : "well";
+    };
+    liveness.begin(0);
+    assert.deepEqual([40, 80, 120, 160].map(stateAt), ["well", "ping", "ping", "silent"]);
+    liveness.begin(1000);
+    assert.equal(stateAt(1025), "silent");
+    liveness.heard(2000);
+    assert.equal(stateAt(2025), "well");
+  });
+
+  test("a blocked client does not blame the node", () => {
+    const liveness = new Liveness();
+    liveness.begin(0);
+    liveness.tick(10_000);
+    assert.ok(!liveness.isSilent);
+  });
+
+  test("a slow answer raises the limit for a while", () => {
+    const check = (tookMs: number, limitMs: number) => {
+      const liveness = new Liveness();
+      liveness.answered(10_500 - tookMs, 10_500);
+      liveness.answered(10_600, 10_600);
+      const limits = [10_700, 11_500, 12_500].map((now) => liveness.limitMs(now));
+      assert.deepEqual(limits, [limitMs, limitMs, 150]);
+    };
+    check(10, 150);
+    check(100, 300);
+    check(5000, 1000);
+  });
+});
+
+/** A node. It treats each request by the next step of `script`, and succeeds when that is empty. */
+class Mock {
+  address = "";
+  takesWindows = true;
+  script: (object | "cut" | "hang")[] = [];
+  readonly requests: any[] = [];
+  /** Ends a hang. The request that began it gets this failure, or succeeds. */
+  resume: (failure?: object) => void = () => {};
+  #hang: Promise<object | undefined> | undefined;
+
+  async start(t: TestContext, layout: object): Promise<void> {
+    const server = new grpc.Server();
+    server.addService(pb.location, {
+      GetLayout: async (_: unknown, answer: grpc.sendUnaryData<object>) => {
+        await this.#hang;
+        answer(null, { layout, epoch: 5 });
+      },
+    });
+    server.addService(pb.store, { Pipeline: this.#pipeline.bind(this) });
+    const bind = promisify(server.bindAsync.bind(server));
+    this.address = `127.0.0.1:${await bind("127.0.0.1:0", grpc.ServerCredentials.createInsecure())}`;
+    t.after(() => server.forceShutdown());
+  }
+
+  get windows(): boolean[] {
+    return this.requests.map(({ window }) => Boolean(window));
+  }
+
+  #pipeline(call: grpc.ServerDuplexStream<any, object>): void {
+    const headers = new grpc.Metadata();
+    if (this.takesWindows) headers.set("thrifty-windows", "1");
+    call.sendMetadata(headers);
+    call.on("data", async ({ requests }) => {
+      for (const request of requests) {
+        this.requests.push(request);
+        const step = this.script.shift();
+        if (step === "cut") return call.emit("error", { code: grpc.status.UNAVAILABLE });
+        if (step === "hang") this.#hang = new Promise((resolve) => (this.resume = resolve));
+        const late = await this.#hang;
+        const failure = step === "hang" ? late : step;
+        const kind = ["get", "put", "increment"].find((kind) => request[kind])!;
+        const answer = failure ? { failure } : { [kind]: { version: { hlc: String(HLC) } } };
+        call.write({ responses: [{ number: request.number, ...answer }] });
+      }
+    });
+  }
+}
+
+/** The owners of all keys in their order, and a client that has done one write. */
+async function mockRing(t: TestContext, { old = -1 } = {}) {
+  const members: object[] = [];
+  const current = { stride: 3, owners: [0, 1, 2] };
+  const layout = { kind: "KIND_STORE", ringId: Buffer.from("ring"), epoch: 5, segments: 1, members, current };
+  const nodes = range(3, () => new Mock());
+  for (const [at, node] of nodes.entries()) {
+    node.takesWindows = at !== old;
+    await node.start(t, layout);
+    members.push({ id: Buffer.from([at]), address: node.address, newestProtocol: 1 });
+  }
+  const client = new Client({ peers: nodes[0].address, timeoutMs: TIMEOUT_MS });
+  t.after(() => client.close());
+  await client.increment("a");
+  return { nodes, client };
+}
+
+function repeatOf({ window }: any): object {
+  assert.equal(window.isRepeat, false);
+  return { ...window, isRepeat: true };
+}
+
+describe("the client", () => {
+  test("gives windows only to single writes after the first", async (t) => {
+    const { nodes, client } = await mockRing(t);
+    await client.increment("a");
+    await client.increment("a");
+    await client.batch([{ type: "put", key: "a", value: "" }]);
+    await client.put("a", "", { consistency: "one" });
+    assert.deepEqual(nodes[0].windows, [false, true, true, false, false]);
+    const [, { window }, next] = nodes[0].requests;
+    assert.notEqual(window.id, next.window.id);
+    assert.equal(window.epoch, "5");
+  });
+
+  test("gives no window to a node without the header, and so repeats nothing", async (t) => {
+    const { nodes, client } = await mockRing(t, { old: 0 });
+    nodes[0].script = ["cut"];
+    await assert.rejects(client.increment("a"), OutcomeUnknownError);
+    assert.deepEqual(
+      nodes.map((node) => node.windows),
+      [[false, false], [], []],
+    );
+  });
+
+  test("sends no repeat to a node without the header", async (t) => {
+    const { nodes, client } = await mockRing(t, { old: 1 });
+    nodes[0].script = ["hang"];
+    await client.increment("a");
+    assert.deepEqual(nodes[1].requests, []);
+    assert.deepEqual(nodes[2].requests[0].window, repeatOf(nodes[0].requests[1]));
+  });
+
+  test("goes on with repeats after refusals, until one counts", async (t) => {
+    const { nodes, client } = await mockRing(t);
+    for (const node of nodes) node.script = [REFUSED, OVERLOADED, NOT_MET];
+    nodes[0].script.unshift("cut");
+    await assert.rejects(client.put("a", "", { ifAbsent: true }), ConditionNotMetError);
+    const [, first, ...repeats] = nodes.flatMap((node) => node.requests);
+    assert.ok(repeats.length >= 3);
+    for (const { window, put } of repeats) {
+      assert.deepEqual([window, put.options.coordinateHere], [repeatOf(first), false]);
+    }
+  });
+
+  for (const [name, late] of Object.entries({ success: undefined, "unmet condition": NOT_MET, refusal: REFUSED })) {
+    test(`${late ? "ignores" : "takes"} a late ${name} after an unknown repeat`, async (t) => {
+      const { nodes, client } = await mockRing(t);
+      for (const node of nodes) node.script = [UNKNOWN];
+      nodes[0].script.unshift("hang");
+      const put = client.put("a", "", { ifAbsent: true });
+      await until(() => nodes[1].requests.length + nodes[2].requests.length);
+      nodes[0].resume(late);
+      await (late ? assert.rejects(put, OutcomeUnknownError) : put);
+    });
+  }
+
+  test("does not repeat a write that is answered as unknown", async (t) => {
+    const { nodes, client } = await mockRing(t);
+    nodes[0].script = [UNKNOWN];
+    await assert.rejects(client.increment("a"), OutcomeUnknownError);
+    assert.equal(nodes.flatMap((node) => node.requests).length, 2);
+  });
+
+  test("sends a write without a window after a refusal", async (t) => {
+    const { nodes, client } = await mockRing(t);
+    nodes[0].script = [REFUSED];
+    await client.increment("a");
+    assert.deepEqual(nodes[0].windows, [false, true, false]);
+  });
+
+  test("takes a read and later requests away from a silent node", async (t) => {
+    const { nodes, client } = await mockRing(t);
+    nodes[0].script = ["hang"];
+    assert.ok(await client.get("a"));
+    await client.put("a", "", { consistency: "one" });
+    assert.equal(nodes[0].requests.length, 2);
+  });
+});
