@@ -8,27 +8,20 @@ const SHORT_TIMEOUT_MS = 5000;
 
 describe("when nodes and connections fail", { concurrency: 4 }, () => {
   for (const signal of ["SIGSTOP", "SIGKILL"] as const) {
-    test(`increments stay exact and a watch moves on after ${signal}`, async (t) => {
+    test(`increments succeed exactly once and a watch moves on after ${signal}`, async (t) => {
       const ring = await Ring.of(t, 3);
       const owner = await ring.owner("n");
-      const client = ring.client({ peers: owner.address, timeoutMs: SHORT_TIMEOUT_MS });
+      const client = ring.client({ peers: owner.address });
       const watch = client.watch("n");
       await readTo(watch, "synced");
-      let [acknowledged, unknown] = [0, 0];
+      const sums = [await client.increment("n")]; // A client's first write has no window.
       const count = async () => {
-        while (acknowledged < 200) {
-          try {
-            await client.increment("n");
-            if (++acknowledged === 100) owner.process.kill(signal);
-          } catch (error) {
-            if (error instanceof OutcomeUnknownError) unknown++;
-            else if (!(error instanceof UnavailableError)) throw error;
-          }
-        }
+        while (sums.length < 200) if (sums.push(await client.increment("n")) === 100) owner.process.kill(signal);
       };
       await Promise.all(range(8, count));
-      const sum = Number((await client.get("n"))?.text);
-      assert.ok(acknowledged <= sum && sum <= acknowledged + unknown, `${sum}, ${acknowledged} + ${unknown}`);
+      const sum = sums.length;
+      assert.deepEqual(new Set(sums), new Set(range(sum, (at) => BigInt(at + 1))));
+      assert.equal((await client.get("n"))?.text, `${sum}`);
       await readTo(watch, `put n ${sum}`);
     });
   }
@@ -64,7 +57,21 @@ describe("when nodes and connections fail", { concurrency: 4 }, () => {
     assert.equal(await client.increment("n"), 5n);
   });
 
-  test("a write whose answer is lost has an unknown outcome, and is not repeated", async (t) => {
+  test("a write whose answer is lost gets its result from a repeat", async (t) => {
+    const ring = new Ring(t);
+    const relay = await behindRelay(t, ring);
+    const [client, observer] = [ring.client({ peers: relay.address }), ring.client()];
+    await client.put("first", "");
+    relay.muteAfter = "counter";
+    const sum = client.increment("counter");
+    await until(() => observer.get("counter"));
+    relay.muteAfter = undefined;
+    relay.cut();
+    assert.equal(await sum, 1n);
+    assert.equal((await client.get("counter"))?.text, "1");
+  });
+
+  test("a first write whose answer is lost has an unknown outcome, and is not repeated", async (t) => {
     const ring = new Ring(t);
     const relay = await behindRelay(t, ring);
     const [client, observer] = [ring.client({ peers: relay.address }), ring.client()];
