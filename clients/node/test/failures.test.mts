@@ -90,11 +90,23 @@ describe("when nodes and connections fail", { concurrency: 4 }, () => {
     const [client, observer] = [ring.client({ peers: relay.address, timeoutMs: SHORT_TIMEOUT_MS }), ring.client()];
     await client.put("k", "first");
     const deliver = relay.hold();
-    await assert.rejects(client.put("k", "old"));
+    // The client does not repeat the items of a batch.
+    assert.equal((await client.batch([{ type: "put", key: "k", value: "old" }]))[0].status, "rejected");
     await observer.put("k", "new");
     deliver();
     await client.put("behind it", "x");
     assert.equal((await observer.get("k"))?.text, "new");
+  });
+
+  test("a write that is held back does nothing after its repeat", async (t) => {
+    const ring = new Ring(t);
+    const relay = await behindRelay(t, ring);
+    const client = ring.client({ peers: relay.address });
+    await client.increment("n");
+    const deliver = relay.hold();
+    assert.equal(await client.increment("n"), 2n);
+    deliver();
+    assert.equal(await client.increment("n"), 3n);
   });
 
   test("a lock whose answer is lost is still taken", async (t) => {
