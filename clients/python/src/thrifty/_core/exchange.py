@@ -40,11 +40,17 @@ class Exchange:
         """Raises an `UnavailableError` only if no attempt has done anything."""
         try:
             self._send(node, wants_window=wants_window)
+            pause = self._fail_over() if node.is_silent else None
             while True:
-                await self._wait(self._fail_over())
+                timer = None if pause is None else asyncio.get_running_loop().call_later(pause, self._changed.set)
+                await self._changed.wait()
+                self._changed.clear()
+                if timer:
+                    timer.cancel()
                 for attempt in [attempt for attempt in self._open if attempt.is_done]:
                     if response := self._conclude(attempt):
                         return response
+                pause = self._fail_over()
         finally:
             for attempt, pipeline in self._open.items():
                 pipeline.remove(attempt)
@@ -66,13 +72,6 @@ class Exchange:
         Writes of one key with different coordinators abort each other. So a short pause is no reason for a write.
         """
         return node.address in self._owners[1:] and (self._reads or not self._ring.has_just_paused(self._owners[0]))
-
-    async def _wait(self, timeout: float | None) -> None:
-        timer = None if timeout is None else asyncio.get_running_loop().call_later(timeout, self._changed.set)
-        await self._changed.wait()
-        self._changed.clear()
-        if timer:
-            timer.cancel()
 
     def _fail_over(self) -> float | None:
         """Turns to another node if no open attempt is likely to answer. Returns when to try that again."""

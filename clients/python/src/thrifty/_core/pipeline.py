@@ -5,7 +5,7 @@ nothing was done. After that, only the node's answer can say so. A call for each
 because gRPC reports a refused connection and a broken one alike. gRPC would also reconnect by itself, perhaps to a node
 of another ring.
 
-While requests wait, one timer checks whether the node is silent. The pipeline only reports that to their callers.
+While requests wait, one timer looks for timeouts, and tells their callers if the node has become silent.
 
 nginx counts a whole stream as one request body, and cuts it at its limit. So behind nginx, the pipeline ends each
 stream before that limit, and goes on with a new one. The old stream still delivers its answers.
@@ -100,7 +100,6 @@ class Attempt:
     is_done: bool = False
     response: pb.PipelinedResponse | None = None
     request: pb.PipelinedRequest = field(init=False)
-    timer: asyncio.TimerHandle = field(init=False)
     send_by: float = 0
     sent_at: float = 0
     memory: int = 0
@@ -150,22 +149,20 @@ class Pipeline:
     def send(self, message: pb.PipelinedRequest, attempt: Attempt) -> None:
         """Queues a request. The pipeline must be open."""
         assert self.is_open
-        loop, now = asyncio.get_running_loop(), monotonic()
+        now = monotonic()
         if not self._queued and not self._sent:
             self._liveness.begin(now)
         if not self._is_ticking:
             self._is_ticking = True
-            loop.call_later(TICK, self._tick)
+            asyncio.get_running_loop().call_later(TICK, self._tick)
         attempt.request = pb.PipelinedRequest(number=next(self._numbers))
         attempt.request.MergeFrom(message)
         attempt.send_by = now + (attempt.deadline - now) * QUEUE_SHARE
-        attempt.timer = loop.call_later(attempt.deadline - now, attempt.finish)
         self._queued[attempt.request.number] = attempt
         self._changed.set()
 
     def remove(self, attempt: Attempt) -> None:
         """Forgets an attempt. If it is still queued, it will never be sent."""
-        attempt.timer.cancel()
         self._queued.pop(attempt.request.number, None)
         self._sent.pop(attempt.request.number, None)
         self._sent_bytes -= attempt.memory
@@ -217,12 +214,15 @@ class Pipeline:
             self._is_ticking = False
             return
         asyncio.get_running_loop().call_later(TICK, self._tick)
-        was_silent = self.is_silent
-        self._liveness.tick(monotonic())
+        now, was_silent = monotonic(), self.is_silent
+        self._liveness.tick(now)
         if self._liveness.needs_ping and self.is_open:
             self._ping()
-        if self.is_silent and not was_silent:
-            for attempt in (*self._queued.values(), *self._sent.values()):
+        has_become_silent = self.is_silent and not was_silent
+        for attempt in (*self._queued.values(), *self._sent.values()):
+            if now >= attempt.deadline:
+                attempt.finish()
+            elif has_become_silent:
                 attempt.changed.set()
 
     async def _write(self, ring_id: bytes) -> None:

@@ -45,6 +45,10 @@ class Ring:
     async def choose(self, owners: list[str], tried: Collection[str], deadline: float) -> Node:
         """Returns a live node, if possible one whose address is not in `tried`."""
         self.check_open()
+        # The usual case needs no list of candidates.
+        is_usual = owners and not tried and owners[0] not in self.view.unresponsive
+        if is_usual and (node := self._node(owners[0])).is_alive:
+            return self._use(node)
         if not self._seeds:
             if not self._search or self._search.done():
                 self._search = asyncio.create_task(self._find_local_ring())
