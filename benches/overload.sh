@@ -3,13 +3,13 @@
 # and after the overload, and the memory of the nodes. All nodes share one processor and the client has another one, so
 # that they don't compete. The script runs for a limited time and ends only processes that it started.
 #
-#   bash benches/overload.sh [NODES] [SECONDS_OF_EACH_PHASE] [FLAGS OF storebench overload...]
+#   [PROGRAMS=FOLDER] bash benches/overload.sh [NODES] [SECONDS_OF_EACH_PHASE] [FLAGS OF storebench overload...]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 nodes=${1:-3} seconds=${2:-15} most_mib=1024
 shift $(($# < 2 ? $# : 2))
-cargo build --quiet --profile dist --bin storeserver --bin storebench
-bin=$PWD/target/dist
+[ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile dist --bin storeserver --bin storebench
+bin=$(realpath "${PROGRAMS:-target/dist}")
 work=$(mktemp -d) pids=()
 finish() { for pid in "${pids[@]}"; do kill -9 "$pid" 2>/dev/null || true; done; wait 2>/dev/null || true; rm -rf "$work"; }
 trap finish EXIT
