@@ -132,7 +132,7 @@ impl Requests {
             Failure::Declined(why) => StoreError::Declined(why),
             Failure::InDoubt(None) => StoreError::Aborted(format!(
                 "the write's coordinator has failed or lost a race, and the owners of segment {segment} can't tell \
-                 what came of it"
+                 what came of it, or have not kept its long reply"
             )),
             Failure::InDoubt(Some(why)) => {
                 let why = self.explain(*why, request, layout).to_string();

@@ -7,7 +7,7 @@
 //!
 //! Nodes that are silent or [stalled](super::stall) count as suspect. A wrong suspicion only costs time.
 
-use super::Now;
+use super::{Declined, Failure, Now};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -103,11 +103,26 @@ impl Contacts {
         }
     }
 
-    /// The link to a node has broken.
-    pub(super) fn cut(&mut self, node: NodeId, now: Moment) {
-        self.awaits(node, now);
-        self.all.entry(node).or_default().is_cut = true;
-        self.review(now);
+    /// The link to a node has reported results, some with these failures. It makes some of them itself.
+    pub(super) fn reported<'a>(
+        &mut self,
+        node: NodeId,
+        failures: impl Iterator<Item = Option<&'a Failure>>,
+        now: Moment,
+    ) {
+        let mut is_cut = false;
+        for failure in failures {
+            match failure {
+                Some(Failure::CoordinatorLost(_)) => is_cut = true,
+                Some(Failure::Unsent | Failure::Declined(Declined::Window)) => {}
+                _ => return self.heard(node, now),
+            }
+        }
+        if is_cut {
+            self.awaits(node, now);
+            self.all.entry(node).or_default().is_cut = true;
+            self.review(now);
+        }
     }
 
     /// A node is stalled. It may be this one.

@@ -67,6 +67,7 @@ pub use request::{Declined, Excess, Failure, Operation, Reply, Request, RequestK
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
+use crate::record::clock::Stamp;
 use crate::repeat::fate::History;
 use crate::repeat::{Window, WriteId};
 use crate::request::machine::Action;
@@ -114,6 +115,8 @@ pub struct Coordinator<W> {
     /// Whether all members know locks.
     can_lock: bool,
     last_write_id: WriteId,
+    /// The stamp to which the windows of clients may move the clock, and until when.
+    clients_step: (Stamp, Moment),
     requests: SlotMap<RequestId, Pending<W>>,
     rounds: SlotMap<RoundId, Round>,
     admission: Admission,
@@ -238,6 +241,7 @@ impl<W: Waiter> Coordinator<W> {
             can_lock: layout.speaks(CONDITIONAL_WRITES),
             // The hash keeps the secret out of the ids.
             last_write_id: Token::of(&(me.0 ^ u128::from(secret) << 64).to_le_bytes()).0 as u64,
+            clients_step: Default::default(),
             layout,
             requests: SlotMap::with_key(),
             rounds: SlotMap::with_key(),
@@ -282,12 +286,11 @@ impl<W: Waiter> Coordinator<W> {
                     answers.into_iter().for_each(|(ticket, answer)| self.answered(from, ticket, answer, now));
                 }
                 Input::Results(from, results) => {
-                    let is_lost = |it: &_| matches!(it, Err(Failure::Unsent | Failure::CoordinatorLost(_)));
-                    if !results.iter().all(|(_, result)| is_lost(result)) {
-                        self.contacts.heard(from, now.moment);
-                    } else if results.iter().any(|(_, result)| *result != Err(Failure::Unsent)) {
-                        self.contacts.cut(from, now.moment);
-                    }
+                    self.contacts.reported(
+                        from,
+                        results.iter().map(|(_, result)| result.as_ref().err()),
+                        now.moment,
+                    );
                     results.into_iter().for_each(|(id, result)| self.forward_ended(id, from, result, now));
                 }
                 Input::Judged(round, judged) => self.judged(round, judged, now),

@@ -18,6 +18,7 @@ use crate::request::judge::MOST_SENT;
 use crate::request::quorum::Consistency;
 use crate::ring::node::{Liveness, NodeId};
 use crate::ring::token::{Epoch, Token};
+use std::time::Duration;
 
 /// A window reaches this far beyond the node's time, in milliseconds. So with right clocks, a write may wait for half
 /// of the usual timeout. A repeat puts the ring's stamps this far ahead of the time.
@@ -32,6 +33,10 @@ const MOST_WIDENINGS: u8 = 5;
 
 /// A client's window may put this node's clock so far ahead of its time, in milliseconds. A few restarts do the same.
 const CLIENTS_AHEAD_MS: u64 = 60_000;
+
+/// If the clock is further ahead, clients may move it by so many milliseconds once in this time. Their windows need two
+/// seconds, and without a limit a client could use up all stamps.
+const CLIENTS_STEP: (u64, Duration) = (3_000, Duration::from_secs(1));
 
 impl<W> Pending<W> {
     pub(super) fn is_repeat(&self) -> bool {
@@ -91,8 +96,11 @@ impl<W: Waiter> Coordinator<W> {
         let is_of_client = matches!(pending.asker, Asker::Waiter(_)) && !pending.is_routed;
         let is_repeatable = self.can_lock && pending.is_repeatable();
         let Some(window) = pending.window.as_mut().filter(|_| is_of_client) else { return true };
-        let last = (now.clock)().last();
-        let most = last.max(at_ms(now.node_ms.saturating_add(CLIENTS_AHEAD_MS)));
+        let (last, (step, until)) = ((now.clock)().last(), &mut self.clients_step);
+        if now.moment >= *until {
+            (*step, *until) = (last.saturating_add(at_ms(CLIENTS_STEP.0)), now.moment + CLIENTS_STEP.1);
+        }
+        let most = last.max(*step).max(at_ms(now.node_ms.saturating_add(CLIENTS_AHEAD_MS)));
         if !window.is_repeat {
             window.ceiling = window.ceiling.min(most);
         }

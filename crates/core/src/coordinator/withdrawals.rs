@@ -1,7 +1,8 @@
 //! Withdrawals: a write whose client has gone doesn't begin, even if it waits at another node.
 //!
 //! The node that had the client tells the coordinator, which remembers the write's id for as long as that may wait.
-//! Usually a write begins at once, so only those are withdrawn that have been away for a while.
+//! Usually a write begins at once, so only those are withdrawn that have been away for a while. A repeat never is: the
+//! client may have sent it through another node.
 
 use super::{
     Asker, Coordinator, Now, Operation, Pending, Place, Reply, Request, RequestId, RequestKind, Waiter,
@@ -26,7 +27,7 @@ pub(super) struct Withdrawals {
 
 impl Withdrawals {
     pub(super) fn has(&self, window: Option<Window>) -> bool {
-        window.is_some_and(|window| self.received.contains_key(&window.id))
+        window.is_some_and(|window| !window.is_repeat && self.received.contains_key(&window.id))
     }
 }
 
@@ -39,7 +40,7 @@ impl<W: Waiter> Coordinator<W> {
         self.withdrawals.received.retain(|_, deadline| now.moment < *deadline);
         let is_abandoned = |Pending { asker, place, route, window, .. }: &Pending<W>| {
             matches!(place, Place::Away(_))
-                && window.is_some()
+                && window.is_some_and(|window| !window.is_repeat)
                 && !route.is_withdrawn
                 && now.moment >= route.sent_at + LOOK_EVERY
                 && matches!(asker, Asker::Waiter(waiter) if waiter.is_gone())
@@ -47,7 +48,7 @@ impl<W: Waiter> Coordinator<W> {
         for id in self.waiting(is_abandoned) {
             let Pending { request, place, route, window, deadline, .. } = &mut self.requests[id];
             route.is_withdrawn = true;
-            let window = window.map(|window| Window { is_repeat: false, ..window });
+            let window = *window;
             let withdrawal = Request {
                 window,
                 ..Request::new(request.key.clone(), Operation::Withdraw, Consistency::Quorum)

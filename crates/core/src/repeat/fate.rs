@@ -18,6 +18,7 @@ use super::notes::Excerpt;
 use super::{Window, WriteId};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
+use crate::record::clock::Stamp;
 use crate::request::judge::Effect;
 use crate::request::quorum::{Consistency, OwnerSet, OwnerSets, Owners, all_meet};
 use crate::ring::layout::Layout;
@@ -59,19 +60,23 @@ impl History {
         self.0.push_back(layout);
     }
 
-    /// The owner sets of a segment at an epoch, and those of them that it has had ever since.
-    fn sets_since(&self, segment: Segment, since: Epoch) -> (OwnerSets, OwnerSets) {
-        let first = match planted(Mutant::NotesOfNewOwnersTrusted) {
-            true => self.0.back(),
-            false => self.0.iter().find(|layout| layout.epoch == since),
-        };
-        let Some(first) = first else { return Default::default() };
+    /// The position of the layout of this epoch.
+    fn since(&self, epoch: Epoch) -> Option<usize> {
+        match planted(Mutant::NotesOfNewOwnersTrusted) {
+            true => self.0.len().checked_sub(1),
+            false => self.0.iter().position(|layout| layout.epoch == epoch),
+        }
+    }
+
+    /// The owner sets of a segment in the layout at a position, and those of them that it has had ever since.
+    fn sets(&self, since: usize, segment: Segment) -> (OwnerSets, OwnerSets) {
+        let first = &self.0[since];
         let is_same = |one: &OwnerSet, other: &OwnerSet| {
             one.owners().len() == other.owners().len()
                 && one.owners().iter().all(|id| other.owners().contains(id))
         };
         let mut lasting = first.owner_sets(segment);
-        for layout in self.0.iter().filter(|layout| layout.epoch > first.epoch) {
+        for layout in self.0.range(since + 1..) {
             let then = layout.owner_sets(segment);
             lasting.retain(|set| then.iter().any(|other| is_same(set, other)));
         }
@@ -89,10 +94,18 @@ struct Known {
     stored: Owners,
 }
 
+/// What follows from the notes for all writes with the same epoch and witnesses.
+struct Findings {
+    certain: BTreeSet<Version>,
+    possible: BTreeSet<Version>,
+    /// Above this stamp, each possible record has a label. `None` if too few owners are witnesses.
+    clear_above: Option<Stamp>,
+}
+
 /// The notes of the owners that have granted one lock.
 #[derive(Debug, Default)]
 pub struct Evidence {
-    horizons: Vec<(NodeId, u64)>,
+    horizons: Vec<(NodeId, Stamp)>,
     records: BTreeMap<Version, Known>,
     receipts: BTreeMap<(WriteId, Version), Option<Effect>>,
 }
@@ -112,16 +125,41 @@ impl Evidence {
         }
     }
 
-    /// The fate of a write, if its repeat has found the record of version `base` under the lock.
-    pub fn fate(&self, window: &Window, base: Version, history: &History, segment: Segment) -> Fate {
-        let (first, lasting) = history.sets_since(segment, window.epoch);
+    /// Finds the fates of writes whose round has found the record of version `base` under the lock. Thousands may share
+    /// a round, so the notes are examined only once for each epoch and set of witnesses.
+    pub fn fates<'a>(
+        &'a self,
+        base: Version,
+        history: &'a History,
+        segment: Segment,
+    ) -> impl FnMut(&Window) -> Fate + 'a {
+        let mut known = BTreeMap::new();
+        move |window| {
+            let witnesses = self.horizons.iter().filter(|(_, horizon)| *horizon <= window.floor);
+            let case = (history.since(window.epoch), Owners::from_iter(witnesses.map(|(id, _)| *id)));
+            let findings = known.entry(case).or_insert_with_key(|(since, witnesses)| {
+                self.examine(
+                    base,
+                    since.map(|since| history.sets(since, segment)).unwrap_or_default(),
+                    witnesses,
+                )
+            });
+            self.fate(window, findings)
+        }
+    }
+
+    fn examine(
+        &self,
+        base: Version,
+        (first, lasting): (OwnerSets, OwnerSets),
+        witnesses: &[NodeId],
+    ) -> Findings {
         let is_majority = |is_such: &dyn Fn(NodeId) -> bool| {
             lasting.iter().any(|set| set.meets(Consistency::Quorum, is_such))
         };
         let such = |is_such: &dyn Fn(Version, &Known) -> bool| {
             Vec::from_iter(self.records.iter().filter(|(at, known)| is_such(**at, known)).map(|(at, _)| *at))
         };
-        let receipt = |version: &Version| self.receipts.get(&(window.id, *version));
 
         let mut certain = such(&|_, known| {
             let has_accepted = |id| known.accepted.contains(&id);
@@ -130,12 +168,9 @@ impl Evidence {
             (is_quorum && is_majority(&has_accepted)) || planted(Mutant::AnyReceiptCounts)
         });
         certain.push(base);
-        let certain = self.with_bases(certain, window);
-        if let Some(effect) = certain.iter().find_map(receipt) {
-            return effect.clone().map_or(Fate::Unknown, Fate::Done);
-        }
+        let certain = self.with_bases(certain);
 
-        let is_witness = |id| self.horizons.iter().any(|(of, horizon)| *of == id && *horizon <= window.floor);
+        let is_witness = |id| witnesses.contains(&id);
         let is_skipped = |version: Version| {
             let next = certain.range(version.just_after()..).next();
             next.and_then(|next| self.base_of(next)).is_some_and(|base| base < version)
@@ -148,13 +183,26 @@ impl Evidence {
             !is_majority(&lacks_it) && !is_skipped(version)
         });
         possible.extend(&certain);
-        let is_of_others = |version: &Version| {
-            let is_labelled = self.records.get(version).is_some_and(|known| known.is_labelled);
-            (is_labelled || planted(Mutant::UnlabelledIsHarmless)) && receipt(version).is_none()
+        let possible = self.with_bases(possible);
+
+        let is_unlabelled = |version: &&Version| {
+            self.records.get(version).is_none_or(|known| !known.is_labelled)
+                && !planted(Mutant::UnlabelledIsHarmless)
         };
-        match is_majority(&is_witness) && self.with_bases(possible, window).iter().all(is_of_others) {
-            true => Fate::Never,
-            false => Fate::Unknown,
+        let newest_unlabelled = possible.iter().rfind(is_unlabelled).map_or(0, |version| version.hlc);
+        Findings { certain, possible, clear_above: is_majority(&is_witness).then_some(newest_unlabelled) }
+    }
+
+    fn fate(&self, window: &Window, findings: &Findings) -> Fate {
+        let after_floor = self.receipts.range((window.id, Version { hlc: window.floor, node: u64::MAX })..);
+        let receipts = after_floor.take_while(|((id, _), _)| *id == window.id);
+        let among = |records: &BTreeSet<Version>| {
+            receipts.clone().find(|((_, version), _)| records.contains(version))
+        };
+        match (among(&findings.certain), among(&findings.possible)) {
+            (Some((_, Some(effect))), _) => Fate::Done(effect.clone()),
+            (_, None) if findings.clear_above.is_some_and(|stamp| stamp <= window.floor) => Fate::Never,
+            _ => Fate::Unknown,
         }
     }
 
@@ -162,11 +210,11 @@ impl Evidence {
         self.records.get(version)?.base
     }
 
-    /// These records, their bases, and theirs in turn, as far as they are above the floor.
-    fn with_bases(&self, mut open: Vec<Version>, window: &Window) -> BTreeSet<Version> {
+    /// These records, their bases, and theirs in turn.
+    fn with_bases(&self, mut open: Vec<Version>) -> BTreeSet<Version> {
         let mut all = BTreeSet::new();
         while let Some(version) = open.pop() {
-            if version.hlc > window.floor && all.insert(version) && !planted(Mutant::BasesNotFollowed) {
+            if all.insert(version) && !planted(Mutant::BasesNotFollowed) {
                 open.extend(self.base_of(&version));
             }
         }

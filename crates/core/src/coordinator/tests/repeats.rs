@@ -158,6 +158,33 @@ fn the_window_of_a_client_can_not_put_the_clock_far_ahead() {
 }
 
 #[test]
+fn a_clock_that_is_far_ahead_still_takes_windows_but_moves_only_slowly() {
+    let (mut rig, ahead_ms) = (Rig::at(A), START_MS + 600_000);
+    rig.replicas[A].clock().observe(at_ms(ahead_ms));
+    let mut repeat = |id| {
+        let floor = at_ms(ahead_ms + 1_000 * id);
+        let window = window(true).map(|it| Window { id, floor, ceiling: floor + at_ms(1_000), ..it });
+        rig.run(Request { window, ..add(1) }).is_ok()
+    };
+    assert_eq!([0, 1, 2, 3].map(&mut repeat), [true, true, true, false]);
+}
+
+#[test]
+fn an_older_node_that_hangs_is_avoided() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.slow = vec![A];
+    for _ in 0..5 {
+        rig.submit_as([put("x")], |it| it.limit = until(10_000));
+        rig.reply(A, Err(Failure::Declined(Declined::Window)));
+        rig.reply(A, Err(Failure::Unsent));
+        rig.pass(21);
+        rig.reply(B, found(version(1)));
+    }
+    rig.submit([put("y")]);
+    rig.reply(B, found(version(1)));
+}
+
+#[test]
 fn a_later_owner_locks_the_key_for_a_plain_put_until_the_first_is_down() {
     for (down, locks) in [(vec![], true), (vec![A], false)] {
         let mut rig = Rig::at(B);

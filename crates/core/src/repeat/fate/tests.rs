@@ -37,7 +37,7 @@ fn fate_in(layouts: &[Layout], base: u64, owners: &[(u128, u64, &[Note])]) -> Fa
         evidence.add(NodeId(id), Excerpt { horizon, notes: notes.to_vec() });
     }
     let window = Window { id: ID, epoch: layouts[0].epoch, floor: FLOOR, ceiling: 20, is_repeat: true };
-    evidence.fate(&window, at(base), &history, SEGMENT)
+    evidence.fates(at(base), &history, SEGMENT)(&window)
 }
 
 /// The same for the first of three owners, whose notes are complete.

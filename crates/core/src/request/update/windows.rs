@@ -39,19 +39,19 @@ impl Windows {
         self.repeats.iter_mut().for_each(|(_, history)| history.add(layout.clone()));
     }
 
-    /// The fate of the mutation at a position. A first attempt has no earlier ones.
-    fn fate(&self, at: usize, prepare: &Prepare, segment: Segment) -> Fate {
-        let (Some((_, history)), Some(Some(window @ Window { is_repeat: true, .. }))) =
-            (&self.repeats, self.all.get(at))
-        else {
-            return Fate::Never;
-        };
+    /// The fates of the mutations, if any are repeats. A first attempt has no earlier ones.
+    fn fates(&self, prepare: &Prepare, segment: Segment) -> Vec<Fate> {
+        let Some((_, history)) = &self.repeats else { return Vec::new() };
         let base = prepare.base.as_ref().map_or(Version::ABSENT, |base| base.version);
-        prepare.evidence.fate(window, base, history, segment)
+        let mut fate = prepare.evidence.fates(base, history, segment);
+        self.all
+            .iter()
+            .map(|window| window.as_ref().filter(|it| it.is_repeat).map_or(Fate::Never, &mut fate))
+            .collect()
     }
 
     pub(super) fn is_in_doubt(&self, prepare: &Prepare, segment: Segment) -> bool {
-        (0..self.all.len()).any(|at| self.fate(at, prepare, segment) == Fate::Unknown)
+        self.fates(prepare, segment).contains(&Fate::Unknown)
     }
 
     /// The mutations, without those that may have been judged before.
@@ -61,12 +61,13 @@ impl Windows {
         prepare: &Prepare,
         segment: Segment,
     ) -> Vec<Mutation> {
-        let to_judge = |(at, mutation): (usize, &Mutation)| match self.fate(at, prepare, segment) {
-            Fate::Never => mutation.clone(),
-            Fate::Done(effect) => Mutation::Earlier(Some(Box::new(effect))),
-            Fate::Unknown => Mutation::Earlier(None),
+        let mut fates = self.fates(prepare, segment).into_iter();
+        let to_judge = |mutation: &Mutation| match fates.next() {
+            None | Some(Fate::Never) => mutation.clone(),
+            Some(Fate::Done(effect)) => Mutation::Earlier(Some(Box::new(effect))),
+            Some(Fate::Unknown) => Mutation::Earlier(None),
         };
-        mutations.iter().enumerate().map(to_judge).collect()
+        mutations.iter().map(to_judge).collect()
     }
 
     /// The label of the record that these effects have made of its base.
