@@ -298,8 +298,6 @@ mutants! {
         IntentSavedAsOld,
         /// A backup takes an intent for its new content.
         IntentSavedAsNew,
-        /// A backup reads a decision again for each intent.
-        DecisionReadEachTime,
         /// The digest of one owner counts as agreed.
         DigestOfOneOwner,
         /// Each new part replaces the old one at once.
@@ -461,6 +459,8 @@ mutants! {
         AbortTrustedPastCollection,
         /// A backup reuses a part with an intent.
         DigestKeptWithIntent,
+        /// A backup reads a decision again for each intent.
+        DecisionReadEachTime,
         /// A transaction keeps a key for which an older one waits.
         YoungerKeepsKeys,
         /// A read takes over the lock of a coordinator that is alive.

@@ -4,7 +4,7 @@ use super::*;
 use crate::mutants::plant;
 use crate::record::Version;
 use crate::record::clock::Clock;
-use crate::record::intent::{AttemptId, Intent};
+use crate::record::intent::{AttemptId, Intent, is_decision};
 use crate::replica::Replica;
 use crate::replica::engine::memory::MemoryEngine;
 use crate::replica::engine::{Engine, Entry, Sender};
@@ -14,6 +14,7 @@ use crate::testing::ring_of;
 use futures_util::FutureExt;
 use std::convert::Infallible;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 type Part = (usize, Vec<(Bytes, Record)>);
 
@@ -25,6 +26,8 @@ struct Rig {
     /// How long the tool needs for a part.
     part_takes: Duration,
     parts: Mutex<BTreeMap<usize, Saved>>,
+    /// A node that is lost when it has sent one decision, and whether it has.
+    lost_soon: Option<(NodeId, AtomicBool)>,
 }
 
 struct Saved {
@@ -37,7 +40,7 @@ impl Rig {
         let layout = Arc::new(ring_of(3, 3, 8));
         let replica = |id| Replica::new(id, MemoryEngine::new(), layout.clone(), Clock::resume(0)).unwrap();
         let (replicas, (now, part_takes, parts)) = (layout.ids().map(replica).collect(), Default::default());
-        Rig { layout, replicas, now, part_takes, parts }
+        Rig { layout, replicas, now, part_takes, parts, lost_soon: None }
     }
 
     fn store(&self, owners: &[NodeId], key: impl Into<Bytes>, record: &Record) {
@@ -72,6 +75,12 @@ impl Driver for Rig {
 
     async fn ask(&self, node: NodeId, ask: SnapshotAsk) -> Result<SnapshotAnswer, Refused> {
         let replica = self.replicas.iter().find(|replica| replica.id() == node).unwrap();
+        let is_for_decision = matches!(&ask, SnapshotAsk::Page(_, stretch) if is_decision(&stretch.prefix));
+        if let Some((_, is_lost)) = self.lost_soon.as_ref().filter(|(lost, _)| *lost == node)
+            && is_lost.fetch_or(is_for_decision, Ordering::Relaxed)
+        {
+            return Err(Refused::ForGood("it is lost".into()));
+        }
         replica.drop_unused_snapshots(self.now());
         replica
             .answer_backup(&ask, SnapshotId(1), self.now())
@@ -137,6 +146,24 @@ fn a_part_with_an_intent_is_read_again_because_its_decision_may_have_come() {
     assert_eq!(later_backup(), ["new"]);
     plant(Some(Mutant::DigestKeptWithIntent));
     assert_eq!(later_backup(), ["old"]);
+}
+
+#[test]
+fn all_keys_of_a_transaction_follow_one_reading_of_its_decision() {
+    let backup = || {
+        let (mut rig, attempt) = (Rig::new(), AttemptId(7));
+        let intent = Intent { attempt, old: value("old"), new: value("new") }.to_record();
+        ["a", "b"].into_iter().for_each(|key| rig.store(&rig.owners(key), key, &intent));
+        // The commit is on its way, and no two owners agree.
+        let owners = rig.layout.read_owners(rig.layout.segment(&attempt.decision()));
+        rig.store(&owners[..1], attempt.decision(), &value("committed"));
+        rig.store(&owners[1..2], attempt.decision(), &Record::tombstone(Version { hlc: 1, node: 1 }));
+        rig.lost_soon = Some((owners[0], AtomicBool::new(false)));
+        rig.backup()
+    };
+    assert_eq!(backup(), ["new", "new"]);
+    plant(Some(Mutant::DecisionReadEachTime));
+    assert_eq!(backup(), ["new", "old"]);
 }
 
 #[test]
