@@ -211,17 +211,21 @@ async def cause_and_undo(cluster: Cluster, fault: str, victim: Server, seconds: 
 
 async def cut_link(one: Server, other: Server, seconds: float) -> None:
     """Drops all packets of the connections between two nodes. It drops them on arrival, so no sender gets an error."""
+    # Connections keep their marks, so with the mark of an earlier cut, this one would cut that link again.
+    mark = one.port << 16 | other.port
     rules = [
         "add table ip cut",
         "add chain ip cut sent { type filter hook output priority 0; }",
         "add chain ip cut received { type filter hook input priority 0; }",
-        f"add rule ip cut sent meta skgid {one.group} tcp dport {other.port} ct mark set 1",
-        f"add rule ip cut sent meta skgid {other.group} tcp dport {one.port} ct mark set 1",
-        "add rule ip cut received ct mark 1 drop",
+        f"add rule ip cut sent meta skgid {one.group} tcp dport {other.port} ct mark set {mark}",
+        f"add rule ip cut sent meta skgid {other.group} tcp dport {one.port} ct mark set {mark}",
+        f"add rule ip cut received ct mark {mark} drop",
     ]
     await command("nft", "; ".join(rules))
     await asyncio.sleep(seconds)
     await command("nft", "delete table ip cut")
+    # TCP doubles its pause after each lost packet, so the link may stay dead for as long again.
+    await asyncio.sleep(seconds)
 
 
 def report(results: Results, notes: list[str]) -> None:
