@@ -241,7 +241,7 @@ fn store_seeds() -> Vec<Seed> {
     };
     let ask = |number, ask| sp::Question { number, ask: Some(ask), ..Default::default() };
     let forwarded = |request| {
-        question::Ask::Forward(sp::ForwardedRequest {
+        question::Ask::Forward(Box::new(sp::ForwardedRequest {
             window: None,
             withdraw: false,
             program: None,
@@ -251,7 +251,7 @@ fn store_seeds() -> Vec<Seed> {
             timeout_ms: 900,
             request: Some(request),
             whole_record: false,
-        })
+        }))
     };
     let condition = convert::condition_to(Condition::Version(record().version));
     let questions = sp::LinkRequest {

@@ -353,11 +353,11 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
         },
         sp::Question {
             number: 3,
-            ask: Some(sp::question::Ask::Forward(sp::ForwardedRequest {
+            ask: Some(sp::question::Ask::Forward(Box::new(sp::ForwardedRequest {
                 deadline_us: 0,
                 timeout_ms: 9,
                 ..Default::default()
-            })),
+            }))),
             ..Default::default()
         },
     ];

@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Few requests have one, and it would make all of them larger.
         .boxed(".thrifty.store.v1.ForwardedRequest.step")
         // It would make all questions of a link larger.
-        .boxed(".thrifty.store.v1.ForwardedRequest.window")
+        .boxed(".thrifty.store.v1.Question.ask.forward")
         .codec_path("crate::wire::bounded::Bounded")
         .server_mod_attribute(".", r#"#[cfg(feature = "location")]"#)
         .compile_fds(descriptors)?;

@@ -108,7 +108,7 @@ pub(super) fn forward_to(
         deadline_us: *deadline_us,
         step: steps::step_to(&request.operation).map(Box::new),
         unlock: request.operation == Operation::Unlock,
-        window: window.map(|window| Box::new(convert::window_to(window))),
+        window: window.map(convert::window_to),
         withdraw: request.operation == Operation::Withdraw,
         request: Some(request_to(request)),
         whole_record: request.operation == Operation::GetRecord,
@@ -131,7 +131,7 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
         request.operation = Operation::GetRecord;
     }
     let (window, timeout_ms, deadline_us) =
-        (forward.window.map(|window| convert::window(*window)), forward.timeout_ms, forward.deadline_us);
+        (forward.window.map(convert::window), forward.timeout_ms, forward.deadline_us);
     Ok(Forward { request: Request { window, ..request }.into(), window, timeout_ms, deadline_us })
 }
 

@@ -152,7 +152,7 @@ impl Protocol for Link {
                 Asking::Batch(batch) => questions.extend(older::questions_to(&batch, number)),
                 Asking::Forward(forward) => {
                     if !(takes_flat && flat::put_request(number, &forward, &mut flat)) {
-                        let ask = Ask::Forward(messages::forward_to(&forward));
+                        let ask = Ask::Forward(Box::new(messages::forward_to(&forward)));
                         questions.push(numbered(number, ask, forward.request.trace));
                     }
                 }

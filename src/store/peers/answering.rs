@@ -153,7 +153,7 @@ impl Peers {
                     let numbers = (0..batch.count() as u64).map(|at| number.wrapping_add(at)).collect();
                     batches.push((batch, numbers));
                 }
-                question::Ask::Forward(forward) => take(number, messages::forward(forward)),
+                question::Ask::Forward(forward) => take(number, messages::forward(*forward)),
                 question::Ask::Poll(poll) => {
                     let (poll, watches, answers) =
                         (watches::poll(poll)?, self.watches.clone(), answers.clone());

@@ -971,7 +971,7 @@ pub mod question {
         Read(super::ReadQuestion),
         /// Coordinate this request of a client.
         #[prost(message, tag = "4")]
-        Forward(super::ForwardedRequest),
+        Forward(::prost::alloc::boxed::Box<super::ForwardedRequest>),
         /// Return records of a segment.
         #[prost(message, tag = "5")]
         Page(super::PageQuestion),
@@ -1126,8 +1126,8 @@ pub struct ForwardedRequest {
     #[prost(bool, tag = "11")]
     pub unlock: bool,
     /// Only if the node has sent the header `thrifty-windows` when it accepted the link.
-    #[prost(message, optional, boxed, tag = "12")]
-    pub window: ::core::option::Option<::prost::alloc::boxed::Box<Window>>,
+    #[prost(message, optional, tag = "12")]
+    pub window: ::core::option::Option<Window>,
     /// The client of the write with this window has gone, so it need not begin any more. `get` has its key.
     #[prost(bool, tag = "13")]
     pub withdraw: bool,
