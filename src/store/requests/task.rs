@@ -318,7 +318,7 @@ async fn provide(requests: Arc<Requests>, need: Need) -> Input<Caller> {
     Input::Provided(need)
 }
 
-/// A step of so many requests, for the log.
+/// Describes a step for the log. `requests` is the number of requests that share it.
 fn describe(step: &Traced, requests: usize) -> String {
     match step {
         Traced::Forwarded(node) => format!("this node forwards it to node {node:.8}"),

@@ -238,7 +238,7 @@ impl World {
         let (origin, coordinator, lost): (_, _, Vec<RequestId>) = match body.clone() {
             Body::Results(all) => (to, from, all.into_iter().map(|(id, _)| id).collect()),
             Body::Forwards(mut all) => {
-                // No request has the default id, so the later results reach nobody.
+                // No request has the default id, so the later results answer no client.
                 let lost = all.iter_mut().map(|it| std::mem::take(&mut it.id)).collect();
                 let orphans = nodes.post(Message { from, to, body: Body::Forwards(all) });
                 if is_delayed { &mut self.late } else { &mut self.mail }.push(orphans);
