@@ -388,6 +388,8 @@ mutants! {
 
     // Each of these has a scenario of the model, or a test of its own.
     _ {
+        /// After a refusal and a pause, a coordinator takes the very next stamp.
+        NoLeap,
         /// The ring removes a member by itself although no other one can take its copies.
         RemovedUnreplaced,
         /// Accepts of an older epoch still count at the next one.

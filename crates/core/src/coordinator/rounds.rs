@@ -319,9 +319,10 @@ impl<W: Waiter> Coordinator<W> {
     /// Gives a round its stamps. They are above all that this node has seen, and none is repeated after a restart.
     fn stamp(&mut self, id: RoundId, now: &Now<'_>) -> Result<(), Failure> {
         let round = &mut self.rounds[id];
-        let count = if let Task::Update(update) = &round.task { update.stamps() } else { 1 };
+        let (count, above) =
+            if let Task::Update(it) = &round.task { (it.stamps(), it.above()) } else { (1, 0) };
         let mut clock = (now.clock)();
-        clock.observe(round.stamps.0);
+        clock.observe(round.stamps.0.max(above));
         let hlc = clock.tick(now.node_ms).and_then(|first| first.checked_add(count as u64 - 1));
         let version = Version { hlc: hlc.ok_or(Failure::NoStamps)?, node: self.me.low() };
         clock.observe(version.hlc);

@@ -38,6 +38,7 @@ mod windows;
 pub(crate) use windows::Windows;
 
 use crate::mutants::{Mutant, planted};
+use crate::record::clock::{Stamp, at_ms};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
 use crate::request::judge::{Effect, Judged, Judging, Mutation};
@@ -60,6 +61,10 @@ const PAUSE: Duration = Duration::from_millis(8);
 
 /// See [`PAUSE`].
 const MAX_PAUSE: Duration = Duration::from_millis(250);
+
+/// The next attempt exceeds the stamp for which an owner has refused by this much. While stamps are ahead of the time,
+/// they only grow by being used, so a busy rival would always be past the next one. It is less than the shortest pause.
+const LEAP_MS: u64 = 1;
 
 /// How long a write waits for this node's own copy. Its disk may hang, and the write can do without.
 const LONGEST_LOOK: Duration = Duration::from_millis(20);
@@ -137,6 +142,8 @@ pub struct Update {
     backs_off: bool,
     /// When an owner first refused to lock the key because of a newer version.
     refused_at: Option<Moment>,
+    /// See [`Update::above`].
+    above: Stamp,
     no_space: Vec<NodeId>,
     step: Step,
     outcome: Option<Outcome<Updated>>,
@@ -171,6 +178,7 @@ impl Update {
             attempts: 0,
             backs_off: false,
             refused_at: None,
+            above: 0,
             no_space: Vec::new(),
             step: Step::Stamp,
             outcome: (!possible).then_some(Outcome::Unavailable),
@@ -225,6 +233,11 @@ impl Update {
     /// How many stamps [`Action::Stamp`] asks for.
     pub fn stamps(&self) -> usize {
         self.mutations.len()
+    }
+
+    /// The stamp that these should exceed, so that they win against the writes for which owners have refused.
+    pub fn above(&self) -> Stamp {
+        if planted(Mutant::NoLeap) { 0 } else { self.above }
     }
 
     /// The last of the stamps that [`Action::Stamp`] asked for, and the time at which they were made.
@@ -507,6 +520,7 @@ impl Machine for Update {
                 return; // A late answer to an earlier attempt.
             }
             self.refused_at.get_or_insert(now);
+            self.above = self.above.max(newer.hlc.saturating_add(at_ms(LEAP_MS)));
         }
         match &mut self.step {
             Step::Read(read) => read.answered(from, epoch, answer, now, out),

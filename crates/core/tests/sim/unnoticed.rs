@@ -9,6 +9,7 @@ use crate::faults::{CALMED, Plan};
 use crate::gossip::Broken;
 use crate::repeats::Repeats;
 use crate::schedule::Schedule;
+use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::ring::layout::Replicas;
 
 /// How long the fault lasts. A disk has to hang for longer than the mark of the clock covers.
@@ -75,7 +76,11 @@ impl Cluster {
             Trouble::Leaves => self.leave(FAULTY),
         }
         self.run_until(|cluster| cluster.env.now >= SECOND + LASTS)?;
-        Ok(self.ended.values().filter(|reply| matches!(reply, Reply::Refused | Reply::Unknown)).count())
+        Ok(self.errors())
+    }
+
+    fn errors(&self) -> usize {
+        self.ended.values().filter(|reply| matches!(reply, Reply::Refused | Reply::Unknown)).count()
     }
 }
 
@@ -98,4 +103,31 @@ fn the_clients_of_the_others_get_no_error_in_nine_of_ten_runs() {
         noticed.extend((10 * with_errors.len() as u64 > runs).then_some((trouble, nodes)));
     }
     assert!(noticed.is_empty(), "{noticed:?}");
+}
+
+/// A node has restarted, so stamps are ahead of the time. Then it stops: the others take it for down and ask it nothing,
+/// while it competes with them for busy keys. Returns the number of errors since the restart.
+fn errors_at_a_stop(seed: u64) -> usize {
+    let mut cluster = Cluster::without_other_faults(seed, 3);
+    (cluster.env.plan.conditional, cluster.env.plan.think) = (1000, MS);
+    let run_until = |cluster: &mut Cluster, time| cluster.run_until(|it| it.env.now >= time).unwrap();
+    cluster.crash(FAULTY);
+    cluster.restart_later(FAULTY, 10 * MS);
+    run_until(&mut cluster, SECOND);
+    cluster.start_clients();
+    run_until(&mut cluster, 3 * SECOND / 2);
+    (1..3).for_each(|other| cluster.env.gossip.mistake(other, FAULTY, LASTS));
+    cluster.env.gossip.numb(1 << FAULTY, LASTS);
+    cluster.without_clients = None;
+    run_until(&mut cluster, 9 * SECOND / 5);
+    cluster.without_clients = Some(FAULTY);
+    run_until(&mut cluster, 4 * SECOND);
+    cluster.errors()
+}
+
+#[test]
+fn a_node_that_stops_finishes_its_writes_of_busy_keys() {
+    assert_eq!(Vec::from_iter((0..10).map(errors_at_a_stop)), [0; 10]);
+    plant(Some(Mutant::NoLeap));
+    assert!((0..30).any(|seed| errors_at_a_stop(seed) > 0));
 }
