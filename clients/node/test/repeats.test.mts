@@ -118,7 +118,7 @@ describe("the rules", () => {
       assert.deepEqual(limits, [limitMs, limitMs, 150]);
     };
     check(10, 150);
-    check(100, 300);
+    check(100, 200);
     check(5000, 1000);
   });
 });

@@ -91,7 +91,7 @@ def test_blocked_client_does_not_blame_the_node() -> None:
     assert not liveness.is_silent
 
 
-@pytest.mark.parametrize(("took", "limit"), [(0.01, 0.15), (0.1, 0.3), (5, 1)])
+@pytest.mark.parametrize(("took", "limit"), [(0.01, 0.15), (0.1, 0.2), (5, 1)])
 def test_slow_answer_raises_the_limit_for_a_while(took: float, limit: float) -> None:
     liveness = Liveness()
     liveness.answered(10.5 - took, 10.5)

@@ -18,8 +18,9 @@ const LEAST_SILENCE_MS: u64 = 150;
 /// The longest such time. It leaves half of the default timeout for the repeat.
 const MOST_SILENCE_MS: u64 = 1_000;
 
-/// A node is silent after this many times its slowest recent answer, so that repeats don't add to an overload.
-const SLOWEST_TIMES: u64 = 3;
+/// A node is silent after this many times its slowest recent answer, so that repeats don't add to an overload. On a
+/// busy key, that answer has waited for two rounds, and the node answers something after each.
+const SLOWEST_TIMES: u64 = 2;
 
 /// A slow answer counts for this long.
 const RECENT_MS: u64 = 2_000;
@@ -253,9 +254,9 @@ mod tests {
         };
         check(&[], 0, 150);
         check(&[(20, 0)], 1, 150);
-        check(&[(100, 0), (60, 1)], 2, 300);
+        check(&[(100, 0), (60, 1)], 2, 200);
         check(&[(5_000, 0), (1, 1_000)], 1_999, 1_000);
         check(&[(5_000, 0), (1, 1_000)], 2_000, 150);
-        check(&[(5_000, 0), (60, 2_000)], 2_001, 180);
+        check(&[(5_000, 0), (90, 2_000)], 2_001, 180);
     }
 }

@@ -22,7 +22,7 @@ const COUNTER_BITS = 16n;
 const REFUSED_PAUSE_MS = 1000;
 
 /** A node counts as silent after this multiple of its slowest recent answer, within these bounds. */
-const SILENCE_FACTOR = 3;
+const SILENCE_FACTOR = 2;
 const MIN_SILENCE_MS = 150;
 const MAX_SILENCE_MS = 1000;
 

@@ -24,7 +24,7 @@ COUNTER_BITS = 16
 REFUSED_PAUSE = 1.0
 
 # A node counts as silent after this multiple of its slowest recent answer, within these bounds.
-SILENCE_FACTOR = 3
+SILENCE_FACTOR = 2
 MIN_SILENCE = 0.15
 MAX_SILENCE = 1.0
 # An answer counts as recent for one to two such periods.
