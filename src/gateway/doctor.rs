@@ -8,7 +8,7 @@ use super::json::{disk_hangs, id, redundancy, state};
 use crate::core::ring::census::Census;
 use crate::core::ring::layout::{Kind, Layout};
 use crate::text::{counted, utc};
-use crate::wire::location::{Disk, Health, NodeStatus, StatusResponse};
+use crate::wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -162,6 +162,27 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     all.found
 }
 
+/// What may be on purpose, and so is no problem: an operator may keep the way back to an older version open, and
+/// libraries try commands that they can do without.
+pub fn hints(status: &StatusResponse, layout: &Layout) -> Vec<String> {
+    let refused = |node: &NodeStatus| {
+        let command = |it: &UnsupportedCommand| {
+            format!("{} ({}, last from {})", it.name, counted(it.count, "time"), it.client)
+        };
+        let commands: Vec<_> = node.health.as_ref()?.unsupported.iter().map(command).collect();
+        (!commands.is_empty()).then(|| {
+            format!(
+                "{} has refused commands of Redis that it doesn't have: {}. Libraries may hide that error, so check \
+                 whether those clients work",
+                name(node),
+                commands.join(", ")
+            )
+        })
+    };
+    let unfinished = layout.lacks_transactions().then(|| UNFINISHED.into());
+    unfinished.into_iter().chain(status.nodes.iter().filter_map(refused)).collect()
+}
+
 /// No age is a problem, because only its operator knows how often a ring needs a backup.
 fn last_backup(nodes: &[NodeStatus], now_ms: u64) -> String {
     let Some(at_ms) = nodes.iter().filter_map(|node| node.health.as_ref()?.backed_up_at_ms).max() else {
@@ -272,6 +293,7 @@ mod tests {
                 free_bytes: Some(1 << 40),
                 certificate_expires_ms: Some(NOW_MS + 90 * 86_400_000),
                 disk: None,
+                unsupported: Vec::new(),
                 backed_up_at_ms: Some(NOW_MS - at * 49 * 3_600_000),
             }),
             ..NodeStatus::default()

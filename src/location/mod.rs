@@ -348,6 +348,23 @@ pub trait SegmentHost: Send + Sync + 'static {
     fn backed_up_at_ms(&self) -> Option<u64> {
         None
     }
+
+    /// The commands that clients have sent lately, and that it doesn't have.
+    fn unsupported_commands(&self) -> Vec<UnsupportedCommand> {
+        Vec::new()
+    }
+}
+
+/// See [`SegmentHost::unsupported_commands`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct UnsupportedCommand {
+    /// Its name.
+    pub name: String,
+    /// How often it was sent.
+    pub count: u64,
+    /// The client that has sent it last, if its address is known.
+    pub client: Option<std::net::SocketAddr>,
 }
 
 /// A host that keeps no data.

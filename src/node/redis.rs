@@ -53,7 +53,14 @@ async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     connection.end_greeting();
     let accepted = connection.accepted().clone();
     let (budget, strangers) = accepted.budgets.of_redis();
-    let client = Client { store, budget, strangers, login: login(authorizer, accepted), memory };
+    let client = Client {
+        store,
+        budget,
+        strangers,
+        address: accepted.origin,
+        login: login(authorizer, accepted),
+        memory,
+    };
     serve(connection, client).await;
     None
 }

@@ -18,6 +18,7 @@
 //! | `calls` | has what the coordinator gets from others |
 //! | `messages` | converts requests, replies and errors from and to protobuf |
 //! | `counters` | counts requests for status reports and metrics |
+//! | `unsupported` | counts the commands of Redis that this node doesn't have |
 //! | [`commit`] | writes to this node's own disk |
 //! | `owner` | answers questions from this node's replica |
 //! | `links` | asks other nodes |
@@ -43,6 +44,7 @@ pub(crate) mod owner;
 mod peers;
 pub(crate) mod requests;
 mod ring;
+mod unsupported;
 pub(crate) mod upkeep;
 pub(crate) mod watches;
 
@@ -55,7 +57,9 @@ use crate::core::ring::token::Epoch;
 use crate::core::ring::transition::RingChange;
 use crate::core::upkeep::handoff;
 use crate::location::state::NodeState;
-use crate::location::{Boxed, DiskState, Holdings, Location, Progress, RequestCounts, SegmentHost};
+use crate::location::{
+    Boxed, DiskState, Holdings, Location, Progress, RequestCounts, SegmentHost, UnsupportedCommand,
+};
 use crate::storage::{Batches, StorageError};
 use backups::Backups;
 use calls::{Inbox, Interpreter, Stage};
@@ -72,6 +76,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use unsupported::Unsupported;
 use upkeep::Upkeep;
 use watches::Watches;
 
@@ -87,6 +92,7 @@ pub struct Store {
     pub(crate) upkeep: Arc<Upkeep>,
     pub(crate) backups: Arc<Backups>,
     pub(crate) peers: Arc<Peers>,
+    unsupported: Arc<Unsupported>,
     /// How this node serves streams of requests. It stops only after all receivers are dropped, or a limited time.
     pub(crate) stage: watch::Sender<Stage>,
 }
@@ -136,8 +142,14 @@ impl Store {
             upkeep,
             backups,
             peers: Arc::new(peers),
+            unsupported: Arc::default(),
             stage,
         }
+    }
+
+    /// A client has sent a command of Redis that this node doesn't have.
+    pub(crate) fn count_unsupported(&self, command: &str, client: Option<std::net::SocketAddr>) {
+        self.unsupported.count(command, client, self.ring.now());
     }
 
     /// Connects the store to the location service. Called once, before the store serves requests.
@@ -248,6 +260,10 @@ impl SegmentHost for Store {
 
     fn backed_up_at_ms(&self) -> Option<u64> {
         self.backups.last_ms()
+    }
+
+    fn unsupported_commands(&self) -> Vec<UnsupportedCommand> {
+        self.unsupported.recent(self.ring.now())
     }
 }
 

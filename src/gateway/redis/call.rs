@@ -9,6 +9,7 @@ use crate::core::redis::commands::Part;
 use crate::core::redis::contents::MAX_GROWTH_BYTES;
 use crate::core::redis::number::{NOT_AN_INTEGER, OVERFLOW};
 use crate::core::redis::reply::Reply;
+use crate::core::redis::undeclared::Undeclared;
 use crate::core::request::judge::MOST_SENT;
 use crate::core::transaction::{Item, Transaction};
 use crate::store::calls::checked_transaction;
@@ -36,6 +37,8 @@ pub(super) struct Group {
     pub(super) made: usize,
     pub(super) writes: bool,
     pub(super) has_scripts: bool,
+    /// Whether one of these may use keys that it doesn't declare.
+    pub(super) blocks: bool,
 }
 
 impl Group {
@@ -53,6 +56,7 @@ impl Group {
             made: MAX_GROWTH_BYTES.min(self.made + made),
             writes: self.writes || !action.only_reads(),
             has_scripts: self.has_scripts || matches!(action, Action::Run(_)),
+            blocks: self.blocks || blocks(action),
         }
     }
 
@@ -62,6 +66,11 @@ impl Group {
         let values = if self.writes || self.has_scripts { VALUES_PER_PROGRAM } else { VALUES_PER_READ };
         self.count <= MOST_COMMANDS && self.bytes <= MAX_VALUE_BYTES && self.values <= values
     }
+}
+
+/// Whether later commands have to wait for this one, because its keys are not known.
+pub(super) fn blocks(action: &Action) -> bool {
+    matches!(action, Action::Run(script) if !script.declares)
 }
 
 /// How the result of a request becomes replies.
@@ -92,7 +101,7 @@ pub(super) fn operation<'a>(
     {
         return Ok((Operation::Change(change), Way::Change));
     }
-    let program = program::write(parts, group.has_scripts.then_some(client))?;
+    let program = program::write(parts, group.has_scripts.then_some(client), None)?;
     let denied = if group.writes { group.has_scripts.then(denied).flatten() } else { Some(String::new()) };
     Ok(match denied {
         Some(why) => (Operation::Get, Way::ReadOnly(Box::new((program, why)))),
@@ -106,12 +115,14 @@ pub(super) fn transaction<'a>(
     parts: impl Iterator<Item = &'a Part> + Clone,
     client: u64,
     watched: &[(Bytes, Watched)],
+    undeclared: Option<&Undeclared>,
 ) -> Result<Request, StoreError> {
     let unread = || StoreError::unavailable("a WATCH before this transaction has failed; nothing was done");
     let unchanged = |(key, watched): &(Bytes, Watched)| Some((key.clone(), Item::Require(*watched.get()?)));
     let conditions = watched.iter().map(unchanged).collect::<Option<_>>().ok_or_else(unread)?;
-    let program = program::write(parts.clone(), group.has_scripts.then_some(client))?;
-    checked_transaction(Transaction::with_program(conditions, program, parts.flat_map(Part::keys)))
+    let program = program::write(parts.clone(), group.has_scripts.then_some(client), undeclared)?;
+    let keys = parts.flat_map(Part::keys).chain(undeclared.into_iter().flat_map(Undeclared::iter));
+    checked_transaction(Transaction::with_program(conditions, program, keys))
 }
 
 /// The time of a read. Without a value, no reply depends on it.

@@ -45,6 +45,7 @@ use crate::wire::bearer::BearerToken;
 use crate::wire::budget::Budget;
 use info::Statistics;
 use script::Scripts;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tonic::Status;
 
@@ -62,9 +63,15 @@ pub(crate) struct Client {
     /// `None` if everybody may do everything.
     pub(crate) login: Option<Login>,
     pub(crate) memory: Arc<Memory>,
+    pub(crate) address: Option<SocketAddr>,
 }
 
 impl Client {
+    /// It has sent a command that this node doesn't have.
+    fn lacks(&self, command: &str) {
+        self.store.count_unsupported(command, self.address);
+    }
+
     /// Whether commands for several keys are atomic. Otherwise each key changes by itself.
     fn has_transactions(&self) -> bool {
         self.store.ring.location().layout().is_some_and(|layout| layout.speaks(TRANSACTIONS))

@@ -52,9 +52,12 @@ pub(super) fn check(name: &str, arguments: &[Bytes]) -> Result<Option<&'static K
 /// error.
 pub(super) fn is_known(name: &[u8]) -> bool {
     let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-    Known::named(name.as_bytes()).is_some()
-        || arguments_of_other(&name).is_some()
-        || left_out(&name).is_some()
+    is_supported(&name) || left_out(&name).is_some()
+}
+
+/// Whether there is a command of this name, in lower case.
+pub(super) fn is_supported(name: &str) -> bool {
+    Known::named(name.as_bytes()).is_some() || arguments_of_other(name).is_some()
 }
 
 fn arguments_of_other(name: &str) -> Option<i64> {

@@ -6,7 +6,10 @@
 //!
 //! A command for several keys is one request too, a transaction. So are the commands between `MULTI` and `EXEC`.
 //!
-//! Requests wait here only for the limits of the connection, and for commands that concern all keys.
+//! Requests wait here only for the limits of the connection, for commands that concern all keys, and for scripts whose
+//! keys are not known (see `reruns`).
+
+mod reruns;
 
 use super::Client;
 use super::call::{self, Group, Way};
@@ -22,6 +25,7 @@ use crate::core::record::{MAX_VALUE_BYTES, Record};
 use crate::core::redis::action::{Action, Watched};
 use crate::core::redis::commands::{Command, Gathered, Part};
 use crate::core::redis::reply::{Reply, Version};
+use crate::core::redis::script::lacked_command;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
 use crate::gateway::offload::{INLINE_WORK, KEY_WORK, UNIT_OF_WORK};
@@ -32,7 +36,8 @@ use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use std::collections::VecDeque;
+use reruns::Reruns;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -81,6 +86,7 @@ struct Slot {
     group: Group,
     way: Way,
     transaction: Option<Box<Transaction>>,
+    reruns: Option<Box<Reruns>>,
     /// The memory that is reserved for the values of its request.
     reserved: usize,
 }
@@ -111,6 +117,13 @@ enum Job {
     Access(Access),
 }
 
+/// What has run on this node for a request.
+enum Made {
+    /// The output of its program.
+    Output(Bytes),
+    Replies(Vec<Reply>),
+}
+
 /// See the module's documentation.
 pub(super) struct Pipeline {
     client: Client,
@@ -125,15 +138,17 @@ pub(super) struct Pipeline {
     /// So many of the first slots are known to have their replies.
     filled: usize,
     jobs: VecDeque<Job>,
+    /// The running requests for which all jobs wait, each with whether it has to run again.
+    blocking: BTreeMap<u64, bool>,
     /// The first and the last slot of the requests that further commands can join, by their keys.
     open: QuickMap<Bytes, (u64, u64)>,
     recipient: Arc<dyn Recipient>,
     results: mpsc::UnboundedReceiver<(u64, Result<Box<Stored>, StoreError>)>,
     /// What runs on this node, one at a time: read-only scripts, a listing, or the making of long replies.
-    local: VecDeque<BoxFuture<'static, (u64, Vec<Reply>)>>,
+    local: VecDeque<BoxFuture<'static, (u64, Made)>>,
     /// The results and the replies that have arrived, and are not in their slots yet.
     arrived: Vec<(u64, Result<Box<Stored>, StoreError>)>,
-    made: Vec<(u64, Vec<Reply>)>,
+    made: Vec<(u64, Made)>,
     /// The number of the slot after the last [large](MANY_KEYS) change.
     large_until: u64,
     /// The requests in flight, and the values that they may return.
@@ -162,6 +177,7 @@ impl Pipeline {
             first: 0,
             filled: 0,
             jobs: VecDeque::new(),
+            blocking: BTreeMap::new(),
             open: QuickMap::default(),
             recipient: Arc::new(sender),
             results,
@@ -186,7 +202,7 @@ impl Pipeline {
 
     /// Whether some commands have not begun.
     pub(super) fn is_behind(&self) -> bool {
-        !self.jobs.is_empty()
+        !self.jobs.is_empty() || self.blocking.values().any(|runs_again| *runs_again)
     }
 
     /// Whether a [large](MANY_KEYS) change has slots.
@@ -231,10 +247,11 @@ impl Pipeline {
         let mut joining =
             if is_watch { Joining::ByKey { is_multi: false } } else { self.joining([&task], false) };
         // The replies of several keys may use up the memory. The next commands must be able to wait for it.
-        let is_alone = is_watch
+        let is_barrier = is_watch || matches!(&task, Task::Command(it) if call::blocks(&it.first.action));
+        let is_alone = is_barrier
             || matches!(joining, Joining::Transaction(_))
             || matches!(&task, Task::Command(it) if !it.others.is_empty());
-        if is_watch {
+        if is_barrier {
             self.open.clear();
         }
         let first = self.end();
@@ -353,8 +370,11 @@ impl Pipeline {
 
     /// The slots of a request.
     fn slots_of(&self, number: u64) -> impl Iterator<Item = &Slot> + Clone {
-        let slot = |number: u64| &self.slots[(number - self.first) as usize];
-        std::iter::successors(Some(slot(number)), move |before| before.next.map(slot))
+        self.numbers_of(number).map(|number| &self.slots[(number - self.first) as usize])
+    }
+
+    fn numbers_of(&self, number: u64) -> impl Iterator<Item = u64> + Clone {
+        std::iter::successors(Some(number), |before| self.slots[(before - self.first) as usize].next)
     }
 
     /// The commands of a read have been added.
@@ -366,12 +386,15 @@ impl Pipeline {
     /// Begins what the limits allow. Without memory for the expected values, requests wait if they `may_wait`.
     pub(super) fn submit(&mut self, mut may_wait: bool) {
         let mut calls = Vec::with_capacity(self.jobs.len().min(REQUESTS_AT_ONCE - self.running));
-        while let Some(job) = self.jobs.pop_front() {
+        calls.extend(self.next_rerun().and_then(|number| self.begin(number)));
+        while let Some(job) = self.blocking.is_empty().then(|| self.jobs.pop_front()).flatten() {
             match job {
-                Job::Request(number) if self.admits(number, &mut may_wait) => match self.call(number) {
-                    Ok(call) => calls.extend(call),
-                    Err(why) => self.recipient.receive(number, Err(why)),
-                },
+                Job::Request(number) if self.admits(number, &mut may_wait) => {
+                    if self.slot(number).group.blocks {
+                        self.blocking.insert(number, false);
+                    }
+                    calls.extend(self.begin(number));
+                }
                 Job::List(number, listing) if self.running == 0 && !(may_wait && self.is_half_full()) => {
                     let (client, access) = (self.client.clone(), self.access().clone());
                     self.answer_later(number, async move {
@@ -439,20 +462,31 @@ impl Pipeline {
         true
     }
 
+    /// The call for a request, unless it begins or fails here.
+    fn begin(&mut self, number: u64) -> Option<Call> {
+        self.call(number).unwrap_or_else(|why| {
+            self.recipient.receive(number, Err(why));
+            None
+        })
+    }
+
     /// The call for a request. Scripts without keys need none, and begin here.
     fn call(&mut self, number: u64) -> Result<Option<Call>, StoreError> {
         let slot = |number: u64| &self.slots[(number - self.first) as usize];
         let parts = || self.slots_of(number).filter_map(|slot| slot.part.as_deref());
-        let has_keys = parts().any(|part| !part.key.is_empty());
+        let undeclared = slot(number).reruns.as_ref().map(|it| &it.keys);
+        let has_keys = undeclared.is_some() || parts().any(|part| !part.key.is_empty());
         let (request, way) = match &slot(number).transaction {
             it if !has_keys && it.as_ref().is_none_or(|it| it.watched.is_empty()) => {
-                let (text, time) =
-                    (program::write(parts(), Some(self.id))?, self.client.store.ring.location().ring_time());
+                let (text, time) = (
+                    program::write(parts(), Some(self.id), None)?,
+                    self.client.store.ring.location().ring_time(),
+                );
                 self.run_here(number, text, None, time, String::new());
                 return Ok(None);
             }
             Some(it) => (
-                Arc::new(call::transaction(slot(number).group, parts(), self.id, &it.watched)?),
+                Arc::new(call::transaction(slot(number).group, parts(), self.id, &it.watched, undeclared)?),
                 Way::Program,
             ),
             None => {
@@ -475,11 +509,11 @@ impl Pipeline {
         let key = self.slot(number).part.as_ref().map(|part| part.key.clone()).unwrap_or_default();
         let ran = async move {
             match program::run(&text, &key, there.as_ref(), time).await.0 {
-                (output, None) => Replies::of_program(output),
-                (_, Some(_)) => Replies::all(Reply::Error(denied)),
+                (output, None) => (number, Made::Output(output)),
+                (_, Some(_)) => (number, Made::Output(program::failed(denied).0)),
             }
         };
-        self.answer_later(number, ran);
+        self.local.push_back(ran.boxed());
     }
 
     /// Is ready if there is something for [`Pipeline::take_results`].
@@ -497,33 +531,46 @@ impl Pipeline {
         let mut arrived = take(&mut self.arrived);
         arrived.drain(..).for_each(|(number, result)| self.receive(number, result));
         self.arrived = arrived;
-        for (number, replies) in take(&mut self.made) {
-            let mut replies = replies.into_iter();
-            self.fill(number, |_| replies.next().unwrap_or(Reply::Null));
-            self.lists = false;
+        for (number, made) in take(&mut self.made) {
+            match made {
+                Made::Output(output) => self.has_run(number, output),
+                Made::Replies(replies) => {
+                    let mut replies = replies.into_iter();
+                    self.fill(number, |_| replies.next().unwrap_or(Reply::Null));
+                    self.lists = false;
+                }
+            }
         }
+    }
+
+    /// The program of a request has this output.
+    fn has_run(&mut self, number: u64, output: Bytes) {
+        match self.runs_again(number, &output) {
+            Ok(true) => {}
+            Ok(false) => self.answer_list(number, Replies::of_program(output)),
+            Err(why) => self.answer_list(number, Replies::all(Reply::Error(why))),
+        }
+    }
+
+    /// Ends a request. If it follows a `WATCH`, the list of `EXEC` begins in its first slot.
+    fn answer_list(&mut self, number: u64, replies: Replies) {
+        let count = self.slot(number).transaction.take().map_or(0, |it| it.list.0);
+        self.answer(number, replies.with_own(Reply::ListOf(count)));
     }
 
     fn receive(&mut self, number: u64, result: Result<Box<Stored>, StoreError>) {
         let time = call::time_of(&result);
-        if let Some(Transaction { watched, list: (count, slots) }) =
-            self.slot(number).transaction.take().map(|it| *it)
-            && !watched.is_empty()
-        {
-            // The list begins here, or something else replaces it.
-            let (first, replies) = match result {
-                Ok(ran) => (Reply::ListOf(count), Replies::of_program(ran.value)),
-                Err(StoreError::ConditionNotMetAt { .. }) => (Reply::NullList, Replies::all(Reply::Null)),
-                Err(why) => (Reply::ListOf(count), Replies::all(call::error(&why, false))),
-            };
-            (1..=slots).for_each(|after| self.slot(number + after).is_dropped = first == Reply::NullList);
-            return self.answer(number, replies.with_own(first));
-        }
         match (take(&mut self.slot(number).way), result) {
             (Way::Change, result) => {
                 self.fill(number, |part| part.map_or(Reply::Null, |it| call::changed(&it.action, &result)));
             }
-            (Way::Program, Ok(ran)) => self.answer(number, Replies::of_program(ran.value)),
+            (Way::Program, Ok(ran)) => self.has_run(number, ran.value),
+            // A watched key has changed.
+            (Way::Program, Err(StoreError::ConditionNotMetAt { .. })) => {
+                let slots = self.slot(number).transaction.take().map_or(0, |it| it.list.1);
+                (1..=slots).for_each(|after| self.slot(number + after).is_dropped = true);
+                self.answer(number, Replies::all(Reply::Null).with_own(Reply::NullList));
+            }
             (Way::Read, read @ (Ok(_) | Err(StoreError::NotFound))) => {
                 self.answer(number, Replies::of_read(read.ok().map(|found| found.into_record()), time));
             }
@@ -535,7 +582,7 @@ impl Pipeline {
             }
             // The commands of a program take effect together, so they all get the same error.
             (way, Err(why)) => {
-                self.answer(number, Replies::all(call::error(&why, !matches!(way, Way::Program))))
+                self.answer_list(number, Replies::all(call::error(&why, !matches!(way, Way::Program))))
             }
         }
     }
@@ -554,8 +601,9 @@ impl Pipeline {
         let asked = |slot: &Slot| (slot.part.as_ref().map(|part| part.action.clone()), slot.version);
         let (slots, held) = (self.slots_of(number).map(asked).collect(), self.held.another_beyond(0));
         let reserved = self.slots_of(number).map(|slot| slot.bytes + slot.reserved).sum();
-        self.local
-            .push_back(async move { (number, replies.await.make(slots, reserved, held).await) }.boxed());
+        self.local.push_back(
+            async move { (number, Made::Replies(replies.await.make(slots, reserved, held).await)) }.boxed(),
+        );
     }
 
     /// Ends a request, and gives each of its slots a reply. A value for which there is no memory is left out, unless
@@ -565,6 +613,7 @@ impl Pipeline {
         self.bytes -= reserved;
         self.values -= values;
         self.running -= 1;
+        self.blocking.remove(&number);
         let (mut next, is_listing) = (Some(number), self.lists);
         while let Some(number) = next {
             let slot = self.slot(number);
@@ -578,6 +627,11 @@ impl Pipeline {
                 && let Err(status) = self.reserve(size)
             {
                 reply = Reply::Error(format!("OOM {}", status.message()));
+            }
+            if let Reply::Error(why) = &reply
+                && let Some(name) = lacked_command(why)
+            {
+                self.client.lacks(name);
             }
             if values > 0 {
                 // One large value counts for a while, because others like it may follow.

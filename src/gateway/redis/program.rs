@@ -5,7 +5,8 @@
 //! sends them, with the source of each script instead of its hash. A program with scripts begins with `CLIENT id`,
 //! which names the connection. `SELECT` chooses the database of the next commands, and has no reply. The output is the
 //! replies in their [internal form](Version::Internal). If the program fails as a whole, the output is one error, and
-//! nothing changes.
+//! nothing changes. The same holds if it has missed [undeclared](Undeclared) keys. Its next run is a transaction, whose
+//! program names them with `LOCKED keys`.
 //!
 //! **Time.** The first program of a judging always runs, and its scripts may use the full limits. The others get
 //! [`OTHERS`] together, because other nodes take over a lock after 100 ms. Those that don't end by then, or exceed the
@@ -30,6 +31,7 @@ use crate::core::redis::contents::Contents;
 use crate::core::redis::number::{Random, integer};
 use crate::core::redis::reply::{Reply, Version, encode_command};
 use crate::core::redis::script::Script;
+use crate::core::redis::undeclared::Undeclared;
 use crate::core::request::judge::{Judged, Judging, Ran};
 use crate::core::transaction::{self, Program};
 use crate::gateway::offload::{self, INLINE_WORK, KEY_WORK, SLICE};
@@ -205,7 +207,7 @@ fn run_until(program: &Bytes, contents: Contents, until: Instant, work: &mut usi
     None
 }
 
-fn failed(why: String) -> Ended {
+pub(super) fn failed(why: String) -> Ended {
     let mut output = BytesMut::new();
     Reply::Error(why).encode(Version::Internal, &mut output);
     (output.freeze(), None)
@@ -256,7 +258,11 @@ impl Running {
             let command = match (Known::named(name), &name[..], arguments) {
                 (Some(known), ..) => known.command(self.database, arguments, text),
                 (None, b"EVAL" | b"EVAL_RO", [source, rest @ ..]) if self.has_scripts => {
-                    Script::command(source.clone(), self.database, rest, name == "EVAL_RO")
+                    Script::command(source.clone(), self.database, rest, name == "EVAL_RO", false)
+                }
+                (None, b"LOCKED", [keys]) => {
+                    self.contents.allow(Undeclared::decode(keys.clone()).ok_or(UNKNOWN_COMMAND)?);
+                    continue;
                 }
                 (None, b"SELECT", [number]) => {
                     self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?;
@@ -301,22 +307,31 @@ impl Running {
     }
 
     fn end(self) -> Ended {
-        (self.output.freeze(), Some(self.contents))
+        match self.contents.missed() {
+            missed if missed.is_empty() => (self.output.freeze(), Some(self.contents)),
+            missed => (missed.output(), None),
+        }
     }
 }
 
-/// The program for these parts. `client` is set if they have scripts.
+/// The program for these parts. `client` is set if they have scripts, which may also use the `undeclared` keys.
 pub(super) fn write<'a>(
     parts: impl Iterator<Item = &'a Part>,
     client: Option<u64>,
+    undeclared: Option<&Undeclared>,
 ) -> Result<Bytes, StoreError> {
     let mut program = BytesMut::new();
     if let Some(client) = client {
         encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
     }
+    if let Some(undeclared) = undeclared {
+        encode_command(&[b"LOCKED", &undeclared.encode()], &[], &mut program);
+    }
     let mut selected = Database::default();
     for Part { key, action, text } in parts {
         let (database, key) = Database::of(key);
+        // A script may have no key that would tell.
+        let database = if let Action::Run(script) = action { script.database } else { database };
         if std::mem::replace(&mut selected, database) != database {
             encode_command(&[b"SELECT", database.to_string().as_bytes()], &[], &mut program);
         }

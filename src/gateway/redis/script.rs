@@ -1,4 +1,5 @@
-//! Lua scripts, as clients use them for locks and rate limits. A script works on the keys that it declares.
+//! Lua scripts, as clients use them for locks and rate limits. A script works on the keys that it declares, and
+//! on those that an earlier run has [missed](crate::core::redis::undeclared).
 //!
 //! It is a part of a [program](super::program), so it runs while they are locked. It may run more than once, and
 //! only the last run counts.
@@ -164,9 +165,10 @@ impl Machine {
         globals.raw_set("ARGV", values::list(lua, script.arguments.iter().cloned().map(Reply::Text))?)?;
         lua.set_type_metatable::<LuaString>(Some(of_strings));
         lua.set_app_data(Run { contents: contents.part(&script.keys), script: script.clone(), line: None });
-        let (has_ended, result): (bool, Value) =
-            self.call_limited(xpcall, (&function, Value::Function(handler.clone())))?;
-        let run = lua.remove_app_data::<Run>();
+        let called = self.call_limited(xpcall, (&function, Value::Function(handler.clone())));
+        let mut run = lua.remove_app_data::<Run>();
+        run.iter_mut().for_each(|run| contents.merge_missed(&mut run.contents));
+        let (has_ended, result): (bool, Value) = called?;
         // Reading the result runs no code of the script, and has limits of its own.
         self.reset();
         if !has_ended {

@@ -232,7 +232,11 @@ impl Session {
         if !self.is_known() && !["hello", "auth", "reset", "quit"].contains(&name) {
             return Err(NO_AUTH.into());
         }
-        names::check(name, arguments)
+        names::check(name, arguments).inspect_err(|_| {
+            if !names::is_supported(name) {
+                self.client.lacks(name);
+            }
+        })
     }
 
     fn execute(&mut self, transaction: Transaction) -> Step {

@@ -27,6 +27,10 @@ pub(super) fn health(location: &Location, holdings: &Holdings, host: Option<&dyn
         free_bytes: holdings.free_bytes,
         certificate_expires_ms: location.tls().map(|tls| tls.expires_at().as_millis() as u64),
         backed_up_at_ms: host.and_then(SegmentHost::backed_up_at_ms),
+        unsupported: Vec::from_iter(host.into_iter().flat_map(SegmentHost::unsupported_commands).map(|it| {
+            let client = it.client.map(|client| client.to_string()).unwrap_or_default();
+            pb::UnsupportedCommand { name: it.name, count: it.count, client }
+        })),
         disk: host.and_then(SegmentHost::disk).map(|disk| pb::Disk {
             lost_segments: disk.lost_segments,
             damaged_values: disk.damaged_values,

@@ -406,7 +406,7 @@ pub struct Sent {
     pub took_ms: u64,
 }
 /// Facts about a node's process and its machine.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Health {
     /// The version of the program.
     #[prost(string, tag = "1")]
@@ -437,6 +437,22 @@ pub struct Health {
     /// When the last complete backup began that it has heard of, in milliseconds since 1970; absent if there is none.
     #[prost(uint64, optional, tag = "9")]
     pub backed_up_at_ms: ::core::option::Option<u64>,
+    /// The last 16 commands of Redis that clients have sent within a day, and that it doesn't have.
+    #[prost(message, repeated, tag = "10")]
+    pub unsupported: ::prost::alloc::vec::Vec<UnsupportedCommand>,
+}
+/// A command of Redis that a node has refused.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnsupportedCommand {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// How often it was sent.
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    /// The address of the client that has sent it last; empty if that is unknown.
+    #[prost(string, tag = "3")]
+    pub client: ::prost::alloc::string::String,
 }
 /// What a node knows about damage on its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4,6 +4,7 @@ mod connections;
 mod keyspace;
 mod moving;
 mod transactions;
+mod undeclared;
 
 use crate::rig::http::ask;
 use crate::rig::redis::{at_once, connect};
@@ -135,6 +136,9 @@ fn with_tls_a_user_may_use_its_keys() {
     redis.set::<_, _, ()>("jobs/1", "waiting").unwrap();
     let code = |error: redis::RedisError| error.code().map(str::to_owned);
     assert_eq!(code(redis.set::<_, _, ()>("a", "apple").unwrap_err()).as_deref(), Some("NOPERM"));
+    let mut derives =
+        |key: &str| redis::cmd("EVAL").arg(&["redis.pcall('del', ARGV[1])", "0", key]).exec(&mut redis);
+    assert_eq!((derives("jobs/2"), code(derives("a").unwrap_err()).as_deref()), (Ok(()), Some("NOPERM")));
     assert_eq!(code(redis.keys::<_, Vec<String>>("*").unwrap_err()).as_deref(), Some("NOPERM"));
     assert_eq!(redis.keys("jobs/*"), Ok(vec!["jobs/1".to_owned()]));
     redis::cmd("SELECT").arg(1).exec(&mut redis).unwrap();

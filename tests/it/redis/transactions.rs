@@ -7,7 +7,7 @@ use thrifty::client::Event;
 use thrifty::core::record::{MAX_VALUE_BYTES, RESERVED_KEY};
 
 /// Sends all commands at once, and returns their replies as text. Each word is an argument.
-fn replies(redis: &mut Connection, commands: &str) -> String {
+pub(super) fn replies(redis: &mut Connection, commands: &str) -> String {
     let mut all = pipe();
     commands
         .split("; ")
@@ -42,7 +42,7 @@ fn commands_for_several_keys_reply_as_in_redis() {
         ("COPY a b; COPY a d; COPY b d REPLACE; COPY none e; COPY a a; GET d", "0; 1; 1; 0; ERR; 2"),
         ("DEL c d none c; DBSIZE", "2; 2"),
         (&format!("EVAL {swap} 2 a b; MGET a b"), "OK; [2 1]"),
-        ("EVAL redis.call('del',KEYS[1]);redis.call('del','c') 2 a b; GET a", "ERR; 2"),
+        ("EVAL redis.call('del',KEYS[1]);redis.call('del') 2 a b; GET a", "ERR; 2"),
         ("MULTI; INCR a; PING; APPEND b x; INCR b; MGET a b; EXEC", "OK; [3 PONG 2 ERR [3 1x]]"),
         ("WATCH a none; MULTI; SET b 1; PING; EXEC", "OK; OK; [OK PONG]"),
         ("WATCH a; INCR a; MULTI; SET b 2; PING; MGET a b; EXEC; GET b", "OK; 4; OK; nil; 1"),

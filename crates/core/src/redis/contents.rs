@@ -3,6 +3,7 @@
 use super::action::{Action, Workspace, keeping_expiry};
 use super::reply::Reply;
 use super::structures::{Combination, Indexed, Output, Range, Read, Shown, Write};
+use super::undeclared::Undeclared;
 use crate::record::structure::Kind;
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
@@ -23,7 +24,7 @@ const MAX_UNENCODED_BYTES: usize = 8 << 20;
 const GROWN_TOO_MUCH: &str =
     "OOM the commands of one change add at most 64 MiB to their values; nothing was done: send fewer at once";
 
-const UNDECLARED: &str = "ERR a script can only use the keys that it declares: EVAL script numkeys key...";
+const UNLOCKED: &str = "ERR an internal error on this node: a command uses a key that is not locked";
 
 /// A command for which the change of one key depends on another key.
 #[derive(Clone, PartialEq, Debug)]
@@ -88,6 +89,10 @@ impl Across {
 #[derive(Clone)]
 pub struct Contents {
     keys: BTreeMap<Bytes, Content>,
+    /// Those among them that all scripts may use.
+    undeclared: Arc<Undeclared>,
+    /// The keys that scripts have used beyond that. If there are any, nothing of this change counts.
+    missed: Undeclared,
     time: Time,
     workspace: Workspace,
     /// How many bytes the values have gained.
@@ -129,7 +134,30 @@ impl Contents {
         let keys = keys
             .into_iter()
             .map(|(key, record)| (key, Content { record, unencoded: None, has_changed: false }));
-        Contents { keys: keys.collect(), time, workspace, growth: 0, unencoded_bytes: 0 }
+        let (undeclared, missed) = Default::default();
+        Contents { keys: keys.collect(), undeclared, missed, time, workspace, growth: 0, unencoded_bytes: 0 }
+    }
+
+    /// Lets scripts use these keys, which an earlier run has missed.
+    pub fn allow(&mut self, undeclared: Undeclared) {
+        self.undeclared = Arc::new(undeclared);
+    }
+
+    /// The keys that scripts have used although they were not locked for that.
+    pub fn missed(&self) -> &Undeclared {
+        &self.missed
+    }
+
+    /// A script is about to use a key. One that it doesn't have is missed, and seems to be empty.
+    pub(super) fn admit(&mut self, key: Bytes, usage: Usage) {
+        let is_locked = match self.undeclared.usage(&key) {
+            Some(allowed) => allowed.with(usage) == allowed,
+            None => self.has(&key) && self.missed.usage(&key).is_none(),
+        };
+        if !is_locked {
+            self.missed.add(key.clone(), usage);
+            self.keys.entry(key).or_insert(Content { record: None, unencoded: None, has_changed: false });
+        }
     }
 
     /// With this, later commands needn't decode the same structures again.
@@ -141,14 +169,22 @@ impl Contents {
         self.keys.contains_key(key)
     }
 
-    /// A copy of some keys, for a script that may fail.
-    pub fn part(&self, keys: &[Bytes]) -> Self {
-        let keys = keys.iter().filter_map(|key| Some((key.clone(), self.keys.get(key)?.clone())));
-        Contents { keys: keys.collect(), workspace: self.workspace.clone(), ..*self }
+    /// A copy of the keys that a script may use, because it may fail.
+    pub fn part(&self, declared: &[Bytes]) -> Self {
+        let keys = declared.iter().cloned().chain(self.undeclared.iter().map(|(key, _)| key));
+        let keys = keys.filter_map(|key| self.keys.get(&key).map(|content| (key, content.clone()))).collect();
+        let (undeclared, missed) = (self.undeclared.clone(), Undeclared::default());
+        Contents { keys, undeclared, missed, workspace: self.workspace.clone(), ..*self }
+    }
+
+    /// Takes over what a [part](Contents::part) has missed. That also counts if its script has failed.
+    pub fn merge_missed(&mut self, part: &mut Contents) {
+        self.missed.merge(std::mem::take(&mut part.missed));
     }
 
     /// Takes back a [part](Contents::part).
-    pub fn merge(&mut self, part: Contents) {
+    pub fn merge(&mut self, mut part: Contents) {
+        self.merge_missed(&mut part);
         self.keys.extend(part.keys);
         (self.workspace, self.growth, self.unencoded_bytes) =
             (part.workspace, part.growth, part.unencoded_bytes);
@@ -194,7 +230,7 @@ impl Contents {
     }
 
     fn write(&mut self, key: &[u8], kind: Kind, write: &Write) -> Result<Reply, String> {
-        let content = self.keys.get(key).ok_or(UNDECLARED)?;
+        let content = self.keys.get(key).ok_or(UNLOCKED)?;
         let mut structure = match content.unencoded(kind) {
             Some(structure) => structure.clone(),
             None => self.workspace.indexes.of(kind, content.record.as_ref())?,
@@ -228,7 +264,7 @@ impl Contents {
     }
 
     fn judge(&mut self, key: &[u8], action: &Action) -> Result<(Reply, Option<Edit>), String> {
-        let content = self.keys.get(key).ok_or(UNDECLARED)?;
+        let content = self.keys.get(key).ok_or(UNLOCKED)?;
         if let Action::Read(kind, read) = action
             && let Some(structure) = content.unencoded(*kind)
         {
@@ -329,7 +365,7 @@ impl Contents {
     }
 
     fn there(&self, key: &[u8]) -> Result<Option<&Record>, String> {
-        Ok(self.keys.get(key).ok_or(UNDECLARED)?.record.as_ref())
+        Ok(self.keys.get(key).ok_or(UNLOCKED)?.record.as_ref())
     }
 
     fn set(&mut self, key: &[u8], record: Option<Record>) {

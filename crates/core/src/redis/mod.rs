@@ -10,6 +10,7 @@
 //! | [`structures`] | the same for hashes, sets and sorted sets |
 //! | [`contents`] | applies commands to keys, also those that concern several |
 //! | [`script`] | says which keys a script has, and carries out its commands |
+//! | [`undeclared`] | collects the keys that a script uses without declaring them |
 //! | [`number`] | reads and writes numbers |
 //! | [`pattern`] | tells which keys match |
 //! | [`reply`] | has the replies, and their form in the protocol |
@@ -24,3 +25,4 @@ pub mod pattern;
 pub mod reply;
 pub mod script;
 pub mod structures;
+pub mod undeclared;

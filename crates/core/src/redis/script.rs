@@ -8,15 +8,25 @@ use super::reply::{Reply, encode_command};
 use crate::record::database::Database;
 use bytes::{Bytes, BytesMut};
 
+/// How the error for a command that scripts don't have begins. Its name follows.
+const UNKNOWN: &str = "ERR Unknown Redis command '";
+
+/// The command that a script lacks, if it has ended with that error. The error may come from another node.
+pub fn lacked_command(error: &str) -> Option<&str> {
+    Some(error.strip_prefix(UNKNOWN)?.split_once('\'')?.0)
+}
+
 /// A script with its arguments.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Script {
     pub source: Bytes,
     pub database: Database,
-    /// As they are stored.
+    /// As they are stored. An empty name stays empty: libraries pass a prefix this way.
     pub keys: Vec<Bytes>,
     pub arguments: Vec<Bytes>,
     pub read_only: bool,
+    /// Whether it has run on this node before, and has always declared all its keys.
+    pub declares: bool,
 }
 
 impl Script {
@@ -26,6 +36,7 @@ impl Script {
         database: Database,
         arguments: &[Bytes],
         read_only: bool,
+        declares: bool,
     ) -> Result<Command, String> {
         let (count, arguments) = arguments.split_first().ok_or_else(|| wrong_number("eval"))?;
         let count =
@@ -33,10 +44,16 @@ impl Script {
         let (keys, arguments) = arguments
             .split_at_checked(count)
             .ok_or("ERR Number of keys can't be greater than number of args")?;
-        let keys: Vec<_> = keys.iter().map(|key| stored_key(database, key)).collect::<Result<_, _>>()?;
-        let key = keys.first().cloned().unwrap_or_default();
-        let script = Script { source, database, keys, arguments: arguments.to_vec(), read_only };
+        let stored = |key: &Bytes| if key.is_empty() { Ok(Bytes::new()) } else { stored_key(database, key) };
+        let keys = keys.iter().map(stored).collect::<Result<_, _>>()?;
+        let script = Script { source, database, keys, arguments: arguments.to_vec(), read_only, declares };
+        let key = script.declared().next().cloned().unwrap_or_default();
         Ok(Command::single(Part { key, action: Action::Run(script), text: Bytes::new() }))
+    }
+
+    /// The keys that are locked for it.
+    pub fn declared(&self) -> impl Iterator<Item = &Bytes> {
+        self.keys.iter().filter(|key| !key.is_empty())
     }
 
     /// Its keys as the client has named them.
@@ -63,7 +80,7 @@ impl Script {
                     let name = String::from_utf8_lossy(&name[..name.len().min(64)]);
                     let why = left_out(&name)
                         .unwrap_or_else(|| "it can use the commands for keys, and TIME".into());
-                    Err(format!("ERR Unknown Redis command '{name}' called from script: {why}"))
+                    Err(format!("{UNKNOWN}{name}' called from script: {why}"))
                 }
             };
         };
@@ -71,7 +88,7 @@ impl Script {
             return Err("ERR a read-only script can't change its keys: use EVAL".into());
         }
         let command = known.command(self.database, arguments, Bytes::new())?;
-        command.parts().try_for_each(|part| contents.act(&part.key, &Action::Exists).map(drop))?;
+        command.parts().flat_map(Part::keys).for_each(|(key, usage)| contents.admit(key, usage));
         let replies = command.parts().map(|part| Ok((contents.act(&part.key, &part.action)?, false)));
         Ok(command.reply.gather(replies.collect::<Result<Vec<_>, String>>()?.into_iter()))
     }

@@ -71,6 +71,13 @@ pub struct Usage {
     pub needs_value: bool,
 }
 
+impl Usage {
+    /// What a transaction may do that has both of these uses.
+    pub fn with(self, other: Usage) -> Usage {
+        Usage { writes: self.writes || other.writes, needs_value: self.needs_value || other.needs_value }
+    }
+}
+
 /// A key of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Key {
@@ -156,8 +163,7 @@ impl Transaction {
                 keys.push(Key { token: Token::of(&key), key, usage, is_only_compared, condition });
                 keys.len() - 1
             });
-            keys[number].usage.writes |= usage.writes;
-            keys[number].usage.needs_value |= usage.needs_value;
+            keys[number].usage = keys[number].usage.with(usage);
             keys[number].is_only_compared &= is_only_compared;
             number
         };

@@ -29,7 +29,7 @@ async fn store() -> Store {
 async fn client(budget: usize) -> Client {
     let (budget, memory) = (Budget::new(budget), Arc::default());
     let store = store().await;
-    Client { store, budget, strangers: None, login: None, memory }
+    Client { store, budget, strangers: None, login: None, memory, address: None }
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,29 +26,47 @@ const COMPILING_SHARE: u32 = 20;
 /// How far it may be ahead of that share. So a burst compiles for 50 ms.
 const COMPILING_AHEAD: Duration = Duration::from_secs(1);
 
+/// Sets often hold the names of keys, as the tags of a cache do. So a run with an empty set proves nothing.
+const READS_OF_SETS: [&str; 7] = ["smembers", "sscan", "spop", "srandmember", "sunion", "sinter", "sdiff"];
+
 /// The scripts that clients have sent to this node.
 #[derive(Default)]
 pub(in crate::gateway::redis) struct Scripts {
     /// By their hashes.
-    sources: Mutex<HashMap<String, Bytes>>,
+    sources: Mutex<HashMap<String, Remembered>>,
     /// When the time that `SCRIPT LOAD` has compiled for is within its share again.
     compiling: Mutex<Option<Instant>>,
 }
 
+#[derive(Clone)]
+struct Remembered {
+    source: Bytes,
+    /// Whether all its runs have declared their keys; `None` before the first one.
+    declares: Option<bool>,
+}
+
 impl Scripts {
-    /// Remembers a script, and returns its hash.
-    fn add(&self, source: &Bytes) -> String {
+    /// Notes whether a run of a script has used only the keys that it declares.
+    pub(in crate::gateway::redis) fn has_run(&self, source: &[u8], declares: bool) {
+        let (name, text) = (sha1_hex(source), String::from_utf8_lossy(source).to_ascii_lowercase());
+        let declares = declares && !READS_OF_SETS.iter().any(|command| text.contains(command));
+        self.sources.lock().entry(name).and_modify(|it| *it.declares.get_or_insert(true) &= declares);
+    }
+
+    /// Remembers a script. Returns its hash, and what is known of it.
+    fn add(&self, source: &Bytes) -> (String, Remembered) {
         let name = sha1_hex(source);
         let mut all = self.sources.lock();
         if !all.contains_key(&name) {
             if all.len() >= REMEMBERED
-                || all.values().map(Bytes::len).sum::<usize>() + source.len() > REMEMBERED_BYTES
+                || all.values().map(|it| it.source.len()).sum::<usize>() + source.len() > REMEMBERED_BYTES
             {
                 all.clear();
             }
-            all.insert(name.clone(), Bytes::copy_from_slice(source));
+            all.insert(name.clone(), Remembered { source: Bytes::copy_from_slice(source), declares: None });
         }
-        name
+        let remembered = all[&name].clone();
+        (name, remembered)
     }
 
     /// Carries out `SCRIPT LOAD`. If there is no time to compile a script, its errors show when it runs.
@@ -63,10 +81,10 @@ impl Scripts {
             );
             checked?;
         }
-        Ok(self.add(source))
+        Ok(self.add(source).0)
     }
 
-    fn named(&self, name: &[u8]) -> Option<Bytes> {
+    fn named(&self, name: &[u8]) -> Option<Remembered> {
         let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
         self.sources.lock().get(&name).cloned()
     }
@@ -80,10 +98,10 @@ impl Scripts {
     ) -> Result<Command, String> {
         let [script, _, ..] = arguments else { return Err(wrong_number(name)) };
         let is_hash = name.starts_with("evalsha");
-        let source = match is_hash {
-            true => self.named(script).ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
-            false => script.clone(),
-        };
+        let named =
+            is_hash.then(|| self.named(script).ok_or("NOSCRIPT No matching script. Please use EVAL."));
+        let named = named.transpose()?;
+        let source = named.as_ref().map_or(script, |it| &it.source).clone();
         let read_only = match (shebang::flags(&source)?, name.ends_with("_ro")) {
             (Some(Flags { no_writes: false }), true) => {
                 return Err("ERR Can not execute a script with write flag using *_ro command.".into());
@@ -91,10 +109,8 @@ impl Scripts {
             (Some(Flags { no_writes }), _) => no_writes,
             (None, read_only) => read_only,
         };
-        if !is_hash {
-            self.add(&source);
-        }
-        Script::command(source, database, &arguments[1..], read_only)
+        let declares = named.unwrap_or_else(|| self.add(&source).1).declares == Some(true);
+        Script::command(source, database, &arguments[1..], read_only, declares)
     }
 
     /// Carries out `SCRIPT`.

@@ -43,13 +43,12 @@ fn results_have_the_types_that_clients_expect() {
 }
 
 #[test]
-fn a_script_is_limited_to_its_keys_and_its_time() {
+fn a_script_is_limited_to_its_commands_and_its_time() {
     let fails = |source: &str, why: &str| {
         let (reply, value) = run(source, &[], Some("5"));
         assert!(reply.as_ref().is_err_and(|error| error.contains(why)), "{source}: {reply:?}");
         assert_eq!(value, Some("5".into()));
     };
-    fails("return redis.call('get', 'other')", "only use the keys that it declares");
     fails("return redis.call('keys', '*')", "the commands for keys");
     fails("return redis.call('LPUSH', 'k', 1)", "it has no lists");
     fails("while true do end", "takes too long");
@@ -261,7 +260,7 @@ fn large_numbers_of_values_do_not_end_the_node() {
     fails(twice, "too much memory");
     for count in [6998, 7000, 7900, 7990, 8000] {
         let reply = run(&format!("return redis.call('exists', 'k', unpack(ARGV, 1, {count}))"), count);
-        assert!(reply.as_ref().is_err_and(|why| why.contains("declares") == (count < 7000)), "{reply:?}");
+        assert!(reply.is_ok() == (count < 7000), "{reply:?}");
     }
     assert_eq!(run("return unpack(ARGV)", 100), Ok(Reply::text("x")));
     assert_eq!(run("return select('#', pcall(unpack, ARGV))", 100), Ok(Reply::Integer(101)));

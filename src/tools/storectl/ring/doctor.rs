@@ -1,7 +1,7 @@
 //! `storectl doctor`: looks for what will cause trouble later.
 
 use crate::cli::{self, Exit, Failure};
-use crate::gateway::doctor::{Finding, UNFINISHED, examine, expires_soon};
+use crate::gateway::doctor::{Finding, examine, expires_soon, hints};
 use crate::gateway::json::from_median;
 use crate::text::now_ms;
 use crate::tools::storectl::shared::target::Target;
@@ -15,7 +15,7 @@ Examples:
   storectl doctor --json | jq '.[] | select(.ok | not)'
 
 It checks whether nodes are up, clocks, disks, limits for open files, certificates, and whether one machine has too
-many copies of some keys.
+many copies of some keys. It also names the commands of Redis that clients have sent in vain.
 
 Exit codes: 0 all is well, 2 wrong usage, 3 no node answers, 4 something needs your attention.")]
 pub(crate) struct Doctor {
@@ -34,18 +34,17 @@ impl Doctor {
         let own = target.connect.tls()?.and_then(|own| expires_soon(own.expires_at(), now_ms()));
         found.extend(own.map(|why| Finding { ok: false, text: format!("this program: {why}") }));
         let wrong = found.iter().filter(|finding| !finding.ok).count();
-        // An operator may keep the way back open on purpose, so this is no problem.
-        let hint = client.layout().lacks_transactions().then_some(UNFINISHED);
+        let hints = hints(&status, &client.layout()).into_iter();
         if self.json {
             let told = |finding: &Finding| json!({ "ok": finding.ok, "text": finding.text });
-            let hint = hint.map(|text| json!({ "ok": true, "hint": true, "text": text }));
-            cli::print(json!(found.iter().map(told).chain(hint).collect::<Vec<_>>()))?;
+            let hints = hints.map(|text| json!({ "ok": true, "hint": true, "text": text }));
+            cli::print(json!(found.iter().map(told).chain(hints).collect::<Vec<_>>()))?;
         } else {
             let line = |Finding { ok, text }: &Finding| {
                 format!("{} {text}", if *ok { "ok     " } else { "PROBLEM" })
             };
-            let hint = hint.map(|text| format!("hint    {text}"));
-            cli::print(found.iter().map(line).chain(hint).collect::<Vec<_>>().join("\n"))?;
+            let hints = hints.map(|text| format!("hint    {text}"));
+            cli::print(found.iter().map(line).chain(hints).collect::<Vec<_>>().join("\n"))?;
         }
         match wrong {
             0 => Ok(()),

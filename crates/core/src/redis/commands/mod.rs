@@ -66,7 +66,7 @@ impl Part {
     /// Whether only a transaction can carry it out.
     pub fn needs_transaction(&self) -> bool {
         matches!(&self.action, Action::Across(_))
-            || matches!(&self.action, Action::Run(it) if it.keys.len() > 1)
+            || matches!(&self.action, Action::Run(it) if it.declared().nth(1).is_some())
     }
 
     /// Its keys, and what it may do with each.
@@ -74,7 +74,7 @@ impl Part {
         let usage = Usage { writes: !self.action.only_reads(), needs_value: self.action.needs_value() };
         match &self.action {
             Action::Across(across) => across.keys(),
-            Action::Run(script) => script.keys.iter().map(|key| (key.clone(), usage)).collect(),
+            Action::Run(script) => script.declared().map(|key| (key.clone(), usage)).collect(),
             _ => vec![(self.key.clone(), usage)],
         }
     }

@@ -41,7 +41,7 @@ fn protected_call(lua: &Lua, arguments: MultiValue) -> mlua::Result<Value> {
     values::value(lua, command(lua, arguments).unwrap_or_else(Reply::Error))
 }
 
-/// Carries out a command of a script, which has to be for its keys.
+/// Carries out a command of a script.
 fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, String> {
     let bytes = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len());
     if arguments.len() > MAX_ARGUMENTS || bytes.sum::<usize>() > MAX_MESSAGE_BYTES {
