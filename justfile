@@ -20,7 +20,7 @@ torture kills="1000" keys="1000000":
     THRIFTY_TORTURE_KILLS={{kills}} THRIFTY_TORTURE_KEYS={{keys}} \
         cargo test --release --test thorough torture::torture -- --nocapture
 
-# Kill, pause and cut off workers of a group and their nodes, and check that no shard has two holders.
+# Kill, pause and cut off workers of a group and their nodes, and check that no shard has two holders or loses a count.
 torture-group seconds="3600":
     THRIFTY_TORTURE_SECONDS={{seconds}} cargo test --release --test thorough torture::group::no_shard -- --nocapture
 

@@ -101,6 +101,12 @@ groups:
         annotations:
           summary: The last complete backup of {{ $labels.job }} is older than two days
           description: Run `storectl backup`, and find out why it has not run or has failed.
+      - alert: ThriftyShardsFailing
+        expr: max by (job, group) (thrifty_group_shards_failing) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The work on shards of the group {{ $labels.group }} keeps failing
+          description: Run `storectl group show {{ $labels.group }}` for the last error.
       - alert: ThriftyOverloaded
         expr: rate(thrifty_requests_rejected_total[5m]) > 1
         for: 5m

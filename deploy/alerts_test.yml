@@ -68,3 +68,16 @@ tests:
             exp_annotations:
               summary: The last complete backup of a is older than two days
               description: Run `storectl backup`, and find out why it has not run or has failed.
+  - interval: 1m
+    input_series:
+      - { series: 'thrifty_group_shards_failing{job="a", instance="1", group="g"}', values: 0 2 }
+      - { series: 'thrifty_group_shards_failing{job="a", instance="2", group="g"}', values: 0 2 }
+    alert_rule_test:
+      - { eval_time: 0m, alertname: ThriftyShardsFailing }
+      - eval_time: 1m
+        alertname: ThriftyShardsFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, group: g }
+            exp_annotations:
+              summary: The work on shards of the group g keeps failing
+              description: Run `storectl group show g` for the last error.

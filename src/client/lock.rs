@@ -252,6 +252,13 @@ impl Lock {
         self.client.write_if(self.held(), Transaction::new().delete(key)).await
     }
 
+    /// How much longer it is held without a renewal.
+    #[cfg(feature = "bin")]
+    pub(crate) fn time_left(&self) -> Duration {
+        let left = self.until.borrow().saturating_duration_since(Instant::now());
+        if self.is_held() { left } else { Duration::ZERO }
+    }
+
     /// Returns when the lock is lost, because it could not be renewed in time or a client deleted its key. Stop at once
     /// what needs the lock.
     pub async fn lost(&self) {

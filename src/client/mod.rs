@@ -56,8 +56,11 @@ pub use crate::core::watch::hint::Scope;
 pub use batch::{Done, Item};
 pub use find::find_on_loopback;
 pub use follow::Followed;
+#[cfg(feature = "bin")]
+pub(crate) use group::lease_clock;
 pub use group::{
-    Group, GroupOptions, GroupSummary, GroupTable, Hold, NotMine, Owner, Router, Shard, Worker, WorkerState,
+    CleanupError, Group, GroupOptions, GroupSummary, GroupTable, Hold, NotMine, Owner, Router, Shard,
+    WorkError, Worker, WorkerState,
 };
 pub use lock::{Lock, LockHolder};
 pub use scan::{Scan, ScanOptions, Scanned};
@@ -127,7 +130,7 @@ impl Default for ClientConfig {
 }
 
 /// Why a request failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
     /// No node was found. Nothing was done. Start a node, or give the address of one.
     #[error("{0}")]

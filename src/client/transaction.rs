@@ -48,7 +48,7 @@ pub enum OperationResult {
 }
 
 /// Why a transaction failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransactError {
     /// A condition does not hold, or a key to touch has no value. Nothing was done.

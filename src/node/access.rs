@@ -37,13 +37,14 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 40] = [
+const CALLS: [(&str, Needs); 41] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),
     // The store checks the right for each group.
     ("thrifty.group.v1.GroupService/Work", WRITE),
     ("thrifty.group.v1.GroupService/DrainWorker", WRITE),
+    ("thrifty.group.v1.GroupService/RemoveGroup", WRITE),
     ("thrifty.group.v1.GroupService/GetGroup", READ),
     ("thrifty.group.v1.GroupService/WatchGroup", READ),
     ("thrifty.group.v1.GroupService/ListGroups", READ),

@@ -255,6 +255,11 @@ impl Metrics {
             "Shards of a group that no worker holds.",
             each(|it, _| it.without_holder.into()),
         );
+        self.gauges(
+            "group_shards_failing",
+            "Shards of a group whose work keeps failing.",
+            each(|it, _| it.failing.into()),
+        );
     }
 
     /// The watches of keys.

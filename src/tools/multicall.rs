@@ -14,6 +14,9 @@ use std::{env, fs, io};
 
 /// Runs the program that the file's name or the first argument names.
 pub fn main() -> ExitCode {
+    if let Some(code) = storectl::run_if_guard() {
+        return code;
+    }
     let name = logging::program();
     if let Some(program) = Program::named(&name) {
         // Linux names a process after its file, but `pkill storeserver` should find a node.

@@ -66,9 +66,15 @@ fn alerts_and_dashboard_use_metrics_that_exist() {
     rig.tool("storectl", &["--peer", &nodes[0].address(), "prime"]).ok();
     rig.tool("storectl", &["--peer", &nodes[0].address(), "scrub"]).ok();
     rig.tool("storectl", &["--peer", &nodes[0].address(), "backup", "b"]).ok();
-    let answer = until("the node has compared its clock with the other's", || {
+    rig.tool("storectl", &["--peer", &nodes[0].address(), "group", "run", "g", "--name", "a", "--", "true"])
+        .ok();
+    let answer = until("the node has compared its clock with the other's, and manages the group", || {
+        ask(&nodes[0].address(), "GET /v1/groups/g", &[], b"").unwrap();
         let answer = ask(&nodes[0].address(), "GET /metrics", &[], b"").unwrap();
-        answer.text().contains("thrifty_clock_ahead_seconds").then_some(answer)
+        ["thrifty_clock_ahead_seconds", "thrifty_group_"]
+            .iter()
+            .all(|it| answer.text().contains(it))
+            .then_some(answer)
     });
     let mut there = named(answer.text());
     // Only a node with TLS has this one.

@@ -180,15 +180,16 @@ export class Client {
 
   /**
    * Leaves all groups, releases all locks, ends all watches and routers, and disconnects. Writes that were already sent
-   * still get their answers.
+   * still get their answers. Afterwards it fails if one of these groups does, see `Group.ended`.
    */
   async close(): Promise<void> {
     const reason = new InvalidError("the client is closed; nothing was done: make a new Client");
     // The work on a shard may need the client, and its locks, to clean up.
     const leaving = this.#groups.close(reason);
-    if (leaving.length > 0) await Promise.all(leaving);
+    if (leaving.length > 0) await Promise.allSettled(leaving);
     await this.#locker.close(reason);
     this.#closing.abort(reason);
+    await Promise.all(leaving);
   }
 }
 

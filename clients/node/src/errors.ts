@@ -50,6 +50,11 @@ export class LockLostError extends ThriftyError {
   override readonly name = "LockLostError";
 }
 
+/** A worker's `run` has failed while its shard was handed over, so the state of that shard may not be saved. */
+export class CleanupError extends ThriftyError {
+  override readonly name = "CleanupError";
+}
+
 /** A key of a group is not this worker's now. Nothing was done. Send the work to its owner, or try again. */
 export class NotMineError extends ThriftyError {
   override readonly name = "NotMineError";

@@ -226,7 +226,7 @@ export type ShardFunction<T> = (shard: Shard) => T | PromiseLike<T>;
 
 /** What a worker says about itself, and what it does with its shards. */
 export interface GroupOptions extends ElectionOptions {
-  /** The number of shards: a power of two up to 4096. The first worker decides it for good. The default is 256. */
+  /** The number of shards: a power of two up to 4096. The first worker decides it. The default is 256. */
   shards?: number | undefined;
 }
 
@@ -264,10 +264,15 @@ export interface Group {
    */
   hold<T>(key: Bytes, body: ShardFunction<T>): Promise<T>;
   /**
-   * Hands all shards over and leaves. This never fails: if no node answers or the work doesn't end, it resolves when
+   * Hands all shards over and leaves, and returns `ended`. If no node answers or the work doesn't end, that takes until
    * the lease has ended. It waits for `run` and `hold`, so don't await it there.
    */
   leave(): Promise<void>;
+  /**
+   * Resolves when the worker has left. It rejects with `CleanupError` if `run` has failed in any handover, and with the
+   * reason if the ring refuses the worker for good. Unless you handle that, it ends the process.
+   */
+  readonly ended: Promise<void>;
   /** Leaves at the end of the scope of `await using`. */
   [Symbol.asyncDispose](): Promise<void>;
 }
@@ -289,7 +294,10 @@ export interface Shard {
   key(key: Bytes): Bytes;
   /** Reads a key of this shard; `undefined` if it has no value. */
   get(key: Bytes): Promise<Found | undefined>;
-  /** Stores a value under a key of this shard, if this worker holds it. Otherwise it fails with `LockLostError`. */
+  /**
+   * Stores a value under a key of this shard, if this worker holds it. Otherwise it fails with `LockLostError`. The
+   * writes through a shard keep their order. After a failure that may pass, they are repeated while it is held.
+   */
   put(key: Bytes, value: Bytes, options?: ValueOptions): Promise<Written>;
   /** Deletes a key of this shard, if this worker holds it. Otherwise it fails with `LockLostError`. */
   delete(key: Bytes): Promise<Written>;

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
+import { randomInt } from "node:crypto";
 import { once } from "node:events";
 import { createRequire } from "node:module";
 import os from "node:os";
@@ -36,11 +37,11 @@ function gate(): { open: () => void; opened: Promise<void> } {
 }
 
 /** A process that takes part in an election, and leaves on SIGINT. It prints when it begins and ends to lead. */
-function candidate(t: TestContext, ring: Ring, election: string) {
+function candidate(t: TestContext, ring: Ring, election: string, timeoutMs = 20_000) {
   const program = `
     import { once } from "node:events";
     import { Client } from "thrifty-kv";
-    const client = new Client({ peers: "${ring.address}", timeoutMs: 20_000 });
+    const client = new Client({ peers: "${ring.address}", timeoutMs: ${timeoutMs} });
     async function run(shard) {
       console.log("leads");
       await once(shard.signal, "abort");
@@ -176,11 +177,37 @@ describe("groups", { concurrency: true }, () => {
       const other = await client.election("stays", { name: "b", leaseMs });
       const shard = await firstShard(stays);
       await ring.storectl("group", "drain", "stays", "a");
-      await Promise.all([leaves.leave(), firstShard(other)]);
+      const isReported = { name: "CleanupError", message: /lost before its work had ended/ };
+      await Promise.all([assert.rejects(leaves.leave(), isReported), firstShard(other)]);
       assert.ok(!shard.isHeld);
       open();
       await other.leave();
+      await until(async () => /a +drained/.test(await ring.storectl("group", "show", "stays")));
+      await ring.storectl("group", "drain", "stays", "a", "--undo");
       await firstShard(stays);
+      await assert.rejects(stays.leave(), isReported);
+    });
+
+    it("a leader that keeps failing is replaced", async () => {
+      await client.election("broken", { name: "a", leaseMs, run: () => Promise.reject(new Error("no\n\ud800")) });
+      await firstShard(await client.election("broken", { name: "b", leaseMs }));
+      assert.match(await ring.storectl("group", "show", "broken"), /last error, of shard 0 at a: Error: no /);
+    });
+
+    it("a cleanup that fails makes the client's close fail", async () => {
+      const other = ring.client();
+      const run = (shard: Shard) => ending(shard).finally(() => assert.fail("not saved"));
+      await other.election("cleanup", { name: "a", leaseMs, run });
+      await assert.rejects(other.close(), { name: "CleanupError", message: /shard 0: .*not saved/ });
+      await assert.rejects(other.get("key"), /closed/);
+    });
+
+    it("writes through a shard keep their order, and large ones don't share a transaction", async () => {
+      await using group = await client.election("order", { name: "a", leaseMs });
+      const [shard] = group.shards;
+      await Promise.all(range(600, (at) => shard.put(String(at % 2), String(at))));
+      assert.deepEqual([(await shard.get("0"))?.text, (await shard.get("1"))?.text], ["598", "599"]);
+      await Promise.all(range(6, (at) => shard.put(String(at), Buffer.alloc(1 << 20))));
     });
 
     it("an election has one leader, and closing its client hands over", async () => {
@@ -286,6 +313,34 @@ describe("groups", { concurrency: true }, () => {
     await until(() => b.shards.length === 3 && router.workers.length === 2);
     for (const shard of before) assert.ok(shard.isHeld || /handed over/.test(shard.signal.reason.message));
     assert.ok(before.includes(a!.shards[0]));
+  });
+
+  test("a write through a shard is repeated, and returns when its lost attempt is too late", async (t) => {
+    const ring = new Ring(t);
+    const relay = await behindRelay(t, ring);
+    const timeoutMs = 5000;
+    await using group = await ring.client({ peers: relay.address, timeoutMs }).election("lost", { name: "a", leaseMs });
+    const [shard] = group.shards;
+    relay.muteAfter = "unanswered";
+    const writing = shard.put("state", "unanswered");
+    const direct = ring.client();
+    await until(() => direct.get(shard.key("state")));
+    relay.muteAfter = undefined;
+    const cutAt = performance.now();
+    relay.cut();
+    await writing;
+    assert.ok(performance.now() - cutAt >= timeoutMs * 0.99);
+  });
+
+  test("a worker ends its process when another ring has replaced its own", async (t) => {
+    const ring = new Ring(t);
+    const host = `127.${range(3, () => randomInt(1, 255)).join(".")}`;
+    const node = await ring.add("--listen", `${host}:0`);
+    const { child, lines } = candidate(t, ring, "replaced", 2000);
+    await until(() => lines.length);
+    await stop(node, "SIGKILL");
+    await Ring.of(t, 1, "--listen", node.address);
+    assert.deepEqual(await once(child, "close"), [1, null]);
   });
 
   test("without a quorum, the warnings have the reason of a node", async (t) => {

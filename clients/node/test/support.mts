@@ -44,8 +44,7 @@ export class Ring {
     const kill = () => this.nodes.forEach((node) => node.process.kill("SIGKILL"));
     process.on("exit", kill);
     scope.after(async () => {
-      await Promise.all(this.#clients.map((client) => client.close()));
-      kill();
+      await Promise.all(this.#clients.map((client) => client.close())).finally(kill);
       process.off("exit", kill);
       rmSync(this.folder, { recursive: true });
     });

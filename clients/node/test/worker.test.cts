@@ -18,15 +18,23 @@ function assignment([answersMs, renewed, revision, ...grants]: string[]): object
   };
 }
 
-type Renewal = { sentMs: number; revision: number; leaving: boolean; holding: number[]; returning: number[] };
+type Renewal = {
+  sentMs: number;
+  revision: number;
+  leaving: boolean;
+  holding: number[];
+  returning: number[];
+  error: { shard: number } | null;
+};
 type Order = { type: string; shard?: number; token?: number; renewal?: Renewal };
 
 function shown(order: Order): string {
   if (order.type === "reconnect") return order.type;
   if (order.type === "start") return `start ${order.shard} ${order.token}`;
   if (!order.renewal) return `${order.type === "handOver" ? "hand_over" : order.type} ${order.shard}`;
-  const { sentMs, revision, leaving, holding, returning } = order.renewal;
-  return `send ${sentMs} ${revision} ${Number(leaving)} [${holding.sort().join(" ")}] [${returning.sort().join(" ")}]`;
+  const { sentMs, revision, leaving, holding, returning, error } = order.renewal;
+  const lists = [holding, returning, error ? [error.shard] : []].map((shards) => `[${shards.sort().join(" ")}]`);
+  return `send ${sentMs} ${revision} ${Number(leaving)} ${lists.join(" ")}`;
 }
 
 // crates/core/tests/groups/traces.rs describes the file.
@@ -40,7 +48,7 @@ test("a worker does what that of the Rust core has done", () => {
     if (call === "connected") worker.connected(now);
     if (call === "assigned") worker.assigned(assignment(words), now, out);
     if (call === "finished") worker.finished(first);
-    if (call === "give_back") worker.giveBack(first);
+    if (call === "give_back") worker.giveBack(first, "broken");
     if (call === "leave") worker.leave(out);
     if (expected === undefined) continue;
     const next = worker.advance(now, out);

@@ -5,16 +5,18 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from textwrap import dedent
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import pytest
 from rings import TIMEOUT, Ring, value, wait_until
 
-from thrifty import Client, InvalidError, NoNodeError, UnavailableError
+from thrifty import Client, InvalidError, NoNodeError, OutcomeUnknownError, UnavailableError
+from thrifty._core import transaction
 from thrifty._core.group.working import Working, now_ms
 from thrifty._requests import DEFAULT_LEASE
 
@@ -174,6 +176,53 @@ def test_worker_stops_during_an_outage_and_goes_on_after_it(
         wait_until(lambda: (owner := client.router("jobs").owner("any")) and owner.token >= second.token)
         node.kill()  # So the block ends with the lease.
     assert not second.is_held
+
+
+def test_write_is_repeated_and_returns_when_its_lost_attempt_is_too_late(
+    client: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [UnavailableError("no quorum"), OutcomeUnknownError("no answer")]
+
+    async def failing(*arguments: Any) -> Any:
+        client._ring.timeout = 1 if errors else TIMEOUT
+        if errors:
+            raise errors.pop()
+        return await transaction.transact_under(*arguments)
+
+    with client.election(key, name="a") as group:
+        monkeypatch.setattr("thrifty._core.group.writes.transact_under", failing)
+        began = time.monotonic()
+        group.shards[0].put("state", "saved")
+        assert time.monotonic() - began >= 1
+    assert value(client, f"{key}/0/state") == b"saved"
+
+
+IDLE_WORKERS = {
+    "threads": """
+        with thrifty.Client(sys.argv[1], timeout=5).election("jobs", name="a", lease=2):
+            print("joined")
+            time.sleep(3600)
+    """,
+    "asyncio": """
+        async def main():
+            async with thrifty.AsyncClient(sys.argv[1], timeout=5).election("jobs", name="a", lease=2):
+                print("joined")
+                await asyncio.Event().wait()
+        asyncio.run(main())
+    """,
+}
+
+
+@pytest.mark.parametrize("api", IDLE_WORKERS)
+def test_worker_ends_when_another_ring_has_replaced_its_own(start: Start, ring: Ring, api: str) -> None:
+    node = ring.start()
+    prelude = "import asyncio, sys, time, thrifty; sys.excepthook = lambda _, error, __: print(error)"
+    worker = start(prelude + dedent(IDLE_WORKERS[api]), node.address)
+    assert line_of(worker) == "joined"
+    node.kill()
+    ring.start(listen=node.address)
+    assert worker.wait(TIMEOUT) == 1
+    assert re.search("has ended: .*another ring", line_of(worker))
 
 
 def test_warnings_have_the_reason_of_a_node(three: Ring, caplog: pytest.LogCaptureFixture) -> None:

@@ -20,8 +20,9 @@ def response(answers: str, renewed: str, revision: str, *grants: str) -> pb.Work
 
 def shown(order: Order) -> str:
     match order:
-        case Send(sent, revision, holding, is_leaving, returning):
-            lists = " ".join(f"[{' '.join(map(str, sorted(shards)))}]" for shards in (holding, returning))
+        case Send(sent, revision, holding, is_leaving, returning, error):
+            last = error[:1] if error else ()
+            lists = " ".join(f"[{' '.join(map(str, sorted(shards)))}]" for shards in (holding, returning, last))
             return f"send {sent} {revision} {is_leaving:d} {lists}"
         case Reconnect():
             return "reconnect"
@@ -51,7 +52,7 @@ def test_worker_does_what_that_of_the_rust_core_has_done() -> None:
             case ["finished", shard]:
                 rules.finished(int(shard))
             case ["give_back", shard]:
-                rules.give_back(int(shard))
+                rules.give_back(int(shard), "broken")
             case ["leave"]:
                 orders = rules.leave()
         more, due = rules.advance(now)

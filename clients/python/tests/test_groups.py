@@ -15,6 +15,7 @@ from rings import TIMEOUT, Ring, storectl, value, wait_until
 from thrifty import (
     AsyncClient,
     AsyncShard,
+    CleanupError,
     Client,
     InvalidError,
     LockLostError,
@@ -130,12 +131,12 @@ def test_write_of_a_cancelled_task_does_not_overtake_its_cleanup(
     order: list[bytes] = []
     is_sent = threading.Event()
 
-    async def slow_at_first(claim: Any, write: Any) -> Any:
+    async def slow_at_first(ring: Any, guards: Any, conditions: Any, writes: Any) -> Any:
         if not is_sent.is_set():
             is_sent.set()
             await asyncio.sleep(0.3)
-        order.append(write.message.put.value)
-        return await transaction.write_under(claim, write)
+        order.extend(write.message.put.value for write in writes)
+        return await transaction.transact_under(ring, guards, conditions, writes)
 
     async def run(shard: AsyncShard) -> None:
         try:
@@ -148,7 +149,7 @@ def test_write_of_a_cancelled_task_does_not_overtake_its_cleanup(
         async with client.election(key, name="a", run=run):
             await asyncio.to_thread(is_sent.wait, TIMEOUT)
 
-    monkeypatch.setattr("thrifty._core.group.claim.write_under", slow_at_first)
+    monkeypatch.setattr("thrifty._core.group.writes.transact_under", slow_at_first)
     with_asyncio(shared, main)
     assert (order, value(client, f"{key}/0/state")) == ([b"old", b"new"], b"new")
 
@@ -299,6 +300,106 @@ def test_renewals_go_on_while_the_event_loop_is_blocked(shared: Ring, key: str) 
     with_asyncio(shared, main)
 
 
+def test_leader_whose_event_loop_is_blocked_is_replaced(
+    shared: Ring, client: Client, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main(blocked: AsyncClient) -> None:
+        async with blocked.election(key, name="a", lease=3, max_blocked=1) as a:
+            with client.election(key, name="b") as b:
+                wait_until(lambda: b.shards)
+            await asyncio.to_thread(wait_until, lambda: a.shards)
+
+    with_asyncio(shared, main)
+    assert "blocked for 1 s, so its lease is not renewed" in caplog.text
+
+
+def test_blocked_event_loop_is_only_logged_by_default(shared: Ring, key: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def main(client: AsyncClient) -> None:
+        async with client.election(key, name="a", lease=3) as group:
+            wait_until(lambda: "max_blocked would move them" in caplog.text)
+            until = group._working._until
+            wait_until(lambda: group._working._until > until)
+
+    with_asyncio(shared, main)
+
+
+def test_leader_that_keeps_failing_is_replaced(
+    shared: Ring, client: Client, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("CRITICAL", "thrifty")  # pytest can't report a text that is not valid Unicode.
+
+    def broken(_: Shard) -> None:
+        raise OSError("no database\n\ud800")
+
+    with client.election(key, name="a", run=broken), client.election(key, name="b") as b:
+        wait_until(lambda: b.shards)
+        shown = storectl("--peer", shared.peers[0], "group", "show", key).stdout
+        assert "last error, of shard 0 at a: OSError: no database ?" in shown
+
+
+@pytest.mark.parametrize("ending", [None, KeyboardInterrupt, SystemExit, KeyError])
+def test_failed_cleanup_ends_the_block_unless_that_has_an_error(client: Client, key: str, ending: Any) -> None:
+    begun = threading.Event()
+
+    def run(shard: Shard) -> None:
+        begun.set()
+        shard.wait()
+        raise OSError("not saved")
+
+    def work() -> None:
+        with client.election(key, name="a", run=run):
+            assert begun.wait(TIMEOUT)
+            if ending:
+                raise ending("not saved")
+
+    with pytest.raises(KeyError if ending is KeyError else CleanupError, match="not saved"):
+        work()
+
+
+def test_writes_that_wait_together_share_a_transaction_and_keep_their_order(
+    shared: Ring, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes: list[int] = []
+    may_send = threading.Event()
+
+    async def counted(ring: Any, guards: Any, conditions: Any, writes: Any) -> Any:
+        sizes.append(len(writes))
+        await asyncio.to_thread(may_send.wait, TIMEOUT)
+        return await transaction.transact_under(ring, guards, conditions, writes)
+
+    async def main(client: AsyncClient) -> None:
+        async with client.election(key, name="a") as group:
+            (shard,) = group.shards
+            writes = asyncio.gather(*(shard.put(str(number % 2), str(number)) for number in range(100)))
+            await asyncio.to_thread(wait_until, lambda: sum(sizes) + len(shard._claim.writes._waiting) == 100)
+            may_send.set()
+            await writes
+            assert [found and found.text for found in (await shard.get("0"), await shard.get("1"))] == ["98", "99"]
+            await asyncio.gather(*(shard.put(str(number), bytes(1 << 20)) for number in range(6)))
+
+    monkeypatch.setattr("thrifty._core.group.writes.transact_under", counted)
+    with_asyncio(shared, main)
+    assert len(sizes) <= 2 + 6
+
+
+def test_all_of_many_shards_save_their_state(shared: Ring, client: Client, key: str) -> None:
+    running: set[int] = set()
+
+    async def run(shard: AsyncShard) -> None:
+        try:
+            running.add(shard.number)
+            await asyncio.Event().wait()
+        finally:
+            await shard.put("state", "saved")
+
+    async def main(client: AsyncClient) -> None:
+        async with client.group(key, name="a", shards=512, lease=60, handover=60, run=run):
+            await asyncio.to_thread(wait_until, lambda: len(running) == 512)
+
+    with_asyncio(shared, main)
+    assert len(list(client.scan(f"{key}/"))) == 512
+
+
 def test_work_that_hangs_does_not_keep_a_worker_from_leaving(
     client: Client, key: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -308,7 +409,8 @@ def test_work_that_hangs_does_not_keep_a_worker_from_leaving(
         begun.set()
         may_end.wait()
 
-    with client.election(key, name="a", lease=2, handover=0, run=run):
+    is_reported = pytest.raises(CleanupError, match="lost before its work had ended")
+    with is_reported, client.election(key, name="a", lease=2, handover=0, run=run):
         assert begun.wait(TIMEOUT)
     may_end.set()
     assert "shards [0] has not ended" in caplog.text

@@ -324,6 +324,16 @@ mutants! {
         HandoverUnlimited,
         /// A shard that a worker gives back is not revoked, so its handover has no limit.
         ReturnUnlimited,
+        /// A shard that keeps failing stays with its worker.
+        FailingShardStays,
+        /// The shares stay as failures have left them.
+        NotBalancedAfterFailures,
+        /// A drained worker is active again after it has lost its lease.
+        DrainForgotten,
+        /// A group is removed although workers have leases.
+        RemovedWithWorkers,
+        /// A group that is made again begins with the ring's time, although its tokens were ahead of that.
+        RemovalForgetsRevision,
         /// The lease of a worker that exceeds its handover is ended, and not waited out.
         EvictedAtOnce,
         /// A worker counts its lease from when the answer arrives.

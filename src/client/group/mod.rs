@@ -16,7 +16,7 @@
 //!     Ok(shard) => println!("mine, with the token {}", shard.token()),
 //!     Err(not_mine) => println!("{not_mine}"),
 //! }
-//! group.leave().await;
+//! group.try_leave().await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -25,7 +25,7 @@
 //!
 //! - `nodes`: which node to call
 //! - `table`, `router`: a group as others see it, once or all the time
-//! - `shard`: one shard while this worker holds it
+//! - `shard`, `writes`: one shard while this worker holds it, and the writes through it
 //! - `working`: the task that renews the lease, and starts and stops shards
 
 mod nodes;
@@ -33,11 +33,14 @@ mod router;
 mod shard;
 mod table;
 mod working;
+mod writes;
 
 pub use crate::core::group::State as WorkerState;
 pub use router::Router;
 pub use shard::{Hold, Shard};
-pub use table::{GroupSummary, GroupTable, Owner, Worker};
+pub use table::{GroupSummary, GroupTable, Owner, WorkError, Worker};
+#[cfg(feature = "bin")]
+pub(crate) use working::now as lease_clock;
 
 use super::{Client, ClientError};
 use crate::core::group::{DEFAULT_LEASE, Invalid};
@@ -101,8 +104,7 @@ impl GroupOptions {
         self
     }
 
-    /// The number of the group's shards: a power of two up to 4096. The first worker decides it for good; 256 by
-    /// default.
+    /// The number of the group's shards: a power of two up to 4096. The first worker decides it; 256 by default.
     pub fn shards(mut self, shards: u32) -> Self {
         self.join.shards = Some(shards);
         self
@@ -128,7 +130,8 @@ impl GroupOptions {
     }
 
     /// Runs this for each shard that the worker gets. It should clean up and return after [`Shard::ending`]. If the
-    /// shard is lost, its future is dropped. If it fails or panics, the shard is granted again after a second.
+    /// shard is lost, its future is dropped. If it fails or panics, the shard is granted again after a second: to
+    /// another worker, if it has failed before.
     pub fn run<F, E>(mut self, run: impl Fn(Shard) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
@@ -174,6 +177,17 @@ impl Display for NotMine {
             None => f.write_str("no worker has the key at the moment: try again"),
         }
     }
+}
+
+/// The [work](GroupOptions::run) on shards has failed while they were handed over, so their state may not be saved.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("the cleanup has failed at {count} of this worker's handovers, first for {first}")]
+#[non_exhaustive]
+pub struct CleanupError {
+    /// How often that has happened since the worker joined.
+    pub count: u64,
+    /// The first error.
+    pub first: WorkError,
 }
 
 impl From<Invalid> for ClientError {
@@ -253,10 +267,29 @@ impl Group {
         self.shared.count.get().map_or(0, |count| count.get() as u32)
     }
 
-    /// Hands all shards over and leaves. If no node answers, it returns when the lease has ended.
-    pub async fn leave(mut self) {
+    /// Returns when the worker has no lease, and the ring refuses it one for a reason that won't pass. For example,
+    /// another worker has taken its name. The program should then end, so that its supervisor restarts it.
+    pub fn failed(&self) -> impl Future<Output = ClientError> + use<> {
+        let mut refusal = self.shared.refusal.subscribe();
+        async move {
+            match refusal.wait_for(Option::is_some).await.ok().and_then(|error| error.clone()) {
+                Some(error) => error,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Hands all shards over and leaves. If no node answers, it returns when the lease has ended. It fails if the
+    /// cleanup of a shard has failed, now or at an earlier handover.
+    pub async fn try_leave(mut self) -> Result<(), CleanupError> {
         self.begin_to_leave();
         let _ended = self.task.await;
+        self.shared.cleanups.lock().take().map_or(Ok(()), Err)
+    }
+
+    /// Like [`try_leave`](Group::try_leave), but a cleanup that has failed is only logged.
+    pub async fn leave(self) {
+        let _was_logged = self.try_leave().await;
     }
 
     /// From now on, the time for the handover counts.

@@ -1,8 +1,9 @@
 //! One shard while this worker holds it.
 
-use super::Run;
 use super::working::Shared;
-use crate::client::{ClientError, Found, KeyCondition, TransactError, Transaction, Written};
+use super::writes::Writes;
+use super::{CleanupError, Run, WorkError};
+use crate::client::{ClientError, Found, KeyCondition, TransactError, Written};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use std::fmt;
@@ -26,12 +27,15 @@ struct Granted {
     /// What the key of its claim begins with.
     claims: Arc<str>,
     usage: watch::Sender<Usage>,
+    writes: Writes,
 }
 
 #[derive(Clone, Copy)]
 struct Usage {
     stage: Stage,
     holds: usize,
+    /// Whether it has not gone straight from kept to gone.
+    was_revoked: bool,
 }
 
 /// How far a shard is with its end.
@@ -54,8 +58,8 @@ impl fmt::Debug for Shard {
 
 impl Shard {
     pub(super) fn new(worker: Arc<Shared>, number: u32, token: u64, claims: Arc<str>) -> Self {
-        let usage = watch::Sender::new(Usage { stage: Stage::Kept, holds: 0 });
-        Shard(Arc::new(Granted { worker, number, token, claims, usage }))
+        let usage = watch::Sender::new(Usage { stage: Stage::Kept, holds: 0, was_revoked: false });
+        Shard(Arc::new(Granted { worker, number, token, claims, usage, writes: Writes::default() }))
     }
 
     /// Its number, from 0.
@@ -124,22 +128,40 @@ impl Shard {
 
     /// Stores a value under a [key of this shard](Shard::key), if this worker still holds the shard. Otherwise it fails
     /// with [`TransactError::ConditionNotMet`].
+    ///
+    /// The writes through a shard keep their order. If the ring is unavailable or an outcome is unknown, they are
+    /// repeated for as long as the shard is held.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
     ) -> Result<Written, TransactError> {
-        self.0.worker.client.write_if(self.held(), Transaction::new().put(self.key(key), value)).await
+        self.write(self.key(key), Some(value.into())).await
     }
 
     /// Deletes a key of this shard, like [`put`](Shard::put).
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Written, TransactError> {
-        self.0.worker.client.write_if(self.held(), Transaction::new().delete(self.key(key))).await
+        self.write(self.key(key), None).await
     }
 
     /// What the key of its claim begins with. Its number follows.
     pub(crate) fn claims(&self) -> &str {
         &self.0.claims
+    }
+
+    /// How much longer this worker may work on it without a renewal.
+    #[cfg(feature = "bin")]
+    pub(crate) fn time_left(&self) -> Duration {
+        let left = self.0.worker.lease_left();
+        if self.is_held() { left } else { Duration::ZERO }
+    }
+
+    pub(super) fn worker(&self) -> &Shared {
+        &self.0.worker
+    }
+
+    pub(super) fn writes(&self) -> &Writes {
+        &self.0.writes
     }
 
     pub(super) fn is_kept(&self) -> bool {
@@ -155,31 +177,39 @@ impl Shard {
         self.0.usage.send_if_modified(|usage| {
             let before = usage.stage;
             usage.stage = before.max(stage);
+            usage.was_revoked |= usage.stage == Stage::Revoked;
             before < stage
         })
     }
 
-    /// Runs the work on this shard. Returns when it can be released, or when it has rested after a failure.
-    pub(super) async fn work(self, run: Option<Run>) -> Self {
+    /// Runs the work on this shard. Returns when it can be released, or with its error when it has rested after one.
+    pub(super) async fn work(self, run: Option<Run>) -> (Self, Option<String>) {
         if let Some(run) = run {
             let ran = tokio::select! {
                 biased;
-                () = self.lost() => Ok(()),
+                () = self.lost() => match self.0.usage.borrow().was_revoked {
+                    true => Err("the shard was lost before its work had ended".into()),
+                    false => Ok(()),
+                },
                 ran = AssertUnwindSafe(async { run(self.clone()).await }).catch_unwind() => {
                     ran.unwrap_or_else(|_printed| Err("it has panicked".into()))
                 }
             };
             if let Err(error) = ran {
-                let (group, shard) = (&self.0.worker.group, self.0.number);
-                tracing::warn!(%group, shard, error, "the work on a shard has failed");
+                let Granted { worker, number, usage, .. } = &*self.0;
+                tracing::warn!(group = %worker.group, shard = number, error, "the work on a shard has failed");
                 if self.reach(Stage::Revoked) {
                     tokio::time::sleep(RESTART_AFTER).await;
-                    return self;
+                    return (self, Some(error));
+                }
+                if usage.borrow().was_revoked {
+                    let first = WorkError { shard: *number, worker: worker.name.clone(), text: error };
+                    worker.cleanups.lock().get_or_insert(CleanupError { count: 0, first }).count += 1;
                 }
             }
         }
         self.until(|usage| usage.stage >= Stage::Revoked && usage.holds == 0).await;
-        self
+        (self, None)
     }
 }
 

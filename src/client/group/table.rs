@@ -51,6 +51,23 @@ pub struct GroupSummary {
     pub shards: u32,
     /// How many of them have no holder.
     pub without_holder: u32,
+    /// How many of them [keep failing](GroupTable::failing).
+    pub failing: u32,
+    /// A disk has lost its state, so all these numbers are 0. See [`Client::remove_group`].
+    pub is_lost: bool,
+}
+
+/// Why the work on a shard has failed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("shard {shard} at {worker}: {text}")]
+#[non_exhaustive]
+pub struct WorkError {
+    /// The number of the shard.
+    pub shard: u32,
+    /// The name of the worker.
+    pub worker: String,
+    /// The error.
+    pub text: String,
 }
 
 /// A group at one moment. It has no shards until the first worker has joined.
@@ -60,6 +77,8 @@ pub struct GroupTable {
     workers: BTreeMap<String, Worker>,
     /// For each shard, the name of its holder and the token.
     holders: Vec<Option<(String, u64)>>,
+    failing: Vec<u32>,
+    last_error: Option<WorkError>,
 }
 
 impl GroupTable {
@@ -105,8 +124,20 @@ impl GroupTable {
         shares
     }
 
+    /// The shards that have failed twice or more, with less than five minutes in between and since.
+    pub fn failing(&self) -> &[u32] {
+        &self.failing
+    }
+
+    /// The last error of any shard, unless it is five minutes old.
+    pub fn last_error(&self) -> Option<&WorkError> {
+        self.last_error.as_ref()
+    }
+
     pub(super) fn apply(&mut self, changes: pb::Group) {
-        self.revision = changes.revision;
+        (self.revision, self.failing) = (changes.revision, changes.failing);
+        self.last_error =
+            changes.last_error.map(|pb::WorkError { shard, text, worker }| WorkError { shard, worker, text });
         self.holders.resize((changes.shards as usize).min(MAX_SHARDS), None);
         changes.gone.iter().for_each(|name| _ = self.workers.remove(name));
         self.workers.extend(changes.workers.into_iter().map(|it| (it.name.clone(), worker(it))));
@@ -127,8 +158,10 @@ impl From<pb::Group> for GroupTable {
 }
 
 impl From<pb::GroupSummary> for GroupSummary {
-    fn from(pb::GroupSummary { name, workers, shards, without_holder }: pb::GroupSummary) -> Self {
-        GroupSummary { name, workers, shards, without_holder }
+    fn from(
+        pb::GroupSummary { name, workers, shards, without_holder, failing, lost }: pb::GroupSummary,
+    ) -> Self {
+        GroupSummary { name, workers, shards, without_holder, failing, is_lost: lost }
     }
 }
 
@@ -145,7 +178,7 @@ fn worker(worker: pb::Worker) -> Worker {
 }
 
 impl Client {
-    /// A group as it is now; `None` if no worker has ever joined it.
+    /// A group as it is now; `None` if no worker has ever joined it, or if it was removed.
     pub async fn group_table(&self, group: &str) -> Result<Option<GroupTable>, ClientError> {
         let request = &pb::GetGroupRequest { group: group.parse::<GroupName>()?.to_string() };
         let found = self
@@ -162,12 +195,22 @@ impl Client {
         Ok(found.into_iter().flat_map(|found| found.groups).map(GroupSummary::from).collect())
     }
 
-    /// Makes a worker give all its shards away until it joins again, or takes that back. It returns before the shards
+    /// Makes a worker give all its shards away until it is restarted, or takes that back. It returns before the shards
     /// have moved, and says whether there is such a worker.
     pub async fn drain(&self, group: &str, worker: &str, drains: bool) -> Result<bool, ClientError> {
         let request = &pb::DrainWorkerRequest { group: group.into(), worker: worker.into(), undo: !drains };
         Ok(self
             .ask_for_group(group, |mut node| async move { node.drain_worker(request.clone()).await })
+            .await?
+            .is_some())
+    }
+
+    /// Removes a group that has no workers, but not the keys that they have written. Says whether there was such a
+    /// group. If a disk has lost its state, the ring can't tell whether its workers live: `forces` says that none does.
+    pub async fn remove_group(&self, group: &str, forces: bool) -> Result<bool, ClientError> {
+        let request = &pb::RemoveGroupRequest { group: group.into(), force: forces };
+        Ok(self
+            .ask_for_group(group, |mut node| async move { node.remove_group(request.clone()).await })
             .await?
             .is_some())
     }

@@ -2,24 +2,25 @@
 
 use super::nodes::{Nodes, is_final};
 use super::shard::Stage;
-use super::{Run, Shard};
+use super::writes::MOST_TRANSACTIONS;
+use super::{CleanupError, Run, Shard};
 use crate::client::connection::wrong_answer;
 use crate::client::routes::Ring;
 use crate::client::{Client, ClientError};
-use crate::core::group::{Assignment, Grant, GroupName, Order, Renewal, Worker};
+use crate::core::group::{Assignment, Grant, GroupName, Order, Renewal, WorkError, Worker};
 use crate::core::ring::node::Moment;
 use crate::core::ring::token::{Segment, SegmentCount, Token};
 use crate::wire::group::{self as pb, Join, WorkRequest, WorkResponse};
 use crate::wire::{convert, status};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::Status;
 
@@ -27,7 +28,7 @@ use tonic::Status;
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 
 /// A steady clock that goes on while the machine is suspended, in whole milliseconds as in the protocol.
-fn now() -> Moment {
+pub(crate) fn now() -> Moment {
     #[cfg(target_os = "linux")]
     let time = clock_gettime(ClockId::Boottime);
     #[cfg(not(target_os = "linux"))]
@@ -45,11 +46,20 @@ pub(super) struct Shared {
     /// [`Worker::until`], in milliseconds.
     until_ms: AtomicU64,
     shards: RwLock<BTreeMap<u32, Shard>>,
+    /// Limits the writes through all shards.
+    pub(super) transactions: Semaphore,
+    pub(super) cleanups: Mutex<Option<CleanupError>>,
+    /// Why the ring refuses the worker a lease for good.
+    pub(super) refusal: watch::Sender<Option<ClientError>>,
 }
 
 impl Shared {
     pub(super) fn has_lease(&self) -> bool {
-        now() < Duration::from_millis(self.until_ms.load(Ordering::Acquire))
+        !self.lease_left().is_zero()
+    }
+
+    pub(super) fn lease_left(&self) -> Duration {
+        Duration::from_millis(self.until_ms.load(Ordering::Acquire)).saturating_sub(now())
     }
 
     pub(super) fn shard_of(&self, key: &[u8]) -> Option<Shard> {
@@ -78,7 +88,7 @@ struct Working {
     responses: BoxStream<'static, Result<WorkResponse, Status>>,
     /// [`WorkResponse::claims`].
     claims: Arc<str>,
-    running: JoinSet<Shard>,
+    running: JoinSet<(Shard, Option<String>)>,
     /// Gets the first lease, or the reason why there is none.
     joined: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// Until when the worker tries to join a ring that is unavailable.
@@ -96,8 +106,10 @@ pub(super) async fn start(
     left: oneshot::Receiver<()>,
 ) -> Result<(Arc<Shared>, JoinHandle<()>), ClientError> {
     let (nodes, (joined, has_joined)) = (Nodes::new(client.clone(), &group), oneshot::channel());
-    let (count, until_ms, shards) = Default::default();
-    let shared = Arc::new(Shared { client, group, name: join.name.clone(), count, until_ms, shards });
+    let (count, until_ms, shards, cleanups, refusal) = Default::default();
+    let (name, transactions) = (join.name.clone(), Semaphore::new(MOST_TRANSACTIONS));
+    let shared =
+        Arc::new(Shared { client, group, name, count, until_ms, shards, transactions, cleanups, refusal });
     let working = Working {
         shared: shared.clone(),
         worker: Worker::new(Duration::from_millis(join.lease_ms.into())),
@@ -132,12 +144,12 @@ impl Working {
                     is_leaving = true;
                     self.worker.leave(&mut self.orders);
                 }
-                Some(Ok(shard)) = self.running.join_next() => {
-                    self.ended(shard);
+                Some(Ok(ended)) = self.running.join_next() => {
+                    self.ended(ended);
                     // Shards that end together are released together.
                     tokio::task::yield_now().await;
-                    while let Some(Ok(shard)) = self.running.try_join_next() {
-                        self.ended(shard);
+                    while let Some(Ok(ended)) = self.running.try_join_next() {
+                        self.ended(ended);
                     }
                 }
                 response = self.responses.next() => match response {
@@ -200,6 +212,9 @@ impl Working {
 
     /// Reports why all nodes have failed, if they have, and calls the next one.
     fn call_again(&mut self, error: Option<ClientError>) {
+        if error.as_ref().is_some_and(is_final) && !self.shared.has_lease() {
+            self.shared.refusal.send_replace(error.clone());
+        }
         match (error, self.joined.take()) {
             (Some(error), Some(joined)) if is_final(&error) || now() >= self.join_by => {
                 _ = joined.send(Err(error))
@@ -226,7 +241,8 @@ impl Working {
         };
         self.nodes.answered();
         self.claims = response.claims.into();
-        self.shared.count.get_or_init(|| assignment.shards);
+        // The group may be made again, as in a new ring. Its keys must stay in their shards then.
+        self.join.shards = Some(self.shared.count.get_or_init(|| assignment.shards).get() as u32);
         self.worker.assigned(&assignment, now(), &mut self.orders);
         // Shards that were lost are marked before the new lease counts, and new ones begin after that.
         let (starts, others) =
@@ -236,16 +252,19 @@ impl Working {
         starts.into_iter().for_each(|order| self.carry_out(order));
         if self.shared.has_lease() {
             self.has_warned = false;
+            self.shared.refusal.send_if_modified(|refusal| refusal.take().is_some());
             self.joined.take().map(|joined| joined.send(Ok(())));
         }
         Ok(())
     }
 
     /// [`Shard::work`] has returned.
-    fn ended(&mut self, shard: Shard) {
+    fn ended(&mut self, (shard, error): (Shard, Option<String>)) {
         let number = Segment(shard.number() as u16);
+        if let Some(error) = error {
+            self.worker.give_back(WorkError::new(number, &error));
+        }
         if shard.has_holds() {
-            self.worker.give_back(number);
             self.running.spawn(shard.work(None));
         } else {
             shard.reach(Stage::Gone);
@@ -262,6 +281,11 @@ fn request(renewal: &Renewal, join: Option<Join>) -> WorkRequest {
         revision: renewal.revision,
         holding: renewal.holding.iter().map(|shard| shard.0.into()).collect(),
         returning: renewal.returning.iter().map(|shard| shard.0.into()).collect(),
+        error: renewal.error.as_ref().map(|it| pb::WorkError {
+            shard: it.shard.0.into(),
+            text: it.text().into(),
+            worker: String::new(),
+        }),
         leaving: renewal.is_leaving,
     }
 }

@@ -99,4 +99,13 @@ impl GroupService for Service {
         self.0.drain(&name(group)?, worker, !undo, &Access::of(request.extensions())?).await?;
         Ok(Response::new(pb::DrainWorkerResponse {}))
     }
+
+    async fn remove_group(
+        &self,
+        request: Request<pb::RemoveGroupRequest>,
+    ) -> Result<Response<pb::RemoveGroupResponse>, Status> {
+        let pb::RemoveGroupRequest { group, force } = request.get_ref();
+        self.0.remove(&name(group)?, *force, &Access::of(request.extensions())?).await?;
+        Ok(Response::new(pb::RemoveGroupResponse {}))
+    }
 }

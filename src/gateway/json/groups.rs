@@ -6,8 +6,11 @@ use serde_json::{Value, json};
 /// The size of each group.
 pub fn list(groups: &[GroupSummary]) -> Value {
     let group = |it: &GroupSummary| {
-        let GroupSummary { name, workers, shards, without_holder } = it;
-        json!({ "name": name, "workers": workers, "shards": shards, "without_holder": without_holder })
+        let GroupSummary { name, workers, shards, without_holder, failing, is_lost } = it;
+        json!({
+            "name": name, "workers": workers, "shards": shards, "without_holder": without_holder, "failing": failing,
+            "lost": is_lost,
+        })
     };
     json!({ "groups": groups.iter().map(group).collect::<Vec<_>>() })
 }
@@ -21,7 +24,12 @@ pub fn table(table: &GroupTable) -> Value {
         object
     };
     let workers: Vec<_> = table.workers().map(with_shards).collect();
-    json!({ "revision": table.revision(), "shards": table.shards(), "workers": workers })
+    let last_error =
+        table.last_error().map(|it| json!({ "shard": it.shard, "worker": it.worker, "text": it.text }));
+    json!({
+        "revision": table.revision(), "shards": table.shards(), "workers": workers, "failing": table.failing(),
+        "last_error": last_error,
+    })
 }
 
 /// The worker that has a key.

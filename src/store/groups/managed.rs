@@ -1,6 +1,6 @@
 //! The task of one group at this node: it carries out the transactions of the [`Manager`], and tells its clients.
 
-use super::Groups;
+use super::{Groups, if_lost};
 use crate::core::coordinator::Reply;
 use crate::core::group::{Action, Assignment, Ending, GroupName, Manager, Outcome, StreamId, Table};
 use crate::core::ring::node::Moment;
@@ -164,7 +164,7 @@ impl Managed {
             }
         }
         match (state.manager.has_stalled(), error) {
-            (true, Some(error)) => self.fail(state, &stalled(group, &error)),
+            (true, Some(error)) => self.fail(state, &stalled(group, &if_lost(group, error))),
             (false, _) if is_new || matches!(*self.tables.borrow(), Some(Err(_))) => {
                 self.tables.send_replace(state.table.clone().map(Ok));
             }

@@ -1,7 +1,7 @@
 //! Workers, assignments and tables as protobuf messages.
 
 use crate::core::group::{
-    Assignment, Claim, Entry, Grant, GroupName, MAX_SHARDS, Renewal, Shard, State, Table, WorkerId,
+    Assignment, Claim, Entry, Grant, GroupName, MAX_SHARDS, Renewal, Shard, State, Table, WorkError, WorkerId,
 };
 use crate::store::error::StoreError;
 use crate::wire::convert;
@@ -18,6 +18,10 @@ pub(crate) fn renewal(request: pb::WorkRequest) -> Result<Renewal, StoreError> {
         revision: request.revision,
         holding: request.holding.into_iter().map(convert::segment).collect::<Result<_, _>>()?,
         returning: request.returning.into_iter().map(convert::segment).collect::<Result<_, _>>()?,
+        error: request
+            .error
+            .map(|it| convert::segment(it.shard).map(|shard| WorkError::new(shard, &it.text)))
+            .transpose()?,
         is_leaving: request.leaving,
     })
 }
@@ -64,7 +68,14 @@ pub(crate) fn changes(before: &Table, table: &Table) -> pb::Group {
         workers: new.values().copied().map(worker_to).collect(),
         gone: old.values().map(|entry| entry.profile.name.clone()).collect(),
         holders,
+        failing: table.history.failing().map(|shard| shard.0.into()).collect(),
+        last_error: last_error(table),
     }
+}
+
+pub(crate) fn last_error(table: &Table) -> Option<pb::WorkError> {
+    let (worker, error) = table.history.last_error.as_ref()?;
+    Some(pb::WorkError { shard: error.shard.0.into(), text: error.text().into(), worker: worker.clone() })
 }
 
 /// The entries of a table that another one doesn't have.
@@ -90,12 +101,18 @@ fn worker_to(Entry { profile, state }: &Entry) -> pb::Worker {
     }
 }
 
-pub(crate) fn summary(group: &GroupName, table: &Table) -> pb::GroupSummary {
+/// `None` stands for a table that is lost.
+pub(crate) fn summary(group: &GroupName, table: Option<&Table>) -> pb::GroupSummary {
+    let Some(table) = table else {
+        return pb::GroupSummary { name: group.to_string(), lost: true, ..Default::default() };
+    };
     let shards = table.shards().into_iter().flat_map(|shards| shards.all());
     pb::GroupSummary {
         name: group.to_string(),
         workers: table.workers.values().filter(|entry| entry.state != State::Away).count() as u32,
         shards: table.claims.len() as u32,
         without_holder: shards.filter(|shard| table.holder(*shard).is_none()).count() as u32,
+        failing: table.history.failing().count() as u32,
+        lost: false,
     }
 }

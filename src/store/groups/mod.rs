@@ -11,10 +11,14 @@ use super::error::StoreError;
 use super::requests::Requests;
 use super::ring::Ring;
 use super::watches::Watches;
-use crate::core::group::{Assignment, Ending, GroupName, Invalid, Renewal, Table, Unreadable};
+use crate::core::group::{
+    Assignment, Ending, GroupName, Invalid, Lost, NotRemoved, Renewal, Table, Unreadable,
+};
+use crate::core::record::Record;
 use crate::core::ring::users::Level;
 use crate::core::transaction::Item;
 use crate::location::access::Access;
+use crate::text::counted;
 use crate::wire::convert::Joining;
 use crate::wire::group::GroupSummary;
 use crate::wire::status;
@@ -32,6 +36,9 @@ const MAX_GROUPS: usize = 1000;
 
 /// The most groups in a list, so that it fits into a message.
 const MAX_LISTED: usize = 10_000;
+
+/// The most histories that a listing reads. Each group that was removed has left a small one.
+const MAX_HISTORIES: usize = 10 * MAX_LISTED;
 
 /// A client that watches a group gets a message at least this often.
 const HEARTBEAT: Duration = Duration::from_secs(5);
@@ -113,6 +120,46 @@ impl Groups {
         }
     }
 
+    /// See [`GroupName::removal`].
+    pub(crate) async fn remove(
+        self: &Arc<Self>,
+        group: &GroupName,
+        forces: bool,
+        access: &Access,
+    ) -> Result<(), StoreError> {
+        self.check(group, Level::Write, access)?;
+        let mut state = [Ok(None), Ok(None), Ok(None)];
+        for (key, found) in group.state().into_iter().zip(&mut state) {
+            *found = match self.requests.transact(vec![(key, Item::Get)]).await {
+                Err(StoreError::ValueLost(_)) => Err(Lost),
+                read => Ok(read?.pop().flatten().map(|it| (it.version, it.value))),
+            };
+        }
+        let now_ms = self.ring.location().ring_time().now_ms;
+        let items = group.removal(&state, forces, now_ms).map_err(|why| match why {
+            NotRemoved::Missing => missing(group),
+            NotRemoved::HasWorkers(count) => {
+                let _only_to_tidy_up = self.manage(group);
+                StoreError::Impossible(format!(
+                    "the group \"{group}\" has {}, so nothing was done: stop all of them. One that was killed counts \
+                     until its lease ends",
+                    counted(count as u64, "worker")
+                ))
+            }
+            NotRemoved::MayHaveWorkers => StoreError::Impossible(format!(
+                "a disk has lost the state of the group \"{group}\", which may still have workers, so nothing was \
+                 done: stop all of them, and then run `storectl group rm --force {group}`"
+            )),
+            NotRemoved::Unreadable => Unreadable.into(),
+        })?;
+        match self.requests.transact(items).await {
+            Err(StoreError::ConditionNotMetAt { .. }) => Err(StoreError::Impossible(format!(
+                "the group \"{group}\" has changed meanwhile, so nothing was done: stop its workers, and try again"
+            ))),
+            removed => removed.map(drop),
+        }
+    }
+
     /// The table of a group as it is now.
     pub(crate) async fn table(
         self: &Arc<Self>,
@@ -120,9 +167,11 @@ impl Groups {
         access: &Access,
     ) -> Result<Table, StoreError> {
         self.check(group, Level::Read, access)?;
-        let found = self.requests.transact(vec![(group.table(), Item::Get)]).await?.pop().flatten();
-        let missing = || StoreError::Missing(format!("no worker has ever joined a group \"{group}\""));
-        let table = Table::decode(&found.ok_or_else(missing)?.value)?;
+        let read =
+            self.requests.transact(vec![(group.table(), Item::Get), (group.history(), Item::Get)]).await;
+        let found = read.map_err(|error| if_lost(group, error))?;
+        let value = |at: usize| found.get(at)?.as_ref().map(|reply| &reply.value[..]);
+        let table = Table::with_history(value(0).ok_or_else(|| missing(group))?, value(1))?;
         // If all its workers have died with their nodes, no manager is left that would notice it.
         let _only_to_tidy_up = self.manage(group);
         Ok(table)
@@ -158,25 +207,49 @@ impl Groups {
         self.list_as(access, messages::summary).await
     }
 
-    /// Like [`list`](Groups::list), with what `describe` keeps of each table.
+    /// Like [`list`](Groups::list), with what `describe` keeps of each table. It gets `None` for one that is lost.
     pub(crate) async fn list_as<T>(
         &self,
         access: &Access,
-        describe: fn(&GroupName, &Table) -> T,
+        describe: fn(&GroupName, Option<&Table>) -> T,
     ) -> Result<Vec<T>, StoreError> {
-        let (prefix, mut all) = (GroupName::tables(), Vec::new());
+        let (mut histories, mut all) = (BTreeMap::new(), BTreeMap::new());
+        self.each(GroupName::histories(), access, |group, history| {
+            histories.insert(group, history);
+            Ok(histories.len() < MAX_HISTORIES)
+        })
+        .await?;
+        self.each(GroupName::tables(), access, |group, table| {
+            let history = histories.get(&group);
+            let is_lost = table.is_lost() || history.is_some_and(Record::is_lost);
+            let (table, history) =
+                (table.value.unwrap_or_default(), history.and_then(|it| it.value.as_deref()));
+            let table = (!is_lost).then(|| Table::with_history(&table, history)).transpose()?;
+            all.insert(group.clone(), describe(&group, table.as_ref()));
+            Ok(all.len() < MAX_LISTED)
+        })
+        .await?;
+        Ok(all.into_values().collect())
+    }
+
+    /// Visits one key of each group that a user may read, as long as `visit` returns `true`.
+    async fn each(
+        &self,
+        prefix: String,
+        access: &Access,
+        mut visit: impl FnMut(GroupName, Record) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
         let mut parts =
             self.requests.scan_own(prefix.clone().into(), Instant::now() + 2 * DEFAULT_TIMEOUT)?;
         while let Some(part) = parts.next().await {
             for (key, record) in part?.items {
                 let group: GroupName = String::from_utf8_lossy(&key[prefix.len()..]).parse()?;
-                if access.may_read(group.prefix().as_bytes()) && all.len() < MAX_LISTED {
-                    all.push((describe(&group, &Table::decode(&record.value.unwrap_or_default())?), group));
+                if access.may_read(group.prefix().as_bytes()) && !visit(group, record)? {
+                    return Ok(());
                 }
             }
         }
-        all.sort_by(|(_, one), (_, other)| one.cmp(other));
-        Ok(all.into_iter().map(|(described, _)| described).collect())
+        Ok(())
     }
 
     /// The groups that have a manager here and that a user may read, each with the number of the workers that are
@@ -184,7 +257,7 @@ impl Groups {
     pub(super) fn managed(&self, access: &Access) -> Vec<(GroupSummary, usize)> {
         let summary = |(group, managed): (&GroupName, &Arc<Managed>)| {
             let table = managed.tables().borrow().clone()?.ok()?;
-            Some((messages::summary(group, &table), managed.clients()))
+            Some((messages::summary(group, Some(&table)), managed.clients()))
         };
         let managed = self.managed.lock();
         managed
@@ -224,6 +297,21 @@ impl Groups {
     }
 }
 
+fn missing(group: &GroupName) -> StoreError {
+    StoreError::Missing(format!("no worker has ever joined a group \"{group}\", or it was removed"))
+}
+
+/// Says what to do if an error is about a lost value. The advice for other keys doesn't work for those of a group.
+fn if_lost(group: &GroupName, error: StoreError) -> StoreError {
+    match error {
+        StoreError::ValueLost(_) => StoreError::ValueLost(format!(
+            "a disk has lost the state of the group \"{group}\", and no node that is up has a good copy: bring all \
+             nodes back, or stop the workers, run `storectl group rm {group}`, and start them again"
+        )),
+        error => error,
+    }
+}
+
 /// What an ending means for the client of this worker.
 fn ended(ending: Ending, group: &GroupName, worker: &str) -> Result<(), StoreError> {
     let worker = status::quoted(worker.as_bytes());
@@ -231,8 +319,12 @@ fn ended(ending: Ending, group: &GroupName, worker: &str) -> Result<(), StoreErr
         Ending::Done => return Ok(()),
         Ending::NoSuchWorker => StoreError::Missing(format!("the group \"{group}\" has no worker {worker}")),
         Ending::OtherShards(shards) => StoreError::Impossible(format!(
-            "the group \"{group}\" has {} shards, and that number never changes: ask for as many, or use another group",
+            "the group \"{group}\" has {} shards, so ask for as many. To change that number, stop all workers and \
+             run `storectl group rm {group}`",
             shards.get()
+        )),
+        Ending::Removed => StoreError::Impossible(format!(
+            "the group \"{group}\" was removed while the worker {worker} had no lease: start that worker again"
         )),
         Ending::NameInUse => StoreError::Impossible(format!(
             "the group \"{group}\" has a live worker that is named {worker}: give each worker a name of its own"

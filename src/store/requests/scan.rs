@@ -320,7 +320,7 @@ impl Requests {
             order: None,
             limit: 0,
             keys_only: false,
-            include_lost: false,
+            include_lost: true,
             all_databases: false,
             local: false,
             consistency: Consistency::Quorum,

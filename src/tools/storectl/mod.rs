@@ -12,6 +12,8 @@ mod keys;
 mod ring;
 mod shared;
 
+pub(super) use shared::guard::run_if_guard;
+
 use crate::cli::{self, Failure};
 use access::tls::Tls;
 use args::{Cli, Command};
@@ -22,7 +24,7 @@ const TOOL: &str = "storectl";
 
 /// The `main` function of `storectl`.
 pub fn main() -> ExitCode {
-    cli::run(TOOL, 1, control(cli::parse_under(args::HEADINGS)))
+    run_if_guard().unwrap_or_else(|| cli::run(TOOL, 1, control(cli::parse_under(args::HEADINGS))))
 }
 
 /// Carries out the command. The boxes keep the compiler from merging all commands into one function, which would take

@@ -2,7 +2,8 @@
 /// See GroupService.Work. Each request has the worker's whole state, so it replaces any that was not sent yet.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkRequest {
-    /// Who the worker is. Only in the first request of each call, and the same in all calls.
+    /// Who the worker is. Only in the first request of each call, and the same in all calls. But once the worker
+    /// knows the number of shards, it should ask for that.
     #[prost(message, optional, tag = "1")]
     pub join: ::core::option::Option<Join>,
     /// The worker's clock before it sent this, in milliseconds. The node only sends it back.
@@ -17,10 +18,26 @@ pub struct WorkRequest {
     /// The worker leaves: it finishes its shards, and never begins one again.
     #[prost(bool, tag = "5")]
     pub leaving: bool,
-    /// The shards in `holding` that it gives back unasked, because their work has failed. The node revokes them, so
-    /// `handover_ms` also limits how long the rest of that work may take.
+    /// The shards whose work has failed, until their tokens are gone from its `grants`. The node revokes them, so
+    /// `handover_ms` also limits how long the rest of that work may take. A shard that keeps failing moves on.
     #[prost(uint32, repeated, tag = "6")]
     pub returning: ::prost::alloc::vec::Vec<u32>,
+    /// Why the last of these has failed.
+    #[prost(message, optional, tag = "7")]
+    pub error: ::core::option::Option<WorkError>,
+}
+/// Why the work on a shard has failed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkError {
+    /// The number of the shard.
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// The error. The node keeps 500 characters of it.
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
+    /// The name of the worker. Only nodes set it.
+    #[prost(string, tag = "3")]
+    pub worker: ::prost::alloc::string::String,
 }
 /// What a worker says about itself. Its name, address and labels have at most 2048 bytes, and no control characters.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -46,7 +63,7 @@ pub struct Join {
     /// Its share of the shards, relative to the other workers: 1 to 1000000. Absent = 1.
     #[prost(uint32, optional, tag = "6")]
     pub weight: ::core::option::Option<u32>,
-    /// The number of the group's shards: a power of two from 1 to 4096. The first worker decides it for good. Absent = the
+    /// The number of the group's shards: a power of two from 1 to 4096. The first worker decides it. Absent = the
     /// number that the group has, or 256 in a new one.
     #[prost(uint32, optional, tag = "7")]
     pub shards: ::core::option::Option<u32>,
@@ -102,7 +119,7 @@ pub struct Group {
     /// Grows with each change; 0 until the first worker has joined.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// The number of its shards; 0 until the first worker has joined.
+    /// The number of its shards; 0 until the first worker has joined, and after the group was removed.
     #[prost(uint32, tag = "2")]
     pub shards: u32,
     /// The workers that are new or have changed.
@@ -114,6 +131,12 @@ pub struct Group {
     /// The shards that have another holder or token.
     #[prost(message, repeated, tag = "5")]
     pub holders: ::prost::alloc::vec::Vec<Holder>,
+    /// All shards that keep failing: twice or more, with less than five minutes in between and since.
+    #[prost(uint32, repeated, tag = "6")]
+    pub failing: ::prost::alloc::vec::Vec<u32>,
+    /// The last error of any shard, unless it is five minutes old.
+    #[prost(message, optional, tag = "7")]
+    pub last_error: ::core::option::Option<WorkError>,
 }
 /// A worker of a group.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -203,6 +226,12 @@ pub struct GroupSummary {
     /// How many of them have no holder.
     #[prost(uint32, tag = "4")]
     pub without_holder: u32,
+    /// How many of them keep failing.
+    #[prost(uint32, tag = "5")]
+    pub failing: u32,
+    /// A disk has lost its table, so all its numbers are 0. See GroupService.RemoveGroup.
+    #[prost(bool, tag = "6")]
+    pub lost: bool,
 }
 /// See GroupService.DrainWorker.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -220,6 +249,19 @@ pub struct DrainWorkerRequest {
 /// See GroupService.DrainWorker.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainWorkerResponse {}
+/// See GroupService.RemoveGroup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveGroupRequest {
+    /// The name of the group.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// If a disk has lost the group's state, the nodes can't tell whether its workers live. This says that none does.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+/// See GroupService.RemoveGroup.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveGroupResponse {}
 /// What a worker does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -372,7 +414,7 @@ pub mod group_service_client {
         ///   a grant is revoked, or if the worker is leaving, it sends a request instead. Then it takes the revision.
         ///
         /// The call ends with OK when the worker has left. It ends with FAILED_PRECONDITION if the group has another number of
-        /// shards or is full, or if a live worker has the same name.
+        /// shards or is full, if a live worker has the same name, or if the group was removed since the worker's revision.
         pub async fn work(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::WorkRequest>,
@@ -397,7 +439,7 @@ pub mod group_service_client {
                 .insert(GrpcMethod::new("thrifty.group.v1.GroupService", "Work"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Returns a group as it is now. NOT_FOUND if no worker has ever joined it.
+        /// Returns a group as it is now. NOT_FOUND if no worker has ever joined it, or if it was removed.
         pub async fn get_group(
             &mut self,
             request: impl tonic::IntoRequest<super::GetGroupRequest>,
@@ -473,8 +515,8 @@ pub mod group_service_client {
                 .insert(GrpcMethod::new("thrifty.group.v1.GroupService", "ListGroups"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes a worker give all its shards away, until it joins again. It returns before they have moved. For a worker that
-        /// is away, it ends the grace time. NOT_FOUND if the group has no such worker.
+        /// Makes a worker give all its shards away, for as long as it keeps its id. It returns before they have moved. For a
+        /// worker that is away, it ends the grace time. NOT_FOUND if the group has no such worker.
         pub async fn drain_worker(
             &mut self,
             request: impl tonic::IntoRequest<super::DrainWorkerRequest>,
@@ -497,6 +539,32 @@ pub mod group_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("thrifty.group.v1.GroupService", "DrainWorker"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a group, but not the keys that its workers have written. If it is made again, its tokens are higher than
+        /// before. NOT_FOUND if there is no such group, and FAILED_PRECONDITION if a worker has a lease.
+        pub async fn remove_group(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveGroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveGroupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.group.v1.GroupService/RemoveGroup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("thrifty.group.v1.GroupService", "RemoveGroup"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -536,12 +604,12 @@ pub mod group_service_server {
         ///   a grant is revoked, or if the worker is leaving, it sends a request instead. Then it takes the revision.
         ///
         /// The call ends with OK when the worker has left. It ends with FAILED_PRECONDITION if the group has another number of
-        /// shards or is full, or if a live worker has the same name.
+        /// shards or is full, if a live worker has the same name, or if the group was removed since the worker's revision.
         async fn work(
             &self,
             request: tonic::Request<tonic::Streaming<super::WorkRequest>>,
         ) -> std::result::Result<tonic::Response<Self::WorkStream>, tonic::Status>;
-        /// Returns a group as it is now. NOT_FOUND if no worker has ever joined it.
+        /// Returns a group as it is now. NOT_FOUND if no worker has ever joined it, or if it was removed.
         async fn get_group(
             &self,
             request: tonic::Request<super::GetGroupRequest>,
@@ -569,13 +637,22 @@ pub mod group_service_server {
             tonic::Response<super::ListGroupsResponse>,
             tonic::Status,
         >;
-        /// Makes a worker give all its shards away, until it joins again. It returns before they have moved. For a worker that
-        /// is away, it ends the grace time. NOT_FOUND if the group has no such worker.
+        /// Makes a worker give all its shards away, for as long as it keeps its id. It returns before they have moved. For a
+        /// worker that is away, it ends the grace time. NOT_FOUND if the group has no such worker.
         async fn drain_worker(
             &self,
             request: tonic::Request<super::DrainWorkerRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DrainWorkerResponse>,
+            tonic::Status,
+        >;
+        /// Removes a group, but not the keys that its workers have written. If it is made again, its tokens are higher than
+        /// before. NOT_FOUND if there is no such group, and FAILED_PRECONDITION if a worker has a lease.
+        async fn remove_group(
+            &self,
+            request: tonic::Request<super::RemoveGroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveGroupResponse>,
             tonic::Status,
         >;
     }
@@ -868,6 +945,51 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DrainWorkerSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.group.v1.GroupService/RemoveGroup" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveGroupSvc<T: GroupService>(pub Arc<T>);
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::RemoveGroupRequest>
+                    for RemoveGroupSvc<T> {
+                        type Response = super::RemoveGroupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveGroupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as GroupService>::remove_group(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveGroupSvc(inner);
                         let codec = crate::wire::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -5,11 +5,13 @@ mod tools;
 
 use crate::rig::{Rig, Signal, addresses, until};
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use thrifty::client::{Group, GroupOptions, GroupTable, Router, Shard, WorkerState};
+use thrifty::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use thrifty::{Client, ClientConfig, ClientError, TransactError, Transaction};
 use tokio::sync::mpsc;
 
@@ -65,6 +67,8 @@ fn groups_work_on_three_nodes() {
             the_next_holder_gets_the_state_and_the_former_one_cannot_write(client).await;
             a_hold_delays_the_handover_and_others_are_told_the_owner(client).await;
             work_that_fails_begins_again_with_a_higher_token(client).await;
+            writes_through_a_shard_keep_their_order_and_fail_alone(client).await;
+            a_cleanup_that_fails_is_reported(client).await;
             an_election_has_one_leader(client).await;
             instances_of_a_service_are_discovered(client).await;
             wrong_workers_are_refused(client).await;
@@ -135,6 +139,31 @@ async fn work_that_fails_begins_again_with_a_higher_token(client: &Arc<Client>) 
         tokens[2],
         "work that returns keeps its shard"
     );
+}
+
+async fn writes_through_a_shard_keep_their_order_and_fail_alone(client: &Arc<Client>) {
+    let group = client.election("order", worker("a")).await.unwrap();
+    let shard = has(&group, 1).await.remove(0);
+    let value = |at: usize| if at == 7 { "x".repeat(MAX_VALUE_BYTES + 1) } else { at.to_string() };
+    let key = |at: usize| if at == 20 { "k".repeat(MAX_KEY_BYTES) } else { (at % 2).to_string() };
+    let writes = (0..30).map(|at| shard.put(key(at), value(at)));
+    let failed = join_all(writes).await.into_iter().enumerate().filter(|(_, it)| it.is_err());
+    assert_eq!(Vec::from_iter(failed.map(|(at, _)| at)), [7, 20]);
+    for (key, last) in [("0", "28"), ("1", "29")] {
+        assert_eq!(shard.get(key).await.unwrap().unwrap().value, last);
+    }
+    group.try_leave().await.unwrap();
+}
+
+async fn a_cleanup_that_fails_is_reported(client: &Arc<Client>) {
+    let run = async |shard: Shard| {
+        shard.ending().await;
+        if shard.number() < 2 { Err("not saved") } else { Ok(()) }
+    };
+    let group = client.group("cleanup", worker("a").run(run)).await.unwrap();
+    has(&group, 4).await;
+    let error = group.try_leave().await.unwrap_err();
+    assert_eq!((error.count, error.first.text.as_str()), (2, "not saved"));
 }
 
 async fn an_election_has_one_leader(client: &Arc<Client>) {
@@ -248,4 +277,49 @@ fn a_hold_that_outlasts_failed_work_has_the_limit_of_a_handover() {
         tokio::time::timeout(crate::rig::LONGEST, has(&b, 1)).await.unwrap();
         assert!(!hold.is_held());
     });
+}
+
+#[test]
+fn each_shard_saves_its_state_while_a_node_hangs() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    let client = Arc::new(rig.client_with(&addresses(&nodes), ClientConfig::default()));
+    let saves = worker("a").shards(16).handover(Duration::from_secs(120)).run(async |shard| {
+        shard.ending().await;
+        shard.put("state", "saved").await.map(drop)
+    });
+    // The group's own node goes on, because its worker would wait for a fifth of its long lease.
+    let first = client.layout().coordinators(client.layout().segment(b"work"))[0];
+    let first = client.layout().member(first).unwrap().address.to_string();
+    rig.wait(async {
+        let group = client.group("work", saves).await.unwrap();
+        let keys = Vec::from_iter(has(&group, 16).await.iter().map(|shard| shard.key("state")));
+        // The client trusts nodes that have just answered.
+        join_all(keys.iter().map(|key| client.get(key.clone()))).await;
+        nodes.iter().find(|node| node.address() != first).unwrap().signal(Signal::STOP);
+        group.try_leave().await.unwrap();
+        for key in keys {
+            assert_eq!(client.get(key).await.unwrap().unwrap().value, "saved");
+        }
+    });
+}
+
+#[test]
+fn a_worker_whose_name_was_taken_learns_that() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let at = nodes[0].address();
+    let run = [
+        "--peer", &at, "group", "run", "work", "--name", "a", "--shards", "4", "--lease", "3", "--", "sleep",
+        "600",
+    ];
+    let mut paused = rig.spawn("storectl", &run);
+    paused.says("a holds 4 shards");
+    paused.signal(Signal::STOP);
+    let _twin = rig
+        .wait(client(&rig, &addresses(&nodes)).group("work", worker("a").lease(Duration::from_secs(5))))
+        .unwrap();
+    paused.signal(Signal::CONT);
+    paused.says("has a live worker");
+    assert_eq!(paused.end(), Some(4));
 }

@@ -1,8 +1,8 @@
 //! `storectl group`, and groups over HTTP.
 
+use super::{client, worker};
 use crate::rig::http::{ask, connect};
-
-use crate::rig::{Node, Rig, Signal, resumed, until};
+use crate::rig::{Node, Rig, Signal, addresses, resumed, until};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 
@@ -60,7 +60,8 @@ fn any_program_can_be_a_worker() {
         json("/v1/groups/work/owner?key=customer"),
         group(&["owner", "work", "customer", "--json"]).json()
     );
-    let listed = json!({ "groups": [{ "name": "work", "workers": 1, "shards": 4, "without_holder": 0 }] });
+    let listed = json!({ "name": "work", "workers": 1, "shards": 4, "without_holder": 0, "failing": 0, "lost": false });
+    let listed = json!({ "groups": [listed] });
     assert_eq!((json("/v1/groups"), group(&["ls", "--json"]).json()), (listed.clone(), listed));
     assert!(get("/metrics").text().contains("thrifty_group_workers{group=\"work\"} 1"));
     until("the page has the group", || get("/").text().contains("href=\"v1/groups/work\"").then_some(()));
@@ -88,12 +89,22 @@ fn any_program_can_be_a_worker() {
     group(&["drain", "work", "a", "--undo"]).silent();
     runs_with(&rig, "a", 2);
 
+    group(&["rm", "work"]).fails(4, &["has 2 workers", "stop all of them"]);
     b.kill();
     runs_with(&rig, "a", 4);
     a.signal(Signal::TERM);
     assert_eq!(a.end(), Some(7));
     group(&["owner", "work", "customer"]).fails(3, &["no worker has this key"]);
     assert_eq!(get("/v1/groups/work/owner?key=customer").status, 503);
+
+    let again =
+        ["run", "work", "--name", "a", "--shards", "1", "--", "sh", "-c", "echo $THRIFTY_SHARD_TOKENS"];
+    group(&again).fails(4, &["has 4 shards", "group rm work"]);
+    group(&["rm", "work"]).silent();
+    group(&["rm", "work"]).fails(1, &["or it was removed"]);
+    assert_eq!(json("/v1/groups"), json!({ "groups": [] }));
+    let token = |text: &str| text.split_whitespace().next().unwrap().parse::<u64>().unwrap();
+    assert!(token(&group(&again).ok()) > token(&variables[2]));
 }
 
 #[test]
@@ -143,6 +154,59 @@ fn a_command_that_ignores_the_signal_is_killed_after_the_handover() {
 }
 
 #[test]
+fn a_command_and_its_children_end_before_the_next_holder_begins_if_storectl_is_killed_or_paused() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let at = nodes[0].address();
+    let holder = |tool: &str, name: &str, script: &str| match tool {
+        "group" => candidate(&rig, &at, name, &["--lease", "4s"], script),
+        _ => rig.spawn("storectl", &["--peer", &at, "lock", "--ttl", "4s", "job", "--", "sh", "-c", script]),
+    };
+    for (tool, signal) in
+        ["group", "lock"].into_iter().flat_map(|it| [(it, Signal::KILL), (it, Signal::STOP)])
+    {
+        // The child has the file locked for as long as it runs. `timeout` makes a process group of its own.
+        let mut first = holder(
+            tool,
+            "a",
+            "timeout 600 flock held sh -c 'touch began; while [ -e held ]; do sleep 0.05; done' & wait",
+        );
+        exists(&rig, "began");
+        first.signal(signal);
+        holder(tool, "b", "flock --nonblock held rm began").ends_well();
+        first.kill();
+    }
+}
+
+#[test]
+fn a_lock_is_held_until_the_children_of_its_command_have_ended() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let script =
+        "trap 'sleep 0.3 && touch saved & exit' USR1; kill -USR1 $PPID; while :; do sleep 0.05; done";
+    rig.spawn("storectl", &["--peer", &nodes[0].address(), "lock", "job", "--", "sh", "-c", script])
+        .ends_well();
+    assert!(rig.folder().join("saved").exists());
+}
+
+#[test]
+fn work_that_keeps_failing_moves_and_is_shown() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (at, client) = (nodes[0].address(), client(&rig, &addresses(&nodes)));
+    let broken = worker("a").run(|_| std::future::ready(Err("no <b>database")));
+    let both = [broken, worker("b")].map(|worker| rig.wait(client.election("work", worker)).unwrap());
+    until("the healthy worker leads", || both[1].shards().pop());
+    let shown = rig.tool("storectl", &["--peer", &at, "group", "show", "work"]).silent();
+    assert!(shown.contains("1 shard failed repeatedly in the last 5 minutes: 0\n"), "{shown}");
+    assert!(shown.contains("last error, of shard 0 at a: no <b>database\n"), "{shown}");
+    let get = |path: &str| ask(&at, &format!("GET {path}"), &[], b"").unwrap().text().to_owned();
+    assert!(get("/metrics").contains("thrifty_group_shards_failing{group=\"work\"} 1"));
+    assert!(get("/v1/groups/work").contains(r#""failing":[0],"last_error":{"shard":0"#));
+    until("the page has the error", || get("/").contains("no &lt;b&gt;database").then_some(()));
+}
+
+#[test]
 fn a_user_has_the_rights_for_a_group_that_it_has_for_its_keys() {
     let rig = Rig::new();
     let nodes = crate::tls::ring(&rig);
@@ -161,6 +225,7 @@ fn a_user_has_the_rights_for_a_group_that_it_has_for_its_keys() {
     run("admin", "secret").ok();
     run("writer", "secret").fails(4, &["secret/", "writer may not write"]);
     run("reader", "jobs").fails(4, &["reader may not write"]);
+    tool("reader", &["group", "rm", "jobs"]).fails(4, &["reader may not write"]);
     tool("reader", &["group", "show", "jobs"]).ok();
     tool("reader", &["group", "show", "secret"]).fails(4, &["reader may not read"]);
     assert_eq!(tool("reader", &["group", "ls", "--json"]).json()["groups"].as_array().map(Vec::len), Some(1));

@@ -1,8 +1,9 @@
 //! Workers of a group are killed, interrupted, paused and cut off, while the same happens to the nodes.
 //!
 //! Each worker is a process that writes down when it believes to hold a shard. All use this machine's clock, so two
-//! holders at once would show. Each also counts in a key of its shards, without any condition but the shard. So a write
-//! of a former holder would repeat a number.
+//! holders at once would show. Each also counts for its shards, and saves that now and then and at each handover,
+//! without any condition but the shard. So a write of a former holder would repeat a number, and so would a count that
+//! a handover has lost. The work of the first worker fails for half of the shards.
 //!
 //! `THRIFTY_TORTURE_SECONDS` sets the length of a run.
 
@@ -17,7 +18,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use thrifty::client::{GroupOptions, Shard};
-use thrifty::{Client, ClientConfig, TransactError};
+use thrifty::{Client, ClientConfig, ClientError, TransactError};
 
 const WORKERS: usize = 4;
 const SHARDS: u32 = 8;
@@ -25,11 +26,12 @@ const SHARDS: u32 = 8;
 /// Shorter than many pauses and cuts.
 const LEASE: Duration = Duration::from_secs(2);
 
-/// How often a worker writes down that it holds a shard, and how often it counts.
+/// How often a worker writes down that it holds a shard, and how often it saves its count.
 const NOTE_EVERY: Duration = Duration::from_millis(20);
 const COUNT_EVERY: Duration = Duration::from_millis(400);
 
-/// The file to which all workers append their lines: `held SHARD TIME TOKEN` and `counted SHARD NUMBER TOKEN`.
+/// The file to which all workers append their lines: `KIND SHARD NUMBER TOKEN`. The number is a time for `held`, and a
+/// count for the others: `loaded`, `counted`, `handed` at a handover, and `unsaved` if a write has failed.
 const NOTES: &str = "notes";
 
 #[test]
@@ -85,11 +87,23 @@ fn no_shard_ever_has_two_holders() {
         }
         lines
     });
+    assert_eq!(Vec::from_iter(lines(&notes, "unsaved")), [[0; 3]; 0], "seed {seed}");
+    let mut starts =
+        Vec::from_iter(lines(&notes, "loaded").map(|[shard, count, token]| (shard, token, count)));
+    starts.sort_unstable();
+    for [shard, count, token] in &counted {
+        let next = starts.get(starts.partition_point(|it| (it.0, it.1) <= (*shard, *token)));
+        assert!(
+            next.is_none_or(|it| it.0 != *shard || it.2 >= *count),
+            "seed {seed}: {count} is lost in {next:?}"
+        );
+    }
     let holders = held.iter().map(|[shard, _, token]| (shard, token)).collect::<BTreeSet<_>>().len();
     println!(
-        "{holders} holders, {} notes, {} writes; workers: {struck:?}; nodes: {:?}",
+        "{holders} holders, {} notes, {} writes, {} at handovers; workers: {struck:?}; nodes: {:?}",
         held.len(),
         counted.len(),
+        lines(&notes, "handed").count(),
         torture.done
     );
 }
@@ -118,8 +132,9 @@ async fn worker() {
     let arguments: Vec<_> = std::env::args().collect();
     let [_, _, _, _, _, name, peers] = &arguments[..] else { return };
     let notes = Arc::new(File::options().create(true).append(true).open(NOTES).unwrap());
-    let options =
-        GroupOptions::new(name).shards(SHARDS).lease(LEASE).run(move |shard| work(shard, notes.clone()));
+    let is_broken = name == "worker-0";
+    let run = move |shard| work(shard, notes.clone(), is_broken);
+    let options = GroupOptions::new(name).shards(SHARDS).lease(LEASE).run(run);
     let join = async || {
         let peers = peers.split(',').map(|peer| peer.parse().unwrap()).collect();
         Arc::new(Client::connect(peers, ClientConfig::default()).await?)
@@ -136,7 +151,10 @@ async fn worker() {
     group.leave().await;
 }
 
-async fn work(shard: Shard, notes: Arc<File>) -> Result<(), TransactError> {
+async fn work(shard: Shard, notes: Arc<File>, is_broken: bool) -> Result<(), TransactError> {
+    if is_broken && shard.number().is_multiple_of(2) {
+        return Err(ClientError::Refused("this worker is broken".into()).into());
+    }
     let note = |kind: &str, number: u64| {
         (&*notes)
             .write_all(format!("{kind} {} {number} {}\n", shard.number(), shard.token()).as_bytes())
@@ -155,15 +173,19 @@ async fn work(shard: Shard, notes: Arc<File>) -> Result<(), TransactError> {
     let counting = async {
         let found = shard.get("count").await?;
         let mut count: u64 = found.map_or(0, |found| str::from_utf8(&found.value).unwrap().parse().unwrap());
+        note("loaded", count);
         loop {
             let is_last = tokio::time::timeout(COUNT_EVERY, shard.ending()).await.is_ok();
             count += 1;
-            match shard.put("count", count.to_string()).await {
-                Ok(_) => note("counted", count),
-                Err(TransactError::Client(_)) => {}
-                Err(moved) => return Err(moved),
+            if let Err(error) = shard.put("count", count.to_string()).await {
+                if shard.is_held() {
+                    note("unsaved", count);
+                }
+                return Err(error);
             }
+            note("counted", count);
             if is_last {
+                note("handed", count);
                 return Ok(());
             }
         }

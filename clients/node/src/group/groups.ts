@@ -1,7 +1,7 @@
 // The groups that one client works in. The nodes decide who holds what.
 //
 // - `worker`: the rules of a worker, and `working`: their driver
-// - `shard`: one shard while this worker holds it
+// - `shard`, `writes`: one shard while this worker holds it, and the writes through it
 // - `table`, `router`: a group as others see it, once or all the time
 // - `calls`: which node to call
 
@@ -61,6 +61,10 @@ class Group implements api.Group {
     return this.#working.shardCount;
   }
 
+  get ended(): Promise<void> {
+    return this.#working.left;
+  }
+
   async hold<T>(key: api.Bytes, body: api.ShardFunction<T>): Promise<T> {
     const bytes = check.groupKey(key);
     if (typeof body !== "function") throw check.invalid("the work on a key", "a function", body);
@@ -70,6 +74,7 @@ class Group implements api.Group {
       shard = this.#keptShard(bytes);
     }
     if (shard) return shard.hold(body);
+    if (this.#working.refusal) throw this.#working.refusal;
     const owner = this.#working.ended.aborted ? undefined : this.#router?.owner(bytes);
     throw new NotMineError(owner?.name === this.#working.name ? undefined : owner);
   }

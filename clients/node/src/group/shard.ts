@@ -4,7 +4,7 @@ import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import * as check from "../check";
 import { LockLostError, ThriftyError } from "../errors";
-import { type Fence, transactUnder } from "../lock";
+import type { Fence } from "../lock";
 import * as requests from "../requests";
 import { got, written } from "../results";
 import { send } from "../ring/attempts";
@@ -12,6 +12,7 @@ import type { Ring } from "../ring/ring";
 import type * as api from "../types";
 import * as pb from "../wire/protocol";
 import { warn } from "./warn";
+import { type Transactions, Writes } from "./writes";
 
 /** How long a shard rests after its work has failed. */
 const RESTART_AFTER_MS = 1000;
@@ -20,9 +21,12 @@ const RESTART_AFTER_MS = 1000;
 export interface Holder {
   readonly ring: Ring;
   readonly group: string;
+  readonly transactions: Transactions;
   hasLease(): boolean;
-  /** Asks the node to revoke a shard, so that the time for a handover limits its holds. */
-  giveBack(shard: number): void;
+  /** Tells the node that the work on a shard has failed. */
+  giveBack(shard: number, error: unknown): void;
+  /** The work on a shard has failed while it was handed over. */
+  cleanupFailed(shard: number, error: unknown): void;
 }
 
 export class HeldShard implements api.Shard, Fence {
@@ -35,6 +39,9 @@ export class HeldShard implements api.Shard, Fence {
   readonly #holder: Holder;
   readonly #claims: string;
   #stage: "kept" | "revoked" | "lost" | "released" = "kept";
+  readonly #writes: Writes;
+  /** Whether `run` has begun, and has not ended. */
+  #isRunning = false;
   #holds = 0;
   #setUnused!: () => void;
   /** Resolves when the shard is no longer kept, and its last hold has ended. */
@@ -46,6 +53,7 @@ export class HeldShard implements api.Shard, Fence {
     this.token = BigInt(token);
     this.#holder = holder;
     this.#claims = claims;
+    this.#writes = new Writes(holder.ring, this, holder.transactions);
     setMaxListeners(0, this.signal, this.revoked); // All holds share them.
   }
 
@@ -102,8 +110,11 @@ export class HeldShard implements api.Shard, Fence {
   async work(run: api.ShardFunction<unknown> | undefined): Promise<void> {
     try {
       // The start of an earlier shard may have blocked the event loop until the end of the lease.
-      if (this.isHeld) await run?.(this);
+      this.#isRunning = this.isHeld;
+      if (this.#isRunning) await run?.(this);
+      this.#isRunning = false;
     } catch (error) {
+      this.#isRunning = false;
       if (!this.#isNormalEnd(error)) await this.#failed(error);
     }
     await this.#unused;
@@ -115,6 +126,9 @@ export class HeldShard implements api.Shard, Fence {
   }
 
   lose(): void {
+    if (this.#stage === "revoked" && this.#isRunning) {
+      this.#holder.cleanupFailed(this.number, new LockLostError("the shard was lost before its work had ended"));
+    }
     if (this.#stage !== "released") this.#reach("lost");
   }
 
@@ -123,11 +137,11 @@ export class HeldShard implements api.Shard, Fence {
   }
 
   async #write(write: pb.Operation): Promise<api.Written> {
-    return written((await transactUnder(this.#holder.ring, [this], [], [write]))[0]!);
+    return written(await this.#writes.write(write));
   }
 
   #isNormalEnd(error: unknown): boolean {
-    if (error instanceof LockLostError && !this.isHeld) return true;
+    if (error instanceof LockLostError && !this.isHeld && this.#stage !== "revoked") return true;
     // Node's own functions reject with an AbortError, whose cause is the reason.
     const reasons = [error, (error as Error | undefined)?.cause];
     return [this.signal, this.revoked].some((signal) => signal.aborted && reasons.includes(signal.reason));
@@ -135,10 +149,11 @@ export class HeldShard implements api.Shard, Fence {
 
   async #failed(error: unknown): Promise<void> {
     warn(`the work on ${this.#name} has failed, so the worker releases it`, error);
+    if (this.#stage === "revoked") this.#holder.cleanupFailed(this.number, error);
     if (!this.isKept) return;
     this.revoke();
     await sleep(RESTART_AFTER_MS);
-    if (this.#holds > 0) this.#holder.giveBack(this.number);
+    this.#holder.giveBack(this.number, error);
   }
 
   #reach(stage: "revoked" | "lost"): void {

@@ -39,6 +39,7 @@ export class Table {
   }
 
   apply({ shards, gone, workers, holders }: pb.Group): void {
+    if (shards !== this.#shards) this.#holders.clear(); // The group was removed.
     this.#shards = shards;
     for (const name of gone) this.#workers.delete(name);
     for (const { name, address, labels, weight, state } of workers) {

@@ -11,6 +11,9 @@ const RENEWALS = 5;
 /** How long a worker without a lease waits for an answer. It has nothing to lose, and a node may be slow at first. */
 const JOIN_TIMEOUT_MS = 2000;
 
+/** The most characters of an error that a node keeps. Half a character at the end has to become valid UTF-8. */
+const MAX_ERROR_LENGTH = 500;
+
 /** See `WorkRequest` in group.proto. */
 export interface Renewal {
   sentMs: number;
@@ -18,6 +21,13 @@ export interface Renewal {
   holding: number[];
   leaving: boolean;
   returning: number[];
+  error: WorkError | null;
+}
+
+/** See `WorkError` in group.proto. */
+export interface WorkError {
+  shard: number;
+  text: string;
 }
 
 /** See `WorkResponse` in group.proto. */
@@ -43,8 +53,6 @@ export type Order =
 
 enum Stage {
   Working,
-  /** It is handed over, but the node has not revoked it yet. */
-  Returning,
   HandingOver,
   Abandoned,
 }
@@ -55,6 +63,9 @@ export class Worker {
   /** The revision of the last assignment that it has followed. It never begins a token that is not higher. */
   #revision = 0;
   readonly #shards = new Map<number, { token: number; stage: Stage }>();
+  /** The tokens of the shards whose work has failed, until their claims are gone. */
+  readonly #failed = new Map<number, number>();
+  #lastError: WorkError | null = null;
   #isLeaving = false;
   /** Whether it has something to tell before the next renewal is due. */
   #hasNews = false;
@@ -103,6 +114,7 @@ export class Worker {
       if (grant?.token !== token) return Stage.Abandoned;
       return grant.revoked ? Stage.HandingOver : Stage.Working;
     });
+    for (const [shard, token] of this.#failed) if (grants.get(shard)?.token !== token) this.#failed.delete(shard);
     for (const { shard, token, revoked } of assignment.grants) {
       if (token <= this.#revision || this.#shards.has(shard)) continue;
       if (revoked || this.#isLeaving) {
@@ -121,10 +133,10 @@ export class Worker {
     this.#hasNews = true;
   }
 
-  /** The work on a shard has failed, but some of it still runs. The node revokes the shard, and so limits that time. */
-  giveBack(shard: number): void {
-    const held = this.#shards.get(shard);
-    if (held?.stage === Stage.Working) held.stage = Stage.Returning;
+  /** The work on a shard has failed. If some of it still runs, the node revokes the shard, and so limits that time. */
+  giveBack(shard: number, error: string): void {
+    this.#failed.set(shard, this.#shards.get(shard)!.token);
+    this.#lastError = { shard, text: Buffer.from(error.slice(0, MAX_ERROR_LENGTH)).toString() };
     this.#hasNews = true;
   }
 
@@ -153,9 +165,9 @@ export class Worker {
     }
     if (this.#hasNews) {
       this.#hasNews = false;
-      const holding = [...this.#shards.keys()];
-      const returning = holding.filter((shard) => this.#shards.get(shard)?.stage === Stage.Returning);
-      const renewal = { sentMs: now, revision: this.#revision, holding, leaving: this.#isLeaving, returning };
+      const [holding, returning] = [[...this.#shards.keys()], [...this.#failed.keys()]];
+      const error = returning.length > 0 ? this.#lastError : null;
+      const renewal = { sentMs: now, revision: this.#revision, holding, leaving: this.#isLeaving, returning, error };
       out.push({ type: "send", renewal });
     }
     return Math.min(leaseEnds, this.#asked.at + wait(this.#asked.isAnswered));

@@ -1,7 +1,8 @@
 // Drives a worker: carries its messages, and starts and stops shards as it orders.
 
 import { clearTimeout, setImmediate, setTimeout } from "node:timers";
-import { UnavailableError } from "../errors";
+import { inspect } from "node:util";
+import { CleanupError, ExhaustedError, UnavailableError } from "../errors";
 import type { Node } from "../ring/node";
 import type { Ring } from "../ring/ring";
 import type { ShardFunction } from "../types";
@@ -11,6 +12,7 @@ import * as clock from "./clock";
 import { HeldShard, type Holder } from "./shard";
 import { Outage } from "./warn";
 import { type Order, type Renewal, Worker } from "./worker";
+import { Transactions } from "./writes";
 
 /** Timers stand still while the machine is suspended, so the driver looks at its clock at least this often. */
 const LONGEST_SLEEP_MS = 1000;
@@ -29,10 +31,13 @@ interface Call {
 
 export class Working implements Holder {
   readonly #ending = new AbortController();
-  /** Aborts when the worker has left, or has failed to join. */
+  /** Aborts when the worker has left, or will get no lease. */
   readonly ended: AbortSignal = this.#ending.signal;
   /** Resolves with the first lease. */
   readonly joined: Promise<void>;
+  /** See `Group.ended`. It never rejects before the worker has joined. */
+  readonly left: Promise<void>;
+  readonly transactions = new Transactions();
   readonly group: string;
   readonly name: string;
   /** The shards whose work has not ended, by number. */
@@ -41,7 +46,10 @@ export class Working implements Holder {
   readonly #profile: Profile;
   readonly #worker: Worker;
   readonly #orders: Order[] = [];
-  readonly #left = new Promise<void>((resolve) => this.ended.addEventListener("abort", () => resolve()));
+  #leaving!: { resolve(): void; reject(error: Error): void };
+  /** Why the ring refuses the worker for good, after it had joined. */
+  refusal: Error | undefined;
+  #failedCleanups: { count: number; shard: number; error: unknown } | undefined;
   /** Settles `joined`; `undefined` after the first lease. */
   #joining: { resolve(): void; reject(error: Error): void } | undefined;
   #call: Call | undefined;
@@ -63,10 +71,11 @@ export class Working implements Holder {
     this.#profile = profile;
     this.#worker = new Worker(profile.join.leaseMs);
     this.joined = new Promise((resolve, reject) => (this.#joining = { resolve, reject }));
+    this.left = new Promise((resolve, reject) => (this.#leaving = { resolve, reject }));
     void keepCalling(ring, this.group, {
       signal: this.ended,
       call: (node, answered) => this.#callNode(node, answered),
-      interrupted: (error, hasReason) => (this.#joining ? this.#end(error) : this.#warn(error.message, hasReason)),
+      interrupted: (error, hasReason) => this.#interrupted(error, hasReason),
     });
   }
 
@@ -74,12 +83,16 @@ export class Working implements Holder {
     return clock.now() < this.#worker.until;
   }
 
-  giveBack(shard: number): void {
-    this.#worker.giveBack(shard);
+  giveBack(shard: number, error: unknown): void {
+    this.#worker.giveBack(shard, described(error));
     this.#advanceSoon();
   }
 
-  /** Resolves when the node confirms it, or when the lease has ended. If it has not joined yet, that fails. */
+  cleanupFailed(shard: number, error: unknown): void {
+    (this.#failedCleanups ??= { count: 0, shard, error }).count++;
+  }
+
+  /** Settles when the node confirms it, or when the lease has ended. If it has not joined yet, that fails. */
   leave(reason?: Error): Promise<void> {
     if (this.#joining) {
       this.#end(reason);
@@ -88,7 +101,15 @@ export class Working implements Holder {
       this.#carryOutOrders();
       this.#advanceSoon();
     }
-    return this.#left;
+    return this.left;
+  }
+
+  #interrupted(error: Error, hasReason: boolean): void {
+    const mayPass = (error instanceof UnavailableError || error instanceof ExhaustedError) && !this.ring.isReplaced;
+    if (this.#joining) return this.#end(error);
+    if (mayPass || this.hasLease() || this.#worker.isLeaving) return this.#warn(error.message, hasReason);
+    this.refusal = error;
+    this.#end(error);
   }
 
   async #callNode(node: Node, answered: () => void): Promise<void> {
@@ -96,7 +117,8 @@ export class Working implements Holder {
     const cancelling = new AbortController();
     const call: Call = (this.#call = { cancel: (reason) => cancelling.abort(reason) });
     const opened = (send: (request: pb.WorkRequest) => void) => {
-      let join: pb.Join | undefined = this.#profile.join;
+      // The group may be made again. Its keys must stay in their shards then.
+      let join: pb.Join | undefined = { ...this.#profile.join, ...(this.shardCount && { shards: this.shardCount }) };
       call.send = (renewal) => {
         send({ join, ...renewal });
         join = undefined;
@@ -199,5 +221,22 @@ export class Working implements Holder {
     this.#call?.cancel(this.ended.reason);
     this.#joining?.reject(this.ended.reason);
     for (const shard of this.shards.values()) shard.lose();
+    const error = this.refusal ?? this.#cleanupError();
+    if (error) this.#leaving.reject(error);
+    else this.#leaving.resolve();
   }
+
+  #cleanupError(): CleanupError | undefined {
+    if (!this.#failedCleanups) return undefined;
+    const { count, shard, error } = this.#failedCleanups;
+    return new CleanupError(
+      `the cleanup of "${this.name}" in the group "${this.group}" has failed at ${count} of its handovers, so their ` +
+        `state may not be saved; first for shard ${shard}: ${described(error)}`,
+      { cause: error },
+    );
+  }
+}
+
+function described(error: unknown): string {
+  return error instanceof Error ? `${error.name}: ${error.message}` : inspect(error);
 }

@@ -36,6 +36,9 @@ export interface Route {
   primary: Node | undefined;
 }
 
+/** A node belongs to another ring than the client, as after a restore. */
+class OtherRingError extends UnavailableError {}
+
 export class Ring {
   windows = new Windows();
   readonly #peers: string[];
@@ -63,6 +66,12 @@ export class Ring {
   get isConnected(): boolean {
     for (const node of this.#nodes.values()) if (node.pipeline) return true;
     return false;
+  }
+
+  /** Whether no node of the client's ring can be reached, and one of another ring has taken an address. */
+  get isReplaced(): boolean {
+    const nodes = [...this.#nodes.values()];
+    return !this.isConnected && nodes.some(({ connector }) => connector.error instanceof OtherRingError);
   }
 
   /**
@@ -174,7 +183,7 @@ export class Ring {
     }
     const known = this.#layout?.ringId;
     if (known && ![ringId, ...formerRingIds].some((id) => id.equals(known))) {
-      throw new UnavailableError(`${address} belongs to another ring than this client: make a new Client to use it`);
+      throw new OtherRingError(`${address} belongs to another ring than this client: make a new Client to use it`);
     }
   }
 

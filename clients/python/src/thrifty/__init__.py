@@ -9,6 +9,7 @@ b'apple'
 from ._async import AsyncClient, AsyncGroup, AsyncLock, AsyncRouter, AsyncShard, AsyncStream, AsyncTransaction
 from ._base import Held
 from ._errors import (
+    CleanupError,
     ConditionNotMetError,
     DeniedError,
     ExhaustedError,
@@ -49,6 +50,7 @@ __all__ = [
     "AsyncShard",
     "AsyncStream",
     "AsyncTransaction",
+    "CleanupError",
     "Client",
     "ConditionNotMetError",
     "Consistency",

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import TypeAlias, TypeVar
 
@@ -14,6 +15,7 @@ from ._base import BaseClient, BaseGroup, BaseLock, BaseRouter, BaseShard, BaseS
 from ._core import calls, streams, thread, transaction
 from ._core.group import table
 from ._core.group.claim import Claim, Stage
+from ._core.group.watchdog import Watchdog
 from ._core.group.working import Runner, Working
 from ._core.lease import DEFAULT_TTL, Lease, holder
 from ._core.transaction import DEFAULT_TIMEOUT, Run, Runs
@@ -36,6 +38,7 @@ from ._requests import (
     group_key,
     join_request,
     scan_request,
+    seconds_of,
     watch_request,
 )
 from ._results import Event, Found, LockHolder, Owner, Value, Worker, Written
@@ -171,6 +174,7 @@ class AsyncClient(BaseClient):
         lease: Duration = DEFAULT_LEASE,
         grace: Duration = 0,
         handover: Duration = DEFAULT_HANDOVER,
+        max_blocked: Duration | None = None,
         run: Work | None = None,
     ) -> AsyncIterator[AsyncGroup]:
         """Makes this program a worker of a group during an `async with` block. At its end, it hands all shards over.
@@ -178,19 +182,27 @@ class AsyncClient(BaseClient):
         name: its own in the group. If a worker of this name was killed, this waits for the end of that one's lease.
         address, labels: for others to read.
         weight: its share of the shards, relative to the other workers.
-        shards: a power of two up to 4096. The first worker decides it for good; 256 by default.
+        shards: a power of two up to 4096. The first worker decides it; 256 by default.
         lease: how long others wait for its shards if it dies.
         grace: how long its shards wait for a worker of its name, after it has left or died.
         handover: how long it may take to give a shard away. Then it loses its lease.
+        max_blocked: if the event loop is blocked for this long, the worker stops renewing its lease.
         run: an async function that runs as a task for each shard. It is cancelled when that is handed over or lost.
+
+        If a cleanup has failed, the end of the block raises `CleanupError`. If the ring refuses the worker for good,
+        the block is cancelled, and raises that error.
         """
         join = join_request(group, name, address, labels, weight, shards, lease, grace, handover)
-        working = Working(self._groups, join, None if run is None else _runner(run))
-        try:
-            await _run(working.join())
-            yield AsyncGroup(working)
-        finally:
-            await _wait(thread.clean_up(working.leave))
+        blocked_ms = None if max_blocked is None else round(seconds_of("max_blocked", max_blocked, 1) * 1000)
+        watchdog = Watchdog(asyncio.get_running_loop(), blocked_ms, join.lease_ms)
+        working = Working(self._groups, join, None if run is None else _runner(run), watchdog)
+        with working.reporting():
+            try:
+                await _run(working.join())
+                with _cancelled_by_failure(working):
+                    yield AsyncGroup(working)
+            finally:
+                await _wait(thread.clean_up(working.leave))
 
     def election(
         self,
@@ -202,6 +214,7 @@ class AsyncClient(BaseClient):
         lease: Duration = DEFAULT_LEASE,
         grace: Duration = 0,
         handover: Duration = DEFAULT_HANDOVER,
+        max_blocked: Duration | None = None,
         run: Work | None = None,
     ) -> AbstractAsyncContextManager[AsyncGroup]:
         """Takes part in an election, which is a `group` of one shard. `run` runs while this worker leads."""
@@ -214,6 +227,7 @@ class AsyncClient(BaseClient):
             lease=lease,
             grace=grace,
             handover=handover,
+            max_blocked=max_blocked,
             run=run,
         )
 
@@ -290,6 +304,12 @@ class AsyncGroup(BaseGroup):
         """The shards that this worker holds and keeps, by number."""
         return [AsyncShard(claim) for claim in self._working.kept()]
 
+    async def wait(self) -> None:
+        """Waits until the client is closed. Raises the error if the ring refuses this worker for good."""
+        await _wait(self._working.ended)
+        if self._working.failure:
+            raise self._working.failure
+
     @asynccontextmanager
     async def hold(self, key: Data) -> AsyncIterator[AsyncShard]:
         """Keeps the shard of a key at this worker during an `async with` block, unless the worker loses its lease.
@@ -302,7 +322,7 @@ class AsyncGroup(BaseGroup):
             with suppress(ThriftyError):
                 known = working.follower.table or await _run(working.follower.load())
             if not (claim := working.hold(key, caller)):
-                raise working.not_mine(key, known)
+                raise working.failure or working.not_mine(key, known)
         try:
             yield AsyncShard(claim)
         finally:
@@ -318,15 +338,18 @@ class AsyncShard(BaseShard):
 
     async def get(self, key: Data) -> Found | None:
         """Reads a `key` of this shard. Returns None if it has no value."""
-        return await _run(calls.call(self._claim.ring, Get(self.key(key))))
+        return await _run(self._claim.get(key))
 
     async def put(self, key: Data, value: Data, *, ttl: Duration | None = None, content_type: str = "") -> Written:
-        """Stores a value under a `key` of this shard only if it is held. Otherwise raises `LockLostError`."""
-        return await _run(self._claim.write(Put(self.key(key), value, ttl=ttl, content_type=content_type)))
+        """Stores a value under a `key` of this shard only if it is held. Otherwise raises `LockLostError`.
+
+        The writes through a shard keep their order. After a failure that may pass, they are repeated while it is held.
+        """
+        return await _run(self._claim.writes.write(Put(self.key(key), value, ttl=ttl, content_type=content_type)))
 
     async def delete(self, key: Data) -> Written:
         """Deletes a `key` of this shard only if it is held. Otherwise raises `LockLostError`."""
-        return await _run(self._claim.write(Delete(self.key(key))))
+        return await _run(self._claim.writes.write(Delete(self.key(key))))
 
 
 class AsyncRouter(BaseRouter):
@@ -369,6 +392,28 @@ class AsyncStream(BaseStream[T]):
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
+
+
+@contextmanager
+def _cancelled_by_failure(working: Working) -> Iterator[None]:
+    """Cancels the block if the worker fails, as a task group would."""
+    loop, task, is_cancelled = asyncio.get_running_loop(), asyncio.current_task(), False
+
+    def cancel() -> None:
+        nonlocal is_cancelled
+        is_cancelled = bool(task and working.failure and task.cancel())
+
+    def ended(_: object) -> None:
+        with suppress(RuntimeError):  # The loop has been closed.
+            loop.call_soon_threadsafe(cancel)
+
+    working.ended.add_done_callback(ended)
+    try:
+        yield
+    finally:
+        if sys.version_info >= (3, 11) and task and is_cancelled:
+            task.uncancel()
+        task = None
 
 
 def _runner(run: Work) -> Runner:

@@ -19,6 +19,10 @@ class NoNodeError(UnavailableError):
     """No node can be reached. Nothing was done. Start a node, or correct the addresses."""
 
 
+class OtherRingError(NoNodeError):
+    """The nodes that answer belong to another ring than before, as after a restore. Only a new client can use that."""
+
+
 class ExhaustedError(UnavailableError):
     """The ring is overloaded or full. Nothing was done. Try again after a pause."""
 
@@ -42,6 +46,10 @@ class ConditionNotMetError(ThriftyError):
 
 class LockLostError(ThriftyError):
     """This client no longer holds a lock or a shard. A write that required it was not done, and a retry won't help."""
+
+
+class CleanupError(ThriftyError):
+    """A worker's `run` has failed while its shard was handed over, so the state of that shard may not be saved."""
 
 
 class NotMine(ThriftyError):

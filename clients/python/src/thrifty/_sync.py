@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import signal
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
@@ -182,22 +183,27 @@ class Client(BaseClient):
         name: its own in the group. If a worker of this name was killed, this waits for the end of that one's lease.
         address, labels: for others to read.
         weight: its share of the shards, relative to the other workers.
-        shards: a power of two up to 4096. The first worker decides it for good; 256 by default.
+        shards: a power of two up to 4096. The first worker decides it; 256 by default.
         lease: how long others wait for its shards if it dies.
         grace: how long its shards wait for a worker of its name, after it has left or died.
         handover: how long it may take to give a shard away. Then it loses its lease.
         run: runs in a thread for each shard. It has to clean up and return when `shard.wait` returns True.
+
+        If a cleanup has failed, the end of the block raises `CleanupError`. If the ring refuses the worker for good,
+        the block raises that error. In the main thread, it is first interrupted as by Ctrl-C.
         """
         join = join_request(group, name, address, labels, weight, shards, lease, grace, handover)
         working = Working(self._groups, join, None if run is None else _runner(run))
-        try:
-            _run(working.join())
-            yield Group(working)
-        except KeyboardInterrupt:  # It may have struck between the start of a hold and its `try`.
-            working.end_holds(threading.current_thread())
-            raise
-        finally:
-            _wait(thread.clean_up(working.leave))
+        with working.reporting():
+            try:
+                _run(working.join())
+                with _interrupted_by_failure(working):
+                    yield Group(working)
+            except KeyboardInterrupt:  # It may have struck between the start of a hold and its `try`.
+                working.end_holds(threading.current_thread())
+                raise
+            finally:
+                _wait(thread.clean_up(working.leave))
 
     def election(
         self,
@@ -297,6 +303,12 @@ class Group(BaseGroup):
         """The shards that this worker holds and keeps, by number."""
         return [Shard(claim) for claim in self._working.kept()]
 
+    def wait(self) -> None:
+        """Waits until the client is closed. Raises the error if the ring refuses this worker for good."""
+        _wait(self._working.ended)
+        if self._working.failure:
+            raise self._working.failure
+
     @contextmanager
     def hold(self, key: Data) -> Iterator[Shard]:
         """Keeps the shard of a key at this worker during a `with` block, unless the worker loses its lease.
@@ -309,7 +321,7 @@ class Group(BaseGroup):
             with suppress(ThriftyError):
                 known = working.follower.table or _run(working.follower.load())
             if not (claim := working.hold(key, caller)):
-                raise working.not_mine(key, known)
+                raise working.failure or working.not_mine(key, known)
         try:
             yield Shard(claim)
         finally:
@@ -334,15 +346,18 @@ class Shard(BaseShard):
 
     def get(self, key: Data) -> Found | None:
         """Reads a `key` of this shard. Returns None if it has no value."""
-        return _run(calls.call(self._claim.ring, Get(self.key(key))))
+        return _run(self._claim.get(key))
 
     def put(self, key: Data, value: Data, *, ttl: Duration | None = None, content_type: str = "") -> Written:
-        """Stores a value under a `key` of this shard only if it is held. Otherwise raises `LockLostError`."""
-        return _run(self._claim.write(Put(self.key(key), value, ttl=ttl, content_type=content_type)))
+        """Stores a value under a `key` of this shard only if it is held. Otherwise raises `LockLostError`.
+
+        The writes through a shard keep their order. After a failure that may pass, they are repeated while it is held.
+        """
+        return _run(self._claim.writes.write(Put(self.key(key), value, ttl=ttl, content_type=content_type)))
 
     def delete(self, key: Data) -> Written:
         """Deletes a `key` of this shard only if it is held. Otherwise raises `LockLostError`."""
-        return _run(self._claim.write(Delete(self.key(key))))
+        return _run(self._claim.writes.write(Delete(self.key(key))))
 
 
 class Router(BaseRouter):
@@ -385,6 +400,27 @@ class Stream(BaseStream[T]):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+@contextmanager
+def _interrupted_by_failure(working: Working) -> Iterator[None]:
+    """Raises `KeyboardInterrupt` in the block if the worker fails. Nothing else ends a sleep of the main thread.
+
+    It does nothing in other threads, or if the program has its own handler for Ctrl-C.
+    """
+    main = threading.main_thread()
+    is_inside = threading.current_thread() is main and hasattr(signal, "pthread_kill")
+
+    def ended(_: object) -> None:
+        is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        if is_inside and working.failure and is_default and main.ident:
+            signal.pthread_kill(main.ident, signal.SIGINT)
+
+    working.ended.add_done_callback(ended)
+    try:
+        yield
+    finally:
+        is_inside = False
 
 
 def _runner(run: Work) -> Runner:

@@ -1,4 +1,4 @@
-//! The bytes of a group's table and leases. Numbers are big-endian, and times are in milliseconds.
+//! The bytes of a group's table, leases and history. Numbers are big-endian, and times are in milliseconds.
 //!
 //! ```text
 //! table:   1 | revision u64 | workers u32 | each worker | shards u32 | each shard
@@ -6,11 +6,16 @@
 //! texts:   name, address, and the key and value of each label, each as length u16 | UTF-8
 //! shard:   flags u8 | target u64, if flag 1 | holder u64 and token u64, if flag 2; flag 4 = revoked
 //! leases:  1 | revision u64 | write u64 | until the end: worker u64, renewed u64
+//! history: 1 | removed u64 | drained u16 | each worker u64 | failures u16 | each failure | error, if there is one
+//! failure: shard u16 | count u32 | token u64
+//! error:   shard u16 | the worker's name and the error, as texts
 //! ```
 
+use super::history::Failures;
 use super::table::Leases;
-use super::{Claim, Entry, MAX_SHARDS, Profile, State, Table, WorkerId};
+use super::{Claim, Entry, History, MAX_SHARDS, Profile, State, Table, WorkError, WorkerId};
 use crate::record::MAX_VALUE_BYTES;
+use crate::ring::token::Segment;
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +43,12 @@ impl From<TryGetError> for Unreadable {
 }
 
 impl Table {
-    /// Reads the value of a table's key.
+    /// Reads the values of the keys of a table and its history.
+    pub fn with_history(table: &[u8], history: Option<&[u8]>) -> Result<Self, Unreadable> {
+        Ok(Table { history: History::decode(history)?, ..Table::decode(table)? })
+    }
+
+    /// Reads the value of a table's key. Its history is empty.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         let bytes = &mut bytes.strip_prefix(&[FORMAT]).ok_or(Unreadable)?;
         let mut table = Table { revision: bytes.try_get_u64()?, ..Table::default() };
@@ -108,11 +118,13 @@ impl Entry {
             bytes.put_u32(time.as_millis() as u32);
         }
         bytes.put_u8(profile.labels.len() as u8);
-        for text in profile.texts() {
-            bytes.put_u16(text.len() as u16);
-            bytes.put_slice(text.as_bytes());
-        }
+        profile.texts().for_each(|text| put_text(bytes, text));
     }
+}
+
+fn put_text(bytes: &mut Vec<u8>, text: &str) {
+    bytes.put_u16(text.len() as u16);
+    bytes.put_slice(text.as_bytes());
 }
 
 fn text(bytes: &mut &[u8]) -> Result<String, Unreadable> {
@@ -140,6 +152,46 @@ impl Leases {
     }
 }
 
+impl History {
+    pub(super) fn decode(bytes: Option<&[u8]>) -> Result<Self, Unreadable> {
+        let Some(bytes) = bytes else { return Ok(History::default()) };
+        let bytes = &mut bytes.strip_prefix(&[FORMAT]).ok_or(Unreadable)?;
+        let mut history = History { removed: bytes.try_get_u64()?, ..History::default() };
+        for _ in 0..bytes.try_get_u16()? {
+            history.drained.push_back(WorkerId(bytes.try_get_u64()?));
+        }
+        for _ in 0..bytes.try_get_u16()? {
+            let shard = Segment(bytes.try_get_u16()?);
+            history
+                .failures
+                .insert(shard, Failures { count: bytes.try_get_u32()?, fence: bytes.try_get_u64()? });
+        }
+        if !bytes.is_empty() {
+            let shard = Segment(bytes.try_get_u16()?);
+            history.last_error = Some((text(bytes)?, WorkError { shard, text: text(bytes)? }));
+        }
+        if bytes.is_empty() { Ok(history) } else { Err(Unreadable) }
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut bytes = vec![FORMAT];
+        bytes.put_u64(self.removed);
+        bytes.put_u16(self.drained.len() as u16);
+        self.drained.iter().for_each(|id| bytes.put_u64(id.0));
+        bytes.put_u16(self.failures.len() as u16);
+        for (shard, Failures { count, fence }) in &self.failures {
+            bytes.put_u16(shard.0);
+            bytes.put_u32(*count);
+            bytes.put_u64(*fence);
+        }
+        if let Some((worker, WorkError { shard, text })) = &self.last_error {
+            bytes.put_u16(shard.0);
+            [worker, text].into_iter().for_each(|text| put_text(&mut bytes, text));
+        }
+        bytes.into()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,6 +212,7 @@ mod tests {
             workers: [(profile.id, Entry { profile, state: State::Leaving })].into(),
             targets: vec![None, Some(WorkerId(7))],
             claims: vec![None, Some(Claim { holder: WorkerId(7), fence: 8, is_revoked: true })],
+            history: History::default(),
         }
     }
 
@@ -168,6 +221,8 @@ mod tests {
         \0\0\0\0\0\0\0\x07\x02\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\x05\x01\0\x01a\0\x03h:1\0\x01k\0\x01v\
         \0\0\0\x02\0\x07\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08";
     const LEASES: &[u8] = b"\x01\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03";
+    const HISTORY: &[u8] = b"\x01\0\0\0\0\0\0\0\x02\0\x01\0\0\0\0\0\0\0\x07\
+        \0\x01\0\x01\0\0\0\x03\0\0\0\0\0\0\0\x08\0\x01\0\x01a\0\x02no";
 
     #[test]
     fn the_format_stays_as_it_is() {
@@ -175,6 +230,13 @@ mod tests {
         assert_eq!(TABLE.len(), 17 + table().workers[&WorkerId(7)].profile.bytes() + 1 + 25);
         let leases = Leases { revision: 9, write: 4, renewed: [(WorkerId(7), 3)].into() };
         assert_eq!((leases.encode(), Leases::decode(LEASES)), (LEASES.into(), Ok(leases)));
+        let history = History {
+            removed: 2,
+            drained: [WorkerId(7)].into(),
+            failures: [(Segment(1), Failures { count: 3, fence: 8 })].into(),
+            last_error: Some(("a".into(), WorkError::new(Segment(1), "no"))),
+        };
+        assert_eq!((history.encode(), History::decode(Some(HISTORY))), (HISTORY.into(), Ok(history)));
     }
 
     #[test]

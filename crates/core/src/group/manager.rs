@@ -6,7 +6,9 @@
 use super::step::{Connected, Step};
 use super::table::Leases;
 use super::timers::Timers;
-use super::{Assignment, Grant, GroupName, Profile, Renewal, Shard, State, Table, Unreadable, WorkerId};
+use super::{
+    Assignment, Grant, GroupName, History, Profile, Renewal, Shard, State, Table, Unreadable, WorkerId,
+};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::request::change::{Change, Condition, Edit};
@@ -72,6 +74,8 @@ pub enum Ending {
     NameInUse,
     /// The table has no room for the worker.
     Full,
+    /// The group in which the worker has worked was removed, and it doesn't say how many shards that had.
+    Removed,
     /// The group has no worker of the name that the operator gave.
     NoSuchWorker,
 }
@@ -133,7 +137,7 @@ impl Stream {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Read {
     Leases,
-    LeasesAndTable,
+    All,
 }
 
 #[derive(Debug)]
@@ -168,7 +172,7 @@ impl Manager {
             workers: BTreeMap::new(),
             drains: BTreeMap::new(),
             in_progress: None,
-            stale: Some(Read::LeasesAndTable),
+            stale: Some(Read::All),
             next_step: Moment::ZERO,
             next_read: Moment::ZERO,
             paused_until: Moment::ZERO,
@@ -250,10 +254,8 @@ impl Manager {
         if self.in_progress.is_none()
             && let Some(read) = self.stale.take().or((now >= self.next_read).then_some(Read::Leases))
         {
-            let table = (read == Read::LeasesAndTable).then(|| self.name.table());
-            out.push(Action::Transact(
-                [self.name.leases()].into_iter().chain(table).map(|key| (key, Item::Get)).collect(),
-            ));
+            let keys = if read == Read::All { self.name.state().into() } else { vec![self.name.leases()] };
+            out.push(Action::Transact(keys.into_iter().map(|key| (key, Item::Get)).collect()));
             self.in_progress = Some(InProgress::Read(read));
         }
         self.in_progress.is_none().then(|| self.next_step.min(self.next_read))
@@ -302,9 +304,11 @@ impl Manager {
         for (id, stream) in self.workers.iter().filter(|(_, it)| it.wants_lease()) {
             endings.extend(step.join(&stream.worker, &self.timers).err().map(|refusal| (*id, refusal)));
         }
+        step.forget_failures(&self.timers, now);
         step.place(&self.table);
-        let renewals = self.workers.values().map(|it| (it.worker.profile.id, &it.worker.last));
-        let moved = step.move_claims(&renewals.collect(), self.most_moved);
+        let renewals = self.workers.values().map(|it| (it.worker.profile.id, &it.worker.last)).collect();
+        step.count_failures(&renewals);
+        let moved = step.move_claims(&renewals, &step.resting(&self.timers, now), self.most_moved);
         step.dismiss();
 
         let mut answers = Vec::new();
@@ -316,7 +320,9 @@ impl Manager {
             }
         }
         let Step { table, mut leases } = step;
-        let is_changed = table.workers != self.table.workers || table.claims != self.table.claims;
+        let is_changed = table.workers != self.table.workers
+            || table.claims != self.table.claims
+            || table.history != self.table.history;
         if !is_changed && answers.is_empty() && endings.is_empty() {
             (self.next_step, self.failures) = (self.first_lease_ends(), 0);
             return;
@@ -342,18 +348,15 @@ impl Manager {
     }
 
     fn items(&self, Write { table, leases, moved, .. }: &Write) -> Vec<(Bytes, Item)> {
-        let put = |value| {
-            Item::Change(Change {
-                condition: None,
-                edit: Edit::Put { value, content_type: String::new(), ttl: None },
-            })
-        };
         let mut items = vec![(self.name.leases(), put(leases.encode()))];
         if !planted(Mutant::StepUnconditional) {
             items.insert(0, (self.name.leases(), Item::Require(self.unchanged)));
         }
         if let Some(table) = table {
             items.push((self.name.table(), put(table.encode())));
+            if table.history != self.table.history {
+                items.push((self.name.history(), put(table.history.encode())));
+            }
             for shard in moved {
                 let fence = table.claims[shard.index()].map(|claim| claim.fence.to_string());
                 if fence.is_some() || !planted(Mutant::FreedClaimKept) {
@@ -374,10 +377,17 @@ impl Manager {
         let value = |at: usize| found.get(at).and_then(Option::as_ref).map(|(_, value)| &value[..]);
         let leases = value(0).map(Leases::decode).transpose()?.unwrap_or_default();
         let table = match read {
-            Read::LeasesAndTable => Some(value(1).map(Table::decode).transpose()?.unwrap_or_default()),
+            Read::All => Some(match value(1) {
+                Some(table) => Table::with_history(table, value(2))?,
+                None => Table {
+                    revision: leases.revision,
+                    history: History::decode(value(2))?,
+                    ..Table::default()
+                },
+            }),
             Read::Leases if leases.revision == self.table.revision => None,
             Read::Leases => {
-                self.stale = Some(Read::LeasesAndTable);
+                self.stale = Some(Read::All);
                 return Ok(());
             }
         };
@@ -450,8 +460,16 @@ impl Manager {
     }
 }
 
+/// The item that stores a value.
+pub(super) fn put(value: Bytes) -> Item {
+    Item::Change(Change {
+        condition: None,
+        edit: Edit::Put { value, content_type: String::new(), ttl: None },
+    })
+}
+
 /// The condition that a key is still as a transaction has found or left it.
-fn unchanged(result: Option<&Option<(Version, Bytes)>>) -> Condition {
+pub(super) fn unchanged(result: Option<&Option<(Version, Bytes)>>) -> Condition {
     result.and_then(Option::as_ref).map_or(Condition::Absent, |(version, _)| Condition::Version(*version))
 }
 
@@ -460,7 +478,7 @@ impl Manager {
     /// Returns the first invariant that doesn't hold. It looks at all shards, so servers don't call it.
     pub fn check(&self) -> Result<(), &'static str> {
         use crate::testing::ensure;
-        let Table { revision, workers, targets, claims } = &*self.table;
+        let Table { revision, workers, targets, claims, .. } = &*self.table;
         ensure(targets.len() == claims.len(), "each shard has a place for its target and for its claim")?;
         ensure(targets.iter().flatten().all(|id| workers.contains_key(id)), "a target is a worker")?;
         ensure(claims.iter().flatten().all(|claim| claim.fence <= *revision), "a token is a past revision")?;

@@ -2,7 +2,7 @@
 //!
 //! Each message has its sender's whole state. So it may be lost or repeated, and a worker can go on at another node.
 
-use super::{MAX_NAME_BYTES, MAX_SHARDS, Shard};
+use super::{MAX_NAME_BYTES, MAX_SHARDS, Shard, WorkError};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
 use crate::ring::token::SegmentCount;
@@ -133,8 +133,10 @@ pub struct Renewal {
     pub revision: u64,
     /// The shards on which it works, also those that it is giving away.
     pub holding: BTreeSet<Shard>,
-    /// The shards among these that it gives back unasked.
+    /// The shards whose work has failed, as long as it sees their claims. It may have released them.
     pub returning: BTreeSet<Shard>,
+    /// Why the last of these has failed.
+    pub error: Option<WorkError>,
     /// It leaves the group, and will never begin a shard again.
     pub is_leaving: bool,
 }
@@ -146,7 +148,7 @@ impl Renewal {
         is_past && !self.holding.contains(&shard)
     }
 
-    /// Whether the worker wants the claim with this token to be revoked.
+    /// Whether the work under this token has failed.
     pub(super) fn returns(&self, shard: Shard, fence: u64) -> bool {
         fence <= self.revision && self.returning.contains(&shard) && !planted(Mutant::ReturnUnlimited)
     }

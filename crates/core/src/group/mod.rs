@@ -1,11 +1,12 @@
 //! Groups: workers divide the *shards* of a group, and each shard has at most one holder at a time.
 //!
 //! Workers are clients of the ring. Each one sends [renewals](Renewal) to any node, and gets
-//! [assignments](Assignment) back. All state is in three kinds of reserved keys:
+//! [assignments](Assignment) back. All state is in four kinds of reserved keys:
 //!
 //! | key | value | it changes |
 //! | --- | --- | --- |
 //! | the [table](Table) | the workers, and the claim of each shard | when workers come or go, or shards move |
+//! | the [history](History) | failed work, and drained workers without a lease | with the table, seldom |
 //! | the leases | for each worker, the number of the last write that has renewed its lease | with every write |
 //! | one claim for each shard | the token of its holder | with the table, if that shard changes hands |
 //!
@@ -29,23 +30,28 @@
 //! | module | what it has |
 //! | --- | --- |
 //! | `messages` | what workers and managers tell each other |
-//! | `table`, `codec` | the stored state, and its bytes |
+//! | `table`, `history`, `codec` | the stored state, and its bytes |
 //! | `timers` | for how long a manager has seen parts of that state unchanged |
 //! | `step` | the rules for the next state |
 //! | `manager` | when to read and write, and whom to tell what |
+//! | `removal` | the end of a group |
 //! | `worker` | the client's side |
 
 mod codec;
+mod history;
 mod manager;
 mod messages;
+mod removal;
 mod step;
 mod table;
 mod timers;
 mod worker;
 
 pub use codec::Unreadable;
+pub use history::{FORGOTTEN_AFTER, History, LONGEST_REST, WorkError};
 pub use manager::{Action, Ending, Manager, Outcome, StreamId};
 pub use messages::{Assignment, Grant, Invalid, LEAST_LEASE, LONGEST_TIME, Profile, Renewal, WorkerId};
+pub use removal::{Found, Lost, NotRemoved};
 pub use table::{Claim, Entry, State, Table};
 pub use worker::{Order, Worker};
 
@@ -84,6 +90,11 @@ impl GroupName {
         format!("{RESERVED_KEY}group/table/")
     }
 
+    /// What the keys of all histories begin with.
+    pub fn histories() -> String {
+        format!("{RESERVED_KEY}group/history/")
+    }
+
     /// The group of which this key is a claim.
     pub fn of_claim(key: &[u8]) -> Option<Self> {
         let rest = key.strip_prefix(RESERVED_KEY.as_bytes())?.strip_prefix(b"group/claim/")?;
@@ -93,6 +104,16 @@ impl GroupName {
     /// The key of its [`Table`].
     pub fn table(&self) -> Bytes {
         format!("{}{self}", Self::tables()).into()
+    }
+
+    /// The key of its [`History`].
+    pub fn history(&self) -> Bytes {
+        format!("{}{self}", Self::histories()).into()
+    }
+
+    /// The keys of its leases, its table and its history.
+    pub fn state(&self) -> [Bytes; 3] {
+        [self.leases(), self.table(), self.history()]
     }
 
     fn leases(&self) -> Bytes {
@@ -151,7 +172,7 @@ mod tests {
     fn only_a_claim_names_its_group() {
         let name: GroupName = "billing".parse().unwrap();
         assert_eq!(GroupName::of_claim(&name.claim(Segment(7))), Some(name.clone()));
-        for other in [name.table(), name.leases(), "group/claim/billing/7".into()] {
+        for other in name.state().into_iter().chain(["group/claim/billing/7".into()]) {
             assert_eq!(GroupName::of_claim(&other), None);
         }
     }

@@ -4,6 +4,7 @@
 //! when its holder has released it or has lost its lease, and grants the shard to the target.
 
 use super::codec::MAX_WORKERS_BYTES;
+use super::history::{FORGOTTEN_AFTER, successor};
 use super::table::Leases;
 use super::timers::Timers;
 use super::{Claim, DEFAULT_SHARDS, Ending, Entry, Profile, Renewal, Shard, State, Table, WorkerId};
@@ -61,7 +62,7 @@ impl Step {
         let is_over = |end: Option<Moment>| end.is_some_and(|end| now >= end);
         for id in timers.overdue(&self.table, now).into_iter().filter(|_| !planted(Mutant::HandoverUnlimited))
         {
-            self.table.workers.entry(id).and_modify(|entry| entry.state = State::Evicted);
+            self.set_aside(id, State::Evicted);
         }
         let is_due = |entry: &Entry| {
             (is_over(timers.lease_ends(&entry.profile)) && !self.renews(entry.profile.id))
@@ -75,7 +76,15 @@ impl Step {
 
     fn end_lease(&mut self, id: WorkerId) {
         self.leases.renewed.remove(&id);
-        self.table.workers.entry(id).and_modify(|entry| entry.state = State::Away);
+        self.set_aside(id, State::Away);
+    }
+
+    /// Gives a worker a state after which it has to join again. A drain outlasts that.
+    fn set_aside(&mut self, id: WorkerId, state: State) {
+        let Some(entry) = self.table.workers.get_mut(&id) else { return };
+        if std::mem::replace(&mut entry.state, state) == State::Drained {
+            self.table.history.set_drained(id, true);
+        }
     }
 
     /// Gives a worker a lease, if it has none. It has to wait while another worker of its name has one, and then
@@ -88,6 +97,10 @@ impl Step {
         if let Some(has) = self.table.shards().filter(|has| worker.shards.is_some_and(|asked| asked != *has))
         {
             return Err(Ending::OtherShards(has));
+        }
+        // It would keep the number of shards that it knows, and give keys to the wrong ones.
+        if worker.shards.is_none() && (1..=self.table.history.removed).contains(&last.revision) {
+            return Err(Ending::Removed);
         }
         let former = self.table.named(&profile.name).cloned();
         if let Some(Entry { profile: other, state }) = &former
@@ -112,7 +125,9 @@ impl Step {
             let shards = worker.shards.map_or(DEFAULT_SHARDS, SegmentCount::get);
             (self.table.targets, self.table.claims) = (vec![None; shards], vec![None; shards]);
         }
-        self.table.workers.insert(profile.id, Entry { profile: profile.clone(), state: State::Active });
+        let state =
+            if self.table.history.set_drained(profile.id, false) { State::Drained } else { State::Active };
+        self.table.workers.insert(profile.id, Entry { profile: profile.clone(), state });
         self.leases.renewed.insert(profile.id, self.leases.write);
         Ok(())
     }
@@ -124,6 +139,9 @@ impl Step {
             return Ending::NoSuchWorker;
         };
         let id = profile.id;
+        if matches!(state, State::Evicted | State::Away) {
+            self.table.history.set_drained(id, drains);
+        }
         match (state, drains) {
             (State::Active, true) => self.table.workers.insert(id, Entry { profile, state: State::Drained }),
             (State::Drained, false) => self.table.workers.insert(id, Entry { profile, state: State::Active }),
@@ -135,10 +153,15 @@ impl Step {
 
     /// Chooses the targets. Workers that are awaited keep theirs, and the active ones divide the rest.
     pub(super) fn place(&mut self, before: &Table) {
-        let Table { workers, targets, .. } = &mut self.table;
+        let Table { workers, targets, history, .. } = &mut self.table;
+        let has_recovered = before.history.failing().next().is_some()
+            && history.failing().next().is_none()
+            && !planted(Mutant::NotBalancedAfterFailures);
         // A part of a balanced table may round differently. So restarts that overlap would move shards.
         let is_partial = workers.values().any(Entry::is_awaited) && !targets.contains(&None);
-        if *workers == before.workers || (is_partial && weights(workers) == weights(&before.workers)) {
+        if (*workers == before.workers && !has_recovered)
+            || (is_partial && weights(workers) == weights(&before.workers))
+        {
             return;
         }
         let active: Vec<_> =
@@ -154,20 +177,66 @@ impl Step {
         }
     }
 
+    /// Forgets the failures that are long past.
+    pub(super) fn forget_failures(&mut self, timers: &Timers, now: Moment) {
+        let Table { workers, history, .. } = &mut self.table;
+        history.failures.retain(|shard, it| {
+            !workers.is_empty() && timers.since_failure(*shard, it.fence, now) < FORGOTTEN_AFTER
+        });
+        history.last_error.take_if(|_| history.failures.is_empty());
+    }
+
+    /// Counts the failures that workers report, and gives each failing shard its next target.
+    pub(super) fn count_failures(&mut self, renewals: &BTreeMap<WorkerId, &Renewal>) {
+        let active = self.table.active();
+        let has_failed = |(shard, claim): &(Shard, Claim)| {
+            renewals.get(&claim.holder).is_some_and(|it| it.returns(*shard, claim.fence))
+        };
+        for (shard, Claim { holder, fence, .. }) in Vec::from_iter(self.table.held().filter(has_failed)) {
+            let Table { workers, targets, history, .. } = &mut self.table;
+            let failures = history.failures.entry(shard).or_default();
+            if std::mem::replace(&mut failures.fence, fence) == fence {
+                continue;
+            }
+            failures.count = failures.count.saturating_add(1);
+            if failures.is_failing() && !planted(Mutant::FailingShardStays) {
+                targets[shard.index()] = successor(shard, holder, &active).or(targets[shard.index()]);
+            }
+            if let Some((entry, error)) = workers.get(&holder).zip(renewals[&holder].error.clone()) {
+                history.last_error = Some((entry.profile.name.clone(), error));
+            }
+        }
+    }
+
+    /// The shards that have failed at all workers, and are not granted yet.
+    pub(super) fn resting(&self, timers: &Timers, now: Moment) -> BTreeSet<Shard> {
+        let workers = self.table.active().len();
+        let resting = self.table.history.failures.iter().filter(|(shard, it)| {
+            it.rest(workers).is_some_and(|rest| timers.since_failure(**shard, it.fence, now) < rest)
+        });
+        resting.map(|(shard, _)| *shard).collect()
+    }
+
     /// Revokes, frees and grants claims. Returns the shards that change hands, at most `most`.
-    pub(super) fn move_claims(&mut self, renewals: &BTreeMap<WorkerId, &Renewal>, most: usize) -> Vec<Shard> {
-        let Table { revision, workers, targets, claims } = &mut self.table;
+    pub(super) fn move_claims(
+        &mut self,
+        renewals: &BTreeMap<WorkerId, &Renewal>,
+        resting: &BTreeSet<Shard>,
+        most: usize,
+    ) -> Vec<Shard> {
+        let Table { revision, workers, targets, claims, .. } = &mut self.table;
         let is_active = |id: &WorkerId| workers.get(id).is_some_and(|entry| entry.state == State::Active);
         let mut moved = Vec::new();
         for ((shard, claim), target) in (0..).map(Segment).zip(claims).zip(targets) {
             let target = target.filter(is_active);
+            let next = target.filter(|_| !resting.contains(&shard));
             let is_over = |claim: &Claim| {
                 !self.leases.renewed.contains_key(&claim.holder)
                     || renewals.get(&claim.holder).is_some_and(|it| it.releases(shard, claim.fence))
                     || (claim.is_revoked && planted(Mutant::ReleaseNotAwaited))
             };
-            if moved.len() < most && claim.as_ref().map_or(target.is_some(), is_over) {
-                *claim = target.map(|holder| Claim { holder, fence: *revision, is_revoked: false });
+            if moved.len() < most && claim.as_ref().map_or(next.is_some(), is_over) {
+                *claim = next.map(|holder| Claim { holder, fence: *revision, is_revoked: false });
                 moved.push(shard);
             } else if let Some(claim) = claim {
                 let is_returned =

@@ -1,6 +1,6 @@
 //! The stored state of a group.
 
-use super::{Grant, Profile, Shard, WorkerId};
+use super::{Grant, History, Profile, Shard, WorkerId};
 use crate::ring::token::{Segment, SegmentCount, Token};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +17,8 @@ pub struct Table {
     pub(super) targets: Vec<Option<WorkerId>>,
     /// For each shard, the worker that has it.
     pub claims: Vec<Option<Claim>>,
+    /// It is stored under another key.
+    pub history: History,
 }
 
 /// A worker in a table.
@@ -115,6 +117,11 @@ impl Table {
             grants.entry(holder).or_default().push(Grant { shard, fence, is_revoked });
         }
         grants
+    }
+
+    /// The workers that take their share.
+    pub(super) fn active(&self) -> Vec<WorkerId> {
+        self.workers.iter().filter(|(_, it)| it.state == State::Active).map(|(id, _)| *id).collect()
     }
 
     /// The shards that are claimed.

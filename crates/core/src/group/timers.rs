@@ -7,6 +7,7 @@ use super::{Profile, Shard, State, Table, WorkerId};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// A manager waits longer than a lease by this part of it, because a worker's clock may be 2 % slower than its own.
 const DRIFT: u32 = 50;
@@ -18,6 +19,8 @@ pub(super) struct Timers {
     away: Since<WorkerId>,
     /// Each revoked claim, with its token.
     revoked: Since<(Shard, u64)>,
+    /// Each shard that has failed, with the token of its last failure.
+    failed: Since<(Shard, u64)>,
 }
 
 /// Since when each of some facts has been true.
@@ -48,6 +51,7 @@ impl Timers {
         self.away.see(table.workers.iter().filter(|(_, it)| it.state == State::Away).map(|(id, _)| *id), now);
         let revoked = table.held().filter(|(_, claim)| claim.is_revoked);
         self.revoked.see(revoked.map(|(shard, claim)| (shard, claim.fence)), now);
+        self.failed.see(table.history.failures.iter().map(|(shard, it)| (*shard, it.fence)), now);
     }
 
     /// When this manager has seen the last renewal of a worker.
@@ -64,6 +68,11 @@ impl Timers {
     /// When the grace time of a worker ends, if it is away.
     pub(super) fn grace_ends(&self, worker: &Profile) -> Option<Moment> {
         Some(*self.away.0.get(&worker.id)? + worker.grace)
+    }
+
+    /// For how long this manager has known that the work under a token has failed.
+    pub(super) fn since_failure(&self, shard: Shard, fence: u64, now: Moment) -> Duration {
+        self.failed.0.get(&(shard, fence)).map_or(Duration::ZERO, |since| now.saturating_sub(*since))
     }
 
     /// The workers that have not given a shard away in time.

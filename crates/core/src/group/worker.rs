@@ -2,7 +2,7 @@
 //!
 //! Its clock has to be steady, and to go on while the machine is suspended.
 
-use super::{Assignment, Renewal, Shard};
+use super::{Assignment, Renewal, Shard, WorkError};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
 use std::collections::BTreeMap;
@@ -39,6 +39,9 @@ pub struct Worker {
     /// See [`Renewal::revision`]. It never begins a token that is not higher.
     revision: u64,
     shards: BTreeMap<Shard, (u64, Stage)>,
+    /// The shards whose work has failed, with their tokens, until their claims are gone.
+    failed: BTreeMap<Shard, u64>,
+    last_error: Option<WorkError>,
     is_leaving: bool,
     /// Whether it has something to tell before the next renewal is due.
     has_news: bool,
@@ -49,8 +52,6 @@ pub struct Worker {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Stage {
     Working,
-    /// It is handed over, but the node has not revoked it yet.
-    Returning,
     HandingOver,
     Abandoned,
 }
@@ -58,8 +59,18 @@ enum Stage {
 impl Worker {
     /// A worker that has no lease and no stream yet.
     pub fn new(lease: Duration) -> Self {
-        let (until, shards) = (Moment::ZERO, BTreeMap::new());
-        Worker { lease, until, revision: 0, shards, is_leaving: false, has_news: false, asked: None }
+        let (until, shards, failed, last_error) = Default::default();
+        Worker {
+            lease,
+            until,
+            revision: 0,
+            shards,
+            failed,
+            last_error,
+            is_leaving: false,
+            has_news: false,
+            asked: None,
+        }
     }
 
     /// When its lease ends, unless it is renewed. No work may begin from then on.
@@ -97,6 +108,7 @@ impl Worker {
             Some(_) => Stage::Working,
             None => Stage::Abandoned,
         });
+        self.failed.retain(|shard, fence| grants.get(shard).is_some_and(|grant| grant.fence == *fence));
         for grant in &assignment.grants {
             let is_new = grant.fence > self.revision || planted(Mutant::TokenBegunTwice);
             if !is_new || self.shards.contains_key(&grant.shard) {
@@ -118,10 +130,11 @@ impl Worker {
         self.has_news = true;
     }
 
-    /// The work on a shard has failed, but some of it still runs. The node revokes the shard, and so limits that time.
-    pub fn give_back(&mut self, shard: Shard) {
-        self.shards.entry(shard).and_modify(|(_, stage)| *stage = Stage::Returning.max(*stage));
-        self.has_news = true;
+    /// The work on a shard has failed. If some of it still runs, the node revokes the shard, and so limits that time.
+    pub fn give_back(&mut self, error: WorkError) {
+        let Some((fence, _)) = self.shards.get(&error.shard) else { return };
+        self.failed.insert(error.shard, *fence);
+        (self.last_error, self.has_news) = (Some(error), true);
     }
 
     /// Hands all shards over, and leaves the group. The node ends the stream when that is done.
@@ -149,12 +162,12 @@ impl Worker {
             (due, self.asked, self.has_news) = (now + wait(false), Some((now, false)), true);
         }
         if std::mem::take(&mut self.has_news) {
-            let returning = self.shards.iter().filter(|(_, (_, stage))| *stage == Stage::Returning);
             out.push(Order::Send(Renewal {
                 sent: now,
                 revision: self.revision,
                 holding: self.shards.keys().copied().collect(),
-                returning: returning.map(|(shard, _)| *shard).collect(),
+                returning: self.failed.keys().copied().collect(),
+                error: self.last_error.clone().filter(|_| !self.failed.is_empty()),
                 is_leaving: self.is_leaving,
             }));
         }

@@ -1,17 +1,24 @@
-//! A run with random faults. After them, each shard must get a holder, and the shares must follow the weights.
+//! A run with random faults. After them, each shard must soon run, although some workers may stay broken. When these
+//! are mended, too, the shares must follow the weights.
 
 use crate::stories::profile;
 use crate::world::{MS, NODES, Process, SECOND, Time, World};
 use std::time::Duration;
-use thrifty_core::group::{Profile, State};
+use thrifty_core::group::{FORGOTTEN_AFTER, LONGEST_REST, Profile, State};
 
 /// How long the group may take to settle: a late message, a handover, some leases, and a grace time.
 const TO_SETTLE: Time = 40 * SECOND;
 
+/// How long a shard may take to run after that: its rest, and two seconds for each worker at which it fails.
+const TO_RUN: Time = (LONGEST_REST.as_secs() + 2 * (NAMES.len() as u64 + 1)) * SECOND;
+
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 pub(crate) fn run(seed: u64) -> Result<(), String> {
-    let mut world = World::new(seed);
+    run_in(&mut World::new(seed))
+}
+
+pub(crate) fn run_in(world: &mut World) -> Result<(), String> {
     // Few groups have more shards than one step moves.
     let shards = if world.rng.chance(10) { 512 } else { world.rng.pick(&[1, 4, 16]) };
     let start = |world: &mut World, name: &str| {
@@ -22,26 +29,37 @@ pub(crate) fn run(seed: u64) -> Result<(), String> {
         world.processes[process].cleanup = Some(world.rng.pick(&[0, 20 * MS, 2 * SECOND]));
     };
     world.trouble = world.rng.pick(&[0, 0, 10, 80]);
-    NAMES[..3].iter().for_each(|name| start(&mut world, name));
+    NAMES[..3].iter().for_each(|name| start(world, name));
     for _ in 0..world.rng.range(3, 20) {
         let quiet = world.rng.pick(&[5 * MS, 300 * MS, 2 * SECOND]);
         let quiet = world.rng.below(quiet);
         world.run_for(quiet)?;
-        strike(&mut world, start);
+        strike(world, start)?;
     }
     world.run_for(SECOND)?;
     world.trouble = 0;
-    start(&mut world, "last");
+    start(world, "last");
     // Workers that always take longer than their handover would evict each other for ever. Work that hangs stays so.
     world
         .processes
         .iter_mut()
         .filter_map(|it| it.cleanup.as_mut())
         .for_each(|time| *time = (*time).min(20 * MS));
-    let end = world.now + TO_SETTLE;
+    run_until_right(world, TO_SETTLE + TO_RUN, idle)?;
+    world.processes.iter_mut().for_each(|it| it.is_broken = false);
+    run_until_right(world, FORGOTTEN_AFTER.as_secs() * SECOND + TO_SETTLE, failing)?;
+    run_until_right(world, TO_SETTLE, unsettled)
+}
+
+fn run_until_right(
+    world: &mut World,
+    longest: Time,
+    wrong: fn(&World) -> Option<String>,
+) -> Result<(), String> {
+    let end = world.now + longest;
     loop {
         world.run_for(SECOND)?;
-        match unsettled(&world) {
+        match wrong(world) {
             None => return Ok(()),
             Some(why) if world.now >= end => return Err(why),
             Some(_) => {}
@@ -49,13 +67,17 @@ pub(crate) fn run(seed: u64) -> Result<(), String> {
     }
 }
 
-fn strike(world: &mut World, start: impl Fn(&mut World, &str)) {
+fn strike(world: &mut World, start: impl Fn(&mut World, &str)) -> Result<(), String> {
     let World { rng, now, processes, .. } = world;
     let alive: Vec<_> = (0..processes.len()).filter(|at| processes[*at].is_alive).collect();
     let (name, node, until) =
         (rng.pick(&NAMES), rng.below(NODES as u64) as usize, *now + rng.below(5 * SECOND));
-    let process = if alive.is_empty() { return start(world, name) } else { rng.pick(&alive) };
-    match rng.below(15) {
+    if alive.is_empty() {
+        start(world, name);
+        return Ok(());
+    }
+    let process = rng.pick(&alive);
+    match rng.below(17) {
         // Its name may be in use.
         0..3 => start(world, name),
         3 => world.leave(process),
@@ -80,6 +102,17 @@ fn strike(world: &mut World, start: impl Fn(&mut World, &str)) {
         }
         12 => world.restart_node(node),
         13 => world.nodes[node].paused_until = until,
+        14 => {
+            processes[process].is_broken = rng.chance(300);
+            world.fail_work(process);
+        }
+        15 => {
+            if rng.chance(300) {
+                alive.into_iter().for_each(|process| world.leave(process));
+                world.run_for(3 * SECOND)?;
+            }
+            world.remove();
+        }
         _ => {
             let all = rng.chance(400);
             world
@@ -90,6 +123,19 @@ fn strike(world: &mut World, start: impl Fn(&mut World, &str)) {
                 .for_each(|(_, it)| it.cut_until = until);
         }
     }
+    Ok(())
+}
+
+/// Whether a shard is not running.
+fn idle(world: &World) -> Option<String> {
+    let work = world.processes.iter().filter(|it| it.is_alive).flat_map(|it| it.work.values());
+    let running = work.filter(|work| !work.is_stopping && !work.has_failed).count();
+    let shards = world.store.table.claims.len().max(1);
+    (running != shards).then(|| format!("only {running} of {shards} shards run"))
+}
+
+fn failing(world: &World) -> Option<String> {
+    world.store.table.history.failing().next().map(|shard| format!("shard {shard} still counts as failing"))
 }
 
 /// What is still wrong with the group.

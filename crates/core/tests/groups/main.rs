@@ -12,10 +12,11 @@
 //! | `store` | the keys, and what must hold after each write |
 //! | `faults` | a run with random faults, and what must hold after them |
 //! | `stories` | runs without faults: how many shards move, and how fast |
-//! | `traces` | what a worker does, for the tests of the other clients |
+//! | `calls`, `traces` | what a worker does, for the tests of the other clients |
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
+mod calls;
 mod faults;
 mod store;
 mod stories;
@@ -34,7 +35,7 @@ fn first_failure(mut seeds: impl Iterator<Item = u64>) -> Option<(u64, String)> 
 }
 
 #[test]
-fn no_shard_has_two_holders_and_all_have_one_in_the_end() {
+fn no_shard_has_two_holders_and_all_run_in_the_end() {
     let (first, many) = (setting("THRIFTY_GROUPS_FIRST_SEED", 0), setting("THRIFTY_GROUPS_SEEDS", 1_000));
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     let failures: Vec<_> = std::thread::scope(|scope| {

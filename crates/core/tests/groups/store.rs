@@ -1,10 +1,11 @@
 //! The keys of a group, and what must hold for them after each write.
 
 use bytes::Bytes;
-use std::collections::BTreeMap;
-use thrifty_core::group::{GroupName, Outcome, Shard, Table};
+use std::collections::{BTreeMap, BTreeSet};
+use thrifty_core::group::{Found, GroupName, Outcome, Shard, State, Table, WorkerId};
 use thrifty_core::record::Version;
 use thrifty_core::request::change::{Change, Condition, Edit};
+use thrifty_core::ring::token::Segment;
 use thrifty_core::transaction::Item;
 
 pub(crate) struct Store {
@@ -14,12 +15,19 @@ pub(crate) struct Store {
     pub(crate) table: Table,
     /// For each shard, the token in the key of its claim, and the highest one that was ever there.
     fences: Vec<(Option<u64>, u64)>,
+    /// The workers that were ever drained, and the names for which an operator has taken a drain back.
+    drained: BTreeSet<WorkerId>,
+    pub(crate) undrained: BTreeSet<String>,
 }
 
 impl Store {
     pub(crate) fn new() -> Self {
-        let group = "work".parse().unwrap();
-        Store { group, keys: BTreeMap::new(), writes: 0, table: Table::default(), fences: Vec::new() }
+        let (keys, table, fences, drained, undrained) = Default::default();
+        Store { group: "work".parse().unwrap(), keys, writes: 0, table, fences, drained, undrained }
+    }
+
+    pub(crate) fn state(&self) -> [Found; 3] {
+        self.group.state().map(|key| Ok(self.keys.get(&key).cloned()))
     }
 
     /// The token with which a write through this shard succeeds.
@@ -48,29 +56,54 @@ impl Store {
                     self.keys.insert(key, (version, value));
                     results.push(Some((version, Bytes::new())));
                 }
+                Item::Change(Change { condition: None, edit: Edit::Delete }) => {
+                    has_table |= key == self.group.table();
+                    self.keys.remove(&key);
+                }
                 other => panic!("a manager has no use for {other:?}"),
             }
         }
         if has_table {
+            let value = |key| self.keys.get(&key).map(|(_, value)| &value[..]);
+            let table =
+                value(self.group.table()).map(|it| Table::with_history(it, value(self.group.history())));
+            self.table = table.transpose().unwrap().unwrap_or_default();
             self.check_claims()?;
+            self.check_drains()?;
         }
         Ok(Outcome::Done(results))
     }
 
     /// The keys of the claims agree with the table, and their tokens only grow.
     fn check_claims(&mut self) -> Result<(), String> {
-        self.table = Table::decode(&self.keys[&self.group.table()].1).unwrap();
-        self.fences.resize(self.table.claims.len(), (None, 0));
-        for (shard, (before, highest)) in self.table.shards().unwrap().all().zip(&mut self.fences) {
+        self.fences.resize(self.table.claims.len().max(self.fences.len()), (None, 0));
+        for (shard, (before, highest)) in (0..).map(Segment).zip(&mut self.fences) {
             let value = self.keys.get(&self.group.claim(shard));
             let fence = value.and_then(|(_, value)| str::from_utf8(value).unwrap().parse::<u64>().ok());
-            if fence != self.table.claims[shard.index()].map(|claim| claim.fence) {
+            if fence != self.table.claims.get(shard.index()).and_then(|claim| Some((*claim)?.fence)) {
                 return Err(format!("the claim of shard {shard} has another token than the table"));
             }
             if fence != *before && fence.is_some_and(|fence| fence <= *highest) {
                 return Err(format!("the token of shard {shard} went back"));
             }
             (*before, *highest) = (fence, fence.unwrap_or(*highest));
+        }
+        Ok(())
+    }
+
+    /// A drain lasts as long as its process and its group, unless it is taken back.
+    fn check_drains(&mut self) -> Result<(), String> {
+        if self.table.shards().is_none() {
+            self.drained.clear();
+        }
+        for (id, entry) in
+            self.table.workers.iter().filter(|(_, it)| !self.undrained.contains(&it.profile.name))
+        {
+            if entry.state == State::Drained {
+                self.drained.insert(*id);
+            } else if entry.state == State::Active && self.drained.contains(id) {
+                return Err(format!("the drain of {} has ended by itself", entry.profile.name));
+            }
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use crate::world::{MS, SECOND, Time, World};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use thrifty_core::group::{DEFAULT_HANDOVER, DEFAULT_LEASE, Ending, Profile, WorkerId};
+use thrifty_core::group::{DEFAULT_HANDOVER, DEFAULT_LEASE, Ending, FORGOTTEN_AFTER, Profile, WorkerId};
 use thrifty_core::ring::token::SegmentCount;
 
 pub(crate) fn profile(name: &str) -> Profile {
@@ -136,6 +136,59 @@ fn failed_work_whose_rest_hangs_has_the_same_limit() {
     world.processes[0].cleanup = None;
     world.fail_work(0);
     assert_eq!([starts(&mut world, 37 * SECOND), starts(&mut world, 5 * SECOND)], [0, 128]);
+}
+
+#[test]
+fn a_shard_stays_after_one_failure() {
+    let mut world = five();
+    let before = holders(&world);
+    world.fail_work(0);
+    assert_eq!((starts(&mut world, 10 * SECOND), holders(&world)), (1, before));
+    assert_eq!(world.store.table.history.failing().count(), 0);
+}
+
+#[test]
+fn the_shards_of_a_broken_worker_go_to_the_others_and_return_when_it_is_mended() {
+    let mut world = group_of(&["a", "b", "c"].map(profile));
+    let broken = world.start(&profile("d"), 256);
+    world.processes[broken].is_broken = true;
+    assert_eq!([starts(&mut world, 3 * SECOND), starts(&mut world, 60 * SECOND)], [3 * 64, 0]);
+    assert!(shares(&world)[..broken].iter().all(|share| (70..100).contains(share)), "{:?}", shares(&world));
+    let history = &world.store.table.history;
+    let (worker, error) = history.last_error.as_ref().unwrap();
+    assert_eq!((history.failing().count(), worker.as_str(), error.text()), (64, "d", "broken"));
+    world.processes[broken].is_broken = false;
+    assert_eq!((starts(&mut world, FORGOTTEN_AFTER.as_secs() * SECOND), shares(&world)), (64, vec![64; 4]));
+    assert_eq!(world.store.table.history, Default::default());
+}
+
+#[test]
+fn a_leader_that_fails_everywhere_backs_off_and_a_healthy_one_stays() {
+    let mut world = World::new(0);
+    for name in ["a", "b"] {
+        let process = world.start(&profile(name), 1);
+        world.processes[process].is_broken = true;
+    }
+    world.run_for(60 * SECOND).unwrap();
+    assert!(starts(&mut world, 300 * SECOND) <= 20);
+    world.start(&profile("healthy"), 1);
+    world.run_for(40 * SECOND).unwrap();
+    assert_eq!((starts(&mut world, 900 * SECOND), shares(&world)), (0, vec![0, 0, 1]));
+}
+
+#[test]
+fn a_group_is_removed_only_without_workers_and_can_then_have_other_shards() {
+    let mut world = group_of(&[profile("a")]);
+    for (leaves, shards) in [(false, 256), (true, 0)] {
+        if leaves {
+            world.leave(0);
+            world.run_for(SECOND).unwrap();
+        }
+        world.remove();
+        assert_eq!((starts(&mut world, SECOND), world.store.table.claims.len()), (0, shards));
+    }
+    world.start(&profile("a"), 4);
+    assert_eq!(starts(&mut world, SECOND), 4);
 }
 
 #[test]

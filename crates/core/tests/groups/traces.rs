@@ -1,37 +1,85 @@
-//! Records what a [`Worker`] does with random inputs, in `testdata/worker_traces.txt`. The clients for Python and Node
-//! have their own copies of its rules, and their tests must get the same results.
+//! Records what a [`Worker`] does, in `testdata/worker_traces.txt`. The clients for Python and Node have their own
+//! copies of its rules, and their tests must get the same results. The first traces are those of simulated workers. The
+//! others have random inputs, also some that no manager would send.
 //!
 //! A line has the time in milliseconds and a call, which `advance` follows. After `=>` come the orders of both in
-//! alphabetical order, the end of the lease, and when to advance again. A grant is `SHARD:TOKEN:REVOKED`.
+//! alphabetical order, the end of the lease, and when to advance again. A grant is `SHARD:TOKEN:REVOKED`. A renewal
+//! ends with the shards that are held, those that have failed, and that of the last error.
 
+use crate::calls::Call;
+use crate::faults;
+use crate::world::World;
 use check::rng::Rng;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use thrifty_core::group::{Assignment, Grant, Order, Shard, Worker};
 use thrifty_core::mutants::{Mutant, plant};
+use thrifty_core::ring::node::Moment;
 use thrifty_core::ring::token::{Segment, SegmentCount};
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/worker_traces.txt");
-const LEASE_MS: u64 = 1_000;
-const TRACES: u64 = 12;
-const STEPS: u64 = 40;
 
-fn shown(order: &Order) -> String {
+/// The number of traces of each kind, and the most calls of one.
+const TRACES: usize = 10;
+const CALLS: usize = 40;
+
+/// The lease of a worker, and its calls.
+type Trace = (Duration, Vec<(Moment, Call)>);
+
+fn shown_order(order: &Order) -> String {
     let list = |shards: &BTreeSet<Shard>| Vec::from_iter(shards.iter().map(|it| it.0.to_string())).join(" ");
     match order {
         Order::Send(it) => format!(
-            "send {} {} {} [{}] [{}]",
+            "send {} {} {} [{}] [{}] [{}]",
             it.sent.as_millis(),
             it.revision,
             u8::from(it.is_leaving),
-            list(&it.holding.iter().copied().collect()),
-            list(&it.returning.iter().copied().collect())
+            list(&it.holding),
+            list(&it.returning),
+            list(&it.error.iter().map(|error| error.shard).collect())
         ),
         Order::Reconnect => "reconnect".into(),
         Order::Start(shard, token) => format!("start {} {token}", shard.0),
         Order::HandOver(shard) => format!("hand_over {}", shard.0),
         Order::Abandon(shard) => format!("abandon {}", shard.0),
     }
+}
+
+fn shown_call(call: &Call) -> String {
+    match call {
+        Call::Connected => "connected".into(),
+        Call::Assigned(Assignment { answers, is_renewed, revision, grants, .. }) => {
+            let grant = |it: &Grant| format!(" {}:{}:{}", it.shard.0, it.fence, u8::from(it.is_revoked));
+            let grants = String::from_iter(grants.iter().map(grant));
+            format!("assigned {} {} {revision}{grants}", answers.as_millis(), u8::from(*is_renewed))
+        }
+        Call::Finished(shard) => format!("finished {}", shard.0),
+        Call::GiveBack(shard) => format!("give_back {}", shard.0),
+        Call::Leave => "leave".into(),
+        Call::Wait => "wait".into(),
+    }
+}
+
+/// What a new worker does with these calls.
+fn replayed((lease, calls): &Trace) -> String {
+    let (mut worker, mut text) = (Worker::new(*lease), format!("0 new {}\n", lease.as_millis()));
+    for (now, call) in calls {
+        let (orders, next) = call.make(&mut worker, *now);
+        let orders = Vec::from_iter(BTreeSet::from_iter(orders.iter().map(shown_order))).join(", ");
+        let next = if next == Duration::MAX { "never".into() } else { next.as_millis().to_string() };
+        let (now, call, until) = (now.as_millis(), shown_call(call), worker.until().as_millis());
+        text += &format!("{now} {call} => {orders}; {until}; {next}\n");
+    }
+    text
+}
+
+/// The traces of a run whose workers have few shards, and lose or fail some of them.
+fn simulated(seed: u64) -> impl Iterator<Item = Trace> {
+    let mut world = World::new(seed);
+    faults::run_in(&mut world).unwrap();
+    let small = world.processes.into_iter().filter(|it| it.shards.get() <= 4);
+    let traces = small.map(|it| (it.profile.lease, it.calls.into_iter().take(CALLS).collect()));
+    traces.filter(|trace| ["abandon", "give_back"].iter().any(|word| replayed(trace).contains(word)))
 }
 
 /// Changes the claims like a manager: grants shards, revokes them, or takes them away.
@@ -45,80 +93,58 @@ fn change(grants: &mut Vec<Grant>, revision: u64, rng: &mut Rng) {
     }
 }
 
-fn trace(seed: u64) -> String {
-    let (mut rng, mut worker) = (Rng::new(seed), Worker::new(Duration::from_millis(LEASE_MS)));
-    let (mut text, mut grants, mut running) = (format!("0 new {LEASE_MS}\n"), Vec::new(), BTreeSet::new());
-    let (mut now_ms, mut sent_ms, mut revision, mut has_stream) = (0, 0, 1, false);
-    for step in 0..STEPS {
-        now_ms += if rng.chance(60) { rng.pick(&[800, 1_000, 2_000]) } else { rng.pick(&[0, 10, 50, 100]) };
-        let (now, mut orders) = (Duration::from_millis(now_ms), Vec::new());
+fn random(seed: u64) -> Trace {
+    let (mut rng, lease) = (Rng::new(seed), Duration::from_secs(1));
+    let (mut worker, mut calls, mut grants, mut running) =
+        (Worker::new(lease), Vec::new(), Vec::new(), BTreeSet::new());
+    let (mut now, mut answers, mut revision, mut has_stream) = (Moment::ZERO, Moment::ZERO, 1, false);
+    for step in 0..CALLS {
+        let ms = if rng.chance(60) { rng.pick(&[800, 1_000, 2_000]) } else { rng.pick(&[0, 10, 50, 100]) };
+        now += Duration::from_millis(ms);
         let any_running = running.iter().nth(rng.below(running.len().max(1) as u64) as usize).copied();
         let call = match (rng.below(20), any_running) {
-            (..12, _) if !has_stream => {
-                has_stream = true;
-                worker.connected(now);
-                "connected".into()
-            }
+            (..12, _) if !std::mem::replace(&mut has_stream, true) => Call::Connected,
             (..12, _) => {
                 revision += 1;
                 change(&mut grants, revision, &mut rng);
                 let revision = if rng.chance(80) { revision.saturating_sub(3) } else { revision };
-                let (answers, is_renewed) = (Duration::from_millis(sent_ms), rng.chance(900));
-                let (shards, grants) = (SegmentCount::new(4).unwrap(), grants.clone());
-                let shown = |it: &Grant| format!(" {}:{}:{}", it.shard.0, it.fence, u8::from(it.is_revoked));
-                let call = format!("assigned {sent_ms} {} {revision}", u8::from(is_renewed));
-                let call = call + &String::from_iter(grants.iter().map(shown));
-                worker.assigned(
-                    &Assignment { answers, is_renewed, revision, shards, grants },
-                    now,
-                    &mut orders,
-                );
-                call
+                let (is_renewed, shards) = (rng.chance(900), SegmentCount::new(4).unwrap());
+                Call::Assigned(Assignment { answers, is_renewed, revision, shards, grants: grants.clone() })
             }
             (12..17, Some(shard)) => {
                 running.remove(&shard);
-                worker.finished(shard);
-                format!("finished {}", shard.0)
+                Call::Finished(shard)
             }
-            (17, Some(shard)) => {
-                worker.give_back(shard);
-                format!("give_back {}", shard.0)
-            }
-            (18, _) if step > STEPS / 2 => {
-                worker.leave(&mut orders);
-                "leave".into()
-            }
-            _ => "wait".into(),
+            (17, Some(shard)) => Call::GiveBack(shard),
+            (18, _) if step > CALLS / 2 => Call::Leave,
+            _ => Call::Wait,
         };
-        let next = worker.advance(now, &mut orders);
-        for order in &orders {
+        for order in call.make(&mut worker, now).0 {
             match order {
-                Order::Send(_) => sent_ms = now_ms,
+                Order::Send(_) => answers = now,
                 Order::Reconnect => has_stream = false,
-                Order::Start(shard, _) => _ = running.insert(*shard),
+                Order::Start(shard, _) => _ = running.insert(shard),
                 Order::HandOver(_) | Order::Abandon(_) => {}
             }
         }
-        let orders = Vec::from_iter(BTreeSet::from_iter(orders.iter().map(shown))).join(", ");
-        let next = if next == Duration::MAX { "never".into() } else { next.as_millis().to_string() };
-        text += &format!("{now_ms} {call} => {orders}; {}; {next}\n", worker.until().as_millis());
+        calls.push((now, call));
     }
-    text
+    (lease, calls)
 }
 
-fn traces() -> String {
-    (0..TRACES).map(trace).collect()
+fn traces() -> Vec<Trace> {
+    (0..).flat_map(simulated).take(TRACES).chain((0..).map(random).take(TRACES)).collect()
 }
 
 #[test]
 fn the_recorded_traces_are_those_of_this_worker() {
+    let text = String::from_iter(traces().iter().map(replayed));
     if std::env::var_os("THRIFTY_RECORD").is_some() {
-        std::fs::write(FILE, traces()).unwrap();
+        std::fs::write(FILE, &text).unwrap();
     }
-    let is_same = std::fs::read_to_string(FILE).unwrap() == traces();
     assert!(
-        is_same,
-        "the rules have changed: record them with THRIFTY_RECORD=1, and change the other clients"
+        std::fs::read_to_string(FILE).unwrap() == text,
+        "the rules or the simulator have changed: record them with THRIFTY_RECORD=1, and test the other clients"
     );
 }
 
@@ -127,7 +153,9 @@ fn the_traces_show_each_order_and_each_planted_bug_of_a_worker() {
     use Mutant::{
         LeaseFromAnswer, RefusalTakenAsRenewal, RenewedWhileStuck, StartedWithoutLease, TokenBegunTwice,
     };
-    let right = traces();
+    let traces = traces();
+    let text = || String::from_iter(traces.iter().map(replayed));
+    let right = text();
     assert!(
         ["reconnect", "start", "hand_over", "abandon", "leave", "give_back"]
             .iter()
@@ -137,6 +165,6 @@ fn the_traces_show_each_order_and_each_planted_bug_of_a_worker() {
         [LeaseFromAnswer, RefusalTakenAsRenewal, RenewedWhileStuck, StartedWithoutLease, TokenBegunTwice]
     {
         plant(Some(mutant));
-        assert!(traces() != right, "{mutant:?}");
+        assert!(text() != right, "{mutant:?}");
     }
 }

@@ -1,5 +1,6 @@
 //! The nodes, the workers, and the messages between them. It checks the invariant after each write and each start.
 
+use crate::calls::Call;
 use crate::store::Store;
 use bytes::Bytes;
 use check::rng::Rng;
@@ -24,6 +25,9 @@ pub(crate) const NODES: usize = 3;
 /// The stream of an operator. Those of workers count from 0.
 const OPERATOR: StreamId = StreamId::MAX;
 
+/// How long a client lets a shard rest before it reports that its work has failed.
+const RESTART_AFTER: Time = SECOND;
+
 /// A steady clock that shows so many thousandths of the true time.
 #[derive(Clone, Copy)]
 struct Clock(u64);
@@ -31,6 +35,11 @@ struct Clock(u64);
 impl Clock {
     fn at(self, time: Time) -> Moment {
         Duration::from_micros(time * self.0 / 1000)
+    }
+
+    /// The time as a worker reads it: in whole milliseconds.
+    fn at_ms(self, time: Time) -> Moment {
+        Duration::from_millis(self.at(time).as_millis() as u64)
     }
 
     fn when(self, moment: Moment) -> Time {
@@ -56,6 +65,8 @@ pub(crate) struct Process {
     pub(crate) profile: Arc<Profile>,
     pub(crate) shards: SegmentCount,
     worker: Worker,
+    /// All inputs of its worker.
+    pub(crate) calls: Vec<(Moment, Call)>,
     clock: Clock,
     due: Time,
     stream: StreamId,
@@ -68,12 +79,15 @@ pub(crate) struct Process {
     pub(crate) cut_until: Time,
     /// How long its work takes to stop; `None` if it hangs for ever.
     pub(crate) cleanup: Option<Time>,
+    /// Whether all work that it begins fails at once.
+    pub(crate) is_broken: bool,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct Work {
     fence: u64,
     pub(crate) is_stopping: bool,
+    pub(crate) has_failed: bool,
     is_abandoned: bool,
 }
 
@@ -104,10 +118,11 @@ enum AtNode {
 }
 
 enum AtProcess {
+    Connect,
     Timer,
     Assignment(StreamId, Assignment),
     Ended(StreamId, Option<Ending>),
-    Fail,
+    Fail(Shard, u64),
     Finished(Shard, u64),
     Leave,
 }
@@ -163,10 +178,11 @@ impl World {
             profile: Arc::new(Profile { id: WorkerId(process as u64), ..profile.clone() }),
             shards: SegmentCount::new(shards).unwrap(),
             worker: Worker::new(profile.lease),
+            calls: Vec::new(),
             // The slowest one is just within the drift that managers allow for.
             clock: Clock(self.rng.pick(&[986, 1000, 1020])),
             due: Time::MAX,
-            stream: 0,
+            stream: OPERATOR,
             work: BTreeMap::new(),
             is_alive: true,
             is_leaving: false,
@@ -174,9 +190,10 @@ impl World {
             paused_until: 0,
             cut_until: 0,
             cleanup: Some(0),
+            is_broken: false,
         });
-        self.connect(process);
-        self.after(0, Event::Process(process, AtProcess::Timer));
+        self.open_stream(process);
+        self.after(0, Event::Process(process, AtProcess::Connect));
         process
     }
 
@@ -191,10 +208,21 @@ impl World {
 
     /// The work on one of a worker's shards fails. The rest of it takes as long to stop as any work of this worker.
     pub(crate) fn fail_work(&mut self, process: usize) {
-        self.after(0, Event::Process(process, AtProcess::Fail));
+        if let Some((shard, work)) = self.processes[process].work.iter().find(|(_, work)| !work.is_stopping) {
+            self.after(0, Event::Process(process, AtProcess::Fail(*shard, work.fence)));
+        }
+    }
+
+    /// An operator tries to remove the group.
+    pub(crate) fn remove(&mut self) {
+        if let Ok(items) = self.store.group.removal(&self.store.state(), false, self.now / MS) {
+            let delay = self.delay();
+            self.after(delay, Event::Transact(items, None));
+        }
     }
 
     pub(crate) fn drain(&mut self, name: &str, drains: bool) {
+        self.store.undrained.extend((!drains).then(|| name.into()));
         self.after(0, Event::Node(0, self.nodes[0].life, AtNode::Drain(name.into(), drains)));
     }
 
@@ -256,12 +284,10 @@ impl World {
         }
     }
 
-    fn connect(&mut self, process: usize) {
+    fn open_stream(&mut self, process: usize) {
         let node = self.rng.below(NODES as u64) as usize;
         let life = self.nodes[node].life;
-        let it = &mut self.processes[process];
-        it.stream = self.streams.len() as StreamId;
-        it.worker.connected(it.clock.at(self.now));
+        self.processes[process].stream = self.streams.len() as StreamId;
         self.streams.push(Stream {
             process,
             node,
@@ -270,6 +296,11 @@ impl World {
             is_dead: false,
             arrivals: [0; 2],
         });
+    }
+
+    fn connect(&mut self, process: usize) -> Result<(), String> {
+        self.open_stream(process);
+        self.call(process, Call::Connected)
     }
 
     fn close(&mut self, process: usize) {
@@ -324,7 +355,7 @@ impl World {
 
     /// The invariant: if a worker may work on a shard, then the shard's claim has its token.
     fn check(&self, process: &Process) -> Result<(), String> {
-        let has_lease = process.is_alive && process.clock.at(self.now) < process.worker.until();
+        let has_lease = process.is_alive && process.clock.at_ms(self.now) < process.worker.until();
         let mut held = process.work.iter().filter(|(_, work)| has_lease && !work.is_abandoned);
         match held.find(|(shard, work)| self.store.fence(**shard) != Some(work.fence)) {
             Some((shard, _)) => {
@@ -394,49 +425,61 @@ impl World {
     }
 
     fn at_process(&mut self, process: usize, event: AtProcess) -> Result<(), String> {
-        let (it, mut orders) = (&mut self.processes[process], Vec::new());
-        let now = it.clock.at(self.now);
-        match event {
-            AtProcess::Timer if self.now < it.due && it.due < Time::MAX => return Ok(()),
-            AtProcess::Timer => it.due = Time::MAX,
-            AtProcess::Assignment(stream, _) | AtProcess::Ended(stream, _) if stream != it.stream => {}
-            AtProcess::Assignment(_, assignment) => it.worker.assigned(&assignment, now, &mut orders),
-            AtProcess::Ended(_, None) => self.connect(process),
-            // A worker that has had a lease keeps trying, as the clients do.
-            AtProcess::Ended(_, Some(_)) if !it.is_leaving && it.worker.until() > Moment::ZERO => {
-                self.connect(process)
+        let it = &mut self.processes[process];
+        let call = match event {
+            AtProcess::Connect => Call::Connected,
+            AtProcess::Timer if self.now < it.due => return Ok(()),
+            AtProcess::Timer => {
+                it.due = Time::MAX;
+                Call::Wait
             }
-            AtProcess::Ended(_, Some(_)) if !it.work.is_empty() => self.connect(process),
-            AtProcess::Ended(_, ending) => (it.ending, it.is_alive) = (ending, false),
-            AtProcess::Finished(shard, fence) => {
-                if it.work.get(&shard).is_some_and(|work| work.fence == fence) {
-                    it.work.remove(&shard);
-                    it.worker.finished(shard);
-                }
+            AtProcess::Assignment(stream, _) | AtProcess::Ended(stream, _) if stream != it.stream => {
+                return Ok(());
             }
-            AtProcess::Fail => {
-                if let Some((&shard, _)) = it.work.iter().find(|(_, work)| !work.is_stopping) {
-                    it.worker.give_back(shard);
-                    orders.push(Order::HandOver(shard));
+            AtProcess::Assignment(_, assignment) => Call::Assigned(assignment),
+            AtProcess::Ended(_, ending) => {
+                // A worker that has had a lease keeps trying, as that of the Rust client does.
+                let stays = !it.is_leaving && it.worker.until() > Moment::ZERO;
+                if ending.is_none() || stays || !it.work.is_empty() {
+                    return self.connect(process);
                 }
+                (it.ending, it.is_alive) = (ending, false);
+                return Ok(());
+            }
+            AtProcess::Finished(shard, fence) | AtProcess::Fail(shard, fence)
+                if it.work.get(&shard).is_none_or(|work| work.fence != fence) =>
+            {
+                return Ok(());
+            }
+            AtProcess::Finished(shard, _) => {
+                it.work.remove(&shard);
+                Call::Finished(shard)
+            }
+            AtProcess::Fail(shard, _) if it.work[&shard].is_stopping => return Ok(()),
+            AtProcess::Fail(shard, _) => {
+                self.carry_out(process, Order::HandOver(shard))?;
+                Call::GiveBack(shard)
             }
             AtProcess::Leave => {
                 it.is_leaving = true;
-                it.worker.leave(&mut orders);
+                Call::Leave
             }
+        };
+        self.call(process, call)
+    }
+
+    fn call(&mut self, process: usize, call: Call) -> Result<(), String> {
+        let it = &mut self.processes[process];
+        let now = it.clock.at_ms(self.now);
+        let (orders, next) = call.make(&mut it.worker, now);
+        it.calls.push((now, call));
+        let next = it.clock.when(next);
+        if next < it.due {
+            it.due = next;
+            self.after(next.saturating_sub(self.now), Event::Process(process, AtProcess::Timer));
         }
-        loop {
-            let it = &mut self.processes[process];
-            let next = it.clock.when(it.worker.advance(now, &mut orders));
-            if orders.is_empty() {
-                if next < it.due {
-                    it.due = next;
-                    self.after(next.saturating_sub(self.now), Event::Process(process, AtProcess::Timer));
-                }
-                return self.check(&self.processes[process]);
-            }
-            std::mem::take(&mut orders).into_iter().try_for_each(|order| self.carry_out(process, order))?;
-        }
+        orders.into_iter().try_for_each(|order| self.carry_out(process, order))?;
+        self.check(&self.processes[process])
     }
 
     fn carry_out(&mut self, process: usize, order: Order) -> Result<(), String> {
@@ -446,12 +489,16 @@ impl World {
             Order::Send(renewal) => self.send_to_node(stream, AtNode::Renewal(stream, renewal)),
             Order::Reconnect => {
                 self.close(process);
-                self.connect(process);
+                self.connect(process)?;
             }
             Order::Start(shard, fence) => {
-                it.work.insert(shard, Work { fence, is_stopping: false, is_abandoned: false });
+                let has_failed = it.is_broken;
+                it.work.insert(shard, Work { fence, is_stopping: false, has_failed, is_abandoned: false });
                 if self.store.fence(shard) != Some(fence) || !self.begun.insert((shard, fence)) {
                     return Err(format!("{} begins shard {shard} with an old token", it.profile.name));
+                }
+                if has_failed {
+                    self.after(RESTART_AFTER, Event::Process(process, AtProcess::Fail(shard, fence)));
                 }
             }
             Order::HandOver(shard) | Order::Abandon(shard) => {

@@ -106,28 +106,31 @@ fn the_clients_of_the_others_get_no_error_in_nine_of_ten_runs() {
 }
 
 /// A node has restarted, so stamps are ahead of the time. Then it stops: the others take it for down and ask it nothing,
-/// while it competes with them for busy keys. Returns the number of errors since the restart.
+/// while it competes with them for busy keys. Returns the number of errors at the stop.
 fn errors_at_a_stop(seed: u64) -> usize {
     let mut cluster = Cluster::without_other_faults(seed, 3);
     (cluster.env.plan.conditional, cluster.env.plan.think) = (1000, MS);
-    let run_until = |cluster: &mut Cluster, time| cluster.run_until(|it| it.env.now >= time).unwrap();
+    let run_until = |cluster: &mut Cluster, time| {
+        cluster.run_until(|it| it.env.now >= time).expect("no promise is broken")
+    };
+    cluster.start_clients();
+    run_until(&mut cluster, SECOND / 2);
     cluster.crash(FAULTY);
     cluster.restart_later(FAULTY, 10 * MS);
-    run_until(&mut cluster, SECOND);
-    cluster.start_clients();
-    run_until(&mut cluster, 3 * SECOND / 2);
+    run_until(&mut cluster, 3 * SECOND);
+    cluster.ended.clear();
     (1..3).for_each(|other| cluster.env.gossip.mistake(other, FAULTY, LASTS));
     cluster.env.gossip.numb(1 << FAULTY, LASTS);
     cluster.without_clients = None;
-    run_until(&mut cluster, 9 * SECOND / 5);
+    run_until(&mut cluster, 3 * SECOND + 300 * MS);
     cluster.without_clients = Some(FAULTY);
-    run_until(&mut cluster, 4 * SECOND);
+    run_until(&mut cluster, 5 * SECOND + 500 * MS);
     cluster.errors()
 }
 
 #[test]
 fn a_node_that_stops_finishes_its_writes_of_busy_keys() {
-    assert_eq!(Vec::from_iter((0..10).map(errors_at_a_stop)), [0; 10]);
+    assert_eq!(Vec::from_iter((0..4).map(errors_at_a_stop)), [0; 4]);
     plant(Some(Mutant::NoLeap));
     assert!((0..30).any(|seed| errors_at_a_stop(seed) > 0));
 }

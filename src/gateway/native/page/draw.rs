@@ -192,9 +192,9 @@ pub(super) fn groups(groups: &[&Group]) -> Markup {
         thead { tr {
             th scope="col" { "group" } th scope="col" { "holders, with their shards" }
             th scope="col" { "workers" } th scope="col" { "shards" }
-            th scope="col" { "without a holder" }
+            th scope="col" { "without a holder" } th scope="col" { "failing" }
         } }
-        tbody { @for Group { summary: group, holders, more_holders } in groups { tr {
+        tbody { @for Group { summary: group, holders, more_holders, last_error } in groups { tr {
             th scope="row" { a href={ "v1/groups/" (group.name) } { (group.name) } }
             td data-label="holders" class="holders" {
                 @for (at, (name, shards)) in holders.iter().enumerate() {
@@ -202,10 +202,17 @@ pub(super) fn groups(groups: &[&Group]) -> Markup {
                     bdi { (name) } " " small { (shards) }
                 }
                 @if *more_holders > 0 { " and " (thousands(*more_holders as u64)) " more" }
+                @if group.lost { "unknown: a disk has lost the state of this group" }
+                @if let Some(error) = last_error {
+                    br; small {
+                        "last error, of shard " (error.shard) " at " bdi { (error.worker) } ": " bdi { (error.text) }
+                    }
+                }
             }
             td data-label="workers" { (thousands(group.workers.into())) }
             td data-label="shards" { (thousands(group.shards.into())) }
             td data-label="without a holder" { (thousands(group.without_holder.into())) }
+            td data-label="failing" { (thousands(group.failing.into())) }
         } } }
     } } } }
 }

@@ -9,7 +9,7 @@ use crate::location::Location;
 use crate::location::access::Access;
 use crate::location::service::Service;
 use crate::store::groups::{Groups, messages};
-use crate::wire::group::GroupSummary;
+use crate::wire::group::{GroupSummary, WorkError};
 use crate::wire::location::StatusRequest;
 use crate::wire::location::location_service_server::LocationService as _;
 use std::collections::{BTreeMap, VecDeque};
@@ -81,6 +81,7 @@ pub(super) struct Group {
     /// The first holders by name, each with the number of its shards.
     pub(super) holders: Vec<(String, usize)>,
     pub(super) more_holders: usize,
+    pub(super) last_error: Option<WorkError>,
 }
 
 /// The last sample; `None` while this node is in no ring.
@@ -190,14 +191,15 @@ impl Sample {
     }
 }
 
-fn group(name: &GroupName, table: &Table) -> Group {
+fn group(name: &GroupName, table: Option<&Table>) -> Group {
     let mut holders = BTreeMap::<&str, usize>::new();
-    let shards = table.shards().into_iter().flat_map(|shards| shards.all());
-    for (worker, _) in shards.filter_map(|shard| table.holder(shard)) {
+    let shards = table.and_then(Table::shards).into_iter().flat_map(|shards| shards.all());
+    for (worker, _) in shards.filter_map(|shard| table?.holder(shard)) {
         *holders.entry(&worker.name).or_default() += 1;
     }
     Group {
         summary: messages::summary(name, table),
+        last_error: table.and_then(messages::last_error),
         more_holders: holders.len().saturating_sub(HOLDERS),
         holders: holders.into_iter().take(HOLDERS).map(|(name, shards)| (name.to_owned(), shards)).collect(),
     }

@@ -1,4 +1,4 @@
-//! `storectl group`: shows groups, drains workers, and makes any program a worker.
+//! `storectl group`: shows and removes groups, drains workers, and makes any program a worker.
 
 mod run;
 
@@ -7,12 +7,15 @@ use super::shared::target::Target;
 use crate::cli::key::Key;
 use crate::cli::options::must_store;
 use crate::cli::{self, Exit, Failure, notice};
-use crate::client::{Client, GroupTable, WorkerState};
+use crate::client::{Client, GroupSummary, GroupTable, WorkerState};
 use crate::gateway::json::groups as told;
 use crate::text::counted;
 use clap::Subcommand;
 use comfy_table::{Table, presets};
 use std::sync::Arc;
+
+/// The most failing shards that `show` names.
+const LISTED_SHARDS: usize = 16;
 
 #[derive(Subcommand)]
 #[command(after_help = "\
@@ -21,6 +24,7 @@ Examples:
   storectl group show billing
   storectl group owner billing customer-42
   storectl group drain billing pod-7
+  storectl group rm billing
 
 Exit codes: 0 ok, 1 no such group or worker, 2 wrong usage, 3 the ring doesn't answer or the key has no owner now,
 4 refused.")]
@@ -50,7 +54,7 @@ pub(crate) enum GroupCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Make a worker give all its shards away until it joins again, and wait for that
+    /// Make a worker give all its shards away until it is restarted, and wait for that
     Drain {
         /// The name of the group
         group: String,
@@ -59,6 +63,15 @@ pub(crate) enum GroupCommand {
         /// Let a drained worker have shards again
         #[arg(long)]
         undo: bool,
+    },
+    /// Remove a group that has no workers. The keys that they have written stay
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// The name of the group
+        group: String,
+        /// If a disk has lost the group's state: confirm that all its workers are stopped
+        #[arg(long)]
+        force: bool,
     },
     /// Join a group as a worker, and run a command for the shards that it gets
     Run(run::Run),
@@ -81,15 +94,23 @@ impl GroupCommand {
                 if *json { cli::print(told::owner(&owner)) } else { cli::print(owner.worker.name) }
             }
             GroupCommand::Drain { group, worker, undo } => drain(&client, group, worker, !undo).await,
+            GroupCommand::Rm { group, force } => {
+                client.remove_group(group, *force).await?.then_some(()).ok_or_else(|| missing(group))
+            }
             GroupCommand::Run(run) => run.run(&client).await,
         }
     }
 }
 
 async fn table(client: &Client, group: &str) -> Result<GroupTable, Failure> {
-    let missing =
-        format!("no worker has ever joined a group \"{group}\": `storectl group ls` lists the groups");
-    client.group_table(group).await?.ok_or_else(|| Failure::new(Exit::NotFound, missing))
+    client.group_table(group).await?.ok_or_else(|| missing(group))
+}
+
+fn missing(group: &str) -> Failure {
+    let why = format!(
+        "no worker has ever joined a group \"{group}\", or it was removed: `storectl group ls` lists the groups"
+    );
+    Failure::new(Exit::NotFound, why)
 }
 
 fn columns<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
@@ -102,10 +123,36 @@ fn columns<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String
 }
 
 async fn ls(client: &Client) -> Result<(), Failure> {
-    let groups = client.groups().await?.into_iter();
-    let rows = groups
-        .map(|it| [it.name, it.workers.to_string(), it.shards.to_string(), it.without_holder.to_string()]);
-    cli::print(columns(["GROUP", "WORKERS", "SHARDS", "WITHOUT HOLDER"], rows))
+    let groups = client.groups().await?;
+    let rows = groups.iter().map(|it| {
+        let [workers, shards, without_holder, failing] =
+            [it.workers, it.shards, it.without_holder, it.failing]
+                .map(|number| if it.is_lost { "?".into() } else { number.to_string() });
+        [it.name.clone(), workers, shards, without_holder, failing]
+    });
+    cli::print(columns(["GROUP", "WORKERS", "SHARDS", "WITHOUT HOLDER", "FAILING"], rows))?;
+    for GroupSummary { name, .. } in groups.iter().filter(|it| it.is_lost) {
+        notice(
+            TOOL,
+            &format!("a disk has lost the state of {name}: `storectl group show {name}` says what to do"),
+        );
+    }
+    Ok(())
+}
+
+/// The lines about work that has failed; none if there is no such work.
+fn failures(table: &GroupTable) -> String {
+    let mut lines = String::new();
+    if let failing @ [_, ..] = table.failing() {
+        let listed: Vec<_> = failing.iter().take(LISTED_SHARDS).map(u32::to_string).collect();
+        let more = if failing.len() > LISTED_SHARDS { " ..." } else { "" };
+        let count = counted(failing.len() as u64, "shard");
+        lines += &format!("\n{count} failed repeatedly in the last 5 minutes: {}{more}", listed.join(" "));
+    }
+    if let Some(error) = table.last_error() {
+        lines += &format!("\nlast error, of {}", crate::text::one_line(&error.to_string()));
+    }
+    lines
 }
 
 fn show(group: &str, table: &GroupTable) -> Result<(), Failure> {
@@ -125,9 +172,10 @@ fn show(group: &str, table: &GroupTable) -> Result<(), Failure> {
     let workers = columns(["WORKER", "STATE", "SHARDS", "WEIGHT", "ADDRESS", "LABELS"], rows);
     let (all, held) = (u64::from(table.shards()), shares.values().map(Vec::len).sum::<usize>() as u64);
     cli::print(format!(
-        "group {group}: {}, {} without a holder\n{workers}",
+        "group {group}: {}, {} without a holder{}\n{workers}",
         counted(all, "shard"),
-        all - held
+        all - held,
+        failures(table)
     ))
 }
 

@@ -5,7 +5,7 @@ use crate::client::{Client, Group, GroupOptions, GroupTable, Hold, WorkerState};
 use crate::core::group::{LEAST_LEASE, LONGEST_TIME};
 use crate::text::counted;
 use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::child::{Child, Signals, exit_as};
+use crate::tools::storectl::shared::child::{Child, Ended, Signals, check, exit_as};
 use clap::Args;
 use futures_util::future::{select, select_all};
 use rustix::process::Signal;
@@ -20,8 +20,8 @@ use tokio::time::timeout;
 /// The command starts when no further shard has come for this long. They come from several workers, one after another.
 const SETTLED: Duration = Duration::from_millis(50);
 
-const LOST: &str = "the lease is lost, so the command is killed: it took longer than --handover to end, or no node \
-                    could renew the lease (see `storectl status`)";
+const LOST: &str = "the lease is lost, so the command is killed: it took longer than --handover to end, `storectl` was \
+                    paused, or no node could renew the lease (see `storectl status`)";
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -41,8 +41,8 @@ ended, and the command starts again with the new ones. If they end by themselves
 the worker leaves, and `storectl` ends with the command's exit code. If the lease is lost, they are killed. That
 also happens one lease after --handover is over.
 
-If `storectl` itself is killed with `kill -9` or is paused, the command goes on, although its shards move after
---lease. If that would do harm, use the tokens.")]
+If `storectl` itself is killed, or is paused until the lease ends, a second process kills the command. Neither
+stops a daemon, which leaves the session. SIGUSR1 and SIGUSR2 are passed on.")]
 pub(crate) struct Run {
     /// The name of the group
     group: String,
@@ -99,8 +99,8 @@ fn lease(text: &str) -> Result<Duration, String> {
 
 impl Run {
     pub(super) async fn run(&self, client: &Arc<Client>) -> Result<(), Failure> {
-        // The first worker makes a group for good.
-        Child::check(&self.command)?;
+        // Otherwise a mistake would leave a group behind.
+        check(&self.command)?;
         let (mut signals, (gains, mut gained)) = (Signals::caught()?, watch::channel(()));
         let options = self.options().run(move |_| {
             gains.send_replace(());
@@ -109,7 +109,10 @@ impl Run {
         let group = signals.unless_stopped(client.group(&self.group, options)).await;
         let mut group =
             group.ok_or_else(|| Failure::new(Exit::Unavailable, "stopped before it had joined"))??;
-        let code = self.work(client, &mut group, &mut signals, &mut gained).await;
+        let code = tokio::select! {
+            error = group.failed() => Err(error.into()),
+            code = self.work(client, &mut group, &mut signals, &mut gained) => code,
+        };
         group.leave().await;
         exit_as(code?)
     }
@@ -162,7 +165,7 @@ impl Run {
                 ("THRIFTY_SHARD_COUNT", group.shard_count().to_string()),
                 ("THRIFTY_SHARD_CLAIMS", first.claims().into()),
             ];
-            let child = Child::start(&self.command, &variables)?;
+            let child = Child::start(&self.command, &variables, || first.time_left())?;
             if let Some(code) = supervise(child, group, &holds, signals, gained).await? {
                 return Ok(code);
             }
@@ -180,7 +183,7 @@ fn is_granting(table: &GroupTable) -> bool {
 
 /// Waits until the command and all that it has started have ended. Returns its exit code, unless it has to start again.
 async fn supervise(
-    mut child: Child,
+    mut child: Child<impl Fn() -> Duration>,
     group: &mut Group,
     holds: &[Hold],
     signals: &mut Signals,
@@ -193,14 +196,16 @@ async fn supervise(
     loop {
         tokio::select! {
             biased;
-            _ = &mut lost => {
-                notice(TOOL, LOST);
-                child.send(Signal::KILL);
-                return Ok(Some(child.wait().await?).filter(|_| stops));
-            }
-            code = child.wait_for_all() => return Ok(Some(code?).filter(|_| stops || !restarts)),
+            _ = &mut lost, if !child.is_killed() => child.kill(),
+            ended = child.wait() => return Ok(match ended? {
+                Ended::Killed(code) => {
+                    notice(TOOL, LOST);
+                    stops.then_some(code)
+                }
+                Ended::Exited(code) => (stops || !restarts).then_some(code),
+            }),
             signal = signals.next() => match signal {
-                Signal::TSTP => child.suspend(|| holds.iter().all(|hold| hold.is_held())),
+                Signal::TSTP | Signal::USR1 | Signal::USR2 => child.send(signal),
                 signal => {
                     stops = true;
                     group.begin_to_leave();

@@ -8,11 +8,10 @@ use crate::cli::{Exit, Failure, notice};
 use crate::core::record::ttl::Ttl;
 use crate::text;
 use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::child::{Child, Signals, exit_as};
+use crate::tools::storectl::shared::child::{Child, Ended, Signals, exit_as};
 use crate::tools::storectl::shared::target::Target;
 use bytes::Bytes;
 use clap::Args;
-use rustix::process::Signal;
 use std::ffi::OsString;
 use std::sync::Arc;
 
@@ -24,12 +23,13 @@ Examples:
   storectl lock --ttl 1m report -- sh -c 'make report && make mail'
   storectl lock --text \"$HOSTNAME\" report -- make report   tell those who wait where it runs
 
-It ends with the exit code of the command. If the lock is lost, it kills the command, with all that the command
-has started, and ends with code 4. The command can't read from the terminal.
+It holds the lock until the command and all that it has started have ended, and ends with the command's exit code. If
+the lock is lost, it kills all of them, and ends with code 4. A second process does that if `storectl` itself is
+killed or paused. Neither stops a daemon, which leaves the session. The command can't read from the terminal.
 
-If `storectl` itself is killed with `kill -9`, the command goes on, and another one may start after --ttl. If
-that would do harm, use $THRIFTY_LOCK_TOKEN, a number that grows with each holder of the lock: send it to
-whatever the command changes, and refuse lower numbers there. To protect keys of the ring, write them with
+If the whole machine pauses, another command may start after --ttl, before this one is killed. If that would do harm,
+use $THRIFTY_LOCK_TOKEN, a number that grows with each holder of the lock: send it to whatever the command changes,
+and refuse lower numbers there. To protect keys of the ring, write them with
 `storectl transact`, and begin its input with the line in $THRIFTY_LOCK_CONDITION.")]
 pub(crate) struct Lock {
     #[command(flatten)]
@@ -86,28 +86,29 @@ impl Lock {
             ("THRIFTY_LOCK_TOKEN", lock.token().to_string()),
             ("THRIFTY_LOCK_CONDITION", format!("if value {} {}", quoted(&key), quoted(lock.value()))),
         ];
-        let mut child = match Child::start(&self.command, &variables) {
-            Ok(child) => child,
-            Err(failure) => {
-                lock.release().await;
-                return Err(failure);
-            }
-        };
-        let code = loop {
-            tokio::select! {
-                code = child.wait() => break code?,
-                () = lock.lost() => {
-                    child.send(Signal::KILL);
-                    let _has_ended = child.wait().await;
-                    return Err(Failure::new(Exit::Conflict, "the lock was lost, so the command was killed"));
-                }
-                signal = signals.next() => match signal {
-                    Signal::TSTP => child.suspend(|| lock.is_held()),
-                    signal => child.send(signal),
-                }
-            }
-        };
+        let code = self.supervise(&lock, &variables, &mut signals).await;
         lock.release().await;
-        exit_as(code)
+        exit_as(code?)
+    }
+
+    async fn supervise(
+        &self,
+        lock: &crate::client::Lock,
+        variables: &[(&str, String)],
+        signals: &mut Signals,
+    ) -> Result<i32, Failure> {
+        let mut child = Child::start(&self.command, variables, || lock.time_left())?;
+        loop {
+            tokio::select! {
+                ended = child.wait() => return match ended? {
+                    Ended::Exited(code) => Ok(code),
+                    Ended::Killed(_) => {
+                        Err(Failure::new(Exit::Conflict, "the lock was lost, so the command was killed"))
+                    }
+                },
+                () = lock.lost(), if !child.is_killed() => child.kill(),
+                signal = signals.next() => child.send(signal),
+            }
+        }
     }
 }

@@ -1,6 +1,8 @@
 //! What several commands need.
 
 pub(crate) mod child;
+mod family;
+pub(crate) mod guard;
 pub(crate) mod keyboard;
 pub(crate) mod node_name;
 pub(crate) mod progress;

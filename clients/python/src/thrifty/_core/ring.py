@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import aclosing, suppress
 from time import monotonic
 
-from .._errors import DeniedError, InvalidError, NoNodeError, ThriftyError
+from .._errors import DeniedError, InvalidError, NoNodeError, OtherRingError, ThriftyError
 from .._settings import Settings
 from .connection import Connection
 from .node import Node
@@ -159,6 +159,8 @@ def _no_node(failures: list[ThriftyError]) -> ThriftyError:
         if isinstance(failure, DeniedError):
             return DeniedError(str(failure))
     reasons = "; ".join(map(str, failures[:MAX_REASONS]))
+    if any(isinstance(failure, OtherRingError) for failure in failures):
+        return OtherRingError(f"the client's ring is gone, so nothing was done ({reasons}): restart this program")
     return NoNodeError(
         f"no node can be used, so nothing was done ({reasons}): "
         "start one with `storeserver`, or check the client's peers and tls"

@@ -172,7 +172,7 @@ class Run:
     async def _send(self, guards: list[Guard], writes: list[Write]) -> UnmetError | None:
         conditions = [_unchanged(key, found) for key, found in self.reads.items()]
         try:
-            await _transact(self.ring, guards, conditions, writes)
+            await transact_under(self.ring, guards, conditions, writes)
         except UnmetError as error:
             if error.position < len(guards) + len(conditions):
                 return error
@@ -204,10 +204,10 @@ async def get_many(ring: Ring, gets: Sequence[Get]) -> list[Found | None]:
 
 
 async def write_under(guard: Guard, write: Put | Delete) -> Written:
-    return write.result((await _transact(guard.ring, [guard], [], [write]))[0])
+    return write.result((await transact_under(guard.ring, [guard], [], [write]))[0])
 
 
-async def _transact(
+async def transact_under(
     ring: Ring, guards: list[Guard], conditions: list[pb.KeyCondition], writes: Iterable[Write]
 ) -> Sequence[pb.TransactResult]:
     """Sends a transaction that also requires these locks and shards. Their conditions come first."""

@@ -2,7 +2,7 @@
 
 import hashlib
 
-from .._errors import UnavailableError
+from .._errors import OtherRingError, UnavailableError
 from ..location.v1 import location_pb2 as pb
 from .repeats import Windows
 
@@ -25,7 +25,7 @@ class View:
         known = self._layout
         # A forced removal gives a ring a new id.
         if known.ring_id and known.ring_id not in (layout.ring_id, *layout.former_ring_ids):
-            raise UnavailableError(f"{address} belongs to another ring, which only a new client can use")
+            raise OtherRingError(f"{address} belongs to another ring, which only a new client can use")
         if layout.ring_id != known.ring_id:
             self.windows = Windows()
         self.windows.saw_epoch(layout.epoch)

@@ -5,7 +5,8 @@ The nodes decide who holds what. Each module uses only those before it:
 - worker: the rules of a worker, as a pure state machine
 - nodes: which node to call
 - table: a group as others see it, once or all the time
-- claim: one shard while this worker holds it
+- writes, claim: the writes through one shard, and that shard while this worker holds it
+- watchdog: whether the caller's event loop is blocked
 - working: the task that renews the lease, and starts and stops shards
 
 Unlike the rest of the core, a table and a claim are also used by the caller's threads. So a `hold` and the lookup of

@@ -7,11 +7,12 @@ from contextlib import contextmanager, suppress
 from enum import IntEnum
 
 from ..._errors import LockLostError
-from ..._requests import Data, Delete, Duration, Put, group_key, key_of, seconds_of
-from ..._results import Written
+from ..._requests import Data, Duration, Get, group_key, key_of, seconds_of
+from ..._results import Found
 from ...store.v1 import store_pb2 as pb
+from ..calls import call
 from ..ring import Ring
-from ..transaction import write_under
+from .writes import Writes
 
 
 class Stage(IntEnum):
@@ -25,19 +26,28 @@ class Stage(IntEnum):
 
 class Claim:
     def __init__(
-        self, ring: Ring, group: str, number: int, token: int, claims: str, has_lease: Callable[[], bool]
+        self,
+        ring: Ring,
+        group: str,
+        number: int,
+        token: int,
+        claims: str,
+        has_lease: Callable[[], bool],
+        requests: asyncio.Semaphore,
     ) -> None:
         self.ring = ring
         self.group = group
         self.number = number
         self.token = token
+        self.writes = Writes(self, requests)
+        self._requests = requests  # Limits those of all shards of the worker.
+        self.was_revoked = False  # Whether it has not gone straight from kept to gone.
         self._claims = claims  # What the key of the claim begins with.
         self._has_lease = has_lease
         self._stage = Stage.KEPT
         self._holds: dict[object, int] = {}  # How many holds each thread or task has.
         self._mutex = threading.Condition()
         self._listeners: set[Callable[[], None]] = set()
-        self._interrupted: set[asyncio.Task[Written]] = set()
 
     @property
     def stage(self) -> Stage:
@@ -56,6 +66,7 @@ class Claim:
             if stage <= self._stage:
                 return False
             self._stage = stage
+            self.was_revoked |= stage < Stage.GONE
             self._changed()
             return True
 
@@ -118,18 +129,9 @@ class Claim:
     def key(self, key: Data) -> bytes:
         return key_of(f"{self.group}/{self.number}/".encode() + group_key(key))
 
-    async def write(self, write: Put | Delete) -> Written:
-        """Waits for the writes whose callers were cancelled. Otherwise one could overwrite what `run` saves last."""
-        if self._interrupted:
-            await asyncio.wait(self._interrupted)
-        writing = asyncio.create_task(write_under(self, write))
-        try:
-            await asyncio.wait([writing])
-        except asyncio.CancelledError:
-            self._interrupted.add(writing)
-            writing.add_done_callback(self._forget)
-            raise
-        return writing.result()
+    async def get(self, key: Data) -> Found | None:
+        async with self._requests:
+            return await call(self.ring, Get(self.key(key)))
 
     @property
     def condition(self) -> pb.KeyCondition:
@@ -152,11 +154,6 @@ class Claim:
         self._mutex.notify_all()
         for listener in self._listeners.copy():
             listener()
-
-    def _forget(self, writing: asyncio.Task[Written]) -> None:
-        self._interrupted.discard(writing)
-        if not writing.cancelled():
-            writing.exception()  # Otherwise asyncio would log it.
 
 
 def _seconds(timeout: Duration | None) -> float | None:

@@ -16,6 +16,8 @@ from ...group.v1 import group_pb2 as pb
 RENEWALS = 5
 # How long a worker without a lease waits for an answer. It has nothing to lose, and a new node may be slow at first.
 JOIN_TIMEOUT_MS = 2000
+# The most characters of an error that a node keeps.
+MAX_ERROR_LENGTH = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +28,8 @@ class Send:
     revision: int
     holding: tuple[int, ...]
     is_leaving: bool
-    returning: tuple[int, ...] = ()
+    returning: tuple[int, ...]
+    error: tuple[int, str] | None  # The last of these that has failed, and why.
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +64,8 @@ Order: TypeAlias = Send | Reconnect | Start | HandOver | Abandon
 
 class _Stage(IntEnum):
     WORKING = 0
-    RETURNING = 1  # It is handed over, but the node has not revoked it yet.
-    HANDING_OVER = 2
-    ABANDONED = 3
+    HANDING_OVER = 1
+    ABANDONED = 2
 
 
 class Rules:
@@ -75,6 +77,10 @@ class Rules:
         self._lease = lease
         self._revision = 0  # The worker never begins a token that is not higher.
         self._shards: dict[int, tuple[int, _Stage]] = {}
+        self._failed: dict[
+            int, int
+        ] = {}  # The tokens of the shards whose work has failed, until their claims are gone.
+        self._last_error: tuple[int, str] | None = None
         self._has_news = False  # Whether it has something to tell before the next renewal is due.
         # When the last regular renewal was sent, and whether it was answered; None while there is no stream.
         self._asked: tuple[int, bool] | None = None
@@ -102,6 +108,7 @@ class Rules:
             return orders
         stages = {(it.shard, it.token): _Stage.HANDING_OVER if it.revoked else _Stage.WORKING for it in response.grants}
         orders += self._stop(lambda shard, token: stages.get((shard, token), _Stage.ABANDONED))
+        self._failed = dict(self._failed.items() & stages.keys())
         for grant in response.grants:
             if grant.token <= self._revision or grant.shard in self._shards:
                 continue
@@ -118,11 +125,10 @@ class Rules:
         self._shards.pop(shard, None)
         self._has_news = True
 
-    def give_back(self, shard: int) -> None:
-        """The work on a shard has failed, but some of it still runs. The node revokes it, and so limits that time."""
-        token, stage = self._shards[shard]
-        self._shards[shard] = token, max(stage, _Stage.RETURNING)
-        self._has_news = True
+    def give_back(self, shard: int, error: str) -> None:
+        """The work on a shard has failed. If some of it still runs, the node revokes it, and so limits that time."""
+        self._failed[shard], _ = self._shards[shard]
+        self._last_error, self._has_news = (shard, error[:MAX_ERROR_LENGTH]), True
 
     def leave(self) -> list[Order]:
         """Hands all shards over, and leaves the group. The node ends the stream when that is done."""
@@ -146,8 +152,8 @@ class Rules:
             due, self._asked, self._has_news = now + timeout, (now, False), True
         if self._has_news:
             self._has_news = False
-            returning = tuple(shard for shard, (_, stage) in self._shards.items() if stage == _Stage.RETURNING)
-            orders.append(Send(now, self._revision, tuple(self._shards), self.is_leaving, returning))
+            error = self._last_error if self._failed else None
+            orders.append(Send(now, self._revision, tuple(self._shards), self.is_leaving, tuple(self._failed), error))
         return orders, min(lease_ends, due)
 
     def _is_stuck(self, now: int) -> bool:

@@ -6,13 +6,23 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import aclosing, suppress
+import traceback
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import aclosing, contextmanager, suppress
 from typing import TypeAlias
 
 import grpc
 
-from ..._errors import InvalidError, LockLostError, NotMine, ThriftyError, UnavailableError
+from ..._errors import (
+    CleanupError,
+    InvalidError,
+    LockLostError,
+    NotMine,
+    OtherRingError,
+    ThriftyError,
+    UnavailableError,
+)
 from ..._requests import group_name
 from ...group.v1 import group_pb2 as pb
 from ..connection import CONNECT_TIMEOUT, Connection
@@ -23,6 +33,7 @@ from ..view import segment_of
 from .claim import Claim, Stage
 from .nodes import Nodes, Outage
 from .table import Follower, Table
+from .watchdog import Watchdog
 from .worker import RENEWALS, Abandon, HandOver, Order, Reconnect, Rules, Send, Start
 
 # The longest sleep. Timers stand still while the machine is suspended, so the task looks at its clock this often.
@@ -31,6 +42,10 @@ LONGEST_SLEEP = 1.0
 RESTART_AFTER = 1.0
 # How long a worker that leaves still waits without a lease: for work that doesn't end, or for the answer to its join.
 LAST_WAIT_MS = 1000
+# The most requests through all shards at once. Thousands of shards may load or save their state together.
+MAX_REQUESTS = 128
+# A renewal and its answer list all shards. So those that end are released together, after this long for each shard.
+RELEASE_PAUSE = 0.0001
 
 # On macOS, CLOCK_MONOTONIC goes on during suspension, although `time.monotonic` does not. Windows has neither.
 CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
@@ -74,18 +89,26 @@ class Groups:
 class Working:
     """One worker. Its public methods that aren't coroutines are for any thread."""
 
-    def __init__(self, groups: Groups, join: pb.Join, runner: Runner | None) -> None:
+    def __init__(self, groups: Groups, join: pb.Join, runner: Runner | None, watchdog: Watchdog | None = None) -> None:
         self.group, self.name = join.group, join.name
         self.shard_count = 0
         self.follower = groups.follower(join.group)  # It begins when the first key is not this worker's.
+        self.failure: ThriftyError | None = None  # Why it has ended after it had joined, if it has not left.
+        self.ended: Future[None] = Future()
         self._groups = groups
         self._ring = groups.ring
         self._join = join
         self._runner = runner
+        self._watchdog = watchdog
+        self._requests = asyncio.Semaphore(MAX_REQUESTS)
+        self._failed_cleanups = 0
+        self._first_failed_cleanup: tuple[int, BaseException] | None = None
         self._rules = Rules(join.lease_ms)
         self._until = 0  # `Rules.until`, once the shards that were lost before are marked.
         self._claims: dict[int, Claim] = {}
         self._claims_prefix = ""
+        self._finished: list[int] = []  # The shards that wait to be released.
+        self._in_run: set[int] = set()  # The shards whose `run` has not ended.
         self._running: set[asyncio.Task[None]] = set()
         self._nodes = Nodes(groups.ring, join.group)
         self._call: _Call | None = None
@@ -114,6 +137,33 @@ class Working:
         for claim in self._claims.copy().values():
             claim.end_all_holds(caller)
 
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        """Raises the worker's failure when the block has ended, also by Ctrl-C. An error of the block comes first."""
+        try:
+            yield
+        except (Exception, GeneratorExit):
+            raise
+        except BaseException:
+            self._report()
+            raise
+        self._report()
+
+    def _report(self) -> None:
+        if self.failure:
+            raise self.failure from None
+        if self._first_failed_cleanup:
+            shard, error = self._first_failed_cleanup
+            raise CleanupError(
+                f"the cleanup of {self} has failed at {self._failed_cleanups} of its handovers, so their state may "
+                f"not be saved; first for shard {shard}: {_described(error)}"
+            ) from error
+
+    def _cleanup_failed(self, shard: int, error: BaseException | None) -> None:
+        self._failed_cleanups += 1
+        error = error or LockLostError("the shard was lost before its work had ended")
+        self._first_failed_cleanup = self._first_failed_cleanup or (shard, error)
+
     async def join(self) -> None:
         """Waits for the first lease. `leave` must follow, even if this fails or is cancelled."""
         if not self._groups.is_closed and self._leaves_since is None:
@@ -141,6 +191,8 @@ class Working:
         try:
             while not calling.done() and now_ms() < self._gives_up_at():
                 orders, due = self._rules.advance(now_ms())
+                if self._watchdog and not self._watchdog.allows_renewal(self, now_ms()):
+                    orders = [order for order in orders if not isinstance(order, Send)]
                 self._carry_out(orders)
                 self._warn_if_lease_has_ended()
                 sleep = min((min(due, self._gives_up_at()) - now_ms()) / 1000, LONGEST_SLEEP)
@@ -152,12 +204,15 @@ class Working:
             self._until = 0
             for claim in self._claims.values():
                 claim.reach(Stage.GONE)
-            if self._claims:
-                log.warning("%s has left, but its work on the shards %s has not ended", self, sorted(self._claims))
+            for shard in self._in_run:
+                self._cleanup_failed(shard, None)
+            if unfinished := sorted(self._claims.keys() - self._finished):
+                log.warning("%s has left, but its work on the shards %s has not ended", self, unfinished)
             calling.cancel()
             await asyncio.wait([calling])
             self._groups.workers.discard(self)
             self._join_ended.set()
+            self.ended.set_result(None)
 
     def _gives_up_at(self) -> float:
         """When a worker that leaves stops waiting for the node to confirm that."""
@@ -178,7 +233,8 @@ class Working:
                 case Abandon(shard):
                     self._claims[shard].reach(Stage.GONE)
                 case Start(shard, token):
-                    claim = Claim(self._ring, self.group, shard, token, self._claims_prefix, self._has_lease)
+                    prefix = self._claims_prefix
+                    claim = Claim(self._ring, self.group, shard, token, prefix, self._has_lease, self._requests)
                     self._claims[shard] = claim
                     task = asyncio.create_task(self._work(claim))
                     self._running.add(task)
@@ -186,29 +242,50 @@ class Working:
 
     async def _work(self, claim: Claim) -> None:
         """Runs the work on one shard, and then releases it."""
-        error = await self._runner(claim) if self._runner else None
-        # The cleanup of a lost shard can't write, which is no fault of `run`.
-        if error is not None and not (isinstance(error, LockLostError) and claim.stage == Stage.GONE):
-            log.warning("the work of %s on shard %d has failed", self, claim.number, exc_info=error)
-            if claim.reach(Stage.REVOKED):
-                await asyncio.sleep(RESTART_AFTER)
-                if claim.has_holds:
-                    self._rules.give_back(claim.number)
-                    self._wake.set()
+        if self._runner and (error := await self._run(self._runner, claim)) is not None:
+            await asyncio.sleep(RESTART_AFTER)
+            self._rules.give_back(claim.number, _described(error))
+            self._wake.set()
         await claim.until(lambda: claim.stage >= Stage.REVOKED and not claim.has_holds)
         claim.reach(Stage.GONE)
-        del self._claims[claim.number]
-        self._rules.finished(claim.number)
+        if not self._finished:
+            asyncio.get_running_loop().call_later(len(self._claims) * RELEASE_PAUSE, self._release)
+        self._finished.append(claim.number)
+
+    def _release(self) -> None:
+        for shard in self._finished:
+            del self._claims[shard]
+            self._rules.finished(shard)
+        self._finished.clear()
         self._wake.set()
 
+    async def _run(self, runner: Runner, claim: Claim) -> BaseException | None:
+        """Returns what `run` has raised, unless the shard was ending anyway."""
+        self._in_run.add(claim.number)
+        error = await runner(claim)
+        self._in_run.discard(claim.number)
+        is_lost = claim.stage == Stage.GONE
+        if claim.was_revoked and (error is not None or is_lost):
+            self._cleanup_failed(claim.number, error)
+        # The cleanup of a lost shard can't write, which is no fault of `run`.
+        if error is None or (isinstance(error, LockLostError) and is_lost):
+            return None
+        log.warning("the work of %s on shard %d has failed", self, claim.number, exc_info=error)
+        return error if claim.reach(Stage.REVOKED) else None
+
     async def _call_nodes(self) -> None:
-        """Returns when the worker has left, or can't join."""
+        """Returns when the worker has left, or will get no lease."""
         while not self._ring.is_closed:
             try:
                 return await self._nodes.call(self._call_node)
             except ThriftyError as error:
                 if not self._has_joined:
                     self._join_error = error
+                    break
+                may_pass = isinstance(error, UnavailableError) and not isinstance(error, OtherRingError)
+                if not (may_pass or self._has_lease() or self._rules.is_leaving):
+                    self.failure = type(error)(f"{self} has ended: {error}")
+                    log.error("%s", self.failure)
                     break
                 self._warn(error, has_reason=bool(self._nodes.reason))
             await self._nodes.pause()
@@ -233,6 +310,7 @@ class Working:
     def _assigned(self, response: pb.WorkResponse) -> None:
         self._nodes.has_answered = True
         self.shard_count, self._claims_prefix = self.shard_count or response.shards, response.claims
+        self._join.shards = self.shard_count  # The group may be made again. Its keys must stay in their shards then.
         self._warn_if_lease_has_ended()
         orders = self._rules.assigned(response, now_ms())
         # Shards that were lost are marked before the new lease counts, and new ones begin after that.
@@ -253,6 +331,11 @@ class Working:
 
     def __str__(self) -> str:
         return f"the worker {self.name!r} of the group {self.group!r}"
+
+
+def _described(error: BaseException) -> str:
+    """The type and text of an error, as valid UTF-8."""
+    return "".join(traceback.format_exception_only(error)).strip().encode(errors="replace").decode()
 
 
 class _Call:
@@ -301,6 +384,8 @@ class _Call:
                     leaving=renewal.is_leaving,
                     returning=renewal.returning,
                 )
+                if renewal.error:
+                    request.error.shard, request.error.text = renewal.error
                 await self._call.write(request)
                 join = None
 
