@@ -287,7 +287,9 @@ fn writes_for_a_hanging_node_use_limited_memory() {
     let mut written = 0;
     // Writes whose coordinator is the hanging node may have an unknown outcome.
     crate::rig::until("300 megabytes are written", || {
-        written += u32::from(rig.wait(client.put("big", value.clone())).is_ok());
+        while written < 300 && rig.wait(client.put("big", value.clone())).is_ok() {
+            written += 1;
+        }
         (written == 300).then_some(())
     });
     for (node, before) in [first, second].into_iter().zip(before) {
