@@ -90,7 +90,11 @@ def test_peers_come_from_the_argument_or_the_environment(monkeypatch: pytest.Mon
 
 
 def test_both_clients_take_the_same_arguments() -> None:
-    def methods(client: type) -> dict[str, object]:
-        return {name: inspect.signature(method).parameters for name, method in vars(client).items() if name[0] != "_"}
+    def methods(client: type) -> dict[str, dict[str, inspect.Parameter]]:
+        public = {name: method for name, method in vars(client).items() if name[0] != "_"}
+        return {name: dict(inspect.signature(method).parameters) for name, method in public.items()}
 
-    assert methods(Client) == methods(AsyncClient)
+    asynchronous = methods(AsyncClient)
+    # Only the asynchronous client has an event loop that work can block.
+    del asynchronous["group"]["max_blocked"], asynchronous["election"]["max_blocked"]
+    assert methods(Client) == asynchronous
