@@ -117,8 +117,9 @@ pub struct Coordinator<W> {
     last_write_id: WriteId,
     /// The stamp to which the windows of clients may move the clock, and until when.
     clients_step: (Stamp, Moment),
-    requests: SlotMap<RequestId, Pending<W>>,
-    rounds: SlotMap<RoundId, Round>,
+    /// Each tick looks at all slots, and these never become fewer. Boxes keep that cheap after an overload.
+    requests: SlotMap<RequestId, Box<Pending<W>>>,
+    rounds: SlotMap<RoundId, Box<Round>>,
     admission: Admission,
     pacing: Pacing<W>,
     /// The last request of each sequence for each key.
@@ -369,7 +370,7 @@ impl<W: Waiter> Coordinator<W> {
         let Submitted { request, waiter, is_routed, sequence, limit } = submitted;
         let ordered = sequence.filter(|_| !planted(Mutant::SequenceIgnored));
         let pending = Pending::new(request.clone(), Asker::Waiter(waiter), limit, now.moment);
-        let id = self.requests.insert(Pending { is_routed, sequence, ..pending });
+        let id = self.requests.insert(Box::new(Pending { is_routed, sequence, ..pending }));
         if let Some(sequence) = ordered {
             for (_, token, _) in request.keys() {
                 if let Some(before) =
@@ -394,7 +395,7 @@ impl<W: Waiter> Coordinator<W> {
         deadline: Moment,
     ) {
         let pending = Pending::new(request.into(), asker, Limit::Deadline(deadline), Moment::ZERO);
-        let id = self.requests.insert(Pending { route: Route::pinned_to(to), ..pending });
+        let id = self.requests.insert(Box::new(Pending { route: Route::pinned_to(to), ..pending }));
         self.due.push_back(Due::Start(id));
     }
 
@@ -467,11 +468,8 @@ impl<W: Waiter> Coordinator<W> {
             return self.renew(id, now);
         }
         let Some(mut result) = self.unless_stale(id, result, now) else { return };
-        let Some(Pending { request, asker, sequence, next, limit, since, place, route, .. }) =
-            self.requests.remove(id)
-        else {
-            return;
-        };
+        let Some(pending) = self.requests.remove(id) else { return };
+        let Pending { request, asker, sequence, next, limit, since, place, route, .. } = *pending;
         if matches!(limit, Limit::Patient(_)) {
             self.pacing.end(sequence, &request);
         }
@@ -508,9 +506,10 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Routes a request again under a new id, so that no result of its earlier attempts counts.
     fn renew(&mut self, id: RequestId, now: &Now<'_>) {
-        let Some(pending) = self.requests.remove(id) else { return };
+        let Some(mut pending) = self.requests.remove(id) else { return };
         let last = pending.sequence.filter(|_| pending.next.is_empty()).map(|it| (it, pending.request.token));
-        let id = self.requests.insert(Pending { place: Place::Behind, route: Route::default(), ..pending });
+        (pending.place, pending.route) = (Place::Behind, Route::default());
+        let id = self.requests.insert(pending);
         self.last_in_sequence.extend(last.map(|last| (last, id)));
         self.route(id, now);
     }

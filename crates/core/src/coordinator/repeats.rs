@@ -158,7 +158,7 @@ impl<W: Waiter> Coordinator<W> {
         result: Result<Box<Reply>, Failure>,
         now: &Now<'_>,
     ) {
-        let Pending { place, route, held, .. } = &mut self.requests[id];
+        let Pending { place, route, held, .. } = &mut *self.requests[id];
         let is_repeat = !was_first || planted(Mutant::FirstAttemptBelieved);
         match result {
             Ok(ref reply) if is_repeat || reply.version != Version::ABSENT => {

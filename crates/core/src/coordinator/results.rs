@@ -177,7 +177,7 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     #[inline]
-    fn remove_round(&mut self, id: RoundId, now: &Now<'_>) -> Option<Round> {
+    fn remove_round(&mut self, id: RoundId, now: &Now<'_>) -> Option<Box<Round>> {
         let round = self.rounds.remove(id)?;
         if let Some(turn) = round.turn.filter(|_| !matches!(round.task, Task::Locked(_))) {
             self.end_turn(round.token, turn);

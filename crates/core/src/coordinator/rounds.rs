@@ -225,7 +225,7 @@ impl<W: Waiter> Coordinator<W> {
         }
         self.out
             .trace(&traces, || if matches!(task, Task::Glance(_)) { Traced::Glances } else { Traced::Began });
-        let id = self.rounds.insert(Round {
+        let id = self.rounds.insert(Box::new(Round {
             key,
             token,
             requests,
@@ -238,7 +238,7 @@ impl<W: Waiter> Coordinator<W> {
             stamps,
             tick_at: terms.judge_by.min(now.moment + PAUSE),
             pause: PAUSE,
-        });
+        }));
         self.perform(id, now);
     }
 
@@ -300,7 +300,9 @@ impl<W: Waiter> Coordinator<W> {
         result: Result<Box<Reply>, Failure>,
         now: &Now<'_>,
     ) {
-        let Some(Round { task: Task::Update(update), .. }) = self.rounds.get_mut(id) else { return };
+        let Some(Round { task: Task::Update(update), .. }) = self.rounds.get_mut(id).map(Box::as_mut) else {
+            return;
+        };
         if !update.awaits_decision(version) {
             return;
         }
@@ -376,7 +378,7 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Judges the mutations of a round whose key is locked. The node runs their programs.
     fn judge(&mut self, id: RoundId, now: &Now<'_>) {
-        let Round { key, task: Task::Update(update), requests, .. } = &mut self.rounds[id] else { return };
+        let Round { key, task: Task::Update(update), requests, .. } = &mut *self.rounds[id] else { return };
         let Some(judging) = update.judging(key.clone(), now.time, now.moment) else { return };
         if self.requests.get(requests[0]).is_some_and(|pending| pending.request.lock().is_some()) {
             self.rounds[id].task = Task::Locked(Box::new(judging));
@@ -395,7 +397,7 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     fn write_judged(&mut self, id: RoundId, judged: Judged, now: &Now<'_>) {
-        let Round { traces, task: Task::Update(update), .. } = &mut self.rounds[id] else { return };
+        let Round { traces, task: Task::Update(update), .. } = &mut *self.rounds[id] else { return };
         let was_judging = update.is_judging();
         update.judged(judged, now.moment, &mut self.actions);
         if let Some(Writing { record, base, renews, now_ms }) = update.writing().filter(|_| was_judging) {

@@ -82,7 +82,7 @@ impl<W: Waiter> Coordinator<W> {
         if self.is_given_up(id) {
             return self.end(id, Err(Failure::Late), now);
         }
-        let Pending { request, is_routed, route, .. } = &mut self.requests[id];
+        let Pending { request, is_routed, route, .. } = &mut *self.requests[id];
         route.epoch = self.layout.epoch;
         match request.operation {
             Operation::Transact(_) if !self.layout.speaks(TRANSACTIONS) => {
@@ -122,7 +122,7 @@ impl<W: Waiter> Coordinator<W> {
     /// Gives a request to its next candidate. After the last one, it is routed again a little later.
     pub(super) fn try_next(&mut self, id: RequestId, now: &Now<'_>) {
         let pending = &mut self.requests[id];
-        let (is_repeat, Pending { place, route, deadline, .. }) = (pending.is_repeat(), pending);
+        let (is_repeat, Pending { place, route, deadline, .. }) = (pending.is_repeat(), &mut **pending);
         if is_repeat {
             // Two results of one node could not be told apart.
             route
@@ -148,7 +148,7 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Gives a request to a node with the window that it has.
     fn hand_over(&mut self, id: RequestId, to: NodeId, now: &Now<'_>) {
-        let Pending { request, deadline, place, route, window, .. } = &mut self.requests[id];
+        let Pending { request, deadline, place, route, window, .. } = &mut *self.requests[id];
         let left = deadline.saturating_sub(now.moment);
         if left < LEAST_TIME {
             return self.end(id, Err(Failure::NoOwnerReached), now);
@@ -202,7 +202,7 @@ impl<W: Waiter> Coordinator<W> {
         if pending.is_repeat() {
             return self.attempt_ended(id, (from, was_first), result, now);
         }
-        let Pending { request, place, route, window, .. } = pending;
+        let Pending { request, place, route, window, .. } = &mut **pending;
         let is_last = route.away == 0 && matches!(place, Place::Away(_));
         match result {
             Ok(_) | Err(Failure::NotFound) => self.end_as(id, result, false, now),
@@ -238,7 +238,7 @@ impl<W: Waiter> Coordinator<W> {
     /// Whether this node should still coordinate a request. If not, the request waits for a layout, is passed back, or
     /// is routed again.
     pub(super) fn keeps(&mut self, id: RequestId, now: &Now<'_>) -> bool {
-        let pending @ Pending { request, route, since, deadline, .. } = &self.requests[id];
+        let pending @ Pending { request, route, since, deadline, .. } = &*self.requests[id];
         let segment = self.layout.segments.segment(request.token);
         let is_first =
             || self.layout.candidates(segment, &self.contacts.liveness(now)).first() == Some(&self.me);

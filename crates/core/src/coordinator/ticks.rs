@@ -32,7 +32,7 @@ impl<W: Waiter> Coordinator<W> {
 
     fn tick_contacts(&mut self, now: &Now<'_>) {
         // Any answer of a node ends the wait for it, although it may have further requests.
-        for Pending { place, route, .. } in self.requests.values() {
+        for Pending { place, route, .. } in self.requests.values().map(Box::as_ref) {
             if let Place::Away(node) = place
                 && now.moment >= route.sent_at + PING_AFTER
             {

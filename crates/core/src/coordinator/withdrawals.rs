@@ -46,7 +46,7 @@ impl<W: Waiter> Coordinator<W> {
                 && matches!(asker, Asker::Waiter(waiter) if waiter.is_gone())
         };
         for id in self.waiting(is_abandoned) {
-            let Pending { request, place, route, window, deadline, .. } = &mut self.requests[id];
+            let Pending { request, place, route, window, deadline, .. } = &mut *self.requests[id];
             route.is_withdrawn = true;
             let window = *window;
             let withdrawal = Request {
@@ -60,7 +60,7 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Carries out an [`Operation::Withdraw`].
     pub(super) fn withdraw(&mut self, id: RequestId, now: &Now<'_>) {
-        let Pending { window, deadline, .. } = self.requests[id];
+        let Pending { window, deadline, .. } = *self.requests[id];
         if self.withdrawals.received.len() < super::admission::MOST {
             self.withdrawals.received.extend(window.map(|window| (window.id, deadline)));
         }

@@ -337,7 +337,7 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Why a lead has failed. If a large transaction runs out of time, the key at which that happens is not to blame.
     fn blame(&self, id: RequestId, why: Failure, now: &Now<'_>) -> Failure {
-        let Pending { request, since, deadline, .. } = &self.requests[id];
+        let Pending { request, since, deadline, .. } = &*self.requests[id];
         let is_late = now.moment >= *deadline - deadline.saturating_sub(*since) / 10;
         match (request.keys().count(), why) {
             (keys, Failure::Undone(..) | Failure::KeyBusy) if keys > WINDOW && is_late => {
