@@ -10,6 +10,7 @@ use crate::wire::answers::{Answering, Frame};
 use crate::wire::convert;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -59,6 +60,17 @@ impl Recipient for mpsc::UnboundedSender<(u64, Result<Box<Reply>, StoreError>)> 
 
     fn is_gone(&self, _: u64) -> bool {
         self.is_closed()
+    }
+}
+
+/// Takes one result. A queue would reserve kilobytes for each request.
+impl Recipient for Mutex<Option<oneshot::Sender<Result<Box<Reply>, StoreError>>>> {
+    fn receive(&self, _: u64, result: Result<Box<Reply>, StoreError>) {
+        let _client_is_gone = self.lock().take().map(|sender| sender.send(result));
+    }
+
+    fn is_gone(&self, _: u64) -> bool {
+        self.lock().as_ref().is_none_or(oneshot::Sender::is_closed)
     }
 }
 

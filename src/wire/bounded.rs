@@ -14,7 +14,7 @@ use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use std::any::TypeId;
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 /// The most fields at the top level of a message. The longest valid message has the digests of all segments of the
@@ -30,6 +30,10 @@ const TO_ITEMS: [u32; 2] = [1, 9];
 
 /// A larger message consists mostly of values, which should not be copied once more.
 const MOST_SLICED: usize = 64 << 10;
+
+/// The first size of a call's buffer, which grows with its messages. A request keeps it alive, because its key and value
+/// are parts of it. With the default of 8 KiB, an overloaded node would fill its memory with them.
+const FIRST_BUFFER_BYTES: usize = 256;
 
 /// The size of the smallest field.
 const LEAST_BYTES: usize = 2;
@@ -103,6 +107,11 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
             return Err(Status::invalid_argument("a transaction has items without keys"));
         }
         self.0.decode(message)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        // The second number only concerns encoders.
+        BufferSettings::new(FIRST_BUFFER_BYTES, 0)
     }
 }
 

@@ -77,9 +77,11 @@ fn stopped() -> StoreError {
     StoreError::Aborted("this node has stopped".into())
 }
 
-/// The only result of a channel.
-async fn only(mut results: Results) -> Result<Reply, StoreError> {
-    results.recv().await.ok_or_else(stopped)?.1.map(|reply| *reply)
+/// Waits for the result of the one call that `begin` makes.
+async fn only(begin: impl FnOnce(&Arc<dyn Recipient>)) -> Result<Reply, StoreError> {
+    let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
+    begin(&(Arc::new(Mutex::new(Some(sender))) as Arc<dyn Recipient>));
+    result.await.map_err(|_dropped| stopped())?.map(|reply| *reply)
 }
 
 /// Fails for a key or a prefix that is thrifty's own.
@@ -203,18 +205,13 @@ impl Requests {
         timeout: Duration,
         access: &Access,
     ) -> Result<Reply, StoreError> {
-        let (to, results) = channel();
-        self.submit(vec![self.call(0, request, Instant::now() + timeout)], access, &to);
-        drop(to);
-        only(results).await
+        let call = self.call(0, request, Instant::now() + timeout);
+        only(|to| self.submit(vec![call], access, to)).await
     }
 
     /// Carries out one request of this node itself.
     async fn carry_out_own(&self, call: Call, is_routed: bool) -> Result<Reply, StoreError> {
-        let (to, results) = channel();
-        self.begin(vec![call], is_routed, &to);
-        drop(to);
-        only(results).await
+        only(|to| self.begin(vec![call], is_routed, to)).await
     }
 
     /// Carries out a transaction of this node itself, and returns the replies to its gets and changes.
