@@ -5,9 +5,7 @@ use crate::rig::{Rig, addresses};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
 use thrifty::client::{ClientError, Done, Item, PutOptions};
-use thrifty::core::record::ttl::Ttl;
 use thrifty::core::request::change::Condition;
 
 /// How many callers write at the same time.
@@ -166,27 +164,6 @@ fn the_tools_write_under_conditions() {
     storectl(&["del", "--if-version", &version, "job"]).fails(4, &["nothing was done"]);
     storectl(&["del", "--if-version", found["version"].as_str().unwrap(), "job"]).silent();
     storectl(&["get", "job"]).fails(1, &["no value under"]);
-}
-
-#[test]
-fn a_lock_has_one_holder_until_it_is_released_or_lost() {
-    let rig = Rig::new();
-    // On a busy disk, the syncs of one renewal can take longer than this lock lasts.
-    let nodes = rig.ring_in_memory(&[]);
-    let [one, other] = [(); 2].map(|()| Arc::new(rig.client(&addresses(&nodes))));
-    let ttl: Ttl = "500ms".parse().unwrap();
-    let first = rig.wait(one.lock("job", ttl)).unwrap();
-    // Four times as long as the lock lasts without being renewed.
-    let waits =
-        rig.wait(async { tokio::time::timeout(Duration::from_secs(2), other.lock("job", ttl)).await });
-    assert!(waits.is_err() && first.is_held());
-    let token = first.token();
-    rig.wait(first.release());
-    let second = rig.wait(other.lock("job", ttl)).unwrap();
-    assert!(second.token() > token);
-    rig.wait(one.delete("job")).unwrap();
-    rig.wait(second.lost());
-    assert!(!second.is_held());
 }
 
 #[test]

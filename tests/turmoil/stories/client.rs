@@ -4,12 +4,13 @@ use crate::rig::{Rig, setup, silent, story, until_true};
 use crate::ring::{CLIENT, LATENCY, address, name};
 use futures_util::future::{join, join_all};
 use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig, ClientError, Done, Item, PutOptions, ScanOptions};
 use thrifty::core::request::change::Condition;
 use thrifty::wire::location::GetLayoutRequest;
 use thrifty::wire::store::ScanRequest;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The longest that a caller may wait when its node fails.
 const FAILOVER: Duration = Duration::from_millis(350);
@@ -356,5 +357,25 @@ fn scans_at_once_do_not_wait_in_turn_for_a_hanging_owner() {
         assert_eq!(join_all((0..12).map(list)).await, [1; 12]);
         // Each waits for 200 ms. Four at a time would need three times as long.
         assert!(began.elapsed() < Duration::from_millis(600), "{:?}", began.elapsed());
+    });
+}
+
+#[test]
+fn a_lock_has_one_holder_until_it_is_released_or_lost() {
+    story(async |rig| {
+        let nodes = rig.ring_of(3).await;
+        let (one, other) = (Arc::new(rig.client(&nodes).await), Arc::new(rig.client(&nodes).await));
+        let ttl = "500ms".parse().unwrap();
+        let first = one.lock("job", ttl).await.unwrap();
+        // Four times as long as the lock lasts without being renewed.
+        let waits = timeout(Duration::from_secs(2), other.lock("job", ttl)).await;
+        assert!(waits.is_err() && first.is_held());
+        let token = first.token();
+        first.release().await;
+        let second = other.lock("job", ttl).await.unwrap();
+        assert!(second.token() > token);
+        one.delete("job").await.unwrap();
+        second.lost().await;
+        assert!(!second.is_held());
     });
 }
