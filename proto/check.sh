@@ -18,4 +18,6 @@ if [ "${1:-}" = release ]; then
     exec "$venv/bin/buf" build . --output released.binpb
 fi
 "$venv/bin/buf" lint .
-"$venv/bin/buf" breaking . --against released.binpb
+# The files of 0.3.0 name no package for Go, and buf takes the first such name for a change.
+"$venv/bin/buf" breaking . --against released.binpb \
+    --config '{"version": "v2", "breaking": {"use": ["FILE"], "except": ["FILE_SAME_GO_PACKAGE"]}}'

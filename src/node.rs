@@ -259,8 +259,13 @@ fn services(location: &Location, health_service: HealthServer<impl HealthService
         .add_service(location_service(location.clone()))
         .add_service(peer_service(location.clone()));
     // Reflection lets standard tools such as grpcurl call the services. Some need the old version of it.
-    let described =
-        || tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(DESCRIPTORS);
+    let described = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+            // The details of errors.
+            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
+    };
     match (described().build_v1(), described().build_v1alpha()) {
         (Ok(v1), Ok(alpha)) => routes.add_service(v1).add_service(alpha),
         _ => routes,

@@ -57,6 +57,7 @@ npm_install() { npm install --silent --ignore-scripts --no-package-lock --no-aud
 
 python_client() { "$python" "$here/python/client.py" "$@"; }
 node_client() { node "$work/node/client.mjs" "$@"; }
+go_client() { "$work/go/client" "$@"; }
 cpp_client() { "$work/cpp/client" "$@"; }
 cpp_routing_client() { "$work/cpp/routing" "$@"; }
 
@@ -133,7 +134,7 @@ while [ "$SECONDS" -lt "$until_ready" ]; do
 done
 [ "$code" -eq 1 ] || { cat "$work/logs/stderr" >&2; exit 1; }
 
-for client in python node cpp cpp_routing; do
+for client in python node go cpp cpp_routing; do
     run=${client}_client
     check "$client: get of what is missing" 1 '' "$run" "$at" get "$client key"
     check "$client: put" 0 '' "$run" "$at" put "$client key" 'a value: Größe 5'
@@ -165,6 +166,13 @@ for client in cpp cpp_routing; do
     check "$client: ls" 0 "$client/2"$'\n'"$client/3"$'\n' sorted "$run" "$at" ls "$client/"
     check "$client: ls of nothing" 0 '' "$run" "$at" ls "$client//"
 done
+
+go_client "$at" put ann 100
+check 'go: transfer' 0 $'70 30\n' go_client "$at" transfer ann bob 30
+check 'go: transfer of too much' 4 '' go_client "$at" transfer ann bob 71
+go_client "$at" put bob 'no number'
+check 'go: transfer to what is no number' 2 '' go_client "$at" transfer ann bob 1
+check 'go: transfers that fail change nothing' 0 70 go_client "$at" get ann
 
 check 'put by Python' 0 '' python_client "$at" put 'ключ/1' 'by Python 鍵'
 check 'get by Node' 0 'by Python 鍵' node_client "$at" get 'ключ/1'
@@ -262,10 +270,15 @@ python_client "$at" put config/a 1
 pids+=("$!")
 node "$work/node/follow.mjs" config/ "$at" >"$work/logs/follow-node" 2>&1 &
 pids+=("$!")
+"$work/go/client" "$at" watch config/ >"$work/logs/follow-go" 2>&1 &
+pids+=("$!")
 logs=("$work"/logs/follow-{python,node})
+check 'go: a watch begins with the current values' 0 $'"1"\n' says 1 '^put "config.a"' "$work/logs/follow-go"
 check 'watches begin with the current values' 0 $'config/a=1\nconfig/a=1\n' says 2 '^has' "${logs[@]}"
 fed 'del config/a\nput config/b 2\nput config/c 3\n' cpp_client "$at" batch >/dev/null
 check 'watches report changes' 0 $'config/c=3\nconfig/c=3\n' says 2 '^has config.b=2' "${logs[@]}"
+check 'go: a watch reports puts' 0 $'"3"\n' says 1 '^put "config.c"' "$work/logs/follow-go"
+check 'go: a watch reports deletes' 0 $'"config/a"\n' says 1 '^del' "$work/logs/follow-go"
 
 # ---- Failures -------------------------------------------------------------------------------
 
@@ -274,7 +287,7 @@ faulty=$!
 pids+=("$faulty")
 faulty_at=$(address "$faulty" "$work/logs/faulty")
 
-for client in python node cpp; do
+for client in python node go cpp; do
     run=${client}_client
     for write in 'put KEY value' 'del KEY'; do
         for case in UNAVAILABLE+RetryInfo:3 UNAVAILABLE:5 ABORTED:5 DEADLINE_EXCEEDED:5 INTERNAL:5 \
@@ -306,6 +319,6 @@ done
 code=0
 stop "$server" || code=$?
 check 'the server stops' 0 '' test "$code" -eq 0
-for client in python node cpp; do
+for client in python node go cpp; do
     check "$client: the server is gone" 3 '' "${client}_client" "$at" put key value
 done

@@ -2,6 +2,8 @@
 
 use crate::rig::http::ask;
 use crate::rig::{Rig, until};
+use prost::Message;
+use prost_types::FileDescriptorProto;
 use thrifty::wire::channel;
 use tokio::task::JoinHandle;
 use tokio_stream::StreamExt;
@@ -135,21 +137,26 @@ async fn reflect(address: &str, asked: MessageRequest) -> ServerReflectionRespon
 }
 
 #[test]
-fn reflection_lists_and_describes_the_services() {
+fn reflection_describes_the_services_and_the_details_of_errors() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
-    let answer = rig.wait(reflect(&nodes[0].address(), MessageRequest::ListServices(String::new())));
-    let Some(MessageResponse::ListServicesResponse(listed)) = answer.message_response else {
-        panic!("{answer:?}")
-    };
+    let ask = |request| rig.wait(reflect(&nodes[0].address(), request)).message_response;
+    let answer = ask(MessageRequest::ListServices(String::new()));
+    let Some(MessageResponse::ListServicesResponse(listed)) = answer else { panic!("{answer:?}") };
     let names: Vec<&str> = listed.service.iter().map(|service| service.name.as_str()).collect();
-    for service in SERVICES {
+    for service in SERVICES.into_iter().chain(["grpc.health.v1.Health"]) {
         assert!(names.contains(&service), "{service} is not in {names:?}");
-        let described =
-            rig.wait(reflect(&nodes[0].address(), MessageRequest::FileContainingSymbol(service.into())));
-        let Some(MessageResponse::FileDescriptorResponse(files)) = described.message_response else {
-            panic!("{described:?}")
+    }
+
+    // A tool can only use a file if it gets the imported ones, too.
+    let symbols = names.into_iter().chain(["google.rpc.ErrorInfo", "google.rpc.RetryInfo"]);
+    let mut requests = Vec::from_iter(symbols.map(|it| MessageRequest::FileContainingSymbol(it.into())));
+    while let Some(request) = requests.pop() {
+        let answer = ask(request.clone());
+        let Some(MessageResponse::FileDescriptorResponse(files)) = answer else {
+            panic!("{request:?}: {answer:?}")
         };
-        assert!(!files.file_descriptor_proto.is_empty());
+        let file = FileDescriptorProto::decode(&files.file_descriptor_proto[0][..]).unwrap();
+        requests.extend(file.dependency.into_iter().map(MessageRequest::FileByFilename));
     }
 }

@@ -21,10 +21,10 @@ def key_of(item):
 def fail(key, context):
     code, _, detail = key.partition("+")
     if detail:
-        # google.rpc.Status { details: [Any { type_url }] }: each field is tag, length, bytes.
+        # google.rpc.Status { code, details: [Any { type_url }] }: each field but the code is tag, length, bytes.
         url = f"type.googleapis.com/google.rpc.{detail}".encode()
         detail = b"\x0a" + bytes([len(url)]) + url
-        status = b"\x1a" + bytes([len(detail)]) + detail
+        status = bytes([0x08, grpc.StatusCode[code].value[0], 0x1A, len(detail)]) + detail
         context.set_trailing_metadata((("grpc-status-details-bin", status),))
     context.abort(grpc.StatusCode[code], "as asked")
 

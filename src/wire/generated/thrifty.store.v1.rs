@@ -688,6 +688,37 @@ pub struct KeyChange {
     #[prost(bool, tag = "6")]
     pub deleted: bool,
 }
+/// An answer without content.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Nothing {}
+/// The error of a request that was forwarded, or part of a batch or pipeline.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Failure {
+    /// A gRPC status code.
+    #[prost(int32, tag = "1")]
+    pub code: i32,
+    /// The error message.
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    /// Whether the outcome is unknown.
+    #[prost(bool, tag = "3")]
+    pub outcome_unknown: bool,
+    /// Whether a condition was not met.
+    #[prost(bool, tag = "4")]
+    pub condition_not_met: bool,
+    /// With `condition_not_met`: the version of the current value; absent if there is none.
+    #[prost(message, optional, tag = "5")]
+    pub current: ::core::option::Option<Version>,
+    /// In a pipeline: the node stops, and accepts no more requests. Send them to another node.
+    #[prost(bool, tag = "6")]
+    pub node_stops: bool,
+    /// With `condition_not_met`, for a transaction: what has failed. Its conditions count from 0, and then its operations.
+    #[prost(uint32, optional, tag = "7")]
+    pub position: ::core::option::Option<u32>,
+    /// Tells apart errors that have the same code. Nodes before version 0.4.0 leave it out.
+    #[prost(enumeration = "Reason", tag = "8")]
+    pub reason: i32,
+}
 /// See StoreService.Digests.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DigestsRequest {
@@ -912,6 +943,68 @@ pub struct Record {
     #[prost(message, optional, tag = "7")]
     pub lost: ::core::option::Option<Version>,
 }
+/// Asks a replica for records of a segment, in key order.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PageQuestion {
+    /// The caller's epoch.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// The segment.
+    #[prost(uint32, tag = "2")]
+    pub segment: u32,
+    /// Returns only keys that begin with this.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Returns only keys after this one; empty = from the beginning.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub after: ::prost::bytes::Bytes,
+    /// Leaves out the values: returns only versions and expiry times.
+    #[prost(bool, tag = "5")]
+    pub keys_only: bool,
+    /// The approximate size of the answer. The segment may have more records.
+    #[prost(uint32, tag = "6")]
+    pub max_bytes: u32,
+    /// Returns the keys before `after` instead, the highest first and without values. Since version 3 of the protocol.
+    #[prost(bool, tag = "7")]
+    pub backwards: bool,
+}
+/// Records of a segment in the order that was asked for, including deleted and expired ones.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Page {
+    /// The records, without gaps.
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<KeyedRecord>,
+    /// Whether the segment has no more records with this prefix.
+    #[prost(bool, tag = "2")]
+    pub last: bool,
+}
+/// A digest of the records that a node holds in a segment.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SegmentDigest {
+    /// The segment.
+    #[prost(uint32, tag = "1")]
+    pub segment: u32,
+    /// The digest: 16 bytes, the sum over all records. If the called node has the same digest, it sends nothing.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub digest: ::prost::bytes::Bytes,
+    /// Which of the segment's 64 parts to send, as a bit mask; 0 = all. A key is in the part token modulo 64.
+    #[prost(fixed64, tag = "3")]
+    pub parts: u64,
+    /// Fingerprints of the records that the caller already holds in these parts. They are not sent. A fingerprint is the
+    /// low 64 bits of what the record adds to the digest.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub has: ::prost::alloc::vec::Vec<u64>,
+}
+/// A record with its key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyedRecord {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The record.
+    #[prost(message, optional, tag = "2")]
+    pub record: ::core::option::Option<Record>,
+}
 /// Questions of one node to another. Each message carries all that had queued up.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LinkRequest {
@@ -1043,31 +1136,6 @@ pub struct ReadQuestion {
     /// Whether the version is enough.
     #[prost(bool, tag = "3")]
     pub version_only: bool,
-}
-/// Asks a replica for records of a segment, in key order.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PageQuestion {
-    /// The caller's epoch.
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    /// The segment.
-    #[prost(uint32, tag = "2")]
-    pub segment: u32,
-    /// Returns only keys that begin with this.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub prefix: ::prost::bytes::Bytes,
-    /// Returns only keys after this one; empty = from the beginning.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub after: ::prost::bytes::Bytes,
-    /// Leaves out the values: returns only versions and expiry times.
-    #[prost(bool, tag = "5")]
-    pub keys_only: bool,
-    /// The approximate size of the answer. The segment may have more records.
-    #[prost(uint32, tag = "6")]
-    pub max_bytes: u32,
-    /// Returns the keys before `after` instead, the highest first and without values. Since version 3 of the protocol.
-    #[prost(bool, tag = "7")]
-    pub backwards: bool,
 }
 /// See StorePeerService.ReadPages.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1247,9 +1315,6 @@ pub struct LinkResponse {
     #[prost(bytes = "bytes", tag = "3")]
     pub flat: ::prost::bytes::Bytes,
 }
-/// An answer without content.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Nothing {}
 /// The answer to one question.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Answer {
@@ -1451,44 +1516,6 @@ pub struct Granted {
     #[prost(bytes = "bytes", tag = "3")]
     pub notes: ::prost::bytes::Bytes,
 }
-/// Records of a segment in the order that was asked for, including deleted and expired ones.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Page {
-    /// The records, without gaps.
-    #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<KeyedRecord>,
-    /// Whether the segment has no more records with this prefix.
-    #[prost(bool, tag = "2")]
-    pub last: bool,
-}
-/// The error of a request that was forwarded, or part of a batch or pipeline.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Failure {
-    /// A gRPC status code.
-    #[prost(int32, tag = "1")]
-    pub code: i32,
-    /// The error message.
-    #[prost(string, tag = "2")]
-    pub message: ::prost::alloc::string::String,
-    /// Whether the outcome is unknown.
-    #[prost(bool, tag = "3")]
-    pub outcome_unknown: bool,
-    /// Whether a condition was not met.
-    #[prost(bool, tag = "4")]
-    pub condition_not_met: bool,
-    /// With `condition_not_met`: the version of the current value; absent if there is none.
-    #[prost(message, optional, tag = "5")]
-    pub current: ::core::option::Option<Version>,
-    /// In a pipeline: the node stops, and accepts no more requests. Send them to another node.
-    #[prost(bool, tag = "6")]
-    pub node_stops: bool,
-    /// With `condition_not_met`, for a transaction: what has failed. Its conditions count from 0, and then its operations.
-    #[prost(uint32, optional, tag = "7")]
-    pub position: ::core::option::Option<u32>,
-    /// Tells apart errors that have the same code. Nodes before version 0.4.0 leave it out.
-    #[prost(enumeration = "Reason", tag = "8")]
-    pub reason: i32,
-}
 /// See StorePeerService.PullSegment.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullSegmentRequest {
@@ -1508,23 +1535,6 @@ pub struct PullSegmentRequest {
     #[prost(bytes = "bytes", tag = "5")]
     pub to: ::prost::bytes::Bytes,
 }
-/// A digest of the records that a node holds in a segment.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SegmentDigest {
-    /// The segment.
-    #[prost(uint32, tag = "1")]
-    pub segment: u32,
-    /// The digest: 16 bytes, the sum over all records. If the called node has the same digest, it sends nothing.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub digest: ::prost::bytes::Bytes,
-    /// Which of the segment's 64 parts to send, as a bit mask; 0 = all. A key is in the part token modulo 64.
-    #[prost(fixed64, tag = "3")]
-    pub parts: u64,
-    /// Fingerprints of the records that the caller already holds in these parts. They are not sent. A fingerprint is the
-    /// low 64 bits of what the record adds to the digest.
-    #[prost(fixed64, repeated, tag = "4")]
-    pub has: ::prost::alloc::vec::Vec<u64>,
-}
 /// Some records of one segment.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullSegmentResponse {
@@ -1540,16 +1550,6 @@ pub struct PullSegmentResponse {
     /// The sender's clock. The receiver moves its own clock past it.
     #[prost(uint64, tag = "4")]
     pub clock: u64,
-}
-/// A record with its key.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyedRecord {
-    /// The key.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    /// The record.
-    #[prost(message, optional, tag = "2")]
-    pub record: ::core::option::Option<Record>,
 }
 /// See StorePeerService.CountKeys.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
