@@ -99,7 +99,7 @@ func del(store pb.StoreServiceClient, key string) {
 }
 
 // transfer moves an amount between two numbers in one transaction, and prints both. Its condition keeps the first
-// number from falling below 0 if another client changes it meanwhile.
+// number from falling below 0. If another client has changed that meanwhile, nothing is done: run it again.
 func transfer(store pb.StoreServiceClient, from, to string, amount int64) {
 	read := get(store, from)
 	if balance, err := strconv.ParseInt(string(read.Value), 10, 64); err != nil || balance < amount {
@@ -130,6 +130,7 @@ func watch(store pb.StoreServiceClient, prefix string) {
 		if code := status.Code(err); code != codes.Unavailable && code != codes.Canceled {
 			check(err, nothingDone)
 		}
+		fmt.Fprintf(os.Stderr, "client: the watch is interrupted, and will continue: %v\n", err)
 		time.Sleep(watchPause)
 	}
 }
@@ -151,7 +152,7 @@ func follow(store pb.StoreServiceClient, request *pb.WatchRequest) error {
 		}
 		silence.Reset(watchTimeout)
 		if response.Reset_ {
-			fmt.Println("reset") // All current values follow, and other keys are gone.
+			fmt.Println("reset") // Keys that don't follow until "synced" are gone.
 		}
 		for _, change := range response.Changes {
 			if change.Deleted {
@@ -159,6 +160,9 @@ func follow(store pb.StoreServiceClient, request *pb.WatchRequest) error {
 			} else {
 				fmt.Printf("put %q %q\n", change.Key, change.Value)
 			}
+		}
+		if response.Synced {
+			fmt.Println("synced")
 		}
 		request.Marker = response.Marker
 	}
