@@ -85,7 +85,7 @@ const CALLS: [(&str, Needs); 41] = [
 ];
 
 /// The HTTP paths. Load balancers and service managers, which have no certificate, ask the first two.
-const PATHS: [(&str, Needs); 16] = [
+const PATHS: [(&str, Needs); 19] = [
     ("/livez", Needs::Nothing),
     ("/readyz", Needs::Nothing),
     ("/metrics", READ),
@@ -95,6 +95,9 @@ const PATHS: [(&str, Needs); 16] = [
     ("/page.css", READ),
     ("/keys", READ),
     ("/keys.js", READ),
+    ("/group", READ),
+    ("/group.js", READ),
+    ("/common.js", READ),
     ("/v1/status", READ),
     ("/v1/ring", READ),
     ("/v1/locate", READ),

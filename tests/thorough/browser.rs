@@ -55,7 +55,7 @@ impl Browser {
                 self.call("Target.attachToTarget", json!({ "targetId": page, "flatten": true }))["sessionId"]
                     .take();
         }
-        let ran = self.call("Runtime.evaluate", json!({ "expression": script }));
+        let ran = self.call("Runtime.evaluate", json!({ "expression": script, "returnByValue": true }));
         ran["result"].get("value").cloned().unwrap_or(ran)
     }
 

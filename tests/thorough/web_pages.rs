@@ -8,7 +8,9 @@ use prost_types::FileDescriptorSet;
 use serde_json::json;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+use thrifty::client::GroupOptions;
 use thrifty::wire::{DESCRIPTORS, channel};
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -155,6 +157,15 @@ fn web_page_in_a_real_browser_reaches_no_rpc() {
     unharmed(&rig, &mut nodes[0]);
 }
 
+/// The names in the list of keys.
+const LISTED: &str = "[...keys.querySelectorAll('a')].map(link => link.textContent)";
+
+/// Clicks a link as soon as it is there.
+fn follow(browser: &mut Browser, name: &str) {
+    let link = format!("[...document.links].find(link => link.textContent == {})", json!(name));
+    browser.until(&format!("{link}.click() ?? true"), json!(true));
+}
+
 #[test]
 fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_stored() {
     let rig = Rig::new();
@@ -170,10 +181,6 @@ fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_st
     put("a/%ff", b"\x00\xff");
     put("a/json", br#"{"2":[12345678901234567890, {}],"1":"{\", "}"#);
     let Some(mut browser) = rig.browser(&format!("http://{at}/keys")) else { return };
-    let follow = |browser: &mut Browser, name: &str| {
-        let link = format!("[...document.links].find(link => link.textContent == {})", json!(name));
-        browser.until(&format!("{link}.click() ?? true"), json!(true));
-    };
     follow(&mut browser, "a/");
     let indented = "{\n  \"2\": [\n    12345678901234567890,\n    {}\n  ],\n  \"1\": \"{\\\", \"\n}";
     for (name, shown) in [("\\xff", "00 ff"), ("json", indented), ("<b>", script)] {
@@ -208,14 +215,82 @@ fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_st
     browser.run("fetch = send; cancel.click()");
 
     browser.run("confirm = () => true; document.getElementById('delete').click()");
-    browser.until("keys.textContent", json!("..json\\xff"));
+    browser.until(LISTED, json!(["..", "json", "\\xff"]));
     assert_eq!(get().status, 404);
 
     browser.run(r"prefix.value = 'a/\\xff'; search.requestSubmit()");
-    browser.until("keys.textContent", json!("..\\xff"));
+    browser.until(LISTED, json!(["..", "\\xff"]));
 
     put("jobs/7", format!("{:032x} {script}", 7).as_bytes());
     browser.run("prefix.value = ''; locks.click()");
     browser.until("keys.textContent", json!(format!("jobs/7{script}")));
     browser.until("listed.textContent.startsWith('Locks: 1 among 3 keys') && document.title", json!("Keys"));
+}
+
+#[test]
+fn the_page_of_keys_makes_keys_sets_expiries_and_edits_the_hashes_of_a_database() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let mut connection = crate::rig::redis::connect(&nodes[0]);
+    let mut send = |words: &[&[u8]]| redis::Cmd::new().arg(words).query::<String>(&mut connection).unwrap();
+    send(&[b"SET", b"user:0", b"of database 0"]);
+    send(&[b"SELECT", b"3"]);
+    send(&[b"HSET", b"user:1", b"name", b"Ann", b"photo", b"\xff"]);
+    send(&[b"HSET", b"user:2", b"\xff", b"this name is no text"]);
+    let Some(mut browser) = rig.browser(&format!("http://{}/keys", nodes[0].address())) else { return };
+    browser.until("keys.textContent", json!("user:0text · 13 bytes"));
+    browser.run("database.value = 3; fold.value = ':'; search.requestSubmit()");
+    follow(&mut browser, "user:");
+    browser.until("keys.textContent", json!("..1hash of Redis · 2 fields2hash of Redis · 1 field"));
+
+    follow(&mut browser, "2");
+    browser.until("value.textContent.includes('no text')", json!(true));
+    browser.run("change.click(); save.click()");
+    browser.until("said.textContent.includes('2 in database 3 was not changed')", json!(true));
+    follow(&mut browser, "1");
+    browser.until("value.textContent.includes('Ann') && !change.hidden", json!(true));
+    browser.run("ttl.value = '1h'; expire.click()");
+    browser.until(
+        "keys.textContent.includes('expires') && !facts.textContent.includes('never') && !actions.disabled",
+        json!(true),
+    );
+    browser.run(r#"change.click(); editor.value = editor.value.replace('"Ann"', 7); save.click()"#);
+    browser.until("said.textContent.includes('a text in quotes')", json!(true));
+    browser.run(r#"editor.value = editor.value.replace(7, '"Bob"'); save.click()"#);
+    browser.until("editor.hidden && value.textContent.includes('Bob')", json!(true));
+    assert_eq!(send(&[b"HGET", b"user:1", b"name"]), "Bob");
+    assert_eq!(send(&[b"HSTRLEN", b"user:1", b"photo"]), "1");
+    assert_ne!(send(&[b"TTL", b"user:1"]), "-1");
+
+    let make = |browser: &mut Browser, key: &str, button: &str| {
+        browser.run(&format!("opened.value = '{key}'; opening.requestSubmit()"));
+        browser.until(&format!("{button}.hidden || {button}.click() || editor.hidden"), json!(false));
+    };
+    make(&mut browser, "user:3", "newHash");
+    browser.run("ttl.value = '1h'; save.click()");
+    browser.until(LISTED, json!(["..", "1", "2", "3"]));
+    assert_eq!(send(&[b"HGET", b"user:3", b"field"]), "value");
+    assert_ne!(send(&[b"TTL", b"user:3"]), "-1");
+
+    make(&mut browser, "user:4", "newText");
+    send(&[b"SET", b"user:4", b"theirs"]);
+    browser.run("editor.value = 'mine'; save.click()");
+    browser.until("said.textContent.includes('changed meanwhile') && value.textContent", json!("theirs"));
+    assert_eq!(send(&[b"GET", b"user:4"]), "theirs");
+}
+
+#[test]
+fn the_page_of_a_group_follows_its_workers() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let at = nodes[0].address();
+    let client = Arc::new(rig.client(std::slice::from_ref(&at)));
+    let options = GroupOptions::new("<b>").shards(4).lease(Duration::from_secs(60));
+    let worker = rig.wait(client.group("work", options)).unwrap();
+    let Some(mut browser) = rig.browser(&format!("http://{at}/")) else { return };
+    follow(&mut browser, "work");
+    let rows = "[...workers.rows].map(row => `${row.cells[0].textContent}, ${row.cells[5].textContent}`)";
+    browser.until(rows, json!(["<b>, 4 shards: 0-3"]));
+    rig.wait(worker.leave());
+    browser.until("facts.textContent.includes('Without a holder4 shards: 0-3')", json!(true));
 }

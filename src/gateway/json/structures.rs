@@ -1,9 +1,14 @@
 //! The hashes, sets and sorted sets of Redis as JSON, for HTTP and the tools.
 
 use crate::core::record::structure::{Entry, Kind, Structure};
-use crate::text::bytes::base64;
+use crate::text::bytes::{base64, from_base64};
+use crate::text::excerpt;
 use bytes::Bytes;
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
+use std::collections::HashSet;
+use std::fmt;
 
 /// A value as people see it: a structure becomes JSON, and any other value stays as it is.
 pub fn readable(value: &Bytes, content_type: &str) -> Bytes {
@@ -27,6 +32,70 @@ pub fn readable(value: &Bytes, content_type: &str) -> Bytes {
     json!({ kind.name(): shown }).to_string().into()
 }
 
+/// The value of a hash that is given as [`readable`] shows it. Its fields keep the order of the JSON.
+pub(crate) fn hash(json: &[u8]) -> Result<Bytes, String> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields, expecting = r#"an object like {"hash": {"field": "value"}}"#)]
+    struct Given {
+        hash: Fields,
+    }
+
+    let Given { hash: Fields(fields) } = serde_json::from_slice(json).map_err(excerpt)?;
+    if fields.is_empty() {
+        return Err("it needs a field; to remove the last one, delete the key".into());
+    }
+    let mut names = HashSet::new();
+    for (name, _) in &fields {
+        if !names.insert(name) {
+            return Err(format!("it has the field {:?} twice", excerpt(name)));
+        }
+        if name.split("\\x").skip(1).any(|rest| rest.starts_with(['8', '9', 'a', 'b', 'c', 'd', 'e', 'f'])) {
+            let name = excerpt(name);
+            return Err(format!(
+                "the field {name} may stand for a name that is no text: use a client of Redis"
+            ));
+        }
+    }
+    let entries = fields.iter().map(|(name, value)| Entry { value, ..Entry::named(name.as_bytes()) });
+    Ok(Structure { kind: Kind::Hash, entries: entries.collect() }.encode())
+}
+
+/// The fields of a hash. A map would drop those whose names come twice.
+#[derive(Default)]
+struct Fields(Vec<(String, Bytes)>);
+
+impl<'de> Deserialize<'de> for Fields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Fields::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Fields {
+    type Value = Fields;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object with the fields")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut given: A) -> Result<Fields, A::Error> {
+        #[derive(Deserialize)]
+        #[serde(untagged, expecting = r#"each value must be a text in quotes, or {"base64": "..."}"#)]
+        enum Text {
+            Plain(String),
+            Encoded { base64: String },
+        }
+
+        while let Some((name, text)) = given.next_entry()? {
+            let value = match text {
+                Text::Plain(text) => text.into(),
+                Text::Encoded { base64 } => from_base64(&base64).map_err(A::Error::custom)?,
+            };
+            self.0.push((name, value));
+        }
+        Ok(self)
+    }
+}
+
 fn text(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| json!({ "base64": base64(bytes) }), Value::from)
 }
@@ -39,6 +108,23 @@ fn scored(Entry { name, score, .. }: &Entry<'_>) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_hash_is_read_as_it_is_shown() {
+        let shown = r#"{"hash":{"":"","a":{"base64":"/w=="},"ä":"x"}}"#;
+        assert_eq!(readable(&hash(shown.as_bytes()).unwrap(), Kind::Hash.content_type()), shown);
+        for (wrong, why) in [
+            (r#"{"hash":{}}"#, "delete the key"),
+            (r#"{"hash":{"a":5}}"#, "a text in quotes"),
+            (r#"{"hash":{"a":{"base64":"?"}}}"#, "not base64"),
+            (r#"{"hash":{"a":"x","a":"y"}}"#, "twice"),
+            (r#"{"hash":{"\\xfe":"x"}}"#, "no text"),
+            (r#"{"a":"x"}"#, "expected `hash`"),
+        ] {
+            let error = hash(wrong.as_bytes()).unwrap_err();
+            assert!(error.contains(why), "{error}");
+        }
+    }
 
     #[test]
     fn only_structures_become_json() {

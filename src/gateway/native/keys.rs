@@ -11,7 +11,7 @@ use crate::core::record::{MAX_VALUE_BYTES, Version};
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
 use crate::core::watch::hint::Scope;
-use crate::gateway::json::structures::readable;
+use crate::gateway::json::structures::{self, readable};
 use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
@@ -30,6 +30,9 @@ use tokio::time::{Instant, timeout_at};
 
 /// The header that says when a value expires, in milliseconds since 1970.
 const EXPIRES_AT_MS: HeaderName = HeaderName::from_static("thrifty-expires-at-ms");
+
+/// The largest JSON of a hash. It leaves room for quotes, spaces and base64.
+const MAX_HASH_JSON_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// Headers of every response with a value. Caches must ask the store each time. And if a value is a web page, a browser
 /// must not give that page access to other keys.
@@ -123,7 +126,7 @@ pub(crate) fn found(found: Reply) -> Response {
 }
 
 pub(super) async fn write(State(store): State<Store>, request: Request) -> Result<Response, Failed> {
-    let known = ["consistency", "fallback", "ttl", "expires_at_ms", "increment", "touch", "key"];
+    let known = ["consistency", "fallback", "ttl", "expires_at_ms", "increment", "touch", "hash", "key"];
     let query = Query::of(request.uri(), &known)?;
     let (options, ttl) = (query.consistency()?, query.ttl()?);
     let (key, access) = (key(request.uri(), &query)?, Access::of(request.extensions())?);
@@ -131,6 +134,17 @@ pub(super) async fn write(State(store): State<Store>, request: Request) -> Resul
     let (by, touch) = (query.signed("increment")?, query.touch()?);
     let is_bare_post = request.method() == Method::POST && request.body().is_end_stream();
     let edit = match (by, touch) {
+        (None, None) if query.flag("hash")? => {
+            let _ignored_if_valid = content_type(request.headers())?;
+            let content_type = Kind::Hash.content_type();
+            let json = body(request, MAX_HASH_JSON_BYTES, BODY_TIMEOUT).await?;
+            let value = offload::run(text::work(Some(&json), content_type), move || structures::hash(&json));
+            let invalid = |why| Failed::bad(format!("the hash is invalid: {why}; nothing was done"));
+            Edit::Put { value: value.await.map_err(invalid)?, content_type: content_type.into(), ttl }
+        }
+        _ if query.flag("hash")? => {
+            return Err(Failed::bad("hash goes with neither increment nor touch; nothing was done"));
+        }
         (Some(by), _) => {
             if !is_bare_post || condition.is_some() || touch.is_some() {
                 return Err(Failed::bad(

@@ -33,6 +33,7 @@
 //! | `wait=30s` | `GET` of a key | wait until the value differs from `If-None-Match`, or else until there is one |
 //! | `ttl=30s` | `PUT` of a key | the time after which the value expires (ms, s, m, h, d; or seconds) |
 //! | `expires_at_ms=N` | `PUT` of a key, with `ttl` | the exact time at which the value expires |
+//! | `hash=true` | `PUT` of a key | the body is a hash of Redis in JSON, as a `GET` returns it |
 //! | `ttl=30s` | increment | the same, if the key has no value yet |
 //! | `prefix`, `limit`, `page_token`, `values` | list | see `list` |
 //!

@@ -64,7 +64,7 @@ fn any_program_can_be_a_worker() {
     let listed = json!({ "groups": [listed] });
     assert_eq!((json("/v1/groups"), group(&["ls", "--json"]).json()), (listed.clone(), listed));
     assert!(get("/metrics").text().contains("thrifty_group_workers{group=\"work\"} 1"));
-    until("the page has the group", || get("/").text().contains("href=\"v1/groups/work\"").then_some(()));
+    until("the page has the group", || get("/").text().contains("href=\"group?name=work\"").then_some(()));
     assert_eq!(rig.tool("storectl", &["--peer", &at, "ls"]).ok(), "k\n");
     assert_eq!(redis::cmd("DBSIZE").query(&mut crate::rig::redis::connect(&node)), Ok(1));
 

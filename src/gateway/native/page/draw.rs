@@ -1,7 +1,7 @@
 //! The parts of the page as HTML.
 
 use super::can_be_typed;
-use super::sampler::{Group, Point, Sample};
+use super::sampler::{Group, HISTORY, Point, Sample};
 use crate::core::ring::census::Redundancy;
 use crate::core::ring::layout::{Layout, Phase};
 use crate::core::ring::node::NodeId;
@@ -22,8 +22,8 @@ const MOST_ARCS: usize = 2048;
 /// The radius of the circle, in a picture of 200 by 200.
 const RADIUS: f64 = 82.0;
 
-/// A plot shows at least this many seconds.
-const SHORTEST_PLOT_S: f64 = 60.0;
+/// A plot shows whole minutes, at most as many as the history has.
+const LONGEST_PLOT_MINUTES: f64 = HISTORY.as_secs_f64() / 60.0;
 
 /// The size of a plot.
 const PLOT: (f64, f64) = (300.0, 60.0);
@@ -57,6 +57,9 @@ pub(super) fn headline(sample: &Sample) -> Markup {
         Some(shortage) => (Mood::Fair, format!("all keys can be used, but {shortage}")),
         None if phase(status) != Phase::Stable => {
             (Mood::Good, "all keys can be used, and some are moving".into())
+        }
+        None if !concerns(sample).0.is_empty() => {
+            (Mood::Fair, "all keys can be used, but something needs attention".into())
         }
         None => (Mood::Good, "all is well".into()),
     };
@@ -195,7 +198,7 @@ pub(super) fn groups(groups: &[&Group]) -> Markup {
             th scope="col" { "without a holder" } th scope="col" { "failing" }
         } }
         tbody { @for Group { summary: group, holders, more_holders, last_error } in groups { tr {
-            th scope="row" { a href={ "v1/groups/" (group.name) } { (group.name) } }
+            th scope="row" { a href={ "group?name=" (group.name) } { (group.name) } }
             td data-label="holders" class="holders" {
                 @for (at, (name, shards)) in holders.iter().enumerate() {
                     @if at > 0 { ", " }
@@ -240,7 +243,7 @@ pub(super) fn nodes(sample: &Sample, me: NodeId) -> Markup {
                             circle cx="5" cy="5" r="5" fill=(colour(sample, id(node))) {}
                         }
                         (node.address)
-                        @if id(node) == me { " " small { "this node" } }
+                        " " small { (format!("{:.8}", id(node))) @if id(node) == me { ", this node" } }
                     }
                     td data-label="state" class=(state(node)) {
                         (state(node))
@@ -268,26 +271,44 @@ pub(super) fn nodes(sample: &Sample, me: NodeId) -> Markup {
     }
 }
 
-/// A plot of one number over the last minutes.
-fn plot(sample: &Sample, name: &str, shown: impl Fn(f64) -> String, value: fn(&Activity) -> f64) -> Markup {
+/// The top of an axis for values up to `most`: 1, 2 or 4 times a power of ten, so that half of it is round, too.
+fn axis_top(most: f64) -> f64 {
+    let power = 10_f64.powf(most.log10().floor());
+    [1.0, 2.0, 4.0].map(|times| times * power).into_iter().find(|top| *top >= most).unwrap_or(10.0 * power)
+}
+
+/// A plot of one number over the last minutes. Its axis reaches at least `least_top`.
+fn plot(
+    sample: &Sample,
+    name: &str,
+    least_top: f64,
+    shown: impl Fn(f64) -> String,
+    value: fn(&Activity) -> Option<f64>,
+) -> Markup {
     let (width, height) = PLOT;
-    let most = sample.history.iter().map(|point| value(&point.activity)).fold(0.0, f64::max);
+    let level = |point: &Point| value(&point.activity).unwrap_or_default();
+    let top = axis_top(sample.history.iter().map(level).fold(least_top, f64::max));
     let age = |point: &Point| sample.seen.at.saturating_duration_since(point.at).as_secs_f64();
-    let shown_s = sample.history.front().map_or(0.0, age).max(SHORTEST_PLOT_S);
-    let x = |point: &Point| width - age(point) / shown_s * width;
-    let y = |point: &Point| height - value(&point.activity) / most.max(1e-9) * (height - 4.0);
+    let minutes = (sample.history.front().map_or(0.0, age) / 60.0).ceil().clamp(1.0, LONGEST_PLOT_MINUTES);
+    let x = |point: &Point| (width - age(point) / (minutes * 60.0) * width).max(0.0);
+    let y = |point: &Point| height - level(point) / top * height;
     let line: String = sample.history.iter().map(|m| format!("{:.1},{:.1} ", x(m), y(m))).collect();
-    let now = sample.history.back().map_or("–".into(), |now| shown(value(&now.activity)));
-    let scale = format!("{} s, up to {}", shown_s.round(), shown(most));
+    let now = sample.history.back().and_then(|now| value(&now.activity)).map_or("–".into(), &shown);
     html! {
         figure {
-            figcaption { (name) " " strong { (now) } " " small { (scale) } }
+            figcaption { (name) " " strong { (now) } }
+            div class="axis values" aria-hidden="true" { span { (shown(top)) } span { (shown(top / 2.0)) } span { "0" } }
             svg viewBox={"0 0 " (width) " " (height)} preserveAspectRatio="none" role="img"
-                aria-label={(name) " in the last " (scale) ", now " (now)} {
+                aria-label={(name) " in the last " (minutes) " min, from 0 to " (shown(top)) ", now " (now)} {
+                @for y in [0.0, height / 2.0] { line class="level" x1="0" x2=(width) y1=(y) y2=(y) {} }
                 @for point in sample.history.iter().filter(|point| point.changed) {
                     line class="change" x1=(x(point)) x2=(x(point)) y1="0" y2=(height) {}
                 }
                 polyline points=(line.trim_end()) {}
+            }
+            div class="axis times" aria-hidden="true" {
+                @for ago in (1..=minutes as u32).rev() { span { (ago) " min ago" } }
+                span { "now" }
             }
         }
     }
@@ -295,11 +316,10 @@ fn plot(sample: &Sample, name: &str, shown: impl Fn(f64) -> String, value: fn(&A
 
 /// The last minutes.
 pub(super) fn history(sample: &Sample) -> Markup {
-    let seconds = |activity: &Activity| activity.p99.unwrap_or_default().as_secs_f64();
-    let time = |seconds: f64| took((seconds > 0.0).then(|| Duration::from_secs_f64(seconds)));
+    let time = |seconds: f64| took(Some(Duration::from_secs_f64(seconds)));
     html! {
-        (plot(sample, "requests per second", rate, |activity| activity.requests_per_s))
-        (plot(sample, "99 of 100 took less than", time, seconds))
+        (plot(sample, "requests per second", 2.0, rate, |activity| Some(activity.requests_per_s)))
+        (plot(sample, "latency (p99)", 0.001, time, |activity| activity.p99.map(|p99| p99.as_secs_f64())))
     }
 }
 
@@ -311,16 +331,20 @@ pub(super) fn events(sample: &Sample) -> Markup {
     }
 }
 
-/// What `storectl doctor` finds.
-pub(super) fn doctor(sample: &Sample) -> Markup {
+/// What needs attention, and how many checks have passed.
+fn concerns(sample: &Sample) -> (Vec<String>, usize) {
     let found = examine(&sample.seen.status, &sample.layout, sample.wall_ms);
     let (passed, problems): (Vec<_>, Vec<_>) = found.into_iter().partition(|finding| finding.ok);
+    let unfinished = sample.layout.lacks_transactions().then(|| UNFINISHED.to_owned());
+    (problems.into_iter().map(|problem| problem.text).chain(unfinished).collect(), passed.len())
+}
+
+/// What `storectl doctor` finds.
+pub(super) fn doctor(sample: &Sample) -> Markup {
+    let (concerns, passed) = concerns(sample);
     html! {
-        ul {
-            @for problem in &problems { li class="problem" { (problem.text) } }
-            @if sample.layout.lacks_transactions() { li { (UNFINISHED) } }
-        }
-        p { small { (counted(passed.len(), "check")) " passed; " code { "storectl doctor" } " lists them." } }
+        ul { @for concern in &concerns { li class="problem" { (concern) } } }
+        p { small { (counted(passed, "check")) " passed; " code { "storectl doctor" } " lists them." } }
     }
 }
 
@@ -368,6 +392,11 @@ mod tests {
             ["0 B", "1023 B", "1.5 KiB", "5.0 GiB", "3.0 TiB"]
         );
         assert_eq!([0.0, 2.34, 12_345.6].map(rate), ["0", "2.3", "12,346"]);
+    }
+
+    #[test]
+    fn an_axis_ends_at_a_round_number() {
+        assert_eq!([2.0, 2.1, 7.0, 10.0, 459.0, 12_345.0].map(axis_top), [2.0, 4.0, 10.0, 10.0, 1e3, 2e4]);
     }
 
     #[test]

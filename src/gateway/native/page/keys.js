@@ -1,15 +1,20 @@
-// Shows keys by folder or the locks among them, and one key with its value. It uses the HTTP API like any client, so
-// it has its user's rights.
+// Shows keys by folder or the locks among them, and one key with its value.
 //
 // Keys and values only ever become text nodes, or images whose format can't have a script. A key may be any bytes, so
-// it is kept percent-encoded, as in the address: #locks&prefix=P&key=K.
+// it is kept percent-encoded, as in the address: #locks&database=D&fold=F&prefix=P&key=K.
+
+import { $, ask, counted, describe, element, watch } from "./common.js";
 
 const PAGE_KEYS = 200;
 // Locks have no index, so the page searches for them. One search reads at least this many keys, unless there are fewer.
 const SEARCHED_KEYS = 100_000;
 // The most bytes that are shown of a value that is no text.
 const HEX_BYTES = 4096;
-const WATCH_AGAIN_MS = 2000;
+// The most batches that read the values of one page of keys, for their types and sizes. Each returns up to 4 MiB.
+const DETAIL_BATCHES = 8;
+// See crates/core/src/record/database.rs.
+const DATABASES = 16;
+const OTHER_DATABASES = "~thrifty-6f99afde733d20c3ac091cb9/db/";
 const STRUCTURE = /^x-thrifty-[0-9a-f]+\/(hash|set|zset)$/;
 // The value of a lock, as the clients store it.
 const LOCK = /^[0-9a-f]{32}(?: (.*))?$/s;
@@ -19,12 +24,6 @@ const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[[{]\s*[\]}]|[[\]{},:]|\s+/g;
 // The most characters that indenting may add. Deeply nested JSON would become a text that stalls the browser.
 const INDENT_CHARACTERS = 500_000;
 const IMAGES = [[/^\x89PNG/, "png"], [/^\xff\xd8\xff/, "jpeg"], [/^GIF8[79]a/, "gif"], [/^RIFF....WEBP/s, "webp"]];
-
-const $ = (id) => document.getElementById(id);
-
-function element(name, text, properties = {}) {
-  return Object.assign(document.createElement(name), { textContent: text }, properties);
-}
 
 const hex = (byte) => byte.toString(16).padStart(2, "0");
 const bytesOf = (binary) => Uint8Array.from(binary, (character) => character.charCodeAt(0));
@@ -66,24 +65,53 @@ function typed(text) {
   });
 }
 
+// What the address asks for. The prefix and the key are those within the database.
 function place() {
   const parameter = (name) => encode(decode(location.hash.match(`[#&]${name}=([^&]*)`)?.[1] ?? ""));
-  return { locks: /^#locks/.test(location.hash), prefix: parameter("prefix"), key: parameter("key") };
+  return {
+    locks: /^#locks/.test(location.hash),
+    database: parameter("database").match(/^([1-9]|1[0-5])$/)?.[0] ?? "",
+    fold: parameter("fold") === "%3a" ? "%3a" : "",
+    prefix: parameter("prefix"),
+    key: parameter("key"),
+  };
 }
 
-// The holder of an item that is a lock.
+// The address of the current place, with these changes.
+function address(changes) {
+  const { locks, ...named } = { ...place(), ...changes };
+  const given = Object.entries(named).filter(([name, value]) => value || name === "prefix");
+  return `#${locks ? "locks&" : ""}${given.map((pair) => pair.join("=")).join("&")}`;
+}
+
+// The name under which the ring stores a key or a prefix of the current database.
+function stored(key) {
+  const { database } = place();
+  return (database && encode(utf8(`${OTHER_DATABASES}${database}/`))) + key;
+}
+
+const keyOf = (item) => encode(field(item, "key")).slice(stored("").length);
+
+// The holder of an item that has the form of a lock.
 function holderOf(item) {
   const lock = item?.expires_at_ms && item.value?.match(LOCK);
-  return lock && (lock[1] ?? "a holder without a name");
+  return lock && (lock[1] ?? "a holder without a name, or no lock: any random value may look like one");
 }
 
-// Fails with the node's own words and the `status`. An error without a status means that no answer came.
-async function ask(path, options) {
-  const answer = await fetch(path, { cache: "no-store", ...options }).catch(() => null);
-  if (!answer) throw new Error("This node does not answer.");
-  if (!answer.ok) throw Object.assign(new Error(await answer.text()), { status: answer.status });
-  return answer;
+const structureOf = (item) => item?.content_type?.match(STRUCTURE)?.[1];
+
+function typeOf(item) {
+  const structure = structureOf(item);
+  return structure ? `${structure} of Redis` : item.content_type || ("value" in item ? "text" : "bytes");
 }
+
+function sizeOf(item) {
+  const structure = structureOf(item);
+  if (!structure) return counted(field(item, "value").length, "byte");
+  return counted(Object.keys(JSON.parse(item.value)[structure]).length, structure === "hash" ? "field" : "member");
+}
+
+const expiryOf = (item) => item.expires_at_ms && new Date(item.expires_at_ms).toLocaleString();
 
 // ---- The list ---------------------------------------------------------------------------------
 
@@ -94,36 +122,65 @@ function link(text, hash, ...more) {
   $("keys").appendChild(element("li", "")).append(element("a", text, { href: hash }), ...more);
 }
 
-async function page(query, after, signal) {
-  return (await ask(`v1/kv?${query}${after ? `&page_token=${after}` : ""}`, { signal })).json();
+async function page(prefix, query, after, signal) {
+  const token = after ? `&page_token=${after}` : "";
+  return (await ask(`v1/kv?prefix=${stored(prefix)}&${query}${token}`, { signal })).json();
 }
+
+const delimiter = () => place().fold || "/";
+
+// The beginning of a prefix, up to and with its last delimiter.
+const folderOf = (prefix) => prefix.match(`^.*${delimiter()}`)?.[0] ?? "";
 
 // Adds keys and folders to the list. Returns the page token of the rest.
 async function addKeys(prefix, after, signal) {
-  const { items, next } = await page(`prefix=${prefix}&delimiter=/&limit=${PAGE_KEYS}`, after, signal);
+  const { items, next } = await page(prefix, `delimiter=${delimiter()}&limit=${PAGE_KEYS}`, after, signal);
+  const rows = [];
   for (const item of items) {
-    const key = encode(field(item, "key"));
-    const name = key.slice(prefix.lastIndexOf("/") + 1);
-    if (item.folder) link(readable(name), `#prefix=${key}`);
-    else link(readable(name) || "(the key with the name of this folder)", `#prefix=${prefix}&key=${key}`);
+    const key = keyOf(item);
+    const name = readable(key.slice(folderOf(prefix).length));
+    if (item.folder) {
+      link(name, address({ prefix: key, key: "" }));
+    } else {
+      rows.push({ item, details: element("small", detailsOf(item)) });
+      link(name || "(the key with the name of this folder)", address({ key }), rows.at(-1).details);
+    }
   }
   const isEmpty = !items.length && !after && !next;
   $("listed").textContent = `${isEmpty ? "No such keys" : "Listed"} at ${new Date().toLocaleTimeString()}.`;
+  addDetails(rows, signal).catch((error) => signal.aborted || $("listed").append(` No details: ${error.message}`));
   return next;
 }
+
+// Shows the details of each key. A list has no types and sizes, so it reads the values.
+async function addDetails(rows, signal) {
+  for (let batch = 0; rows.length && batch < DETAIL_BATCHES; batch++) {
+    const results = await getAll(rows.map(({ item }) => item), signal);
+    results.forEach((result, at) => result.status === 200 && (rows[at].details.textContent = detailsOf(result)));
+    rows = rows.filter((_, at) => results[at].status === 413);
+  }
+}
+
+// The type and the size of an item that has its value, and its expiry.
+function detailsOf(item) {
+  const ofValue = "value" in item || "value_base64" in item ? [typeOf(item), sizeOf(item)] : [];
+  return [...ofValue, ...(item.expires_at_ms ? [`expires ${expiryOf(item)}`] : [])].join(" · ");
+}
+
+const rowOf = (key) => $("keys").querySelector(`a[href$="&key=${key}"]`)?.parentElement;
 
 // The same for locks. It reads only the values of keys that expire.
 async function addLocks(prefix, after, signal) {
   let [searched, found] = [0, 0];
   do {
-    const { items, next } = await page(`prefix=${prefix}&order=ascending&limit=10000`, after, signal);
+    const { items, next } = await page(prefix, "order=ascending&limit=10000", after, signal);
     const expiring = items.filter((item) => item.expires_at_ms);
     for (let at = 0; at < expiring.length; at += PAGE_KEYS) {
       const some = expiring.slice(at, at + PAGE_KEYS);
       for (const [index, result] of (await getAll(some, signal)).entries()) {
-        const [key, holder] = [encode(field(some[index], "key")), holderOf(result)];
+        const [key, holder] = [keyOf(some[index]), holderOf(result)];
         if (!holder) continue;
-        link(readable(key), `#locks&prefix=${prefix}&key=${key}`, element("small", holder));
+        link(readable(key), address({ key }), element("small", holder));
         found++;
       }
     }
@@ -133,7 +190,7 @@ async function addLocks(prefix, after, signal) {
   return after;
 }
 
-// The results of gets for these items. A value that doesn't fit into the answer is too large for a lock.
+// The results of gets for these items. A value that doesn't fit into the answer has the status 413.
 async function getAll(items, signal) {
   const body = JSON.stringify({ items: items.map(({ key, key_base64 }) => ({ get: { key, key_base64 } })) });
   const { results } = await (await ask("v1/batch", { method: "POST", body, signal })).json();
@@ -147,7 +204,8 @@ async function list(after) {
   const [{ signal }, { locks, prefix }] = [(listing = new AbortController()), place()];
   if (!after) {
     $("keys").replaceChildren();
-    if (prefix && !locks) link("..", `#prefix=${prefix.replace(/[^/]*\/?$/, "")}`);
+    const above = folderOf(prefix.replace(RegExp(`${delimiter()}$`), ""));
+    if (prefix && !locks) link("..", address({ prefix: above, key: "" }));
   }
   $("more").hidden = true;
   $("listed").textContent = "Listing…";
@@ -161,78 +219,72 @@ async function list(after) {
 
 // ---- One key ----------------------------------------------------------------------------------
 
-// `item` is the last event for the key, and `isCurrent` whether the watch has caught up. While the editor is open,
-// `edited` is the item from which its text came, and `replaced` the one that "Save" may replace.
+// `key` is the stored name, and `name` that for people. `item` is the last event for the key, and `isCurrent` whether
+// the watch has caught up. While the editor is open, `draft` has its first `text`, whether that `isHash`, the item
+// that it came `from`, and the one that "Save" `replaces`. A new key has neither.
 const shown = { key: "", owners: [] };
 
-function watch() {
-  shown.events?.close();
-  // Browsers allow only a few connections to a node, so a page that nobody sees must not keep one.
-  if (!shown.key || document.hidden) return;
-  const events = (shown.events = new EventSource(`v1/kv?key=${shown.key}&watch`));
-  const on = (name, act) => events.addEventListener(name, (event) => (act(event), draw()));
-  on("reset", () => Object.assign(shown, { item: null, isCurrent: false }));
-  on("delete", () => (shown.item = null));
-  on("put", (event) => (shown.item = JSON.parse(event.data)));
-  on("synced", () => ((shown.isCurrent = true), say("")));
-  events.onerror = async () => {
-    shown.isCurrent = false;
-    // The browser connects again by itself, unless the answer was an error.
-    if (events.readyState === EventSource.CLOSED) setTimeout(() => events === shown.events && watch(), WATCH_AGAIN_MS);
-    // A watch doesn't tell a page why it failed, but a read does.
-    const failure = await ask(`v1/kv?key=${shown.key}`).then(() => null, (error) => error);
-    const why = failure && failure.status !== 404 ? failure.message : "The watch was broken off.";
-    if (events === shown.events && !shown.isCurrent) say(`What you see may be out of date. ${why}`);
-  };
-}
-
-async function show(key) {
-  Object.assign(shown, { key, item: null, isCurrent: false, edited: null, owners: [] });
+async function show(key, name) {
+  shown.stop?.();
+  Object.assign(shown, { key, name, item: null, isCurrent: false, warning: "", draft: null, owners: [] });
   $("shown").hidden = !key;
-  $("name").textContent = readable(key);
+  $("name").textContent = name;
+  $("ttl").value = "";
   say("");
   draw();
+  if (!key) return;
   // In a narrow window, the key is below the list.
   $("shown").scrollIntoView({ block: "nearest" });
-  watch();
-  const answer = key && (await ask(`v1/locate?key=${key}`).catch(() => null));
+  const set = (changes) => (Object.assign(shown, changes), draw());
+  const handlers = {
+    reset: () => set({ item: null, isCurrent: false }),
+    delete: () => set({ item: null }),
+    put: (item) => set({ item }),
+    synced: () => set({ isCurrent: true, warning: "" }),
+  };
+  shown.stop = watch(`v1/kv?key=${key}`, handlers, (warning) => set({ isCurrent: false, warning }));
+  const answer = await ask(`v1/locate?key=${key}`).catch(() => null);
   const owners = answer && (await answer.json()).owners.map((owner) => owner.address);
-  if (!owners || shown.key !== key) return;
-  shown.owners = owners;
-  draw();
+  if (owners && shown.key === key) set({ owners });
 }
 
 function say(text) {
   $("said").textContent = text;
 }
 
+// An editor would change carriage returns.
+const canEdit = (item) => "value" in item && !item.value.includes("\r") && (structureOf(item) ?? "hash") === "hash";
+
 function draw() {
-  const { item, isCurrent, edited, owners } = shown;
-  const bytes = field(item ?? {}, "value");
-  const [text, structure] = [textOf(bytes), item?.content_type?.match(STRUCTURE)?.[1]];
-  const facts = {
+  const { name, item, isCurrent, warning, draft, owners } = shown;
+  $("warning").textContent = warning;
+  describe($("facts"), {
     Version: item?.version ?? (isCurrent ? "none: the key has no value" : "reading…"),
-    Expires: item && (item.expires_at_ms ? new Date(item.expires_at_ms).toLocaleString() : "never"),
-    Type: structure ? `${structure} of Redis` : item?.content_type,
-    Size: item && !structure && `${bytes.length} bytes`,
+    Expires: item && (expiryOf(item) || "never"),
+    Type: item && typeOf(item),
+    Size: item && sizeOf(item),
     "Lock of": holderOf(item),
     Owners: owners.join(", "),
-  };
-  const known = Object.entries(facts).filter(([, fact]) => fact);
-  $("facts").replaceChildren(...known.flatMap(([name, fact]) => [element("dt", name), element("dd", fact)]));
-  $("value").replaceChildren(...(item && item.version !== edited?.version ? [view(item, bytes, text)] : []));
-  for (const id of ["editor", "save", "cancel"]) $(id).hidden = !edited;
-  $("delete").hidden = !item || Boolean(edited);
-  // An editor would change carriage returns.
-  $("change").hidden = $("delete").hidden || text === null || text.includes("\r") || Boolean(structure);
+    Name: !item && name.includes("\\") && "has escapes: \\n is a line break, \\t a tab, and \\\\ a backslash",
+  });
+  const row = isCurrent && !place().locks && rowOf(place().key);
+  if (row) row.lastChild.textContent = item ? detailsOf(item) : "no value";
+  $("value").replaceChildren(...(item && item.version !== draft?.from?.version ? [view(item)] : []));
+  const offer = (ids, isOffered) => ids.forEach((id) => ($(id).hidden = !isOffered));
+  offer(["editor", "save", "cancel"], draft);
+  offer(["newText", "newHash"], !draft && !item && isCurrent);
+  offer(["delete", "expire"], !draft && item);
+  offer(["change"], !draft && item && canEdit(item));
+  offer(["expiry"], draft || item);
 }
 
-function view(item, bytes, text) {
+function view(item) {
+  const bytes = field(item, "value");
   const image = IMAGES.find(([start]) => start.test(String.fromCharCode(...bytes.subarray(0, 12))))?.[1];
   if (image && item.value_base64) {
     return element("img", "", { src: `data:image/${image};base64,${item.value_base64}`, alt: "The value" });
   }
-  if (text !== null) return element("pre", indented(text));
+  if ("value" in item) return element("pre", indented(item.value));
   const digits = Array.from(bytes.subarray(0, HEX_BYTES), hex).join(" ").replace(/(.{47}) /g, "$1\n");
   return element("pre", bytes.length > HEX_BYTES ? `${digits} …` : digits);
 }
@@ -259,51 +311,84 @@ function indented(text) {
   return added > INDENT_CHARACTERS ? text : result;
 }
 
-// Changes the key only if it still has the version of this item.
-function write(item, method, { query = "", headers = {}, body } = {}) {
-  const condition = { "If-Match": `"${item.version}"` };
-  return ask(`v1/kv?key=${shown.key}${query}`, { method, headers: { ...headers, ...condition }, body });
+// Changes the key only if it still has the version of this item. Without an item, it must have no value.
+async function write(item, method, { query = "", headers = {}, body } = {}) {
+  const condition = item ? { "If-Match": `"${item.version}"` } : { "If-None-Match": "*" };
+  const { key } = place();
+  // A second click would repeat the write before its result is shown.
+  $("actions").disabled = true;
+  const options = { method, headers: { ...headers, ...condition }, body };
+  await ask(`v1/kv?key=${shown.key}${query}`, options).finally(() => ($("actions").disabled = false));
+  if (key !== place().key) return;
+  say("");
+  if (method === "DELETE") rowOf(key)?.remove();
+  if (!item && !rowOf(key)) list();
 }
 
 // It names the key, because another one may be shown by now.
-function whyNotWritten(key, { status, message }) {
-  if (status === 412) return `${readable(key)} has changed meanwhile, so nothing was done.`;
+function whyNotWritten(name, { status, message }) {
+  if (status === 412) return `${name} has changed meanwhile, so nothing was done.`;
   const isUnknown = [undefined, 500, 502, 504].includes(status);
-  if (isUnknown) return `It is not known whether ${readable(key)} was changed. ${message}`;
-  return `${readable(key)} was not changed: ${message}`;
+  if (isUnknown) return `It is not known whether ${name} was changed. ${message}`;
+  return `${name} was not changed: ${message}`;
 }
 
-function edit(item) {
-  shown.edited = shown.replaced = item;
-  $("editor").value = item?.value ?? "";
+function edit(draft) {
+  shown.draft = draft;
+  $("editor").value = draft?.text ?? "";
+  $("ttl").value = "";
   say("");
   draw();
 }
 
-const hasDraft = () => Boolean(shown.edited) && $("editor").value !== shown.edited.value;
+const hasDraft = () => Boolean(shown.draft) && $("editor").value !== shown.draft.text;
+const typedTtl = () => encodeURIComponent($("ttl").value.trim());
 
-$("change").onclick = () => edit(shown.item);
+// The parameters with which a put gets the typed expiry, or else keeps that of the item that it replaces.
+function expiryQuery(replaced) {
+  if (typedTtl()) return typedTtl() === "never" ? "" : `&ttl=${typedTtl()}`;
+  const expiry = replaced?.expires_at_ms;
+  // Only nodes of 0.1.0 use `ttl`.
+  return expiry ? `&expires_at_ms=${expiry}&ttl=${Math.max(expiry - Date.now(), 1)}ms` : "";
+}
+
+$("newText").onclick = () => edit({ text: "" });
+$("newHash").onclick = () => edit({ text: indented('{"hash":{"field":"value"}}'), isHash: true });
 $("cancel").onclick = () => edit(null);
 
+$("change").onclick = () => {
+  const [{ item }, isHash] = [shown, Boolean(structureOf(shown.item))];
+  edit({ text: isHash ? indented(item.value) : item.value, isHash, from: item, replaces: item });
+};
+
 $("save").onclick = () => {
-  const { key, edited, replaced } = shown;
-  const { content_type: type, expires_at_ms: expiry } = replaced;
-  // Only nodes of 0.1.0 use `ttl`.
-  const query = expiry ? `&expires_at_ms=${expiry}&ttl=${Math.max(expiry - Date.now(), 1)}ms` : "";
+  const { name, draft } = shown;
+  const type = !draft.isHash && draft.from?.content_type;
+  const query = expiryQuery(draft.replaces) + (draft.isHash ? "&hash=true" : "");
   const [headers, body] = [type ? { "Content-Type": type } : {}, utf8($("editor").value)];
   const failed = (error) => {
-    const mayReplace = error.status === 412 && shown.key === key && shown.item;
-    if (mayReplace) shown.replaced = shown.item;
-    say(whyNotWritten(key, error) + (mayReplace ? " Save again to replace the value that is shown." : ""));
+    const mayRepeat = error.status === 412 && shown.draft === draft;
+    if (mayRepeat) draft.replaces = shown.item;
+    const advice = shown.item
+      ? " Save again to replace the value that is shown."
+      : " It has no value now. Save again to make it anew; it then expires only if you type an expiry.";
+    say(whyNotWritten(name, error) + (mayRepeat ? advice : ""));
+    draw();
   };
-  write(replaced, "PUT", { query, headers, body }).then(() => shown.edited === edited && edit(null), failed);
+  write(draft.replaces, "PUT", { query, headers, body }).then(() => shown.draft === draft && edit(null), failed);
+};
+
+$("expiry").onsubmit = (event) => {
+  event.preventDefault();
+  const { name, item, draft } = shown;
+  if (draft) return $("save").click();
+  if (holderOf(item) && !confirm(`${name} may be a lock, which its holder then loses. Set the expiry?`)) return;
+  write(item, "POST", { query: `&touch=${typedTtl()}` }).catch((error) => say(whyNotWritten(name, error)));
 };
 
 $("delete").onclick = () => {
-  const { key, item } = shown;
-  if (!confirm(`Delete ${readable(key)}?`)) return;
-  const unlist = () => $("keys").querySelector(`a[href$="&key=${key}"]`)?.parentElement.remove();
-  write(item, "DELETE").then(() => (say(""), unlist()), (error) => say(whyNotWritten(key, error)));
+  const { name, item } = shown;
+  if (confirm(`Delete ${name}?`)) write(item, "DELETE").catch((error) => say(whyNotWritten(name, error)));
 };
 
 // ---- The address ------------------------------------------------------------------------------
@@ -311,30 +396,47 @@ $("delete").onclick = () => {
 let [listed, followed] = [null, ""];
 
 function follow() {
-  const { locks, prefix, key } = place();
-  if (key !== shown.key && hasDraft() && !confirm(`Drop your change of ${readable(shown.key)}?`)) {
-    return history.replaceState(null, "", followed);
+  const { locks, database, fold, prefix, key } = place();
+  const storedKey = key && stored(key);
+  if (storedKey !== shown.key && hasDraft() && !confirm(`Drop your change of ${shown.name}?`)) {
+    history.replaceState(null, "", followed);
+    return follow();
   }
   followed = location.hash;
-  if (`${locks} ${prefix}` !== listed) {
-    listed = `${locks} ${prefix}`;
+  $("locks").checked = locks;
+  $("database").value = database || "0";
+  $("fold").value = fold ? ":" : "/";
+  if (address({ key: "" }) !== listed) {
+    listed = address({ key: "" });
     $("prefix").value = readable(prefix);
-    $("locks").checked = locks;
+    $("opened").value = readable(folderOf(prefix));
     list();
   }
-  if (key !== shown.key) show(key);
+  if (storedKey !== shown.key) show(storedKey, readable(key) + (database && ` in database ${database}`));
+}
+
+function go(event, changes) {
+  event.preventDefault();
+  history.pushState(null, "", address(changes));
+  follow();
 }
 
 $("search").onsubmit = (event) => {
-  event.preventDefault();
   listed = null;
-  history.pushState(null, "", `#${$("locks").checked ? "locks&" : ""}prefix=${typed($("prefix").value)}`);
-  follow();
+  go(event, {
+    locks: $("locks").checked,
+    database: $("database").value.replace(/^0$/, ""),
+    fold: $("fold").value === ":" ? "%3a" : "",
+    prefix: typed($("prefix").value),
+    key: "",
+  });
 };
 
-$("locks").onchange = () => $("search").requestSubmit();
+$("opening").onsubmit = (event) => go(event, { key: typed($("opened").value) });
+
+$("database").append(...Array.from({ length: DATABASES }, (_, number) => element("option", number)));
+for (const id of ["locks", "database", "fold"]) $(id).onchange = () => $("search").requestSubmit();
 
 addEventListener("hashchange", follow);
 addEventListener("beforeunload", (event) => hasDraft() && event.preventDefault());
-document.addEventListener("visibilitychange", watch);
 follow();

@@ -3,7 +3,8 @@
 //! The server renders the page. Once a second it sends the parts that have changed, as [server-sent events][sse]. The
 //! page loads nothing from elsewhere.
 //!
-//! A store also has a page for its keys, `GET /keys`. That one is static, and its script is a client of the HTTP API.
+//! A store also has pages for its keys, `GET /keys`, and for each group, `GET /group?name=N`. These are static, and
+//! their scripts are clients of the HTTP API.
 //!
 //! [sse]: https://html.spec.whatwg.org/multipage/server-sent-events.html
 
@@ -61,7 +62,10 @@ pub(super) fn routes(location: &Location, store: Option<&Store>) -> Router {
     match store {
         Some(_) => ring
             .route("/keys", file("text/html; charset=utf-8", include_str!("keys.html")))
-            .route("/keys.js", file("text/javascript", include_str!("keys.js"))),
+            .route("/keys.js", file("text/javascript", include_str!("keys.js")))
+            .route("/group", file("text/html; charset=utf-8", include_str!("group.html")))
+            .route("/group.js", file("text/javascript", include_str!("group.js")))
+            .route("/common.js", file("text/javascript", include_str!("common.js"))),
         None => ring,
     }
 }

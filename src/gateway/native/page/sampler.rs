@@ -36,7 +36,7 @@ const FRESH: Duration = Duration::from_millis(1500);
 const LIST_GROUPS: Duration = Duration::from_secs(3);
 
 /// How far the history goes back. After a longer time without a sample, it begins again.
-const HISTORY: Duration = Duration::from_secs(300);
+pub(super) const HISTORY: Duration = Duration::from_secs(300);
 
 /// The most events that are remembered.
 const EVENTS: usize = 12;
