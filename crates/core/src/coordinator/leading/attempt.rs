@@ -248,6 +248,7 @@ impl Attempt {
 
     fn abort(&mut self, at: usize, why: Failure, out: &mut Vec<Next>) {
         out.extend(self.nodes.keys().map(|node| Next::Tell(*node, self.step(KEEP, Step::Abort))));
+        out.extend((self.is_refuted && !self.has_intents()).then_some(Next::Refuted));
         let condition = self.transaction.keys().get(at).and_then(|key| key.condition);
         let is_passing = match &why {
             Failure::NotHeld | Failure::Unsent | Failure::KeyBusy | Failure::Late => true,

@@ -67,6 +67,8 @@ const IDS_TRIED: usize = 32;
 pub(super) struct Tries {
     age: Version,
     count: u32,
+    /// See [`Next::Refuted`]. The transaction then never ends with "nothing was done", like a repeat.
+    pub(super) was_refuted: bool,
 }
 
 #[derive(Debug)]
@@ -184,7 +186,8 @@ impl<W: Waiter> Coordinator<W> {
         }
         let age =
             || Version { hlc: (now.clock)().tick(now.node_ms).unwrap_or_default(), node: self.me.low() };
-        let tries = pending.tries.get_or_insert_with(|| Box::new(Tries { age: age(), count: 0 }));
+        let tries =
+            pending.tries.get_or_insert_with(|| Box::new(Tries { age: age(), count: 0, was_refuted: false }));
         tries.count += 1;
         let (age, weight) = (tries.age, weight(transaction.keys().len()));
         let plan: Box<dyn Plan> = match tries.count == 1 && pending.request.reads() {
@@ -306,6 +309,12 @@ impl<W: Waiter> Coordinator<W> {
                     if let Some(id) = self.leads.running[id].request.take() {
                         let result = result.map(Box::new).map_err(|why| self.blame(id, why, now));
                         self.end_once_saved(id, result, expired_at_ms, now);
+                    }
+                }
+                Next::Refuted => {
+                    let pending = self.leads.running[id].request.map(|id| &mut self.requests[id]);
+                    if let Some(tries) = pending.and_then(|pending| pending.tries.as_mut()) {
+                        tries.was_refuted = true;
                     }
                 }
                 Next::Again(why) => {
