@@ -42,7 +42,7 @@ pub(super) struct Route {
     first_at: Option<u64>,
     /// How often a coordinator has found the window of a write too narrow.
     pub(super) widenings: u8,
-    /// Whether its coordinator was told that its client has gone.
+    /// Whether this node has sent its coordinator a withdrawal.
     pub(super) is_withdrawn: bool,
     /// The only node that may get it, because it holds the key.
     pinned: Option<NodeId>,
@@ -124,7 +124,7 @@ impl<W: Waiter> Coordinator<W> {
         let pending = &mut self.requests[id];
         let (is_repeat, Pending { place, route, deadline, .. }) = (pending.is_repeat(), &mut **pending);
         if is_repeat {
-            // Two results of one node could not be told apart.
+            // A result doesn't name its attempt, so no node gets two at once.
             route
                 .untried
                 .retain(|node| route.first_at != Some(node.low()) && !self.contacts.is_silent(*node));
