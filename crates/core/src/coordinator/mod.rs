@@ -455,9 +455,7 @@ impl<W: Waiter> Coordinator<W> {
             self.due.push_back(Due::Key(token));
         }
         let Some(result) = self.unless_in_doubt(id, result, now) else { return };
-        // The lead of a transaction decides itself whether that begins again.
-        let has_only_waited = result.as_ref().is_err_and(Failure::has_only_waited)
-            && !matches!(self.requests[id].request.operation, Operation::Transact(_));
+        let has_only_waited = result.as_ref().is_err_and(|why| self.has_only_waited(id, why));
         if let (true, Limit::Patient(timeout)) = (has_only_waited, self.requests[id].limit) {
             let pending = &mut self.requests[id];
             (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
@@ -495,13 +493,21 @@ impl<W: Waiter> Coordinator<W> {
             }
             Asker::Lead(lead, number) => {
                 let from = route.node(place).unwrap_or(self.me);
-                self.part_ended(lead, (number, from), request, result, now);
+                self.part_ended(lead, (number, from), request, result, has_only_waited, now);
             }
             Asker::Round(round, version) => {
                 self.due.push_back(Due::Decided(round, version, request, result));
             }
             Asker::Nobody => {}
         }
+    }
+
+    /// Whether a request has failed only because it has waited for others or for this process, so that a patient one can
+    /// begin again. The lead of a transaction decides that itself.
+    fn has_only_waited(&self, id: RequestId, why: &Failure) -> bool {
+        let Pending { request, since, .. } = &*self.requests[id];
+        let was_paused = self.pauses.has_ended_after(*since) && why.has_timed_out_undone(request);
+        (why.is_of_load() || was_paused) && !matches!(request.operation, Operation::Transact(_))
     }
 
     /// Routes a request again under a new id, so that no result of its earlier attempts counts.

@@ -423,9 +423,18 @@ pub enum Excess {
 }
 
 impl Failure {
-    /// Whether the request has only waited for others, so that a patient one can begin again.
-    pub(super) fn has_only_waited(&self) -> bool {
+    /// Whether the request has not begun because of other requests.
+    pub(super) fn is_of_load(&self) -> bool {
         matches!(self, Failure::PutOff | Failure::Overloaded | Failure::CoordinatorOverloaded)
+    }
+
+    /// Whether other nodes have not answered in time, and this request has changed nothing.
+    pub(super) fn has_timed_out_undone(&self, request: &Request) -> bool {
+        match self {
+            Failure::Owners(Outcome::Unavailable, _) => true,
+            Failure::Owners(Outcome::TimedOut, _) | Failure::CoordinatorSilent(_) => request.reads(),
+            _ => false,
+        }
     }
 
     /// Whether the outcome is unknown only because of the coordinator, so that another one can find it out.

@@ -4,6 +4,9 @@
 //! request looks new, though its client may have given up long ago and written something else since. So a write that is
 //! read shortly after a pause begins only if its client still waits. If the node was merely busy, this delays a few
 //! writes.
+//!
+//! A pause also uses up the time of the requests in progress, whose owners may not even have been asked. So a
+//! [patient](super::Limit::Patient) one begins again if it has done nothing.
 
 use crate::ring::node::Moment;
 use std::time::Duration;
@@ -53,6 +56,11 @@ impl Pauses {
     /// Whether a request that is read now may have waited while the process was suspended.
     pub(super) fn has_just_ended(&self, now: Moment) -> bool {
         self.ended.is_some_and(|ended| now.saturating_sub(ended) < READ_AFTER)
+    }
+
+    /// Whether a pause has ended after this moment.
+    pub(super) fn has_ended_after(&self, since: Moment) -> bool {
+        self.ended.is_some_and(|ended| ended > since)
     }
 }
 

@@ -250,10 +250,11 @@ impl<W: Waiter> Coordinator<W> {
         (number, from): (usize, NodeId),
         request: Arc<Request>,
         result: Result<Box<Reply>, Failure>,
+        has_only_waited: bool,
         now: &Now<'_>,
     ) {
         // A later step has to go to the node that holds its key.
-        let may_repeat = result.as_ref().is_err_and(Failure::has_only_waited) && !request.continues();
+        let may_repeat = has_only_waited && !request.continues();
         let extended = (result.is_ok() || may_repeat).then(|| self.extend_deadline(id, now)).flatten();
         if let (true, Some(deadline)) = (may_repeat, extended) {
             return self.ask(request, Asker::Lead(id, number), None, deadline);

@@ -255,6 +255,27 @@ fn a_patient_transaction_begins_again_with_a_new_timeout() {
 }
 
 #[test]
+fn patient_requests_outlast_a_pause_of_their_node_but_not_owners_that_hang() {
+    let outcomes = |is_paused| {
+        let mut rig = Rig::transacting(A);
+        rig.slow = vec![B, C];
+        let increment = Request::new("n".into(), add(1).operation, Consistency::Quorum);
+        let patient = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
+        rig.submit_as([transfer(), increment, get("other")], |submitted| submitted.limit = patient);
+        rig.settle();
+        match is_paused {
+            true => rig.ms += TIMEOUT_MS,
+            false => rig.pass(TIMEOUT_MS),
+        }
+        rig.step(Input::Tick);
+        rig.slow.clear();
+        rig.pass(1_000);
+        [0, 1, 2].map(|at| matches!(rig.results[at], Some(Ok(_) | Err(Failure::NotFound))))
+    };
+    assert_eq!((outcomes(true), outcomes(false)), ([true; 3], [false; 3]));
+}
+
+#[test]
 fn a_patient_transaction_asks_again_for_a_key_whose_coordinator_is_overloaded() {
     let mut rig = Rig::transacting(OUTSIDER);
     let patient = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
