@@ -1,5 +1,6 @@
 //! Settings as people write them, on a command line, in the environment or in a file.
 
+use crate::core::ring::layout::Replicas;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use std::convert::Infallible;
 use std::path::{Component, Path, PathBuf};
@@ -82,6 +83,15 @@ pub fn size(text: &str) -> Result<u64, String> {
     let size = bytes.and_then(|unit| Some((number.parse::<f64>().ok()? * unit as f64).round() as u64));
     size.filter(|size| (1 << 20..=1 << 40).contains(size))
         .ok_or_else(|| "write a size from 1MiB to 1024GiB: for example 67108864, 512MiB or 2GB".into())
+}
+
+/// A number of replicas, or `all`.
+pub fn replicas(text: &str) -> Result<Replicas, String> {
+    match text.parse::<u16>() {
+        _ if text == "all" => Ok(Replicas::All),
+        Ok(count) if count > 0 => Ok(Replicas::Count(count)),
+        _ => Err("replicas must be a number from 1 to 65535, or `all`".into()),
+    }
 }
 
 #[cfg(test)]

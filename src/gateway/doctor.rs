@@ -106,7 +106,8 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     if status.may_lose == 0 && redundancy(status, layout).without_quorum == 0 {
         let why = "the next failure of a node makes some keys unavailable";
         let how = match (status.replicas, nodes.len()) {
-            (1..3, _) => "restore a backup into a new ring with --replicas 3",
+            (1..3, ..3) => "run at least three nodes, and then `storectl replicas 3`",
+            (1..3, _) => "run `storectl replicas 3`",
             (_, ..3) => "run at least three nodes",
             _ => "stop no other node",
         };

@@ -6,11 +6,12 @@ pub mod structures;
 
 use crate::core::ring::announcement::Announcement;
 use crate::core::ring::census::Redundancy;
-use crate::core::ring::layout::{Layout, Phase, Standing, Table};
+use crate::core::ring::layout::{Layout, Phase, Replicas, Standing, Table};
 use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::protocol::TRANSACTIONS;
 use crate::core::ring::token::Token;
 use crate::text::bytes::base64;
+use crate::text::counted;
 use crate::wire::convert;
 use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
 use serde_json::{Value, json};
@@ -44,6 +45,7 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
         "epoch": status.epoch,
         "phase": phase(status).name(),
         "replicas": replicas(status.replicas),
+        "replicas_so_far": layout.replicas_so_far(),
         "segments": status.segments,
         "may_lose": status.may_lose,
         "segments_without_quorum": without_quorum,
@@ -176,6 +178,17 @@ pub fn state(node: &NodeStatus) -> &'static str {
 /// The phase of the ring's layout, which says whether the ring is changing.
 pub fn phase(status: &StatusResponse) -> Phase {
     convert::phase(status.phase).unwrap_or(Phase::Stable)
+}
+
+/// The replicas that a ring has, and those that it is about to have.
+pub fn replicas_in_words(layout: &Layout) -> String {
+    match (layout.replicas_so_far(), layout.replicas) {
+        (None, Replicas::All) => "a replica on every node".to_owned(),
+        (None, Replicas::Count(count)) => counted(count, "replica"),
+        (Some(so_far), target) => {
+            format!("{} (changing to {})", counted(so_far, "replica"), target.of(layout.members.len()))
+        }
+    }
 }
 
 /// The number of replicas, or `all`, which is 0 in the protocol.

@@ -22,7 +22,7 @@ use super::{
     Clocks, Departure, HoldingsSource, Location, LocationConfig, LocationError, SegmentHost, Shared, Stage,
     announcements, entry, resume,
 };
-use crate::core::ring::layout::Layout;
+use crate::core::ring::layout::{Layout, Replicas};
 use crate::core::ring::membership::{Membership, Message, Output};
 use crate::core::ring::node::{Address, Generation, Liveness, Moment, NodeId};
 use crate::core::ring::second_ring::OtherRing;
@@ -96,6 +96,8 @@ pub(super) enum Input {
     /// An operator asks for this version of the protocol, which all members of this epoch speak, and waits up to this
     /// long until the ring uses it.
     Version(u32, Epoch, Duration),
+    /// The same for another number of replicas.
+    Replicas(Replicas, Epoch, Duration),
     /// Gossip has met a node of another ring.
     Stranger(Stranger),
     /// What this node has found out about that ring; `None` if the stranger did not send its layout.
@@ -358,6 +360,10 @@ impl Agent {
                     Some(Input::Event(event)) => self.on(event).await?,
                     Some(Input::Version(version, checked, timeout)) => {
                         self.membership.ask_version(version, checked, self.now() + timeout);
+                        None
+                    }
+                    Some(Input::Replicas(replicas, checked, timeout)) => {
+                        self.membership.ask_replicas(replicas, checked, self.now() + timeout);
                         None
                     }
                     Some(Input::Stranger(stranger)) => {

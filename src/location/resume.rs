@@ -96,23 +96,21 @@ pub(super) async fn resume(
 /// Logs the options for a new ring that don't fit the ring to which a member returns. They don't stop the member,
 /// because a wrong setting on all machines would then stop the ring.
 pub(super) fn warn_of_ignored_options(config: &LocationConfig, layout: &Layout) {
-    let fixed = [
-        ("--replicas", config.replicas.map(as_option), as_option(layout.replicas)),
-        (
-            "--segments",
-            config.segments.map(|count| count.get().to_string()),
-            layout.segments.get().to_string(),
-        ),
-    ];
-    for (option, given, actual) in fixed {
-        if let Some(given) = given.filter(|given| *given != actual) {
-            tracing::warn!(
-                target: "thrifty::news",
-                "{option} {given} has no effect: ring {} was made with {option} {actual}, which can't be changed. \
-                 Leave the option out, or move to a new ring",
-                layout.name
-            );
-        }
+    let (name, segments) = (&layout.name, layout.segments.get());
+    if let Some(given) = config.replicas.filter(|given| *given != layout.replicas).map(as_option) {
+        tracing::warn!(
+            target: "thrifty::news",
+            "--replicas {given} has no effect: ring {name} has {}. Leave the option out, and change the number with \
+             `storectl replicas`",
+            as_option(layout.replicas)
+        );
+    }
+    if let Some(given) = config.segments.map(|count| count.get()).filter(|given| *given != segments) {
+        tracing::warn!(
+            target: "thrifty::news",
+            "--segments {given} has no effect: ring {name} was made with --segments {segments}, which can't be changed. \
+             Leave the option out, or move to a new ring"
+        );
     }
     if config.bootstrap && layout.members.len() > 1 {
         tracing::warn!(

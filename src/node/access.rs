@@ -37,7 +37,7 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 41] = [
+const CALLS: [(&str, Needs); 42] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),
@@ -55,6 +55,7 @@ const CALLS: [(&str, Needs); 41] = [
     ("thrifty.location.v1.LocationService/Watch", READ),
     ("thrifty.location.v1.LocationService/GetUsers", ADMIN),
     ("thrifty.location.v1.LocationService/SetUsers", Needs::Action),
+    ("thrifty.location.v1.LocationService/SetReplicas", Needs::Action),
     ("thrifty.location.v1.LocationService/FinishUpgrade", Needs::Action),
     ("thrifty.location.v1.LocationService/Leave", Needs::Action),
     ("thrifty.location.v1.LocationService/Remove", Needs::Action),

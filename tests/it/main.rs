@@ -30,6 +30,7 @@ mod multicall;
 mod pauses;
 mod pipeline;
 mod redis;
+mod replicas;
 mod restore;
 mod scan;
 mod service;

@@ -461,6 +461,8 @@ mutants! {
         GiverNotAwaited,
         /// A node leaves before the owners that stay have checked their copies.
         KeptCopiesUnchecked,
+        /// A surplus owner deletes its copy without offering what only it holds.
+        SurplusNotOffered,
         /// A node that heals deletes its damaged files before the other owners have answered.
         DamagedFilesDeletedEarly,
         /// A joining node keeps a locked leftover that no owner has.

@@ -7,7 +7,7 @@ use crate::cli::caching::Caching;
 use crate::cli::help::Headings;
 use crate::cli::hosts::AllowHosts;
 use crate::cli::logging::Logging;
-use crate::cli::setting::{List, name, path, yes};
+use crate::cli::setting::{List, name, path, replicas, yes};
 use crate::cli::{self, command_line, duration, hosts, listen};
 use crate::core::record::clock::{ACCEPT_AHEAD, MOST_ACCEPT_AHEAD};
 use crate::core::record::ttl::Ttl;
@@ -114,7 +114,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NAME", default_value = "thrifty", env = "THRIFTY_RING", value_parser = name)]
     pub(crate) ring: String,
 
-    /// Copies of each key, or `all` for one on every node. Takes effect only when the ring is made. [default: 3]
+    /// Copies of each key, or `all` for one on every node. Only for a new ring: `storectl replicas` changes it
+    /// later. [default: 3]
     #[arg(long, value_name = "N", env = "THRIFTY_REPLICAS", value_parser = replicas)]
     replicas: Option<Replicas>,
 
@@ -223,14 +224,6 @@ pub(crate) struct Options {
     /// Threads that serve requests. [default: 1 on a machine with up to 4 cores, otherwise one per core up to 8]
     #[arg(long, value_name = "N", env = "THRIFTY_THREADS", value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
-}
-
-fn replicas(text: &str) -> Result<Replicas, String> {
-    match text.parse::<u16>() {
-        _ if text == "all" => Ok(Replicas::All),
-        Ok(count) if count > 0 => Ok(Replicas::Count(count)),
-        _ => Err("replicas must be a number from 1 to 65535, or `all`".into()),
-    }
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

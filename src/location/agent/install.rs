@@ -4,7 +4,8 @@ use super::{Agent, Event};
 use crate::core::ring::layout::{Layout, Phase, Standing};
 use crate::core::ring::membership::Output;
 use crate::core::ring::node::{Liveness, NodeId};
-use crate::location::{Departure, LocationError, Progress, state};
+use crate::location::{Departure, LocationError, Progress, resume, state};
+use crate::text::counted;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,6 +139,12 @@ impl Agent {
                 "the upgrade of ring {} is finished: it has transactions, and refuses older programs",
                 new.name
             );
+        }
+        if old.replicas != new.replicas {
+            let (before, now) = (resume::as_option(old.replicas), resume::as_option(new.replicas));
+            news!("the replicas of ring {} change from {before} to {now}", new.name);
+        } else if old.replicas_so_far().is_some() && new.replicas_so_far().is_none() {
+            news!("ring {} has {} now", new.name, counted(new.replicas.of(new.members.len()), "replica"));
         }
         let before: BTreeSet<NodeId> = old.ids().collect();
         let after: BTreeSet<NodeId> = new.ids().collect();

@@ -186,6 +186,17 @@ impl LocationService for Service {
         Ok(Response::new(pb::SetUsersResponse {}))
     }
 
+    async fn set_replicas(
+        &self,
+        request: Request<pb::SetReplicasRequest>,
+    ) -> Result<Response<pb::SetReplicasResponse>, Status> {
+        let replicas =
+            request.into_inner().replicas.ok_or(convert::Malformed::Missing("the number of replicas"))?;
+        Ok(Response::new(pb::SetReplicasResponse {
+            epoch: self.change_replicas(convert::replicas(replicas)?).await?,
+        }))
+    }
+
     async fn finish_upgrade(
         &self,
         _: Request<pb::FinishUpgradeRequest>,

@@ -242,12 +242,12 @@ impl Service {
             return refuse(LocationError::OtherVersion(layout.name.clone()).to_string());
         }
         let settings = request.settings.unwrap_or_default();
-        let replicas = convert::replicas_to(layout.replicas);
-        if settings.replicas.is_some_and(|asked| asked != replicas) {
-            let has = if replicas == 0 { "all".to_owned() } else { replicas.to_string() };
+        if settings.replicas.is_some_and(|asked| asked != convert::replicas_to(layout.replicas)) {
             return refuse(format!(
-                "ring {:?} was made with --replicas {has}, which can't be changed: leave the option out",
-                layout.name
+                "ring {:?} has --replicas {}: leave the option out, which only a new ring needs. `storectl replicas` \
+                 changes the number",
+                layout.name,
+                crate::location::resume::as_option(layout.replicas)
             ));
         }
         let segments = layout.segments.get();

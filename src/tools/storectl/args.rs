@@ -16,6 +16,7 @@ use super::ring::demo::Demo;
 use super::ring::doctor::Doctor;
 use super::ring::layout::{Locate, Ring};
 use super::ring::remove::Remove;
+use super::ring::replicas::SetReplicas;
 use super::ring::scrub::Scrub;
 use super::ring::status::Status;
 use super::ring::stop::{Leave, Shutdown};
@@ -49,7 +50,7 @@ pub(crate) const HEADINGS: &Headings = &[
     ("Keys", &["get", "put", "del", "ls", "touch", "incr", "transact", "watch"]),
     ("Work", &["lock", "group"]),
     ("The state of the ring", &["status", "doctor", "top", "ring", "locate"]),
-    ("Nodes", &["leave", "shutdown", "remove", "finish-upgrade"]),
+    ("Nodes", &["leave", "shutdown", "remove", "replicas", "finish-upgrade"]),
     ("Data", &["backup", "restore", "export", "import", "verify", "repair", "scrub"]),
     ("Security", &["tls", "user"]),
     ("First steps", &["demo", "prime"]),
@@ -136,6 +137,8 @@ Examples:
     Leave(Leave),
     /// Remove a node that is down and won't come back
     Remove(Remove),
+    /// Change the number of copies of each key, while the ring serves
+    Replicas(SetReplicas),
     /// Turn transactions on after all nodes are upgraded; there is no way back to older versions then
     FinishUpgrade(FinishUpgrade),
     /// Make and renew certificates, for a ring that encrypts its traffic

@@ -162,14 +162,28 @@ pub struct GetUsersResponse {
 /// See LocationService.SetUsers.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetUsersRequest {
-    /// The new table. Its revision has to follow the current one. Otherwise somebody else has changed the users, and the
-    /// status is ALREADY_EXISTS. The caller then reads the users again.
+    /// The new table. Its revision has to follow the current one. Otherwise another call has changed the users since they
+    /// were read, and the status is ALREADY_EXISTS. The caller then reads them again.
     #[prost(message, optional, tag = "1")]
     pub users: ::core::option::Option<Users>,
 }
 /// See LocationService.SetUsers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetUsersResponse {}
+/// See LocationService.SetReplicas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetReplicasRequest {
+    /// Owners per segment; 0 = every member. It is required.
+    #[prost(uint32, optional, tag = "1")]
+    pub replicas: ::core::option::Option<u32>,
+}
+/// See LocationService.SetReplicas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetReplicasResponse {
+    /// The epoch of a layout that has this number.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+}
 /// See LocationService.FinishUpgrade.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishUpgradeRequest {}
@@ -271,7 +285,7 @@ pub struct StatusResponse {
     /// How far a change of the ring is.
     #[prost(enumeration = "Phase", tag = "4")]
     pub phase: i32,
-    /// Owners per segment; 0 = every member.
+    /// The owners that each segment should have; 0 = every member. `may_lose` counts those that it has.
     #[prost(uint32, tag = "5")]
     pub replicas: u32,
     /// The number of segments.
@@ -1456,6 +1470,35 @@ pub mod location_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Changes the number of replicas. FAILED_PRECONDITION, with the reason in its message, unless the ring has enough
+        /// members, and all of them answer and know this call. Returns when the members have agreed on the number. The ring
+        /// then adds or deletes copies by itself, until each row of its table has so many owners. It can be repeated.
+        pub async fn set_replicas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.location.v1.LocationService/SetReplicas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("thrifty.location.v1.LocationService", "SetReplicas"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Turns transactions on in a ring that an earlier version has founded. Earlier versions can't run in the ring from
         /// then on. FAILED_PRECONDITION, with the nodes in its message, unless all members answer and know transactions.
         /// Returns when the members have agreed on it. It can be repeated.
@@ -1566,6 +1609,16 @@ pub mod location_service_server {
             request: tonic::Request<super::SetUsersRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SetUsersResponse>,
+            tonic::Status,
+        >;
+        /// Changes the number of replicas. FAILED_PRECONDITION, with the reason in its message, unless the ring has enough
+        /// members, and all of them answer and know this call. Returns when the members have agreed on the number. The ring
+        /// then adds or deletes copies by itself, until each row of its table has so many owners. It can be repeated.
+        async fn set_replicas(
+            &self,
+            request: tonic::Request<super::SetReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicasResponse>,
             tonic::Status,
         >;
         /// Turns transactions on in a ring that an earlier version has founded. Earlier versions can't run in the ring from
@@ -2046,6 +2099,51 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetUsersSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.location.v1.LocationService/SetReplicas" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetReplicasSvc<T: LocationService>(pub Arc<T>);
+                    impl<
+                        T: LocationService,
+                    > tonic::server::UnaryService<super::SetReplicasRequest>
+                    for SetReplicasSvc<T> {
+                        type Response = super::SetReplicasResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetReplicasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LocationService>::set_replicas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetReplicasSvc(inner);
                         let codec = crate::wire::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -9,7 +9,7 @@
 //! [what it has](super::digest::Fingerprints) by then, and gets the rest. So usually the first one sends nearly all.
 //!
 //! A node that leaves may be the only one that holds a record, from a write at `ONE`. [`Leaver`] offers such records to
-//! the owners that stay.
+//! the owners that stay. So does a surplus owner, after the number of replicas was lowered.
 
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
@@ -223,14 +223,14 @@ enum Offered {
 }
 
 impl Leaver {
-    /// The offer of the node `me`, which leaves the ring in the Dual `layout`. Owners that are down are left out.
+    /// The offer of the node `me`, which gives segments up in the Dual `layout`. Owners that are down are left out.
     pub fn new(layout: &Layout, me: NodeId, liveness: impl Fn(NodeId) -> Liveness) -> Self {
         let mut heirs: BTreeMap<NodeId, Vec<Segment>> = BTreeMap::new();
         for segment in layout.segments.all().filter(|_| !planted(Mutant::NewcomersAlwaysSuffice)) {
-            let owners: Vec<NodeId> = layout.current_owners(segment).collect();
-            if !owners.contains(&me) {
+            if !layout.offers(me, segment) {
                 continue;
             }
+            let owners: Vec<NodeId> = layout.current_owners(segment).collect();
             let mut next: Vec<NodeId> = layout.next_owners(segment).collect();
             // If none seems to be up, this node is cut off. Then the offer has to fail.
             if next.iter().any(|id| liveness(*id) != Liveness::Down) {

@@ -22,6 +22,7 @@
 
 mod change;
 mod forced;
+mod replicas;
 mod valid;
 
 use crate::mutants::{Mutant, planted};
@@ -210,7 +211,7 @@ pub struct Layout {
     pub kind: Kind,
     /// The number of this layout.
     pub epoch: Epoch,
-    /// Owners per segment.
+    /// Owners per segment. After an operator has changed this, the tables [follow](Layout::replicas_so_far).
     pub replicas: Replicas,
     /// The number of segments.
     pub segments: SegmentCount,
@@ -433,8 +434,7 @@ impl Layout {
     /// How many segments have fewer owners in the current table than the number of members allows. A forced removal
     /// leaves such segments.
     pub fn short(&self) -> usize {
-        let members = self.members.iter().filter(|m| m.standing != Standing::Joining).count();
-        let full = self.replicas.of(members);
+        let full = self.full_row();
         self.current.rows().filter(|row| row.len() < full).count()
     }
 

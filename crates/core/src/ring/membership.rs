@@ -17,7 +17,7 @@ use crate::mutants::{Mutant, planted};
 use crate::replica::collection::Found;
 use crate::ring::ballot::{Ballot, Mandate, Proposal, Vote};
 use crate::ring::census::Vitals;
-use crate::ring::layout::{Layout, Member};
+use crate::ring::layout::{Layout, Member, Replicas};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
 use crate::ring::transition::{ChangePlanner, KEEPS_NO_DATA, MAX_REMOVALS, Patience, Report, RingChange};
@@ -115,10 +115,18 @@ pub enum Output {
     NoMajority,
 }
 
+/// What a node proposes. [`RingChange`] is released, so programs may match all its variants, and new ones go here.
+#[derive(Debug, Clone)]
+enum Change {
+    Ring(RingChange),
+    /// Another number of replicas. The node that an operator has asked proposes it itself.
+    Replicas(Replicas),
+}
+
 #[derive(Debug, Clone)]
 struct Attempt {
     proposal: Proposal<Arc<Layout>>,
-    change: RingChange,
+    change: Change,
     since: Moment,
     /// How many earlier attempts at this change timed out.
     timed_out: u32,
@@ -146,8 +154,8 @@ pub struct Membership {
     wanted_seat: Option<Member>,
     /// The users for which an operator asked this node, and when that operator no longer waits.
     users: Option<(Arc<Users>, Moment)>,
-    /// The version for which an operator asked this node at this epoch, and when that operator no longer waits.
-    version: Option<(u32, Moment)>,
+    /// The change for which an operator asked this node at this epoch, and when that operator no longer waits.
+    asked: Option<(Change, Moment)>,
     /// See [`Membership::needs_layout`].
     needed: Option<(Epoch, RingChange)>,
 }
@@ -173,7 +181,7 @@ impl Membership {
             claims: false,
             wanted_seat: None,
             users: None,
-            version: None,
+            asked: None,
             needed: None,
         }
     }
@@ -209,8 +217,17 @@ impl Membership {
     /// members of the epoch `checked` [may](Layout::may_speak). Any other layout ends the wish, because a node with an
     /// older program may have joined in it.
     pub fn ask_version(&mut self, version: u32, checked: Epoch, until: Moment) {
+        self.ask(Change::Ring(RingChange::Speak(version)), checked, until);
+    }
+
+    /// The same for another number of replicas.
+    pub fn ask_replicas(&mut self, replicas: Replicas, checked: Epoch, until: Moment) {
+        self.ask(Change::Replicas(replicas), checked, until);
+    }
+
+    fn ask(&mut self, change: Change, checked: Epoch, until: Moment) {
         if checked == self.layout.epoch {
-            self.version = Some((version, until));
+            self.asked = Some((change, until));
         }
     }
 
@@ -283,7 +300,7 @@ impl Membership {
         self.report.installed = layout.epoch;
         self.report.found = Found::Nothing;
         self.users.take_if(|(users, _)| users.revision <= layout.users.revision);
-        self.version = None;
+        self.asked = None;
         self.layout = layout;
         self.vote = Vote::default();
         self.attempt = None;
@@ -341,10 +358,13 @@ impl Membership {
                 // The wishes may have changed. For example, a member that wanted to leave may have been restarted.
                 let change = match attempt.change.clone() {
                     _ if needed.is_some() => needed,
-                    RingChange::Dual(_)
-                    | RingChange::Users(_)
-                    | RingChange::Speak(_)
-                    | RingChange::KeepsData(_) => self.planner.next(&self.layout, now, view),
+                    Change::Ring(
+                        RingChange::Dual(_)
+                        | RingChange::Users(_)
+                        | RingChange::Speak(_)
+                        | RingChange::KeepsData(_),
+                    )
+                    | Change::Replicas(_) => self.planned(now, view),
                     change => Some(change),
                 };
                 match change {
@@ -353,8 +373,8 @@ impl Membership {
                 }
             }
             None => {
-                if let Some(change) = needed.or_else(|| self.planner.next(&self.layout, now, view)) {
-                    if let RingChange::Abort { blame, why } = change {
+                if let Some(change) = needed.or_else(|| self.planned(now, view)) {
+                    if let Change::Ring(RingChange::Abort { blame, why }) = change {
                         out.push(Output::GaveUp(blame, why));
                     }
                     self.attempt(change, 0, now, view, &mut out);
@@ -364,12 +384,15 @@ impl Membership {
         out
     }
 
+    fn planned(&mut self, now: Moment, view: View) -> Option<Change> {
+        self.planner.next(&self.layout, now, view).map(Change::Ring)
+    }
+
     /// The change that this node proposes even if it is not the claimant.
-    fn own_change(&self, now: Moment) -> Option<RingChange> {
+    fn own_change(&self, now: Moment) -> Option<Change> {
         let needed = self.needed.clone().filter(|(epoch, _)| self.layout.epoch <= *epoch);
-        let version = self.version.filter(|(_, until)| now < *until);
-        let speak = version.map(|(version, _)| RingChange::Speak(version));
-        needed.map(|(_, change)| change).or(speak).filter(|_| self.is_member())
+        let asked = self.asked.clone().filter(|(_, until)| now < *until).map(|(change, _)| change);
+        needed.map(|(_, change)| Change::Ring(change)).or(asked).filter(|_| self.is_member())
     }
 
     fn send_report(&mut self, now: Moment, view: View, out: &mut Vec<Output>) {
@@ -414,14 +437,7 @@ impl Membership {
         }
     }
 
-    fn attempt(
-        &mut self,
-        change: RingChange,
-        timed_out: u32,
-        now: Moment,
-        view: View,
-        out: &mut Vec<Output>,
-    ) {
+    fn attempt(&mut self, change: Change, timed_out: u32, now: Moment, view: View, out: &mut Vec<Output>) {
         // The highest round came from another node, so adding to it must not overflow.
         self.highest_round = self.highest_round.saturating_add(1);
         let ballot = Ballot::new(self.highest_round, self.me);
@@ -563,7 +579,10 @@ impl Membership {
         let attempt = self.attempt.as_mut().filter(|attempt| ballot == attempt.proposal.ballot())?;
         Some(match attempt.proposal.promised(from, accepted, down)? {
             Mandate::Bound(layout) => Some(layout),
-            Mandate::Free(down) => attempt.change.apply(&self.layout, &down).map(Arc::new),
+            Mandate::Free(down) => match &attempt.change {
+                Change::Ring(change) => change.apply(&self.layout, &down).map(Arc::new),
+                Change::Replicas(replicas) => Some(Arc::new(self.layout.with_replicas(*replicas))),
+            },
         })
     }
 

@@ -621,8 +621,8 @@ impl ChangePlanner {
         Some(RingChange::Dual(wishes))
     }
 
-    /// Whether the same members should own other segments, because some segments have too few owners or the table is
-    /// out of balance.
+    /// Whether the same members should own other segments, because some segments have too few or too many owners, or
+    /// the table is out of balance.
     fn is_uneven(&mut self, layout: &Layout, wishes: &Wishes) -> bool {
         match &self.uneven {
             Some((epoch, frozen, uneven)) if *epoch == layout.epoch && *frozen == wishes.frozen => *uneven,
@@ -684,10 +684,14 @@ impl ChangePlanner {
         };
         let unheard = layout.members.iter().filter(unheard).map(|m| m.id);
         let checkers = copies::checkers(layout, &Census::new(layout, liveness, self.vitals.clone()));
+        // Older programs send no vitals, and offer nothing unless they leave.
+        let surplus = layout.members.iter().filter(|m| m.standing == Standing::Staying).map(|m| m.id);
+        let surplus = surplus.filter(|id| self.vitals.contains_key(id) && layout.offers_any(*id));
         let missing: BTreeSet<NodeId> = pullers
             .union(&checkers)
             .copied()
             .chain(leavers)
+            .chain(surplus)
             .chain(unheard)
             .filter(|id| !synced(id))
             .collect();

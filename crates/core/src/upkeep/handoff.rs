@@ -1,4 +1,4 @@
-//! A node's part in a Dual layout: it copies the segments that it gains, or offers its records if it leaves.
+//! A node's part in a Dual layout: it copies the segments that it gains, and offers records that only it may hold.
 //!
 //! [`Puller`] decides which owner is asked for which segments, and [`Leaver`] what is offered to whom. The driver drops
 //! [`gather`] when another layout is installed.
@@ -20,8 +20,9 @@ use std::sync::atomic::Ordering;
 impl Layout {
     /// Whether the ring waits until this node has [gathered](gather).
     pub fn awaits_gathering(&self, me: NodeId) -> bool {
+        let gives = || self.is_leaving(me) || self.offers_any(me);
         self.phase == Phase::Dual
-            && (self.is_leaving(me) || self.checks(me).next().is_some() || self.all_pullers().contains(&me))
+            && (gives() || self.checks(me).next().is_some() || self.all_pullers().contains(&me))
     }
 
     fn is_leaving(&self, me: NodeId) -> bool {
@@ -29,8 +30,8 @@ impl Layout {
     }
 }
 
-/// Gathers the segments that this node gains in the Dual `layout`, and checks those that lose a copy. If it leaves, it
-/// offers its segments instead. Returns `false` if it can't.
+/// Gathers the segments that this node gains in the Dual `layout`, offers those of which it is a surplus owner, and
+/// checks those that lose a copy. If it leaves, it only offers. Returns `false` if it can't.
 pub async fn gather(node: &impl Driver, layout: &Layout, progress: &Arc<Progress>) -> bool {
     let me = node.replica().id();
     if node.replica().is_healing() {
@@ -60,7 +61,7 @@ pub async fn gather(node: &impl Driver, layout: &Layout, progress: &Arc<Progress
     if kept {
         node.report(Event::Received { keys, sources: sources.len() });
     }
-    kept && check(node, layout, progress).await
+    kept && offer_all(node, layout, progress).await && check(node, layout, progress).await
 }
 
 /// Compares the [leftovers](crate::replica::leftovers) of an earlier attempt to join. Returns only if there is nothing
@@ -114,7 +115,7 @@ async fn check(node: &impl Driver, dual: &Layout, progress: &Arc<Progress>) -> b
     true
 }
 
-/// Offers the records that this leaving node holds to the owners that stay and lack them.
+/// Offers the records that this node gives up to the owners that stay and lack them.
 async fn offer_all(node: &impl Driver, layout: &Layout, progress: &Progress) -> bool {
     let liveness = |id| node.liveness(id);
     let mut leaver = Leaver::new(layout, node.replica().id(), liveness);

@@ -12,28 +12,35 @@ use thrifty_core::ring::protocol::Protocols;
 use thrifty_core::ring::token::SegmentCount;
 use thrifty_core::ring::transition::{RingChange, Wishes};
 
-/// A transition: which nodes join, leave and are removed.
+/// A transition: which nodes join, leave and are removed, and another number of replicas.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Turn {
     pub(crate) join: Option<Node>,
     pub(crate) leave: Option<Node>,
     pub(crate) remove: Option<Node>,
+    pub(crate) replicas: Option<u16>,
 }
 
+const NO_TURN: Turn = Turn { join: None, leave: None, remove: None, replicas: None };
+
 pub(crate) const fn join(node: Node) -> Turn {
-    Turn { join: Some(node), leave: None, remove: None }
+    Turn { join: Some(node), ..NO_TURN }
 }
 
 pub(crate) const fn leave(node: Node) -> Turn {
-    Turn { join: None, leave: Some(node), remove: None }
+    Turn { leave: Some(node), ..NO_TURN }
 }
 
 pub(crate) const fn replace(leave: Node, join: Node) -> Turn {
-    Turn { join: Some(join), leave: Some(leave), remove: None }
+    Turn { join: Some(join), leave: Some(leave), ..NO_TURN }
 }
 
 pub(crate) const fn remove(node: Node) -> Turn {
-    Turn { join: None, leave: None, remove: Some(node) }
+    Turn { remove: Some(node), ..NO_TURN }
+}
+
+pub(crate) const fn replicas(count: u16) -> Turn {
+    Turn { replicas: Some(count), ..NO_TURN }
 }
 
 /// A request, with the node that accepts it.
@@ -142,6 +149,8 @@ impl Scenario {
         let joins = turn.join.map(|node| self.member(node)).into_iter().collect();
         let wishes =
             Wishes { joins, leaves: set(turn.leave), removals: set(turn.remove), ..Wishes::default() };
-        RingChange::Dual(wishes).apply(layout, &set(turn.remove)).expect("a change that changes something")
+        let layout =
+            Layout { replicas: turn.replicas.map_or(layout.replicas, Replicas::Count), ..layout.clone() };
+        RingChange::Dual(wishes).apply(&layout, &set(turn.remove)).expect("a change that changes something")
     }
 }

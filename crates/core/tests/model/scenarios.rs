@@ -1,7 +1,7 @@
 //! The scenarios.
 
 use crate::rank::DELETE;
-use crate::scenario::{Request, Scenario, join, leave, remove, replace};
+use crate::scenario::{Request, Scenario, join, leave, remove, replace, replicas};
 use thrifty_core::request::quorum::Consistency;
 
 const A: u8 = 0;
@@ -164,6 +164,18 @@ fn transitions() -> Vec<Scenario> {
     ]
 }
 
+fn other_replicas() -> Vec<Scenario> {
+    let to = |counts: &[u16]| Scenario { changes: counts.iter().copied().map(replicas).collect(), ..plain() };
+    vec![
+        to(&[2]).with("three replicas to two", &[low(A), high(C), read(B)]),
+        to(&[1])
+            .with("three replicas to one", &[high(C), read(A)])
+            .again("three replicas to one, aborted once"),
+        to(&[1]).crash("three replicas to one, a crash", &[high(B)]),
+        to(&[1, 3]).with("three replicas to one and back", &[high(B), read(C)]),
+    ]
+}
+
 fn collections() -> Vec<Scenario> {
     let given_up = Scenario { nodes: 2, members: 1, changes: vec![join(B)], aborts: 1, ..collected() };
     let catches_up = Scenario { copies: 1, ..collected() };
@@ -234,7 +246,8 @@ fn long() -> Vec<Scenario> {
 }
 
 pub(crate) fn scenarios(depth: usize) -> Vec<Scenario> {
-    let mut all = [transitions(), collections(), conditional_writes(), coordination()].concat();
+    let mut all =
+        [transitions(), other_replicas(), collections(), conditional_writes(), coordination()].concat();
     if depth > 1 {
         all.extend(long());
     }

@@ -214,6 +214,18 @@ impl Checker {
         if users_changed {
             counts.add(Kind::Users, 1);
         }
+        match before
+            .map(|before| (before, before.replicas_so_far().filter(|_| layout.replicas_so_far().is_none())))
+        {
+            Some((before, _)) if before.replicas != layout.replicas => {
+                counts.add(Kind::ReplicasInDual, u64::from(before.phase == Phase::Dual));
+            }
+            Some((_, Some(so_far))) if so_far < layout.replicas.of(layout.members.len()) => {
+                counts.add(Kind::MoreReplicas, 1);
+            }
+            Some((_, Some(_))) => counts.add(Kind::FewerReplicas, 1),
+            _ => {}
+        }
         match (before.map(|before| before.phase), layout.phase) {
             (Some(Phase::Dual), Phase::Dual) if users_changed => counts.add(Kind::UsersInDual, 1),
             (Some(Phase::ReadNew), Phase::Stable) => counts.add(Kind::Transition, 1),

@@ -104,6 +104,9 @@ kinds! {
     FoundForgotten = "reads that found nothing after a collection",
     Collecting = "collecting layouts",
     Users = "changes of the users",
+    MoreReplicas = "transitions to more replicas",
+    FewerReplicas = "transitions to fewer replicas",
+    ReplicasInDual = "changes of the number of replicas while segments move",
     UsersInDual = "changes of the users while segments move",
     Forgot = "tombstones collected by an owner",
     ForgotExpired = "expired records collected by an owner",
@@ -175,6 +178,9 @@ impl Kind {
     /// The events that are expected where most writes are repeated.
     pub(crate) const OF_REPEATS: [Kind; 6] =
         [Kind::DiskHung, Kind::Stalled, Kind::AboveCeiling, Kind::Repeated, Kind::Recalled, Kind::InDoubt];
+
+    /// The events that need operators who change the number of replicas.
+    pub(crate) const OF_RESIZING: [Kind; 3] = [Kind::MoreReplicas, Kind::FewerReplicas, Kind::ReplicasInDual];
 
     /// The events that need disks that rot.
     pub(crate) const OF_ROT: [Kind; 4] = [Kind::Rotted, Kind::ValueLost, Kind::Healed, Kind::Mended];

@@ -275,6 +275,9 @@ impl Env {
             _ => Plan::random(&mut rng),
         };
         (plan.transacts, plan.orders_scans) = (schedule.transacts, schedule.ordered);
+        if schedule.resizes {
+            plan.resize();
+        }
         let fate = Rng::new(rng.next());
         plan.calm(&schedule.calm);
         plan.duration = schedule.until.unwrap_or(plan.duration);

@@ -58,6 +58,8 @@ pub(crate) enum Fault {
     Removal,
     /// An operator changes the ring's users.
     Users,
+    /// An operator changes the number of replicas.
+    Replicas,
     /// The ring loses its majority, and an operator makes the survivors a new ring.
     ForcedRemoval,
 }
@@ -127,7 +129,14 @@ impl Fault {
         WEIGHTS
             .iter()
             .map(|(fault, _)| *fault)
-            .chain([Fault::ForcedRemoval, Fault::Users, Fault::Upgrade, Fault::Rot, Fault::RotValues])
+            .chain([
+                Fault::ForcedRemoval,
+                Fault::Users,
+                Fault::Upgrade,
+                Fault::Rot,
+                Fault::RotValues,
+                Fault::Replicas,
+            ])
             .find(|fault| format!("{fault:?}") == name)
     }
 }
@@ -610,6 +619,12 @@ impl Plan {
             (Fault::Crash, rng.pick(&[0, 2, 8])),
             (Fault::DiskFails, rng.pick(&[0, 2])),
         ];
+    }
+
+    /// Lets an operator change the number of replicas about as often as a third of the other faults strike.
+    pub(crate) fn resize(&mut self) {
+        let others = self.weights.iter().map(|(_, weight)| weight).sum::<u64>();
+        self.weights.push((Fault::Replicas, 1 + others / 3));
     }
 
     /// Switches some parts of the plan off, by the names in [`CALMED`].

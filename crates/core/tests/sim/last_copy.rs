@@ -42,6 +42,10 @@ enum Story {
     KeeperRotted,
     /// The node with the good copies leaves.
     Leave,
+    /// Each key goes from three replicas to one. An owner that goes has the good copy.
+    FewerReplicas,
+    /// The same, but only that owner has a newer value.
+    NewerAtSurplus,
     /// Each key has one owner. The joining node has old records, whose fingerprints need several requests.
     ManyFingerprints,
     /// Each key has one owner. The joining node is full while its first pages arrive.
@@ -96,7 +100,7 @@ impl Cluster {
         for (key, record) in values {
             let segment = dual.segment(key);
             let goes = |id: &_| dual.next_owners(segment).all(|next| next != *id);
-            let Some(giver) = dual.current_owners(segment).find(goes) else { continue };
+            let Some(giver) = dual.current_owners(segment).filter(goes).last() else { continue };
             givers.push(index_of(giver));
             self.env.checker.damaged.insert(record.version);
             match story {
@@ -106,6 +110,7 @@ impl Cluster {
                     *record = self.plant_newer_at(giver, key, record);
                     self.plant_at(self.seats[(index_of(giver) + 1) % JOINER].member.id, key, record);
                 }
+                Story::NewerAtSurplus => *record = self.plant_newer_at(giver, key, record),
                 Story::WrittenBackLate => {
                     *record = self.plant_newer_at(giver, key, record);
                     let engine = self.plant_at(joiner, key, &record.clone().lost());
@@ -149,15 +154,27 @@ impl Cluster {
         let value =
             |key: &Bytes| Some((key.clone(), self.copies_of(key).pop()?.2)).filter(|it| it.1.value.is_some());
         let mut values: Vec<_> = self.env.plan.keys.iter().filter_map(value).collect();
-        let members = if story == Story::Leave { 2 } else { 4 };
-        if story == Story::Leave {
-            self.leave(0)
-        } else {
-            self.join()
-        }
+        let members = match story {
+            Story::Leave => {
+                self.leave(0);
+                2
+            }
+            Story::FewerReplicas | Story::NewerAtSurplus => {
+                self.ask_replicas(0, Replicas::Count(1));
+                3
+            }
+            _ => {
+                self.join();
+                4
+            }
+        };
         self.wait_for("a Dual", |cluster| cluster.newest().phase == Phase::Dual)?;
         self.arrange(story, &mut values)?;
-        let has_ended = |layout: &Layout| layout.phase == Phase::Stable && layout.members.len() == members;
+        let has_ended = |layout: &Layout| {
+            layout.phase == Phase::Stable
+                && layout.members.len() == members
+                && layout.replicas_so_far().is_none()
+        };
         self.wait_for("the end of the change", |cluster| has_ended(cluster.newest()))?;
         let layout = self.newest();
         for (key, value) in &values {
@@ -242,6 +259,12 @@ fn a_join_waits_for_an_owner_that_may_have_the_last_good_copy() {
 #[test]
 fn the_owners_that_stay_get_the_last_good_copy_from_a_leaving_node() {
     check(Story::Leave, Mutant::KeptCopiesUnchecked);
+}
+
+#[test]
+fn with_fewer_replicas_the_owners_that_stay_get_what_only_the_others_have() {
+    check(Story::FewerReplicas, Mutant::KeptCopiesUnchecked);
+    check(Story::NewerAtSurplus, Mutant::SurplusNotOffered);
 }
 
 #[test]

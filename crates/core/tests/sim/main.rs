@@ -200,6 +200,11 @@ fn simulate_repeats() {
     check_seeds(Schedule::repeating);
 }
 
+#[test]
+fn simulate_other_numbers_of_replicas() {
+    check_seeds(Schedule::resizing);
+}
+
 fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), seeds());
     let begun = Instant::now();
@@ -211,8 +216,12 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
         eprintln!("seed {seed}: {why}\nnow shrinking it");
         panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
-    let Schedule { watched, no_data, rotting, transacts, backs_up, repeating, .. } = schedule_of(first);
+    let Schedule { watched, no_data, rotting, transacts, backs_up, repeating, resizes, .. } =
+        schedule_of(first);
     let fits = |kind: &&Kind| {
+        if resizes || Kind::OF_RESIZING.contains(kind) {
+            return resizes && Kind::OF_RESIZING.contains(kind);
+        }
         if repeating || Kind::OF_REPEATS.contains(kind) {
             return repeating && Kind::OF_REPEATS.contains(kind);
         }

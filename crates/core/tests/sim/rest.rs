@@ -153,6 +153,7 @@ impl Cluster {
         let here: Vec<&Seat> = self.seats.iter().filter(|seat| !seat.gone && !seat.dead).collect();
         layout.phase == Phase::Stable
             && layout.short() == 0
+            && layout.replicas_so_far().is_none()
             && layout.keeps_data() == self.env.plan.has_data(layout)
             && layout.members.len() == here.len()
             && here.iter().all(|seat| {

@@ -47,6 +47,8 @@ pub(crate) struct Schedule {
     pub(crate) backs_up: bool,
     /// Whether most writes are [repeated](crate::repeats).
     pub(crate) repeating: bool,
+    /// Whether operators change the number of replicas.
+    pub(crate) resizes: bool,
     /// When the faults end; `None` to use the seed's time.
     pub(crate) until: Option<Micros>,
     /// The clients that send requests; `None` for all.
@@ -96,6 +98,13 @@ impl Schedule {
         Schedule { backs_up: true, ..kinds[(seed / 8) as usize % kinds.len()](seed) }
     }
 
+    /// One of the other kinds, in which operators change the number of replicas.
+    pub(crate) fn resizing(seed: u64) -> Self {
+        let kinds =
+            [Self::of, Self::of, Self::without_data, Self::repeating, Self::backing_up, Self::backing_up];
+        Schedule { resizes: true, ..kinds[(seed / 48) as usize % kinds.len()](seed) }
+    }
+
     /// Parses the output of [`Display`](fmt::Display).
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut schedule = Schedule::default();
@@ -113,6 +122,7 @@ impl Schedule {
                 "ordered" => schedule.ordered = true,
                 "backs-up" => schedule.backs_up = true,
                 "repeating" => schedule.repeating = true,
+                "resizes" => schedule.resizes = true,
                 "until" => schedule.until = Some(number(1)?),
                 "clients" => {
                     let clients: Result<Vec<_>, _> = (1..words.len()).map(number).collect();
@@ -163,6 +173,9 @@ impl fmt::Display for Schedule {
         if self.repeating {
             writeln!(f, "repeating")?;
         }
+        if self.resizes {
+            writeln!(f, "resizes")?;
+        }
         if let Some(until) = self.until {
             writeln!(f, "until {until}")?;
         }
@@ -197,6 +210,7 @@ fn schedule_survives_formatting_and_parsing() {
         ordered: true,
         backs_up: true,
         repeating: true,
+        resizes: true,
         until: Some(9),
         clients: Some(vec![0, 3]),
         calm: vec!["late"],

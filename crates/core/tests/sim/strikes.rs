@@ -152,6 +152,12 @@ impl Cluster {
             Fault::LeaveAll => running.into_iter().for_each(|index| self.leave(index)),
             Fault::ForcedRemoval => self.lose_majority(),
             Fault::Users => self.change_users(victim),
+            Fault::Replicas => {
+                let counts = [1, 2, 3, 3, 4, 5, 5].map(Replicas::Count);
+                let replicas =
+                    if self.env.rng.chance(100) { Replicas::All } else { self.env.rng.pick(&counts) };
+                self.ask_replicas(victim, replicas);
+            }
             Fault::Removal => {
                 let down: Vec<Index> =
                     (0..self.seats.len()).filter(|&index| !self.seats[index].alive).collect();
@@ -265,6 +271,14 @@ impl Cluster {
             }
             let until = self.env.moment() + Duration::from_secs(2);
             process.membership.ask_users(Arc::new(users), until);
+        }
+    }
+
+    /// An operator asks a node for another number of replicas.
+    pub(crate) fn ask_replicas(&mut self, index: Index, replicas: Replicas) {
+        let until = self.env.moment() + Duration::from_secs(2);
+        if let Some(process) = &mut self.seats[index].process {
+            process.membership.ask_replicas(replicas, process.layout().epoch, until);
         }
     }
 

@@ -51,7 +51,7 @@ impl Mood {
 pub(super) fn headline(sample: &Sample) -> Markup {
     let status = &sample.seen.status;
     let Redundancy { without_quorum, replicas, .. } = redundancy(status, &sample.layout);
-    let replicas = replicas.min(status.nodes.len());
+    let replicas = sample.layout.replicas_so_far().unwrap_or(replicas.min(status.nodes.len()));
     let (mood, says) = match shortage(status, &sample.layout) {
         Some(shortage) if without_quorum > 0 => (Mood::Bad, shortage),
         Some(shortage) => (Mood::Fair, format!("all keys can be used, but {shortage}")),

@@ -87,6 +87,12 @@ impl LocationService for NullLocation {
     ) -> Result<Response<pb::SetUsersResponse>, Status> {
         nothing()
     }
+    async fn set_replicas(
+        &self,
+        _: Request<pb::SetReplicasRequest>,
+    ) -> Result<Response<pb::SetReplicasResponse>, Status> {
+        nothing()
+    }
     async fn finish_upgrade(
         &self,
         _: Request<pb::FinishUpgradeRequest>,

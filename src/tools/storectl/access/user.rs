@@ -10,13 +10,12 @@ use crate::location::access::hash;
 use crate::text;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::ring::status::fresh_table;
+use crate::tools::storectl::shared::agreement::{ask_any, timed};
 use crate::tools::storectl::shared::database;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::bearer::BearerToken;
 use crate::wire::convert;
-use crate::wire::location::location_service_client::LocationServiceClient;
 use crate::wire::location::{GetUsersRequest, SetUsersRequest};
-use crate::wire::status::never_sent;
 use crate::wire::tls::{AUTHORITY, CERTIFICATE, TOKEN};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
@@ -24,16 +23,13 @@ use serde_json::json;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
-use tonic::{Code, Request, Status};
+use tonic::Code;
 
 /// How often a change is tried while others change the users, too.
 const TRIES: u32 = 10;
 
 /// The longest pause before another try, in milliseconds. It is random, so that two administrators don't collide again.
 const MAX_PAUSE_MS: u64 = 300;
-
-/// How long the nodes may take to agree on a change.
-const AGREE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// What that means while there is no such user.
 const UNLIMITED: &str = "programs with the certificate in DIR/client may read and write all keys";
@@ -305,24 +301,9 @@ fn remove(users: &mut Users, name: &str, right: Option<&users::Right>) -> Result
     }
 }
 
-/// Calls the first node that can be reached.
-async fn ask<T>(
-    client: &Client,
-    call: impl AsyncFn(LocationServiceClient<crate::wire::channel::Channel>) -> Result<T, Status>,
-) -> Result<T, Status> {
-    let mut last = Status::unavailable("no node of the ring can be reached");
-    for address in client.addresses() {
-        match call(client.location_at(&address)).await {
-            Err(status) if never_sent(&status) => last = status,
-            answered => return answered,
-        }
-    }
-    Err(last)
-}
-
 /// The users of the ring.
 pub(crate) async fn read(client: &Client) -> Result<Users, Failure> {
-    let answer = ask(client, async |mut node| node.get_users(GetUsersRequest {}).await).await;
+    let answer = ask_any(client, async |mut node| node.get_users(GetUsersRequest {}).await).await;
     let users = answer.map_err(ClientError::of_read)?.into_inner().users.unwrap_or_default();
     convert::users(users).map_err(|error| Failure::new(Exit::Conflict, error.to_string()))
 }
@@ -342,12 +323,8 @@ pub(crate) async fn change(
         }
         users.revision += 1;
         let new = convert::users_to(&users);
-        let set = async |mut node: LocationServiceClient<_>| {
-            let mut request = Request::new(SetUsersRequest { users: Some(new.clone()) });
-            request.set_timeout(AGREE_TIMEOUT);
-            node.set_users(request).await
-        };
-        match ask(client, set).await {
+        let request = || timed(SetUsersRequest { users: Some(new.clone()) });
+        match ask_any(client, async |mut node| node.set_users(request()).await).await {
             Err(status) if status.code() == Code::AlreadyExists && tries < TRIES => {
                 tries += 1;
                 tokio::time::sleep(Duration::from_millis(rand::random_range(..MAX_PAUSE_MS))).await;

@@ -51,9 +51,7 @@ impl Ring {
         }
         let (name, phase, epoch, count) =
             (text::one_line(&layout.name), layout.phase.name(), layout.epoch, layout.segments.get());
-        let replicas = convert::replicas_to(layout.replicas);
-        let replicas =
-            if replicas == 0 { "a replica on every node".into() } else { text::counted(replicas, "replica") };
+        let replicas = told::replicas_in_words(&layout);
         let segments = text::counted(count, "segment");
         cli::print(format!("ring {name}: {segments}, {replicas}, epoch {epoch}, {phase}\n{table}"))
     }

@@ -5,6 +5,7 @@ pub(crate) mod demo;
 pub(crate) mod doctor;
 pub(crate) mod layout;
 pub(crate) mod remove;
+pub(crate) mod replicas;
 pub(crate) mod scrub;
 pub(crate) mod status;
 pub(crate) mod stop;

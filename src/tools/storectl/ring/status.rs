@@ -127,10 +127,7 @@ pub(crate) fn fresh_table(header: &[&str]) -> Table {
 pub(crate) fn headline(status: &StatusResponse, layout: &Layout) -> String {
     let (stuck, short) = (redundancy(status, layout).without_quorum, layout.short());
     let nodes = counted(status.nodes.len(), "node");
-    let replicas = match status.replicas {
-        0 => "a replica on every node".to_owned(),
-        n => counted(n, "replica"),
-    };
+    let replicas = told::replicas_in_words(layout);
     let mut line = format!(
         "ring {}: {nodes}, {replicas}, may lose {}",
         crate::text::one_line(&status.ring),

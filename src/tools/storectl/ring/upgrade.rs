@@ -5,18 +5,15 @@ use crate::cli::{self, Exit, Failure};
 use crate::client::{Client, ClientError};
 use crate::core::ring::layout::Kind;
 use crate::tools::storectl::TOOL;
+use crate::tools::storectl::shared::agreement::timed;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::location::FinishUpgradeRequest;
 use crate::wire::status::never_sent;
 use clap::Args;
 use std::io::IsTerminal;
-use std::time::Duration;
-use tonic::{Code, Request};
+use tonic::Code;
 
 const NO_WAY_BACK: &str = "this ends the way back: version 0.2.0 and older can never run in this ring again";
-
-/// Longer than a node waits for the members to agree, so that its answer arrives.
-const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -60,9 +57,7 @@ impl FinishUpgrade {
 async fn finish(client: &Client) -> Result<(), Failure> {
     let mut older = Vec::new();
     for address in client.addresses() {
-        let mut request = Request::new(FinishUpgradeRequest {});
-        request.set_timeout(TIMEOUT);
-        match client.location_at(&address).finish_upgrade(request).await {
+        match client.location_at(&address).finish_upgrade(timed(FinishUpgradeRequest {})).await {
             Ok(_) => return Ok(()),
             Err(status) if status.code() == Code::Unimplemented => older.push(address.to_string()),
             Err(status) if never_sent(&status) => {}

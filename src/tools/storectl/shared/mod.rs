@@ -1,5 +1,6 @@
 //! What several commands need.
 
+pub(crate) mod agreement;
 pub(crate) mod child;
 mod family;
 pub(crate) mod guard;

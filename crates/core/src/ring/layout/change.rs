@@ -17,8 +17,8 @@ impl Layout {
 
     /// The same while the members in `frozen` can't gather segments: they keep what they own and gain nothing.
     ///
-    /// Without joins and leaves, it only adds owners to segments that have too few. Rebalancing waits until no member
-    /// is frozen.
+    /// Without joins and leaves, it only adds owners to segments that have too few. Rebalancing and the removal of
+    /// surplus owners wait until no member is frozen.
     pub fn dual_around(
         &self,
         joins: &[Member],
@@ -146,7 +146,8 @@ struct Next {
     rows: Vec<Vec<Cell>>,
     /// Whether it adds owners to segments that have too few.
     fills: bool,
-    /// Whether it moves segments to balance the shares. It never does while a member is frozen.
+    /// Whether it moves segments to balance the shares, or takes surplus owners away. It never does while a member is
+    /// frozen.
     balances: bool,
 }
 
@@ -168,8 +169,11 @@ impl Next {
         let frozen: Vec<bool> = seated.iter().map(|&i| frozen.contains(&members[i].id)).collect();
         let old: Vec<Vec<u16>> = current.iter().map(|row| row.iter().map(seat_of).collect()).collect();
         let staying = |owners: &[u16]| owners.iter().filter(|seat| **seat != GONE).count();
+        let (is_frozen, full) = (frozen.contains(&true), replicas.of(seats.len()));
+        let widest = old.iter().map(|owners| owners.len()).max().unwrap_or(0);
         let count = match replicas {
             Replicas::All => None,
+            Replicas::Count(count) if is_frozen => Some(count.max(widest as u16)),
             Replicas::Count(count) => Some(count),
         };
         let placed = placement::place_around(&old, &seats, count, &frozen);
@@ -183,8 +187,8 @@ impl Next {
         });
         Next {
             rows: rows.collect(),
-            fills: placed.iter().zip(&old).any(|(owners, before)| owners.len() > staying(before)),
-            balances: !frozen.contains(&true) && placement::moved(&old, &placed) > 0,
+            fills: placed.iter().zip(&old).any(|(owners, before)| full.min(owners.len()) > staying(before)),
+            balances: !is_frozen && (widest > full || placement::moved(&old, &placed) > 0),
         }
     }
 }

@@ -3,6 +3,11 @@ use crate::ring::protocol::{CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
 use crate::testing::{member, ring_of};
 use std::collections::BTreeMap;
 
+fn of_ring(change: &Change) -> RingChange {
+    let Change::Ring(change) = change else { panic!("{change:?}") };
+    change.clone()
+}
+
 /// Whether a node joins a ring of three within a minute if the voters' answers take `late` milliseconds.
 fn joins(late: u64) -> bool {
     let (ring, patience) = (Arc::new(ring_of(3, 3, 8)), Patience::default());
@@ -87,7 +92,7 @@ impl StandIn {
                 self.node.handle(NodeId(id), Message::Report(report), now, view);
             }
             self.node.tick(now, view);
-            changes.extend(self.node.attempt.take().map(|attempt| attempt.change));
+            changes.extend(self.node.attempt.take().map(|attempt| of_ring(&attempt.change)));
         }
         changes
     }
@@ -196,7 +201,7 @@ fn other_users_are_agreed_on_in_every_phase() {
         claimant.handle(NodeId(3), wish, Duration::ZERO, up);
         claimant.tick(Duration::ZERO, up);
         let attempt = claimant.attempt.as_ref().expect("it proposes them at once");
-        let next = attempt.change.apply(&layout, &BTreeSet::new()).unwrap();
+        let next = of_ring(&attempt.change).apply(&layout, &BTreeSet::new()).unwrap();
         assert_eq!((next.phase, &next.users), (layout.phase, &users));
         asked.installed(Arc::new(next), Duration::ZERO);
         assert_eq!(asked.users, None, "the wish is fulfilled");

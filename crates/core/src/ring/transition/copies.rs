@@ -50,7 +50,7 @@ impl Wishes {
         let is_replaced = match layout.replicas {
             // The others have all its keys. They must be enough to bear the next failure.
             Replicas::All => Census::default().redundancy(&dual.settled()).may_lose > 0,
-            Replicas::Count(_) => dual.shrinking().next().is_none(),
+            Replicas::Count(count) => dual.shrinking().all(|at| dual.next_owners(at).count() >= count.into()),
         };
         let has_disk = |id: &NodeId| layout.member(*id).is_some_and(|member| member.durable);
         let may_bring_keys_back = layout.kind == Kind::Store && members.iter().any(has_disk);

@@ -1,0 +1,61 @@
+//! An operator changes the number of replicas.
+
+use super::{AGREE_TIMEOUT, SPEAKS_TIMEOUT, Service};
+use crate::core::ring::layout::{Layout, Replicas, Standing};
+use crate::core::ring::token::Epoch;
+use crate::location::agent::Input;
+use crate::text::counted;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use tonic::Status;
+
+impl Service {
+    /// Waits until a layout has this target, and returns its epoch.
+    pub(super) async fn change_replicas(&self, replicas: Replicas) -> Result<Epoch, Status> {
+        let (mut layout, end) = (self.layout()?, Instant::now() + AGREE_TIMEOUT);
+        // If the members choose another layout first, it may have other members. Then they are checked again.
+        while layout.replicas != replicas {
+            must_have_room(&layout, replicas)?;
+            self.must_know_replicas(&layout).await?;
+            let (checked, left) = (layout.epoch, end.saturating_duration_since(Instant::now()));
+            let (wish, advice) =
+                (Input::Replicas(replicas, checked, left), "see `storectl status`, then try again");
+            layout = self.agree(wish, left, |next| next.epoch > checked, advice).await?;
+        }
+        self.let_members_learn(&layout).await;
+        Ok(layout.epoch)
+    }
+
+    /// Fails unless all members answer with vitals. Older programs send none, and never take surplus owners away.
+    async fn must_know_replicas(&self, layout: &Layout) -> Result<(), Status> {
+        let others = layout.members.iter().filter(|member| member.id != self.location.me());
+        let asked = others.map(|member| async move {
+            let why = match self.ask_status(member, SPEAKS_TIMEOUT).await {
+                None => "does not answer: start it, or use `storectl remove`",
+                Some(node) if node.vitals.is_none() => "runs an older version: upgrade it",
+                Some(_) => return None,
+            };
+            Some(format!("{} {why}", self.location.name_of(member.id)))
+        });
+        let reasons: Vec<String> = join_all(asked).await.into_iter().flatten().collect();
+        if reasons.is_empty() {
+            return Ok(());
+        }
+        let reasons = reasons.join("; ");
+        Err(Status::failed_precondition(format!(
+            "nothing was done, because all nodes have to take part; {reasons}"
+        )))
+    }
+}
+
+/// Fails if the ring has fewer members than replicas, because it would only seem to have so many copies.
+fn must_have_room(layout: &Layout, replicas: Replicas) -> Result<(), Status> {
+    let members = layout.members.iter().filter(|member| member.standing != Standing::Leaving).count();
+    match replicas {
+        Replicas::Count(count) if usize::from(count) > members => Err(Status::failed_precondition(format!(
+            "nothing was done, because each replica needs a node of its own, and the ring has {members}: start {} first",
+            counted(usize::from(count) - members, "more node")
+        ))),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,150 @@
+//! `storectl replicas`: changes the number of copies of each key while the ring serves.
+
+use super::remove::confirm;
+use super::status::headline;
+use crate::cli::{self, Exit, Failure, setting};
+use crate::client::{Client, ClientError};
+use crate::core::ring::layout::{Layout, Phase, Replicas};
+use crate::core::ring::token::Epoch;
+use crate::gateway::json::{disk_hangs, id, is_healing};
+use crate::text::counted;
+use crate::tools::storectl::TOOL;
+use crate::tools::storectl::shared::agreement::{ask_any, timed};
+use crate::tools::storectl::shared::target::Target;
+use crate::wire::convert;
+use crate::wire::location::{NodeStatus, SetReplicasRequest, StatusResponse};
+use clap::Args;
+use std::io::{IsTerminal, stdin};
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Code;
+
+/// How often the tool looks how far the ring is.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// How often it says so at most.
+const SAY_EVERY: Duration = Duration::from_secs(2);
+
+#[derive(Args)]
+#[command(after_help = "\
+Examples:
+  storectl replicas 5               two nodes may then fail at once; the ring needs five at least
+  storectl replicas 3 --yes         the way back
+
+All nodes have to be up. The tool waits until every key has so many copies. If you interrupt it, the ring goes on by
+itself, and the same command waits again. To undo a change, ask for the old number.
+
+Exit codes: 0 ok, 2 wrong usage, 3 no node answers, 4 refused (nothing done) or overruled by another change, 5 outcome
+unknown (run it again).")]
+pub(crate) struct SetReplicas {
+    /// Copies of each key, or `all` for one on every node
+    #[arg(value_name = "N", value_parser = setting::replicas)]
+    replicas: Replicas,
+
+    /// Return as soon as the nodes have agreed on the number
+    #[arg(long)]
+    no_wait: bool,
+
+    /// Don't ask for confirmation before copies are deleted
+    #[arg(long)]
+    yes: bool,
+}
+
+impl SetReplicas {
+    pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
+        let client = target.client().await?;
+        let mut warning = warning(&client.layout(), self.replicas);
+        // A script can't answer a question. It gets the warning only if the ring agrees.
+        if let Some(warning) = warning.take_if(|_| !self.yes && stdin().is_terminal()) {
+            cli::notice(TOOL, &warning);
+            confirm(&mut stdin().lock())?;
+        }
+        let agreed = self.agree(&client).await?;
+        warning.inspect(|warning| cli::notice(TOOL, warning));
+        let (mut said, mut said_at) = (String::new(), Instant::now());
+        loop {
+            let status = client.status().await.map_err(|error| {
+                Failure::new(
+                    Exit::Unknown,
+                    format!("the ring has agreed, but how far it is can't be seen: {error}"),
+                )
+            })?;
+            let layout = client.layout();
+            if status.epoch == layout.epoch && layout.epoch >= agreed {
+                if layout.replicas != self.replicas {
+                    let message =
+                        "another operator has asked for another number meanwhile: see `storectl status`";
+                    return Err(Failure::new(Exit::Conflict, message));
+                }
+                if self.no_wait || is_done(&layout) {
+                    return cli::print(headline(&status, &layout));
+                }
+                let says = progress(&status, &layout);
+                if says != said && said_at.elapsed() >= SAY_EVERY {
+                    cli::notice(TOOL, &says);
+                    (said, said_at) = (says, Instant::now());
+                }
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Returns the epoch of a layout that has the number.
+    async fn agree(&self, client: &Client) -> Result<Epoch, Failure> {
+        let request = SetReplicasRequest { replicas: Some(convert::replicas_to(self.replicas)) };
+        match ask_any(client, async |mut node| node.set_replicas(timed(request)).await).await {
+            Ok(response) => Ok(response.into_inner().epoch),
+            Err(status) if status.code() == Code::Unimplemented => Err(Failure::new(
+                Exit::Conflict,
+                "nothing was done, because a node runs an older version: upgrade all nodes",
+            )),
+            Err(status) => Err(ClientError::from(status).into()),
+        }
+    }
+}
+
+/// What is lost with this number; `None` unless keys have fewer copies afterwards.
+fn warning(layout: &Layout, replicas: Replicas) -> Option<String> {
+    let members = layout.members.len();
+    let (before, after) =
+        (layout.replicas_so_far().unwrap_or(layout.replicas.of(members)), replicas.of(members));
+    let risk = match after {
+        1 => "A node that fails takes its keys with it".to_owned(),
+        2 => "A node that fails makes its keys unavailable".to_owned(),
+        _ => format!("Then {} may fail", counted((after - 1) / 2, "node")),
+    };
+    (layout.keeps_data() && after < before).then(|| {
+        format!("warning: this deletes {} of the {before} copies of each key. {risk}", before - after)
+    })
+}
+
+fn is_done(layout: &Layout) -> bool {
+    layout.phase == Phase::Stable && layout.replicas_so_far().is_none() && layout.short() == 0
+}
+
+/// How far the ring is, or what it waits for.
+fn progress(status: &StatusResponse, layout: &Layout) -> String {
+    let sum = |count: fn(&NodeStatus) -> u32| status.nodes.iter().map(count).map(u64::from).sum::<u64>();
+    let trouble = |node: &NodeStatus| {
+        let why = match () {
+            () if node.clock_ms.is_none() => "does not answer",
+            () if node.full => "has no room",
+            () if disk_hangs(node) => "has a disk that hangs",
+            () if is_healing(node) => "is healing",
+            () => return None,
+        };
+        Some(format!(
+            "the ring waits for node {:.8} at {}, which {why}: see `storectl doctor`",
+            id(node),
+            node.address
+        ))
+    };
+    match (status.nodes.iter().find_map(trouble), layout.phase) {
+        (Some(trouble), _) => trouble,
+        (None, Phase::Dual) => {
+            let (done, all) = (sum(|node| node.pulled), sum(|node| node.to_pull));
+            format!("the nodes have copied or checked {done} of {all} segments")
+        }
+        (None, _) => "the ring is between two steps".to_owned(),
+    }
+}

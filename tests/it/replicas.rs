@@ -1,0 +1,39 @@
+//! The number of replicas changes while the ring serves.
+
+use crate::rig::load::Load;
+use crate::rig::{Rig, addresses};
+
+#[test]
+fn ring_gets_five_replicas_and_three_again_under_load() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(5);
+    let peers = addresses(&nodes[..3]);
+    let tool =
+        |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &peers.join(",")], arguments].concat());
+    let load = Load::start(&rig, &peers);
+    load.goes_on(100);
+    tool(&["replicas", "6"]).fails(4, &["nothing was done", "start 1 more node"]);
+    for _ in 0..2 {
+        assert!(tool(&["replicas", "5"]).ok().ends_with("5 nodes, 5 replicas, may lose 2\n"));
+    }
+    nodes[4].says("has 5 replicas now");
+
+    nodes[3..].iter_mut().for_each(|node| node.kill());
+    load.goes_on(100);
+    tool(&["replicas", "3"])
+        .fails(4, &["nothing was done", &format!("{} does not answer", nodes[4].address())]);
+    let killed = nodes.split_off(3);
+    nodes.extend(killed.into_iter().map(|node| node.start_again()));
+    rig.settled(&nodes);
+
+    let mut joiner = rig.node("6", &rig.any_port(), &["--peer", &peers[0], "--replicas", "3"]);
+    joiner.says("has --replicas 5: leave the option out");
+    drop(joiner);
+
+    let lowered = tool(&["replicas", "3"]);
+    assert!(lowered.stderr.contains("deletes 2 of the 5 copies"), "{}", lowered.stderr);
+    assert!(lowered.ok().ends_with("5 nodes, 3 replicas, may lose 1\n"));
+    let status = rig.settled(&nodes);
+    assert_eq!(status.nodes.iter().map(|node| node.segments).sum::<u32>(), 3 * status.segments);
+    load.finish(&rig).nothing_missing(&rig, &addresses(&nodes));
+}
