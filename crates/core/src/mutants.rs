@@ -487,6 +487,8 @@ mutants! {
         FirstAttemptBelieved,
         /// In a transition, a receipt counts if a majority of one owner set has its record.
         OneSetMakesCertain,
+        /// The same for the one set that the key had when the write began.
+        LaterSetsIgnored,
     }
 }
 

@@ -3,15 +3,16 @@
 //! A record has taken effect if a quorum has held it, or if it is the base of one that has. Under the lock, no older
 //! record can do so any more. So the fate is true if the write under that lock succeeds, and only then.
 //!
-//! - A record is *certain* if it is the base of the repeat, if a quorum of the write's epoch has accepted it from its
-//!   coordinator, or if it is the base of a certain one. If such a record has the write's receipt, the write is done.
+//! - A record is *certain* if it is the base of the repeat, if a quorum has accepted it from its coordinator, or if it
+//!   is the base of a certain one. If such a record has the write's receipt, the write is done.
 //! - A *witness* is an owner whose notes reach down to the write's floor. A record is *possible* unless a majority of
 //!   witnesses has never stored it, or it lies between a certain record and its base. So are the bases of possible ones.
 //! - If a majority are witnesses, and each possible record has a label without the receipt, the write was never done.
 //!
 //! A majority is one of an owner set that the key has had since the write's epoch. Each quorum since then includes a
 //! majority of that set. Both sets of a transition may qualify. If the write has outlasted a whole one, neither does.
-//! A certain record needs both, or two repeats could look at different sets and disagree.
+//! The quorum of a certain record has a majority of *every* set since the write's epoch, because it may have been
+//! written at any of these epochs. Otherwise the repeats of two writes in it could look at different sets, and disagree.
 
 use super::label::Labelled;
 use super::notes::Excerpt;
@@ -68,19 +69,27 @@ impl History {
         }
     }
 
-    /// The owner sets of a segment in the layout at a position, and those of them that it has had ever since.
+    /// The owner sets that a segment has had since the layout at a position, and those that it has had all the time.
     fn sets(&self, since: usize, segment: Segment) -> (OwnerSets, OwnerSets) {
-        let first = &self.0[since];
-        let is_same = |one: &OwnerSet, other: &OwnerSet| {
-            one.owners().len() == other.owners().len()
-                && one.owners().iter().all(|id| other.owners().contains(id))
+        let has = |sets: &OwnerSets, set: &OwnerSet| {
+            let is_same = |other: &OwnerSet| {
+                set.owners().len() == other.owners().len()
+                    && set.owners().iter().all(|id| other.owners().contains(id))
+            };
+            sets.iter().any(is_same)
         };
-        let mut lasting = first.owner_sets(segment);
+        let mut all = self.0[since].owner_sets(segment);
+        let mut lasting = all.clone();
         for layout in self.0.range(since + 1..) {
             let then = layout.owner_sets(segment);
-            lasting.retain(|set| then.iter().any(|other| is_same(set, other)));
+            lasting.retain(|set| has(&then, set));
+            for set in then {
+                if !has(&all, &set) && !planted(Mutant::LaterSetsIgnored) {
+                    all.push(set);
+                }
+            }
         }
-        (first.owner_sets(segment), lasting)
+        (all, lasting)
     }
 }
 
@@ -151,7 +160,7 @@ impl Evidence {
     fn examine(
         &self,
         base: Version,
-        (first, lasting): (OwnerSets, OwnerSets),
+        (all, lasting): (OwnerSets, OwnerSets),
         witnesses: &[NodeId],
     ) -> Findings {
         let is_majority = |is_such: &dyn Fn(NodeId) -> bool| {
@@ -164,7 +173,7 @@ impl Evidence {
         let mut certain = such(&|_, known| {
             let has_accepted = |id| known.accepted.contains(&id);
             let is_quorum =
-                all_meet(&first, Consistency::Quorum, has_accepted) || planted(Mutant::OneSetMakesCertain);
+                all_meet(&all, Consistency::Quorum, has_accepted) || planted(Mutant::OneSetMakesCertain);
             (is_quorum && is_majority(&has_accepted)) || planted(Mutant::AnyReceiptCounts)
         });
         certain.push(base);

@@ -279,6 +279,7 @@ fn schedules_that_failed_once_pass() {
         include_str!("kept/unheard_leaver.txt"),
         include_str!("kept/certain_in_one_set.txt"),
         include_str!("kept/refuted_commit.txt"),
+        include_str!("kept/older_write_in_one_record.txt"),
     ] {
         let schedule = Schedule::parse(kept).expect("a schedule");
         assert!(run(&schedule, false).0.is_ok(), "{}", report_failure(&schedule));

@@ -84,8 +84,12 @@ fn only_owner_sets_count_that_the_key_has_had_since_the_write_began() {
     assert_eq!(lacking(&with_a_gap, 2, 3), Fate::Unknown);
 
     let notes = [attempt(), note(12, 0, 1)];
-    let accepted = |one, other| fate_in(&all[1..3], 12, &[(one, 0, &notes), (other, 0, &notes)]);
-    assert_eq!([accepted(2, 3), accepted(1, 2)], [done(), Fate::Unknown]);
-    plant(Some(Mutant::OneSetMakesCertain));
-    assert_eq!(accepted(1, 2), done(), "although 3 and 4 would say that it was never done");
+    for (layouts, mutant) in [(&all[1..3], Mutant::OneSetMakesCertain), (&all[..3], Mutant::LaterSetsIgnored)]
+    {
+        let accepted = |one, other| fate_in(layouts, 12, &[(one, 0, &notes), (other, 0, &notes)]);
+        assert_eq!([accepted(2, 3), accepted(1, 2)], [done(), Fate::Unknown]);
+        plant(Some(mutant));
+        assert_eq!(accepted(1, 2), done(), "although 3 and 4 would say that it was never done");
+        plant(None);
+    }
 }
