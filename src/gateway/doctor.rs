@@ -1,8 +1,10 @@
 //! Looks for what will cause trouble later, for `storectl doctor` and the web page.
 
 mod copies;
+mod traffic;
 
 pub use copies::{CANNOT_TAKE_OVER, can_remove, shortage};
+pub use traffic::traffic_hints;
 
 use super::json::{disk_hangs, id, redundancy, state};
 use crate::core::ring::census::Census;

@@ -238,6 +238,16 @@ impl StoreService for Service {
         Ok(streamed(messages.map(|message| message.map(pb::WatchResponse::from))))
     }
 
+    async fn traffic(
+        &self,
+        request: Request<pb::TrafficRequest>,
+    ) -> Result<Response<pb::TrafficResponse>, Status> {
+        let (held, access) = (held(&request), Access::of(request.extensions())?);
+        let report = self.store.requests.traffic.report(request.into_inner(), &access).await?;
+        held.map_or(Ok(()), |held| held.grow(report.encoded_len()))?;
+        Ok(Response::new(report))
+    }
+
     async fn digests(
         &self,
         request: Request<pb::DigestsRequest>,

@@ -10,16 +10,24 @@ use crate::core::ring::users::{CERTIFIED, Level, TokenHash};
 use crate::wire::bearer::BearerToken;
 use crate::wire::status;
 use aws_lc_rs::digest::{SHA256, digest};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
-/// The rights of a request's sender. Cheap to clone.
+/// The sender of a request, and its rights. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Access(Option<Arc<Sender>>);
 
-/// A sender whose rights are limited.
-#[derive(Debug)]
+#[derive(Clone, Debug, Default)]
 struct Sender {
+    /// `None` if it may do everything.
+    limited: Option<Limited>,
+    origin: Option<SocketAddr>,
+}
+
+/// A sender whose rights are limited.
+#[derive(Clone, Debug)]
+struct Limited {
     location: Location,
     user: String,
     /// The hash of its token; `None` if it has a certificate instead.
@@ -39,13 +47,47 @@ impl Access {
 
     /// A client with a certificate of the ring.
     pub(crate) fn of_certificate(location: &Location) -> Self {
-        Access(Some(Arc::new(Sender { location: location.clone(), user: CERTIFIED.into(), bearer: None })))
+        Access::limited_to(Limited { location: location.clone(), user: CERTIFIED.into(), bearer: None })
     }
 
     /// A client that sends a token.
     pub(crate) fn of_token(location: &Location, bearer: BearerToken<'_>) -> Self {
         let (location, user) = (location.clone(), bearer.user.to_owned());
-        Access(Some(Arc::new(Sender { location, user, bearer: Some(hash(bearer.text)) })))
+        Access::limited_to(Limited { location, user, bearer: Some(hash(bearer.text)) })
+    }
+
+    fn limited_to(limited: Limited) -> Self {
+        Access(Some(Arc::new(Sender { limited: Some(limited), origin: None })))
+    }
+
+    fn limited(&self) -> Option<&Limited> {
+        self.0.as_ref()?.limited.as_ref()
+    }
+
+    /// The same rights, for a client at this address.
+    pub(crate) fn at(self, origin: Option<SocketAddr>) -> Self {
+        let mut sender = self.0.unwrap_or_default();
+        Arc::make_mut(&mut sender).origin = origin;
+        Access(Some(sender))
+    }
+
+    /// The client's address; `None` for this node itself.
+    #[cfg(feature = "store")]
+    pub(crate) fn origin(&self) -> Option<SocketAddr> {
+        self.0.as_ref()?.origin
+    }
+
+    /// The name of the user; empty if the sender may do everything.
+    #[cfg(feature = "store")]
+    pub(crate) fn user(&self) -> &str {
+        self.limited().map_or("", |limited| &limited.user)
+    }
+
+    /// Whether the sender may know where the clients of a user are: it is that user, or an administrator.
+    #[cfg(feature = "store")]
+    pub(crate) fn may_see_user(&self, user: &str) -> bool {
+        let level = if self.user() == user { Level::Read } else { Level::Admin };
+        self.allows(level, Keys::Some).unwrap_or(false)
     }
 
     /// The access that the node has given to a request. Without it, nothing is allowed.
@@ -90,7 +132,7 @@ impl Access {
 
     /// Fails if the ring doesn't know the sender.
     fn allows(&self, level: Level, keys: Keys<'_>) -> Result<bool, Status> {
-        let Some(Sender { location, user: name, bearer }) = self.0.as_deref() else { return Ok(true) };
+        let Some(Limited { location, user: name, bearer }) = self.limited() else { return Ok(true) };
         let layout = location.shared.layout.load();
         let user = layout.as_ref().and_then(|layout| layout.users.all.get(name));
         let user = user.filter(|user| bearer.is_none_or(|bearer| user.tokens.contains(&bearer)));
@@ -112,8 +154,7 @@ impl Access {
     }
 
     fn judge(&self, level: Level, keys: Keys<'_>) -> Result<(), Status> {
-        let (Some(Sender { location, user: name, .. }), false) =
-            (self.0.as_deref(), self.allows(level, keys)?)
+        let (Some(Limited { location, user: name, .. }), false) = (self.limited(), self.allows(level, keys)?)
         else {
             return Ok(());
         };

@@ -37,7 +37,7 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 42] = [
+const CALLS: [(&str, Needs); 43] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),
@@ -75,6 +75,8 @@ const CALLS: [(&str, Needs); 42] = [
     ("thrifty.store.v1.StoreService/Pipeline", READ),
     ("thrifty.store.v1.StoreService/Scan", READ),
     ("thrifty.store.v1.StoreService/Watch", READ),
+    // The store leaves out what a user may not see.
+    ("thrifty.store.v1.StoreService/Traffic", READ),
     ("thrifty.store.v1.StoreService/Digests", ADMIN),
     ("thrifty.store.v1.StoreService/Repair", ADMIN),
     ("thrifty.store.v1.StoreService/Scrub", ADMIN),
@@ -150,7 +152,7 @@ impl Authorizer {
             }
             _ => {}
         }
-        admitted
+        admitted.map(|access| access.at(from.and_then(|from| from.origin)))
     }
 
     /// Says what a client of Redis may do, by its token or else by its certificate.

@@ -6,6 +6,7 @@ use crate::core::request::change::{Change, Edit};
 use crate::core::request::judge::{Judged, Judging};
 use crate::core::request::quorum::Consistency;
 use crate::core::transaction::{Item, Program, Ran, Transaction};
+use crate::location::access::Access;
 use crate::wire::answers::{Answering, Frame};
 use crate::wire::convert;
 use bytes::Bytes;
@@ -80,6 +81,7 @@ pub(super) struct Caller {
     pub(super) number: u64,
     /// Whether it is another node, and not a client.
     pub(super) is_routed: bool,
+    pub(super) client: Access,
 }
 
 impl Waiter for Caller {

@@ -19,6 +19,7 @@
 //! | `messages` | converts requests, replies and errors from and to protobuf |
 //! | `counters` | counts requests for status reports and metrics |
 //! | `unsupported` | counts the commands of Redis that this node doesn't have |
+//! | `traffic` | knows the busiest keys and clients, and the slow and failed requests |
 //! | [`commit`] | writes to this node's own disk |
 //! | `owner` | answers questions from this node's replica |
 //! | `links` | asks other nodes |
@@ -44,6 +45,7 @@ pub(crate) mod owner;
 mod peers;
 pub(crate) mod requests;
 mod ring;
+pub(crate) mod traffic;
 mod unsupported;
 pub(crate) mod upkeep;
 pub(crate) mod watches;

@@ -39,6 +39,7 @@ mod storectl;
 mod stories_change;
 mod stories_start;
 mod tls;
+mod traffic;
 mod transactions;
 mod users;
 mod watch;

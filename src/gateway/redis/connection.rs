@@ -274,6 +274,9 @@ impl Connection {
             }
         }
         self.arguments.clear();
+        if has_taken {
+            self.session.show();
+        }
         has_taken
     }
 

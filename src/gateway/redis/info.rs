@@ -8,12 +8,14 @@
 
 use super::Client;
 use super::listing::MAX_PATTERN_BYTES;
+use crate::core::coordinator::SLOW;
 use crate::core::record::database::{Database, OTHER_DATABASES};
 use crate::core::redis::pattern::Pattern;
 use crate::core::redis::reply::Reply;
 use crate::core::ring::token::Segment;
 use crate::location::access::Access;
 use crate::store::Store;
+use crate::store::traffic::MOST_SLOW;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use std::collections::BTreeMap;
@@ -38,7 +40,6 @@ const LEAST_SAMPLE: f64 = 1_000.0;
 pub(super) struct Statistics {
     started: Instant,
     pub(super) opened: AtomicU64,
-    pub(super) closed: AtomicU64,
     pub(super) commands: AtomicU64,
     /// The last count, and until when it is reused.
     keys: Mutex<(Keyspace, Instant)>,
@@ -46,8 +47,8 @@ pub(super) struct Statistics {
 
 impl Default for Statistics {
     fn default() -> Self {
-        let (started, [opened, closed, commands]) = (Instant::now(), Default::default());
-        Statistics { started, opened, closed, commands, keys: Mutex::new((Keyspace::new(), started)) }
+        let (started, [opened, commands]) = (Instant::now(), Default::default());
+        Statistics { started, opened, commands, keys: Mutex::new((Keyspace::new(), started)) }
     }
 }
 
@@ -103,8 +104,7 @@ impl Info {
     /// The reply, with these lines about keys.
     pub(super) fn reply(&self, client: &Client, keyspace: Option<Vec<String>>) -> Reply {
         let (location, counted) = (client.store.ring.location(), &client.memory.statistics);
-        let [closed, opened, commands] =
-            [&counted.closed, &counted.opened, &counted.commands].map(|it| it.load(Ordering::Relaxed));
+        let [opened, commands] = [&counted.opened, &counted.commands].map(|it| it.load(Ordering::Relaxed));
         let uptime = counted.started.elapsed().as_secs();
         let server = vec![
             format!("redis_version:{LIKE_REDIS}"),
@@ -116,7 +116,7 @@ impl Info {
             format!("uptime_in_days:{}", uptime / 86_400),
         ];
         let clients =
-            vec![format!("connected_clients:{}", opened.saturating_sub(closed)), "blocked_clients:0".into()];
+            vec![format!("connected_clients:{}", client.memory.clients.count()), "blocked_clients:0".into()];
         let used = resident_bytes().into_iter().flat_map(|bytes| {
             let human = format!("used_memory_human:{:.2}M", bytes as f64 / f64::from(1 << 20));
             [format!("used_memory:{bytes}"), human, format!("used_memory_rss:{bytes}")]
@@ -199,6 +199,8 @@ pub(super) fn settings(names: &[Bytes]) -> Result<Reply, String> {
         ("maxmemory", "0"),
         ("maxmemory-policy", "noeviction"),
         ("save", ""),
+        ("slowlog-log-slower-than", &SLOW.as_micros().to_string()),
+        ("slowlog-max-len", &MOST_SLOW.to_string()),
     ];
     let wanted = known.into_iter().filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
     Ok(Reply::Map(wanted.map(|(name, value)| (Reply::text(name), Reply::text(value))).collect()))

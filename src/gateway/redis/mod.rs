@@ -16,10 +16,11 @@
 //! | `script` | runs Lua scripts |
 //! | `replies` | makes the replies from the result of a request |
 //! | `listing`, `flush` | list or delete all keys |
-//! | `info` | tells monitors about the node and its keys |
+//! | `info`, `clients`, `slowlog` | tell monitors about the node, its keys, its connections and its slow requests |
 //! | `output` | sends the replies |
 
 mod call;
+mod clients;
 mod connection;
 mod flush;
 mod info;
@@ -33,6 +34,7 @@ mod replies;
 mod resp;
 mod script;
 mod session;
+mod slowlog;
 
 pub(crate) use connection::serve;
 pub(crate) use inline::is_redis;
@@ -43,6 +45,7 @@ use crate::location::access::Access;
 use crate::store::Store;
 use crate::wire::bearer::BearerToken;
 use crate::wire::budget::Budget;
+use clients::Clients;
 use info::Statistics;
 use script::Scripts;
 use std::net::SocketAddr;
@@ -83,4 +86,5 @@ impl Client {
 pub(crate) struct Memory {
     scripts: Scripts,
     statistics: Statistics,
+    clients: Clients,
 }

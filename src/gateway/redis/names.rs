@@ -34,18 +34,23 @@ const OTHERS: &[(&str, i64)] = &[
     ("scan", -2),
     ("script", -2),
     ("select", 2),
+    ("slowlog", -2),
     ("time", 1),
     ("unwatch", 1),
     ("wait", 3),
     ("watch", -2),
 ];
 
-/// Checks that there is a command of this name, in lower case, and that it can have so many arguments. Returns it if
-/// it is one for keys.
-pub(super) fn check(name: &str, arguments: &[Bytes]) -> Result<Option<&'static Known>, String> {
+/// Checks that there is a command of this name, in lower case, and that it can have so many arguments. Returns its
+/// name, and the command if it is one for keys.
+pub(super) fn check(
+    name: &str,
+    arguments: &[Bytes],
+) -> Result<(&'static str, Option<&'static Known>), String> {
     let known = Known::named(name.as_bytes());
-    let expected = known.map(|known| known.arguments).or_else(|| arguments_of_other(name));
-    check_count(name, expected.ok_or_else(|| unknown(name))?, arguments).map(|()| known)
+    let found = known.map(|known| (known.name, known.arguments)).or_else(|| other(name));
+    let (name, expected) = found.ok_or_else(|| unknown(name))?;
+    check_count(name, expected, arguments).map(|()| (name, known))
 }
 
 /// Whether this is the name of a command, in any case. One that is left out on purpose counts, so that it gets its
@@ -57,11 +62,11 @@ pub(super) fn is_known(name: &[u8]) -> bool {
 
 /// Whether there is a command of this name, in lower case.
 pub(super) fn is_supported(name: &str) -> bool {
-    Known::named(name.as_bytes()).is_some() || arguments_of_other(name).is_some()
+    Known::named(name.as_bytes()).is_some() || other(name).is_some()
 }
 
-fn arguments_of_other(name: &str) -> Option<i64> {
-    OTHERS.iter().find(|(other, _)| *other == name).map(|(_, arguments)| *arguments)
+fn other(name: &str) -> Option<(&'static str, i64)> {
+    OTHERS.iter().find(|(other, _)| *other == name).copied()
 }
 
 fn unknown(name: &str) -> String {

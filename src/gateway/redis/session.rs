@@ -1,10 +1,10 @@
 //! What a connection is like: its user, its database, the version of the protocol, and an open transaction. It carries
 //! out the commands that concern only the connection or this node.
 
+use super::clients::Facts;
 use super::info::{self, Info, LIKE_REDIS};
 use super::listing::Listing;
-use super::names;
-use super::{Client, Login};
+use super::{Client, names, slowlog};
 use crate::core::record::database::Database;
 use crate::core::redis::action::Watched;
 use crate::core::redis::commands::{Command, Known, wrong_number};
@@ -16,7 +16,10 @@ use crate::location::access::Access;
 use crate::store::requests::failures::NO_TRANSACTIONS;
 use crate::wire::bearer::BearerToken;
 use bytes::Bytes;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tokio::time::Instant;
 
 /// The longest name of a connection.
 const MAX_NAME_BYTES: usize = 256;
@@ -24,11 +27,11 @@ const MAX_NAME_BYTES: usize = 256;
 /// So much of the name of a command is looked at.
 const MAX_COMMAND_NAME_BYTES: usize = 64;
 
-/// These short commands have long replies, which `EXEC` makes all at once.
-const REPORTS: [&str; 2] = ["command", "info"];
-
-/// The most of them in one transaction.
+/// Some short commands have long replies, which `EXEC` makes all at once. A transaction has at most so many of them.
 const MAX_REPORTS: usize = 100;
+
+/// `CLIENT LIST` and `SLOWLOG` count as so many.
+const LONG_REPORT: usize = 50;
 
 const TOO_LARGE: &str = "the commands of a MULTI have at most 32 MiB, and each counts 1 KiB more than its size: send \
     fewer at once, or a pipeline without MULTI; nothing was done";
@@ -59,6 +62,9 @@ pub(super) enum Task {
 pub(super) struct Session {
     client: Client,
     id: i64,
+    /// What other connections see of this one, see [`Session::show`].
+    facts: Arc<Mutex<Facts>>,
+    last_command: &'static str,
     name: Bytes,
     pub(super) version: Version,
     /// `None` until the client has said who it is.
@@ -102,17 +108,32 @@ struct Queued {
     bytes: usize,
 }
 
+impl Queued {
+    /// How much it counts towards [`MAX_REPORTS`].
+    fn reports(&self) -> usize {
+        match &*self.name {
+            "command" | "info" => 1,
+            "slowlog" => LONG_REPORT,
+            "client" if self.arguments[0].eq_ignore_ascii_case(b"list") => LONG_REPORT,
+            _ => 0,
+        }
+    }
+}
+
 impl Drop for Session {
     fn drop(&mut self) {
-        self.client.memory.statistics.closed.fetch_add(1, Ordering::Relaxed);
+        self.client.memory.clients.close(self.id);
     }
 }
 
 impl Session {
     pub(super) fn new(client: Client) -> Self {
-        let access = without_token(client.login.as_ref());
+        let access = without_token(&client);
+        let id = client.memory.statistics.opened.fetch_add(1, Ordering::Relaxed) as i64 + 1;
         Session {
-            id: client.memory.statistics.opened.fetch_add(1, Ordering::Relaxed) as i64 + 1,
+            id,
+            facts: client.memory.clients.open(id, client.address, access.as_ref().map(|it| it.user().into())),
+            last_command: "NULL",
             client,
             name: Bytes::new(),
             version: Version::default(),
@@ -127,10 +148,23 @@ impl Session {
     }
 
     fn reset(&mut self) {
-        self.access = without_token(self.client.login.as_ref());
+        self.access = without_token(&self.client);
         self.new_access.clone_from(&self.access);
         self.database = Some(Database::default());
         (self.name, self.version, self.watch_refused, self.watched, self.transaction) = Default::default();
+    }
+
+    /// Lets other connections see what this one is like now. Once for each read is enough.
+    pub(super) fn show(&self) {
+        let mut facts = self.facts.lock();
+        (facts.active, facts.command, facts.version) = (Instant::now(), self.last_command, self.version);
+        facts.database = self.database.unwrap_or_default();
+        facts.multi = self.transaction.as_ref().map(|it| it.commands.len());
+        facts.name.clone_from(&self.name);
+        let user = self.access.as_ref().map(Access::user);
+        if facts.user.as_deref() != user {
+            facts.user = user.map(String::from);
+        }
     }
 
     /// Whether the client has said who it is, or need not.
@@ -174,8 +208,9 @@ impl Session {
         lower.iter_mut().zip(name).for_each(|(to, from)| *to = from.to_ascii_lowercase());
         let name = &*String::from_utf8_lossy(lower);
         self.client.memory.statistics.commands.fetch_add(1, Ordering::Relaxed);
-        let known = match self.check(name, arguments) {
-            Ok(known) => known,
+        let known;
+        (self.last_command, known) = match self.check(name, arguments) {
+            Ok(checked) => checked,
             Err(why) => return self.refuse(name.as_bytes(), why),
         };
         let error = |why: &str| Step::reply(Reply::Error(why.into()));
@@ -228,7 +263,11 @@ impl Session {
     }
 
     /// Checks that a command exists, can have these arguments, and may be used. If not, it breaks a transaction.
-    fn check(&self, name: &str, arguments: &[Bytes]) -> Result<Option<&'static Known>, String> {
+    fn check(
+        &self,
+        name: &str,
+        arguments: &[Bytes],
+    ) -> Result<(&'static str, Option<&'static Known>), String> {
         if !self.is_known() && !["hello", "auth", "reset", "quit"].contains(&name) {
             return Err(NO_AUTH.into());
         }
@@ -251,8 +290,11 @@ impl Session {
             BROKEN.into()
         } else if !watched.is_empty() && commands.iter().any(lists) {
             WATCHED_LISTING.into()
-        } else if commands.iter().filter(|it| REPORTS.contains(&&*it.name)).count() > MAX_REPORTS {
-            format!("EXECABORT a MULTI has at most {MAX_REPORTS} of INFO and COMMAND; nothing was done")
+        } else if commands.iter().map(Queued::reports).sum::<usize>() > MAX_REPORTS {
+            format!(
+                "EXECABORT a MULTI has at most {MAX_REPORTS} of INFO and COMMAND, and CLIENT LIST and SLOWLOG count as \
+                 {LONG_REPORT}; nothing was done"
+            )
         } else {
             let task = |it: Queued| (self.task(&it.name, it.known, &it.arguments, it.text), it.bytes);
             return Step::All(commands.into_iter().map(task).collect(), watched);
@@ -314,6 +356,10 @@ impl Session {
                 Reply::OK
             }
             ("client", [command, arguments @ ..]) => self.client_command(command, arguments)?,
+            ("slowlog", [command, arguments @ ..]) => {
+                let access = self.access.as_ref().ok_or(NO_AUTH)?;
+                slowlog::reply(&self.client.store.requests.traffic, command, arguments, access)?
+            }
             ("command", arguments) => names::about(arguments)?,
             ("script", arguments) => self.client.memory.scripts.manage(arguments)?,
             ("config", [get, names @ ..]) if get.eq_ignore_ascii_case(b"get") => info::settings(names)?,
@@ -376,7 +422,8 @@ impl Session {
         let bearer = std::str::from_utf8(bearer).ok().and_then(BearerToken::parse);
         let bearer = bearer.filter(|bearer| [b"", &b"default"[..], bearer.user.as_bytes()].contains(&user));
         let bearer = bearer.ok_or("WRONGPASS the password must be the token of this user")?;
-        self.access = Some(login(Some(bearer)).map_err(|status| format!("WRONGPASS {}", status.message()))?);
+        let access = login(Some(bearer)).map_err(|status| format!("WRONGPASS {}", status.message()))?;
+        self.access = Some(access.at(self.client.address));
         self.new_access.clone_from(&self.access);
         Ok(Reply::OK)
     }
@@ -396,12 +443,14 @@ impl Session {
             (b"getname", []) => Reply::Text(self.name.clone()),
             (b"setname", [name]) => self.set_name(name)?,
             (b"info", []) => {
-                let (name, resp) = (String::from_utf8_lossy(&self.name), self.version as u8 + 2);
-                let db = self.database.unwrap_or_default();
-                Reply::text(format!(
-                    "id={} name={name} idle=0 db={db} sub=0 psub=0 multi=-1 omem=0 cmd=client|info resp={resp}\n",
-                    self.id
-                ))
+                self.last_command = "client|info";
+                self.show();
+                Reply::text(self.facts.lock().line())
+            }
+            (b"list", arguments) => {
+                self.last_command = "client|list";
+                self.show();
+                self.client.memory.clients.list(arguments, self.access.as_ref().ok_or(NO_AUTH)?)?
             }
             (b"setinfo", [_, _]) | (b"no-evict" | b"no-touch", [_]) => Reply::OK,
             (b"tracking" | b"caching", _) => {
@@ -425,8 +474,9 @@ impl Session {
 }
 
 /// The access of a client that has sent no token, if it needs none.
-fn without_token(login: Option<&Login>) -> Option<Access> {
-    login.map_or(Some(Access::FULL), |login| login(None).ok())
+fn without_token(client: &Client) -> Option<Access> {
+    let access = client.login.as_ref().map_or(Some(Access::FULL), |login| login(None).ok());
+    access.map(|access| access.at(client.address))
 }
 
 const NO_AUTH: &str = "NOAUTH Authentication required: the password is the token of a user; nothing was done";

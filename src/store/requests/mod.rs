@@ -18,6 +18,7 @@ use super::error::StoreError;
 use super::links::Links;
 use super::owner::Owner;
 use super::ring::Ring;
+use super::traffic::Traffic;
 use crate::cache::{Cache, CacheConfig};
 use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Submitted};
 use crate::core::group::GroupName;
@@ -53,6 +54,7 @@ pub(crate) struct Requests {
     pub(crate) budget: Arc<Budget>,
     pub(super) cache: Cache,
     pub(super) counters: Counters,
+    pub(crate) traffic: Arc<Traffic>,
     /// How many requests were refused at once, because too many were in progress.
     pub(super) refused: AtomicU64,
     in_flight: AtomicUsize,
@@ -114,6 +116,7 @@ impl Requests {
     ) -> Self {
         let cache = cached::cache(cache, ring.clone());
         Requests {
+            traffic: Arc::new(Traffic::new(ring.clone())),
             ring,
             owner,
             links,
@@ -151,11 +154,15 @@ impl Requests {
             }
             false
         });
-        self.begin(calls, false, to);
+        self.begin_for(access, calls, false, to);
     }
 
-    /// Gives requests to the coordinator. See [`Submitted::is_routed`].
+    /// Gives requests of a node to the coordinator. See [`Submitted::is_routed`].
     pub(super) fn begin(&self, calls: Vec<Call>, is_routed: bool, to: &Arc<dyn Recipient>) {
+        self.begin_for(&Access::FULL, calls, is_routed, to);
+    }
+
+    fn begin_for(&self, client: &Access, calls: Vec<Call>, is_routed: bool, to: &Arc<dyn Recipient>) {
         let submitted = |Call { number, mut request, sequence, limit }| {
             if request.fallback_to_one && self.ring.location().is_strict() {
                 Arc::make_mut(&mut request).fallback_to_one = false;
@@ -163,7 +170,7 @@ impl Requests {
             self.forget_cached(&request);
             Submitted {
                 request,
-                waiter: Caller { to: to.clone(), number, is_routed },
+                waiter: Caller { to: to.clone(), number, is_routed, client: client.clone() },
                 is_routed,
                 sequence,
                 limit,

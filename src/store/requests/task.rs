@@ -7,20 +7,24 @@
 
 use super::Requests;
 use crate::core::coordinator::{
-    Coordinator, Ended, Failure, Input, Need, Now, Operation, Outputs, Request, RequestKind, Ticket, Traced,
+    Coordinator, Ended, Failure, Input, Need, Now, Operation, Outputs, Reply, Request, RequestKind, SLOW,
+    Ticket, Traced,
 };
 use crate::core::record::database::is_internal;
 use crate::core::request::machine::Outcome;
+use crate::core::request::sketch::Sampler;
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::{Liveness, NodeId};
+use crate::core::ring::node::{Liveness, Moment, NodeId};
 use crate::core::ring::token::Epoch;
 use crate::replica::Replica;
 use crate::store::blocking;
 use crate::store::calls::{Caller, Event};
 use crate::store::commit::committer::AnyEngine;
 use crate::store::counters::Ending;
+use crate::store::error::StoreError;
 use crate::store::owner::Unasked;
 use crate::store::ring::FETCH_TIMEOUT;
+use crate::store::traffic::Notable;
 use crate::wire::trace::Trace;
 use futures_util::FutureExt;
 use std::cell::RefCell;
@@ -73,6 +77,9 @@ struct Task {
     fetching: (Epoch, Instant),
     /// The work beside the task. It ends with the task.
     beside: JoinSet<()>,
+    sampler: Sampler,
+    /// When the last step began.
+    now: Moment,
 }
 
 impl Requests {
@@ -95,6 +102,8 @@ impl Requests {
             needs: Vec::new(),
             fetching: (0, Instant::now()),
             beside: JoinSet::new(),
+            sampler: Sampler::default(),
+            now: Moment::ZERO,
         };
         let mut running = Box::new(Running { coordinator, task });
         let (mut events, mut tick) = (Vec::new(), pin!(sleep_until(Instant::now())));
@@ -167,6 +176,13 @@ fn keys(request: &Request) -> usize {
     if let Operation::Transact(transaction) = &request.operation { transaction.keys().len() } else { 1 }
 }
 
+/// The size of the values in a reply.
+fn reply_bytes(reply: &Reply) -> usize {
+    let of_record =
+        reply.record.as_ref().and_then(|record| record.value.as_ref()).map_or(0, |value| value.len());
+    reply.value.len() + of_record + reply.replies.iter().flatten().map(|it| it.value.len()).sum::<usize>()
+}
+
 impl Task {
     fn take(&mut self, input: Input<Caller>) {
         match &input {
@@ -210,6 +226,7 @@ impl Task {
             liveness: &liveness,
             clock: &|| self.replica.clock(),
         };
+        self.now = now.moment;
         coordinator.step(self.inputs.drain(..), &now)
     }
 
@@ -273,7 +290,7 @@ impl Task {
     }
 
     /// Counts a request that has ended, and gives its caller the result.
-    fn end(&mut self, Ended { request, waiter, result, took }: Ended<Caller>) {
+    fn end(&mut self, Ended { request, waiter, result, took, waits }: Ended<Caller>) {
         self.large -= usize::from(keys(&request) > MANY_KEYS);
         let requests = &self.requests;
         if took.is_none() && matches!(result, Err(Failure::Overloaded)) {
@@ -284,14 +301,34 @@ impl Task {
             matches!(request.operation, Operation::GetLocal | Operation::Unlock | Operation::Withdraw)
                 || request.kind() == RequestKind::Step
                 || request.keys().all(|(key, ..)| is_internal(key));
+        let ending = Ending::of(&request, &result);
         if let Some(took) = took.filter(|_| !is_own) {
-            requests.counters.ended(request.kind(), request.consistency, Ending::of(&request, &result), took);
+            requests.counters.ended(request.kind(), request.consistency, ending, took);
             if let Some(trace) = request.trace.map(Trace::from) {
                 let (what, took) = (request.kind().name(), took.as_secs_f64() * 1e3);
                 match &result {
                     Ok(_) => trace.say(format_args!("the {what} ended well after {took:.1} ms")),
                     Err(why) => trace.say(format_args!("the {what} ended after {took:.1} ms: {why}")),
                 }
+            }
+        }
+        // A request that this node passes back counts where it ends.
+        if !is_own
+            && !matches!(request.operation, Operation::Scan(_))
+            && (took.is_some() || !waiter.is_routed)
+        {
+            let bytes = (request.bytes() + result.as_deref().map_or(0, reply_bytes)) as u64;
+            if let Some(sample) = (!waiter.is_routed).then(|| self.sampler.pick(bytes, self.now)).flatten() {
+                requests.traffic.count(&request, &waiter.client, sample, self.now);
+            }
+            let took = waits.as_ref().map(|waits| waits.took()).or(took).unwrap_or_default();
+            // A client that has sent a window sends a declined request again.
+            let has_failed = ending != Ending::Answered && !matches!(result, Err(StoreError::Declined(_)));
+            let error = result.as_ref().err().filter(|_| has_failed);
+            if took >= SLOW || error.is_some() {
+                let (client, is_forwarded, waits) = (&waiter.client, waiter.is_routed, waits.as_deref());
+                let notable = Notable { request: &request, client, is_forwarded, bytes, took, waits, error };
+                requests.traffic.keep(&notable, self.now);
             }
         }
         if !request.reads() {

@@ -21,6 +21,7 @@ use super::ring::scrub::Scrub;
 use super::ring::status::Status;
 use super::ring::stop::{Leave, Shutdown};
 use super::ring::top::Top;
+use super::ring::traffic::Slow;
 use super::ring::upgrade::FinishUpgrade;
 use super::ring::watch::Watch;
 use super::shared::target::Target;
@@ -49,7 +50,7 @@ or a check found a problem, or keys were left out, 5 outcome unknown.";
 pub(crate) const HEADINGS: &Headings = &[
     ("Keys", &["get", "put", "del", "ls", "touch", "incr", "transact", "watch"]),
     ("Work", &["lock", "group"]),
-    ("The state of the ring", &["status", "doctor", "top", "ring", "locate"]),
+    ("The state of the ring", &["status", "doctor", "top", "slow", "ring", "locate"]),
     ("Nodes", &["leave", "shutdown", "remove", "replicas", "finish-upgrade"]),
     ("Data", &["backup", "restore", "export", "import", "verify", "repair", "scrub"]),
     ("Security", &["tls", "user"]),
@@ -79,8 +80,10 @@ pub(crate) enum Command {
     Ring(Ring),
     /// Show the nodes that own a key, whether or not it is stored
     Locate(Locate),
-    /// Show requests, latencies, keys and handoffs of each node, updated every second
+    /// Show the activity of each node, or the busiest keys or clients, updated every second
     Top(Top),
+    /// Show the last slow and failed requests, and where their time has gone
+    Slow(Slow),
     /// Print changes of keys as they happen, or run a command for each; without a key, changes of the ring
     Watch(Watch),
     /// Write keys and values as lines of JSON

@@ -58,6 +58,7 @@ async fn control(Cli { target, command }: Cli) -> Result<(), Failure> {
         Command::Leave(leave) => leave.run(&target).boxed_local().await,
         Command::Shutdown(shutdown) => shutdown.run(&target).boxed_local().await,
         Command::Remove(remove) => remove.run(&target).boxed_local().await,
+        Command::Slow(slow) => slow.run(&target).boxed_local().await,
         Command::Replicas(replicas) => replicas.run(&target).boxed_local().await,
         Command::FinishUpgrade(finish) => finish.run(&target).boxed_local().await,
         Command::User(user) => user.run(&target).boxed_local().await,

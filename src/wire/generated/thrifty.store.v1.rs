@@ -719,6 +719,119 @@ pub struct Failure {
     #[prost(enumeration = "Reason", tag = "8")]
     pub reason: i32,
 }
+/// See StoreService.Traffic.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrafficRequest {
+    /// If set, the called node answers only for itself. Otherwise it also asks the other nodes.
+    #[prost(bool, tag = "1")]
+    pub local: bool,
+    /// The most slow and failed requests to return, up to 256.
+    #[prost(uint32, tag = "2")]
+    pub most_slow: u32,
+}
+/// See StoreService.Traffic. Scans and reads from a node's cache are not counted.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TrafficResponse {
+    /// The ring's time, in milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub now_ms: u64,
+    /// The requests that took 50 ms or failed, the newest first. If there are many, nodes keep only some.
+    #[prost(message, repeated, tag = "2")]
+    pub slow: ::prost::alloc::vec::Vec<SlowRequest>,
+    /// All requests together.
+    #[prost(message, optional, tag = "3")]
+    pub all: ::core::option::Option<Load>,
+    /// The keys with the largest loads, the largest first. A request weighs as much as 512 bytes.
+    #[prost(message, repeated, tag = "4")]
+    pub keys: ::prost::alloc::vec::Vec<Load>,
+    /// The same for the IP addresses of clients.
+    #[prost(message, repeated, tag = "5")]
+    pub clients: ::prost::alloc::vec::Vec<Load>,
+    /// The same for single connections.
+    #[prost(message, repeated, tag = "6")]
+    pub connections: ::prost::alloc::vec::Vec<Load>,
+    /// The addresses of the nodes that did not answer, or run version 0.3.0 or older.
+    #[prost(string, repeated, tag = "7")]
+    pub silent: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What a key or a client has caused in the last two to four seconds, estimated from samples.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Load {
+    /// The key, if it is about one.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The address of the client, if it is about one.
+    #[prost(string, tag = "2")]
+    pub client: ::prost::alloc::string::String,
+    /// The user of that client; empty for an administrator, and without TLS.
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    /// The requests in a second.
+    #[prost(double, tag = "4")]
+    pub requests_per_s: f64,
+    /// The bytes of keys and values in a second, in both directions.
+    #[prost(double, tag = "5")]
+    pub bytes_per_s: f64,
+}
+/// A request that was slow or has failed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SlowRequest {
+    /// It grows with each one that the node keeps.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The address of the node that has kept it.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// The ring's time when it ended, in milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub at_ms: u64,
+    /// Its time at that node, in microseconds.
+    #[prost(uint64, tag = "4")]
+    pub took_us: u64,
+    /// `get`, `put`, `delete`, `increment`, `touch` or `transaction`. Other commands of Redis count as one of these.
+    #[prost(string, tag = "5")]
+    pub kind: ::prost::alloc::string::String,
+    /// Its first key.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub key: ::prost::bytes::Bytes,
+    /// The number of its keys.
+    #[prost(uint32, tag = "7")]
+    pub keys: u32,
+    /// How many bytes all its keys have in common at their beginning.
+    #[prost(uint32, tag = "8")]
+    pub shared_prefix_bytes: u32,
+    /// The bytes of keys and values, in both directions.
+    #[prost(uint64, tag = "9")]
+    pub bytes: u64,
+    /// The address of its client; empty if that is unknown or hidden.
+    #[prost(string, tag = "10")]
+    pub client: ::prost::alloc::string::String,
+    /// As in Load.
+    #[prost(string, tag = "11")]
+    pub user: ::prost::alloc::string::String,
+    /// Whether another node has sent it to this one. That node knows the client.
+    #[prost(bool, tag = "12")]
+    pub forwarded: bool,
+    /// Why it has failed; empty if it has not.
+    #[prost(string, tag = "13")]
+    pub error: ::prost::alloc::string::String,
+    /// Where its time has gone, the longest first. It is sampled every 10 ms.
+    #[prost(message, repeated, tag = "14")]
+    pub waits: ::prost::alloc::vec::Vec<Wait>,
+}
+/// A part of the time of a request.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Wait {
+    /// What it has waited for.
+    #[prost(enumeration = "Cause", tag = "1")]
+    pub cause: i32,
+    /// The addresses of the owners that had not answered, or of the coordinator.
+    #[prost(string, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How long, in microseconds.
+    #[prost(uint64, tag = "3")]
+    pub took_us: u64,
+}
 /// See StoreService.Digests.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DigestsRequest {
@@ -1772,6 +1885,67 @@ impl Reason {
         }
     }
 }
+/// What a request waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Cause {
+    /// Never sent.
+    Unspecified = 0,
+    /// The node runs as many requests as it can.
+    Queue = 1,
+    /// Other requests have the same key.
+    Key = 2,
+    /// The node saves its clock on its disk.
+    Disk = 3,
+    /// Too few owners of the key have answered. Their time includes their disks.
+    Owners = 4,
+    /// Another node coordinates the request.
+    Coordinator = 5,
+    /// The ring changes, or no owner takes the request.
+    Ring = 6,
+    /// A script or a long command of Redis runs.
+    Script = 7,
+    /// A transaction has many steps.
+    Steps = 8,
+    /// The node's process was busy or suspended.
+    Process = 9,
+}
+impl Cause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CAUSE_UNSPECIFIED",
+            Self::Queue => "CAUSE_QUEUE",
+            Self::Key => "CAUSE_KEY",
+            Self::Disk => "CAUSE_DISK",
+            Self::Owners => "CAUSE_OWNERS",
+            Self::Coordinator => "CAUSE_COORDINATOR",
+            Self::Ring => "CAUSE_RING",
+            Self::Script => "CAUSE_SCRIPT",
+            Self::Steps => "CAUSE_STEPS",
+            Self::Process => "CAUSE_PROCESS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "CAUSE_QUEUE" => Some(Self::Queue),
+            "CAUSE_KEY" => Some(Self::Key),
+            "CAUSE_DISK" => Some(Self::Disk),
+            "CAUSE_OWNERS" => Some(Self::Owners),
+            "CAUSE_COORDINATOR" => Some(Self::Coordinator),
+            "CAUSE_RING" => Some(Self::Ring),
+            "CAUSE_SCRIPT" => Some(Self::Script),
+            "CAUSE_STEPS" => Some(Self::Steps),
+            "CAUSE_PROCESS" => Some(Self::Process),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 pub mod store_service_client {
     #![allow(
@@ -2114,6 +2288,32 @@ pub mod store_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Returns the busiest keys and clients of the last seconds, and the last slow and failed requests. It has no values,
+        /// and only keys that the caller may read. Only administrators see the clients of other users.
+        pub async fn traffic(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TrafficRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TrafficResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/Traffic",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Traffic"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns a digest of each segment that the called node holds. Two owners with the same records in a segment have the
         /// same digest.
         pub async fn digests(
@@ -2376,6 +2576,12 @@ pub mod store_service_server {
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        /// Returns the busiest keys and clients of the last seconds, and the last slow and failed requests. It has no values,
+        /// and only keys that the caller may read. Only administrators see the clients of other users.
+        async fn traffic(
+            &self,
+            request: tonic::Request<super::TrafficRequest>,
+        ) -> std::result::Result<tonic::Response<super::TrafficResponse>, tonic::Status>;
         /// Returns a digest of each segment that the called node holds. Two owners with the same records in a segment have the
         /// same digest.
         async fn digests(
@@ -2955,6 +3161,51 @@ pub mod store_service_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/Traffic" => {
+                    #[allow(non_camel_case_types)]
+                    struct TrafficSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::UnaryService<super::TrafficRequest>
+                    for TrafficSvc<T> {
+                        type Response = super::TrafficResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TrafficRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::traffic(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TrafficSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -1,6 +1,7 @@
 //! What goes into a [`Coordinator`](super::Coordinator), and what comes out of it.
 
 use super::request::{Failure, Reply, Request};
+use super::waits::Waits;
 use crate::record::clock::Clock;
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
@@ -178,6 +179,8 @@ pub struct Ended<W> {
     pub result: Result<Box<Reply>, Failure>,
     /// How long it took, if this node has decided the result. So only one node counts each request.
     pub took: Option<Duration>,
+    /// Where its time has gone; `None` if it was quick.
+    pub waits: Option<Box<Waits>>,
 }
 
 /// A step of some requests.

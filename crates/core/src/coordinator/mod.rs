@@ -20,7 +20,7 @@
 //! `cleanup` defers those that follow the reply, and `slack` lengthens leases on a slow ring.
 //!
 //! `suspension` and `withdrawals` keep writes from beginning after their clients have gone. `own_writes` lets reads at ONE see
-//! what was written through this node.
+//! what was written through this node. `waits` finds out where the time of a slow request has gone.
 //!
 //! **Order.** Requests that run at the same time may take effect in any order. Only those of one *sequence*, such as
 //! the commands of a Redis connection, keep their order for each key. The node that has accepted them routes each one
@@ -56,6 +56,7 @@ mod stall;
 mod suspension;
 mod ticks;
 mod turns;
+mod waits;
 mod withdrawals;
 
 pub use crate::request::question::TraceId;
@@ -64,6 +65,7 @@ pub use messages::{
     Traced, Waiter,
 };
 pub use request::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Scanning};
+pub use waits::{Cause, SLOW, Waits};
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
@@ -135,6 +137,8 @@ pub struct Coordinator<W> {
     slack: Slack,
     pauses: Pauses,
     own_writes: OwnWrites,
+    /// When a tick has last looked at what the requests wait for.
+    looked_at: Moment,
     /// What this step still has to do. Doing it at once would nest as deep as a key's queue is long.
     due: VecDeque<Due>,
     /// What the machine of a round has asked for. All rounds share the list.
@@ -174,6 +178,7 @@ struct Pending<W> {
     held: Option<Box<Result<Box<Reply>, Failure>>>,
     reread: Option<Box<Reread>>,
     tries: Option<Box<Tries>>,
+    waits: Option<Box<Waits>>,
 }
 
 /// The recipient of a request's result.
@@ -260,6 +265,7 @@ impl<W: Waiter> Coordinator<W> {
             slack: Slack::default(),
             pauses: Pauses::default(),
             own_writes: OwnWrites::new(hasher),
+            looked_at: Moment::ZERO,
             due: VecDeque::new(),
             actions: Vec::new(),
             out: Outputs::default(),
@@ -362,7 +368,13 @@ impl<W: Waiter> Coordinator<W> {
             self.accept(submitted, now);
         } else {
             let Submitted { request, waiter, .. } = submitted;
-            self.out.ended.push(Ended { request, waiter, result: Err(Failure::Overloaded), took: None });
+            self.out.ended.push(Ended {
+                request,
+                waiter,
+                result: Err(Failure::Overloaded),
+                took: None,
+                waits: None,
+            });
         }
     }
 
@@ -467,7 +479,7 @@ impl<W: Waiter> Coordinator<W> {
         }
         let Some(mut result) = self.unless_stale(id, result, now) else { return };
         let Some(pending) = self.requests.remove(id) else { return };
-        let Pending { request, asker, sequence, next, limit, since, place, route, .. } = *pending;
+        let Pending { request, asker, sequence, next, limit, since, place, route, waits, .. } = *pending;
         if matches!(limit, Limit::Patient(_)) {
             self.pacing.end(sequence, &request);
         }
@@ -489,7 +501,8 @@ impl<W: Waiter> Coordinator<W> {
         match asker {
             Asker::Waiter(waiter) => {
                 let took = is_decided.then(|| now.moment.saturating_sub(since));
-                self.out.ended.push(Ended { request, waiter, result, took });
+                let waits = Waits::ended(waits, since, now.moment);
+                self.out.ended.push(Ended { request, waiter, result, took, waits });
             }
             Asker::Lead(lead, number) => {
                 let from = route.node(place).unwrap_or(self.me);
@@ -586,6 +599,7 @@ impl<W> Pending<W> {
             held: None,
             reread: None,
             tries: None,
+            waits: None,
         }
     }
 }

@@ -79,7 +79,7 @@ pub(super) enum Task {
 }
 
 impl Task {
-    fn machine(&mut self) -> Option<&mut dyn Machine> {
+    pub(super) fn machine(&mut self) -> Option<&mut dyn Machine> {
         match self {
             Task::Read(read, _) | Task::Glance(read) => Some(&mut **read),
             Task::Unstamped | Task::Locked(_) => None,

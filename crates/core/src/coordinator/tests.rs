@@ -64,6 +64,7 @@ struct Rig {
     /// The numbers of the requests of each round so far.
     rounds: Vec<Vec<usize>>,
     results: Vec<Option<Result<Reply, Failure>>>,
+    waits: Vec<Option<Box<Waits>>>,
 }
 
 impl Rig {
@@ -95,6 +96,7 @@ impl Rig {
             fetch: None,
             rounds: Vec::new(),
             results: Vec::new(),
+            waits: Vec::new(),
         }
     }
 
@@ -124,7 +126,8 @@ impl Rig {
         for (traces, _) in out.traced.iter().filter(|(_, step)| *step == Traced::Began) {
             self.rounds.push(traces.iter().map(|trace| trace.get() as usize - 1).collect());
         }
-        for Ended { waiter, result, .. } in out.ended {
+        for Ended { waiter, result, waits, .. } in out.ended {
+            self.waits[waiter.0] = waits;
             let result = result.map(|reply| *reply);
             assert_eq!(self.results[waiter.0].replace(result), None, "a request ends once");
         }
@@ -137,6 +140,7 @@ impl Rig {
     fn submit_as(&mut self, all: impl IntoIterator<Item = Request>, adjust: impl Fn(&mut Submitted<Client>)) {
         let batch = all.into_iter().map(|request| {
             self.results.push(None);
+            self.waits.push(None);
             let mut submitted = Submitted {
                 request: Request { trace: TraceId::new(self.results.len() as u128), ..request }.into(),
                 waiter: Client(self.results.len() - 1, self.are_gone.clone()),
@@ -317,3 +321,4 @@ mod repeats;
 mod routing;
 mod time;
 mod transactions;
+mod waits;

@@ -17,6 +17,7 @@ const PING: &[u8] = b"ping";
 
 impl<W: Waiter> Coordinator<W> {
     pub(super) fn tick(&mut self, now: &Now<'_>) {
+        self.look_at_waits(now);
         self.tick_contacts(now);
         self.tick_withdrawals(now);
         // Rounds first: at the deadline of a request, its round knows better whether anything was done.

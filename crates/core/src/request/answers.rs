@@ -257,6 +257,11 @@ impl<T> OwnerAnswers<T> {
         self.owners().filter(|owner| !owner.has_answered())
     }
 
+    /// Those of them that were asked.
+    pub(crate) fn awaited(&self) -> Owners {
+        self.those(|owner| matches!(owner.state, OwnerState::Asked | OwnerState::Silent(_)))
+    }
+
     /// Sends an owner a question.
     pub(crate) fn ask(&mut self, id: NodeId, ask: Ask, out: &mut Vec<Action>) {
         self.change(id, OwnerState::Asked);

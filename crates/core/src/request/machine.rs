@@ -7,7 +7,7 @@
 use crate::record::Version;
 use crate::record::intent::AttemptId;
 use crate::request::question::{Answer, Ask};
-use crate::request::quorum::Consistency;
+use crate::request::quorum::{Consistency, Owners};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -61,6 +61,9 @@ pub trait Machine {
 
     /// The epoch at which owners are being asked.
     fn epoch(&self) -> Epoch;
+
+    /// The owners that it has asked, and that have not answered.
+    fn awaited(&self) -> Owners;
 
     /// The [annex](super::question::Question::annex) of a question that it has just asked.
     fn annex(&self, _ask: &Ask) -> &[u8] {

@@ -3,8 +3,8 @@
 //! The coordinator of a request runs a state machine: [`read`], [`mod@write`], [`scan`], or [`update`] for a
 //! [`change`] that depends on the value, which [`judge`] applies. [`machine`] has what all of them have in common.
 //! [`question`] says what they ask, `answers` collects what comes back, and [`quorum`] says how many answers they need.
-//! [`latency`] measures them. [`ordered`] merges the scans of all segments.
-//! [`deadline`] keeps a write from beginning after its sender has given up.
+//! [`latency`] measures them, and [`sketch`] finds the most frequent ones. [`ordered`] merges the scans of all
+//! segments. [`deadline`] keeps a write from beginning after its sender has given up.
 
 mod answers;
 pub mod change;
@@ -17,5 +17,6 @@ pub mod question;
 pub mod quorum;
 pub mod read;
 pub mod scan;
+pub mod sketch;
 pub mod update;
 pub mod write;

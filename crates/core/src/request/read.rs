@@ -28,6 +28,7 @@ use crate::request::answers::{Of, Owner, OwnerAnswers, OwnerState, Whom};
 use crate::request::machine::{Action, Locks, Machine, Outcome, RETRY, Terms};
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::Consistency;
+use crate::request::quorum::Owners;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::{Epoch, Segment};
@@ -443,6 +444,10 @@ impl Machine for Read {
 
     fn epoch(&self) -> Epoch {
         self.answers.epoch()
+    }
+
+    fn awaited(&self) -> Owners {
+        self.answers.awaited()
     }
 
     fn answered(&mut self, from: NodeId, epoch: Epoch, answer: Answer, now: Moment, out: &mut Vec<Action>) {

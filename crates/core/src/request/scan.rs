@@ -21,6 +21,7 @@ use crate::request::answers::{Of, Owner, OwnerAnswers, Whom};
 use crate::request::machine::{Action, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask, Direction, ScanPage, Stretch};
 use crate::request::quorum::Consistency;
+use crate::request::quorum::Owners;
 use crate::request::read::HEDGE;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
@@ -182,6 +183,10 @@ impl Machine for Scan {
 
     fn epoch(&self) -> Epoch {
         self.pages.epoch()
+    }
+
+    fn awaited(&self) -> Owners {
+        self.pages.awaited()
     }
 
     fn answered(&mut self, from: NodeId, epoch: Epoch, answer: Answer, now: Moment, out: &mut Vec<Action>) {

@@ -501,6 +501,16 @@ impl Machine for Update {
         }
     }
 
+    fn awaited(&self) -> Owners {
+        match &self.step {
+            Step::Look(..) => Owners::from_iter([self.me]),
+            Step::Read(read) => read.awaited(),
+            Step::Prepare(prepare) if prepare.decision.is_none() => prepare.answers.awaited(),
+            Step::Write { write, .. } => write.awaited(),
+            Step::Prepare(_) | Step::Pause(_) | Step::Stamp | Step::Judge { .. } => Owners::new(),
+        }
+    }
+
     fn annex(&self, ask: &Ask) -> &[u8] {
         match (ask, &self.step) {
             (Ask::Prepare(_), _) => self.windows.floor(),

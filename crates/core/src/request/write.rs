@@ -20,7 +20,7 @@ use crate::repeat::label::Label;
 use crate::request::answers::{Consent, Of, Owner, OwnerAnswers, Whom};
 use crate::request::machine::{Action, LAST_ANSWERS, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask};
-use crate::request::quorum::{Consistency, Verdict};
+use crate::request::quorum::{Consistency, Owners, Verdict};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::{Epoch, Segment};
@@ -199,6 +199,10 @@ impl Machine for Write {
 
     fn epoch(&self) -> Epoch {
         self.answers.epoch()
+    }
+
+    fn awaited(&self) -> Owners {
+        self.answers.awaited()
     }
 
     fn annex(&self, ask: &Ask) -> &[u8] {

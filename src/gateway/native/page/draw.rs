@@ -136,7 +136,7 @@ fn paths(layout: &Layout) -> Vec<String> {
     paths
 }
 
-fn rate(count: f64) -> String {
+pub(super) fn rate(count: f64) -> String {
     if count > 0.0 && count < 10.0 { format!("{count:.1}") } else { thousands(count.round() as u64) }
 }
 
@@ -152,7 +152,7 @@ fn thousands(count: u64) -> String {
     text
 }
 
-fn bytes(count: u64) -> String {
+pub(super) fn bytes(count: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let unit = (count.max(1).ilog2() / 10).min(units.len() as u32 - 1);
     let value = count as f64 / f64::from(1u32 << (10 * unit.min(3))) / if unit == 4 { 1024.0 } else { 1.0 };
@@ -199,7 +199,7 @@ pub(super) fn groups(groups: &[&Group]) -> Markup {
         } }
         tbody { @for Group { summary: group, holders, more_holders, last_error } in groups { tr {
             th scope="row" { a href={ "group?name=" (group.name) } { (group.name) } }
-            td data-label="holders" class="holders" {
+            td data-label="holders" class="wraps" {
                 @for (at, (name, shards)) in holders.iter().enumerate() {
                     @if at > 0 { ", " }
                     bdi { (name) } " " small { (shards) }
@@ -348,7 +348,7 @@ pub(super) fn doctor(sample: &Sample) -> Markup {
     }
 }
 
-fn ago(time: Duration) -> String {
+pub(super) fn ago(time: Duration) -> String {
     match time.as_secs() {
         0..10 => "just now".into(),
         seconds @ 10..120 => format!("{} s ago", seconds / 10 * 10),

@@ -19,9 +19,9 @@ function row({ name, state, address, labels, weight, shards }) {
   const labelled = Object.entries(labels).map((label) => label.join("="));
   const cells = { state, address, labels: labelled.join(", "), weight, shards: shardsText(shards) };
   const tr = element("tr", "");
-  tr.append(element("th", name, { scope: "row", className: "holders" }));
+  tr.append(element("th", name, { scope: "row", className: "wraps" }));
   for (const [label, text] of Object.entries(cells)) {
-    tr.appendChild(element("td", text, { className: "holders" })).dataset.label = label;
+    tr.appendChild(element("td", text, { className: "wraps" })).dataset.label = label;
   }
   return tr;
 }

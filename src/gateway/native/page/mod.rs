@@ -10,6 +10,7 @@
 
 mod draw;
 mod sampler;
+mod traffic;
 
 use super::super::failed::Failed;
 use super::query::Query;
@@ -20,6 +21,7 @@ use crate::core::ring::users::Level;
 use crate::location::Location;
 use crate::location::access::Access;
 use crate::store::Store;
+use crate::store::traffic::visible;
 use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
@@ -42,8 +44,8 @@ const POLICY: (HeaderName, HeaderValue) = (
 );
 
 /// The parts of the page that are kept up to date, by their ids.
-const PARTS: [&str; 9] =
-    ["headline", "circle", "mark", "key", "nodes", "history", "changes", "doctor", "groups"];
+const PARTS: [&str; 10] =
+    ["headline", "circle", "mark", "key", "nodes", "history", "changes", "doctor", "traffic", "groups"];
 
 /// The routes of the page.
 pub(super) fn routes(location: &Location, store: Option<&Store>) -> Router {
@@ -56,7 +58,7 @@ pub(super) fn routes(location: &Location, store: Option<&Store>) -> Router {
     let ring = Router::new()
         .route("/", get(page))
         .route("/events", get(events))
-        .with_state(Sampler::start(location.clone(), store.map(|store| &store.groups)))
+        .with_state(Sampler::start(location.clone(), store))
         .route("/page.js", file("text/javascript", include_str!("page.js")))
         .route("/page.css", file("text/css", include_str!("page.css")));
     match store {
@@ -98,10 +100,11 @@ fn part(
         ("mark" | "key", None) => return String::new(),
         ("mark", Some(key)) => return draw::mark(key).into_string(),
         ("key", Some(key)) => return draw::key(&sample.layout, key, address).into_string(),
+        ("traffic", _) => return traffic::draw(&visible(sample.traffic.clone(), access)).into_string(),
         ("groups", _) => {
             let all = sample.groups.iter().flat_map(|(groups, _)| groups.iter());
-            let visible = all.filter(|group| access.may_read(format!("{}/", group.summary.name).as_bytes()));
-            return draw::groups(&visible.collect::<Vec<_>>()).into_string();
+            let readable = all.filter(|group| access.may_read(format!("{}/", group.summary.name).as_bytes()));
+            return draw::groups(&readable.collect::<Vec<_>>()).into_string();
         }
         _ => {}
     }
@@ -172,6 +175,7 @@ async fn page(
                     section class="card" { h2 { "The last events" } div id="changes" data-live { (live("changes")) } }
                     section class="card" { h2 { "What needs attention" } div id="doctor" data-live { (live("doctor")) } }
                 }
+                div id="traffic" data-live { (live("traffic")) }
                 div id="groups" data-live { (live("groups")) }
             } }
         }

@@ -8,10 +8,13 @@ use crate::gateway::json::{from_median, id, state};
 use crate::location::Location;
 use crate::location::access::Access;
 use crate::location::service::Service;
+use crate::store::Store;
 use crate::store::groups::{Groups, messages};
+use crate::store::traffic::Traffic;
 use crate::wire::group::{GroupSummary, WorkError};
 use crate::wire::location::StatusRequest;
 use crate::wire::location::location_service_server::LocationService as _;
+use crate::wire::store::{TrafficRequest, TrafficResponse};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -44,6 +47,9 @@ const EVENTS: usize = 12;
 /// The most holders of a group that are named.
 const HOLDERS: usize = 8;
 
+/// So many slow requests are kept for all pages, each of which shows the newest that its user may see.
+const SLOW_REQUESTS: u32 = 20;
+
 /// The ring at one moment, and what came before.
 #[derive(Debug)]
 pub(super) struct Sample {
@@ -61,6 +67,8 @@ pub(super) struct Sample {
     pub(super) events: VecDeque<(Instant, String)>,
     /// All groups, and when they were listed; `None` if no page was open.
     pub(super) groups: Option<(Arc<[Group]>, Instant)>,
+    /// What clients do; empty if no page was open.
+    pub(super) traffic: TrafficResponse,
     /// The parts of the page, which are drawn once for all pages.
     pub(super) drawn: OnceLock<BTreeMap<&'static str, String>>,
 }
@@ -100,14 +108,18 @@ struct Task {
     location: Location,
     /// A node of the location service has none. It is weak, so that a store that has stopped frees its directory.
     groups: Weak<Groups>,
+    traffic: Weak<Traffic>,
     samples: Samples,
 }
 
 impl Sampler {
-    pub(super) fn start(location: Location, groups: Option<&Arc<Groups>>) -> Self {
+    pub(super) fn start(location: Location, store: Option<&Store>) -> Self {
         let (samples, (opened, pages)) = (Samples::default(), mpsc::channel(1));
-        let groups = groups.map(Arc::downgrade).unwrap_or_default();
-        tokio::spawn(Task { location: location.clone(), groups, samples: samples.clone() }.run(pages));
+        let parts = |store: &Store| (Arc::downgrade(&store.groups), Arc::downgrade(&store.requests.traffic));
+        let (groups, traffic) = store.map(parts).unwrap_or_default();
+        tokio::spawn(
+            Task { location: location.clone(), groups, traffic, samples: samples.clone() }.run(pages),
+        );
         Sampler { location, samples, opened }
     }
 
@@ -162,7 +174,13 @@ impl Task {
         let last = self.samples.borrow().clone().filter(|last| last.seen.at.elapsed() < HISTORY);
         let service = Service::new(self.location.clone());
         let groups = async { if is_wanted { Some(self.groups(last.as_deref()).await) } else { None } };
-        let (answer, groups) = tokio::join!(service.status(Request::new(StatusRequest::default())), groups);
+        let traffic = async {
+            let request = TrafficRequest { local: false, most_slow: SLOW_REQUESTS };
+            self.traffic.upgrade().filter(|_| is_wanted)?.report(request, &Access::FULL).await.ok()
+        };
+        let status = service.status(Request::new(StatusRequest::default()));
+        let (answer, groups, traffic) = tokio::join!(status, groups, traffic);
+        let traffic = traffic.unwrap_or_default();
         let mut status = answer.ok()?.into_inner();
         from_median(&mut status.nodes);
         status.nodes.sort_by(|one, other| one.address.cmp(&other.address));
@@ -170,7 +188,8 @@ impl Task {
         let colours = colours(last.as_ref().map(|last| &last.colours), &layout);
         let (nodes, history, events, drawn) = Default::default();
         let wall_ms = self.location.sources().wall_ms();
-        let mut sample = Sample { seen, wall_ms, layout, colours, nodes, history, events, groups, drawn };
+        let mut sample =
+            Sample { seen, wall_ms, layout, colours, nodes, history, events, groups, traffic, drawn };
         last.inspect(|last| sample.follow(last));
         Some(sample)
     }

@@ -19,8 +19,8 @@ use crate::wire::store::{
     IncrementResponse, NoteBackupRequest, NoteBackupResponse, PipelineRequest, PipelineResponse,
     PipelinedRequest, PipelinedResponse, PutRequest, PutResponse, RepairRequest, RepairResponse, ScanRequest,
     ScanResponse, ScrubRequest, ScrubResponse, TakeSnapshotsRequest, TakeSnapshotsResponse, TouchRequest,
-    TouchResponse, TransactRequest, TransactResponse, Version, WatchRequest, WatchResponse,
-    pipelined_request, pipelined_response,
+    TouchResponse, TrafficRequest, TrafficResponse, TransactRequest, TransactResponse, Version, WatchRequest,
+    WatchResponse, pipelined_request, pipelined_response,
 };
 use bytes::Bytes;
 use clap::Args;
@@ -197,6 +197,10 @@ impl StoreService for NullStore {
         &self,
         _: Request<AskSnapshotRequest>,
     ) -> Result<Response<AskSnapshotResponse>, Status> {
+        location::nothing()
+    }
+
+    async fn traffic(&self, _: Request<TrafficRequest>) -> Result<Response<TrafficResponse>, Status> {
         location::nothing()
     }
 

@@ -1,8 +1,11 @@
 //! `storectl doctor`: looks for what will cause trouble later.
 
+use super::traffic;
 use crate::cli::{self, Exit, Failure};
-use crate::gateway::doctor::{Finding, examine, expires_soon, hints};
+use crate::core::ring::layout::Kind;
+use crate::gateway::doctor::{Finding, examine, expires_soon, hints, traffic_hints};
 use crate::gateway::json::from_median;
+use crate::store::traffic::MOST_SLOW;
 use crate::text::now_ms;
 use crate::tools::storectl::shared::target::Target;
 use clap::Args;
@@ -15,7 +18,8 @@ Examples:
   storectl doctor --json | jq '.[] | select(.ok | not)'
 
 It checks whether nodes are up, clocks, disks, limits for open files, certificates, and whether one machine has too
-many copies of some keys. It also names the commands of Redis that clients have sent in vain.
+many copies of some keys. It also names hot keys, clients with huge values, slow requests, and the commands of Redis
+that clients have sent in vain.
 
 Exit codes: 0 all is well, 2 wrong usage, 3 no node answers, 4 something needs your attention.")]
 pub(crate) struct Doctor {
@@ -34,7 +38,16 @@ impl Doctor {
         let own = target.connect.tls()?.and_then(|own| expires_soon(own.expires_at(), now_ms()));
         found.extend(own.map(|why| Finding { ok: false, text: format!("this program: {why}") }));
         let wrong = found.iter().filter(|finding| !finding.ok).count();
-        let hints = hints(&status, &client.layout()).into_iter();
+        let mut hints = hints(&status, &client.layout());
+        if client.layout().kind == Kind::Store {
+            match traffic::ask(&client, MOST_SLOW as u32).await {
+                Ok(traffic) => hints.extend(traffic_hints(&traffic)),
+                Err(failure) => {
+                    hints.push(format!("hot keys and slow requests are unknown: {}", failure.message))
+                }
+            }
+        }
+        let hints = hints.into_iter();
         if self.json {
             let told = |finding: &Finding| json!({ "ok": finding.ok, "text": finding.text });
             let hints = hints.map(|text| json!({ "ok": true, "hint": true, "text": text }));

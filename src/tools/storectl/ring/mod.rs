@@ -10,5 +10,6 @@ pub(crate) mod scrub;
 pub(crate) mod status;
 pub(crate) mod stop;
 pub(crate) mod top;
+pub(crate) mod traffic;
 pub(crate) mod upgrade;
 pub(crate) mod watch;

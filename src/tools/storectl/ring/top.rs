@@ -1,8 +1,9 @@
 //! `storectl top`: shows the activity of all nodes, updated at an interval.
 
 use super::status::{bytes, colored_state, fresh_table, headline, right};
+use super::traffic;
+use crate::cli::options::must_store;
 use crate::cli::{Failure, Lines, duration, reader_left};
-use crate::core::ring::layout::Layout;
 use crate::gateway::activity::{Activity, Seen};
 use crate::gateway::json::{phase, state};
 use crate::text;
@@ -11,6 +12,7 @@ use crate::tools::storectl::shared::node_name;
 use crate::tools::storectl::shared::progress::time_left;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::location::NodeStatus;
+use crate::wire::store::TrafficResponse;
 use clap::Args;
 use comfy_table::{Cell, Table};
 use indicatif::{HumanCount, HumanDuration};
@@ -25,6 +27,7 @@ const CLEAR: &str = "\x1b[H\x1b[J";
 const NOTES: &str = r#"Examples:
   storectl top                              until `q` or Ctrl-C
   storectl top --count 1 --interval 10s     the activity of the next ten seconds
+  storectl top --keys --clients             who causes the load
   storectl top --json | jq '.nodes[].p99_ms'
 
 A request is a put, get or delete, and counts for the node that coordinated it as an owner of its key. Half
@@ -32,6 +35,9 @@ of the requests took less than p50, and 99 of 100 less than p99. Both are measur
 are at most a quarter too high. The column handoff shows how many of its new segments a node has copied,
 how fast, and the time left. On a terminal the table is updated in place; elsewhere each table follows the
 last one. With --json, each update is one line.
+
+Keys and clients are those of the last two to four seconds, estimated from samples. Sizes count keys and
+values in both directions. Scans and reads from a node's cache don't count.
 
 Exit codes: 0 ended by --count or by the user, 2 wrong usage, 3 no node answers."#;
 
@@ -46,6 +52,14 @@ pub(crate) struct Top {
     /// Stop after this many updates
     #[arg(long, value_name = "COUNT")]
     count: Option<u64>,
+
+    /// Show the busiest keys instead of the nodes
+    #[arg(long)]
+    keys: bool,
+
+    /// Show the busiest clients and connections instead of the nodes
+    #[arg(long)]
+    clients: bool,
 
     /// Print JSON lines
     #[arg(long)]
@@ -69,7 +83,8 @@ impl Top {
     }
 
     async fn look_on(&self, target: &Target) -> Result<(), Failure> {
-        let client = target.client().await?;
+        let (client, shows_traffic) = (target.client().await?, self.keys || self.clients);
+        let client = if shows_traffic { must_store(client)? } else { client };
         let clear = if !self.json && std::io::stdout().is_terminal() { CLEAR } else { "" };
         let (mut lines, mut every) = (Lines::default(), tokio::time::interval(self.interval));
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -78,9 +93,16 @@ impl Top {
         for _ in 0..self.count.unwrap_or(u64::MAX) {
             every.tick().await;
             let seen = Seen { at: Instant::now(), status: client.status().await? };
-            let picture = match self.json {
-                true => as_json(&before, &seen).to_string(),
-                false => format!("{clear}{}", picture(&before, &seen, &client.layout())),
+            let traffic = if shows_traffic { Some(traffic::ask(&client, 0).await?) } else { None };
+            let picture = match (self.json, traffic) {
+                (true, None) => as_json(&before, &seen).to_string(),
+                (true, Some(traffic)) => self.traffic_as_json(&traffic).to_string(),
+                (false, traffic) => {
+                    let below =
+                        traffic.map_or_else(|| table(&before, &seen).to_string(), |it| self.tables(&it));
+                    let now = text::utc(text::now_ms());
+                    format!("{clear}{now}  {}\n{below}", headline(&seen.status, &client.layout()))
+                }
             };
             if !lines.line(picture)? || !lines.flush()? {
                 return Ok(());
@@ -89,11 +111,31 @@ impl Top {
         }
         Ok(())
     }
-}
 
-fn picture(before: &Seen, seen: &Seen, layout: &Layout) -> String {
-    let now = text::utc(text::now_ms());
-    format!("{now}  {}\n{}", headline(&seen.status, layout), table(before, seen))
+    fn tables(&self, all: &TrafficResponse) -> String {
+        let parts = [
+            self.keys.then(|| traffic::keys(all)),
+            self.clients.then(|| traffic::clients(all)),
+            traffic::silent(all),
+        ];
+        Vec::from_iter(parts.into_iter().flatten()).join("\n")
+    }
+
+    fn traffic_as_json(&self, all: &TrafficResponse) -> Value {
+        let (requests, bytes) =
+            all.all.as_ref().map(|all| (all.requests_per_s, all.bytes_per_s)).unwrap_or_default();
+        let mut told = json!({
+            "time": text::utc(text::now_ms()), "requests_per_s": requests, "bytes_per_s": bytes, "silent": all.silent,
+        });
+        if self.keys {
+            told["keys"] = traffic::loads_as_json(&all.keys);
+        }
+        if self.clients {
+            told["clients"] = traffic::loads_as_json(&all.clients);
+            told["connections"] = traffic::loads_as_json(&all.connections);
+        }
+        told
+    }
 }
 
 fn table(before: &Seen, seen: &Seen) -> Table {

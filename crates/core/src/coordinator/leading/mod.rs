@@ -117,6 +117,11 @@ impl Leads {
         self.running.contains_key(id)
     }
 
+    /// The request that waits for the reply of a lead.
+    pub(super) fn request_of(&self, id: LeadId) -> Option<RequestId> {
+        self.running.get(id)?.request
+    }
+
     /// Whether a lead loses little if it begins again.
     pub(super) fn is_small(&self, id: LeadId) -> bool {
         self.running.get(id).is_some_and(|lead| lead.weight.0 == 0)

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 const OTHER: AttemptId = AttemptId(7);
 
 impl Rig {
-    fn transacting(me: usize) -> Self {
+    pub(super) fn transacting(me: usize) -> Self {
         let mut rig = Rig::at(me);
         let mut layout = Layout::clone(&rig.layout);
         layout.members.iter_mut().for_each(|member| member.protocols.newest = TRANSACTIONS);
@@ -76,7 +76,7 @@ fn increment(by: i64) -> Item {
     edit(Edit::Increment { by, ttl: None })
 }
 
-fn transfer() -> Request {
+pub(super) fn transfer() -> Request {
     transaction([("j", increment(-1)), ("k", increment(1))])
 }
 

@@ -1,0 +1,159 @@
+//! Waits: where the time of a slow request has gone.
+//!
+//! Most requests end within a tick or two, and must pay nothing for this. So no request notes when it moves on.
+//! Instead, a tick looks at those that have run for a while, like a sampling profiler. It charges each one the time
+//! since the last look, for what that request waits for now.
+
+use super::rounds::{Round, Task};
+use super::{Asker, Coordinator, Now, Pending, Place, RequestId, Waiter};
+use crate::request::quorum::Owners;
+use crate::ring::node::{Moment, NodeId};
+use std::time::Duration;
+
+/// A request is slow if it takes this long.
+pub const SLOW: Duration = Duration::from_millis(50);
+
+/// The time between two looks.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// A request gets its first look when it has run for this long.
+const FIRST_LOOK: Duration = Duration::from_millis(20);
+
+/// If a look is due for this long, the time has gone to this process, and not to what the requests wait for.
+const LATE: Duration = Duration::from_millis(40);
+
+/// The most causes that one request keeps apart.
+const MOST_CAUSES: usize = 8;
+
+/// What a request waits for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Cause {
+    /// For its permit, because the node runs as many requests as it can.
+    Queue,
+    /// For other requests with the same key.
+    Key,
+    /// For this node to save its clock or the ring's time.
+    Disk,
+    /// For the answers of these owners, which may include this node.
+    Owners(Owners),
+    /// For the node to which it was forwarded.
+    Coordinator(NodeId),
+    /// For a layout, for the ring's time, or for an owner that takes it.
+    Ring,
+    /// For its program.
+    Program,
+    /// For the many steps of a transaction, none of which is slow.
+    Steps,
+    /// For this process, which was busy or suspended.
+    Process,
+}
+
+/// Where the time of a request has gone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Waits {
+    /// The time for each cause, in the order of their first occurrence. The last moments of a request are missing.
+    pub causes: Vec<(Cause, Duration)>,
+    began: Moment,
+    /// Until when its time is counted.
+    until: Moment,
+}
+
+impl Waits {
+    fn new(began: Moment) -> Box<Self> {
+        Box::new(Waits { causes: Vec::new(), began, until: began })
+    }
+
+    /// The whole time. It includes the earlier attempts of a [patient](super::Limit::Patient) request.
+    pub fn took(&self) -> Duration {
+        self.until.saturating_sub(self.began)
+    }
+
+    fn charge(&mut self, cause: Cause, now: Moment) {
+        let time = now.saturating_sub(std::mem::replace(&mut self.until, now));
+        match self.causes.iter().position(|(other, _)| *other == cause) {
+            Some(at) => self.causes[at].1 += time,
+            None if !time.is_zero() && self.causes.len() < MOST_CAUSES => self.causes.push((cause, time)),
+            None => {}
+        }
+    }
+
+    /// The waits of a request that ends now, if it has had a look or is slow.
+    #[inline]
+    pub(super) fn ended(waits: Option<Box<Self>>, since: Moment, now: Moment) -> Option<Box<Self>> {
+        let mut waits = waits.or_else(|| (now >= since + SLOW).then(|| Waits::new(since)))?;
+        if now >= waits.until + LOOK_EVERY + LATE {
+            waits.charge(Cause::Process, now);
+        }
+        waits.until = now;
+        Some(waits)
+    }
+}
+
+impl<W> Pending<W> {
+    fn needs_look(&self, now: Moment) -> bool {
+        self.waits.is_some() || now >= self.since + FIRST_LOOK
+    }
+
+    /// `None` if its round or its steps know better.
+    fn cause(&self) -> Option<Cause> {
+        Some(match self.place {
+            Place::Permit(_) | Place::Unled | Place::Deferred => Cause::Queue,
+            Place::Follows | Place::Turn => Cause::Key,
+            // An attempt of a transaction has lost a key.
+            Place::Paused(_) if self.tries.is_some() => Cause::Key,
+            Place::Paused(_) | Place::Behind | Place::Time | Place::Doubt => Cause::Ring,
+            Place::Away(node) => Cause::Coordinator(node),
+            Place::SavedTime(_) => Cause::Disk,
+            Place::Round | Place::Led => return None,
+        })
+    }
+}
+
+impl Round {
+    fn cause(&mut self) -> Cause {
+        if self.lacks_stamps {
+            return Cause::Disk;
+        }
+        if matches!(&self.task, Task::Update(update) if update.is_judging()) {
+            return Cause::Program;
+        }
+        // A round that has asked no owner waits for the lock of another coordinator.
+        let awaited = self.task.machine().map(|machine| machine.awaited());
+        awaited.filter(|owners| !owners.is_empty()).map_or(Cause::Key, Cause::Owners)
+    }
+}
+
+impl<W: Waiter> Coordinator<W> {
+    /// Charges each request that has run for a while, if a look is due.
+    pub(super) fn look_at_waits(&mut self, now: &Now<'_>) {
+        let (now, due) = (now.moment, self.looked_at + LOOK_EVERY);
+        if now < due {
+            return;
+        }
+        self.looked_at = now;
+        let (mut found, mut led) = (Vec::<(RequestId, Cause)>::new(), Vec::new());
+        for (id, pending) in self.requests.iter().filter(|(_, pending)| pending.needs_look(now)) {
+            found.extend(pending.cause().map(|cause| (id, cause)));
+            led.extend((pending.place == Place::Led).then_some((id, Cause::Steps)));
+        }
+        for round in self.rounds.values_mut() {
+            let needs_look = |id: &RequestId| self.requests.get(*id).is_some_and(|it| it.needs_look(now));
+            if round.requests.iter().any(needs_look) {
+                let cause = round.cause();
+                found.extend(round.requests.iter().copied().filter(needs_look).map(|id| (id, cause.clone())));
+            }
+        }
+        // A transaction pays for the first of its steps that is found. Further charges find no time left.
+        for (id, cause) in found.into_iter().chain(led) {
+            let payer = match self.requests[id].asker {
+                Asker::Waiter(_) => Some(id),
+                Asker::Lead(lead, _) => self.leads.request_of(lead),
+                Asker::Round(..) | Asker::Nobody => None,
+            };
+            let Some(pending) = payer.and_then(|id| self.requests.get_mut(id)) else { continue };
+            let is_late = now >= due.max(pending.since) + LATE;
+            let waits = pending.waits.get_or_insert_with(|| Waits::new(pending.since));
+            waits.charge(if is_late { Cause::Process } else { cause }, now);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! An operator finds out why the ring is slow: which key, which client, which node.
+
+use crate::rig::http::ask;
+use crate::rig::redis::connect;
+use crate::rig::{Rig, keys_of, until};
+use redis::{Commands, Value, cmd};
+use rustix::process::Signal;
+
+#[test]
+fn top_names_a_hot_key_and_a_client_with_huge_values_for_the_whole_ring() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(2);
+    let peer = nodes[0].address();
+    let (mut small, mut huge) = (connect(&nodes[0]), connect(&nodes[1]));
+    let info: String = cmd("CLIENT").arg("INFO").query(&mut huge).unwrap();
+    let address = info.split(' ').find_map(|field| field.strip_prefix("addr=")).unwrap();
+    let mut top = |more: &[&str]| {
+        (0..20).for_each(|_| small.get::<_, ()>("hot\x1b[2J").unwrap());
+        huge.set::<_, _, ()>("huge", "secret".repeat(50_000)).unwrap();
+        let top = ["--peer", &peer, "top", "--keys", "--clients", "--count", "1", "--interval", "100ms"];
+        rig.tool("storectl", &[&top, more].concat())
+    };
+    until("both are counted", || {
+        let told = top(&["--json"]).json();
+        let found = [&told["keys"][0]["key"], &told["keys"][1]["key"], &told["connections"][0]["client"]];
+        if found == ["huge", "hot\x1b[2J", address] { Ok(()) } else { Err(told.to_string()) }
+    });
+    let shown =
+        until("the key is shown", || Some(top(&[]).ok()).filter(|shown| shown.contains(r"hot\x1b[2J")));
+    assert!(!shown.contains('\x1b') && !shown.contains("secret"), "{shown}");
+}
+
+#[test]
+fn slow_and_failed_requests_show_with_their_client_and_the_owner_that_they_waited_for() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(2);
+    let (peer, hanging) = (nodes[0].address(), nodes[1].address());
+    let key = keys_of(&rig.client(std::slice::from_ref(&peer)), &nodes[0], 1).remove(0);
+    let mut redis = connect(&nodes[0]);
+    nodes[1].signal(Signal::STOP);
+    assert!(redis.set::<_, _, ()>(&key, "secret").is_err());
+    nodes[0].says(&format!("; key {key}"));
+
+    let slow = rig.tool("storectl", &["--peer", &peer, "slow", "--json", "--limit", "1"]);
+    assert!(slow.stderr.contains(&format!("this leaves out {hanging}")), "{}", slow.stderr);
+    let told = slow.json();
+    assert_eq!([&told["kind"], &told["key"], &told["node"]], ["put", &key, &peer], "{told}");
+    let is_owner =
+        |wait: &serde_json::Value| wait["cause"] == "owners" && wait["nodes"].to_string().contains(&hanging);
+    assert!(told["waits"].as_array().unwrap().iter().any(is_owner) && told["error"].is_string(), "{told}");
+    nodes[1].signal(Signal::CONT);
+
+    let client = told["client"].as_str().unwrap();
+    let logged: Vec<(u64, u64, u64, Vec<String>, String, String)> =
+        cmd("SLOWLOG").arg("GET").query(&mut redis).unwrap();
+    assert_eq!((&logged[0].3[..], &*logged[0].4), (&["PUT".to_owned(), key.clone()][..], client));
+    let doctor = rig.tool("storectl", &["--peer", &peer, "doctor"]).stdout;
+    assert!(String::from_utf8_lossy(&doctor).contains("at least 1 request failed: see `storectl slow`"));
+    until("the page shows it", || ask(&peer, "GET /", &[], b"").ok().filter(|it| it.text().contains(client)));
+    assert!(!nodes[0].stderr().contains("secret"));
+    assert_eq!(cmd("SLOWLOG").arg("RESET").query(&mut redis), Ok(Value::Okay));
+    assert_eq!(cmd("SLOWLOG").arg("LEN").query(&mut redis), Ok(0));
+}
+
+#[test]
+fn client_list_has_the_open_connections_of_redis() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (mut admin, mut other) = (connect(&nodes[0]), connect(&nodes[0]));
+    redis::pipe()
+        .cmd("CLIENT")
+        .arg(&["SETNAME", "web"])
+        .cmd("SELECT")
+        .arg(3)
+        .get("a")
+        .exec(&mut other)
+        .unwrap();
+    let mut list =
+        |arguments: &[&str]| cmd("CLIENT").arg("LIST").arg(arguments).query::<String>(&mut admin).unwrap();
+    let all = list(&[]);
+    let [of_other, own] = all.lines().collect::<Vec<_>>()[..] else { panic!("{all}") };
+    assert!([" name=web ", " db=3 ", " cmd=get "].iter().all(|field| of_other.contains(field)), "{all}");
+    assert!(own.contains(" cmd=client|list "), "{all}");
+    assert_eq!([list(&["ID", "1", "9"]), list(&["TYPE", "pubsub"])].map(|it| it.lines().count()), [1, 0]);
+    drop(other);
+    until("the other one is gone", || (list(&[]).lines().count() == 1).then_some(()));
+}
