@@ -46,6 +46,12 @@ killed *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-dist}" --bin storeserver --bin storectl
     python3 -B benches/killed --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-dist}}" {{flags}}
 
+# Measure large rings and distant nodes: `just sizing --nodes 3 50 --apart 30`.
+sizing *flags:
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release --bin storeserver
+    python3 -B benches/sizing --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" {{flags}}
+    THRIFTY_LARGE_RING=1000 cargo test --quiet --package thrifty --lib large_ring -- --nocapture
+
 # Damage a random file of a stopped node again and again, and check that the ring heals each time: `just damage 200 1`.
 damage rounds="200" seed="1":
     THRIFTY_DAMAGE_ROUNDS={{rounds}} THRIFTY_DAMAGE_SEED={{seed}} \

@@ -22,7 +22,7 @@ use super::{
     Clocks, Departure, HoldingsSource, Location, LocationConfig, LocationError, SegmentHost, Shared, Stage,
     announcements, entry, resume,
 };
-use crate::core::ring::layout::{Layout, Replicas};
+use crate::core::ring::layout::{Layout, Replicas, Standing};
 use crate::core::ring::membership::{Membership, Message, Output};
 use crate::core::ring::node::{Address, Generation, Liveness, Moment, NodeId};
 use crate::core::ring::second_ring::OtherRing;
@@ -48,6 +48,9 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// How often this node greets members that gossip doesn't report as alive.
 const GREET: Duration = Duration::from_secs(1);
+
+/// The most members that it greets at once. Each answers with all that it knows.
+const GREETED: usize = 8;
 
 /// Length of the event queue: enough for a burst of messages from every member. When it is full, senders wait.
 const EVENTS: usize = 4096;
@@ -140,6 +143,7 @@ pub(crate) fn start_with(
         peers: Peers::with_sources(config.tls.clone(), sources),
         config,
         durable,
+        started: Instant::now(),
         layout: Default::default(),
         layouts: watch::channel(None).0,
         members: Default::default(),
@@ -352,8 +356,7 @@ impl Agent {
     }
 
     async fn run(mut self, inbox: &mut mpsc::Receiver<Input>) -> Result<End, LocationError> {
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut tick = self.location.every(TICK);
         loop {
             let departure = tokio::select! {
                 input = inbox.recv() => match input {
@@ -434,7 +437,7 @@ impl Agent {
             }
             Event::Timer(timer) => {
                 self.gossip.timer(timer);
-                self.publish_members();
+                self.follow_gossip();
             }
             Event::Pull(from) => self.pull(from),
             Event::Layout(layout) => {
@@ -496,7 +499,7 @@ impl Agent {
         packets.iter().for_each(|packet| self.gossip.receive(from, packet, is_member));
         let suspected = suspected.filter(|_| is_member(from));
         suspected.into_iter().for_each(|incarnation| self.gossip.refute(incarnation));
-        self.publish_members();
+        self.follow_gossip();
     }
 
     fn begin_to_leave(&mut self) {
@@ -524,23 +527,19 @@ impl Agent {
         self.members.addresses.retain(|id, _| layout.is_member(*id));
         if self.greeted.elapsed() >= GREET {
             self.greeted = Instant::now();
-            for member in &layout.members {
-                let known =
-                    self.members.seen.get(&member.id).is_some_and(|seen| seen.liveness != Liveness::Down);
-                if member.id != self.state.id && !known {
-                    let address = self.members.address(member.id).unwrap_or(&member.address).clone();
-                    self.gossip.greet(member.id, &address);
-                }
-            }
+            self.greet_unknown(&layout);
+            // When each member was last heard needn't be more exact.
+            self.publish_members();
         }
-        self.publish_members();
+        self.follow_gossip();
         self.report_liveness(&layout);
         resume::remember(&self.location, &mut self.state, &self.members.addresses).await;
         self.replace().await?;
-        let census = self.location.census(&layout);
-        layout.ids().for_each(|id| self.membership.hear_vitals(id, census.vitals.get(&id).cloned()));
-        self.location.peers().set_vitals(self.location.vitals());
-        if let Some(why) = self.gives_up_leaving(census) {
+        let own = self.location.vitals();
+        self.location
+            .each_vitals(&layout, &own, |id, vitals| self.membership.hear_vitals(id, vitals.cloned()));
+        self.location.peers().set_vitals(own);
+        if let Some(why) = self.gives_up_leaving() {
             tracing::warn!(target: "thrifty::news", "stopping: {why}");
             return Ok(Some(Departure::Stopped));
         }
@@ -551,6 +550,25 @@ impl Agent {
             self.log_handoff();
         }
         Ok(departure)
+    }
+
+    /// Greets members that gossip doesn't report as alive. In a large ring, the answers to all of them would overload
+    /// slow nodes, and so make more of them seem dead.
+    fn greet_unknown(&mut self, layout: &Layout) {
+        let is_known = |id| self.members.seen.get(&id).is_some_and(|seen| seen.liveness != Liveness::Down);
+        let mut unknown =
+            Vec::from_iter(layout.members.iter().filter(|it| it.id != self.state.id && !is_known(it.id)));
+        if layout.members.len() > GREETED && !unknown.is_empty() {
+            let first = self.location.sources().random() as usize % unknown.len();
+            unknown.rotate_left(first);
+            // A joining node greets some members itself, and their gossip tells the others.
+            unknown.retain(|it| {
+                it.standing != Standing::Joining || self.members.liveness(it.id) == Liveness::Down
+            });
+        }
+        for member in unknown.into_iter().take(GREETED) {
+            self.gossip.greet(member.id, self.members.address(member.id).unwrap_or(&member.address));
+        }
     }
 
     /// Whether this node has data that is lost when it stops.
@@ -586,6 +604,13 @@ impl Agent {
         // Members only: otherwise callers with invented ids could fill the memory.
         if self.membership.layout().is_member(from) {
             self.members.heard.insert(from, Instant::now());
+        }
+    }
+
+    /// Publishes the members if gossip has news. In a large ring a copy costs far more than the comparison.
+    fn follow_gossip(&mut self) {
+        if !self.gossip.has_seen(&self.members.seen) {
+            self.publish_members();
         }
     }
 

@@ -8,7 +8,7 @@ use parking_lot::MutexGuard;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 /// How often a node looks whether a member has restarted: as often as gossip spreads such news.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
@@ -36,8 +36,7 @@ impl Location {
 /// the answer usually arrives before the member takes over its segments.
 pub(super) async fn follow(location: &Location) -> Infallible {
     let (mut layouts, mut calls) = (location.watch(), FuturesUnordered::new());
-    let (started, mut tick) = (Instant::now(), tokio::time::interval(LOOK_AGAIN));
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (started, mut tick) = (Instant::now(), location.every(LOOK_AGAIN));
     // An earlier membership of this node has counted the time from another start.
     *location.announcements() = Announcements::default();
     loop {

@@ -17,10 +17,20 @@ impl Location {
 
     /// The census by gossip.
     pub(crate) fn census(&self, layout: &Layout) -> Census {
-        let mut vitals = self.heard_vitals().clone();
-        vitals.retain(|id, _| layout.is_member(*id));
-        vitals.insert(self.me(), self.vitals());
-        Census::new(layout, |id| self.liveness(id), vitals)
+        let mut all = BTreeMap::new();
+        self.each_vitals(layout, &self.vitals(), |id, vitals| all.extend(vitals.map(|it| (id, it.clone()))));
+        Census::new(layout, |id| self.liveness(id), all)
+    }
+
+    /// Shows what each member has last said about its copies. `own` is that of this node.
+    pub(super) fn each_vitals(
+        &self,
+        layout: &Layout,
+        own: &Vitals,
+        mut show: impl FnMut(NodeId, Option<&Vitals>),
+    ) {
+        let heard = self.heard_vitals();
+        layout.ids().for_each(|id| show(id, if id == self.me() { Some(own) } else { heard.get(&id) }));
     }
 
     /// The census by the answers that the members give now. Those that went down within `lately` count as silent,

@@ -295,16 +295,32 @@ impl Gossip {
     /// All nodes that gossip knows.
     pub fn seen(&self) -> HashMap<NodeId, Seen> {
         let seen = |member: &Member<Identity>| {
-            let liveness = match member.state() {
-                State::Alive => Liveness::Up,
-                State::Suspect => Liveness::Suspect,
-                State::Down => Liveness::Down,
-            };
-            let identity = member.id();
+            let (identity, liveness) = (member.id(), liveness_of(member));
             let address = identity.address.parse().ok()?;
             Some((NodeId(identity.id), Seen { liveness, address, generation: identity.generation }))
         };
         self.foca.iter_membership_state().filter_map(seen).collect()
+    }
+
+    /// Whether this is what [`Gossip::seen`] would return.
+    pub(super) fn has_seen(&self, seen: &HashMap<NodeId, Seen>) -> bool {
+        let is_seen = |member: &Member<Identity>| {
+            let Identity { id, generation, address } = member.id();
+            seen.get(&NodeId(*id)).is_some_and(|it| {
+                (it.liveness, it.generation, it.address.as_str())
+                    == (liveness_of(member), *generation, address)
+            })
+        };
+        self.foca.iter_membership_state().count() == seen.len()
+            && self.foca.iter_membership_state().all(is_seen)
+    }
+}
+
+fn liveness_of(member: &Member<Identity>) -> Liveness {
+    match member.state() {
+        State::Alive => Liveness::Up,
+        State::Suspect => Liveness::Suspect,
+        State::Down => Liveness::Down,
     }
 }
 
@@ -368,6 +384,9 @@ impl Members {
         self.heard.get(&id).copied()
     }
 }
+
+#[cfg(test)]
+mod large_ring;
 
 #[cfg(test)]
 mod tests {

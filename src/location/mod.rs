@@ -39,6 +39,7 @@ pub mod access;
 pub mod agent;
 mod agreed;
 mod announcements;
+mod beat;
 mod census;
 #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store gives stamps"))]
 mod clocks;
@@ -401,6 +402,8 @@ struct Shared {
     me: NodeId,
     /// A random number of this process. A second process with the same node id runs on a copy of the data directory.
     life: u64,
+    /// The first [`beat`].
+    started: Instant,
     address: Address,
     config: LocationConfig,
     options: Options,
@@ -476,7 +479,7 @@ impl Location {
     /// A new connection to another node.
     #[cfg(feature = "store")]
     pub(crate) fn connect(&self, address: &Address) -> crate::wire::channel::Channel {
-        crate::wire::channel::lazy(address, self.tls())
+        crate::wire::channel::lazy_for_nodes(address, self.tls())
     }
 
     /// The installed layout; `None` until this node is a member of a ring.

@@ -105,7 +105,7 @@ impl Peers {
         if channels.len() >= MAX_CONNECTIONS {
             channels.clear();
         }
-        let channel = channel::lazy(address, self.tls.as_ref());
+        let channel = channel::lazy_for_nodes(address, self.tls.as_ref());
         channels.insert(address.clone(), channel.clone());
         channel
     }

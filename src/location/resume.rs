@@ -227,7 +227,7 @@ pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infa
     let mut surroundings = None;
     let (mut since, mut helped) = (Instant::now(), false);
     loop {
-        tokio::time::sleep(LOOK_AGAIN).await;
+        location.pause(LOOK_AGAIN).await;
         let Some(layout) = location.layout() else { continue };
         let members = shared.members.load_full();
         let met =

@@ -39,11 +39,14 @@ impl Health {
 
     /// Keeps the status up to date while this is polled.
     pub(super) async fn follow(&mut self, location: &Location) -> Infallible {
-        let mut layouts = location.watch();
+        let (mut layouts, mut ticks) = (location.watch(), location.every(LOOK));
         loop {
             let ready = location.readiness().is_ok();
             self.say(if ready { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
-            let _changed_or_not = tokio::time::timeout(LOOK, layouts.changed()).await;
+            tokio::select! {
+                _ = ticks.tick() => {}
+                Ok(()) = layouts.changed() => {}
+            }
         }
     }
 }

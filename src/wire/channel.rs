@@ -30,13 +30,21 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 struct Keepalive {
     idle: Duration,
     timeout: Duration,
+    /// Whether it is also pinged while it has no call.
+    without_calls: bool,
 }
 
 /// Requests notice a dead connection by their own timeouts, and their outcome is unknown if it is closed.
-const OF_REQUESTS: Keepalive = Keepalive { idle: Duration::from_secs(5), timeout: Duration::from_secs(5) };
+const OF_REQUESTS: Keepalive =
+    Keepalive { idle: Duration::from_secs(5), timeout: Duration::from_secs(5), without_calls: true };
+
+/// A node has connections to all others, and seldom uses most of them. Pings would be most of its work.
+#[cfg(feature = "location")]
+const OF_NODES: Keepalive = Keepalive { without_calls: false, ..OF_REQUESTS };
 
 /// A call that waits for changes can't tell a dead connection from a quiet one, and is cheap to repeat.
-const OF_WAITING: Keepalive = Keepalive { idle: Duration::from_secs(1), timeout: Duration::from_secs(2) };
+const OF_WAITING: Keepalive =
+    Keepalive { idle: Duration::from_secs(1), timeout: Duration::from_secs(2), without_calls: true };
 
 /// The most unread bytes of each stream of a connection, and of all together.
 type Windows = (u32, u32);
@@ -160,6 +168,12 @@ pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
     lazy_with(LARGE_WINDOWS, OF_REQUESTS, address, tls)
 }
 
+/// The same from one node to another. It notices that its connection is dead only during a call.
+#[cfg(feature = "location")]
+pub(crate) fn lazy_for_nodes(address: &Address, tls: Option<&Tls>) -> Channel {
+    lazy_with(LARGE_WINDOWS, OF_NODES, address, tls)
+}
+
 /// The same for calls that wait for changes. It notices sooner that its connection is dead.
 pub fn lazy_for_waiting(address: &Address, tls: Option<&Tls>) -> Channel {
     lazy_with(LARGE_WINDOWS, OF_WAITING, address, tls)
@@ -184,7 +198,7 @@ fn lazy_with(
         .tcp_nodelay(true)
         .http2_keep_alive_interval(keepalive.idle)
         .keep_alive_timeout(keepalive.timeout)
-        .keep_alive_while_idle(true)
+        .keep_alive_while_idle(keepalive.without_calls)
         .initial_stream_window_size(of_stream)
         .initial_connection_window_size(of_all);
     let tls = tls.cloned();

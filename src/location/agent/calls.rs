@@ -64,9 +64,9 @@ impl Agent {
             self.state.generation = generation;
         }
         for (after, timer) in errands.timers {
-            let events = self.location.shared.events.clone();
+            let (events, pause) = (self.location.shared.events.clone(), self.location.pause(after));
             tokio::spawn(async move {
-                tokio::time::sleep(after).await;
+                pause.await;
                 let _agent_gone = events.send(Event::Timer(timer).into()).await;
             });
         }

@@ -75,9 +75,10 @@ impl Agent {
     }
 
     /// Why this node stops now although it has not left, if it does.
-    pub(super) fn gives_up_leaving(&mut self, census: Census) -> Option<String> {
+    pub(super) fn gives_up_leaving(&mut self) -> Option<String> {
         let now = self.now();
         let timer = &mut self.leaving.as_mut()?.timer;
+        let census = self.location.census(self.membership.layout());
         let late = timer.is_over(&census, now).then(|| format!("this node gives up its handoff {timer}"));
         if self.host.keeps_data() {
             let late = late.filter(|_| !self.has_data_in_memory() && !self.has_to_stay())?;

@@ -83,6 +83,8 @@ pub(super) struct Data {
     pub(super) flushes_unsynced: bool,
     /// Wakes the engine's own threads.
     changed: (Mutex<()>, Condvar),
+    /// Whether these [rest](Data::rest).
+    rests: AtomicBool,
     /// Dropped last.
     _lock: Locked,
 }
@@ -142,6 +144,7 @@ impl Data {
             deletes_unsynced: planted(Mutant::EngineDeletedUnsynced),
             flushes_unsynced: planted(Mutant::EngineSealedUnsynced),
             changed: Default::default(),
+            rests: AtomicBool::new(false),
             _lock: lock,
         }
     }
@@ -234,6 +237,10 @@ impl Data {
             )?;
         }
         self.batches.store(writer.batches, Ordering::Release);
+        if self.rests.load(Ordering::Relaxed) {
+            self.rests.store(false, Ordering::Relaxed);
+            self.wake();
+        }
         let mut damaged = self.damaged.lock();
         let is_lost = |change: &KeyChange<'_>| change.record.as_ref().is_some_and(|record| record.is_lost());
         if !damaged.is_empty() || changes.iter().any(is_lost) {
@@ -327,5 +334,11 @@ impl Data {
         if !self.is_stopped() {
             self.changed.1.wait_for(&mut changed, most);
         }
+    }
+
+    /// The same, but the next write ends it, too.
+    pub(super) fn rest(&self, most: Duration) {
+        self.rests.store(true, Ordering::Relaxed);
+        self.wait(most);
     }
 }

@@ -16,6 +16,12 @@ const CORES_PER_COMPACTOR: usize = 4;
 /// How often a thread looks for something to do without being woken.
 const LOOK: Duration = Duration::from_millis(100);
 
+/// The same after [`QUIET_LOOKS`] in a row without a write.
+const REST: Duration = Duration::from_secs(1);
+
+/// See [`REST`].
+const QUIET_LOOKS: u32 = 20;
+
 /// If fewer reads were deferred since the last look, they are done now, so that the counts follow the writes closely.
 /// At a higher rate, the next flush comes within seconds.
 const MANY_DEFERRED: usize = 1000;
@@ -78,13 +84,17 @@ impl Drop for Workers {
 
 /// Repeats a step until the engine is closed.
 fn work(data: &Data, step: Step) -> Result<(), StorageError> {
+    let (mut batches, mut quiet) = (0, 0u32);
     while !data.is_stopped() {
+        let before = std::mem::replace(&mut batches, data.batches.load(Ordering::Acquire));
+        quiet = if before == batches { quiet.saturating_add(1) } else { 0 };
         match step(data) {
             // New tables didn't fit, so nothing has changed. The journal would have poisoned the engine.
             Err(StorageError::NoSpace { .. }) if data.check_poison().is_ok() => {
                 wait_for_space(data)?;
             }
-            Ok(true) => {}
+            Ok(true) => quiet = 0,
+            Ok(false) if quiet >= QUIET_LOOKS => data.rest(REST),
             Ok(false) => data.wait(LOOK),
             Err(error) => return data.written(Err(error)),
         }

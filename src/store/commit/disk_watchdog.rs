@@ -11,9 +11,7 @@ use crate::store::counters::Timings;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
-
-/// How often the engine's threads are checked.
-const CHECK: Duration = Duration::from_secs(1);
+use tokio::time::Interval;
 
 /// A batch that takes longer is logged. A busy disk takes a small fraction of it.
 const LONG: Duration = Duration::from_secs(5);
@@ -109,9 +107,9 @@ impl DiskWatchdog {
 
 /// Waits until the engine can't write any more, and returns the error. The check runs on a blocking thread, because a
 /// hanging disk may block it, too.
-pub(in crate::store) async fn death(engine: &AnyEngine) -> StorageError {
+pub(in crate::store) async fn death(engine: &AnyEngine, mut checks: Interval) -> StorageError {
     loop {
-        tokio::time::sleep(CHECK).await;
+        checks.tick().await;
         let engine = engine.clone();
         if let Err(error) = blocking::run(move || engine.check()).await {
             return error;

@@ -212,7 +212,7 @@ impl Links {
     /// Closes the links to former members, for as long as the node runs.
     pub(super) async fn run(&self) {
         loop {
-            tokio::time::sleep(CLOSE_EVERY).await;
+            self.ring.location().pause(CLOSE_EVERY).await;
             if let Ok(layout) = self.ring.layout() {
                 self.peers.lock().retain(|id, _| layout.is_member(*id));
             }

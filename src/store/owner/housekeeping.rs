@@ -29,13 +29,15 @@ const RECLAIM_EVERY: u32 = 10;
 impl Owner {
     /// Does all this for as long as the node runs.
     pub(in crate::store) async fn run(self: &Arc<Self>) {
-        let watch_engine = async { self.storage_error(&disk_watchdog::death(&self.engine).await) };
+        let watch_engine = async {
+            self.storage_error(&disk_watchdog::death(&self.engine, self.ring.location().every(CHECK)).await)
+        };
         tokio::join!(watch_engine, self.watch_disk(), self.maintain(), self.reclaim(), self.expire());
     }
 
     /// Logs when the disk hangs. Separate from [`Owner::maintain`], which may itself wait for the disk.
     async fn watch_disk(&self) {
-        let mut every = tokio::time::interval(CHECK);
+        let mut every = self.ring.location().every(CHECK);
         loop {
             every.tick().await;
             if let Ok(committer) = self.committer() {
@@ -46,7 +48,7 @@ impl Owner {
 
     /// Checks the wall clock, saves the clock's mark early, drops unused snapshots, and checks the free space.
     async fn maintain(self: &Arc<Self>) {
-        let mut every = tokio::time::interval(CHECK);
+        let mut every = self.ring.location().every(CHECK);
         loop {
             every.tick().await;
             let Ok(committer) = self.committer() else { continue };
@@ -72,7 +74,7 @@ impl Owner {
     /// While values are refused, makes the engine free the space of unneeded files and deleted keys.
     async fn reclaim(self: &Arc<Self>) {
         for round in (1..=RECLAIM_EVERY).cycle() {
-            tokio::time::sleep(DELETE_FILES).await;
+            self.ring.location().pause(DELETE_FILES).await;
             let Some(free) = self.is_full().then(|| self.space.free_bytes()).flatten() else { continue };
             // Leaves a quarter of the free space for writes that come meanwhile.
             let free = free / 4 * 3;
@@ -92,7 +94,7 @@ impl Owner {
     async fn expire(self: &Arc<Self>) {
         let mut searched_for = Duration::ZERO;
         loop {
-            tokio::time::sleep(SEARCH.max(searched_for * SEARCH_SHARE)).await;
+            self.ring.location().pause(SEARCH.max(searched_for * SEARCH_SHARE)).await;
             if !self.is_full() {
                 continue;
             }

@@ -135,6 +135,7 @@ impl Requests {
             }
             running = running.work().await;
             let next = Instant::now() + running.coordinator.tick_every();
+            let next = if running.coordinator.is_idle() { self.ring.location().on_beat(next) } else { next };
             if ticks || next < tick.deadline() {
                 tick.as_mut().reset(next);
             }

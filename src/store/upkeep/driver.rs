@@ -51,7 +51,7 @@ impl Clients {
     /// Closes the connections to nodes that are down. Such a connection may keep waiting long after the node is back.
     pub(super) async fn run(&self, location: &Location) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            location.pause(LOOK_EVERY).await;
             self.0.lock().retain(|id, _| location.liveness(*id) != Liveness::Down);
         }
     }
@@ -171,7 +171,8 @@ impl Driver for Upkeep {
     }
 
     async fn sleep_until(&self, moment: Moment) {
-        tokio::time::sleep_until(self.ring.at(moment)).await;
+        let (at, is_long) = (self.ring.at(moment), moment >= self.ring.now() + LOOK_EVERY * 9 / 10);
+        tokio::time::sleep_until(if is_long { self.ring.location().on_beat(at) } else { at }).await;
     }
 
     async fn with_replica<T: Send + 'static>(

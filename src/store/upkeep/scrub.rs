@@ -171,7 +171,9 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
         |shown| request.into_iter().for_each(|request| _ = scrubber.shown.send_replace((request, shown)));
     for number in first..segments {
         let began = Instant::now();
-        while began.elapsed() < may_wait && another_recovers(upkeep, number == first).await? {
+        while began.elapsed() < may_wait
+            && another_recovers(upkeep, number == first && request.is_some()).await?
+        {
             show(ScrubResponse { waits: true, ..shown });
             tokio::time::sleep(ASK_EVERY).await;
         }
@@ -209,8 +211,9 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
     Ok(())
 }
 
-/// Whether a scrub has to wait for another owner. At its beginning it `asks` the members, because the scrub of the node
-/// before may have found damage a moment ago.
+/// Whether a scrub has to wait for another owner. An operator's scrub `asks` the members at its beginning, because
+/// that of the node before may have found damage a moment ago. The others go by gossip: all nodes of a new ring begin
+/// theirs at the same time.
 async fn another_recovers(upkeep: &Upkeep, asks: bool) -> Result<bool, StoreError> {
     let (location, layout) = (upkeep.ring.location(), upkeep.ring.layout()?);
     let census = match asks {

@@ -26,7 +26,7 @@ use tonic::Request;
 /// The time between two samples while a page is open.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The same while none is open. These samples give a page its history when it opens.
+/// The same while none is open, for each five members. These samples give a page its history when it opens.
 const IDLE_EVERY: Duration = Duration::from_secs(5);
 
 /// A sample asks every member. So the nodes of a larger ring than this take none while no page is open.
@@ -145,14 +145,16 @@ impl Task {
         loop {
             let began = Instant::now();
             is_wanted |= self.samples.receiver_count() > 0;
-            if is_wanted || self.location.layout().is_some_and(|it| it.members.len() <= IDLE_MEMBERS) {
+            let members = self.location.layout().map(|layout| layout.members.len());
+            let idle_for = IDLE_EVERY * members.map_or(1, |it| it.div_ceil(5) as u32);
+            if is_wanted || members.is_some_and(|members| members <= IDLE_MEMBERS) {
                 self.samples.send_replace(self.sample(is_wanted).await.map(Arc::new));
             }
             if is_wanted {
                 sleep_until(began + EVERY).await;
             }
             is_wanted = self.samples.receiver_count() > 0
-                || match timeout_at(began + IDLE_EVERY, pages.recv()).await {
+                || match timeout_at(began + idle_for, pages.recv()).await {
                     Ok(None) => return,
                     opened => opened.is_ok(),
                 };
