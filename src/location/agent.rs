@@ -559,7 +559,7 @@ impl Agent {
         let mut unknown =
             Vec::from_iter(layout.members.iter().filter(|it| it.id != self.state.id && !is_known(it.id)));
         if layout.members.len() > GREETED && !unknown.is_empty() {
-            let first = self.location.sources().random() as usize % unknown.len();
+            let first = self.location.sources().random::<u32>() as usize % unknown.len();
             unknown.rotate_left(first);
             // A joining node greets some members itself, and their gossip tells the others.
             unknown.retain(|it| {

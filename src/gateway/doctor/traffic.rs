@@ -2,8 +2,8 @@
 
 use crate::store::traffic::words;
 use crate::text::counted;
-use crate::wire::store::{Load, TrafficResponse};
-use std::collections::BTreeMap;
+use crate::wire::store::{Cause, Load, TrafficResponse};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A key is hot if it has this share of all requests, and at least [`HOT_REQUESTS`] a second.
 const HOT_SHARE: f64 = 0.25;
@@ -45,9 +45,16 @@ pub fn traffic_hints(traffic: &TrafficResponse) -> Vec<String> {
 fn slow(traffic: &TrafficResponse) -> Option<String> {
     let recent = || traffic.slow.iter().filter(|it| it.at_ms.saturating_add(RECENT_MS) >= traffic.now_ms);
     let longest = recent().map(|it| it.took_us).max()?;
+    let coordinators: BTreeSet<_> = recent().filter(|it| it.forwarded).map(|it| &it.node).collect();
     let mut causes = BTreeMap::<String, u64>::new();
-    for wait in recent().flat_map(|it| &it.waits) {
-        let sum = causes.entry(words::cause(wait)).or_default();
+    for (slow, wait) in recent().flat_map(|slow| slow.waits.iter().map(move |wait| (slow, wait))) {
+        let cause = match wait.cause() {
+            // That node knows the cause.
+            Cause::Coordinator if wait.nodes.iter().any(|node| coordinators.contains(node)) => continue,
+            Cause::Key if slow.keys == 1 => format!("the turn of key {}", words::key(&slow.key)),
+            _ => words::cause(wait),
+        };
+        let sum = causes.entry(cause).or_default();
         *sum = sum.saturating_add(wait.took_us);
     }
     let most =
@@ -66,7 +73,7 @@ fn slow(traffic: &TrafficResponse) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::store::{Cause, SlowRequest, Wait};
+    use crate::wire::store::{SlowRequest, Wait};
 
     #[test]
     fn a_hot_key_huge_values_and_recent_slow_requests_are_named() {
@@ -80,7 +87,13 @@ mod tests {
             all: Some(load(1_000.0, 0.0)),
             keys: vec![load(240.0, 0.0)],
             connections: vec![load(1_000.0, 1e7)],
-            slow: vec![SlowRequest { took_us: 80_000, waits, ..SlowRequest::default() }],
+            slow: vec![SlowRequest {
+                took_us: 80_000,
+                waits,
+                key: "k".into(),
+                keys: 1,
+                ..SlowRequest::default()
+            }],
             ..TrafficResponse::default()
         };
         assert_eq!(traffic_hints(&traffic), [""; 0]);
@@ -90,7 +103,7 @@ mod tests {
         let begin = [
             r"key hot\n gets 250 of 1000 requests",
             "client 10.0.0.9:1 moves 10 MiB a second, 977 KiB in each",
-            "in the last five minutes, requests waited up to 80 ms, mostly for the key's turn:",
+            "in the last five minutes, requests waited up to 80 ms, mostly for the turn of key k:",
         ];
         assert!(
             hints.len() == 3 && hints.iter().zip(begin).all(|(hint, it)| hint.starts_with(it)),

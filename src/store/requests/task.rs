@@ -7,8 +7,8 @@
 
 use super::Requests;
 use crate::core::coordinator::{
-    Coordinator, Ended, Failure, Input, Need, Now, Operation, Outputs, Reply, Request, RequestKind, SLOW,
-    Ticket, Traced,
+    Coordinator, Ended, Failure, Input, Need, Now, Operation, Outputs, Reply, Request, RequestKind, Ticket,
+    Traced, Waiter,
 };
 use crate::core::record::database::is_internal;
 use crate::core::request::machine::Outcome;
@@ -24,7 +24,7 @@ use crate::store::counters::Ending;
 use crate::store::error::StoreError;
 use crate::store::owner::Unasked;
 use crate::store::ring::FETCH_TIMEOUT;
-use crate::store::traffic::Notable;
+use crate::store::traffic::Finished;
 use crate::wire::trace::Trace;
 use futures_util::FutureExt;
 use std::cell::RefCell;
@@ -177,6 +177,11 @@ fn keys(request: &Request) -> usize {
     if let Operation::Transact(transaction) = &request.operation { transaction.keys().len() } else { 1 }
 }
 
+/// Whether an operator should hear of an error. A client that has sent a window sends a declined request again.
+fn is_failure(error: &StoreError, ending: Ending, is_gone_at_once: bool) -> bool {
+    ending != Ending::Answered && !matches!(error, StoreError::Declined(_)) && !is_gone_at_once
+}
+
 /// The size of the values in a reply.
 fn reply_bytes(reply: &Reply) -> usize {
     let of_record =
@@ -314,23 +319,25 @@ impl Task {
             }
         }
         // A request that this node passes back counts where it ends.
-        if !is_own
+        let is_seen = !is_own
             && !matches!(request.operation, Operation::Scan(_))
-            && (took.is_some() || !waiter.is_routed)
-        {
-            let bytes = (request.bytes() + result.as_deref().map_or(0, reply_bytes)) as u64;
-            if let Some(sample) = (!waiter.is_routed).then(|| self.sampler.pick(bytes, self.now)).flatten() {
-                requests.traffic.count(&request, &waiter.client, sample, self.now);
-            }
-            let took = waits.as_ref().map(|waits| waits.took()).or(took).unwrap_or_default();
-            // A client that has sent a window sends a declined request again.
-            let has_failed = ending != Ending::Answered && !matches!(result, Err(StoreError::Declined(_)));
-            let error = result.as_ref().err().filter(|_| has_failed);
-            if took >= SLOW || error.is_some() {
-                let (client, is_forwarded, waits) = (&waiter.client, waiter.is_routed, waits.as_deref());
-                let notable = Notable { request: &request, client, is_forwarded, bytes, took, waits, error };
-                requests.traffic.keep(&notable, self.now);
-            }
+            && (took.is_some() || !waiter.is_routed);
+        let ended = Finished {
+            request: &request,
+            client: &waiter.client,
+            is_forwarded: waiter.is_routed,
+            bytes: (request.bytes() + result.as_deref().map_or(0, reply_bytes)) as u64,
+            took: waits.as_ref().map(|waits| waits.took()).or(took).unwrap_or_default(),
+            waits: waits.as_deref(),
+            error: result
+                .as_ref()
+                .err()
+                .filter(|error| is_seen && is_failure(error, ending, waits.is_none() && waiter.is_gone())),
+        };
+        // The leader of a transaction only knows that it has waited for this node.
+        let is_step = matches!(request.operation, Operation::Step(..)) && !is_internal(&request.key);
+        if is_seen || is_step {
+            requests.traffic.ended(&ended, &mut self.sampler, self.now);
         }
         if !request.reads() {
             // The cache has to forget the key before the client hears of the change.

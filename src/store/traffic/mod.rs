@@ -12,12 +12,12 @@ pub(crate) mod words;
 
 pub(crate) use report::visible;
 pub(crate) use slow::MOST_SLOW;
-pub(super) use slow::Notable;
 
+use super::error::StoreError;
 use super::ring::Ring;
-use crate::core::coordinator::Request;
+use crate::core::coordinator::{Request, SLOW, Waits};
 use crate::core::record::database::is_internal;
-use crate::core::request::sketch::{Rate, Sample, Sketch};
+use crate::core::request::sketch::{Rate, Sample, Sampler, Sketch};
 use crate::core::ring::node::Moment;
 use crate::location::access::Access;
 use crate::wire::store as pb;
@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use slow::SlowLog;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// So many keys of a transaction are counted.
 const MOST_KEYS: usize = 16;
@@ -35,6 +36,20 @@ pub(crate) struct Traffic {
     ring: Arc<Ring>,
     sketches: Mutex<Sketches>,
     slow: Mutex<SlowLog>,
+}
+
+/// A request that has ended.
+#[derive(Clone, Copy)]
+pub(super) struct Finished<'a> {
+    pub(super) request: &'a Request,
+    pub(super) client: &'a Access,
+    /// Whether another node has sent it.
+    pub(super) is_forwarded: bool,
+    /// The size of its keys and values, in both directions.
+    pub(super) bytes: u64,
+    pub(super) took: Duration,
+    pub(super) waits: Option<&'a Waits>,
+    pub(super) error: Option<&'a StoreError>,
 }
 
 /// A client may have one busy connection, or very many short ones. So both are counted, each with its user.
@@ -59,8 +74,18 @@ impl Traffic {
         Traffic { ring, sketches: Mutex::default(), slow: Mutex::default() }
     }
 
-    /// Counts a request that a client has sent to this node.
-    pub(super) fn count(&self, request: &Request, client: &Access, sample: Sample, now: Moment) {
+    /// Looks at a request. The caller has the sampler, so that most requests take no lock.
+    #[inline]
+    pub(super) fn ended(&self, it: &Finished<'_>, sampler: &mut Sampler, now: Moment) {
+        if let Some(sample) = (!it.is_forwarded).then(|| sampler.pick(it.bytes, now)).flatten() {
+            self.count(it, sample, now);
+        }
+        if it.took >= SLOW || it.error.is_some() {
+            self.slow.lock().keep(it, self.ring.location(), now);
+        }
+    }
+
+    fn count(&self, Finished { request, client, .. }: &Finished<'_>, sample: Sample, now: Moment) {
         let mut sketches = self.sketches.lock();
         sketches.all.count((), sample, now);
         let of_key = Sample { bytes: sample.bytes / request.keys().count().max(1) as u64, ..sample };
@@ -72,11 +97,6 @@ impl Traffic {
             sketches.clients.count((origin.ip(), client.user().to_owned()), sample, now);
             sketches.connections.count((origin, client.user().to_owned()), sample, now);
         }
-    }
-
-    /// Keeps a slow or failed request, unless there are too many.
-    pub(super) fn keep(&self, notable: &Notable<'_>, now: Moment) {
-        self.slow.lock().keep(notable, self.ring.location(), now);
     }
 
     /// Forgets the slow and failed requests.

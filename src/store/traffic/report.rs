@@ -20,6 +20,9 @@ const TIMEOUT: Duration = Duration::from_millis(800);
 /// The most keys, clients and connections in a report, of each.
 const MOST_LOADS: usize = 32;
 
+/// Those with a smaller share of the ring's load are only a random choice among many.
+const LEAST_SHARE: f64 = 0.005;
+
 impl Traffic {
     /// Answers a call of `Traffic`.
     pub(crate) async fn report(
@@ -50,8 +53,10 @@ impl Traffic {
         let mut all = visible(all, access);
         all.slow.sort_by_key(|it| Reverse(it.at_ms));
         all.slow.truncate(MOST_SLOW.min(most_slow as usize));
+        let least = all.all.as_ref().map_or(0.0, cost) * LEAST_SHARE;
         for loads in [&mut all.keys, &mut all.clients, &mut all.connections] {
             *loads = summed(std::mem::take(loads));
+            loads.retain(|load| local || cost(load) >= least);
         }
         Ok(all)
     }
@@ -62,6 +67,10 @@ impl Traffic {
         let answer = within(TIMEOUT, node.traffic(pb::TrafficRequest { local: true, most_slow })).await;
         Some(answer.ok()?.into_inner())
     }
+}
+
+fn cost(load: &pb::Load) -> f64 {
+    Rate { requests: load.requests_per_s, bytes: load.bytes_per_s }.cost()
 }
 
 /// The largest sums of the loads with the same name, the largest first.

@@ -1,17 +1,15 @@
 //! The last slow requests of this node, and the last failed ones. The two are kept apart, so that neither kind pushes
 //! the other out.
 
-use super::words;
-use crate::core::coordinator::{Cause, Request, Waits};
+use super::{Finished, words};
+use crate::core::coordinator::Cause;
 use crate::core::ring::node::{Moment, NodeId};
 use crate::location::Location;
-use crate::location::access::Access;
-use crate::store::error::StoreError;
 use crate::text::excerpt;
 use crate::wire::store as pb;
 use bytes::Bytes;
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// The most requests that a node keeps, half of them of each kind.
@@ -25,18 +23,6 @@ const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// It gets a slow request only if that took this long.
 const LOGGED: Duration = Duration::from_millis(500);
-
-/// A request that was slow or has failed.
-pub(in crate::store) struct Notable<'a> {
-    pub(in crate::store) request: &'a Request,
-    pub(in crate::store) client: &'a Access,
-    /// Whether another node has sent it.
-    pub(in crate::store) is_forwarded: bool,
-    pub(in crate::store) bytes: u64,
-    pub(in crate::store) took: Duration,
-    pub(in crate::store) waits: Option<&'a Waits>,
-    pub(in crate::store) error: Option<&'a StoreError>,
-}
 
 /// The requests of one kind.
 #[derive(Default)]
@@ -56,16 +42,16 @@ pub(super) struct SlowLog {
 }
 
 impl SlowLog {
-    pub(super) fn keep(&mut self, notable: &Notable<'_>, location: &Location, now: Moment) {
-        let Kept { last, taken, logged } = &mut self.kinds[usize::from(notable.error.is_some())];
+    pub(super) fn keep(&mut self, finished: &Finished<'_>, location: &Location, now: Moment) {
+        let Kept { last, taken, logged } = &mut self.kinds[usize::from(finished.error.is_some())];
         *taken = (now.as_secs(), if taken.0 == now.as_secs() { taken.1.saturating_add(1) } else { 1 });
-        let is_for_log = notable.error.is_some() || notable.took >= LOGGED;
+        let is_for_log = finished.error.is_some() || finished.took >= LOGGED;
         let is_logged = is_for_log && now >= logged.0;
         logged.1 += u64::from(is_for_log && !is_logged);
         if taken.1 > MOST_A_SECOND && !is_logged {
             return;
         }
-        let entry = pb::SlowRequest { id: self.next_id, ..entry(notable, location) };
+        let entry = pb::SlowRequest { id: self.next_id, ..entry(finished, location) };
         self.next_id += 1;
         if is_logged {
             match std::mem::replace(logged, (now + LOG_EVERY, 0)).1 {
@@ -89,8 +75,8 @@ impl SlowLog {
     }
 }
 
-fn entry(notable: &Notable<'_>, location: &Location) -> pb::SlowRequest {
-    let Notable { request, client, is_forwarded, bytes, took, waits, error } = *notable;
+fn entry(finished: &Finished<'_>, location: &Location) -> pb::SlowRequest {
+    let Finished { request, client, is_forwarded, bytes, took, waits, error } = *finished;
     let key = request.keys().next().map_or(&[][..], |(key, ..)| key);
     let shared = |other: &[u8]| key.iter().zip(other).take_while(|(one, other)| one == other).count();
     let address = |id: &NodeId| location.address_of(*id).map_or(format!("{id:.8}"), |it| it.to_string());
@@ -99,7 +85,9 @@ fn entry(notable: &Notable<'_>, location: &Location) -> pb::SlowRequest {
             Cause::Queue => (pb::Cause::Queue, Vec::new()),
             Cause::Key => (pb::Cause::Key, Vec::new()),
             Cause::Disk => (pb::Cause::Disk, Vec::new()),
-            Cause::Owners(owners) => (pb::Cause::Owners, owners.iter().map(address).collect()),
+            Cause::Owners(owners) => {
+                (pb::Cause::Owners, Vec::from_iter(BTreeSet::from_iter(owners.iter().map(address))))
+            }
             Cause::Coordinator(node) => (pb::Cause::Coordinator, vec![address(node)]),
             Cause::Ring => (pb::Cause::Ring, Vec::new()),
             Cause::Program => (pb::Cause::Script, Vec::new()),

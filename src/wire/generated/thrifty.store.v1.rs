@@ -789,6 +789,7 @@ pub struct SlowRequest {
     #[prost(uint64, tag = "4")]
     pub took_us: u64,
     /// `get`, `put`, `delete`, `increment`, `touch` or `transaction`. Other commands of Redis count as one of these.
+    /// A `step of a transaction` locks or writes one key for another node.
     #[prost(string, tag = "5")]
     pub kind: ::prost::alloc::string::String,
     /// Its first key.

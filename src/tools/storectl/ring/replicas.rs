@@ -79,8 +79,9 @@ impl SetReplicas {
                 if self.no_wait || is_done(&layout) {
                     return cli::print(headline(&status, &layout));
                 }
-                let says = progress(&status, &layout);
-                if says != said && said_at.elapsed() >= SAY_EVERY {
+                let says =
+                    progress(&status, &layout).filter(|says| *says != said && said_at.elapsed() >= SAY_EVERY);
+                if let Some(says) = says {
                     cli::notice(TOOL, &says);
                     (said, said_at) = (says, Instant::now());
                 }
@@ -123,7 +124,7 @@ fn is_done(layout: &Layout) -> bool {
 }
 
 /// How far the ring is, or what it waits for.
-fn progress(status: &StatusResponse, layout: &Layout) -> String {
+fn progress(status: &StatusResponse, layout: &Layout) -> Option<String> {
     let sum = |count: fn(&NodeStatus) -> u32| status.nodes.iter().map(count).map(u64::from).sum::<u64>();
     let trouble = |node: &NodeStatus| {
         let why = match () {
@@ -139,12 +140,8 @@ fn progress(status: &StatusResponse, layout: &Layout) -> String {
             node.address
         ))
     };
-    match (status.nodes.iter().find_map(trouble), layout.phase) {
-        (Some(trouble), _) => trouble,
-        (None, Phase::Dual) => {
-            let (done, all) = (sum(|node| node.pulled), sum(|node| node.to_pull));
-            format!("the nodes have copied or checked {done} of {all} segments")
-        }
-        (None, _) => "the ring is between two steps".to_owned(),
-    }
+    let (done, all) = (sum(|node| node.pulled), sum(|node| node.to_pull));
+    let copied = (layout.phase == Phase::Dual)
+        .then(|| format!("the nodes have copied or checked {done} of {all} segments"));
+    status.nodes.iter().find_map(trouble).or(copied)
 }
