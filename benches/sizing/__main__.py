@@ -158,8 +158,10 @@ async def distance(programs: Path, round_trip_ms: float) -> None:
                 f"longest {took[-1]:.0f} ms, {took.count(float('inf'))} of {len(took)} failed"
             )
         print(f"nodes were suspected {sum(it.log.read_text().count('may be down') for it in nodes)} times")
-        for server in proxies:
-            server.close()
+    for server in proxies:
+        server.close()
+    # The nodes are gone, so each connection through a proxy ends.
+    await asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
 
 
 async def main() -> None:

@@ -27,7 +27,7 @@ pub(crate) fn client(address: &str, user: &str) -> String {
     one_line(&if user.is_empty() { address.to_owned() } else { format!("{address}, user {user}") })
 }
 
-/// Who has sent a request.
+/// The client or node that has sent a request.
 pub(crate) fn sender(slow: &SlowRequest) -> String {
     match (slow.forwarded, slow.client.is_empty()) {
         (true, _) => "another node".into(),

@@ -212,8 +212,8 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
 }
 
 /// Whether a scrub has to wait for another owner. An operator's scrub `asks` the members at its beginning, because
-/// that of the node before may have found damage a moment ago. The others go by gossip: all nodes of a new ring begin
-/// theirs at the same time.
+/// that of the node before may have found damage a moment ago. Other scrubs use what gossip has told, because all
+/// nodes of a new ring begin theirs at the same time.
 async fn another_recovers(upkeep: &Upkeep, asks: bool) -> Result<bool, StoreError> {
     let (location, layout) = (upkeep.ring.location(), upkeep.ring.layout()?);
     let census = match asks {
