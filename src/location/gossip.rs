@@ -79,7 +79,13 @@ const MAX_PACKET_BYTES: usize = 64 << 10;
 /// a node can't restart more often than this in that time.
 const MAX_GENERATION_JUMP: Generation = 8;
 
-fn config() -> foca::Config {
+/// How often each node passes a piece of news on. With `k` times, each of the others misses it with a chance of about
+/// e^-k. So it grows with the ring, or some member would miss a death until it probes that node itself.
+fn transmissions(members: usize) -> NonZeroU8 {
+    NonZeroU8::new((2 * members.max(1).ilog2()).max(10) as u8).unwrap_or(NonZeroU8::MIN)
+}
+
+fn config(members: usize) -> foca::Config {
     let every = |frequency, members| {
         let num_members = NonZeroUsize::new(members).unwrap_or(NonZeroUsize::MIN);
         Some(PeriodicParams { frequency, num_members })
@@ -89,7 +95,7 @@ fn config() -> foca::Config {
         probe_rtt: PROBE_RTT,
         suspect_to_down_after: SUSPECT_TO_DOWN,
         max_packet_size: NonZeroUsize::new(MAX_PACKET_BYTES).unwrap_or(NonZeroUsize::MIN),
-        max_transmissions: NonZeroU8::new(10).unwrap_or(NonZeroU8::MIN),
+        max_transmissions: transmissions(members),
         notify_down_members: true,
         periodic_gossip: every(Duration::from_millis(200), 3),
         periodic_announce_to_down_members: every(Duration::from_secs(2), 2),
@@ -142,7 +148,7 @@ impl std::fmt::Debug for Gossip {
 impl Gossip {
     /// A failure detector that knows no other node yet.
     pub fn new(identity: Identity, seed: u64) -> Self {
-        let foca = Foca::new(identity, config(), StdRng::seed_from_u64(seed), PostcardCodec);
+        let foca = Foca::new(identity, config(1), StdRng::seed_from_u64(seed), PostcardCodec);
         Gossip { foca, runtime: AccumulatingRuntime::new() }
     }
 
@@ -249,7 +255,8 @@ impl Gossip {
 
     /// Handles a timer that ran out.
     pub fn timer(&mut self, timer: Timer<Identity>) {
-        if let Err(error) = self.foca.handle_timer(timer, &mut self.runtime) {
+        let resized = self.foca.set_config(config(self.foca.num_members()));
+        if let Err(error) = resized.and(self.foca.handle_timer(timer, &mut self.runtime)) {
             tracing::debug!(%error, "ignored a gossip timer");
         }
     }
