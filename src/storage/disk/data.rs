@@ -330,15 +330,20 @@ impl Data {
 
     /// Waits until there may be something to do, but not longer than this.
     pub(super) fn wait(&self, most: Duration) {
-        let mut changed = self.changed.0.lock();
-        if !self.is_stopped() {
-            self.changed.1.wait_for(&mut changed, most);
-        }
+        self.wait_with(self.changed.0.lock(), most);
     }
 
     /// The same, but the next write ends it, too.
     pub(super) fn rest(&self, most: Duration) {
+        // A write that sees the flag gets the lock only when this thread waits.
+        let changed = self.changed.0.lock();
         self.rests.store(true, Ordering::Relaxed);
-        self.wait(most);
+        self.wait_with(changed, most);
+    }
+
+    fn wait_with(&self, mut changed: MutexGuard<'_, ()>, most: Duration) {
+        if !self.is_stopped() {
+            self.changed.1.wait_for(&mut changed, most);
+        }
     }
 }
