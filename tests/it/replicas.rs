@@ -1,7 +1,7 @@
 //! The number of replicas changes while the ring serves.
 
 use crate::rig::load::Load;
-use crate::rig::{Rig, addresses};
+use crate::rig::{Rig, addresses, until};
 
 #[test]
 fn ring_gets_five_replicas_and_three_again_under_load() {
@@ -36,4 +36,26 @@ fn ring_gets_five_replicas_and_three_again_under_load() {
     let status = rig.settled(&nodes);
     assert_eq!(status.nodes.iter().map(|node| node.segments).sum::<u32>(), 3 * status.segments);
     load.finish(&rig).nothing_missing(&rig, &addresses(&nodes));
+}
+
+#[test]
+fn change_that_has_not_ended_is_undone_while_a_node_is_down() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let peer = nodes[0].address();
+    let replicas = |more: &[&str]| rig.tool("storectl", &[&["--peer", &peer, "replicas"], more].concat());
+    nodes[2].stop();
+    let mut full = rig.node("3", &nodes[2].address(), &["--disk-reserve", "1024GiB"]);
+    until("it is full", || rig.status(&peer)?.nodes.iter().any(|node| node.full).then_some(()));
+    assert!(replicas(&["1", "--no-wait"]).ok().contains("3 replicas (changing to 1)"));
+    full.kill();
+    assert!(replicas(&["3"]).ok().contains("3 nodes, 3 replicas, may lose"));
+    replicas(&["2"]).fails(4, &["nothing was done", "does not answer"]);
+}
+
+#[test]
+fn ring_with_too_few_nodes_never_says_that_it_has_its_replicas() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(2);
+    rig.tool("storectl", &["--peer", &nodes[0].address(), "replicas", "3"]).fails(4, &["start 1 more node"]);
 }

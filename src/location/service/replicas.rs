@@ -14,9 +14,14 @@ impl Service {
     pub(super) async fn change_replicas(&self, replicas: Replicas) -> Result<Epoch, Status> {
         let (mut layout, end) = (self.layout()?, Instant::now() + AGREE_TIMEOUT);
         // If the members choose another layout first, it may have other members. Then they are checked again.
-        while layout.replicas != replicas {
-            must_have_room(&layout, replicas)?;
-            self.must_know_replicas(&layout).await?;
+        loop {
+            must_have_nodes(&layout, replicas)?;
+            if layout.replicas == replicas {
+                break;
+            }
+            if !undoes(&layout, replicas) {
+                self.must_know_replicas(&layout).await?;
+            }
             let (checked, left) = (layout.epoch, end.saturating_duration_since(Instant::now()));
             let (wish, advice) =
                 (Input::Replicas(replicas, checked, left), "see `storectl status`, then try again");
@@ -48,8 +53,15 @@ impl Service {
     }
 }
 
+/// Whether this number takes back a change that has not ended, wholly or in part. The members were checked for that
+/// change. One that has failed since then must not keep an operator from saving the copies.
+fn undoes(layout: &Layout, replicas: Replicas) -> bool {
+    let [target, asked] = [layout.replicas, replicas].map(|it| it.of(layout.members.len()));
+    layout.replicas_so_far().is_some_and(|so_far| (so_far.min(target)..=so_far.max(target)).contains(&asked))
+}
+
 /// Fails if the ring has fewer members than replicas, because it would only seem to have so many copies.
-fn must_have_room(layout: &Layout, replicas: Replicas) -> Result<(), Status> {
+fn must_have_nodes(layout: &Layout, replicas: Replicas) -> Result<(), Status> {
     let members = layout.members.iter().filter(|member| member.standing != Standing::Leaving).count();
     match replicas {
         Replicas::Count(count) if usize::from(count) > members => Err(Status::failed_precondition(format!(

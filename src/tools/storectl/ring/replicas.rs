@@ -1,7 +1,7 @@
 //! `storectl replicas`: changes the number of copies of each key while the ring serves.
 
 use super::remove::confirm;
-use super::status::headline;
+use super::status::{bytes, headline};
 use crate::cli::{self, Exit, Failure, setting};
 use crate::client::{Client, ClientError};
 use crate::core::ring::layout::{Layout, Phase, Replicas};
@@ -32,10 +32,11 @@ Examples:
   storectl replicas 3 --yes         the way back
 
 All nodes have to be up. The tool waits until every key has so many copies. If you interrupt it, the ring goes on by
-itself, and the same command waits again. To undo a change, ask for the old number.
+itself, and the same command waits again. To undo a change, ask for the old number. Until the change has ended, that
+needs only a majority of the nodes.
 
-Exit codes: 0 ok, 2 wrong usage, 3 no node answers, 4 refused (nothing done) or overruled by another change, 5 outcome
-unknown (run it again).")]
+Exit codes: 0 ok, 2 wrong usage, 3 no node answers, 4 refused (nothing done), or overruled by another change or a leave,
+5 outcome unknown (run it again).")]
 pub(crate) struct SetReplicas {
     /// Copies of each key, or `all` for one on every node
     #[arg(value_name = "N", value_parser = setting::replicas)]
@@ -48,11 +49,18 @@ pub(crate) struct SetReplicas {
     /// Don't ask for confirmation before copies are deleted
     #[arg(long)]
     yes: bool,
+
+    /// Begin even if a node seems to have no room for its new copies
+    #[arg(long)]
+    force: bool,
 }
 
 impl SetReplicas {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let client = target.client().await?;
+        if !self.force {
+            must_have_room(&client.status().await?, &client.layout(), self.replicas)?;
+        }
         let mut warning = warning(&client.layout(), self.replicas);
         // A script can't answer a question. It gets the warning only if the ring agrees.
         if let Some(warning) = warning.take_if(|_| !self.yes && stdin().is_terminal()) {
@@ -71,10 +79,8 @@ impl SetReplicas {
             })?;
             let layout = client.layout();
             if status.epoch == layout.epoch && layout.epoch >= agreed {
-                if layout.replicas != self.replicas {
-                    let message =
-                        "another operator has asked for another number meanwhile: see `storectl status`";
-                    return Err(Failure::new(Exit::Conflict, message));
+                if let Some(why) = self.overruled(&layout) {
+                    return Err(Failure::new(Exit::Conflict, why));
                 }
                 if self.no_wait || is_done(&layout) {
                     return cli::print(headline(&status, &layout));
@@ -87,6 +93,22 @@ impl SetReplicas {
                 }
             }
             tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Why the ring doesn't get the number on which it has agreed, if it doesn't.
+    fn overruled(&self, layout: &Layout) -> Option<String> {
+        let members = layout.members.len();
+        match self.replicas {
+            _ if layout.replicas != self.replicas => {
+                Some("another operator has asked for another number meanwhile: see `storectl status`".into())
+            }
+            Replicas::Count(count) if usize::from(count) > members => Some(format!(
+                "the ring has only {} by now, and each replica needs one of its own: start {} more",
+                counted(members, "node"),
+                usize::from(count) - members
+            )),
+            _ => None,
         }
     }
 
@@ -104,11 +126,37 @@ impl SetReplicas {
     }
 }
 
+/// The copies of each key now, and with this number.
+fn copies(layout: &Layout, replicas: Replicas) -> (usize, usize) {
+    let members = layout.members.len();
+    (layout.replicas_so_far().unwrap_or(layout.replicas.of(members)), replicas.of(members))
+}
+
+/// Fails if a new, higher number would fill a node, which then refuses the writes of clients. It is an estimate: each
+/// node grows by the same factor, but gets at most all keys.
+fn must_have_room(status: &StatusResponse, layout: &Layout, replicas: Replicas) -> Result<(), Failure> {
+    let (before, after) = copies(layout, replicas);
+    if after <= before || replicas == layout.replicas {
+        return Ok(());
+    }
+    let one_copy = status.nodes.iter().map(|node| node.bytes() as f64).sum::<f64>() / before as f64;
+    let lacks = |node: &NodeStatus| {
+        let (held, free) = (node.bytes? as f64, node.health.as_ref()?.free_bytes?);
+        let needs = (one_copy.min(held * after as f64 / before as f64) - held) as u64;
+        (needs > free).then(|| {
+            let (id, address, needs, free) = (id(node), &node.address, bytes(needs), bytes(free));
+            format!("node {id:.8} at {address} needs about {needs} more, and has {free} free")
+        })
+    };
+    status.nodes.iter().find_map(lacks).map_or(Ok(()), |why| {
+        let advice = "add nodes or space, or use --force if the values compress well";
+        Err(Failure::new(Exit::Conflict, format!("nothing was done, because {why}: {advice}")))
+    })
+}
+
 /// What is lost with this number; `None` unless keys have fewer copies afterwards.
 fn warning(layout: &Layout, replicas: Replicas) -> Option<String> {
-    let members = layout.members.len();
-    let (before, after) =
-        (layout.replicas_so_far().unwrap_or(layout.replicas.of(members)), replicas.of(members));
+    let (before, after) = copies(layout, replicas);
     let risk = match after {
         1 => "A node that fails takes its keys with it".to_owned(),
         2 => "A node that fails makes its keys unavailable".to_owned(),
@@ -129,19 +177,44 @@ fn progress(status: &StatusResponse, layout: &Layout) -> Option<String> {
     let trouble = |node: &NodeStatus| {
         let why = match () {
             () if node.clock_ms.is_none() => "does not answer",
-            () if node.full => "has no room",
+            () if node.full => "has no room (a change needs some even if it deletes copies)",
             () if disk_hangs(node) => "has a disk that hangs",
             () if is_healing(node) => "is healing",
             () => return None,
         };
+        let or_undo =
+            layout.replicas_so_far().map(|so_far| format!(", or go back by `storectl replicas {so_far}`"));
         Some(format!(
-            "the ring waits for node {:.8} at {}, which {why}: see `storectl doctor`",
+            "the ring waits for node {:.8} at {}, which {why}: see `storectl doctor`{}",
             id(node),
-            node.address
+            node.address,
+            or_undo.unwrap_or_default()
         ))
     };
     let (done, all) = (sum(|node| node.pulled), sum(|node| node.to_pull));
     let copied = (layout.phase == Phase::Dual)
         .then(|| format!("the nodes have copied or checked {done} of {all} segments"));
     status.nodes.iter().find_map(trouble).or(copied)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::ring_of;
+    use crate::wire::location::Health;
+
+    #[test]
+    fn more_replicas_need_room_on_each_node() {
+        let ring = ring_of(5, 3, 8);
+        let has_room = |free, layout: &Layout, replicas| {
+            let health = Some(Health { free_bytes: Some(free), ..Health::default() });
+            let node = NodeStatus { bytes: Some(3_000), health, ..NodeStatus::default() };
+            let status = StatusResponse { nodes: vec![node; 5], ..StatusResponse::default() };
+            must_have_room(&status, layout, Replicas::Count(replicas)).is_ok()
+        };
+        assert!(has_room(2_000, &ring, 5) && !has_room(1_999, &ring, 5));
+        assert!(has_room(1_000, &ring, 4) && has_room(0, &ring, 2));
+        // The same command waits again.
+        assert!(has_room(0, &Layout { replicas: Replicas::Count(5), ..ring }, 5));
+    }
 }
