@@ -44,6 +44,8 @@ pub(crate) struct Call {
     /// See [`Submitted::sequence`](crate::core::coordinator::Submitted::sequence).
     pub(crate) sequence: Option<u64>,
     pub(crate) limit: Limit,
+    /// The number of the client's commands that share the request; at least 1.
+    pub(crate) commands: u32,
 }
 
 /// Takes the results of calls. Its methods run on the coordinator's task, so they must not take long.
@@ -82,6 +84,8 @@ pub(super) struct Caller {
     /// Whether it is another node, and not a client.
     pub(super) is_routed: bool,
     pub(super) client: Access,
+    /// See [`Call::commands`].
+    pub(super) commands: u32,
 }
 
 impl Waiter for Caller {

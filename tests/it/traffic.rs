@@ -1,7 +1,7 @@
 //! An operator finds out why the ring is slow: which key, which client, which node.
 
 use crate::rig::http::ask;
-use crate::rig::redis::connect;
+use crate::rig::redis::{Connection, connect};
 use crate::rig::{Rig, keys_of, until};
 use redis::{Commands, Value, cmd};
 use rustix::process::Signal;
@@ -60,6 +60,46 @@ fn slow_and_failed_requests_show_with_their_client_and_the_owner_that_they_waite
     assert!(!nodes[0].stderr().contains("secret"));
     assert_eq!(cmd("SLOWLOG").arg("RESET").query(&mut redis), Ok(Value::Okay));
     assert_eq!(cmd("SLOWLOG").arg("LEN").query(&mut redis), Ok(0));
+}
+
+#[test]
+fn top_counts_each_command_of_a_pipeline_and_the_last_key_of_a_long_command() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (peer, mut redis) = (nodes[0].address(), connect(&nodes[0]));
+    let mut numbers = 0..;
+    until("both stand out", || {
+        for _ in 0..20 {
+            let keys = Vec::from_iter(numbers.by_ref().take(20).map(|number| format!("k{number}")));
+            cmd("MGET").arg(keys).arg("last").exec(&mut redis).unwrap();
+            (0..50).fold(&mut redis::pipe(), |pipe, _| pipe.incr("piped", 1)).exec(&mut redis).unwrap();
+        }
+        let top = ["--peer", &peer, "top", "--keys", "--count", "1", "--interval", "100ms", "--json"];
+        let keys = rig.tool("storectl", &top).json()["keys"].take();
+        let rate = |at: usize| keys[at]["requests_per_s"].as_f64().unwrap_or(0.0);
+        let is_right = [&keys[0]["key"], &keys[1]["key"]] == ["piped", "last"] && rate(0) > 20.0 * rate(1);
+        if is_right { Ok(()) } else { Err(keys.to_string()) }
+    });
+}
+
+#[test]
+fn slowlog_has_scripts_that_only_read_and_listings() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(2);
+    let mut redis = connect(&nodes[0]);
+    let logged = |redis: &mut Connection| {
+        let logged: Vec<(u64, u64, u64, Vec<String>, String, String)> =
+            cmd("SLOWLOG").arg("GET").query(redis).unwrap();
+        Vec::from_iter(logged.into_iter().map(|entry| entry.3))
+    };
+    assert!(cmd("EVAL_RO").arg("while true do end").arg(1).arg("read").exec(&mut redis).is_err());
+    assert_eq!(logged(&mut redis)[0], ["SCRIPT", "read"]);
+    nodes[1].signal(Signal::STOP);
+    redis.send_packed_command(&cmd("KEYS").arg("*").get_packed_command()).unwrap();
+    assert!(connect(&nodes[0]).get::<_, ()>("waits as long").is_err());
+    nodes[1].signal(Signal::CONT);
+    redis.recv_response().unwrap();
+    assert!(logged(&mut redis).contains(&vec!["KEYS".to_owned()]));
 }
 
 #[test]

@@ -28,7 +28,7 @@ const VALUES_PER_READ: usize = 16;
 /// The sum of the parts that share a request.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Group {
-    count: usize,
+    pub(super) count: usize,
     /// The size of their program, roughly.
     bytes: usize,
     /// How many of the largest values their replies may hold.

@@ -85,6 +85,19 @@ impl Listing {
         })
     }
 
+    /// The name of its command.
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Listing::Scan(_) => "scan",
+            Listing::Keys(..) => "keys",
+            Listing::RandomKey(_) => "randomkey",
+            Listing::Count(_) => "dbsize",
+            Listing::Flush(Some(_)) => "flushdb",
+            Listing::Flush(None) => "flushall",
+            Listing::Info(_) => "info",
+        }
+    }
+
     pub(super) async fn carry_out(self, client: &Client, access: &Access) -> Reply {
         let lister = Lister { store: &client.store, access };
         let listed = match self {

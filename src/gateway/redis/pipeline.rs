@@ -32,6 +32,7 @@ use crate::gateway::offload::{INLINE_WORK, KEY_WORK, UNIT_OF_WORK};
 use crate::location::access::Access;
 use crate::store::calls::{Call, Recipient, checked};
 use crate::store::error::StoreError;
+use crate::store::traffic::Work;
 use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -398,7 +399,10 @@ impl Pipeline {
                 Job::List(number, listing) if self.running == 0 && !(may_wait && self.is_half_full()) => {
                     let (client, access) = (self.client.clone(), self.access().clone());
                     self.answer_later(number, async move {
-                        Replies::all(Reply::Null).with_own(listing.carry_out(&client, &access).await)
+                        let (what, work) =
+                            (Work::Listing(listing.name()), listing.carry_out(&client, &access));
+                        let reply = client.store.requests.traffic.timed(what, &access, work).await;
+                        Replies::all(Reply::Null).with_own(reply)
                     });
                     (self.running, self.lists) = (1, true);
                 }
@@ -500,15 +504,24 @@ impl Pipeline {
                 (Arc::new(checked(key, operation, Consistency::Quorum)?), way)
             }
         };
+        let commands = if slot(number).transaction.is_some() { 1 } else { slot(number).group.count as u32 };
         self.slot(number).way = way;
-        Ok(Some(Call { number, request, sequence: Some(self.sequence), limit: Limit::Patient(TIMEOUT) }))
+        Ok(Some(Call {
+            number,
+            request,
+            sequence: Some(self.sequence),
+            limit: Limit::Patient(TIMEOUT),
+            commands,
+        }))
     }
 
     /// Runs the program of a request on this node. If it changes the record, its commands get the error `denied`.
     fn run_here(&mut self, number: u64, text: Bytes, there: Option<Record>, time: Time, denied: String) {
         let key = self.slot(number).part.as_ref().map(|part| part.key.clone()).unwrap_or_default();
+        let (traffic, access) = (self.client.store.requests.traffic.clone(), self.access().clone());
         let ran = async move {
-            match program::run(&text, &key, there.as_ref(), time).await.0 {
+            let run = program::run(&text, &key, there.as_ref(), time);
+            match traffic.timed(Work::Script(&key), &access, run).await.0 {
                 (output, None) => (number, Made::Output(output)),
                 (_, Some(_)) => (number, Made::Output(program::failed(denied).0)),
             }

@@ -18,7 +18,7 @@ const COUNT: usize = 10;
 const HELP: [&str; 4] = [
     "SLOWLOG GET [count]: the newest slow requests of this node, or all with -1",
     "SLOWLOG LEN: their number",
-    "SLOWLOG RESET: forgets them",
+    "SLOWLOG RESET: forgets them, and the failed ones",
     "`storectl slow` shows those of all nodes, and where their time has gone",
 ];
 
@@ -49,9 +49,9 @@ pub(super) fn reply(
 }
 
 fn entry(slow: SlowRequest) -> Reply {
-    let key = slow.key.slice_ref(Database::of(&slow.key).1);
+    let key = (slow.keys > 0).then(|| Reply::Text(slow.key.slice_ref(Database::of(&slow.key).1)));
     let more = (slow.keys > 1).then(|| Reply::text(format!("... ({} more keys)", slow.keys - 1)));
-    let command = [Reply::text(slow.kind.to_uppercase()), Reply::Text(key)].into_iter().chain(more);
+    let command = std::iter::once(Reply::text(slow.kind.to_uppercase())).chain(key).chain(more);
     Reply::List(vec![
         Reply::Integer(slow.id as i64),
         Reply::Integer((slow.at_ms / 1_000) as i64),

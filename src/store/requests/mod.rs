@@ -163,14 +163,14 @@ impl Requests {
     }
 
     fn begin_for(&self, client: &Access, calls: Vec<Call>, is_routed: bool, to: &Arc<dyn Recipient>) {
-        let submitted = |Call { number, mut request, sequence, limit }| {
+        let submitted = |Call { number, mut request, sequence, limit, commands }| {
             if request.fallback_to_one && self.ring.location().is_strict() {
                 Arc::make_mut(&mut request).fallback_to_one = false;
             }
             self.forget_cached(&request);
             Submitted {
                 request,
-                waiter: Caller { to: to.clone(), number, is_routed, client: client.clone() },
+                waiter: Caller { to: to.clone(), number, is_routed, client: client.clone(), commands },
                 is_routed,
                 sequence,
                 limit,
@@ -197,6 +197,7 @@ impl Requests {
             request: request.into(),
             sequence: None,
             limit: Limit::Deadline(self.ring.moment(deadline)),
+            commands: 1,
         }
     }
 

@@ -326,6 +326,7 @@ impl Task {
             request: &request,
             client: &waiter.client,
             is_forwarded: waiter.is_routed,
+            commands: waiter.commands,
             bytes: (request.bytes() + result.as_deref().map_or(0, reply_bytes)) as u64,
             took: waits.as_ref().map(|waits| waits.took()).or(took).unwrap_or_default(),
             waits: waits.as_deref(),

@@ -28,7 +28,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// So many keys of a transaction are counted.
+/// A sample of a transaction counts for at most so many of its keys. They stand for the others.
 const MOST_KEYS: usize = 16;
 
 /// See the module's documentation.
@@ -45,11 +45,21 @@ pub(super) struct Finished<'a> {
     pub(super) client: &'a Access,
     /// Whether another node has sent it.
     pub(super) is_forwarded: bool,
+    /// See [`Call::commands`](super::calls::Call::commands).
+    pub(super) commands: u32,
     /// The size of its keys and values, in both directions.
     pub(super) bytes: u64,
     pub(super) took: Duration,
     pub(super) waits: Option<&'a Waits>,
     pub(super) error: Option<&'a StoreError>,
+}
+
+/// What a client of Redis asks for beside the coordinator.
+pub(crate) enum Work<'a> {
+    /// A script that only reads this key. Without a key, it is empty.
+    Script(&'a [u8]),
+    /// The command with this name, which concerns all keys.
+    Listing(&'static str),
 }
 
 /// A client may have one busy connection, or very many short ones. So both are counted, each with its user.
@@ -81,15 +91,48 @@ impl Traffic {
             self.count(it, sample, now);
         }
         if it.took >= SLOW || it.error.is_some() {
-            self.slow.lock().keep(it, self.ring.location(), now);
+            let entry = || slow::entry(it, self.ring.location());
+            self.slow.lock().keep(it.took, it.error.is_some(), now, entry);
         }
     }
 
-    fn count(&self, Finished { request, client, .. }: &Finished<'_>, sample: Sample, now: Moment) {
+    /// Does work for a client that is no request of the coordinator, and keeps it if it is slow.
+    pub(crate) async fn timed<T>(&self, what: Work<'_>, client: &Access, work: impl Future<Output = T>) -> T {
+        let began = self.ring.now();
+        let (done, now) = (work.await, self.ring.now());
+        let took = now - began;
+        if took >= SLOW {
+            let (kind, key, cause) = match what {
+                Work::Script(key) => ("script", key, pb::Cause::Script),
+                Work::Listing(name) => (name, &[][..], pb::Cause::Steps),
+            };
+            self.slow.lock().keep(took, false, now, || pb::SlowRequest {
+                kind: kind.into(),
+                key: Bytes::copy_from_slice(key),
+                keys: u32::from(!key.is_empty()),
+                waits: vec![pb::Wait {
+                    cause: cause.into(),
+                    nodes: Vec::new(),
+                    took_us: took.as_micros() as u64,
+                }],
+                ..slow::ended_now(client, took, self.ring.location())
+            });
+        }
+        done
+    }
+
+    fn count(&self, Finished { request, client, commands, .. }: &Finished<'_>, sample: Sample, now: Moment) {
+        let sample = Sample {
+            weight: sample.weight * f64::from(*commands),
+            bytes: sample.bytes / u64::from(*commands),
+        };
+        let keys = request.keys().count().max(1);
+        let step = keys.div_ceil(MOST_KEYS);
+        let first = if step > 1 { self.ring.location().sources().random::<u32>() as usize % step } else { 0 };
+        let of_key = Sample { weight: sample.weight * step as f64, bytes: sample.bytes / keys as u64 };
         let mut sketches = self.sketches.lock();
         sketches.all.count((), sample, now);
-        let of_key = Sample { bytes: sample.bytes / request.keys().count().max(1) as u64, ..sample };
-        for (key, ..) in request.keys().take(MOST_KEYS).filter(|(key, ..)| !is_internal(key)) {
+        for (key, ..) in request.keys().skip(first).step_by(step).filter(|(key, ..)| !is_internal(key)) {
             // The key itself may keep a large buffer alive.
             sketches.keys.count(Bytes::copy_from_slice(key), of_key, now);
         }

@@ -23,6 +23,9 @@ const MOST_LOADS: usize = 32;
 /// Those with a smaller share of the ring's load are only a random choice among many.
 const LEAST_SHARE: f64 = 0.005;
 
+/// Replaces the error of another user's transaction.
+const HIDDEN: &str = "the error is hidden, because it may name other keys";
+
 impl Traffic {
     /// Answers a call of `Traffic`.
     pub(crate) async fn report(
@@ -32,7 +35,7 @@ impl Traffic {
     ) -> Result<pb::TrafficResponse, StoreError> {
         let (layout, location, mut all) = (self.ring.layout()?, self.ring.location(), self.own());
         // The newest requests may all be those of other users.
-        let asked = if most_slow == 0 || access.may_read(b"") { most_slow } else { MOST_SLOW as u32 };
+        let asked = if most_slow == 0 || access.may_see_user("") { most_slow } else { MOST_SLOW as u32 };
         let others = layout.ids().filter(|id| !local && *id != self.ring.me);
         let ask = async |id: NodeId| {
             let address = location.address_of(id).ok_or_else(|| format!("{id:.8}"))?;
@@ -91,10 +94,12 @@ pub(crate) fn visible(mut all: pb::TrafficResponse, access: &Access) -> pb::Traf
     all.keys.retain(|it| access.may_read(&it.key));
     all.clients.retain(|it| access.may_see_user(&it.user));
     all.connections.retain(|it| access.may_see_user(&it.user));
-    // The error of a transaction may name any of its keys.
-    all.slow.retain(|it| it.key.get(..it.shared_prefix_bytes as usize).is_some_and(|it| access.may_read(it)));
+    all.slow.retain(|it| it.keys == 0 || access.may_read(&it.key));
     for other in all.slow.iter_mut().filter(|it| !access.may_see_user(&it.user)) {
         (other.client, other.user) = Default::default();
+        if other.keys > 1 && !other.error.is_empty() {
+            other.error = HIDDEN.into();
+        }
     }
     all
 }
@@ -106,22 +111,23 @@ mod tests {
     use crate::wire::bearer::BearerToken;
 
     #[test]
-    fn a_user_sees_only_its_own_clients_and_requests_whose_keys_it_may_all_read() {
+    fn a_user_sees_only_its_own_clients_and_the_keys_that_it_may_read() {
         let (location, bearer) = member_with_user("jobs");
         let access = Access::of_token(&location, BearerToken::parse(&bearer).unwrap());
-        let slow = |key: &'static str, shared_prefix_bytes, user: &str| {
-            let (key, client, user) = (key.into(), user.into(), user.into());
-            pb::SlowRequest { key, shared_prefix_bytes, client, user, ..pb::SlowRequest::default() }
+        let slow = |key: &'static str, keys, user: &str, error: &str| {
+            let (key, client, user, error) = (key.into(), user.into(), user.into(), error.into());
+            pb::SlowRequest { key, keys, client, user, error, ..pb::SlowRequest::default() }
         };
         let key = |key: &'static str| pb::Load { key: key.into(), ..pb::Load::default() };
         let client = |user: &str| pb::Load { user: user.into(), ..pb::Load::default() };
         let clients = vec![client("jobs"), client("web"), client("")];
         let all = pb::TrafficResponse {
             slow: vec![
-                slow("jobs/1", 6, "jobs"),
-                slow("jobs/2", 5, "web"),
-                slow("jobs/3", 2, "web"),
-                slow("a", 1, ""),
+                slow("jobs/1", 2, "jobs", "jobs/2 is locked"),
+                slow("jobs/2", 1, "web", "jobs/2 is locked"),
+                slow("jobs/3", 2, "web", "secret is locked"),
+                slow("", 0, "web", ""),
+                slow("secret", 2, "", ""),
             ],
             keys: vec![key("jobs/1"), key("secret")],
             connections: clients.clone(),
@@ -130,7 +136,13 @@ mod tests {
         };
         assert_eq!(visible(all.clone(), &Access::FULL), all);
         let seen = visible(all, &access);
-        assert_eq!(seen.slow, [slow("jobs/1", 6, "jobs"), slow("jobs/2", 5, "")]);
+        let expected = [
+            slow("jobs/1", 2, "jobs", "jobs/2 is locked"),
+            slow("jobs/2", 1, "", "jobs/2 is locked"),
+            slow("jobs/3", 2, "", HIDDEN),
+            slow("", 0, "", ""),
+        ];
+        assert_eq!(seen.slow, expected);
         assert_eq!(
             [seen.keys, seen.clients, seen.connections],
             [[key("jobs/1")], [client("jobs")], [client("jobs")]]

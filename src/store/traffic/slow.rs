@@ -5,6 +5,7 @@ use super::{Finished, words};
 use crate::core::coordinator::Cause;
 use crate::core::ring::node::{Moment, NodeId};
 use crate::location::Location;
+use crate::location::access::Access;
 use crate::text::excerpt;
 use crate::wire::store as pb;
 use bytes::Bytes;
@@ -42,16 +43,23 @@ pub(super) struct SlowLog {
 }
 
 impl SlowLog {
-    pub(super) fn keep(&mut self, finished: &Finished<'_>, location: &Location, now: Moment) {
-        let Kept { last, taken, logged } = &mut self.kinds[usize::from(finished.error.is_some())];
+    /// Calls `entry` only if the request is kept.
+    pub(super) fn keep(
+        &mut self,
+        took: Duration,
+        has_failed: bool,
+        now: Moment,
+        entry: impl FnOnce() -> pb::SlowRequest,
+    ) {
+        let Kept { last, taken, logged } = &mut self.kinds[usize::from(has_failed)];
         *taken = (now.as_secs(), if taken.0 == now.as_secs() { taken.1.saturating_add(1) } else { 1 });
-        let is_for_log = finished.error.is_some() || finished.took >= LOGGED;
+        let is_for_log = has_failed || took >= LOGGED;
         let is_logged = is_for_log && now >= logged.0;
         logged.1 += u64::from(is_for_log && !is_logged);
         if taken.1 > MOST_A_SECOND && !is_logged {
             return;
         }
-        let entry = pb::SlowRequest { id: self.next_id, ..entry(finished, location) };
+        let entry = pb::SlowRequest { id: self.next_id, ..entry() };
         self.next_id += 1;
         if is_logged {
             match std::mem::replace(logged, (now + LOG_EVERY, 0)).1 {
@@ -75,11 +83,26 @@ impl SlowLog {
     }
 }
 
-fn entry(finished: &Finished<'_>, location: &Location) -> pb::SlowRequest {
-    let Finished { request, client, is_forwarded, bytes, took, waits, error } = *finished;
-    let key = request.keys().next().map_or(&[][..], |(key, ..)| key);
-    let shared = |other: &[u8]| key.iter().zip(other).take_while(|(one, other)| one == other).count();
-    let address = |id: &NodeId| location.address_of(*id).map_or(format!("{id:.8}"), |it| it.to_string());
+fn address(location: &Location, id: NodeId) -> String {
+    location.address_of(id).map_or(format!("{id:.8}"), |it| it.to_string())
+}
+
+/// The part of an entry that all kinds of requests have.
+pub(super) fn ended_now(client: &Access, took: Duration, location: &Location) -> pb::SlowRequest {
+    pb::SlowRequest {
+        node: address(location, location.me()),
+        at_ms: location.ring_time().now_ms,
+        took_us: took.as_micros() as u64,
+        client: client.origin().map(|origin| origin.to_string()).unwrap_or_default(),
+        user: client.user().into(),
+        ..pb::SlowRequest::default()
+    }
+}
+
+/// The entry of a request of the coordinator.
+pub(super) fn entry(finished: &Finished<'_>, location: &Location) -> pb::SlowRequest {
+    let Finished { request, client, is_forwarded, bytes, took, waits, error, .. } = *finished;
+    let address = |id: &NodeId| address(location, *id);
     let wait = |(cause, time): &(Cause, Duration)| {
         let (cause, nodes) = match cause {
             Cause::Queue => (pb::Cause::Queue, Vec::new()),
@@ -99,19 +122,13 @@ fn entry(finished: &Finished<'_>, location: &Location) -> pb::SlowRequest {
     let mut waits: Vec<_> = waits.iter().flat_map(|waits| &waits.causes).map(wait).collect();
     waits.sort_by_key(|wait| Reverse(wait.took_us));
     pb::SlowRequest {
-        id: 0,
-        node: address(&location.me()),
-        at_ms: location.ring_time().now_ms,
-        took_us: took.as_micros() as u64,
         kind: request.kind().name().into(),
-        key: Bytes::copy_from_slice(key),
+        key: request.keys().next().map(|(key, ..)| Bytes::copy_from_slice(key)).unwrap_or_default(),
         keys: request.keys().count() as u32,
-        shared_prefix_bytes: request.keys().map(|(other, ..)| shared(other)).min().unwrap_or(0) as u32,
         bytes,
-        client: client.origin().map(|origin| origin.to_string()).unwrap_or_default(),
-        user: client.user().into(),
         forwarded: is_forwarded,
         error: error.map(excerpt).unwrap_or_default(),
         waits,
+        ..ended_now(client, took, location)
     }
 }

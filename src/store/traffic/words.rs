@@ -67,12 +67,6 @@ pub(crate) fn why(slow: &SlowRequest) -> String {
 
 /// A request for the log.
 pub(super) fn line(slow: &SlowRequest) -> String {
-    format!(
-        "{} from {} took {}: {}; key {}",
-        slow.kind,
-        sender(slow),
-        ms(slow.took_us),
-        why(slow),
-        keys(slow)
-    )
+    let keys = if slow.keys == 0 { String::new() } else { format!("; key {}", keys(slow)) };
+    format!("{} from {} took {}: {}{keys}", slow.kind, sender(slow), ms(slow.took_us), why(slow))
 }

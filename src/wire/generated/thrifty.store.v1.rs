@@ -788,36 +788,34 @@ pub struct SlowRequest {
     /// Its time at that node, in microseconds.
     #[prost(uint64, tag = "4")]
     pub took_us: u64,
-    /// `get`, `put`, `delete`, `increment`, `touch` or `transaction`. Other commands of Redis count as one of these.
-    /// A `step of a transaction` locks or writes one key for another node.
+    /// `get`, `put`, `delete`, `increment`, `touch` or `transaction`. Most commands of Redis count as one of these, but
+    /// a `script` that only reads and a listing such as `keys` have their own names. A `step of a transaction` locks or
+    /// writes one key for another node.
     #[prost(string, tag = "5")]
     pub kind: ::prost::alloc::string::String,
-    /// Its first key.
+    /// Its first key, if it has any.
     #[prost(bytes = "bytes", tag = "6")]
     pub key: ::prost::bytes::Bytes,
     /// The number of its keys.
     #[prost(uint32, tag = "7")]
     pub keys: u32,
-    /// How many bytes all its keys have in common at their beginning.
-    #[prost(uint32, tag = "8")]
-    pub shared_prefix_bytes: u32,
     /// The bytes of keys and values, in both directions.
-    #[prost(uint64, tag = "9")]
+    #[prost(uint64, tag = "8")]
     pub bytes: u64,
     /// The address of its client; empty if that is unknown or hidden.
-    #[prost(string, tag = "10")]
+    #[prost(string, tag = "9")]
     pub client: ::prost::alloc::string::String,
     /// As in Load.
-    #[prost(string, tag = "11")]
+    #[prost(string, tag = "10")]
     pub user: ::prost::alloc::string::String,
     /// Whether another node has sent it to this one. That node knows the client.
-    #[prost(bool, tag = "12")]
+    #[prost(bool, tag = "11")]
     pub forwarded: bool,
     /// Why it has failed; empty if it has not.
-    #[prost(string, tag = "13")]
+    #[prost(string, tag = "12")]
     pub error: ::prost::alloc::string::String,
     /// Where its time has gone, the longest first. It is sampled every 10 ms.
-    #[prost(message, repeated, tag = "14")]
+    #[prost(message, repeated, tag = "13")]
     pub waits: ::prost::alloc::vec::Vec<Wait>,
 }
 /// A part of the time of a request.
