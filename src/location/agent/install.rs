@@ -140,19 +140,12 @@ impl Agent {
                 new.name
             );
         }
+        let has_its_replicas = |layout: &Layout| layout.replicas_so_far().is_none() && layout.short() == 0;
         if old.replicas != new.replicas {
             let (before, now) = (resume::as_option(old.replicas), resume::as_option(new.replicas));
             news!("the replicas of ring {} change from {before} to {now}", new.name);
-        } else if old.replicas_so_far().is_some() && new.replicas_so_far().is_none() {
-            let replicas = counted(new.replicas.of(new.members.len()), "replica");
-            match new.short() {
-                0 => news!("ring {} has {replicas} now", new.name),
-                short => news!(
-                    "ring {} still lacks owners for {replicas} in {}",
-                    new.name,
-                    counted(short, "segment")
-                ),
-            }
+        } else if !has_its_replicas(old) && has_its_replicas(new) {
+            news!("ring {} has {} now", new.name, counted(new.replicas.of(new.members.len()), "replica"));
         }
         let before: BTreeSet<NodeId> = old.ids().collect();
         let after: BTreeSet<NodeId> = new.ids().collect();
