@@ -25,7 +25,7 @@ pub(super) const KEY_WORK: usize = 64;
 /// After this time, work of many steps gives its thread to the next in the queue.
 pub(super) const SLICE: Duration = Duration::from_millis(5);
 
-static THREADS: LazyLock<Threads> = LazyLock::new(|| Threads::new(cores()));
+pub(super) static THREADS: LazyLock<Threads> = LazyLock::new(|| Threads::new(cores()));
 
 /// Does a computation. `work` is the estimate of its bytes.
 pub(super) async fn run<T: Send + 'static>(work: usize, compute: impl FnOnce() -> T + Send + 'static) -> T {

@@ -141,8 +141,8 @@ impl Connection {
         let mut stopping = pin!(changed(&mut stage, |stage| stage != Stage::Open));
         loop {
             let is_waiting;
-            let work = if self.has_large_change() { usize::MAX } else { 0 };
-            (is_waiting, self) = offload::run(work, move || (self.advance(), self)).await;
+            (is_waiting, self) =
+                if self.has_large_change() { self.advance_on_thread().await } else { (self.advance(), self) };
             let is_paused = self.taken >= TAKEN_AT_ONCE;
             if is_paused {
                 self.taken = 0;
@@ -199,6 +199,18 @@ impl Connection {
         self.parser.announced() > MANY_KEYS
             || self.session.queued_bytes() > MANY_KEYS * ARGUMENT_BYTES
             || self.pipeline.has_large_change()
+    }
+
+    /// [Advances](Connection::advance) on a blocking thread. The wait for one doesn't count as the client's delay.
+    async fn advance_on_thread(mut self: Box<Self>) -> (bool, Box<Self>) {
+        let asked = Instant::now();
+        offload::run(usize::MAX, move || {
+            if let Some(arriving) = &mut self.arriving {
+                arriving.since += asked.elapsed();
+            }
+            (self.advance(), self)
+        })
+        .await
     }
 
     /// Delivers the replies that are ready, and begins the commands that have arrived. Returns whether some of them

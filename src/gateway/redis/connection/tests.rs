@@ -146,6 +146,22 @@ async fn a_transaction_that_exceeds_the_memory_of_its_connection_hears_the_limit
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_client_is_not_too_slow_because_its_connection_waits_for_a_thread() {
+    let threads = offload::THREADS.free.acquire_many(offload::cores() as u32).await.unwrap();
+    let (mut ours, theirs) = tokio::io::duplex(1 << 20);
+    tokio::spawn(serve(theirs, client(4 << 20).await));
+    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$300000\r\n{}\r\n", "x".repeat(300_000));
+    ours.write_all(format!("MULTI\r\n{set}*1\r\n$4\r\nQU").as_bytes()).await.unwrap();
+    sleep(2 * ARRIVAL).await;
+    drop(threads);
+    sleep(ARRIVAL / 2).await;
+    ours.write_all(b"IT\r\n").await.unwrap();
+    let mut replies = String::new();
+    ours.read_to_string(&mut replies).await.unwrap();
+    assert_eq!(replies, "+OK\r\n+QUEUED\r\n+OK\r\n");
+}
+
 #[tokio::test]
 async fn a_transaction_after_a_refused_watch_is_not_carried_out() {
     let check = async |before: &[&str], is_carried_out: bool| {
