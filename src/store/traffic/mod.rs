@@ -28,7 +28,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A sample of a transaction counts for at most so many of its keys. They stand for the others.
+/// A sample of a transaction counts for at most this number of its keys, which stand for all.
 const MOST_KEYS: usize = 16;
 
 /// See the module's documentation.
