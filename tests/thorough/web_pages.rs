@@ -280,6 +280,19 @@ fn the_page_of_keys_makes_keys_sets_expiries_and_edits_the_hashes_of_a_database(
 }
 
 #[test]
+fn a_wide_table_stays_inside_the_page() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let Some(mut browser) = rig.browser(&format!("http://{}/", nodes[0].address())) else { return };
+    browser
+        .until("document.readyState == 'complete' && nodes.textContent.includes('this node')", json!(true));
+    // A long host name can't be wrapped.
+    let too_wide = "nodes.querySelector('tbody th').append('a'.repeat(200));
+        document.documentElement.scrollWidth > innerWidth";
+    assert_eq!(browser.run(too_wide), json!(false));
+}
+
+#[test]
 fn the_page_of_a_group_follows_its_workers() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
