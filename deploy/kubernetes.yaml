@@ -53,7 +53,7 @@ metadata:
   name: thrifty
   annotations:
     # By this, the chart knows whether an upgrade restarts the pods.
-    checksum/pod: "eb1fbd00ad3f32f7f076656f1897e3b9d6c11d1eb4062780e62b456d6312864f"
+    checksum/pod: "e71fdf0bdc3f2dcab8930173ccc382343889a7466a79899d6e42f4b5fd30d339"
 spec:
   replicas: 3
   serviceName: thrifty

@@ -4,7 +4,7 @@
 #   check.sh             checks
 #   check.sh release     makes the current files the ones to compare with
 #
-# released.binpb holds the files of the last release, 0.3.0. They passed this check, so they cover the releases before.
+# released.binpb holds the files of the last release, 0.4.0. They passed this check, so they cover the releases before.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 venv=../target/buf
@@ -18,6 +18,4 @@ if [ "${1:-}" = release ]; then
     exec "$venv/bin/buf" build . --output released.binpb
 fi
 "$venv/bin/buf" lint .
-# The files of 0.3.0 name no package for Go, and buf takes the first such name for a change.
-"$venv/bin/buf" breaking . --against released.binpb \
-    --config '{"version": "v2", "breaking": {"use": ["FILE"], "except": ["FILE_SAME_GO_PACKAGE"]}}'
+"$venv/bin/buf" breaking . --against released.binpb

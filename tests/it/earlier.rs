@@ -110,7 +110,26 @@ fn ring_of_version_0_3_0_comes_back() {
     let (ports, nodes) = recorded_ring(&rig, "../released/0.3.0/ring.tgz");
     let layout = has_recorded_keys(&rig, &ports);
     assert!(layout.speaks(TRANSACTIONS) && layout.understands(Protocols { oldest: 0, newest: TRANSACTIONS }));
-    let mut connection = connect(&nodes[0]);
+    has_recorded_structures(&nodes[0]);
+}
+
+#[test]
+fn ring_of_version_0_4_0_comes_back_and_takes_its_backup() {
+    let rig = Rig::new();
+    let (ports, nodes) = recorded_ring(&rig, "../released/0.4.0/ring.tgz");
+    has_recorded_keys(&rig, &ports);
+    has_recorded_structures(&nodes[0]);
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat()).ok();
+    tool(&["restore", "--exactly", "earlier-ring/backup"]);
+    let exported = std::fs::read_to_string(rig.data("earlier-ring/export.jsonl")).unwrap();
+    assert_eq!(BTreeSet::from_iter(tool(&["export"]).lines()), BTreeSet::from_iter(exported.lines()));
+    // The next backup goes into the folder of the old one.
+    tool(&["backup", "earlier-ring/backup"]);
+}
+
+/// Checks what the rings from 0.3.0 on have besides. It changes one of these keys.
+fn has_recorded_structures(node: &Node<'_>) {
+    let mut connection = connect(node);
     for (typed, expected) in [
         ("HGET hash name", "ann"),
         ("SPOP set", "x"),

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.3.0`.
+"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.4.0`.
 
 PROGRAMS is a folder with the programs of that version. `tests/thorough/released.rs` runs the same with the present ones, and
 `tests/it/earlier.rs` opens the data.
@@ -122,6 +122,18 @@ storectl group owner nope customer-42
 http GET /v1/groups
 * http GET /v1/locate/a
 * storectl finish-upgrade --yes
+* storectl backup tuesday --one-moment
+* storectl restore tuesday --check
+storectl group rm nope
+* storectl replicas 3
+* storectl slow
+* storectl slow --json
+* storectl top --keys --count 1 --json
+* storectl top --clients --count 1 --json
+redis SLOWLOG RESET
+* redis SLOWLOG GET
+* redis CLIENT LIST
+redis EVAL return(redis.call('get','a')) 0
 * storebench put --seconds 0.5 --warmup 0 --callers 2 --json
 * storectl tls init certs
 storectl put one
@@ -143,8 +155,8 @@ def options(folder: Path, words: list[str], work: str) -> list[str]:
     text = run(folder, [*words, "--help"], work).stdout
     found = re.findall(r"^ +(?:-\w, )?(--[a-z-]+)", text, re.MULTILINE) + re.findall(r"THRIFTY_[A-Z_]+(?==)", text)
     lines = [" ".join([*words, ":", *sorted(set(found))])]
-    listed = re.search(r"\nCommands:\n(.*?)\n\n", text, re.DOTALL)
-    for name in re.findall(r"^  ([a-z][a-z-]*) ", listed.group(1), re.MULTILINE) if listed else []:
+    # The subcommands stand under one or more headings. Arguments and options begin with other characters.
+    for name in re.findall(r"^  ([a-z][a-z-]*)  +[A-Z]", text.partition("\nOptions:")[0], re.MULTILINE):
         if name != "help":
             lines += options(folder, [*words, name], work)
     return lines
@@ -202,7 +214,7 @@ def session(folder: Path, work: str) -> list[str]:
 
 
 def ring(folder: Path, work: str, archive: Path) -> None:
-    """Packs the directories of three nodes that were killed."""
+    """Packs the directories of three nodes that were killed, with a backup and an export of their keys."""
     first, peer = start(folder, "--ring earlier --data-dir earlier-ring/1 --bootstrap --segments 64", work)
     servers = [first]
     try:
@@ -215,6 +227,8 @@ def ring(folder: Path, work: str, archive: Path) -> None:
             assert not redis(peer, typed.split()).startswith("-"), typed
         Path(work, "other.jsonl").write_text('{"database":1,"key":"other","value":"one"}\n')
         for typed in [*puts, "import other.jsonl", "incr count 41", "put deleted x", "del deleted", "verify"]:
+            assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
+        for typed in ["backup earlier-ring/backup", "export --output earlier-ring/export.jsonl"]:
             assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
     finally:
         for server in servers:
