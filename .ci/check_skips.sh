@@ -15,8 +15,6 @@ unless "power cuts" unshare --mount true
 unless "[0-9]+ connections" ulimit -n 10000
 unless "bad sectors" getconf GNU_LIBC_VERSION
 unless "a node that heals without space" test "$(df -Pk "${TMPDIR:-/tmp}" | awk 'NR == 2 { print $4 }')" -le $((1000 << 20))
-unless "installing the packages" test "$(id -u)" = 0
-unless "the package's installation" bash -c '! dpkg -s thrifty && test ! -e /var/lib/thrifty'
 
 pattern=$(IFS='|' && echo "NOT TESTED: (${expected[*]:-$^})")
 if grep -ho 'NOT TESTED: .*' "$@" | sort -u | grep -Ev "$pattern"; then

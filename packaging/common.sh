@@ -28,7 +28,7 @@ use_conda() {
   PATH=$folder/bin:$PATH
 }
 
-# Installs Helm, cargo-deb and the tools of requirements.txt in target/tools, and adds them to the PATH.
+# Installs Helm and the tools of requirements.txt in target/tools, and adds them to the PATH.
 use_tools() {
   use_conda helm kubernetes-helm=4.2.0
   if ! cmp -s packaging/requirements.txt "$tools/python/installed"; then
@@ -38,9 +38,6 @@ use_tools() {
     cp packaging/requirements.txt "$tools/python/installed"
   fi
   PATH=$tools/python/bin:$tools/cargo/bin:$PATH
-  # Optimising it would take much longer than it runs.
-  command -v cargo-deb >/dev/null || CARGO_PROFILE_DEV_DEBUG=false \
-    cargo install cargo-deb --locked --quiet --debug --root "$tools/cargo"
 }
 
 require_clean_checkout() {

@@ -14,6 +14,9 @@ export SOURCE_DATE_EPOCH
 
 main() {
   use_tools
+  # Optimising it would take much longer than it runs.
+  command -v cargo-deb >/dev/null || CARGO_PROFILE_DEV_DEBUG=false \
+    cargo install cargo-deb --locked --quiet --debug --root "$tools/cargo"
   rm -rf "$stage" && mkdir -p "$stage" && mkdir "$out"
 
   step "documents"

@@ -34,21 +34,7 @@ documents() {
   twine check --strict "$files"/*.whl "$files/thrifty-$version.tar.gz" >"$work/log" || fail "$(cat "$work/log")"
 }
 
-chart() {
-  local chart=$files/thrifty-$version-chart.tgz
-  for values in deploy/helm/values.yaml "$tests/values.yaml"; do
-    helm lint --strict --quiet --values "$values" "$chart"
-    helm template thrifty --values "$values" "$chart" >"$work/manifests.yaml"
-    kubernetes-validate --strict --quiet "$work/manifests.yaml"
-    grep -q "thrifty:$version\"" "$work/manifests.yaml" || fail "appVersion in deploy/helm/Chart.yaml is not $version"
-  done
-  for wrong in nodes=2 replicas=5 storage.size=10GB tls.enabled=no env.THRIFTY_DRAIN_FOR=1s backup.schedule=@daily; do
-    if helm template thrifty --set "$wrong" "$chart" >/dev/null 2>&1; then fail "the chart accepts $wrong"; fi
-  done
-  helm template thrifty "$chart" | diff deploy/kubernetes.yaml - ||
-    fail "the chart has changed: helm template thrifty deploy/helm >deploy/kubernetes.yaml"
-  "$tests/upgrades.py" "$chart"
-}
+chart() { "$tests/chart.sh" "$files/thrifty-$version-chart.tgz"; }
 
 crates() {
   unpack "$files/thrifty-$version.crate" "$work/crate"
@@ -126,7 +112,7 @@ links_work() {
   done
 }
 
-# The gate packs a build that isn't static, so an empty root needs its C libraries. A release gets nothing here.
+# A build that isn't static needs its C libraries in an empty root. A release gets nothing here.
 add_libraries() {
   { ldd "$work/archive/bin/thrifty" 2>/dev/null | grep -o '/[^ ]*' || true; } |
     xargs --no-run-if-empty cp --dereference --parents --target-directory "$1"
