@@ -59,7 +59,10 @@ impl StoreSettings {
         let reserve = reserve.unwrap_or_else(|| default_reserve(total()));
         engine.keep_free(reserve);
         let (disk, writer) = (directory.clone(), engine.clone());
-        let bytes = Box::new(move || Ok(disk.available_bytes()?.saturating_sub(writer.promised_bytes())));
+        let bytes = Box::new(move || {
+            let _locked_while_the_store_runs = &disk;
+            writer.free_bytes()
+        });
         let free_space = Some(FreeSpace { folder: Some(folder), bytes, reserve });
         Ok(StoreSettings { engine, free_space, cache: CacheConfig::default() })
     }

@@ -42,12 +42,11 @@
 //!
 //! # Failures
 //!
-//! After a failed write or sync the engine is poisoned: each later `merge`, `sync` and `drop_slot` fails at once. The
-//! engine's own threads can fail as well, which poisons it, too. Reads still work, since they only show what was merged.
-//! The node is about to stop anyway.
+//! A write that finds the disk full has changed nothing, and the engine goes on: see `disk/full.rs`.
 //!
-//! A flush or a compaction that finds the disk full is no such failure. It has changed nothing, and begins again when
-//! there is room. Another program can fill the disk at any moment, so no check in advance could prevent that.
+//! After any other failed write, and after every failed sync, the engine is poisoned: each later `merge`, `sync` and
+//! `drop_slot` fails at once. The engine's own threads can fail as well, which poisons it, too. Reads still work, since
+//! they only show what was merged. The node is about to stop anyway.
 //!
 //! A start trusts nothing that the last process may have left unsynced. It writes the frames after the last synced
 //! batch again, and syncs the folders before it deletes anything.
@@ -68,6 +67,7 @@ mod counts;
 mod data;
 mod excise;
 mod folder;
+mod full;
 mod journal;
 mod lost;
 mod memtable;
@@ -187,9 +187,11 @@ impl DiskEngine {
         folder.join(TREE).join(tree::SUSPECT).exists()
     }
 
-    /// Says how much space the node keeps free on the disk. The engine's own work then fits into it.
+    /// Says how much space the node keeps free on the disk. The engine's own work then fits into it. The
+    /// engine also preallocates a small part of it, so that it can free space on a disk that is completely full.
     pub fn keep_free(&self, reserve: u64) {
         self.data.reserve.store(reserve, Ordering::Relaxed);
+        self.data.refill_spare();
     }
 
     /// The size of all memtables. Flushing them takes about as much disk space.
@@ -197,10 +199,12 @@ impl DiskEngine {
         self.data.records.unflushed_bytes()
     }
 
-    /// The space that the engine will need for the writes that it has accepted, as far as the reserve doesn't cover it.
-    pub(crate) fn promised_bytes(&self) -> u64 {
-        let covered = self.data.reserve.load(Ordering::Relaxed) / 2;
-        self.unflushed_bytes() + self.data.compaction_bytes().saturating_sub(covered)
+    /// The free space on the disk, with the engine's spare. It leaves out what the engine will need for the writes that
+    /// it has accepted, as far as the reserve doesn't cover that.
+    pub(crate) fn free_bytes(&self) -> Result<u64, StorageError> {
+        let (free, reserve) = (self.data.free_bytes()?, self.data.reserve.load(Ordering::Relaxed));
+        let promised = self.unflushed_bytes() + self.data.compaction_bytes().saturating_sub(reserve / 2);
+        Ok(if self.data.has_refused_lately() { 0 } else { free.saturating_sub(promised) })
     }
 
     /// The keys that exist already, if these entries are a page of one slot in key order and most of its keys
@@ -259,7 +263,8 @@ impl DiskEngine {
 
     /// Writes the changes of a batch.
     fn commit(&self, writer: &mut data::Turn<'_>, changes: &[KeyChange<'_>]) -> Result<(), StorageError> {
-        self.data.commit(writer, changes)?;
+        let deletes = |change: &KeyChange<'_>| change.record.as_ref().is_none_or(|it| it.value.is_none());
+        self.data.commit(writer, changes, changes.iter().all(deletes))?;
         if !changes.is_empty() {
             self.garbage.store(true, Ordering::Release);
         }
@@ -482,7 +487,7 @@ impl Engine for DiskEngine {
     }
 
     fn delete_unneeded_files(&self, free: u64) -> Result<(), StorageError> {
-        if self.unflushed_bytes() + u64::from(self.data.sizes().journal_file) >= free {
+        if self.unflushed_bytes() >= free {
             return Ok(());
         }
         self.data.short_of_space.store(true, Ordering::Release);
@@ -497,6 +502,6 @@ impl Engine for DiskEngine {
         if self.data.records.tree.shape().bytes > free || !self.garbage.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
-        self.data.rewrite()
+        self.data.rewrite().inspect_err(|_| self.garbage.store(true, Ordering::Release))
     }
 }

@@ -12,7 +12,8 @@
 //!   has returned `Ok`. So one `fsync` can serve the writes of many requests.
 //! - *[`Record::precedence`](crate::core::record::Record) alone decides which record wins.* So replicas agree, in
 //!   whatever order their writes arrive.
-//! - *Fail-stop.* After a failed write or sync, the content of the disk is unknown: the kernel may have dropped the
+//! - *A full disk is no failure.* A write that doesn't fit is undone and refused, and later writes may succeed.
+//! - *Fail-stop.* After another failed write or any failed sync, the content of the disk is unknown: the kernel may have dropped the
 //!   dirty pages, and report the next `fsync` as a success (Rebello et al., "Can Applications Recover from fsync
 //!   Failures?", 2020). So the engine refuses all further writes, and the caller ends the process. The restart may
 //!   still read such pages from the kernel's cache, so it makes durable what it has read.
@@ -31,6 +32,7 @@ pub mod disk;
 mod medium;
 #[cfg(feature = "location")]
 pub(crate) mod open_files;
+mod spare;
 pub mod vault;
 
 pub use thrifty_core::replica::engine::{self, Batches, StorageError};

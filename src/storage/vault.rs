@@ -10,19 +10,21 @@
 //! [`Corrupt`](StorageError::Corrupt), and the operator has to look at it. Otherwise damage could give a node a second
 //! identity.
 //!
-//! A node that can't save its state has to end, because it would break a promise otherwise. It should not end just
-//! because other programs fill the disk. So a file named `spare` reserves some space. If a save finds the disk full, it
-//! shortens that file by what it needs. After the old blob is gone, the file grows again. Blobs are replaced in the
-//! same way as always. On file systems that compress, or that copy on write, the reserve may not help.
+//! A node that can't save its state has to stop, because it would break a promise otherwise. It should not stop just
+//! because other programs fill the disk. So the vault keeps a *spare*, a file that a save shortens by what it needs.
+//! Such a program may also take each block that comes free. So until the spare is whole again, a save *exchanges* the
+//! two files instead of renaming one, and the next save overwrites the blocks of the old blob.
 //!
 //! Left out on purpose: changing several blobs in one step. Facts that must change together belong into one blob.
 
 use crate::core::mutants::{Mutant, planted};
+use crate::storage::spare::Spare;
 use crate::storage::{StorageError, medium};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A store of small named blobs. Names consist of lower-case letters, digits, `-` and `_`.
@@ -51,10 +53,8 @@ const SUFFIX: &str = ".blob";
 /// The end of the names of temporary files.
 const UNFINISHED: &str = ".tmp";
 
-/// The name of the file that reserves space for blobs.
-const SPARE: &str = "spare";
-/// The size of the reserve: several times the largest layout.
-const SPARE_BYTES: usize = 2 << 20;
+/// The size of the spare: several times the largest layout.
+const SPARE_BYTES: u64 = 2 << 20;
 /// The space that a new file needs beside its bytes: the rest of its last block, and one block for the file system.
 const FILE_BYTES: usize = 8 << 10;
 
@@ -67,6 +67,8 @@ pub struct DirVault {
     saving: Arc<Mutex<()>>,
     /// The last content of each blob, for [`Vault::mend`]; `None` if it was removed.
     copies: Arc<Mutex<BTreeMap<String, Option<Vec<u8>>>>>,
+    spare: Arc<Spare>,
+    lacks_space: Arc<AtomicBool>,
 }
 
 impl DirVault {
@@ -80,7 +82,8 @@ impl DirVault {
         }
         // Also done for an existing folder: the process that created it may have been killed before this.
         sync_folder(folder.parent().unwrap_or(Path::new(".")))?;
-        let vault = DirVault { folder, saving: Arc::default(), copies: Arc::default() };
+        let (saving, copies, lacks_space) = Default::default();
+        let vault = DirVault { spare: Arc::new(Spare::of(&folder)), folder, saving, copies, lacks_space };
         // The same for the last rename. A blob that was loaded must not be gone after a power cut.
         vault.sync()?;
         Ok(vault)
@@ -94,20 +97,10 @@ impl DirVault {
         self.folder.join(format!("{name}{SUFFIX}"))
     }
 
-    /// Frees this many bytes of the reserve.
-    fn release_spare(&self, bytes: usize) -> std::io::Result<()> {
-        let spare = File::options().write(true).open(self.folder.join(SPARE))?;
-        spare.set_len(spare.metadata()?.len().saturating_sub(bytes as u64))
-    }
-
-    /// Fills the reserve again, as far as the disk has space. The next save tries again.
-    fn refill_spare(&self) {
-        let refilled =
-            File::options().append(true).create(true).open(self.folder.join(SPARE)).and_then(|mut spare| {
-                let missing = SPARE_BYTES.saturating_sub(spare.metadata()?.len() as usize);
-                if missing > 0 { spare.write_all(&vec![0; missing]) } else { Ok(()) }
-            });
-        let _as_far_as_it_went = refilled;
+    /// Whether the last save has failed because the disk is full.
+    #[cfg(feature = "bin")]
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.lacks_space.load(Ordering::Relaxed)
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -135,29 +128,50 @@ impl DirVault {
 
     /// Replaces the file of a blob. The caller holds `saving`.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
-        let header = header(bytes)?;
-        let file = self.file(name);
         let unfinished = self.folder.join(format!("{name}{UNFINISHED}"));
+        let replaced = self.replace(&self.file(name), &unfinished, bytes);
+        self.lacks_space.store(replaced.as_ref().is_err_and(StorageError::lacks_space), Ordering::Relaxed);
+        match replaced {
+            Ok(()) => self.spare.refill(SPARE_BYTES),
+            // After an exchange that isn't durable, a power cut could make this the blob again. It must not be reused.
+            Err(_) => _ = fs::remove_file(unfinished),
+        }
+        replaced
+    }
+
+    fn replace(&self, file: &Path, unfinished: &Path, bytes: &[u8]) -> Result<(), StorageError> {
+        let content = [&header(bytes)?[..], bytes].concat();
         let write = || {
-            let mut out = File::create(&unfinished)?;
-            out.write_all(&header)?;
-            out.write_all(bytes)?;
+            let mut out = File::options().write(true).create(true).truncate(false).open(unfinished)?;
+            out.write_all(&content)?;
+            out.set_len(content.len() as u64)?;
             // Synced before the rename. Some file systems would otherwise rename first, and a crash between the two
             // would leave the new name with an empty file.
             if planted(Mutant::VaultFileNotSynced) { Ok(()) } else { out.sync_all() }
         };
-        let written = write().or_else(|error| {
-            let full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-            match full && self.release_spare(HEADER_BYTES + bytes.len() + FILE_BYTES).is_ok() {
-                true => write(),
-                false => Err(error),
+        while let Err(error) = write().map_err(|error| failed("writing", unfinished, error)) {
+            if !(error.lacks_space() && self.spare.release((content.len() + FILE_BYTES) as u64)) {
+                return Err(error);
             }
-        });
-        written.map_err(|error| failed("writing", &unfinished, error))?;
-        fs::rename(&unfinished, &file).map_err(|error| failed("replacing", &file, error))?;
-        self.sync()?;
-        self.refill_spare();
-        Ok(())
+        }
+        if self.spare.bytes() >= SPARE_BYTES || exchange(unfinished, file).is_err() {
+            fs::rename(unfinished, file).map_err(|error| failed("replacing", file, error))?;
+        }
+        self.sync()
+    }
+}
+
+/// Gives two files each other's name, atomically. Not every file system can do that.
+fn exchange(one: &Path, other: &Path) -> std::io::Result<()> {
+    #[cfg(any(target_os = "linux", target_os = "macos"))]
+    {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+        Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
+    }
+    #[cfg(not(any(target_os = "linux", target_os = "macos")))]
+    {
+        let _stay = (one, other);
+        Err(ErrorKind::Unsupported.into())
     }
 }
 

@@ -44,6 +44,15 @@ impl Luck {
     }
 }
 
+/// Why a write doesn't fit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Limit {
+    #[default]
+    Disk,
+    /// The disk still reports much free space.
+    Quota,
+}
+
 #[derive(Clone, Default)]
 struct Content {
     len: u64,
@@ -215,12 +224,29 @@ pub(crate) struct Disk {
     stopped: bool,
     /// The maximum number of pages in use; `None` for no limit.
     most_pages: Option<usize>,
+    limit: Limit,
+    /// The number of writes until the disk is filled.
+    writes_left: Option<u64>,
+    was_filled: bool,
+    /// Whether syncs of files find the disk full.
+    pub(crate) refuses_syncs: bool,
 }
 
 impl Default for Disk {
     fn default() -> Self {
         let nodes = [(ROOT, Node::folder(Entries::new()))].into();
-        Disk { nodes, changes: 0, stops_at: None, renames_left: None, stopped: false, most_pages: None }
+        Disk {
+            nodes,
+            changes: 0,
+            stops_at: None,
+            renames_left: None,
+            stopped: false,
+            most_pages: None,
+            limit: Limit::Disk,
+            writes_left: None,
+            was_filled: false,
+            refuses_syncs: false,
+        }
     }
 }
 
@@ -261,12 +287,32 @@ impl Disk {
 
     /// Fills the disk, as another program would.
     pub(crate) fn fill(&mut self) {
-        self.most_pages = Some(self.used_pages());
+        (self.most_pages, self.was_filled) = (Some(self.used_pages()), true);
+    }
+
+    /// Fills the disk after this many more writes.
+    pub(crate) fn fill_after(&mut self, writes: u64, limit: Limit) {
+        (self.writes_left, self.limit) = (Some(writes), limit);
+    }
+
+    /// Whether the disk was filled since the last power cut.
+    pub(crate) fn was_filled(&self) -> bool {
+        self.was_filled
+    }
+
+    /// The free pages that the disk reports; `None` for very many.
+    pub(crate) fn free_pages(&self) -> Option<u64> {
+        let most = self.most_pages.filter(|_| self.limit == Limit::Disk)?;
+        Some(most.saturating_sub(self.used_pages()) as u64)
+    }
+
+    fn no_space(&self) -> Errno {
+        if self.limit == Limit::Disk { Errno::ENOSPC } else { Errno::EDQUOT }
     }
 
     /// Makes the disk larger again.
     pub(crate) fn make_room(&mut self) {
-        self.most_pages = None;
+        (self.most_pages, self.writes_left) = (None, None);
     }
 
     /// The number of pages in files that still have a name.
@@ -292,7 +338,7 @@ impl Disk {
         match new.skip(most.saturating_sub(self.used_pages())).map(|page| page * PAGE as u64).next() {
             None => Ok(bytes),
             Some(end) if end > at => Ok((end - at) as usize),
-            Some(_) => Err(Errno::ENOSPC),
+            Some(_) => Err(self.no_space()),
         }
     }
 
@@ -342,6 +388,10 @@ impl Disk {
 
     /// Writes as many bytes as fit.
     pub(crate) fn write(&mut self, file: u64, at: u64, bytes: &[u8]) -> Done<usize> {
+        if self.writes_left == Some(0) {
+            self.fill();
+        }
+        self.writes_left = self.writes_left.and_then(|left| left.checked_sub(1));
         let fits = self.fits(file, at, bytes.len())?;
         self.change_file(file, Change::Write(at, bytes[..fits].to_vec())).map(|()| fits)
     }
@@ -433,12 +483,20 @@ impl Disk {
         self.change(|disk| disk.change_names(folder, names))
     }
 
+    /// Gives two files of one folder each other's name.
+    pub(crate) fn exchange(&mut self, folder: u64, one: &OsStr, other: &OsStr) -> Done<()> {
+        let (first, second) = (self.find(folder, one)?, self.find(folder, other)?);
+        let names = vec![(one.to_owned(), Some(second)), (other.to_owned(), Some(first))];
+        self.change(|disk| disk.change_names(folder, names))
+    }
+
     /// Makes the bytes of a file or the names of a folder durable.
     pub(crate) fn sync(&mut self, number: u64) -> Done<()> {
         self.change(|disk| {
             // If the disk has stopped, the sync did not complete, and luck decides what survives.
             disk.working()?;
             match disk.nodes.get_mut(&number).ok_or(Errno::ENOENT)? {
+                Node::File { .. } if disk.refuses_syncs => return Err(Errno::ENOSPC),
                 Node::File { durable, unsynced, .. } => {
                     unsynced.drain(..).for_each(|change| durable.apply(&change));
                 }

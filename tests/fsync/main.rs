@@ -14,10 +14,12 @@
 
 mod disk;
 mod facts;
+mod full;
 mod healing;
 mod mount;
 mod records;
 
+use disk::Limit;
 use mount::Mount;
 use std::fmt::Display;
 use std::io::Write;
@@ -117,6 +119,11 @@ fn blobs_can_be_replaced_on_a_full_disk() {
 }
 
 #[test]
+fn blobs_can_be_replaced_while_another_program_takes_all_free_space() {
+    holds(full::vault_beside_a_greedy_program, 1);
+}
+
+#[test]
 fn node_state_survives_kills_and_power_cuts() {
     holds(facts::node_state, 150);
 }
@@ -141,9 +148,32 @@ fn engine_flushes_no_pointer_to_a_value_that_a_power_cut_removes() {
     holds(records::early_flush, 12);
 }
 
+/// Fills the disk at each write in turn.
+fn holds_at_each_write(limit: Limit) {
+    if !can_mount() {
+        return;
+    }
+    let mount = Mount::new().expect("an earlier mount succeeded");
+    let is_reached = |write: &u64| {
+        full::from_write(&mount, *write, limit).unwrap_or_else(|why| panic!("full from write {write}: {why}"))
+    };
+    let writes = (0..).take_while(is_reached).count();
+    assert!(writes > 40, "only {writes} writes");
+}
+
 #[test]
-fn engine_loses_nothing_on_a_full_disk() {
-    holds(records::full_disk, 48);
+fn engine_goes_on_whichever_write_finds_the_disk_full() {
+    holds_at_each_write(Limit::Disk);
+}
+
+#[test]
+fn engine_goes_on_whichever_write_exceeds_the_quota() {
+    holds_at_each_write(Limit::Quota);
+}
+
+#[test]
+fn engine_never_retries_a_sync_that_found_the_disk_full() {
+    holds(full::at_a_sync, 8);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! The kernel caches nothing. Every write arrives here at once and in order, and the disk behind the folder can be
 //! replaced when no file is open.
 
-use crate::disk::{Disk, Luck};
+use crate::disk::{Disk, Limit, Luck};
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
     INodeNo, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
@@ -75,6 +75,21 @@ impl Mount {
     /// See [`Disk::fill`].
     pub(crate) fn fill(&self) {
         self.shared.state().disk.fill();
+    }
+
+    /// See [`Disk::fill_after`].
+    pub(crate) fn fill_after(&self, writes: u64, limit: Limit) {
+        self.shared.state().disk.fill_after(writes, limit);
+    }
+
+    /// See [`Disk::was_filled`].
+    pub(crate) fn was_filled(&self) -> bool {
+        self.shared.state().disk.was_filled()
+    }
+
+    /// See [`Disk::refuses_syncs`].
+    pub(crate) fn refuse_syncs(&self, refuses: bool) {
+        self.shared.state().disk.refuses_syncs = refuses;
     }
 
     /// See [`Disk::make_room`].
@@ -275,6 +290,9 @@ impl Filesystem for Fuse {
         reply: ReplyEmpty,
     ) {
         let done = match (flags.is_empty(), parent == newparent) {
+            (false, true) if flags == RenameFlags::RENAME_EXCHANGE => {
+                self.0.state().disk.exchange(parent.0, name, newname)
+            }
             (false, _) => Err(Errno::EXDEV),
             (true, true) => self.0.state().disk.rename(parent.0, name, newname),
             (true, false) => self.0.state().disk.relocate((parent.0, name), (newparent.0, newname)),
@@ -397,6 +415,7 @@ impl Filesystem for Fuse {
     fn statfs(&self, _req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
         const MANY: u64 = 1 << 30;
         // On the smallest disk, engines use the smallest files, and flush their memory often.
-        reply.statfs(1, MANY, MANY, MANY, MANY, 4096, 255, 4096);
+        let free = self.0.state().disk.free_pages().unwrap_or(MANY);
+        reply.statfs(1, free, free, MANY, MANY, 4096, 255, 4096);
     }
 }

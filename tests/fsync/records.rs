@@ -28,19 +28,19 @@ const SLOTS: u16 = 3;
 const KEYS: u8 = 8;
 
 /// Values are slices of these random bytes, so that they can't be compressed.
-static NOISE: LazyLock<Bytes> = LazyLock::new(|| {
+pub(crate) static NOISE: LazyLock<Bytes> = LazyLock::new(|| {
     let mut noise = vec![0; 2 << 20];
     StdRng::seed_from_u64(0).fill(&mut noise[..]);
     noise.into()
 });
 
-type Records = BTreeMap<(Slot, Bytes), Record>;
+pub(crate) type Records = BTreeMap<(Slot, Bytes), Record>;
 
-fn slot(segment: u16) -> Slot {
+pub(crate) fn slot(segment: u16) -> Slot {
     Slot { segment: Segment(segment), acquired: 1 }
 }
 
-fn everything(engine: &DiskEngine) -> Result<Records, StorageError> {
+pub(crate) fn everything(engine: &DiskEngine) -> Result<Records, StorageError> {
     let mut all = Records::new();
     for (slot, stats) in engine.slots() {
         let found = engine.scan(slot, Bound::Unbounded, usize::MAX)?;
@@ -57,7 +57,7 @@ fn everything(engine: &DiskEngine) -> Result<Records, StorageError> {
 }
 
 /// Some records for one merge, each newer than all before.
-fn some_entries(rng: &mut StdRng, clock: &mut u64, large: bool) -> Vec<Entry> {
+pub(crate) fn some_entries(rng: &mut StdRng, clock: &mut u64, large: bool) -> Vec<Entry> {
     let many = rng.random_range(1..6);
     let entry = |_| {
         // Large values stay in the journal, so long keys have to fill the memtables.
@@ -218,15 +218,20 @@ pub(crate) fn early_flush(mount: &Mount, seed: u64) -> Result<Run, Failure> {
     Ok(Run::Whole)
 }
 
-/// Fills the memtable with one batch of small values, and waits until it is flushed.
-fn flush(engine: &DiskEngine, clock: &mut u64) -> Result<(), Failure> {
-    *clock += 1;
-    let filler = |key: u8| {
+/// One batch of small values that fills a memtable.
+pub(crate) fn filler(hlc: u64) -> Vec<Entry> {
+    let entry = |key: u8| {
         let (key, record) =
-            (Bytes::from(vec![key; 2]), Record::value(Version { hlc: *clock, node: 1 }, NOISE.slice(..900)));
+            (Bytes::from(vec![key; 2]), Record::value(Version { hlc, node: 1 }, NOISE.slice(..900)));
         Entry { slot: slot(0), token: Token::of(&key), key, record, sender: Sender::Coordinator }
     };
-    must("filling", engine.merge(&(0..32).map(filler).collect::<Vec<_>>()))?;
+    (0..32).map(entry).collect()
+}
+
+/// Fills the memtable, and waits until it is flushed.
+fn flush(engine: &DiskEngine, clock: &mut u64) -> Result<(), Failure> {
+    *clock += 1;
+    must("filling", engine.merge(&filler(*clock)))?;
     while engine.unflushed_bytes() > 0 {
         must("flushing", engine.check())?;
         std::thread::sleep(Duration::from_millis(1));
@@ -257,51 +262,6 @@ pub(crate) fn unsynced_tables(mount: &Mount, seed: u64) -> Result<Run, Failure> 
     drop(engine);
     mount.end_process(&mut rng);
     stays_after_a_cut(mount, &mut rng, clock, false)
-}
-
-/// A disk that is full at any moment costs nothing that was synced. The engine can be read meanwhile, and written again
-/// when there is room.
-pub(crate) fn full_disk(mount: &Mount, seed: u64) -> Result<Run, Failure> {
-    let mut rng = StdRng::seed_from_u64(seed);
-    mount.clear();
-    let folder = mount.path().join("engine");
-    let (mut clock, mut states) = (0, vec![Records::new()]);
-    let full_after = rng.random_range(0..120);
-    let engine = must("opening", DiskEngine::open(&folder))?;
-    for at in 0.. {
-        if at == full_after {
-            mount.fill();
-        }
-        let entries = some_entries(&mut rng, &mut clock, true);
-        let mut state = states.last().cloned().unwrap_or_default();
-        state.extend(entries.iter().map(|e| ((e.slot, e.key.clone()), e.record.clone())));
-        states.push(state);
-        let done = engine.merge(&entries).and_then(|_| match rng.random_bool(0.3) {
-            true => engine.sync().map(|()| drop(states.drain(..states.len() - 1))),
-            false => Ok(()),
-        });
-        match done {
-            Ok(()) => {}
-            Err(StorageError::NoSpace { .. } | StorageError::Poisoned { .. }) if at >= full_after => break,
-            Err(error) => return Err(format!("writing: {error}")),
-        }
-    }
-    drop(engine);
-    let same = |engine: &DiskEngine| match states.contains(&must("reading", everything(engine))?) {
-        true => Ok(()),
-        false => Err("other records are there".to_owned()),
-    };
-    match DiskEngine::open(&folder) {
-        Ok(engine) => same(&engine)?,
-        Err(StorageError::NoSpace { .. }) => {}
-        Err(error) => return Err(format!("opening on the full disk: {error}")),
-    }
-    mount.make_room();
-    let engine = must("opening again", DiskEngine::open(&folder))?;
-    same(&engine)?;
-    let entries = some_entries(&mut rng, &mut clock, true);
-    must("writing again", engine.merge(&entries).and_then(|_| engine.sync()))?;
-    Ok(Run::Whole)
 }
 
 /// The engine frees the space of values only after their deletion is durable.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use thrifty::ClientError;
 use thrifty::client::Item;
+use thrifty::storage::StorageError;
 use thrifty::storage::disk::DiskEngine;
 use thrifty::storage::engine::Engine;
 use thrifty::storage::engine::conformance::{entry, slot};
@@ -148,7 +149,54 @@ fn node_on_a_full_disk_refuses_values_and_accepts_deletes() {
 }
 
 #[test]
-fn flush_waits_for_room_if_the_disk_fills_just_before_it() {
+fn node_on_a_disk_without_a_free_block_collects_and_deletes_until_it_has_room() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let options = ["--bootstrap", "--collect-every", "1s", "--disk-reserve", "64MiB"];
+    let node = rig.node("disk/1", &rig.any_port(), &options);
+    rig.settled(std::slice::from_ref(&node));
+    let address = node.address();
+    let client = rig.client(std::slice::from_ref(&address));
+    let value = || Alphanumeric.sample_string(&mut rand::rng(), 1000).repeat(1000);
+    (0..100).for_each(|key| _ = rig.wait(client.put(key.to_string(), value())).unwrap());
+    rig.wait(client.put("setting", "v")).unwrap();
+    disk.fill();
+    // Its start frees the space that the journal had allocated ahead.
+    let mut node = node.start_again();
+    rig.settled(std::slice::from_ref(&node));
+    disk.fill();
+    node.says("deletes are refused, too");
+    let collected = rig.layout(&address).unwrap().collected;
+    (0..100).for_each(|key| _ = rig.wait(client.delete(key.to_string())).unwrap());
+    until("a collection has begun", || rig.layout(&address).filter(|layout| layout.collected > collected));
+    until("values are accepted again", || rig.wait(client.put("new", "v")).ok());
+    assert_eq!(rig.tool("storeget", &["--peer", &address, "setting"]).silent(), "v");
+    assert!(!node.stderr().contains("too full for this node to run"), "{}", node.stderr());
+}
+
+#[test]
+fn member_whose_spares_are_used_up_waits_for_space_and_goes_on() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let mut node = rig.node("disk/1", &rig.any_port(), &["--bootstrap"]);
+    rig.settled(std::slice::from_ref(&node));
+    let address = node.address();
+    rig.tool("storeput", &["--peer", &address, "a", "apple"]).silent();
+    node.kill();
+    // Nothing may be left that the next start can free.
+    fs::remove_file(disk.0.join("1/vault/spare")).unwrap();
+    fs::write(disk.0.join("1/lock"), "").unwrap();
+    drop(DiskEngine::reopen(disk.0.join("1/engine")).unwrap());
+    disk.fill();
+    let mut node = node.start_again();
+    node.says("the disk is too full for this node to run");
+    disk.make_room();
+    rig.settled(std::slice::from_ref(&node));
+    assert_eq!(rig.tool("storeget", &["--peer", &address, "a"]).silent(), "apple");
+}
+
+#[test]
+fn flush_waits_for_room_and_a_table_that_does_not_fit_is_deleted() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
     let engine = DiskEngine::open(disk.0.join("engine")).unwrap();
@@ -158,14 +206,19 @@ fn flush_waits_for_room_if_the_disk_fills_just_before_it() {
     engine.merge(&entries).unwrap();
     engine.sync().unwrap();
     disk.fill();
-    // This starts a flush, by a figure of the free space that is out of date.
+    // This seals the memtable, by a figure of the free space that is out of date.
     engine.delete_unneeded_files(u64::MAX).unwrap();
-    until("the flush has used up the space", || (fs4::available_space(&disk.0).unwrap() == 0).then_some(()));
+    assert!(engine.unflushed_bytes() > 0);
     disk.make_room();
     until("the flush has ended", || {
         engine.check().unwrap();
         (engine.unflushed_bytes() == 0).then_some(())
     });
+    // The new table fits only in part.
+    let tables = || fs::read_dir(disk.0.join("engine/tree/tables")).unwrap().count();
+    disk.fill_up_to(1);
+    assert!(matches!(engine.reclaim(u64::MAX), Err(StorageError::NoSpace { .. })));
+    until("its file is deleted", || (tables() == 1).then_some(()));
     drop(engine);
     let engine = DiskEngine::reopen(disk.0.join("engine")).unwrap();
     assert_eq!(engine.stats(slot(1)).records, 2000);

@@ -15,7 +15,7 @@ use crate::cli::logging::program;
 use crate::cli::{notice, runtime};
 use crate::core::ring::layout::Kind;
 use crate::gateway::cross_site::Hosts;
-use crate::location::state::{NodeState, removed_from, save_departure};
+use crate::location::state::{Memory, NodeState, peek, removed_from, save_departure};
 use crate::location::{Departure, LocationConfig, LocationError};
 use crate::node::{self, Command, Extras, Node, NodeError, Role, StoreSettings};
 use crate::storage::data_dir::DataDir;
@@ -65,41 +65,58 @@ pub fn main(kind: Kind) -> ExitCode {
 }
 
 /// Runs the node. If it was removed from its ring, runs a new node in its place. If it has found damaged records, runs
-/// it again, so that it heals. Each run has its own runtime, so that no task of the old one keeps working in the
+/// it again, so that it heals. If a full disk has stopped it, runs it again until that succeeds. Each run has its own runtime, so that no task of the old one keeps working in the
 /// directory.
 fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()> {
     let (commands, mut inbox) = mpsc::channel(4);
     listen_to_signals(commands, options.on_term)?;
     let manager = Manager::of(&options.ring);
     let mut memory = Arc::new(MemoryVault::new());
-    let (mut again, mut damaged_at) = (None, None::<Instant>);
+    let (mut again, mut damaged_at, mut told_full) = (None, None::<Instant>, None::<Instant>);
     loop {
         let runtime = runtime(threads).context("the async runtime could not be started")?;
         let node = run_node(kind, options, &memory, again.as_ref(), &mut inbox, &manager);
         // In a box, because the compiler would otherwise generate the code of a node once for each kind of runtime.
         let ended = runtime.block_on(node.boxed_local());
-        let goes_on = ended.as_ref().is_ok_and(|run| matches!(run.end, Ok(Departure::Removed) | Err(_)));
+        let goes_on = ended
+            .as_ref()
+            .is_ok_and(|run| !matches!(run.end, End::Departed(Departure::Left | Departure::Stopped)));
         // Background work, such as a scan for another node's pull, must not delay the exit. But before the directory
         // can be opened again, all of it must have ended.
         runtime.shutdown_timeout(if goes_on { CLOSE_TIMEOUT } else { Duration::from_millis(200) });
         let run = ended?;
         match run.end {
-            Ok(Departure::Left) => {
+            End::Departed(Departure::Left) => {
                 news!("left");
                 return Ok(());
             }
-            Ok(Departure::Stopped) => {
+            End::Departed(Departure::Stopped) => {
                 news!("stopped");
                 return Ok(());
             }
-            Ok(Departure::Removed) => {
+            End::Departed(Departure::Removed) => {
                 news!("this node was removed from the ring while it was away: starting over as a new one");
                 let former = std::mem::replace(&mut memory, Arc::new(MemoryVault::new()));
                 if let Some(last) = removed_from(&*former)? {
                     save_departure(&*memory, &last)?;
                 }
             }
-            Err(error) => {
+            End::NoSpace(error) => {
+                if told_full.is_none_or(|at| at.elapsed() >= TELL_FULL_EVERY) {
+                    told_full = Some(Instant::now());
+                    tracing::error!(
+                        target: "thrifty::news",
+                        cause = %error.root_cause(),
+                        "the disk is too full for this node to run: free some space, and it goes on by itself"
+                    );
+                }
+                std::thread::sleep(FULL_PAUSE);
+                if inbox.try_recv().is_ok() {
+                    news!("stopped; this node stays a member");
+                    return Ok(());
+                }
+            }
+            End::Damaged(error) => {
                 if damaged_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < DAMAGED_AGAIN) {
                     return Err(error.into());
                 }
@@ -115,6 +132,12 @@ fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()>
 
 /// A server that finds damaged records twice within this time ends, because its disk doesn't work.
 const DAMAGED_AGAIN: Duration = Duration::from_secs(60);
+
+/// The pause before a node that a full disk has stopped opens its data again.
+const FULL_PAUSE: Duration = Duration::from_secs(1);
+
+/// How often the log says so meanwhile.
+const TELL_FULL_EVERY: Duration = Duration::from_secs(60);
 
 /// How long background work may take to end after its node has stopped.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -137,10 +160,17 @@ const STOPPING: &str = "stopping, and staying in";
 
 /// How the run of one node ended.
 struct Run {
-    /// An error means that records may be damaged.
-    end: Result<Departure, NodeError>,
+    end: End,
     place: Former,
     directory: Weak<DataDir>,
+}
+
+enum End {
+    Departed(Departure),
+    /// Records may be damaged.
+    Damaged(NodeError),
+    /// A sync, the vault or the start has found the disk full, and no spare has helped.
+    NoSpace(anyhow::Error),
 }
 
 async fn run_node(
@@ -155,6 +185,14 @@ async fn run_node(
     let mut gates = Gates::bind(&options.gate)?;
     let Place { listener, address, directory, bootstrap, known } = place::choose(kind, options, again)?;
     let bound = listener.local_addr().context("the bound address can't be read")?;
+    let run = |end| {
+        let path = directory.as_ref().map(|directory| directory.path().to_owned());
+        Run {
+            end,
+            place: Former { bound, path },
+            directory: directory.as_ref().map_or(Weak::new(), Arc::downgrade),
+        }
+    };
     let vault: Arc<dyn Vault> = match &directory {
         Some(directory) => Arc::new(directory.vault()),
         None => memory.clone(),
@@ -168,8 +206,17 @@ async fn run_node(
     }
     // The store opens before the node's state, because opening the state writes to the directory, and a damaged one
     // must stay as it is.
-    let role = open_role(kind, directory.as_ref(), options).await?;
-    let state = NodeState::open(vault)?;
+    let opened = open_role(kind, directory.as_ref(), options).await;
+    let (role, state) = match opened.and_then(|role| Ok((role, NodeState::open(vault.clone())?))) {
+        Err(error) if lacks_space(&error) && matches!(peek(&*vault)?.0, Memory::Member(_)) => {
+            return Ok(run(End::NoSpace(error)));
+        }
+        opened => opened?,
+    };
+    let engine = match &role {
+        Role::Store(settings) => Some(settings.engine.clone()),
+        _ => None,
+    };
     let kept = if kind == Kind::Store { "data" } else { "state" };
     match &directory {
         Some(directory) => {
@@ -226,26 +273,39 @@ async fn run_node(
     if let Some(gates) = gates {
         gates.close().await;
     }
-    let is_suspect = |directory: &Arc<DataDir>| DiskEngine::is_suspect(&directory.engine_path());
-    let heals = matches!(ended, Err(NodeError::Storage(_)))
-        && !told_to_end
-        && directory.as_ref().is_some_and(is_suspect);
-    match ended {
-        Ok(Departure::Left) => manager.report_end("left").await,
-        Ok(Departure::Stopped) => manager.report_end(STOPPING).await,
-        Ok(Departure::Removed) => {}
-        Err(_) if heals => {}
-        Err(_) => manager.report_end("failed in").await,
-    }
-    let end = match ended {
-        // The node learned of its removal while it was ending. No new one starts in its place.
-        Ok(Departure::Removed) if told_to_end => Ok(Departure::Stopped),
-        Err(error) if !heals => return Err(error.into()),
-        end => end,
+    let is_suspect = directory.as_ref().is_some_and(|it| DiskEngine::is_suspect(&it.engine_path()));
+    let is_full = || {
+        engine.as_ref().is_some_and(|engine| engine.check().is_err_and(|error| error.lacks_space()))
+            || directory.as_ref().is_some_and(|directory| directory.vault().lacks_space())
     };
-    let path = directory.as_ref().map(|directory| directory.path().to_owned());
-    let directory = directory.as_ref().map_or(Weak::new(), Arc::downgrade);
-    Ok(Run { end, place: Former { bound, path }, directory })
+    let end = match ended {
+        Ok(departure) => End::Departed(departure),
+        Err(error @ NodeError::Storage(_)) if !told_to_end && is_suspect => End::Damaged(error),
+        Err(error @ (NodeError::Storage(_) | NodeError::Location(LocationError::Storage(_))))
+            if !told_to_end && is_full() =>
+        {
+            End::NoSpace(error.into())
+        }
+        Err(error) => {
+            manager.report_end("failed in").await;
+            return Err(error.into());
+        }
+    };
+    match end {
+        End::Departed(Departure::Left) => manager.report_end("left").await,
+        End::Departed(Departure::Stopped) => manager.report_end(STOPPING).await,
+        // The node learned of its removal while it was ending. No new one starts in its place.
+        End::Departed(Departure::Removed) if told_to_end => {
+            return Ok(run(End::Departed(Departure::Stopped)));
+        }
+        _ => {}
+    }
+    Ok(run(end))
+}
+
+/// Whether a start has failed because the disk is full.
+fn lacks_space(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(LocationError::Storage(error)) if error.lacks_space())
 }
 
 /// Opens what the node serves.

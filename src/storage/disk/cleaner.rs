@@ -98,7 +98,7 @@ fn write_again(data: &Data, batch: &[Found]) -> Result<(), StorageError> {
             });
         }
     }
-    data.commit(&mut turn, &changes)?;
+    data.commit(&mut turn, &changes, true)?;
     drop(turn);
     // Otherwise the next sync of a client's write would have to wait for all of it.
     data.journaled("syncing the journal in", data.journal.sync())

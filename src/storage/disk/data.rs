@@ -1,6 +1,8 @@
 //! The data of a running engine, which its threads share.
 
+use super::TREE;
 use super::folder::Locked;
+use super::full::Shortage;
 use super::journal::{self, Frame, Journal, Position};
 use super::records::{Before, Records, Writer};
 use super::snapshot::DiskSnapshot;
@@ -16,8 +18,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{OnceLock, Weak};
 use std::thread::{panicking, sleep};
 use std::time::Duration;
 
@@ -38,6 +40,9 @@ const MOST_SEALED: usize = 3;
 
 /// The delay of a batch of writes for each run above [`FEW_RUNS`]. Writes that wait look again after the same time.
 const DELAY: Duration = Duration::from_millis(2);
+
+/// The start of the error of a write to the journal.
+const WRITING: &str = "writing to the journal in";
 
 /// A change of one key.
 pub(super) struct KeyChange<'a> {
@@ -76,7 +81,9 @@ pub(super) struct Data {
     /// The last place in the journal at which a read has found damage, until a checkpoint follows it.
     pub(super) damaged_at: Mutex<Option<Position>>,
     pub(super) snapshots: Mutex<Vec<Weak<DiskSnapshot>>>,
-    pub(super) poisoned: AtomicBool,
+    pub(super) shortage: Shortage,
+    /// Set by the first failure after which nothing may be written.
+    poison: OnceLock<Poison>,
     pub(super) stopped: AtomicBool,
     /// Mutants are planted per thread, so the thread that opens the engine reads these for the others.
     pub(super) deletes_unsynced: bool,
@@ -87,6 +94,13 @@ pub(super) struct Data {
     rests: AtomicBool,
     /// Dropped last.
     _lock: Locked,
+}
+
+/// Why an engine is poisoned.
+enum Poison {
+    /// The disk was full. A new start may succeed.
+    NoSpace,
+    Other,
 }
 
 /// The right to write.
@@ -113,7 +127,7 @@ impl Drop for Turn<'_> {
     fn drop(&mut self) {
         // The panic may have left a change half done.
         if panicking() {
-            self.data.poisoned.store(true, Ordering::Release);
+            _ = self.data.poison.set(Poison::Other);
         }
     }
 }
@@ -139,7 +153,8 @@ impl Data {
             damaged: Mutex::default(),
             damaged_at: Mutex::default(),
             snapshots: Mutex::default(),
-            poisoned: AtomicBool::new(false),
+            shortage: Shortage::new(&folder.join(TREE)),
+            poison: OnceLock::new(),
             stopped: AtomicBool::new(false),
             deletes_unsynced: planted(Mutant::EngineDeletedUnsynced),
             flushes_unsynced: planted(Mutant::EngineSealedUnsynced),
@@ -150,10 +165,11 @@ impl Data {
     }
 
     pub(super) fn check_poison(&self) -> Result<(), StorageError> {
-        if self.poisoned.load(Ordering::Acquire) {
-            return Err(StorageError::Poisoned { what: self.folder.display().to_string() });
+        match self.poison.get() {
+            None => Ok(()),
+            Some(Poison::NoSpace) => Err(self.no_space().with_unknown_effect()),
+            Some(Poison::Other) => Err(StorageError::Poisoned { what: self.folder.display().to_string() }),
         }
-        Ok(())
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -170,22 +186,42 @@ impl Data {
 
     /// Poisons the engine if a write failed.
     pub(super) fn written<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
-        result.inspect_err(|_| self.poisoned.store(true, Ordering::Release))
+        result.map_err(|error| {
+            _ = self.poison.set(if error.lacks_space() { Poison::NoSpace } else { Poison::Other });
+            error.with_unknown_effect()
+        })
     }
 
-    /// The same for the journal.
+    /// The same for a write that has changed nothing if it fails with [`StorageError::NoSpace`].
+    pub(super) fn written_or_refused<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
+        match result {
+            refused @ Err(StorageError::NoSpace { .. }) => refused,
+            result => self.written(result),
+        }
+    }
+
+    /// Poisons the engine if a write to the journal failed.
     pub(super) fn journaled<T>(&self, doing: &str, result: io::Result<T>) -> Result<T, StorageError> {
         self.written(result.map_err(|error| journal::failed(doing, &self.folder, error)))
     }
 
-    /// Waits for flushes and compactions that are late, and for the turn of a write. Fails if the engine is poisoned.
+    /// Waits for flushes and compactions that are late, and for the turn of a write. Fails if the engine is poisoned,
+    /// or if they wait for space.
     pub(super) fn turn(&self) -> Result<Turn<'_>, StorageError> {
         loop {
             self.check_flusher()?;
             let runs = self.records.tree.shape().new_runs;
-            if runs < MOST_RUNS && self.records.sealed() < MOST_SEALED {
+            let lacks_space = if self.records.sealed() >= MOST_SEALED {
+                &self.shortage.stops_flushes
+            } else if runs >= MOST_RUNS {
+                &self.shortage.stops_compactions
+            } else {
                 sleep(DELAY * runs.saturating_sub(FEW_RUNS) as u32);
                 break;
+            };
+            if lacks_space.load(Ordering::Relaxed) {
+                self.note_refusal();
+                return Err(self.no_space());
             }
             sleep(DELAY);
         }
@@ -205,26 +241,26 @@ impl Data {
         self.check_poison().map(|()| turn)
     }
 
-    /// Writes changes of different keys as one batch. They are visible on return.
+    /// Writes changes of different keys as one batch. They are visible on return. `frees` says that they free space,
+    /// so that they may use the spare.
     pub(super) fn commit(
         &self,
         writer: &mut Turn<'_>,
         changes: &[KeyChange<'_>],
+        frees: bool,
     ) -> Result<(), StorageError> {
         if changes.is_empty() {
             return Ok(());
         }
         let written = changes.iter().map(|change| (change.slot, change.key, change.record.as_deref()));
         let frame = Frame::new(writer.batches + 1, written);
-        let (sizes, end) = (self.sizes(), self.journal.end());
-        if end.at > 0 && end.at.saturating_add(frame.bytes()) > sizes.journal_file {
-            self.begin_journal_file(writer)?;
-        }
-        let start = self.journaled("writing to the journal in", self.journal.append(&frame))?;
+        let mut append = || self.append(writer, &frame);
+        let start = if frees { self.with_spare(frame.bytes().into(), append) } else { append() };
+        let start = start.inspect_err(|_| self.note_refusal())?;
         writer.batches += 1;
         let mut counts = self.records.counts_mut();
         counts.files.entry(start.file).or_default();
-        let full = sizes.memtable.max(CHECKPOINTS_PER_MEMTABLE * counts.checkpoint_bytes());
+        let full = self.sizes().memtable.max(CHECKPOINTS_PER_MEMTABLE * counts.checkpoint_bytes());
         drop(counts);
         for (at, (found, change)) in frame.changes(start).zip(changes).enumerate() {
             if at % WARMED == 0 && at + 1 < changes.len() {
@@ -258,8 +294,24 @@ impl Data {
         Ok(())
     }
 
+    /// Appends a frame to the journal. Returns where it starts.
+    fn append(&self, writer: &mut Turn<'_>, frame: &Frame) -> Result<Position, StorageError> {
+        let end = self.journal.end();
+        if end.at > 0 && end.at.saturating_add(frame.bytes()) > self.sizes().journal_file {
+            self.begin_journal_file(writer)?;
+        }
+        let start = self.journal.append(frame).map_err(|error| journal::failed(WRITING, &self.folder, error));
+        if matches!(start, Err(StorageError::NoSpace { .. })) {
+            // Zeros could complete the part that was written, and a start would then find a write that was refused.
+            self.journaled(WRITING, self.journal.cut_off())?;
+        }
+        self.written_or_refused(start)
+    }
+
     fn begin_journal_file(&self, _writer: &mut Turn<'_>) -> Result<(), StorageError> {
-        let end = self.journaled("writing to the journal in", self.journal.begin_file())?;
+        self.journaled(WRITING, self.journal.cut_off())?;
+        let end = self.journal.begin_file().map_err(|error| journal::failed(WRITING, &self.folder, error));
+        let end = self.written_or_refused(end)?;
         self.records.counts_mut().files.entry(end.file).or_default().bytes = end.at.into();
         // The next file has to be prepared.
         self.wake();
@@ -271,7 +323,7 @@ impl Data {
     pub(super) fn seal_with_journal(&self) -> Result<(), StorageError> {
         let mut writer = self.turn()?;
         if self.journal.end().at > 0 {
-            self.begin_journal_file(&mut writer)?;
+            self.with_spare(0, || self.begin_journal_file(&mut writer))?;
         }
         self.seal_changes(&mut writer);
         Ok(())
@@ -287,9 +339,12 @@ impl Data {
     /// Seals the active memtable if the journal is damaged after the last checkpoint. The next start would otherwise
     /// lose all changes from there on.
     pub(super) fn seal_after_damage(&self) -> Result<(), StorageError> {
-        let Some(at) = self.damaged_at.lock().take() else { return Ok(()) };
+        if self.damaged_at.lock().is_none() {
+            return Ok(());
+        }
         let mut writer = self.turn()?;
-        if at >= writer.sealed {
+        let at = self.damaged_at.lock().take();
+        if at >= Some(writer.sealed) {
             self.seal(&mut writer);
         }
         Ok(())
@@ -307,10 +362,13 @@ impl Data {
         Ok(true)
     }
 
-    /// Waits until no memtable is sealed.
+    /// Waits until no memtable is sealed. Fails if the flushes wait for space.
     pub(super) fn wait_for_flushes(&self) -> Result<(), StorageError> {
         while self.records.sealed() > 0 {
             self.check_flusher()?;
+            if self.shortage.stops_flushes.load(Ordering::Relaxed) {
+                return Err(self.no_space());
+            }
             self.wait(DELAY);
         }
         Ok(())

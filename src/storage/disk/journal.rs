@@ -24,7 +24,6 @@ use crate::core::mutants::{Mutant, planted};
 use crate::core::record::Record;
 use crate::core::replica::engine::codec::{self, Apart};
 use crate::core::ring::token::Slot;
-use crate::storage::vault::sync_folder;
 use crate::storage::{StorageError, medium, open_files};
 use bytes::BufMut;
 use crc32fast::Hasher;
@@ -228,8 +227,8 @@ pub(super) struct Journal {
     folder: PathBuf,
     end: Mutex<End>,
     next: Mutex<Next>,
-    /// Whether a sync has failed. The kernel reports that only once, so all syncs go one after the other.
-    failed: Mutex<bool>,
+    /// Why a sync has failed. The kernel reports that only once, so all syncs go one after the other.
+    failed: Mutex<Option<ErrorKind>>,
     open: Cache<u32, Arc<File>>,
     /// When the last read error began.
     read_error: Mutex<Option<Instant>>,
@@ -258,7 +257,7 @@ impl Journal {
         let file = Arc::new(open_at(&folder, end)?);
         let next = Mutex::new(Next { number: end.file + 1, file: None });
         let end = Mutex::new(End { file, position: end, reserved: end.at });
-        let (failed, open) = (Mutex::new(false), Cache::new(open_files::for_journal()));
+        let (failed, open) = (Mutex::default(), Cache::new(open_files::for_journal()));
         Ok(Journal { folder, end, next, failed, open, read_error: Mutex::default() })
     }
 
@@ -285,7 +284,8 @@ impl Journal {
         self.end.lock().position
     }
 
-    /// Appends a frame. Returns where it starts.
+    /// Appends a frame. Returns where it starts. After an error, a part of it may be in the file until
+    /// [`Journal::cut_off`].
     pub(super) fn append(&self, frame: &Frame) -> io::Result<Position> {
         let mut end = self.end.lock();
         let (start, after) = (end.position, end.position.at + frame.bytes());
@@ -299,11 +299,17 @@ impl Journal {
         Ok(start)
     }
 
-    /// Goes on with the next file. Returns the end of the former one.
-    pub(super) fn begin_file(&self) -> io::Result<Position> {
+    /// Removes all that follows the last frame, and syncs the file.
+    pub(super) fn cut_off(&self) -> io::Result<()> {
         let mut end = self.end.lock();
         end.file.set_len(end.position.at.into())?;
-        self.sync_file(&end.file)?;
+        end.reserved = end.position.at;
+        self.sync_file(&end.file)
+    }
+
+    /// Goes on with the next file. The present one must be [cut off](Journal::cut_off). Returns its end.
+    pub(super) fn begin_file(&self) -> io::Result<Position> {
+        let mut end = self.end.lock();
         let (mut next, former) = (self.next.lock(), end.position);
         self.fill(&mut next)?;
         if let Some(file) = next.file.take() {
@@ -334,10 +340,10 @@ impl Journal {
 
     fn sync_file(&self, file: &File) -> io::Result<()> {
         let mut failed = self.failed.lock();
-        if *failed {
-            return Err(io::Error::other("an earlier sync failed"));
+        if let Some(kind) = *failed {
+            return Err(io::Error::new(kind, format!("an earlier sync failed: {kind}")));
         }
-        file.sync_data().inspect_err(|_| *failed = true)
+        file.sync_data().inspect_err(|error| *failed = Some(error.kind()))
     }
 
     fn file(&self, number: u32) -> io::Result<Arc<File>> {
@@ -445,7 +451,7 @@ fn open_at(folder: &Path, end: Position) -> io::Result<File> {
     file.set_len(end.at.into())?;
     file.sync_all()?;
     if !planted(Mutant::EngineFoldersNotSynced) {
-        sync_folder(folder).map_err(io::Error::other)?;
+        File::open(folder)?.sync_all()?;
     }
     Ok(file)
 }

@@ -9,10 +9,11 @@
 use super::excise::excise;
 use super::folder::unreadable;
 use super::synced::Synced;
-use super::{DiskEngine, open};
+use super::{DiskEngine, TREE, open};
 use crate::core::replica::healing::Lost;
 use crate::core::ring::token::{Segment, Slot};
 use crate::storage::StorageError;
+use crate::storage::spare::Spare;
 use crate::storage::vault::{DirVault, Vault, sync_folder};
 use bytes::{Buf, BufMut};
 use parking_lot::Mutex;
@@ -193,6 +194,7 @@ pub(super) fn replace<T>(
 /// Gives the new engine the place of the one in `folder`, which moves to the name `aside` in it.
 fn swap(folder: &Path, aside: &str) -> Result<(), StorageError> {
     fs::create_dir_all(folder).map_err(|error| unreadable(folder, error))?;
+    Spare::of(&folder.join(TREE)).release(u64::MAX);
     rename(folder, &beside(folder).join(aside))?;
     finish_replacing(folder)
 }
@@ -229,6 +231,11 @@ impl DiskEngine {
         match keep_the_rest(folder, all) {
             Ok(()) => swap(folder, DAMAGED)?,
             Err(why) if lacks_resources(&why) => return Err(why),
+            Err(why) if why.lacks_space() => {
+                // The next attempt has more space.
+                Spare::of(&folder.join(TREE)).release(u64::MAX);
+                return delete(&beside(folder)).and(Err(why));
+            }
             Err(why) => {
                 tracing::debug!(%why, "no part of the damaged engine is kept");
                 let Some(all) = all else { return delete(&beside(folder)).map(|_| None) };

@@ -445,6 +445,13 @@ impl Records {
         recent.memtables().map(Memtable::bytes).chain(checkpoints).sum()
     }
 
+    /// The most space that the next flush takes. A table also has an index and a filter.
+    pub(super) fn next_flush_bytes(&self) -> u64 {
+        let recent = self.recent.read();
+        let oldest = recent.sealed.front();
+        oldest.map_or(0, |(memtable, it)| (memtable.bytes() + it.counts.checkpoint_bytes()) / 4 * 5)
+    }
+
     /// Writes the oldest sealed memtable into the tree, if there is one. Returns where the journal ends in its
     /// checkpoint. Only one thread may call this.
     pub(super) fn flush(&self) -> Result<Option<Position>, StorageError> {

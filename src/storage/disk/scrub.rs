@@ -2,6 +2,7 @@
 
 use super::DiskEngine;
 use super::checkpoint::Checkpoint;
+use super::journal;
 use super::records::{Keyed, stored_key};
 use super::values::{decode, size};
 use crate::core::ring::token::{Segment, Slot};
@@ -25,13 +26,28 @@ impl DiskEngine {
     pub(super) fn mend_own_files(&self) -> Result<u64, StorageError> {
         let data = &self.data;
         data.check_poison()?;
-        let mended = [
-            data.written(data.records.tree.mend_list())?,
-            data.journaled("saving the number of the last synced batch in", self.synced.mend(&data.folder))?,
-            self.lost.mend()?,
-            data.mend_journal_end()?,
+        let unsaved =
+            |error| journal::failed("saving the number of the last synced batch in", &data.folder, error);
+        let mends: [&dyn Fn() -> Result<bool, StorageError>; 4] = [
+            &|| data.written_or_refused(data.with_spare(0, || data.records.tree.mend_list())),
+            &|| {
+                data.written_or_refused(
+                    data.with_spare(0, || self.synced.mend(&data.folder).map_err(unsaved)),
+                )
+            },
+            &|| self.lost.mend(),
+            &|| data.mend_journal_end(),
         ];
-        Ok(mended.map(u64::from).iter().sum())
+        let mut mended = 0;
+        for mend in mends {
+            match mend() {
+                Err(error @ StorageError::NoSpace { .. }) => {
+                    tracing::error!(%error, "a damaged file can't be written again: free space, and scrub again");
+                }
+                done => mended += u64::from(done?),
+            }
+        }
+        Ok(mended)
     }
 
     /// Checks the tables that begin in a segment, and the values of its slots.
@@ -44,10 +60,12 @@ impl DiskEngine {
         if segment == Segment(0) {
             let lacks_spare = Checkpoint::load_spare(records.tree.folder()).is_err();
             // Instead of checking the recent frames of the journal, this makes them unnecessary.
-            let mut writer = self.data.turn()?;
-            match lacks_spare && writer.batches > 0 {
-                true => self.data.seal(&mut writer),
-                false => self.data.seal_changes(&mut writer),
+            match self.data.turn() {
+                Ok(mut writer) if lacks_spare && writer.batches > 0 => self.data.seal(&mut writer),
+                Ok(mut writer) => self.data.seal_changes(&mut writer),
+                // Several checkpoints already wait for space.
+                Err(StorageError::NoSpace { .. }) => {}
+                Err(error) => return Err(error),
             }
         }
         records.tree.check_tables(segment, goes_on)?;

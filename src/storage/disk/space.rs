@@ -8,7 +8,7 @@
 //! same for a node that gets few writes.
 
 use super::data::Data;
-use super::journal::{self, Position};
+use super::journal::Position;
 use super::{counts::Counts, tree::Shape};
 use crate::storage::StorageError;
 use std::sync::atomic::Ordering;
@@ -80,12 +80,6 @@ impl Data {
         Sizes::new(self.disk_bytes, self.reserve.load(Ordering::Relaxed))
     }
 
-    /// The free space on the disk.
-    pub(super) fn free_bytes(&self) -> Result<u64, StorageError> {
-        let free = fs4::available_space(&self.folder);
-        free.map_err(|error| journal::failed("reading the free space of", &self.folder, error))
-    }
-
     /// The most space that the next compaction needs.
     pub(super) fn compaction_bytes(&self) -> u64 {
         let shape = self.records.tree.shape();
@@ -94,11 +88,9 @@ impl Data {
 
     /// Rewrites the tree. The engine is poisoned if that fails, unless the new tables just didn't fit.
     pub(super) fn rewrite(&self) -> Result<(), StorageError> {
-        match self.records.tree.rewrite(self.sizes().table) {
-            full @ Err(StorageError::NoSpace { .. }) => full,
-            // After another error, the files may name the new tables while the tree still uses the old ones.
-            rewritten => self.written(rewritten),
-        }
+        let (tree, table) = (&self.records.tree, self.sizes().table);
+        // After another error, the files may name the new tables while the tree still uses the old ones.
+        self.written_or_refused(self.with_spare(tree.shape().bytes, || tree.rewrite(table)))
     }
 }
 

@@ -12,7 +12,7 @@ use super::journal::is_damage;
 use crate::storage::{StorageError, medium};
 use parking_lot::Mutex;
 use std::fs::{self, File, OpenOptions};
-use std::io::{Seek, Write};
+use std::io::{ErrorKind, Seek, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -78,8 +78,11 @@ impl Synced {
         let mut noted = self.last.lock();
         let (last, file) = &mut *noted;
         if number > *last {
-            file.rewind()?;
-            file.write_all(&bytes(number))?;
+            match file.rewind().and_then(|()| file.write_all(&bytes(number))) {
+                // The number in the file may be too low, and the batches are durable without it.
+                Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {}
+                written => written?,
+            }
             *last = number;
             self.noted.store(number, Ordering::Release);
         }

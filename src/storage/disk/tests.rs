@@ -262,9 +262,8 @@ fn an_interrupted_creation_is_finished() {
 fn after_a_failed_write_all_writes_fail_and_reads_work() {
     let (engine, _folder) = fresh();
     engine.merge(&[entry(1, "a", 1, Some("v"))]).unwrap();
-    let full = std::io::Error::from(ErrorKind::StorageFull);
-    let error = engine.data.journaled::<()>("writing to", Err(full)).unwrap_err();
-    assert!(matches!(error, StorageError::NoSpace { .. }), "{error}");
+    let error = engine.data.journaled::<()>("writing to", Err(ErrorKind::Other.into())).unwrap_err();
+    assert!(matches!(error, StorageError::Io { .. }), "{error}");
     let write = [entry(1, "b", 1, Some("v"))];
     assert!(matches!(engine.merge(&write), Err(StorageError::Poisoned { .. })));
     assert!(matches!(engine.sync(), Err(StorageError::Poisoned { .. })));

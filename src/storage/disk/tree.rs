@@ -8,6 +8,7 @@
 //! start then checks that table, or all of them.
 
 pub(super) mod list;
+mod orphans;
 
 use super::records::split_stored_key;
 use crate::core::ring::token::Segment;
@@ -21,6 +22,7 @@ use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::table::filter::standard_bloom::Builder as Filter;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SequenceNumberCounter};
 use lsm_tree::{InternalValue, SeqNo, Slice, Table, TableId};
+use orphans::{Changes, Outcome};
 use parking_lot::{Mutex, RwLock};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -84,6 +86,7 @@ pub(super) struct Tree {
     tables: RwLock<Arc<Tables>>,
     /// Keeps an older list from replacing a newer one.
     publishing: Mutex<()>,
+    changes: Mutex<Changes>,
     folder: PathBuf,
 }
 
@@ -111,8 +114,8 @@ impl Tree {
                 |error| if exists { read_failed(folder, error) } else { failed("creating", folder, error) },
             )?;
         seqno.fetch_max(lsm.get_highest_persisted_seqno().map_or(0, |seqno| seqno + 1));
-        let (tables, publishing) = Default::default();
-        let tree = Tree { lsm, seqno, tables, publishing, folder: folder.to_owned() };
+        let (tables, publishing, changes) = Default::default();
+        let tree = Tree { lsm, seqno, tables, publishing, changes, folder: folder.to_owned() };
         tree.publish();
         if folder.join(SUSPECT).exists() {
             let known = suspected(folder);
@@ -244,12 +247,17 @@ impl Tree {
         change: impl FnOnce() -> lsm_tree::Result<()>,
     ) -> Result<bool, StorageError> {
         let before = self.lsm.current_version().id();
-        change().map_err(|error| match failed(doing, &self.folder, error) {
-            StorageError::NoSpace { what, source } if !self.is_list_on_disk() => {
-                StorageError::Io { what, source }
-            }
+        self.changes.lock().begin(self.lsm.next_table_id());
+        let changed = change().map_err(|error| match failed(doing, &self.folder, error) {
+            error @ StorageError::NoSpace { .. } if self.may_be_behind_disk() => error.with_unknown_effect(),
             error => self.suspect(None, error),
-        })?;
+        });
+        self.end_change(match changed {
+            Ok(()) => Outcome::Done,
+            Err(StorageError::NoSpace { .. }) => Outcome::NoSpace,
+            Err(_) => Outcome::Failed,
+        });
+        changed?;
         let has_changed = self.lsm.current_version().id() != before;
         if has_changed {
             self.publish();
@@ -257,12 +265,23 @@ impl Tree {
         Ok(has_changed)
     }
 
-    /// Whether the list of tables on the disk is whole, and not ahead of the one in use.
-    fn is_list_on_disk(&self) -> bool {
+    fn end_change(&self, outcome: Outcome) {
+        let mut changes = self.changes.lock();
+        let (version, next) = (self.lsm.current_version(), self.lsm.next_table_id());
+        changes.end(outcome, next, version.iter_tables().map(Table::id), &self.folder.join(TABLES));
+    }
+
+    /// Whether the disk may have a newer list of tables than the one in use.
+    fn may_be_behind_disk(&self) -> bool {
         let no_change_meanwhile = self.lock_list();
         let list = List::read(&self.folder, |path| fs::read(path));
         drop(no_change_meanwhile);
-        list.is_ok_and(|list| list.number <= self.lsm.current_version().id())
+        match list {
+            Ok(list) => list.number > self.lsm.current_version().id(),
+            // A list that was just written would be whole. So this is the old one, which a scrub mends.
+            Err(StorageError::Corrupt { .. }) => false,
+            Err(_) => true,
+        }
     }
 
     /// Keeps the list of tables as it is, until the result is dropped.

@@ -89,10 +89,8 @@ fn work(data: &Data, step: Step) -> Result<(), StorageError> {
         let before = std::mem::replace(&mut batches, data.batches.load(Ordering::Acquire));
         quiet = if before == batches { quiet.saturating_add(1) } else { 0 };
         match step(data) {
-            // New tables didn't fit, so nothing has changed. The journal would have poisoned the engine.
-            Err(StorageError::NoSpace { .. }) if data.check_poison().is_ok() => {
-                wait_for_space(data)?;
-            }
+            // The step has changed nothing. It is tried again later, even if the engine is woken.
+            Err(StorageError::NoSpace { .. }) => std::thread::sleep(LOOK),
             Ok(true) => quiet = 0,
             Ok(false) if quiet >= QUIET_LOOKS => data.rest(REST),
             Ok(false) => data.wait(LOOK),
@@ -100,18 +98,6 @@ fn work(data: &Data, step: Step) -> Result<(), StorageError> {
         }
     }
     Ok(())
-}
-
-/// Waits until the disk has room for all memtables and a table. Each attempt that fails leaves its files there until
-/// the next start, so attempts must not take the little space that comes free.
-fn wait_for_space(data: &Data) -> Result<(), StorageError> {
-    loop {
-        data.wait(LOOK);
-        let needed = 2 * data.records.unflushed_bytes() + data.sizes().table;
-        if data.is_stopped() || data.written(data.free_bytes())? >= needed {
-            return Ok(());
-        }
-    }
 }
 
 /// Flushes a sealed memtable, or settles the counts.
@@ -122,12 +108,20 @@ fn flush(data: &Data) -> Result<bool, StorageError> {
         }
         return Ok(false);
     }
+    let bytes = data.records.next_flush_bytes();
+    // An attempt that can't succeed would take the little space that is left.
+    if !data.has_room_for(bytes)? {
+        data.shortage.stops_flushes.store(true, Ordering::Relaxed);
+        return Ok(false);
+    }
     // A table must not have the pointer to a value that a power cut can still remove from the journal. An older value,
     // which was acknowledged, would be lost with it.
     if !data.flushes_unsynced {
         data.journaled("syncing the journal in", data.journal.sync())?;
     }
-    if let Some(end) = data.records.flush()? {
+    let flushed = data.with_spare(bytes, || data.records.flush());
+    data.shortage.stops_flushes.store(is_refused(&flushed), Ordering::Relaxed);
+    if let Some(end) = flushed? {
         data.flushed.store(end.file, Ordering::Release);
     }
     // The cleaner may now delete files of the journal.
@@ -135,19 +129,28 @@ fn flush(data: &Data) -> Result<bool, StorageError> {
     Ok(true)
 }
 
-/// Prepares the next file of the journal.
+/// Prepares the next file of the journal, and refills the spare.
 fn prepare(data: &Data) -> Result<bool, StorageError> {
     // If it fails, the journal tries again when it needs the file, and reports the error.
     let _not_needed_yet = data.journal.prepare();
+    data.refill_spare();
     Ok(false)
 }
 
 /// Runs one compaction, if the tree needs one.
 fn compact(data: &Data) -> Result<bool, StorageError> {
     // A compaction that fills the disk would leave no room for the journal.
-    if data.free_bytes()? < data.compaction_bytes() {
+    let bytes = data.compaction_bytes();
+    if !data.has_room_for(bytes)? {
+        data.shortage.stops_compactions.store(true, Ordering::Relaxed);
         return Ok(false);
     }
     // If a flush has changed the tree meanwhile, there may be more to do, too.
-    data.records.tree.compact(data.sizes().table)
+    let compacted = data.with_spare(bytes, || data.records.tree.compact(data.sizes().table));
+    data.shortage.stops_compactions.store(is_refused(&compacted), Ordering::Relaxed);
+    compacted
+}
+
+fn is_refused<T>(result: &Result<T, StorageError>) -> bool {
+    matches!(result, Err(StorageError::NoSpace { .. }))
 }

@@ -1,12 +1,12 @@
 //! Refuses writes before the disk or the memory for data is full.
 //!
-//! An engine that fails to write because the disk is full can't be used until the next start, and the system kills a
-//! process that takes too much memory. So the node refuses new values while less than the *reserve* is free. Deletes
-//! are still accepted, since they free space. Reads still work, and may write back what they found to owners that lack
-//! it.
+//! An engine needs some space to free space, and the system kills a process that takes too much memory. So the node
+//! refuses new values while less than the *reserve* is free. Deletes are still accepted, since they free space.
+//! Reads still work, and may write back what they found to owners that lack it.
 //!
 //! Deletes and write-backs need a little space, too: the tombstone of a missing key replaces nothing. Half of the
-//! reserve is for them, and for flushing what was accepted. Below that half, every write is refused.
+//! reserve is for them, and for flushing what was accepted. Below that half, only deletes that free space soon are
+//! accepted.
 //!
 //! The snapshots of backups keep records that were replaced. They are dropped a little before values would be refused.
 //!
@@ -69,7 +69,7 @@ impl std::fmt::Debug for FreeSpace {
 struct Refused {
     /// Writes of new values.
     values: bool,
-    /// Every write.
+    /// All other writes, except deletes that free space soon.
     all: bool,
 }
 
@@ -140,7 +140,7 @@ impl SpaceGuard {
             _ => {}
         }
         if !replica.set_exhausted(refused.all) && refused.all {
-            tracing::error!(target: "thrifty::news", "{} is so full that deletes are refused, too: only reads still work", place());
+            tracing::error!(target: "thrifty::news", "{} is so full that most deletes are refused, too: reads still work, and so do deletes of values of 1 KiB or more", place());
         }
     }
 }

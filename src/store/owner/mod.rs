@@ -14,6 +14,7 @@ mod snapshots;
 
 pub(super) use questions::{Unasked, paired};
 
+use super::blocking;
 use super::commit::committer::{AnyEngine, Committer};
 use super::commit::free_space::{FreeSpace, SpaceGuard};
 use super::error::StoreError;
@@ -25,7 +26,11 @@ use crate::replica::{Refusal, Replica};
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
+
+/// The pause before a node tries again to delete old segments from a full disk.
+const TIDY_AGAIN: Duration = Duration::from_secs(1);
 
 /// See the module's documentation.
 pub(crate) struct Owner {
@@ -109,15 +114,8 @@ impl Owner {
         self.sending.follow(&layout, self.ring.me, &self.engine);
         committer.replica().install(layout.clone());
         if !committer.replica().unneeded(&layout).is_empty() {
-            let (ring, committer) = (self.ring.clone(), committer.clone());
-            tokio::spawn(async move {
-                if ring.location().is_agreed(&layout).await {
-                    // This may take long, and no request has to wait for it.
-                    let tidy =
-                        move || committer.replica().tidy(&layout).map_err(|error| committer.fail(&error));
-                    tokio::task::spawn_blocking(tidy);
-                }
-            });
+            // This may take long, and no request has to wait for it.
+            tokio::spawn(tidy(self.ring.clone(), committer.clone(), layout));
         }
         Ok(())
     }
@@ -203,5 +201,22 @@ impl Owner {
         let mut failed = self.failed.subscribe();
         // This can't fail, because the sender is still there.
         failed.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
+    }
+}
+
+/// Deletes the slots that this node doesn't own in a layout, once a majority reports that layout. On a full disk it
+/// tries again until the next layout takes over.
+async fn tidy(ring: Arc<Ring>, committer: Committer, layout: Arc<Layout>) {
+    if !ring.location().is_agreed(&layout).await {
+        return;
+    }
+    loop {
+        let (replica, tidied) = (committer.replica().clone(), layout.clone());
+        match blocking::run(move || replica.tidy(&tidied)).await {
+            Ok(()) => return,
+            Err(StorageError::NoSpace { .. }) if committer.replica().layout().epoch != layout.epoch => return,
+            Err(StorageError::NoSpace { .. }) => ring.location().pause(TIDY_AGAIN).await,
+            Err(error) => return committer.fail(&error),
+        }
     }
 }

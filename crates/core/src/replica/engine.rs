@@ -11,6 +11,7 @@
 //!
 //! - after `merge` has returned `Ok`, `get`, `version`, `scan` and `stats` show its result at once;
 //! - a failed `merge` stored nothing, or the engine refuses all further writes and the process is about to end;
+//! - after a write has failed with [`StorageError::NoSpace`], the engine still works;
 //! - the stats are exactly what a full scan would count;
 //! - an empty slot doesn't exist: it is in no list, and its stats are all zero.
 //!

@@ -117,13 +117,21 @@ pub enum Refusal {
     /// This node has lost its copy of the segment, and has not [healed](healing) yet. Nothing was done.
     #[error("this node had damaged data, and is still copying segment {0} from the other owners")]
     Lost(Segment),
-    /// The disk is too full for the values that were pulled. Only tombstones may have been stored. Try again when there
-    /// is space.
+    /// The disk is too full. Of a pulled page, only tombstones may have been stored. Try again when there is space.
     #[error("this node's disk is too full for more values")]
     Full,
     /// The engine failed.
     #[error(transparent)]
-    Storage(#[from] StorageError),
+    Storage(StorageError),
+}
+
+impl From<StorageError> for Refusal {
+    fn from(error: StorageError) -> Self {
+        match error {
+            StorageError::NoSpace { .. } => Refusal::Full,
+            error => Refusal::Storage(error),
+        }
+    }
 }
 
 /// A part of a segment, in key order.
@@ -164,6 +172,10 @@ pub struct Replica<E> {
     /// See [`Replica::set_exhausted`].
     exhausted: AtomicBool,
 }
+
+/// An exhausted replica on a disk deletes values of at least this size. The space of smaller ones comes back only when
+/// the engine rewrites its tables, and their tombstones would take the space that this needs.
+const WORTH_DELETING: usize = 1024;
 
 /// The merges that are not durable yet. Several threads merge and sync at the same time, and a sync covers only the
 /// merges that ended before it began.
@@ -257,24 +269,26 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Sets whether the disk is too full for any write, and returns the old setting. An exhausted replica refuses
-    /// write-backs too, and deletes that don't free space at once.
+    /// write-backs too, and deletes that don't free space soon.
     pub fn set_exhausted(&self, exhausted: bool) -> bool {
         self.exhausted.swap(exhausted, Ordering::Relaxed)
     }
 
     /// Whether there is space for the record that a request would write.
     fn has_room_for(&self, slot: Slot, item: &Item<'_>, record: &Record) -> bool {
-        // In memory, a delete frees the space of the value at once.
-        let frees = || {
-            let there = self.engine.head(slot, item.key);
-            !self.engine.needs_sync()
-                && there.is_ok_and(|head| head.is_some_and(|it| it.value_bytes.is_some()))
-        };
         match (item.kind, &record.value) {
             (Kind::Write, Some(_)) if self.is_full() => false,
-            (Kind::Write, None) => !self.is_exhausted() || frees(),
+            (Kind::Write | Kind::WriteBack, None) => {
+                !self.is_exhausted() || self.is_worth_deleting(slot, item.key)
+            }
             _ => !self.is_exhausted(),
         }
+    }
+
+    /// Whether an exhausted replica gains space by deleting the value of a key. In memory, any value is worth it.
+    fn is_worth_deleting(&self, slot: Slot, key: &[u8]) -> bool {
+        let value_bytes = self.engine.head(slot, key).ok().flatten().and_then(|head| head.value_bytes);
+        value_bytes.is_some_and(|bytes| bytes >= WORTH_DELETING || !self.engine.needs_sync())
     }
 
     fn is_exhausted(&self) -> bool {
@@ -335,7 +349,8 @@ impl<E: Engine> Replica<E> {
 
     /// If this layout, which was installed, is *Stable*, deletes the slots that this node does not own there: segments
     /// that other nodes own now, and old copies of segments that it lost and gained again. This may take long. It is
-    /// safe if another layout is installed meanwhile, because segments that the node gains there use new slots.
+    /// safe if another layout is installed meanwhile, because segments that the node gains there use new slots. After
+    /// [`StorageError::NoSpace`], the caller tries again later.
     pub fn tidy(&self, layout: &Layout) -> Result<(), StorageError> {
         self.unneeded(layout).into_iter().try_for_each(|slot| self.engine.drop_slot(slot))
     }
@@ -463,7 +478,13 @@ impl<E: Engine> Replica<E> {
             }
             handled.push(Handled::Now(Answer::Silence));
         }
-        let merged = self.merge_labelled(&entries, |at| writers[at].1)?;
+        let merged = match self.merge_labelled(&entries, |at| writers[at].1) {
+            Err(StorageError::NoSpace { .. }) => {
+                writers.iter().for_each(|(at, _)| handled[*at] = Handled::Now(Answer::NoSpace));
+                return Ok(handled);
+            }
+            merged => merged?,
+        };
         for (((at, annex), entry), merged) in writers.into_iter().zip(&entries).zip(merged) {
             if is_lost(entry.slot) {
                 continue;
@@ -535,6 +556,7 @@ impl<E: Engine> Replica<E> {
         let merged = self.engine.merge(entries);
         match &merged {
             Ok(merged) => self.note(entries, merged, label),
+            Err(StorageError::NoSpace { .. }) => {}
             // Some of them may have been stored.
             Err(_) => self.notes().raise_horizon(newest),
         }
@@ -580,7 +602,7 @@ impl<E: Engine> Replica<E> {
     pub fn sync(&self) -> Result<(), StorageError> {
         // Merges that are still in progress may not be covered by this sync.
         let number = self.unsynced().ended();
-        self.engine.sync()?;
+        self.engine.sync().map_err(StorageError::with_unknown_effect)?;
         self.unsynced().keys.retain(|_, of| *of > number);
         Ok(())
     }

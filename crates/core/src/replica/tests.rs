@@ -156,6 +156,7 @@ fn a_conditional_write_needs_a_higher_stamp_than_its_base() {
 fn a_full_replica_refuses_new_values_but_accepts_deletes() {
     let replica = alone();
     ask(&replica, "old", Ask::Write(written(5).into()));
+    ask(&replica, "large", Ask::Write(Record::value(written(5).version, vec![0; WORTH_DELETING]).into()));
     replica.set_full(true);
     assert!(matches!(absorb(&replica, "k", written(5)), Err(Refusal::Full)));
     let deleted = Record::tombstone(written(6).version);
@@ -167,6 +168,8 @@ fn a_full_replica_refuses_new_values_but_accepts_deletes() {
     assert_eq!(back, Handled::AfterSync(Answer::Accepted(written(5).version)), "write-backs are accepted");
     assert_eq!(ask(&replica, "k", Ask::Read), Handled::Now(Answer::Record(None)));
     replica.set_exhausted(true);
+    assert_eq!(ask(&replica, "large", Ask::Write(deleted.clone().into())), accepted);
+    assert_eq!(ask(&replica, "read", Ask::Write(deleted.clone().into())), Handled::Now(Answer::NoSpace));
     assert_eq!(ask(&replica, "k", Ask::Write(deleted.clone().into())), Handled::Now(Answer::NoSpace));
     assert_eq!(ask(&replica, "k", Ask::WriteBack(written(5).into())), Handled::Now(Answer::NoSpace));
     assert!(matches!(absorb(&replica, "k", deleted), Err(Refusal::Full)));

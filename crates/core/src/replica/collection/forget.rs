@@ -96,8 +96,10 @@ impl<E: Engine> Replica<E> {
                 return Ok(freed);
             };
             from = Bound::Excluded(last.clone());
-            let expired =
-                |(_, record): &(Bytes, Record)| record.value.is_some() && record.visible(now_ms).is_none();
+            let fits = |key: &Bytes| !self.is_exhausted() || self.is_worth_deleting(slot, key);
+            let expired = |(key, record): &(Bytes, Record)| {
+                record.value.is_some() && record.visible(now_ms).is_none() && fits(key)
+            };
             let entry = |(key, record): (Bytes, Record)| {
                 // A watch reports this version, and must not report a lower one for the value of another owner.
                 let record = Record { renews: record.renews, ..Record::tombstone(record.version) };
@@ -105,9 +107,6 @@ impl<E: Engine> Replica<E> {
                 Entry { slot, token, key, record, sender: Sender::Owner }
             };
             let entries: Vec<_> = page.into_iter().filter(expired).map(entry).collect();
-            if self.engine.needs_sync() && self.is_exhausted() {
-                return Err(Refusal::Full);
-            }
             let (_guard, _layout) = self.guard();
             self.merge(&entries)?;
             freed += entries.len();

@@ -16,8 +16,8 @@ pub enum StorageError {
         source: io::Error,
     },
 
-    /// The disk or the quota is full. No acknowledged write is lost; the current one may or may not be stored. The
-    /// operator has to free space, then start again.
+    /// The disk or the quota is full. If an [engine](super::Engine) refuses a write with this, it has stored nothing of
+    /// it, and still works. A replica then goes on. Anywhere else, the node has to start again when there is space.
     #[error("{what}: the disk is full ({source}); free space on it, then start again")]
     NoSpace {
         /// What was attempted, on which file or folder.
@@ -89,8 +89,7 @@ pub enum StorageError {
     },
 
     /// An earlier write failed, so this call was refused and changed nothing. The process has to restart before it can
-    /// write. The cause is in the earlier error. If the write failed in one of the engine's own threads, the cause is
-    /// unknown; most often it is a full disk.
+    /// write. The cause is in the earlier error.
     #[error(
         "an earlier write to {what} failed, so nothing more can be written there; make sure that the disk works and \
          has free space, then start again"
@@ -111,15 +110,35 @@ pub struct Batches {
     pub durable: u64,
 }
 
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 impl StorageError {
     /// Converts an error of the operating system.
     pub fn io(what: impl Into<String>, source: io::Error) -> Self {
         let what = what.into();
-        match source.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                StorageError::NoSpace { what, source }
-            }
-            _ => StorageError::Io { what, source },
+        if is_full(&source) {
+            StorageError::NoSpace { what, source }
+        } else {
+            StorageError::Io { what, source }
+        }
+    }
+
+    /// Whether the cause is a full disk or quota.
+    pub fn lacks_space(&self) -> bool {
+        match self {
+            StorageError::NoSpace { .. } => true,
+            StorageError::Io { source, .. } => is_full(source),
+            _ => false,
+        }
+    }
+
+    /// The same error for a write that can't be undone, such as a sync. No caller takes it for a mere refusal.
+    pub fn with_unknown_effect(self) -> Self {
+        match self {
+            StorageError::NoSpace { what, source } => StorageError::Io { what, source },
+            error => error,
         }
     }
 
