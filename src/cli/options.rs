@@ -38,6 +38,10 @@ pub struct Connect {
     /// How long a request may take: seconds, or a number and a unit as in 500ms [default: 5s]
     #[arg(long = "timeout", value_name = "TIME", value_parser = seconds, global = true)]
     pub asked_timeout: Option<Duration>,
+
+    /// Whether the tool moves to a new ring that has replaced its own, as programs do.
+    #[arg(skip)]
+    pub outlasts_ring: bool,
 }
 
 /// How long a request may take without `--timeout`.
@@ -84,6 +88,9 @@ impl Connect {
     pub async fn client_of(&self, seeds: Vec<Address>, config: ClientConfig) -> Result<Client, ClientError> {
         let config = ClientConfig { tls: self.tls()?, ..config };
         let client = Client::connect(seeds, config).await?;
+        if !self.outlasts_ring {
+            client.stay_with_ring();
+        }
         let layout = client.layout();
         match self.ring.as_ref().filter(|wanted| **wanted != layout.name) {
             None => Ok(client),

@@ -81,9 +81,8 @@ pub(super) struct Attempt<'a> {
 
 /// A connection to a node, which is made when it is first needed.
 pub(super) struct Connection {
+    /// Each call on it names the client's ring.
     pub(super) channel: Channel,
-    /// The same channel, for calls that only a node of the client's ring may serve.
-    pub(super) in_ring: Channel,
     tls: Option<Tls>,
     /// Why the node refused the last pipeline, if this program has no right to open one.
     denied: Arc<Mutex<Option<Status>>>,
@@ -100,10 +99,8 @@ struct Pipelines {
 
 impl Connection {
     pub(super) fn new(address: &Address, ring: RingId, tls: Option<&Tls>) -> Self {
-        let channel = channel::lazy(address, tls);
         Connection {
-            in_ring: channel.for_ring(ring),
-            channel,
+            channel: channel::lazy(address, tls).for_ring(ring),
             tls: tls.cloned(),
             denied: Arc::default(),
             pipelines: Mutex::default(),
@@ -127,7 +124,7 @@ impl Connection {
             pipelines.bearer = self.bearer();
         }
         pipelines.pipes.ask(request, || {
-            let (mut client, denied) = (store(self.in_ring.clone()), self.denied.clone());
+            let (mut client, denied) = (store(self.channel.clone()), self.denied.clone());
             Pipe::open(|frames| async move {
                 let opened = client.pipeline(frames).await;
                 let why = opened.as_ref().err().filter(|status| is_denied(status)).cloned();
@@ -220,7 +217,7 @@ impl Connection {
         let send = async |batch| {
             let mut request = tonic::Request::new(batch);
             request.set_timeout(timeout);
-            let mut client = store(self.in_ring.clone());
+            let mut client = store(self.channel.clone());
             channel::within(timeout, client.batch(request)).await.map(tonic::Response::into_inner)
         };
         let Some(used) = self.bearer() else { return send(batch).await };

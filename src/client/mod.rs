@@ -24,13 +24,14 @@
 //! coordinate the request itself. Otherwise the owner could forward it to the first one, because it may not know yet
 //! that the first one hangs.
 //!
-//! Requests for keys name the client's ring. A node of another ring at a member's address refuses them.
+//! Every call names the client's ring. A node of another ring at a member's address refuses them.
 //!
 //! The client retries what is safe to retry, with another node first, and within the request's timeout. That is any
 //! read, and a write of which nothing was done. If the outcome of a write stays unknown, the client returns
 //! [`ClientError::OutcomeUnknown`]. Sending it as a new write would make a second version of it, and only the caller
 //! knows whether that matters.
 
+mod answering;
 mod batch;
 mod calls;
 mod change;
@@ -84,7 +85,7 @@ use crate::wire::texts::LOST_VALUE;
 use crate::wire::tls::Tls;
 use crate::wire::{MAX_MESSAGE_BYTES, convert, status};
 use bytes::Bytes;
-use calls::{Op, explained, retryable, unsent};
+use calls::{Op, explained, retryable};
 use find::unusable;
 use race::first_good;
 use refresher::Refresher;
@@ -339,6 +340,13 @@ impl Client {
         Client::connect(seeds, config).await
     }
 
+    /// Keeps the client from moving to a new ring that has replaced its own. A task of several steps would otherwise
+    /// end in another ring than it began in, and report success.
+    #[cfg(feature = "bin")]
+    pub(crate) fn stay_with_ring(&self) {
+        self.ring.stays.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// The layout that this client routes by.
     pub fn layout(&self) -> Arc<Layout> {
         self.ring.layout()
@@ -453,26 +461,12 @@ impl Client {
     /// Removes a member that is down, through any node that can be reached. With `force` the member is removed even if
     /// data is lost that can't be copied from other owners.
     pub async fn remove(&self, id: NodeId, force: bool) -> Result<Removed, ClientError> {
-        let mut last = no_node();
-        for node in self.ring.in_turn() {
-            if let Err(status) = self.ring.must_answer(&node, self.config.timeout).await {
-                self.refresher.look_again(&self.ring);
-                last = unsent(&status, &node.address).into();
-                continue;
-            }
-            let message = pb::RemoveRequest { id: convert::id_bytes(id.0), force };
-            let mut client = location(node.channel());
-            match client.remove(self.request(message, self.config.timeout)).await {
-                Ok(response) => {
-                    let pb::RemoveResponse { epoch, dropped } = response.into_inner();
-                    let dropped = dropped.iter().filter_map(|id| convert::node_id(id).ok()).collect();
-                    return Ok(Removed { epoch, dropped });
-                }
-                Err(status) if status::never_sent(&status) => last = status.into(),
-                Err(status) => return Err(status.into()),
-            }
-        }
-        Err(last)
+        let request =
+            || self.request(pb::RemoveRequest { id: convert::id_bytes(id.0), force }, self.config.timeout);
+        let removed =
+            self.ask_any(|address| async move { self.location_at(&address).remove(request()).await });
+        let pb::RemoveResponse { epoch, dropped } = removed.await?.into_inner();
+        Ok(Removed { epoch, dropped: dropped.iter().filter_map(|id| convert::node_id(id).ok()).collect() })
     }
 
     fn member(&self, id: NodeId) -> Result<LocationServiceClient<Channel>, ClientError> {

@@ -213,6 +213,8 @@ pub(super) struct Ring {
     routes: ArcSwap<Routes>,
     nodes: Mutex<HashMap<Address, Arc<Node>>>,
     started: Instant,
+    /// Whether the client refuses to move to a [`replacement`].
+    pub(super) stays: AtomicBool,
     pub(super) contended: Contended,
     pub(super) windows: Windows,
 }
@@ -231,6 +233,7 @@ impl Ring {
             routes: ArcSwap::new(Routes::new(Arc::new(layout), unresponsive)),
             nodes: Mutex::default(),
             started: Instant::now(),
+            stays: AtomicBool::new(false),
             contended: Contended::default(),
             windows: Windows::default(),
         }
@@ -459,7 +462,12 @@ impl Ring {
     /// All nodes, for a request that any of them can answer. Nodes that the client avoids come last; this is decided
     /// when the iterator reaches each node.
     pub(super) fn in_turn(&self) -> impl Iterator<Item = Arc<Node>> {
-        let mut nodes = self.addresses().into_iter().map(|address| self.node(&address));
+        self.in_turn_of(self.addresses())
+    }
+
+    /// The same for the nodes at these addresses.
+    pub(super) fn in_turn_of(&self, addresses: Vec<Address>) -> impl Iterator<Item = Arc<Node>> {
+        let mut nodes = addresses.into_iter().map(|address| self.node(&address));
         let mut others = VecDeque::new();
         std::iter::from_fn(move || {
             for node in nodes.by_ref() {
@@ -485,6 +493,7 @@ impl Ring {
         };
         if first_good(self.in_turn(), ask).await != Some(Ok(()))
             && met_other_ring.load(Ordering::Relaxed)
+            && !self.stays.load(Ordering::Relaxed)
             && let Some(new) = replacement::find(&self.layout(), &self.seeds, self.tls.as_ref()).await
         {
             tracing::warn!(ring = %new.name, "the client's ring is gone, so it uses a new one of the same name");
@@ -495,8 +504,8 @@ impl Ring {
 
     /// Updates this view from a node. Returns `false` and changes nothing if the node's epoch is older than `least` or
     /// than the client's.
-    async fn learn_from(&self, node: &Node, have_epoch: u64, least: u64) -> Result<bool, Status> {
-        let view = fetch_view(&node.connection().in_ring, have_epoch).await?;
+    pub(super) async fn learn_from(&self, node: &Node, have_epoch: u64, least: u64) -> Result<bool, Status> {
+        let view = fetch_view(&node.connection().channel, have_epoch).await?;
         self.answered(node);
         let counts = view.epoch >= least.max(self.epoch());
         if counts {

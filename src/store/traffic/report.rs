@@ -65,7 +65,7 @@ impl Traffic {
     }
 
     async fn ask(&self, address: &Address, most_slow: u32) -> Option<pb::TrafficResponse> {
-        let channel = self.ring.location().peers().channel(address);
+        let channel = self.ring.location().peers().channel(address).for_ring(self.ring.layout().ok()?.ring);
         let mut node = StoreServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let answer = within(TIMEOUT, node.traffic(pb::TrafficRequest { local: true, most_slow })).await;
         Some(answer.ok()?.into_inner())

@@ -29,7 +29,9 @@ pub fn main() -> ExitCode {
 
 /// Carries out the command. The boxes keep the compiler from merging all commands into one function, which would take
 /// it very long to optimise.
-async fn control(Cli { target, command }: Cli) -> Result<(), Failure> {
+async fn control(Cli { mut target, command }: Cli) -> Result<(), Failure> {
+    // Workers and watches run as services. All other commands have a result, which has to be of one ring.
+    target.connect.outlasts_ring = matches!(command, Command::Group(_) | Command::Watch(_));
     match command {
         Command::Status(status) => status.run(&target).boxed_local().await,
         Command::Doctor(doctor) => doctor.run(&target).boxed_local().await,

@@ -303,7 +303,7 @@ fn remove(users: &mut Users, name: &str, right: Option<&users::Right>) -> Result
 
 /// The users of the ring.
 pub(crate) async fn read(client: &Client) -> Result<Users, Failure> {
-    let answer = ask_any(client, async |mut node| node.get_users(GetUsersRequest {}).await).await;
+    let answer = ask_any(client, async |mut node| node.get_users(timed(GetUsersRequest {})).await).await;
     let users = answer.map_err(ClientError::of_read)?.into_inner().users.unwrap_or_default();
     convert::users(users).map_err(|error| Failure::new(Exit::Conflict, error.to_string()))
 }

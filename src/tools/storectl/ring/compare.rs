@@ -2,11 +2,12 @@
 
 use crate::cli::options::{must_store, seconds};
 use crate::cli::{self, Exit, Failure};
-use crate::client::Client;
+use crate::client::{Client, ClientError};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::token::Segment;
 use crate::text::counted;
+use crate::tools::storectl::shared::agreement::{ask_any, timed};
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::convert;
 use crate::wire::location::{GetLayoutRequest, NodeStatus};
@@ -37,11 +38,19 @@ pub(crate) async fn members(client: &Client) -> Result<Vec<(NodeId, Address)>, F
     Ok(status.nodes.iter().filter_map(member).collect())
 }
 
+/// The failure of a call to one member. `done` says what could not be done with it.
+pub(super) fn not_done(done: &str, address: &Address, status: &Status) -> Failure {
+    match ClientError::from(status.clone()) {
+        denied @ ClientError::Denied(_) => denied.into(),
+        _ => Failure::new(
+            Exit::Unavailable,
+            format!("{address} could not be {done}: {}; see `storectl status`", status.message()),
+        ),
+    }
+}
+
 fn not_compared(address: &Address, status: &Status) -> Failure {
-    Failure::new(
-        Exit::Unavailable,
-        format!("{address} could not be compared: {}; see `storectl status`", status.message()),
-    )
+    not_done("compared", address, status)
 }
 
 #[derive(Args)]
@@ -68,7 +77,7 @@ impl Verify {
             let last = Instant::now() >= end;
             match compare_all(&client).await {
                 Ok((layout, differing)) if differing.is_empty() || last => break (layout, differing),
-                Err(failure) if last => return Err(failure),
+                Err(failure) if last || failure.exit == Exit::Conflict => return Err(failure),
                 Ok(_) | Err(_) => tokio::time::sleep(AGAIN).await,
             }
         };
@@ -109,12 +118,8 @@ impl Verify {
 /// The current layout, and the segments whose owners hold different data.
 async fn compare_all(client: &Client) -> Result<(Layout, Vec<Segment>), Failure> {
     let members = members(client).await?;
-    let (_, first) =
-        members.first().ok_or_else(|| Failure::new(Exit::Unavailable, "the ring has no nodes"))?;
-    let asked = GetLayoutRequest::default();
-    let answer =
-        client.location_at(first).get_layout(asked).await.map_err(|status| not_compared(first, &status))?;
-    let layout = answer.into_inner().layout;
+    let answer = ask_any(client, async |mut node| node.get_layout(timed(GetLayoutRequest::default())).await);
+    let layout = answer.await.map_err(ClientError::of_read)?.into_inner().layout;
     let layout = layout.and_then(|layout| convert::layout(layout).ok());
     let layout = layout.ok_or_else(|| Failure::new(Exit::Unavailable, "the ring's layout is invalid"))?;
     let asked = members.iter().map(|(id, address)| async move {

@@ -1,6 +1,6 @@
 //! `storectl scrub`: makes the nodes read all their data now, and mend what is damaged.
 
-use super::compare::members;
+use super::compare::{members, not_done};
 use super::status::bytes;
 use crate::cli::options::must_store;
 use crate::cli::{self, Exit, Failure};
@@ -23,7 +23,8 @@ Examples:
 
 The nodes take turns. Each also does this by itself, once a week (`storeserver --scrub-every`).
 
-Exit codes: 0 all data is whole now, 2 wrong usage, 3 a node could not be scrubbed, 4 some damage is left.")]
+Exit codes: 0 all data is whole now, 2 wrong usage, 3 a node could not be scrubbed, 4 some damage is left, or
+the tool is no administrator.")]
 pub(crate) struct Scrub {
     /// Print JSON: one line for each node
     #[arg(long)]
@@ -42,8 +43,13 @@ impl Scrub {
             bar.set_prefix(format!("node {} of {}", at + 1, members.len()));
             let scrubbed = scrub_node(&client, address, &bar).await;
             bar.finish_and_clear();
-            let Ok(said) = scrubbed.map_err(|status| failure = Some(not_scrubbed(address, &status))) else {
-                continue;
+            let said = match scrubbed.map_err(|status| not_scrubbed(address, &status)) {
+                Ok(said) => said,
+                Err(refused) if refused.exit == Exit::Conflict => return Err(refused),
+                Err(unavailable) => {
+                    failure = Some(unavailable);
+                    continue;
+                }
             };
             let ScrubResponse { bytes, mended, damaged, records_lost, .. } = said;
             is_damaged |= damaged > 0 || records_lost;
@@ -75,10 +81,10 @@ fn describe(said: &ScrubResponse) -> String {
 }
 
 fn not_scrubbed(address: &Address, status: &Status) -> Failure {
-    let why = match status.code() {
-        Code::Unimplemented => "its version of thrifty can't do that: upgrade it".into(),
-        _ => format!("{}; see `storectl status`", status.message()),
-    };
+    if status.code() != Code::Unimplemented {
+        return not_done("scrubbed", address, status);
+    }
+    let why = "its version of thrifty can't do that: upgrade it";
     Failure::new(Exit::Unavailable, format!("{address} could not be scrubbed: {why}"))
 }
 

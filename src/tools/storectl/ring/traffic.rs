@@ -15,7 +15,7 @@ use comfy_table::{Cell, ContentArrangement, Table};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 use std::time::Duration;
-use tonic::Code;
+use tonic::{Code, Response};
 
 /// Longer than a node waits for the others.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -82,19 +82,16 @@ fn ended(at_ms: u64, now_ms: u64) -> String {
 
 /// The traffic of the ring, from the first node that can tell it.
 pub(super) async fn ask(client: &Client, most_slow: u32) -> Result<TrafficResponse, Failure> {
-    let mut failure = Failure::new(Exit::Unavailable, "no node of the ring can be reached");
-    for address in client.addresses() {
-        let mut node = client.store_at(&address);
-        failure = match within(TIMEOUT, node.traffic(TrafficRequest { local: false, most_slow })).await {
-            Ok(answer) => return Ok(answer.into_inner()),
-            Err(status) if status.code() == Code::Unimplemented => Failure::new(
-                Exit::Conflict,
-                format!("{address} runs an older version, which can't tell this: upgrade it"),
-            ),
-            Err(status) => ClientError::of_read(status).into(),
-        };
-    }
-    Err(failure)
+    let ask = |address| async move {
+        within(TIMEOUT, client.store_at(&address).traffic(TrafficRequest { local: false, most_slow })).await
+    };
+    client.ask_any(ask).await.map(Response::into_inner).map_err(|status| match status.code() {
+        Code::Unimplemented => Failure::new(
+            Exit::Conflict,
+            "the nodes run an older version, which can't tell this: upgrade them",
+        ),
+        _ => ClientError::of_read(status).into(),
+    })
 }
 
 /// Which nodes are missing from a report, if any.

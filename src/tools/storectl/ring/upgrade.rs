@@ -4,11 +4,11 @@ use super::remove::confirm;
 use crate::cli::{self, Exit, Failure};
 use crate::client::{Client, ClientError};
 use crate::core::ring::layout::Kind;
+use crate::core::ring::node::Address;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::agreement::timed;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::location::FinishUpgradeRequest;
-use crate::wire::status::never_sent;
 use clap::Args;
 use std::io::IsTerminal;
 use tonic::Code;
@@ -53,23 +53,19 @@ impl FinishUpgrade {
     }
 }
 
-/// Calls the first node that can be reached and knows the call. That node names all that are not ready.
+/// Calls a node that knows the call. That node names all that are not ready.
 async fn finish(client: &Client) -> Result<(), Failure> {
-    let mut older = Vec::new();
-    for address in client.addresses() {
-        match client.location_at(&address).finish_upgrade(timed(FinishUpgradeRequest {})).await {
-            Ok(_) => return Ok(()),
-            Err(status) if status.code() == Code::Unimplemented => older.push(address.to_string()),
-            Err(status) if never_sent(&status) => {}
-            Err(status) => return Err(ClientError::from(status).into()),
+    let mut asked = Vec::new();
+    let finish = |address: Address| {
+        asked.push(address.to_string());
+        async move { client.location_at(&address).finish_upgrade(timed(FinishUpgradeRequest {})).await }
+    };
+    match client.ask_any(finish).await {
+        Ok(_) => Ok(()),
+        Err(status) if status.code() == Code::Unimplemented => {
+            let why = "nothing was done, because all nodes have to know transactions";
+            Err(Failure::new(Exit::Conflict, format!("{why}: upgrade {}", asked.join(", "))))
         }
+        Err(status) => Err(ClientError::from(status).into()),
     }
-    if older.is_empty() {
-        return Err(Failure::new(Exit::Unavailable, "nothing was done: no node of the ring can be reached"));
-    }
-    let message = format!(
-        "nothing was done, because all nodes have to know transactions: upgrade {}",
-        older.join(", ")
-    );
-    Err(Failure::new(Exit::Conflict, message))
 }

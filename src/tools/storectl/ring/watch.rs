@@ -95,7 +95,8 @@ impl Watch {
         left -= 1;
         let mut heard = Instant::now();
         while left > 0 {
-            for address in addresses(&client, &last) {
+            let mut nodes = client.answering(addresses(&client, &last));
+            while let Ok(address) = nodes.next().await {
                 let Ok(mut stream) = open(&client, &address, target.connect.timeout()).await else {
                     continue;
                 };

@@ -3,7 +3,6 @@
 use crate::client::Client;
 use crate::wire::channel::Channel;
 use crate::wire::location::location_service_client::LocationServiceClient;
-use crate::wire::status::never_sent;
 use std::time::Duration;
 use tonic::{Request, Status};
 
@@ -17,17 +16,10 @@ pub(crate) fn timed<T>(message: T) -> Request<T> {
     request
 }
 
-/// Calls the first node that can be reached.
+/// Calls the location service of [any node](Client::ask_any).
 pub(crate) async fn ask_any<T>(
     client: &Client,
     call: impl AsyncFn(LocationServiceClient<Channel>) -> Result<T, Status>,
 ) -> Result<T, Status> {
-    let mut last = Status::unavailable("no node of the ring can be reached");
-    for address in client.addresses() {
-        match call(client.location_at(&address)).await {
-            Err(status) if never_sent(&status) => last = status,
-            answered => return answered,
-        }
-    }
-    Err(last)
+    client.ask_any(|address| call(client.location_at(&address))).await
 }
