@@ -13,7 +13,7 @@ use crate::core::ring::node::{Address, Liveness, Moment, NodeId};
 use crate::core::ring::token::{Epoch, Segment, Slot};
 use crate::core::upkeep::{Driver, Event, Page, Progress, Setback, Settings};
 use crate::location::Location;
-use crate::store::commit::committer::AnyEngine;
+use crate::store::commit::committer::{AnyEngine, Committer};
 use crate::store::error::StoreError;
 use crate::store::links::client;
 use crate::store::owner::segments::{self, READ_PAGE_BYTES};
@@ -40,6 +40,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// The most pages that are merged by one blocking task. Most pages are small, and on a busy machine each task waits long
 /// for a thread.
 const PAGES_AT_ONCE: usize = 32;
+
+/// How often a page that waits behind the barrier of a backup looks whether that is lifted.
+const BARRIER_LOOK: Duration = Duration::from_millis(5);
 
 type Client = StorePeerServiceClient<Channel>;
 
@@ -188,16 +191,29 @@ impl Driver for Upkeep {
         epoch: Epoch,
         pages: Vec<(Slot, SnapshotPage)>,
     ) -> Result<Vec<Result<u64, Setback>>, Setback> {
-        self.owner.committer()?.pass_barrier().await;
-        let absorbed = self.owner.blocking(move |owner| {
-            let replica = owner.replica()?;
-            let absorb = |(slot, page)| {
-                owner.space.look(replica);
-                replica.absorb(epoch, slot, page).map_err(|refusal| owner.refused(&refusal).into())
-            };
-            Ok(pages.into_iter().map(absorb).collect())
-        });
-        Ok(absorbed.await?)
+        let (committer, mut pages, mut results) = (self.owner.committer()?, pages.into_iter(), Vec::new());
+        let barrier = |committer: &Committer| committer.replica().copies_wait_until(committer.now());
+        while pages.len() > 0 {
+            // No page waits for a second barrier.
+            let met = barrier(committer);
+            while met.is_some() && barrier(committer) == met {
+                tokio::time::sleep(BARRIER_LOOK).await;
+            }
+            let absorbed = self.owner.blocking(move |owner| {
+                let (replica, committer) = (owner.replica()?, owner.committer()?);
+                for (slot, page) in pages.by_ref() {
+                    owner.space.look(replica);
+                    results.push(replica.absorb(epoch, slot, page).map_err(|why| owner.refused(&why).into()));
+                    // The next page would break a barrier that was raised meanwhile.
+                    if barrier(committer).is_some() {
+                        break;
+                    }
+                }
+                Ok((pages, results))
+            });
+            (pages, results) = absorbed.await?;
+        }
+        Ok(results)
     }
 
     async fn sync(&self) -> Result<(), Setback> {
@@ -303,10 +319,29 @@ impl Driver for Upkeep {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk};
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
     use tonic::transport::Server;
     use tonic::transport::server::TcpIncoming;
+
+    #[tokio::test(start_paused = true)]
+    async fn copied_pages_wait_for_a_barrier_that_is_lifted_late() {
+        let layout = ring_of(1, 1, 4);
+        let store = member_of(layout.clone()).await;
+        let ask = |ask| store.owner.answer_backup(ask);
+        let Ok(SnapshotAnswer::Raised(id)) = ask(SnapshotAsk::Raise(layout.ring, layout.epoch)).await else {
+            panic!("no barrier")
+        };
+        let page = (layout.slots(NodeId(1))[0], SnapshotPage { records: Vec::new(), next: None, clock: 0 });
+        let lift = async {
+            tokio::time::sleep(4 * BARRIER).await;
+            ask(SnapshotAsk::Lift(id)).await
+        };
+        let (absorbed, lifted) = tokio::join!(store.upkeep.absorb(layout.epoch, vec![page; 3]), lift);
+        assert!(lifted.is_ok(), "{lifted:?}");
+        assert!(matches!(absorbed.as_deref(), Ok([Ok(0), Ok(0), Ok(0)])));
+    }
 
     #[tokio::test]
     async fn an_owner_whose_address_is_wrong_leaves_out_no_other() {

@@ -21,6 +21,10 @@ use std::time::Duration;
 /// The longest time for which a barrier holds writes back. It is far below the timeouts of requests and locks.
 pub const BARRIER: Duration = Duration::from_millis(50);
 
+/// How much longer a barrier holds back the pages of handoff and repair. No client waits for these, and a node that
+/// copies is often too busy to lift its barrier in time.
+const COPIES_WAIT: Duration = Duration::from_secs(1);
+
 /// A snapshot is dropped if its tool has not used it for this long, because the tool may be gone.
 pub const KEPT_FOR: Duration = Duration::from_secs(600);
 
@@ -188,6 +192,11 @@ impl<E: Engine> Replica<E> {
     pub fn barrier_until(&self) -> Option<Moment> {
         let micros = self.shelf.barrier_until.load(Ordering::SeqCst);
         (micros > 0).then(|| Moment::from_micros(micros))
+    }
+
+    /// Until when the driver should hold back each page that it would [absorb](Replica::absorb), if that is after `now`.
+    pub fn copies_wait_until(&self, now: Moment) -> Option<Moment> {
+        self.barrier_until().map(|until| until + COPIES_WAIT).filter(|until| now < *until)
     }
 
     /// Drops the snapshots whose tools seem to be gone. To be called now and then.
