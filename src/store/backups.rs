@@ -5,7 +5,7 @@ use super::error::StoreError;
 use super::links::Links;
 use super::owner::Owner;
 use super::ring::Ring;
-use crate::core::backup::{self, Driver, Refused, Snapshots};
+use crate::core::backup::{self, Driver, LastBackup, Refused, Snapshots};
 use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
 use crate::core::ring::node::{Moment, NodeId, RingId};
 use crate::wire::channel::{Channel, within};
@@ -22,7 +22,8 @@ use tonic::{Response, Status};
 /// How long a member may take to answer while snapshots are taken.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The name in the vault of the last backup: the id of its ring, and its time.
+/// The name in the vault of the last backup: the id of its ring, and its two times. Versions up to 0.4.0 know only the
+/// first.
 const SAVED: &str = "backed-up";
 
 /// See the module's documentation.
@@ -30,14 +31,39 @@ pub(crate) struct Backups {
     ring: Arc<Ring>,
     owner: Arc<Owner>,
     links: Arc<Links>,
-    /// The ring of the last complete backup, and when that began, in milliseconds since 1970.
-    last: Mutex<Option<(RingId, u64)>>,
+    last: Arc<Last>,
+}
+
+/// The last complete backup.
+struct Last {
+    /// Its ring and its time.
+    known: Mutex<Option<(RingId, LastBackup)>>,
+    /// Held while that is saved, so that an older state can't replace a newer one.
+    saving: Mutex<()>,
+}
+
+impl Last {
+    fn load(owner: &Owner) -> Self {
+        let parse = |mut saved: &[u8]| {
+            let (ring, shown_ms) = (RingId(saved.try_get_u128().ok()?), saved.try_get_u64().ok()?);
+            Some((ring, LastBackup::resume([shown_ms, saved.try_get_u64().unwrap_or(shown_ms)])))
+        };
+        let known = owner.vault.load(SAVED).ok().flatten().and_then(|saved| parse(&saved));
+        Last { known: Mutex::new(known), saving: Mutex::default() }
+    }
+
+    /// Waits for the disk.
+    fn save(&self, owner: &Owner) -> Result<(), StoreError> {
+        let _one_by_one = self.saving.lock();
+        let Some((ring, last)) = *self.known.lock() else { return Ok(()) };
+        let bytes = [&ring.0.to_be_bytes()[..], last.saved().map(u64::to_be_bytes).as_flattened()].concat();
+        owner.vault.save(SAVED, &bytes).map_err(|error| StoreError::unavailable(error.to_string()))
+    }
 }
 
 impl Backups {
     pub(super) fn new(ring: Arc<Ring>, owner: Arc<Owner>, links: Arc<Links>) -> Self {
-        let parse = |mut saved: &[u8]| Some((RingId(saved.try_get_u128().ok()?), saved.try_get_u64().ok()?));
-        let last = Mutex::new(owner.vault.load(SAVED).ok().flatten().and_then(|saved| parse(&saved)));
+        let last = Arc::new(Last::load(&owner));
         Backups { ring, owner, links, last }
     }
 
@@ -71,17 +97,21 @@ impl Backups {
     }
 
     /// When the last complete backup of this ring began, as far as this node has heard.
-    ///
-    /// A time in the future comes from clocks that were ahead, and would hide later backups and silence the alert. The
-    /// present replaces it. Without any time, the alert would never fire.
     pub(super) fn last_ms(&self) -> Option<u64> {
         let (layout, location) = (self.ring.layout().ok()?, self.ring.location());
-        let latest_ms = location.ring_time().latest_ms;
-        let latest_ms = if location.knows_time() { latest_ms } else { u64::MAX };
-        let mut last = self.last.lock();
-        let (ring, at_ms) = last.as_mut()?;
-        *at_ms = latest_ms.min(*at_ms);
-        (layout.ring == *ring || layout.succeeds(*ring)).then_some(*at_ms)
+        let (time_ms, now) = (location.ring_time().latest_ms, self.ring.now());
+        let mut known = self.last.known.lock();
+        let (_, last) = known.as_mut().filter(|(ring, _)| layout.continues(*ring))?;
+        let before = last.saved();
+        if location.knows_time() {
+            last.review(time_ms, now);
+        }
+        if last.saved() != before {
+            let (last, owner) = (self.last.clone(), self.owner.clone());
+            // If this fails, the next start corrects the time again.
+            tokio::task::spawn_blocking(move || last.save(&owner));
+        }
+        Some(last.at_ms())
     }
 
     /// Saves when a complete backup began, and tells the other members. Those that don't answer are left out.
@@ -93,20 +123,20 @@ impl Backups {
             |node| async move { within(TAKE_TIMEOUT, self.member(node)?.note_backup(passed_on)).await };
         join_all(others.map(tell)).await;
 
-        let at_ms = self.ring.location().ring_time().now_ms.saturating_sub(request.age_ms);
-        // The restore of an old backup must not hide a newer one.
-        let at_ms = at_ms.max(self.last_ms().unwrap_or(0));
-        *self.last.lock() = Some((layout.ring, at_ms));
-        let save = move |owner: &Owner| {
-            let saved =
-                owner.vault.save(SAVED, &[&layout.ring.0.to_be_bytes()[..], &at_ms.to_be_bytes()].concat());
-            saved.map_err(|error| StoreError::unavailable(error.to_string()))
-        };
-        self.owner.blocking(save).await
+        let time_ms = self.ring.location().learn_time().await.latest_ms;
+        {
+            let mut known = self.last.known.lock();
+            let own = known.filter(|(ring, _)| layout.continues(*ring));
+            let mut last = own.map_or(LastBackup::resume([0, 0]), |(_, last)| last);
+            last.note(request.age_ms, time_ms, self.ring.now());
+            *known = Some((layout.ring, last));
+        }
+        let last = self.last.clone();
+        self.owner.blocking(move |owner| last.save(owner)).await
     }
 
     fn member(&self, node: NodeId) -> Result<StoreServiceClient<Channel>, StoreError> {
-        let (channel, _ring_id) = self.links.for_pages(node)?;
+        let channel = self.links.for_pages(node)?.0.for_ring(self.ring.layout()?.ring);
         Ok(StoreServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 }

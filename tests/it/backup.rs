@@ -220,10 +220,50 @@ fn digests_of_a_backup_by_an_earlier_version_are_not_trusted() {
     let nodes = rig.ring_of(1);
     let backup = || rig.tool("storectl", &["--peer", &nodes[0].address(), "backup", "b"]).ok();
     backup();
-    let index = fs::read_to_string(rig.data("b/backup.json")).unwrap();
-    fs::write(rig.data("b/backup.json"), index.replace(r#""of_one_moment":true,"#, "")).unwrap();
-    assert_eq!(backup(), "b has 0 keys; 64 of 64 parts had changed\n");
-    assert_eq!(backup(), "b has 0 keys; 0 of 64 parts had changed\n");
+    for later_field in [r#""of_one_moment":true,"#, r#","expired_at_ms":0"#] {
+        let index = fs::read_to_string(rig.data("b/backup.json")).unwrap();
+        fs::write(rig.data("b/backup.json"), index.replace(later_field, "")).unwrap();
+        assert_eq!(backup(), "b has 0 keys; 64 of 64 parts had changed\n");
+        assert_eq!(backup(), "b has 0 keys; 0 of 64 parts had changed\n");
+    }
+}
+
+#[test]
+fn tools_get_nothing_from_another_ring_at_the_address_of_a_member() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_in_memory(&[]);
+    let peer = nodes[1].address();
+    let tool =
+        |peer: &str, arguments: &[&str]| rig.tool("storectl", &[&["--peer", peer], arguments].concat());
+    tool(&peer, &["put", "a", "apple"]).ok();
+    tool(&peer, &["backup", "b"]).ok();
+    // Without a majority, the first ring can't make the second one stop.
+    nodes[2].kill();
+    nodes[0].kill();
+    let second = rig.node("new", &nodes[0].address(), &["--bootstrap", "--memory", "--segments", "64"]);
+    rig.settled(std::slice::from_ref(&second));
+
+    tool(&peer, &["--timeout", "1", "backup", "--one-moment", "b"])
+        .fails(3, &["the last backup is as it was"]);
+    tool(&second.address(), &["backup", "b"]).fails(4, &["another ring"]);
+    assert!(rig.tool("storectl", &["restore", "b", "--check"]).ok().contains("has 1 key of"));
+    let scrubbed = tool(&peer, &["scrub"]);
+    assert!(!String::from_utf8_lossy(&scrubbed.stdout).contains(&second.address()), "{scrubbed:?}");
+}
+
+#[test]
+fn tools_use_another_peer_while_the_first_hangs_or_starts() {
+    let rig = Rig::new();
+    let nodes = rig.ring_in_memory(&[]);
+    let mut starting = rig.node("new", &rig.any_port(), &["--memory", "--peer", &rig.at(1)]);
+    nodes[0].signal(Signal::STOP);
+    for first in [nodes[0].address(), starting.address()] {
+        let peers = format!("{first},{}", nodes[1].address());
+        for command in [&["backup", "--one-moment", "b"][..], &["user", "ls"]] {
+            rig.tool("storectl", &[&["--peer", &peers], command].concat()).ok();
+        }
+    }
+    starting.still_runs();
 }
 
 #[test]
@@ -267,10 +307,15 @@ fn backup_without_the_right_warns_and_keeps_the_users() {
         warned.stderr.contains("not of one moment") && warned.stderr.contains("keeps the users of"),
         "{warned:?}"
     );
+    assert!(!warned.stderr.contains("nothing was done"), "{warned:?}");
     assert!(warned.ok().starts_with("b has 2 keys"));
     let said = checked();
     assert!(said.stderr.contains("the users in the backup are older than its keys"), "{said:?}");
     assert!(said.ok().contains("so not as of one moment"));
+
+    for command in ["verify", "repair", "scrub"] {
+        tool("client", &[command]).fails(4, &["administrators"]);
+    }
 
     // No part of such a backup is reused.
     assert!(tool("admin", &["backup", "b"]).silent().contains("64 of 64 parts"));

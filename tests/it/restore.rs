@@ -217,6 +217,60 @@ fn time_of_the_last_backup_does_not_stay_in_the_future() {
     assert!(shown().is_some_and(|at_ms| corrected <= at_ms && at_ms < now_ms() + DAY_MS));
 }
 
+#[test]
+fn restore_into_another_ring_keeps_later_writes_although_the_clock_of_the_backup_was_fast() {
+    let rig = Rig::new();
+    let Some(clock) = FakeClock::new(&rig, 0) else { return };
+    let place = ["--listen", &rig.any_port(), "--ring", rig.ring(), "--bootstrap", "--memory"];
+    let (old, new) = (clock.spawn("storeserver", &place), alone(&rig, "new", &[]));
+    rig.settled(std::slice::from_ref(&old));
+    let get = |key| storectl(&rig, &new, &["get", key]).ok();
+
+    // With right clocks, the later of two rings' values stays.
+    storectl(&rig, &new, &["put", "a", "earlier"]).ok();
+    storectl(&rig, &old, &["put", "a", "saved"]).ok();
+    storectl(&rig, &old, &["backup", "right"]).ok();
+    storectl(&rig, &new, &["restore", "right"]).ok();
+    assert_eq!(get("a"), "saved");
+
+    clock.set(2);
+    let is_ahead = || {
+        storectl(&rig, &old, &["put", "b", "saved"]).ok();
+        let found = rig.wait(patient_client(&rig, std::slice::from_ref(&old)).get("b")).unwrap()?;
+        (found.version.wall_ms() > now_ms() + DAY_MS).then_some(())
+    };
+    until("the node follows its clock", is_ahead);
+    storectl(&rig, &old, &["backup", "fast"]).ok();
+    clock.spawn("storectl", &["--peer", &old.address(), "backup", "all-fast"]).ends_well();
+    for backup in ["fast", "all-fast"] {
+        let new = alone(&rig, backup, &[]);
+        storectl(&rig, &new, &["put", "b", "later"]).ok();
+        let ran = storectl(&rig, &new, &["restore", backup]);
+        assert!(ran.code == Some(0) && ran.stderr.contains("a clock is wrong"), "{ran:?}");
+        assert_eq!(storectl(&rig, &new, &["get", "b"]).ok(), "later");
+    }
+}
+
+#[test]
+fn part_without_the_values_that_a_fast_clock_let_expire_is_read_again() {
+    let rig = Rig::new();
+    let Some(clock) = FakeClock::new(&rig, 0) else { return };
+    let data = rig.data("1");
+    let place = ["--listen", &rig.any_port(), "--ring", rig.ring(), "--bootstrap", "--segments", "4"];
+    let run = |days, command: &[&str]| {
+        clock.set(days);
+        let mut node =
+            clock.spawn("storeserver", &[&place[..], &["--data-dir", data.to_str().unwrap()]].concat());
+        rig.settled(std::slice::from_ref(&node));
+        let said = storectl(&rig, &node, command).ok();
+        node.stop();
+        said
+    };
+    run(0, &["put", "a", "apple", "--ttl", "1d"]);
+    assert_eq!(run(2, &["backup", "b"]), "b has 0 keys; 4 of 4 parts had changed\n");
+    assert_eq!(run(0, &["backup", "b"]), "b has 1 key; 1 of 4 parts had changed\n");
+}
+
 /// A wall clock for programs, which the test can set.
 struct FakeClock<'r>(&'r Rig);
 

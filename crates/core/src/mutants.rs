@@ -302,6 +302,20 @@ mutants! {
         DigestOfOneOwner,
         /// Each new part replaces the old one at once.
         PublishedPartByPart,
+        /// A backup reuses a part without the values that had expired by a clock which was ahead.
+        PartOfFastClockReused,
+        /// A backup reads the snapshots that a node of another ring has taken.
+        SnapshotsOfOtherRingSaved,
+        /// A backup replaces that of another ring.
+        FolderOfOtherRingReplaced,
+        /// A restore into another ring replaces each value whose version is lower than the saved one.
+        VersionsOfTwoRingsCompared,
+        /// A restore trusts the time of a backup although that is in the future.
+        FutureBackupTrusted,
+        /// A restore overlooks that a member with a slow clock gives low versions.
+        SlowClockOverlooked,
+        /// A restore takes a backup whose clocks were ahead for a later one.
+        FastBackupTakenAsLater,
     }
 
     /// The bugs of groups.

@@ -5,7 +5,7 @@
 //! transaction completely or not at all. A request that was in progress may count or not, whatever its client hears
 //! later.
 //!
-//! Seven rules make that true. No clock is trusted, and coordinators know nothing of backups.
+//! Eight rules make that true. No clock is trusted, and coordinators know nothing of backups.
 //!
 //! 1. A node takes its snapshot behind a *barrier*, which holds its writes back for a short time. It notices if its
 //!    records change all the same ([`snapshots`](crate::replica::snapshots)).
@@ -18,16 +18,23 @@
 //! 5. An intent means its new content if its decision has a value in the snapshots. Two majorities may differ in that,
 //!    so each decision is read once.
 //! 6. If the digests of a majority agree, one of these owners is enough. A part of the backup that was saved with the
-//!    same digests is not read again, until one of its values expires. A part with an intent or a lost value always is.
+//!    same digests is not read again while the same values have expired: it may have been saved under wrong clocks. A
+//!    part with an intent or a lost value is always read.
 //! 7. The new parts replace the last backup only when all of them are complete ([`run`]).
+//! 8. The last backup, the tool and the snapshots are all of one ring ([`may_replace`]).
+//!
+//! [`restore`] brings a backup into a ring, and [`LastBackup`] is what the nodes remember of it.
 //!
 //! Like [`upkeep`](crate::upkeep), these are `async` functions that call a driver. So the simulator runs them, too.
 
+mod last;
 mod reading;
+pub mod restore;
 mod taking;
 #[cfg(test)]
 mod tests;
 
+pub use last::LastBackup;
 pub use taking::take;
 
 use crate::mutants::{Mutant, planted};
@@ -35,7 +42,7 @@ use crate::record::Record;
 use crate::replica::digest::Digest;
 use crate::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
 use crate::ring::layout::Layout;
-use crate::ring::node::{Moment, NodeId};
+use crate::ring::node::{Moment, NodeId, RingId};
 use crate::ring::token::SegmentCount;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -81,7 +88,7 @@ pub trait Tool: Driver {
     /// A part that is being written.
     type Writer;
 
-    /// Why the folder can't be written.
+    /// Why the folder can't be written, or a scan has failed.
     type Error;
 
     /// The size of the pages that it asks for.
@@ -107,6 +114,9 @@ pub trait Tool: Driver {
 
     /// Replaces the last backup with the new one.
     fn publish(&self, snapshots: &Snapshots) -> Result<(), Self::Error>;
+
+    /// Warns that there are no snapshots, and replaces the last backup with the keys as a scan finds them.
+    fn scan(&self, why: &Refused) -> impl Future<Output = Result<(), Self::Error>>;
 }
 
 /// The snapshots of one moment.
@@ -125,8 +135,27 @@ pub struct Snapshots {
 pub struct Summary {
     /// The digests of its segments.
     pub digests: Vec<Digest>,
-    /// When the first of its values expires, in milliseconds since 1970. That changes no digest.
+    /// When the last of the values expired that it leaves out, in milliseconds since 1970; 0 if there are none.
+    pub expired_at_ms: u64,
+    /// When the first of its values expires. Neither time changes a digest.
     pub expires_at_ms: Option<u64>,
+}
+
+impl Summary {
+    /// Whether a part that is read at this time has the same values, if it has the same digests.
+    fn holds_at(&self, time_ms: u64) -> bool {
+        (self.expired_at_ms <= time_ms || planted(Mutant::PartOfFastClockReused))
+            && self.expires_at_ms.is_none_or(|at_ms| at_ms > time_ms)
+    }
+}
+
+/// What a backup does if it gets no snapshots.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fallback {
+    /// It fails, and keeps the last backup.
+    Fail,
+    /// It [scans](Tool::scan) the ring.
+    Scan,
 }
 
 /// Why nodes have not done what a backup has asked for. The text is for users.
@@ -145,8 +174,8 @@ pub enum Refused {
 pub enum Failed<E> {
     /// There are no snapshots, or they can't be read.
     Ring(Refused),
-    /// The folder can't be written.
-    Folder(E),
+    /// The folder can't be written, or the scan has failed.
+    Tool(E),
 }
 
 /// The number of parts in a backup of a ring. Each has the keys of equally many consecutive segments.
@@ -154,11 +183,31 @@ pub fn parts(segments: SegmentCount) -> usize {
     segments.get().min(MOST_PARTS)
 }
 
-/// Makes a backup. Returns the snapshots that it has read, which are dropped by then.
-pub async fn run<T: Tool>(tool: &T) -> Result<Snapshots, Failed<T::Error>> {
+/// Whether a backup of this layout's ring may replace one of the ring `saved`. After a forced removal it may, but the
+/// nodes that were dropped may not replace a backup of those that remain.
+pub fn may_replace(layout: &Layout, saved: RingId) -> bool {
+    layout.continues(saved) || planted(Mutant::FolderOfOtherRingReplaced)
+}
+
+/// Makes a backup of a ring that [may replace](may_replace) the last one. Returns the snapshots that it has read, which
+/// are dropped by then; `None` after a scan.
+pub async fn run<T: Tool>(
+    tool: &T,
+    ring: RingId,
+    fallback: Fallback,
+) -> Result<Option<Snapshots>, Failed<T::Error>> {
+    match of_one_moment(tool, ring).await {
+        Err(Failed::Ring(why)) if fallback == Fallback::Scan => {
+            tool.scan(&why).await.map(|()| None).map_err(Failed::Tool)
+        }
+        ended => ended.map(Some),
+    }
+}
+
+async fn of_one_moment<T: Tool>(tool: &T, ring: RingId) -> Result<Snapshots, Failed<T::Error>> {
     let mut readings = 0;
     loop {
-        let reader = open(tool).await.map_err(Failed::Ring)?;
+        let reader = open(tool, ring).await.map_err(Failed::Ring)?;
         let saved = save(tool, &reader).await;
         let snapshots = reader.into_snapshots();
         drop_all(tool, &snapshots.ids).await;
@@ -171,10 +220,16 @@ pub async fn run<T: Tool>(tool: &T) -> Result<Snapshots, Failed<T::Error>> {
 }
 
 /// Gets snapshots of which all segments can be read.
-async fn open<T: Tool>(tool: &T) -> Result<Reader<'_, T>, Refused> {
+async fn open<T: Tool>(tool: &T, ring: RingId) -> Result<Reader<'_, T>, Refused> {
     let mut attempts = 0;
     loop {
-        let opened = async { Reader::open(tool, tool.take().await?, tool.page_bytes()).await }.await;
+        let opened = match tool.take().await {
+            Ok(taken) if taken.layout.continues(ring) || planted(Mutant::SnapshotsOfOtherRingSaved) => {
+                Reader::open(tool, taken, tool.page_bytes()).await
+            }
+            Ok(_) => Err(Refused::ForNow("a node of another ring has answered".into())),
+            Err(why) => Err(why),
+        };
         attempts += 1;
         match opened {
             Err(Refused::ForNow(_)) if attempts < ATTEMPTS => {
@@ -191,7 +246,7 @@ async fn save<T: Tool>(tool: &T, reader: &Reader<'_, T>) -> Result<(), Failed<T:
         .buffer_unordered(PARTS_AT_ONCE)
         .try_collect::<()>()
         .await?;
-    tool.publish(reader.snapshots()).map_err(Failed::Folder)
+    tool.publish(reader.snapshots()).map_err(Failed::Tool)
 }
 
 async fn save_part<T: Tool>(tool: &T, reader: &Reader<'_, T>, part: usize) -> Result<(), Failed<T::Error>> {
@@ -201,28 +256,29 @@ async fn save_part<T: Tool>(tool: &T, reader: &Reader<'_, T>, part: usize) -> Re
     let segments = Vec::from_iter(count.all().skip(part * per_part).take(per_part));
     let mut digests: Option<Vec<Digest>> = segments.iter().map(|segment| reader.agreed(*segment)).collect();
     let is_current = |saved: &Summary| {
-        digests.as_ref() == Some(&saved.digests)
-            && saved.expires_at_ms.is_none_or(|at_ms| at_ms > reader.snapshots().time_ms)
+        digests.as_ref() == Some(&saved.digests) && saved.holds_at(reader.snapshots().time_ms)
     };
     if tool.reuse(part, is_current) {
         return Ok(());
     }
-    let (mut writer, mut expires_at_ms) = (tool.begin(part), None);
+    let (mut writer, mut expired_at_ms, mut expires_at_ms) = (tool.begin(part), 0, None);
     for segment in segments {
         let mut after = Some(Bytes::new());
         while let Some(from) = after {
             let values = reader.values(segment, from).await.map_err(Failed::Ring)?;
             digests.take_if(|_| !values.fit_digest);
+            expired_at_ms = values.expired_at_ms.max(expired_at_ms);
             for (key, record) in values.records {
                 expires_at_ms = record.expires_at_ms.into_iter().chain(expires_at_ms).min();
-                tool.add(&mut writer, key, record).map_err(Failed::Folder)?;
+                tool.add(&mut writer, key, record).map_err(Failed::Tool)?;
             }
             after = values.next;
         }
     }
-    tool.end(writer, digests.map(|digests| Summary { digests, expires_at_ms })).map_err(Failed::Folder)?;
+    tool.end(writer, digests.map(|digests| Summary { digests, expired_at_ms, expires_at_ms }))
+        .map_err(Failed::Tool)?;
     if planted(Mutant::PublishedPartByPart) {
-        tool.publish(reader.snapshots()).map_err(Failed::Folder)?;
+        tool.publish(reader.snapshots()).map_err(Failed::Tool)?;
     }
     Ok(())
 }

@@ -48,6 +48,8 @@ struct State {
 /// The next values of a segment.
 pub(super) struct Values {
     pub(super) records: Vec<(Bytes, Record)>,
+    /// When the last of the values expired that are left out; 0 if there are none.
+    pub(super) expired_at_ms: u64,
     /// The key after which the segment goes on.
     pub(super) next: Option<Bytes>,
     /// Whether they are all that the [agreed](Reader::agreed) digest stands for, and depend on nothing else.
@@ -114,7 +116,7 @@ impl<'a, D: Driver> Reader<'a, D> {
         self.keep_alive().await;
         let (page, mut fit_digest) = self.page(segment, Bytes::new(), after, self.page_bytes).await?;
         let next = page.records.last().filter(|_| !page.last).map(|(key, _)| key.clone());
-        let mut records = Vec::with_capacity(page.records.len());
+        let (mut records, mut expired_at_ms) = (Vec::with_capacity(page.records.len()), 0);
         for (key, mut record) in page.records.into_iter().filter(|(key, _)| !is_internal(key)) {
             if let Some(intent) = record.intent() {
                 fit_digest &= planted(Mutant::DigestKeptWithIntent);
@@ -124,9 +126,11 @@ impl<'a, D: Driver> Reader<'a, D> {
             if record.visible(self.snapshots.time_ms).is_some() {
                 fit_digest &= !record.is_lost();
                 records.push((key, record));
+            } else {
+                expired_at_ms = record.expires_at_ms.unwrap_or(0).max(expired_at_ms);
             }
         }
-        Ok(Values { records, next, fit_digest })
+        Ok(Values { records, expired_at_ms, next, fit_digest })
     }
 
     async fn has_committed(&self, attempt: AttemptId) -> Result<bool, Refused> {

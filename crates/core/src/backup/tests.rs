@@ -58,7 +58,7 @@ impl Rig {
 
     /// Makes a backup, and returns its values.
     fn backup(&self) -> Vec<Bytes> {
-        run(self).now_or_never().unwrap().unwrap();
+        run(self, self.layout.ring, Fallback::Fail).now_or_never().unwrap().unwrap();
         let parts = self.parts.lock().unwrap();
         parts.values().flat_map(|part| &part.values).filter_map(|(_, record)| record.value.clone()).collect()
     }
@@ -126,6 +126,10 @@ impl Tool for Rig {
     fn publish(&self, _: &Snapshots) -> Result<(), Infallible> {
         Ok(())
     }
+
+    async fn scan(&self, _: &Refused) -> Result<(), Infallible> {
+        Ok(())
+    }
 }
 
 fn value(text: &'static str) -> Record {
@@ -164,6 +168,16 @@ fn all_keys_of_a_transaction_follow_one_reading_of_its_decision() {
     assert_eq!(backup(), ["new", "new"]);
     plant(Some(Mutant::DecisionReadEachTime));
     assert_eq!(backup(), ["new", "old"]);
+}
+
+#[test]
+fn a_backup_without_snapshots_of_its_ring_scans_only_if_it_may() {
+    let (rig, other) = (Rig::new(), RingId(2));
+    let backup = |ring, fallback| run(&rig, ring, fallback).now_or_never().unwrap();
+    assert!(matches!(backup(other, Fallback::Fail), Err(Failed::Ring(_))));
+    assert!(matches!(backup(other, Fallback::Scan), Ok(None)));
+    assert!(rig.parts.lock().unwrap().is_empty());
+    assert!(matches!(backup(rig.layout.ring, Fallback::Scan), Ok(Some(_))));
 }
 
 #[test]

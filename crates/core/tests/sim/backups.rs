@@ -6,7 +6,12 @@
 //! 1. A plain key has a record that was written before, and none older than what was acknowledged or read.
 //! 2. The deals until then have [one order](crate::serial) that ends with the accounts of the backup.
 //!
+//! In half of the runs, the clocks are days ahead during some backups, and a second ring takes the address of the tool's
+//! node now and then. Neither may leave a trace in later backups. After the run, some backups are [restored](restores).
+//!
 //! A forced removal may lose acknowledged writes, so the backups of such a run are not checked.
+
+mod restores;
 
 use crate::counts::Kind;
 use crate::env::{Env, Index, MS, Packet, SECOND, Timer};
@@ -15,19 +20,30 @@ use crate::serial::{self, KEYS};
 use crate::transactions::{account, check_order, value};
 use crate::upkeep::Shell;
 use bytes::Bytes;
+use check::rng::Rng;
 use futures_channel::oneshot;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use thrifty_core::backup::{self, Refused, Snapshots, Summary};
+use thrifty_core::backup::restore::Origin;
+use thrifty_core::backup::{self, Fallback, Refused, Snapshots, Summary};
 use thrifty_core::record::Record;
-use thrifty_core::replica::Refusal;
+use thrifty_core::record::clock::Clock;
 use thrifty_core::replica::engine::StorageError;
+use thrifty_core::replica::engine::memory::MemoryEngine;
 use thrifty_core::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk, SnapshotId};
-use thrifty_core::ring::layout::Phase;
-use thrifty_core::ring::node::{Moment, NodeId};
+use thrifty_core::replica::{Refusal, Replica};
+use thrifty_core::ring::layout::{Layout, Phase};
+use thrifty_core::ring::node::{Moment, NodeId, RingId};
+use thrifty_core::testing::ring_of;
 use thrifty_core::upkeep;
+
+/// How far the clocks are ahead during some backups: two days.
+const FAST_MS: u64 = 2 * 86_400_000;
+
+/// How many backups of a run are restored.
+const RESTORED: usize = 20;
 
 /// The values of a part, and its summary.
 #[derive(Clone, Default)]
@@ -41,14 +57,16 @@ struct Part {
 pub(crate) struct Folder {
     /// The newest of each part, also if its backup was interrupted.
     parts: BTreeMap<usize, Part>,
-    /// The latest time by which its values have expired.
-    time_ms: u64,
+    /// The ring of its last backup.
+    ring: Option<RingId>,
 }
 
 /// What the checkers knew at the moment of a backup.
 #[derive(Clone)]
 struct Known {
     time: u64,
+    /// What a right clock showed.
+    true_ms: u64,
     /// What each plain key may have.
     possible: Vec<(Bytes, Vec<Option<Record>>)>,
     deals: Vec<serial::Operation>,
@@ -60,6 +78,7 @@ struct Published {
     values: BTreeMap<Bytes, Record>,
     /// No node has shown a value as expired that lasts longer.
     latest_ms: u64,
+    origin: Origin,
 }
 
 /// The backups of a run.
@@ -68,12 +87,55 @@ pub(crate) struct Backups {
     /// The last moment of each node's tool.
     moments: BTreeMap<Index, Known>,
     published: Vec<Published>,
+    /// The source of [`Mishaps`], and whether this run has any. It is separate, so that runs without them stay the same.
+    luck: Option<(Rng, bool)>,
+}
+
+/// What goes wrong around one backup.
+#[derive(Clone, Copy, Default)]
+struct Mishaps {
+    /// How far the ring's time is ahead.
+    ahead_ms: u64,
+    /// Whether the clock of the tool is ahead, too.
+    is_tool_ahead: bool,
+    /// Whether the tool finds the second ring when it starts.
+    finds_second_ring: bool,
+    /// Whether the second ring answers its first request for snapshots.
+    meets_second_ring: bool,
+}
+
+impl Mishaps {
+    fn draw(env: &mut Env) -> Self {
+        let mut first = Rng::new(env.rng.clone().next());
+        let (rng, has_any) =
+            backups(env).luck.get_or_insert_with(|| (Rng::new(first.next()), first.chance(500)));
+        let mut happens = |permille| *has_any && rng.chance(permille);
+        Mishaps {
+            ahead_ms: if happens(150) { FAST_MS } else { 0 },
+            is_tool_ahead: happens(500),
+            finds_second_ring: happens(50),
+            meets_second_ring: happens(50),
+        }
+    }
+}
+
+/// An empty ring of one node. No node or ring of a run has its ids.
+fn second_ring() -> Layout {
+    Layout { ring: RingId(u128::MAX), ..ring_of(1, 1, 4) }
 }
 
 impl Backups {
     /// After the run: checks the rules.
     pub(crate) fn check(self) -> Result<(), String> {
-        for Published { known: Known { time, possible, mut deals }, values, latest_ms } in self.published {
+        if let Some((mut rng, _)) = self.luck {
+            for pair in self.published.windows(2).step_by(self.published.len() / RESTORED + 1) {
+                restores::check_one(&pair[1], &mut rng)?;
+                restores::check_two(&pair[0], &pair[1])?;
+            }
+        }
+        for Published { known: Known { time, possible, mut deals, .. }, values, latest_ms, .. } in
+            self.published
+        {
             for (key, possible) in possible {
                 let saved = values.get(&key);
                 let fits = |record: &Option<Record>| match (saved, record) {
@@ -111,23 +173,48 @@ struct Tool {
     folder: Arc<Mutex<Folder>>,
     /// Whether the next request to lift a barrier is the first one of its attempt.
     awaits_moment: AtomicBool,
+    mishaps: Mishaps,
+    /// Whether the second ring answers the next request for snapshots.
+    meets_second_ring: AtomicBool,
+    /// The node of that ring.
+    stranger: Arc<Replica<MemoryEngine>>,
 }
 
 /// Takes backups until the faults end.
 pub(crate) async fn run(shell: Arc<Shell>, folder: Arc<Mutex<Folder>>) {
-    use backup::Driver;
-    let tool = Tool { shell, folder, awaits_moment: AtomicBool::new(false) };
+    use upkeep::Driver;
+    let stranger = Replica::new(NodeId(1), MemoryEngine::new(), Arc::new(second_ring()), Clock::resume(0));
+    let stranger = Arc::new(stranger.expect("an engine in memory doesn't fail"));
     loop {
         let (done, chosen) = oneshot::channel();
-        tool.shell.queue(|_, env| {
+        shell.queue(|_, env| {
             let longest = env.rng.pick(&[20 * MS, 300 * MS, 4 * SECOND]);
             // A ring that lives for days would have too many.
             let pause = env.rng.below(longest).max(env.plan.duration / 500);
-            let _dropped = done.send((!env.healed).then_some(pause));
+            let _dropped = done.send((!env.healed).then(|| (pause, Mishaps::draw(env))));
         });
-        let Ok(Some(pause)) = chosen.await else { return };
-        tool.sleep_until(tool.now() + Moment::from_micros(pause)).await;
-        let Ok(Snapshots { layout, ids, .. }) = backup::run(&tool).await else { continue };
+        let Ok(Some((pause, mishaps))) = chosen.await else { return };
+        shell.sleep_until(shell.now() + Moment::from_micros(pause)).await;
+        let tool = Tool {
+            shell: shell.clone(),
+            folder: folder.clone(),
+            awaits_moment: AtomicBool::new(false),
+            mishaps,
+            meets_second_ring: AtomicBool::new(mishaps.meets_second_ring),
+            stranger: stranger.clone(),
+        };
+        // A new folder takes the backup of any ring.
+        let saved = tool.folder().ring;
+        let is_astray = mishaps.finds_second_ring && saved.is_some();
+        let found = if is_astray { stranger.layout() } else { shell.replica().layout() };
+        tool.meets_second_ring.fetch_or(is_astray, Ordering::Relaxed);
+        if saved.is_some_and(|saved| !backup::may_replace(&found, saved)) {
+            shell.count(Kind::FolderRefused, 1);
+            continue;
+        }
+        let ran = backup::run(&tool, found.ring, Fallback::Fail).await;
+        let Ok(Some(Snapshots { layout, ids, .. })) = ran else { continue };
+        tool.shell.count(Kind::BackedUpAhead, (mishaps.ahead_ms > 0).into());
         tool.shell.count(Kind::BackedUp, 1);
         tool.shell.count(Kind::BackedUpInTransition, (layout.phase != Phase::Stable).into());
         tool.shell.count(Kind::BackedUpWithoutAll, (ids.len() < layout.members.len()).into());
@@ -150,6 +237,10 @@ impl backup::Driver for Tool {
     }
 
     async fn ask(&self, node: NodeId, ask: SnapshotAsk) -> Result<SnapshotAnswer, Refused> {
+        if node == self.stranger.id() {
+            let answer = self.stranger.answer_backup(&ask, SnapshotId(0), self.now());
+            return answer.map_err(|why| Refused::ForNow(why.to_string()));
+        }
         if matches!(ask, SnapshotAsk::Lift(_)) && self.awaits_moment.swap(false, Ordering::Relaxed) {
             self.shell.queue(Process::note_moment);
         }
@@ -170,11 +261,12 @@ impl backup::Tool for Tool {
 
     async fn take(&self) -> Result<Snapshots, Refused> {
         use upkeep::Driver;
-        let (layout, time_ms) = (self.shell.replica().layout(), self.shell.time_ms());
+        let is_stranger = self.meets_second_ring.swap(false, Ordering::Relaxed);
+        self.shell.count(Kind::SecondRingAnswered, is_stranger.into());
+        let layout = if is_stranger { self.stranger.layout() } else { self.shell.replica().layout() };
+        let time_ms = self.shell.time_ms() + self.mishaps.ahead_ms;
         self.awaits_moment.store(true, Ordering::Relaxed);
         let ids = backup::take(self, &layout).await?;
-        let mut folder = self.folder();
-        folder.time_ms = folder.time_ms.max(time_ms);
         Ok(Snapshots { layout, time_ms, ids })
     }
 
@@ -204,20 +296,33 @@ impl backup::Tool for Tool {
     }
 
     fn publish(&self, snapshots: &Snapshots) -> Result<(), Infallible> {
-        let Folder { parts, time_ms } = &*self.folder();
+        let (Folder { parts, ring }, Snapshots { layout, time_ms, .. }) = (&mut *self.folder(), snapshots);
+        assert!(
+            layout.ring != self.stranger.layout().ring,
+            "a backup of the second ring replaces the last one"
+        );
+        *ring = Some(layout.ring);
         let mut all = parts.values().flat_map(|part| part.values.values());
         assert!(all.all(|it| it.visible(snapshots.time_ms).is_some()), "a backup has an expired value");
         // A restore refuses a folder that lacks a part.
         if parts.len() == backup::parts(snapshots.layout.segments) {
-            let (values, time_ms) = (parts.values().flat_map(|part| part.values.clone()).collect(), *time_ms);
+            let values = BTreeMap::from_iter(parts.values().flat_map(|part| part.values.clone()));
+            let (rings, time_ms, mishaps) = (vec![layout.ring], *time_ms, self.mishaps);
             self.shell.queue(move |process, env| {
                 env.note(|| format!("{} publishes a backup: {values:?}", process.index));
                 let latest_ms = env.checker.latest_shown_ms.max(time_ms);
                 let known = backups(env).moments[&process.index].clone();
-                backups(env).published.push(Published { known, values, latest_ms });
+                let tool_ms = Some(known.true_ms + if mishaps.is_tool_ahead { mishaps.ahead_ms } else { 0 });
+                let newest = values.values().map(|record| record.version.hlc).max().unwrap_or(0);
+                let origin = Origin { rings, as_of_ms: time_ms, tool_ms, newest, restores: None };
+                backups(env).published.push(Published { known, values, latest_ms, origin });
             });
         }
         Ok(())
+    }
+
+    async fn scan(&self, _: &Refused) -> Result<(), Infallible> {
+        unreachable!("these backups are of one moment")
     }
 }
 
@@ -227,7 +332,7 @@ impl Process {
         env.note(|| format!("{} has the moment of a backup at {time}", self.index));
         let keys = env.plan.keys.iter().enumerate();
         let possible = keys.map(|(key, name)| (name.clone(), env.checker.possible(key))).collect();
-        let known = Known { time, possible, deals: env.deals.so_far() };
+        let known = Known { time, true_ms: env.wall_ms(0), possible, deals: env.deals.so_far() };
         backups(env).moments.insert(self.index, known);
     }
 

@@ -144,6 +144,9 @@ kinds! {
     BackedUp = "backups completed",
     BackedUpInTransition = "backups of a moment during a transition",
     BackedUpWithoutAll = "backups without the snapshot of some member",
+    BackedUpAhead = "backups while the clocks were days ahead",
+    SecondRingAnswered = "requests for snapshots that a second ring answered",
+    FolderRefused = "backups refused, because their folder had one of another ring",
     PartReused = "parts of backups that were not read again",
     BackupBegunAgain = "backups that lost their snapshots, and began again",
     HeldBack = "writes held back by a barrier",
@@ -166,10 +169,13 @@ impl Kind {
         [Kind::Committed, Kind::Snapshot, Kind::TransactionUnmet, Kind::Undone, Kind::Undecided, Kind::Swept];
 
     /// The events that need backups.
-    pub(crate) const OF_BACKUPS: [Kind; 6] = [
+    pub(crate) const OF_BACKUPS: [Kind; 9] = [
         Kind::BackedUp,
         Kind::BackedUpInTransition,
         Kind::BackedUpWithoutAll,
+        Kind::BackedUpAhead,
+        Kind::SecondRingAnswered,
+        Kind::FolderRefused,
         Kind::PartReused,
         Kind::BackupBegunAgain,
         Kind::HeldBack,

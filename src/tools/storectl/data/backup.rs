@@ -10,21 +10,20 @@ mod snapshots;
 
 pub(crate) use restore::Restore;
 
-use super::export::next;
-use super::lost;
+use super::{lost, restores};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
-use crate::client::{Client, ScanOptions, Scanned};
-use crate::core::backup::{self, Failed, Refused};
-use crate::text::{self, counted};
+use crate::client::Client;
+use crate::core::backup::{self, Failed, Fallback, Refused};
+use crate::text::{self, counted, of_step};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::access::user;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::store::NoteBackupRequest;
 use crate::wire::{channel, convert};
 use clap::Args;
-use folder::{Folder, Saved, Writer};
+use folder::{Folder, Saved};
 use prost::Message;
 use snapshots::Snapshotting;
 use std::path::PathBuf;
@@ -68,13 +67,16 @@ pub(crate) struct Backup {
 impl Backup {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let (client, begun) = (target.store(&CARE).await?, Instant::now());
-        let mut folder = Folder::open(&self.folder, &client.layout())?;
+        let (layout, begun_ms) = (client.layout(), text::now_ms());
+        let mut folder = Folder::open(&self.folder, &layout)?;
         read_users(&client, &mut folder).await?;
-        let ran = backup::run(&Snapshotting::new(&client, &mut folder)).await;
+        folder.set_origin(begun_ms, restores::read(&client).await);
+        let fallback = if self.one_moment { Fallback::Fail } else { Fallback::Scan };
+        let ran = backup::run(&Snapshotting::new(&client, &mut folder), layout.ring, fallback).await;
         match ran {
             Ok(_) => {}
-            Err(Failed::Folder(failure)) => return Err(failure),
-            Err(Failed::Ring(why)) if self.one_moment => {
+            Err(Failed::Tool(failure)) => return Err(failure),
+            Err(Failed::Ring(why)) => {
                 let how = match why {
                     Refused::ForNow(_) => "Try again later",
                     Refused::ForGood(_) => "Remove that cause",
@@ -82,12 +84,6 @@ impl Backup {
                 let what = "no backup of one moment is possible, and the last backup is as it was";
                 let message = format!("{what}: {why}. {how}, or leave out --one-moment");
                 return Err(Failure::new(Exit::Unavailable, message));
-            }
-            Err(Failed::Ring(why)) => {
-                folder.begin_again();
-                let warning = "this backup is not of one moment, so it may have a part of a transaction";
-                notice(TOOL, &format!("warning: {warning}: {why}"));
-                scan(&client, &mut folder).await?;
             }
         }
         let Saved { index, read, lost } = folder.close();
@@ -109,39 +105,18 @@ async fn read_users(client: &Client, folder: &mut Folder) -> Result<(), Failure>
                 Some(as_of_ms) => format!("keeps the users of {}", text::utc(as_of_ms)),
                 None => "is without the users of the ring".into(),
             };
-            notice(TOOL, &format!("the backup {what}: {}", why.message));
+            notice(TOOL, &format!("the backup {what}: {}", of_step(why.message)));
         }
         Err(why) => return Err(why),
     }
     Ok(())
 }
 
-/// Saves each key as it is when a scan reaches it. No digest stands for that, so all parts are read.
-async fn scan(client: &Client, folder: &mut Folder) -> Result<(), Failure> {
-    let (layout, begun_ms, parts) = (client.layout(), text::now_ms(), folder.next().parts.len());
-    let mut scan = client.scan(ScanOptions::default()).include_lost().all_databases();
-    let mut ahead = None;
-    for part in 0..parts {
-        let mut writer = Writer::new(part);
-        loop {
-            if ahead.is_none() {
-                ahead = next(&mut scan, RETRY_FOR, |why| folder.show(Some(why))).await.transpose()?;
-            }
-            let is_here = |found: &mut Scanned| folder.next().part_of(layout.segment(&found.key)) == part;
-            let Some(found) = ahead.take_if(is_here) else { break };
-            folder.add(&mut writer, &found)?;
-        }
-        folder.end(writer, None)?;
-    }
-    folder.publish(begun_ms, false)
-}
-
 /// Lets the nodes show the age of a backup. No command fails if none of them may or can note that.
 async fn tell_ring(client: &Client, age: Duration) {
-    for address in client.addresses() {
-        let request = NoteBackupRequest { age_ms: age.as_millis() as u64, passed_on: false };
-        if channel::within(NOTE_TIMEOUT, client.store_at(&address).note_backup(request)).await.is_ok() {
-            return;
-        }
-    }
+    let request = NoteBackupRequest { age_ms: age.as_millis() as u64, passed_on: false };
+    let note = |address| async move {
+        channel::within(NOTE_TIMEOUT, client.store_at(&address).note_backup(request)).await
+    };
+    let _only_for_display = client.ask_any(note).await;
 }

@@ -16,6 +16,8 @@ pub(super) struct RingClock {
     read_at: Instant,
     /// The ring's time at that moment, in milliseconds since 1970.
     read_ms: u64,
+    /// How far the slowest clock of a member was behind the fastest one, or behind that of this machine.
+    pub(super) lag_ms: u64,
 }
 
 impl RingClock {
@@ -38,7 +40,7 @@ impl RingClock {
             );
             own_ms
         });
-        Ok(RingClock { read_at, read_ms })
+        Ok(RingClock { read_at, read_ms, lag_ms: lag_ms(&status.nodes, own_ms, took_ms) })
     }
 
     /// In milliseconds since 1970.
@@ -57,11 +59,24 @@ impl RingClock {
 /// Like the nodes, it takes the lower median, so that one fast clock makes no value expire. The nodes have read their
 /// clocks at some moment of the request. Within that range, this machine's clock is the best estimate.
 fn ring_ms(nodes: &[NodeStatus], own_ms: u64, took_ms: u64) -> Option<u64> {
+    let clocks = clocks(nodes);
+    let median = clocks[clocks.len().checked_sub(1)? / 2];
+    Some(own_ms.clamp(median, median.saturating_add(took_ms)))
+}
+
+/// The part of the difference between the clocks that the time of the request doesn't explain.
+fn lag_ms(nodes: &[NodeStatus], own_ms: u64, took_ms: u64) -> u64 {
+    let clocks = clocks(nodes);
+    let (Some(slowest), Some(fastest)) = (clocks.first(), clocks.last()) else { return 0 };
+    own_ms.max(*fastest).saturating_sub(slowest.saturating_add(took_ms))
+}
+
+/// The clocks that their nodes follow, the slowest first.
+fn clocks(nodes: &[NodeStatus]) -> Vec<u64> {
     let mut clocks: Vec<u64> =
         nodes.iter().filter(|node| !node.clock_ignored).filter_map(|node| node.clock_ms).collect();
     clocks.sort_unstable();
-    let median = clocks[clocks.len().checked_sub(1)? / 2];
-    Some(own_ms.clamp(median, median.saturating_add(took_ms)))
+    clocks
 }
 
 #[cfg(test)]
@@ -80,5 +95,9 @@ mod tests {
         check(&[up(9_000), down(), up(500)], 9_000, Some(510));
         check(&[ignored(), up(500)], 0, Some(500));
         check(&[ignored(), down()], 0, None);
+
+        assert_eq!(lag_ms(&[up(500), up(505), ignored(), down()], 510, 10), 0);
+        assert_eq!(lag_ms(&[up(500), up(9_000)], 0, 10), 8_490);
+        assert_eq!(lag_ms(&[up(500)], 9_000, 10), 8_490);
     }
 }

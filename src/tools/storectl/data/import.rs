@@ -19,6 +19,8 @@ use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure};
 use crate::client::Client;
+use crate::core::backup::restore::Replaces;
+use crate::core::record::clock::Stamp;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
 use crate::text::counted;
@@ -32,7 +34,8 @@ use clap::Args;
 use from::{Certificates, Origin};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
-use sending::{Replaces, Sent, Tally, Trouble};
+pub(super) use sending::Tally;
+use sending::{Sent, Trouble};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::HashSet;
@@ -105,9 +108,9 @@ pub(crate) struct Import {
     #[arg(long)]
     only_newer: bool,
 
-    /// Whether only values that differ are replaced. Only the restore of a backup does this.
+    /// What it replaces, if it restores a backup.
     #[arg(skip)]
-    exactly: bool,
+    restores: Option<Replaces>,
 
     /// How many batches to send at the same time
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
@@ -213,11 +216,10 @@ impl Import {
         self.report(state, source.as_ref())
     }
 
-    /// The import of a backup. Repeating it does no harm, because it skips what is stored already. `exactly` says that
-    /// it replaces newer values, too.
-    pub(crate) fn of_backup(exactly: bool) -> Self {
+    /// The import of a backup. Repeating it does no harm, because it skips what is stored already.
+    pub(crate) fn of_backup(replaces: Replaces) -> Self {
         let care = Care { consistency: Level::Quorum, strict: true };
-        let (resume, keep_going, only_newer, json) = (false, true, !exactly, false);
+        let (resume, keep_going, only_newer, json) = (false, true, replaces != Replaces::Different, false);
         Import {
             file: PathBuf::new(),
             from: None,
@@ -225,7 +227,7 @@ impl Import {
             resume,
             keep_going,
             only_newer,
-            exactly,
+            restores: Some(replaces),
             concurrency: 4,
             care,
             json,
@@ -261,11 +263,7 @@ impl Import {
     }
 
     fn replaces(&self) -> Replaces {
-        match (self.only_newer, self.exactly) {
-            (true, _) => Replaces::Older,
-            (false, true) => Replaces::Different,
-            (false, false) => Replaces::All,
-        }
+        self.restores.unwrap_or(if self.only_newer { Replaces::Older(Stamp::MAX) } else { Replaces::All })
     }
 
     /// Stores all lines of an input of this length, and says what was stored.

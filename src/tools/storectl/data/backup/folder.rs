@@ -8,6 +8,7 @@ use super::index::{INDEX, Index, Part, SUFFIX, lock, rescue};
 use crate::cli::{Exit, Failure};
 use crate::client::Scanned;
 use crate::core::backup::Summary;
+use crate::core::backup::restore::Restores;
 use crate::core::ring::layout::Layout;
 use crate::text;
 use crate::tools::storectl::data::export::unwritable;
@@ -69,7 +70,7 @@ impl Folder {
             .map_err(|error| Failure::new(Exit::Usage, unwritable(path, &error).message))?;
         let (_locked, mut next) = (lock(path, File::try_lock)?, Index::empty(layout));
         let last = match Index::read(path)? {
-            Some(last) if last.fits(&next) => last,
+            Some(last) if last.fits(layout) => last,
             Some(Index { ring, .. }) => {
                 let (path, ring) = (path.display(), text::one_line(&ring));
                 let message = format!(
@@ -85,7 +86,7 @@ impl Folder {
         };
         // That list only saves time, so a damaged one is ignored.
         if let Ok(Some(interrupted)) = note::read::<Index>(&path.join(NEXT), "")
-            && interrupted.fits(&next)
+            && interrupted.fits(layout)
         {
             next.parts = interrupted.parts;
         }
@@ -106,6 +107,11 @@ impl Folder {
     /// Gives the new backup these users instead of those of the last one.
     pub(super) fn set_users(&mut self, protobuf: &[u8]) {
         (self.next.users_base64, self.next.users_as_of_ms) = (Some(text::bytes::base64(protobuf)), None);
+    }
+
+    /// Gives the new backup what a restore needs to tell what has happened since.
+    pub(super) fn set_origin(&mut self, tool_ms: u64, restores: Option<Restores>) {
+        (self.next.tool_ms, self.next.restores) = (Some(tool_ms), restores);
     }
 
     /// Shows the progress, with the error that is being retried.
@@ -159,6 +165,8 @@ impl Folder {
     /// Replaces the last backup with the new one, and deletes the files that only the last one needed.
     pub(super) fn publish(&mut self, as_of_ms: u64, of_one_moment: bool) -> Result<(), Failure> {
         (self.next.as_of_ms, self.next.of_one_moment) = (Some(as_of_ms), of_one_moment);
+        // The users may have been read while the clocks were ahead.
+        self.next.users_as_of_ms = self.next.users_as_of_ms.map(|users_ms| users_ms.min(as_of_ms));
         self.last = self.next.clone();
         let published = self.write(INDEX, &self.last).and_then(|()| note::remove(&self.path.join(NEXT)));
         published.and_then(|()| self.tidy()).map_err(|error| unwritable(&self.path, &error))

@@ -4,8 +4,10 @@
 //! `storectl export`. The file `backup.json` names the files of all parts, with their checksums.
 
 use crate::cli::{Exit, Failure};
+use crate::core::backup::restore::Restores;
 use crate::core::backup::{self, Summary};
 use crate::core::ring::layout::Layout;
+use crate::core::ring::node::{NodeId, RingId};
 use crate::core::ring::token::Segment;
 use crate::text;
 use crate::tools::storectl::data::note;
@@ -25,13 +27,19 @@ pub(super) const SUFFIX: &str = ".jsonl";
 /// The content of `backup.json`.
 #[derive(Serialize, Deserialize, Clone)]
 pub(super) struct Index {
-    /// The ids of the ring: the current one, and those before forced removals.
+    /// The ids of the ring: those before forced removals, and then the current one.
     pub(super) ring_ids: Vec<String>,
     pub(super) ring: String,
     /// The number of segments of the ring.
     pub(super) segments: usize,
     /// The time just before the first key was read, in milliseconds since 1970; `None` until a backup is complete.
     pub(super) as_of_ms: Option<u64>,
+    /// The time of the tool's machine when the backup began. Versions up to 0.4.0 never write this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) tool_ms: Option<u64>,
+    /// The restores that the ring had listed by then, if the tool could read them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) restores: Option<Restores>,
     /// Whether it was read from the snapshots of one moment. Versions up to 0.3.0 never write this.
     #[serde(default)]
     pub(super) of_one_moment: bool,
@@ -54,6 +62,10 @@ pub(super) struct Part {
     pub(super) keys: u64,
     /// The digests of its segments, or empty. They stand for its content only in a backup of one moment.
     pub(super) digests_base64: String,
+    /// When the last of the values expired that it leaves out, if it has digests. Versions up to 0.4.0 never write this,
+    /// so their parts are not reused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) expired_at_ms: Option<u64>,
     /// When the first of its values expires, if it has digests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) expires_at_ms: Option<u64>,
@@ -82,13 +94,19 @@ impl Part {
     pub(super) fn summary(&self) -> Option<Summary> {
         let bytes = text::bytes::from_base64(&self.digests_base64).ok()?;
         let digests = bytes.chunks(size_of::<u128>()).map(|digest| convert::digest(digest).ok());
-        Some(Summary { digests: digests.collect::<Option<_>>()?, expires_at_ms: self.expires_at_ms })
+        let (expired_at_ms, expires_at_ms) = (self.expired_at_ms?, self.expires_at_ms);
+        Some(Summary { digests: digests.collect::<Option<_>>()?, expired_at_ms, expires_at_ms })
     }
 
     pub(super) fn with_summary(self, summary: Option<Summary>) -> Part {
-        let Some(Summary { digests, expires_at_ms }) = summary else { return self };
+        let Some(Summary { digests, expired_at_ms, expires_at_ms }) = summary else { return self };
         let bytes = Vec::from_iter(digests.iter().flat_map(|digest| convert::id_bytes(digest.0)));
-        Part { digests_base64: text::bytes::base64(&bytes), expires_at_ms, ..self }
+        Part {
+            digests_base64: text::bytes::base64(&bytes),
+            expired_at_ms: Some(expired_at_ms),
+            expires_at_ms,
+            ..self
+        }
     }
 
     pub(super) fn lost(&self) -> impl Iterator<Item = Bytes> {
@@ -104,6 +122,8 @@ impl Index {
             ring: layout.name.clone(),
             segments: layout.segments.get(),
             as_of_ms: None,
+            tool_ms: None,
+            restores: None,
             of_one_moment: false,
             parts: vec![None; backup::parts(layout.segments)],
             users_base64: None,
@@ -116,10 +136,14 @@ impl Index {
         note::read(&folder.join(INDEX), &format!("choose another folder. {}", rescue(folder)))
     }
 
-    /// Whether both have the same parts of the same ring.
-    pub(super) fn fits(&self, other: &Index) -> bool {
-        self.ring_ids.iter().any(|id| other.ring_ids.contains(id))
-            && (self.segments, self.parts.len()) == (other.segments, other.parts.len())
+    pub(super) fn rings(&self) -> Vec<RingId> {
+        self.ring_ids.iter().filter_map(|id| id.parse().ok()).map(|NodeId(id)| RingId(id)).collect()
+    }
+
+    /// Whether a backup of this layout's ring may replace it, and reuse its parts.
+    pub(super) fn fits(&self, layout: &Layout) -> bool {
+        self.rings().last().is_some_and(|ring| backup::may_replace(layout, *ring))
+            && (self.segments, self.parts.len()) == (layout.segments.get(), backup::parts(layout.segments))
     }
 
     /// The part to which a segment belongs.

@@ -4,8 +4,9 @@ use super::index::{INDEX, Index, Part, lock};
 use super::{CARE, NOT_SAVED, RETRY_FOR, tell_ring};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
-use crate::client::{Client, Item, ScanOptions};
-use crate::core::record::clock::{self, Stamp};
+use crate::client::{Client, Item, Scan, ScanOptions};
+use crate::core::backup::restore::{self, Mode, Origin, Outcome, Replaces, Restores};
+use crate::core::record::clock;
 use crate::core::ring::token::{SegmentCount, Token};
 use crate::core::ring::users::Users;
 use crate::text::of_step;
@@ -15,10 +16,10 @@ use crate::tools::storectl::access::user;
 use crate::tools::storectl::data::batch::{self, Trouble};
 use crate::tools::storectl::data::clock::RingClock;
 use crate::tools::storectl::data::export::next;
-use crate::tools::storectl::data::import::Import;
+use crate::tools::storectl::data::import::{Import, Tally};
 use crate::tools::storectl::data::line::{self, Line};
 use crate::tools::storectl::data::lost;
-use crate::tools::storectl::data::restores::Restores;
+use crate::tools::storectl::data::restores;
 use crate::tools::storectl::shared::progress::Progress;
 use crate::tools::storectl::shared::target::Target;
 use crate::wire::convert;
@@ -74,8 +75,7 @@ struct Checked {
     bytes: u64,
     /// The records that no ring accepts. A restore leaves them out.
     invalid: u64,
-    /// Tells a later backup from an earlier one: its time, or its newest version if that is later.
-    stamp: Stamp,
+    origin: Origin,
     users: Option<Users>,
 }
 
@@ -139,138 +139,52 @@ impl Restore {
             lost::check(lost, "the files are undamaged, and have")?;
             return cli::print(format!("{what}; all of it is complete and undamaged"));
         }
-        let client = target.store(&CARE).await?;
-        if self.exactly {
-            self.must_belong(&client, &index, target.connect.ring.as_deref()).await?;
-        }
-        notice(TOOL, &what);
-        self.restore(&client, &index, &checked).await
-    }
-
-    async fn restore(&self, client: &Client, index: &Index, checked: &Checked) -> Result<(), Failure> {
-        let clock = RingClock::read(client).await?;
-        let mut restores = Restores::begin(client, clock, checked.stamp).await?;
-        let paths = index.parts.iter().flatten().filter(|part| part.keys > 0);
-        let files = Files { paths: paths.map(|part| self.folder.join(&part.file)).collect(), open: None };
-        let stored =
-            Import::of_backup(self.exactly).store_all(client, clock, Box::new(files), checked.bytes).await?;
-        if self.exactly {
-            let mut deleted = 0;
-            if let Err(Failure { exit, message }) =
-                self.find_others(client, clock, index, checked, &mut deleted).await
-            {
-                let so_far = format!(
-                    "all keys are restored, and at least {} deleted so far",
-                    counted(deleted, "other")
-                );
-                let message =
-                    format!("{}; {so_far}; run the same command again to continue", of_step(message));
-                return Err(Failure::new(exit, message));
-            }
-            notice(TOOL, &format!("deleted {} that the backup doesn't have", counted(deleted, "key")));
-        }
-        if let Some(restores) = &mut restores {
-            restores.end(client, checked.stamp, self.exactly).await?;
-        }
-        match &checked.users {
-            Some(users) => restore_users(client, users).await?,
-            None => {
-                notice(TOOL, "the backup has no users, because it was made without the right to read them")
-            }
-        }
-        cli::print(stored)?;
-        let (as_of_ms, is_own) = (index.as_of_ms.unwrap_or(0), is_ring_of(index, client));
-        if !is_own {
-            // Otherwise no alert would notice that the backups of a new ring never begin.
-            tell_ring(client, Duration::from_millis(clock.now_ms().saturating_sub(as_of_ms))).await;
-        }
-        // A backup of this ring has the versions that restores before it have given.
-        let since_ms = if is_own { as_of_ms } else { 0 };
-        let older = restores.and_then(|restores| restores.older_than(checked.stamp, since_ms));
-        let mut kept = stored.differing;
-        if older.is_some() {
-            // These may have been deleted between the two backups.
-            self.find_others(client, clock, index, checked, &mut kept).await?;
-        }
-        if kept > 0 {
-            self.report_kept(client, kept, older)?;
-        }
-        all_valid(stored.broken, "restored")
-    }
-
-    /// Says that so many keys keep other values than those of the backup. Fails if these may be from an `older` one.
-    fn report_kept(&self, client: &Client, keys: u64, older: Option<Stamp>) -> Result<(), Failure> {
-        let (keys, folder) = (counted(keys, "key"), self.folder.display());
-        let kept = format!("the ring keeps other values than {folder} has for {keys}");
-        let how =
-            format!("To replace them, stop your programs, and add --exactly --ring {}", client.layout().name);
-        let Some(older) = older else {
-            notice(TOOL, &format!("{kept}, because they were stored later. {how}"));
-            return Ok(());
+        let client = &target.store(&CARE).await?;
+        let mode = match self.exactly {
+            true => Mode::Exactly { is_named: target.connect.ring.is_some() },
+            false => Mode::Merge,
         };
-        let as_of = text::utc(clock::wall_ms(older));
-        let why = format!("They may be older: the ring was restored from an earlier backup, as of {as_of}");
-        Err(Failure::new(Exit::Conflict, format!("{kept}. {why}. {how}")))
+        let (clock, stored) = (RingClock::read(client).await?, Tally::default());
+        let mut restoring =
+            Restoring { command: self, client, clock, index: &index, checked: &checked, what, stored };
+        let outcome = restore::run(&mut restoring, &client.layout(), &checked.origin, mode).await?;
+        if outcome != Outcome::OtherRing {
+            restore_users(client, checked.users.as_ref()).await?;
+            cli::print(restoring.stored)?;
+        }
+        self.report(outcome, &client.layout().name)?;
+        all_valid(restoring.stored.broken, "restored")
     }
 
-    /// Fails if this is another ring than that of the backup, and has keys. `named` is the ring that the user has
-    /// named.
-    async fn must_belong(&self, client: &Client, index: &Index, named: Option<&str>) -> Result<(), Failure> {
-        if named.is_some() || is_ring_of(index, client) {
-            return Ok(());
-        }
-        let mut scan = client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() }).all_databases();
-        match next(&mut scan, RETRY_FOR, |_| {}).await {
-            None => Ok(()),
-            Some(Err(error)) => Err(error.into()),
-            Some(Ok(_)) => {
-                let (folder, name) = (self.folder.display(), &client.layout().name);
+    /// Says where the ring of this name differs from the backup.
+    fn report(&self, outcome: Outcome, name: &str) -> Result<(), Failure> {
+        let folder = self.folder.display();
+        let kept = |keys: u64, why: &str| {
+            let how = format!("To replace them, stop your programs, and add --exactly --ring {name}");
+            format!("the ring keeps other values than {folder} has for {}{why}. {how}", counted(keys, "key"))
+        };
+        match outcome {
+            Outcome::Restored => {}
+            Outcome::KeptLater(keys) => notice(TOOL, &kept(keys, ", because they were stored later")),
+            Outcome::KeptUnsure(keys) => {
+                let why =
+                    ". They may have been stored later: a clock is wrong, or was wrong during the backup";
+                notice(TOOL, &kept(keys, why));
+            }
+            Outcome::KeptOlder(keys, older) => {
+                let as_of = text::utc(clock::wall_ms(older));
+                let why =
+                    format!(". They may be older: the ring was restored from another backup, as of {as_of}");
+                return Err(Failure::new(Exit::Conflict, kept(keys, &why)));
+            }
+            Outcome::OtherRing => {
                 let message = format!(
                     "{folder} is from another ring, and --exactly would delete the other keys of this one: add --ring \
                      {name} if that is what you want"
                 );
-                Err(Failure::new(Exit::Conflict, message))
+                return Err(Failure::new(Exit::Conflict, message));
             }
         }
-    }
-
-    /// Counts the keys that are not in the backup. With `--exactly`, it deletes them.
-    async fn find_others(
-        &self,
-        client: &Client,
-        clock: RingClock,
-        index: &Index,
-        checked: &Checked,
-        count: &mut u64,
-    ) -> Result<(), Failure> {
-        let mut scan = client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() }).all_databases();
-        // The ring lists its keys by segments. So only the parts with the keys of one segment are needed at a time.
-        let (mut parts, mut at) = (BTreeMap::<usize, HashSet<Bytes>>::new(), None);
-        let (mut progress, mut others) = (Progress::new("other keys", false), Vec::new());
-        while let Some(found) = next(&mut scan, RETRY_FOR, |why| progress.at(*count, None, Some(why))).await {
-            let key = found?.key;
-            let segment = client.layout().segment(&key);
-            let part = index.part_of(checked.segments.segment(Token::of(&key)));
-            if at.replace(segment) != Some(segment) {
-                parts.retain(|number, _| *number == part);
-            }
-            let keys = match parts.entry(part) {
-                Entry::Occupied(keys) => keys.into_mut(),
-                Entry::Vacant(place) => {
-                    place.insert(self.keys_of(index.parts[part].as_ref(), clock.now_ms())?)
-                }
-            };
-            match keys.contains(&key) {
-                true => {}
-                false if self.exactly => others.push(key),
-                false => *count += 1,
-            }
-            if others.len() == DELETES {
-                *count += delete(client, std::mem::take(&mut others)).await?;
-                progress.at(*count, None, None);
-            }
-        }
-        *count += delete(client, others).await?;
         Ok(())
     }
 
@@ -307,8 +221,14 @@ impl Restore {
         let users = index.users_base64.as_deref().map(users).transpose();
         let users =
             users.map_err(|why| self.unusable(&format!("the users in {INDEX} are damaged: {why}")))?;
-        let stamp = clock::at_ms(index.as_of_ms.unwrap_or(0));
-        let mut checked = Checked { segments, bytes: 0, invalid: 0, stamp, users };
+        let origin = Origin {
+            rings: index.rings(),
+            as_of_ms: index.as_of_ms.unwrap_or(0),
+            tool_ms: index.tool_ms,
+            newest: 0,
+            restores: index.restores.clone(),
+        };
+        let mut checked = Checked { segments, bytes: 0, invalid: 0, origin, users };
         for part in &index.parts {
             let Some(part) = part else {
                 return Err(self.unusable("the backup is incomplete: run `storectl backup` again"));
@@ -321,7 +241,7 @@ impl Restore {
             checked.bytes += part.bytes;
             self.read(part, |number, line| {
                 match line.and_then(|it| it.version.ok_or("it has no version".into())) {
-                    Ok(version) => checked.stamp = checked.stamp.max(version.hlc),
+                    Ok(version) => checked.origin.newest = checked.origin.newest.max(version.hlc),
                     Err(why) => {
                         checked.invalid += 1;
                         if checked.invalid <= NAMED {
@@ -339,10 +259,116 @@ impl Restore {
     }
 }
 
-/// Whether this is the ring that the backup was made of.
-fn is_ring_of(index: &Index, client: &Client) -> bool {
-    let layout = client.layout();
-    layout.former.iter().chain([&layout.ring]).any(|id| index.ring_ids.contains(&id.to_string()))
+/// Gives the core's [`restore`] the ring and the files.
+struct Restoring<'a> {
+    command: &'a Restore,
+    client: &'a Client,
+    clock: RingClock,
+    index: &'a Index,
+    checked: &'a Checked,
+    /// Describes the backup.
+    what: String,
+    stored: Tally,
+}
+
+impl Restoring<'_> {
+    fn keys(&self) -> Scan<'_> {
+        self.client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() }).all_databases()
+    }
+
+    /// Counts the keys that are not in the backup, and perhaps `deletes` them.
+    async fn find_others(&self, deletes: bool, count: &mut u64) -> Result<(), Failure> {
+        let (&Restoring { command, client, clock, index, checked, .. }, mut scan) = (self, self.keys());
+        // The ring lists its keys by segments. So only the parts with the keys of one segment are needed at a time.
+        let (mut parts, mut at) = (BTreeMap::<usize, HashSet<Bytes>>::new(), None);
+        let (mut progress, mut others) = (Progress::new("other keys", false), Vec::new());
+        while let Some(found) = next(&mut scan, RETRY_FOR, |why| progress.at(*count, None, Some(why))).await {
+            let key = found?.key;
+            let segment = client.layout().segment(&key);
+            let part = index.part_of(checked.segments.segment(Token::of(&key)));
+            if at.replace(segment) != Some(segment) {
+                parts.retain(|number, _| *number == part);
+            }
+            let keys = match parts.entry(part) {
+                Entry::Occupied(keys) => keys.into_mut(),
+                Entry::Vacant(place) => {
+                    place.insert(command.keys_of(index.parts[part].as_ref(), clock.now_ms())?)
+                }
+            };
+            match keys.contains(&key) {
+                true => {}
+                false if deletes => others.push(key),
+                false => *count += 1,
+            }
+            if others.len() == DELETES {
+                *count += delete(client, std::mem::take(&mut others)).await?;
+                progress.at(*count, None, None);
+            }
+        }
+        *count += delete(client, others).await?;
+        Ok(())
+    }
+}
+
+impl restore::Target for Restoring<'_> {
+    type Error = Failure;
+
+    fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
+    fn lag_ms(&self) -> u64 {
+        self.clock.lag_ms
+    }
+
+    async fn has_keys(&mut self) -> Result<bool, Failure> {
+        Ok(next(&mut self.keys(), RETRY_FOR, |_| {}).await.transpose()?.is_some())
+    }
+
+    async fn begin(&mut self, edit: impl FnOnce(&mut Restores)) -> Result<Option<Restores>, Failure> {
+        notice(TOOL, &self.what);
+        restores::begin(self.client, edit).await
+    }
+
+    async fn store(&mut self, replaces: Replaces) -> Result<u64, Failure> {
+        let parts = self.index.parts.iter().flatten().filter(|part| part.keys > 0);
+        let paths = parts.map(|part| self.command.folder.join(&part.file)).collect();
+        let (import, files) = (Import::of_backup(replaces), Box::new(Files { paths, open: None }));
+        self.stored = import.store_all(self.client, self.clock, files, self.checked.bytes).await?;
+        Ok(self.stored.differing)
+    }
+
+    async fn count_others(&mut self) -> Result<u64, Failure> {
+        let mut count = 0;
+        let counted = self.find_others(false, &mut count).await;
+        counted.map(|()| count).map_err(|failure| unfinished(failure, "all keys are restored"))
+    }
+
+    async fn delete_others(&mut self) -> Result<(), Failure> {
+        let mut deleted = 0;
+        if let Err(failure) = self.find_others(true, &mut deleted).await {
+            let others = counted(deleted, "other");
+            return Err(unfinished(
+                failure,
+                &format!("all keys are restored, and at least {others} deleted so far"),
+            ));
+        }
+        notice(TOOL, &format!("deleted {} that the backup doesn't have", counted(deleted, "key")));
+        Ok(())
+    }
+
+    async fn end(&mut self, restores: &Restores) -> Result<(), Failure> {
+        restores::end(self.client, restores).await
+    }
+
+    async fn note_backup(&mut self, age: Duration) {
+        tell_ring(self.client, age).await;
+    }
+}
+
+/// The failure of a step, after the steps before it have done something.
+fn unfinished(Failure { exit, message }: Failure, so_far: &str) -> Failure {
+    Failure::new(exit, format!("{}; {so_far}; run the same command again to continue", of_step(message)))
 }
 
 /// Fails if any records are invalid, so that a script notices it.
@@ -372,7 +398,11 @@ fn users(base64: &str) -> Result<Users, String> {
 }
 
 /// Gives the users to a ring that has none.
-async fn restore_users(client: &Client, users: &Users) -> Result<(), Failure> {
+async fn restore_users(client: &Client, users: Option<&Users>) -> Result<(), Failure> {
+    let Some(users) = users else {
+        notice(TOOL, "the backup has no users, because it was made without the right to read them");
+        return Ok(());
+    };
     if users.all.is_empty() {
         return Ok(());
     }

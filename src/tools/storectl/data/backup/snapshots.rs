@@ -1,13 +1,17 @@
-//! Gives the core's [`backup`](crate::core::backup) the clock, the nodes and the folder.
+//! Gives the core's [`backup`] the clock, the nodes and the folder.
 
+use super::RETRY_FOR;
 use super::folder::{Folder, Writer};
 use crate::cli::{Failure, notice};
-use crate::client::{Client, Scanned};
-use crate::core::backup::{Driver, Refused, Snapshots, Summary, Tool};
+use crate::client::{Client, ScanOptions, Scanned};
+use crate::core::backup::{self, Driver, Refused, Snapshots, Summary, Tool};
 use crate::core::record::Record;
 use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
 use crate::core::ring::node::{Address, Moment, NodeId};
+use crate::text::of_step;
 use crate::tools::storectl::TOOL;
+use crate::tools::storectl::data::clock::RingClock;
+use crate::tools::storectl::data::export::next;
 use crate::tools::storectl::data::restores;
 use crate::wire::store::{AskSnapshotRequest, AskSnapshotResponse, TakeSnapshotsRequest};
 use crate::wire::{channel, convert, status};
@@ -123,7 +127,12 @@ impl Tool for Snapshotting<'_> {
         let first = self.routes.lock().attempts / ATTEMPTS_PER_NODE % addresses.len().max(1);
         addresses.rotate_left(first);
         self.routes.lock().attempts += 1;
-        for address in addresses {
+        let mut nodes = self.client.answering(addresses);
+        loop {
+            let address = match nodes.next().await {
+                Ok(address) => address,
+                Err(none) => return Err(why.unwrap_or_else(|| convert::refused(&none))),
+            };
             let mut node = self.client.store_at(&address);
             let status = match channel::within(TIMEOUT, node.take_snapshots(TakeSnapshotsRequest {})).await {
                 Ok(taken) => {
@@ -134,13 +143,14 @@ impl Tool for Snapshotting<'_> {
                 Err(status) => status,
             };
             match convert::refused(&status) {
-                tried if status::nothing_done(&status) => return Err(tried),
+                tried if status::nothing_done(&status) || status.code() == Code::PermissionDenied => {
+                    return Err(tried);
+                }
                 // Another node may be newer.
                 Refused::ForGood(text) => why = Some(Refused::ForGood(format!("{address}: {text}"))),
                 Refused::ForNow(text) => why = why.or(Some(Refused::ForNow(format!("{address}: {text}")))),
             }
         }
-        Err(why.unwrap_or(Refused::ForNow("no node is known".into())))
     }
 
     fn begins_again(&self, why: &Refused) {
@@ -172,5 +182,30 @@ impl Tool for Snapshotting<'_> {
 
     fn publish(&self, snapshots: &Snapshots) -> Result<(), Failure> {
         self.folder.lock().publish(snapshots.time_ms, true)
+    }
+
+    /// No digest stands for what a scan finds, so all parts are read.
+    async fn scan(&self, why: &Refused) -> Result<(), Failure> {
+        let folder = || self.folder.lock();
+        folder().begin_again();
+        let warning = "this backup is not of one moment, so it may have a part of a transaction";
+        notice(TOOL, &format!("warning: {warning}: {}", of_step(why)));
+        let (layout, begun_ms) = (self.client.layout(), RingClock::read(self.client).await?.now_ms());
+        let mut scan = self.client.scan(ScanOptions::default()).include_lost().all_databases();
+        let mut ahead = None;
+        for part in 0..backup::parts(layout.segments) {
+            let mut writer = Writer::new(part);
+            loop {
+                if ahead.is_none() {
+                    ahead = next(&mut scan, RETRY_FOR, |why| folder().show(Some(why))).await.transpose()?;
+                }
+                let is_here =
+                    |found: &mut Scanned| folder().next().part_of(layout.segment(&found.key)) == part;
+                let Some(found) = ahead.take_if(is_here) else { break };
+                folder().add(&mut writer, &found)?;
+            }
+            folder().end(writer, None)?;
+        }
+        folder().publish(begun_ms, false)
     }
 }

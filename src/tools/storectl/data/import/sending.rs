@@ -3,6 +3,7 @@
 use super::chunks::{Chunk, LinePosition, Unit};
 use crate::cli::Failure;
 use crate::client::{Client, ClientError, Done, Item, PutOptions, ScanOptions};
+use crate::core::backup::restore::Replaces;
 use crate::core::record::database::Database;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
@@ -71,17 +72,6 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Which values in the ring an import replaces.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Replaces {
-    /// All of them, without reading them first.
-    All,
-    /// Those that are older.
-    Older,
-    /// Those that differ.
-    Different,
-}
-
 /// An error, with the number of its line.
 type OnLine = (u64, ClientError);
 
@@ -137,32 +127,23 @@ async fn store(
     if replaces != Replaces::All {
         let gets = lines.iter().map(|(number, line)| (*number, Item::Get(line.key.clone()))).collect();
         for ((number, line), found) in lines.iter().zip(carried_out(client, gets, trouble).await?) {
-            let found = match found {
-                Ended::Lost if replaces == Replaces::Older => {
-                    let condition = lost_version(client, line).await.map_err(|error| (*number, error))?;
-                    puts.push((*number, put(line, Some(condition), clock.now_ms())));
-                    continue;
-                }
-                Ended::Done(Done::Got(found)) => found,
-                _ => None,
-            };
-            if replaces == Replaces::Different {
-                match found.is_some_and(|found| line.is(&found)) {
-                    true => tally.same += 1,
-                    false => puts.push((*number, put(line, None, clock.now_ms()))),
-                }
-                continue;
-            }
+            let is_exact = replaces == Replaces::Different;
             let condition = match found {
-                Some(found) if Some(found.version) >= line.version => {
-                    tally.newer += 1;
-                    tally.differing += u64::from(!line.is(&found));
-                    continue;
+                Ended::Lost if !is_exact => {
+                    lost_version(client, line, replaces).await.map_err(|error| (*number, error))?
                 }
-                Some(found) => Condition::Version(found.version),
-                None => Condition::Absent,
+                Ended::Done(Done::Got(Some(found))) => {
+                    let is_same = line.is(&found);
+                    if !replaces.replaces(line.version, found.version, is_same) {
+                        *(if is_exact { &mut tally.same } else { &mut tally.newer }) += 1;
+                        tally.differing += u64::from(!is_same);
+                        continue;
+                    }
+                    Condition::Version(found.version)
+                }
+                _ => Condition::Absent,
             };
-            puts.push((*number, put(line, Some(condition), clock.now_ms())));
+            puts.push((*number, put(line, (!is_exact).then_some(condition), clock.now_ms())));
         }
     } else {
         puts.extend(lines.iter().map(|(number, line)| (*number, put(line, None, clock.now_ms()))));
@@ -193,7 +174,7 @@ fn one_for_each_key<'a>(
     tally: &mut Tally,
 ) -> Vec<&'a (u64, Line)> {
     let rank = |(number, line): &(u64, Line)| {
-        (line.version.filter(|_| replaces == Replaces::Older), !line.has_expired(now_ms), *number)
+        (line.version.filter(|_| matches!(replaces, Replaces::Older(_))), !line.has_expired(now_ms), *number)
     };
     let mut best = HashMap::new();
     for entry in lines {
@@ -204,7 +185,7 @@ fn one_for_each_key<'a>(
     for (_, line) in others {
         match replaces {
             _ if line.has_expired(now_ms) => tally.expired += 1,
-            Replaces::Older => tally.newer += 1,
+            Replaces::Older(_) => tally.newer += 1,
             Replaces::All | Replaces::Different => tally.stored += 1,
         }
     }
@@ -213,7 +194,7 @@ fn one_for_each_key<'a>(
 
 /// The condition under which a line replaces a value that is lost. Fails if that could be newer, and a member that is
 /// down may have a good copy.
-async fn lost_version(client: &Client, line: &Line) -> Result<Condition, ClientError> {
+async fn lost_version(client: &Client, line: &Line, replaces: Replaces) -> Result<Condition, ClientError> {
     // A listing has the version. A key is the first one with itself as prefix, after the start of its segment.
     let page_token =
         convert::page_token_to(&Cursor { segment: client.layout().segment(&line.key), after: Bytes::new() });
@@ -221,8 +202,9 @@ async fn lost_version(client: &Client, line: &Line) -> Result<Condition, ClientE
         ScanOptions { prefix: line.key.clone(), keys_only: true, limit: 1, page_token, local: None };
     let listed = client.scan(options).next().await.transpose()?.filter(|listed| listed.key == line.key);
     let Some(version) = listed.map(|listed| listed.version) else { return Ok(Condition::Absent) };
+    let may_be_newer = Some(version) != line.version && !replaces.replaces(line.version, version, false);
     match client.get(line.key.clone()).await {
-        Err(lost) if lost.is_value_lost() && Some(version) > line.version => {
+        Err(lost) if lost.is_value_lost() && may_be_newer => {
             if client.status().await?.nodes.iter().any(|node| node.clock_ms.is_none()) {
                 return Err(lost);
             }
@@ -284,7 +266,7 @@ mod tests {
             assert_eq!((kept, tally), (numbers.into(), others));
         };
         check(Replaces::All, [2, 3], Tally { stored: 1, expired: 1, ..Tally::default() });
-        check(Replaces::Older, [1, 2], Tally { newer: 1, expired: 1, ..Tally::default() });
+        check(Replaces::Older(u64::MAX), [1, 2], Tally { newer: 1, expired: 1, ..Tally::default() });
     }
 
     #[test]

@@ -1,0 +1,167 @@
+//! Restores the backups of a run into new rings, whose clocks may be wrong.
+//!
+//! The backups have the versions and the times that the faults of the run have caused. Such a ring is only a map with
+//! the clocks of three members, because a restore sends it nothing but plain requests.
+//!
+//! 1. A value that was written after the backup stays. That needs one clock of the backup that was not ahead, or a
+//!    backup that is still in the future.
+//! 2. With right clocks, a value that was written before the saved one is replaced. A missing key returns in any case.
+//! 3. The restore of a backup after that of an earlier one either leaves exactly its values, or fails.
+
+use super::{FAST_MS, Published, second_ring};
+use bytes::Bytes;
+use check::rng::Rng;
+use futures_util::FutureExt;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+use thrifty_core::backup::restore::{self, Mode, Outcome, Replaces, Restores, Target};
+use thrifty_core::record::clock::Clock;
+use thrifty_core::record::{Record, Version};
+
+/// How far a wrong clock is off. Nodes ignore one that is off by more than an hour.
+const SKEWS_MS: [i64; 4] = [-1_800_000, -2_000, 2_000, 1_800_000];
+
+/// How long after the backup its restore begins.
+const DELAYS_MS: [u64; 3] = [1_000, 60_000, 2 * FAST_MS];
+
+struct Ring<'a> {
+    /// The right time.
+    true_ms: u64,
+    /// How far the clock of each member is ahead. At most one is wrong.
+    skews_ms: [i64; 3],
+    values: BTreeMap<Bytes, Record>,
+    restores: Restores,
+    backup: &'a Published,
+}
+
+impl<'a> Ring<'a> {
+    fn new(backup: &'a Published, skew_ms: i64) -> Self {
+        let (values, restores) = Default::default();
+        Ring { true_ms: backup.known.true_ms, skews_ms: [skew_ms, 0, 0], values, restores, backup }
+    }
+
+    /// Writes through one member, which has seen no version but that of this key.
+    fn put(&mut self, member: usize, key: &Bytes, value: Option<Bytes>) {
+        let mut clock = Clock::resume(self.values.get(key).map_or(0, |record| record.version.hlc));
+        let hlc = clock.tick(self.true_ms.saturating_add_signed(self.skews_ms[member])).expect("a stamp");
+        self.values.insert(key.clone(), Record { value, ..Record::tombstone(Version { hlc, node: 1 }) });
+    }
+
+    fn value(&self, key: &Bytes) -> Option<&Bytes> {
+        self.values.get(key)?.value.as_ref()
+    }
+
+    fn restore(&mut self, backup: &'a Published) -> Outcome {
+        self.backup = backup;
+        let layout = second_ring();
+        let Ok(outcome) =
+            restore::run(self, &layout, &backup.origin, Mode::Merge).now_or_never().expect("no wait");
+        outcome
+    }
+}
+
+impl Target for Ring<'_> {
+    type Error = Infallible;
+
+    fn now_ms(&self) -> u64 {
+        self.true_ms
+    }
+
+    fn lag_ms(&self) -> u64 {
+        self.skews_ms[0].unsigned_abs()
+    }
+
+    async fn has_keys(&mut self) -> Result<bool, Infallible> {
+        Ok(!self.values.is_empty())
+    }
+
+    async fn begin(&mut self, edit: impl FnOnce(&mut Restores)) -> Result<Option<Restores>, Infallible> {
+        edit(&mut self.restores);
+        Ok(Some(self.restores.clone()))
+    }
+
+    async fn store(&mut self, replaces: Replaces) -> Result<u64, Infallible> {
+        let mut kept = 0;
+        for (key, saved) in &self.backup.values {
+            let is_same = self.value(key) == saved.value.as_ref();
+            match self.values.get(key) {
+                Some(found) if !replaces.replaces(Some(saved.version), found.version, is_same) => {
+                    kept += u64::from(!is_same);
+                }
+                _ => self.put(1, key, saved.value.clone()),
+            }
+        }
+        Ok(kept)
+    }
+
+    async fn count_others(&mut self) -> Result<u64, Infallible> {
+        Ok(self.values.keys().filter(|key| !self.backup.values.contains_key(*key)).count() as u64)
+    }
+
+    async fn delete_others(&mut self) -> Result<(), Infallible> {
+        self.values.retain(|key, _| self.backup.values.contains_key(key));
+        Ok(())
+    }
+
+    async fn end(&mut self, restores: &Restores) -> Result<(), Infallible> {
+        self.restores.clone_from(restores);
+        Ok(())
+    }
+
+    async fn note_backup(&mut self, _: Duration) {}
+}
+
+/// Checks rules 1 and 2.
+pub(super) fn check_one(backup: &Published, rng: &mut Rng) -> Result<(), String> {
+    let (origin, moment_ms) = (&backup.origin, backup.known.true_ms);
+    let made_ms = origin.as_of_ms.min(origin.tool_ms.unwrap_or(u64::MAX));
+    let skew_ms = if rng.chance(500) { rng.pick(&SKEWS_MS) } else { 0 };
+    let (mut ring, delay_ms) = (Ring::new(backup, skew_ms), rng.pick(&DELAYS_MS));
+    let restore_ms = moment_ms + delay_ms;
+    let mut expected = Vec::new();
+    for (key, saved) in &backup.values {
+        let (member, other) = (rng.below(3) as usize, Some(Bytes::from("other")));
+        match rng.below(3) {
+            0 if made_ms <= moment_ms || made_ms > restore_ms => {
+                ring.true_ms = moment_ms + 1 + rng.below(delay_ms.min(3_000));
+                ring.put(member, key, other.clone());
+                expected.push((key, other));
+            }
+            1 if skew_ms == 0 && made_ms <= restore_ms => {
+                ring.true_ms = saved.version.wall_ms().min(made_ms) - 1;
+                ring.put(member, key, other);
+                expected.push((key, saved.value.clone()));
+            }
+            _ => expected.push((key, saved.value.clone())),
+        }
+    }
+    ring.true_ms = restore_ms;
+    ring.restore(backup);
+    match expected.into_iter().find(|(key, value)| ring.value(key) != value.as_ref()) {
+        Some((key, value)) => Err(format!(
+            "a restore leaves {key:?} as {:?}, not {value:?}: {origin:?} of {moment_ms}, a clock off by {skew_ms}",
+            ring.value(key)
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Checks rule 3. Nothing tells the order of two backups whose clocks differ by little more than their times.
+pub(super) fn check_two(earlier: &Published, later: &Published) -> Result<(), String> {
+    let was_fast = |backup: &Published| backup.origin.as_of_ms > backup.known.true_ms + FAST_MS / 2;
+    if earlier.origin.stamp() >= later.origin.stamp() && (!was_fast(earlier) || was_fast(later)) {
+        return Ok(());
+    }
+    let mut ring = Ring::new(later, 0);
+    ring.restore(earlier);
+    let outcome = ring.restore(later);
+    let mut keys = ring.values.keys().chain(later.values.keys());
+    match keys.find(|key| ring.value(key) != later.values.get(*key).and_then(|it| it.value.as_ref())) {
+        Some(key) if !matches!(outcome, Outcome::KeptOlder(..)) => Err(format!(
+            "a restore ends as {outcome:?}, but keeps {key:?} of the earlier {:?}",
+            earlier.origin
+        )),
+        _ => Ok(()),
+    }
+}
