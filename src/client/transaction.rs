@@ -10,6 +10,7 @@ use crate::core::record::Version;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::{Change, Edit};
 use crate::core::ring::protocol::TRANSACTIONS;
+use crate::core::transaction::Number;
 use crate::wire::store::key_condition::Condition as Expected;
 use crate::wire::store::pipelined_response::Response;
 use crate::wire::store::transact_operation::Operation;
@@ -237,6 +238,11 @@ impl KeyCondition {
     /// The key has this value.
     pub fn value(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         KeyCondition { key: key.into(), expected: Expected::Value(value.into()) }
+    }
+
+    /// The key is the claim of a shard, and the transaction has this number there.
+    pub(super) fn number(claim: Bytes, Number { fence, sequence }: Number) -> Self {
+        KeyCondition { key: claim, expected: Expected::Number(pb::ShardNumber { token: fence, sequence }) }
     }
 }
 

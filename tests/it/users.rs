@@ -27,8 +27,8 @@ fn user_may_use_only_its_keys_until_it_is_removed() {
 
     // The rights also hold for each request of a stream or a batch, and for a stream that is open already.
     let tls = Tls::open(rig.data("certs/jobs").to_str().unwrap()).unwrap();
-    let client = rig
-        .client_with(std::slice::from_ref(&at), ClientConfig { tls: Some(tls), ..ClientConfig::default() });
+    let config = ClientConfig { tls: Some(tls), ..ClientConfig::default() };
+    let client = Arc::new(rig.client_with(std::slice::from_ref(&at), config));
     let denied = |key: &'static str| {
         let put = rig.wait(client.put(key, "new"));
         assert!(matches!(put, Err(ClientError::Denied(_))), "{key}: {put:?}");
@@ -38,6 +38,14 @@ fn user_may_use_only_its_keys_until_it_is_removed() {
     let items = ["jobs/1", "a"].map(|key| Item::Get(key.into()));
     let both = rig.wait(client.batch(items.into()));
     assert!(both[0].is_ok() && matches!(both[1], Err(ClientError::Denied(_))), "{both:?}");
+
+    // They include a group of that name, with the reserved keys of its shards.
+    rig.wait(async {
+        let group = client.election("jobs", GroupOptions::new("ann")).await.unwrap();
+        group.hold("any").await.unwrap().put("state", "saved").await.unwrap();
+        group.leave().await;
+        assert!(client.remove_group("jobs", false).await.unwrap());
+    });
 
     // A running program takes in a new token, even when the one that it began with is not valid any more.
     for _ in 0..2 {

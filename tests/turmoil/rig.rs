@@ -188,6 +188,13 @@ impl Rig {
         until_true("it is taken for dead", || node.liveness(id) == thrifty::location::Liveness::Down).await;
     }
 
+    /// From now on, each message between two of these hosts takes so long.
+    pub(crate) async fn slow_links(&self, hosts: &'static [usize], latency: Duration) {
+        let pairs =
+            hosts.iter().flat_map(move |a| hosts.iter().filter(move |b| a < *b).map(move |b| (*a, *b)));
+        self.order(move |sim| pairs.for_each(|(a, b)| sim.set_link_latency(name(a), name(b), latency))).await;
+    }
+
     pub(crate) async fn client(&self, seeds: &[usize]) -> Client {
         self.client_with(seeds, ClientConfig::default()).await
     }

@@ -8,7 +8,7 @@ import { createInterface } from "node:readline";
 import { describe, test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Group, LockLostError, NotMineError, RefusedError, type Shard, UnavailableError } from "thrifty-kv";
-import { behindRelay, collect, range, Ring, stop, until } from "./support.mjs";
+import { behindRelay, collect, range, Ring, stop, TIMEOUT_MS, until } from "./support.mjs";
 
 // The package doesn't export this module.
 const require = createRequire(import.meta.url);
@@ -315,21 +315,23 @@ describe("groups", { concurrency: true }, () => {
     assert.ok(before.includes(a!.shards[0]));
   });
 
-  test("a write through a shard is repeated, and returns when its lost attempt is too late", async (t) => {
+  test("a write through a shard whose answer is lost takes effect once", async (t) => {
     const ring = new Ring(t);
     const relay = await behindRelay(t, ring);
-    const timeoutMs = 5000;
-    await using group = await ring.client({ peers: relay.address, timeoutMs }).election("lost", { name: "a", leaseMs });
+    await using group = await ring.client({ peers: relay.address }).election("lost", { name: "a", leaseMs });
     const [shard] = group.shards;
     relay.muteAfter = "unanswered";
     const writing = shard.put("state", "unanswered");
-    const direct = ring.client();
-    await until(() => direct.get(shard.key("state")));
+    const [direct, key] = [ring.client(), shard.key("state")];
+    await until(() => direct.get(key));
+    const first = await direct.get(key);
+    await direct.put(key, "newer");
     relay.muteAfter = undefined;
     const cutAt = performance.now();
     relay.cut();
-    await writing;
-    assert.ok(performance.now() - cutAt >= timeoutMs * 0.99);
+    assert.equal((await writing).version, first?.version);
+    assert.ok(performance.now() - cutAt < TIMEOUT_MS / 2);
+    assert.equal((await direct.get(key))?.text, "newer");
   });
 
   test("a worker ends its process when another ring has replaced its own", async (t) => {

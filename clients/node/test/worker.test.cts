@@ -2,8 +2,9 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
-// The package exports neither this module nor its types.
+// The package exports neither these modules nor their types.
 const { Worker } = require("./node_modules/thrifty-kv/dist/group/worker.js");
+const { Writer } = require("./node_modules/thrifty-kv/dist/group/writer.js");
 
 function assignment([answersMs, renewed, revision, ...grants]: string[]): object {
   const grant = (text: string) => {
@@ -54,5 +55,17 @@ test("a worker does what that of the Rust core has done", () => {
     const next = worker.advance(now, out);
     const orders = out.map(shown).sort().join(", ");
     assert.equal(`${orders}; ${worker.until}; ${next === Infinity ? "never" : next}`, expected, line);
+  }
+});
+
+test("a writer does what that of the Rust core has done", () => {
+  const writer = new Writer(1000);
+  for (const line of readFileSync("writer_traces.txt", "utf8").trimEnd().split("\n")) {
+    const [input = "", expected] = line.split(" => ");
+    const [time, call, onlyDeletes] = input.split(" ");
+    if (call === "begin") writer.begin(onlyDeletes === "1");
+    const then = call === "begin" ? "repeat" : writer.attempted(call, Number(time));
+    const shown = then === "dropNumber" ? `drop_number ${writer.earlierUntil}` : then;
+    assert.equal(`${shown}; ${writer.sequence ?? "none"}; ${writer.endsAt}`, expected, line);
   }
 });

@@ -7,17 +7,21 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from textwrap import dedent
 from typing import Any, TypeAlias
 
 import pytest
+from proxy import Proxy
 from rings import TIMEOUT, Ring, value, wait_until
 
 from thrifty import Client, InvalidError, NoNodeError, OutcomeUnknownError, UnavailableError
-from thrifty._core import transaction
+from thrifty._core import calls
 from thrifty._core.group.working import Working, now_ms
+from thrifty._core.group.writer import Writer
 from thrifty._requests import DEFAULT_LEASE
 
 Start: TypeAlias = Callable[..., subprocess.Popen[str]]
@@ -178,19 +182,36 @@ def test_worker_stops_during_an_outage_and_goes_on_after_it(
     assert not second.is_held
 
 
-def test_write_is_repeated_and_returns_when_its_lost_attempt_is_too_late(
+def test_write_whose_answer_is_lost_takes_effect_once(ring: Ring, silent: str) -> None:
+    node = ring.start("--advertise", silent)
+    with closing(Proxy(ring.host, node.address)) as proxy, ThreadPoolExecutor() as pool:
+        direct = ring.client()
+        with ring.client(proxy.address).election("jobs", name="a", lease=600) as group:
+            (shard,) = group.shards
+            proxy.drop_answers_after = b"unanswered"
+            writing = pool.submit(shard.put, "state", "unanswered")
+            first = wait_until(lambda: direct.get(shard.key("state")))
+            direct.put(shard.key("state"), "newer")
+            proxy.cut()
+            assert writing.result(TIMEOUT / 2).version == first.version
+    assert value(direct, "jobs/0/state") == b"newer"
+
+
+def test_write_at_an_old_node_is_repeated_and_returns_when_its_lost_attempt_is_too_late(
     client: Client, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     errors = [UnavailableError("no quorum"), OutcomeUnknownError("no answer")]
 
-    async def failing(*arguments: Any) -> Any:
-        client._ring.timeout = 1 if errors else TIMEOUT
+    async def old_node(ring: Any, request: Any) -> Any:
+        if request.message.transact.conditions[0].HasField("number"):
+            raise InvalidError("the kind of a condition is missing")
         if errors:
             raise errors.pop()
-        return await transaction.transact_under(*arguments)
+        return await calls.call(ring, request)
 
     with client.election(key, name="a") as group:
-        monkeypatch.setattr("thrifty._core.group.writes.transact_under", failing)
+        monkeypatch.setattr("thrifty._core.group.writes.call", old_node)
+        group._working.kept()[0].writes._writer = Writer(1000)
         began = time.monotonic()
         group.shards[0].put("state", "saved")
         assert time.monotonic() - began >= 1

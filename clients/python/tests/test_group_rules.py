@@ -2,13 +2,14 @@
 
 import math
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from thrifty import Client, InvalidError, Owner, Worker
 from thrifty._core.group.table import Table
 from thrifty._core.group.worker import Abandon, HandOver, Order, Reconnect, Rules, Send, Start
+from thrifty._core.group.writer import Attempted, Writer
 from thrifty.group.v1 import group_pb2 as pb
 
 
@@ -58,6 +59,19 @@ def test_worker_does_what_that_of_the_rust_core_has_done() -> None:
         more, due = rules.advance(now)
         done = ", ".join(sorted(map(shown, orders + more)))
         assert f"{done}; {rules.until}; {'never' if due == math.inf else due}" == expected, line
+
+
+def test_writer_does_what_that_of_the_rust_core_has_done() -> None:
+    writer = Writer(1000)
+    for line in (Path(__file__).parents[3] / "testdata/writer_traces.txt").read_text().splitlines():
+        given, expected = line.split(" => ")
+        time, call, *words = given.split()
+        then = "repeat"
+        if call == "begin":
+            writer.begin(words == ["1"])
+        elif (then := writer.attempted(cast(Attempted, call), int(time))) == "drop_number":
+            then += f" {writer.earlier_until}"
+        assert f"{then}; {writer.sequence or 'none'}; {writer.ends_at}" == expected, line
 
 
 def test_table_follows_changes_and_earlier_tables_stay() -> None:

@@ -360,6 +360,18 @@ mutants! {
         TokenBegunTwice,
         /// A worker gets a new lease while work under its last one has not ended.
         RenewedWhileStuck,
+        /// A transaction commits although its own number is stored.
+        EqualNumberCommits,
+        /// A transaction commits although a higher number is stored.
+        LowerNumberCommits,
+        /// A transaction that has failed leaves its number to the next one.
+        NumberUsedAgain,
+        /// A transaction without a number ends while one of its attempts may still take effect.
+        UnnumberedEndsEarly,
+        /// A transaction without a number is sent while an earlier one may still take effect.
+        UnnumberedOvertakes,
+        /// The removal of a group leaves the numbers of its shards.
+        RemovalKeepsNumbers,
     }
 
     /// The bugs that show when one clock is wrong.

@@ -59,7 +59,8 @@ impl fmt::Debug for Shard {
 impl Shard {
     pub(super) fn new(worker: Arc<Shared>, number: u32, token: u64, claims: Arc<str>) -> Self {
         let usage = watch::Sender::new(Usage { stage: Stage::Kept, holds: 0, was_revoked: false });
-        Shard(Arc::new(Granted { worker, number, token, claims, usage, writes: Writes::default() }))
+        let writes = Writes::new(token, worker.client.config.timeout);
+        Shard(Arc::new(Granted { worker, number, token, claims, usage, writes }))
     }
 
     /// Its number, from 0.
@@ -118,7 +119,7 @@ impl Shard {
 
     /// The condition that this worker still holds the shard, for a transaction on any keys.
     pub fn held(&self) -> KeyCondition {
-        KeyCondition::value(format!("{}{}", self.claims(), self.0.number), self.0.token.to_string())
+        KeyCondition::value(self.claim(), self.0.token.to_string())
     }
 
     /// Reads a [key of this shard](Shard::key).
@@ -129,8 +130,8 @@ impl Shard {
     /// Stores a value under a [key of this shard](Shard::key), if this worker still holds the shard. Otherwise it fails
     /// with [`TransactError::ConditionNotMet`].
     ///
-    /// The writes through a shard keep their order. If the ring is unavailable or an outcome is unknown, they are
-    /// repeated for as long as the shard is held.
+    /// The writes through a shard keep their order, and each takes effect once. If the ring is unavailable or an outcome
+    /// is unknown, they are repeated for as long as the shard is held.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
@@ -154,6 +155,11 @@ impl Shard {
     pub(crate) fn time_left(&self) -> Duration {
         let left = self.0.worker.lease_left();
         if self.is_held() { left } else { Duration::ZERO }
+    }
+
+    /// The key of its claim.
+    pub(super) fn claim(&self) -> Bytes {
+        format!("{}{}", self.claims(), self.0.number).into()
     }
 
     pub(super) fn worker(&self) -> &Shared {

@@ -2,14 +2,14 @@
 
 use super::WorkerState;
 use super::nodes::{Service, error, is_final, service};
-use crate::client::calls::made_here;
+use crate::client::calls::{Op, explained, made_here};
 use crate::client::{Client, ClientError, no_node};
 use crate::core::group::{GroupName, MAX_SHARDS};
 use crate::core::ring::token::{SegmentCount, Token};
 use crate::wire::channel::within;
 use crate::wire::group as pb;
 use std::collections::BTreeMap;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 /// A worker of a group.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -182,7 +182,7 @@ impl Client {
     pub async fn group_table(&self, group: &str) -> Result<Option<GroupTable>, ClientError> {
         let request = &pb::GetGroupRequest { group: group.parse::<GroupName>()?.to_string() };
         let found = self
-            .ask_for_group(group, |mut node| async move { node.get_group(request.clone()).await })
+            .ask_for_group(group, Op::Read, |mut node| async move { node.get_group(request.clone()).await })
             .await?;
         Ok(found.and_then(|found| found.group).map(GroupTable::from))
     }
@@ -190,7 +190,9 @@ impl Client {
     /// The groups that this client may read, by name.
     pub async fn groups(&self) -> Result<Vec<GroupSummary>, ClientError> {
         let found = self
-            .ask_for_group("", |mut node| async move { node.list_groups(pb::ListGroupsRequest {}).await })
+            .ask_for_group("", Op::Read, |mut node| async move {
+                node.list_groups(pb::ListGroupsRequest {}).await
+            })
             .await?;
         Ok(found.into_iter().flat_map(|found| found.groups).map(GroupSummary::from).collect())
     }
@@ -200,25 +202,34 @@ impl Client {
     pub async fn drain(&self, group: &str, worker: &str, drains: bool) -> Result<bool, ClientError> {
         let request = &pb::DrainWorkerRequest { group: group.into(), worker: worker.into(), undo: !drains };
         Ok(self
-            .ask_for_group(group, |mut node| async move { node.drain_worker(request.clone()).await })
+            .ask_for_group(
+                group,
+                Op::Read,
+                |mut node| async move { node.drain_worker(request.clone()).await },
+            )
             .await?
             .is_some())
     }
 
     /// Removes a group that has no workers, but not the keys that they have written. Says whether there was such a
     /// group. If a disk has lost its state, the ring can't tell whether its workers live: `forces` says that none does.
+    ///
+    /// It is one transaction with two keys for each shard, so a large group on slow disks needs a long timeout.
     pub async fn remove_group(&self, group: &str, forces: bool) -> Result<bool, ClientError> {
-        let request = &pb::RemoveGroupRequest { group: group.into(), force: forces };
-        Ok(self
-            .ask_for_group(group, |mut node| async move { node.remove_group(request.clone()).await })
-            .await?
-            .is_some())
+        let remove = |mut node: Service| async move {
+            let mut request = Request::new(pb::RemoveGroupRequest { group: group.into(), force: forces });
+            request.set_timeout(self.config.timeout);
+            node.remove_group(request).await
+        };
+        Ok(self.ask_for_group(group, Op::Write, remove).await?.is_some())
     }
 
-    /// Asks one node after the other, each within the client's timeout. `None` stands for NOT_FOUND.
+    /// Asks one node after the other, each within the client's timeout. `None` stands for NOT_FOUND. A write goes to
+    /// the next node only if nothing was done.
     async fn ask_for_group<T, F>(
         &self,
         group: &str,
+        op: Op,
         ask: impl Fn(Service) -> F,
     ) -> Result<Option<T>, ClientError>
     where
@@ -226,8 +237,10 @@ impl Client {
     {
         let (mut tried, mut last, mut reason) = (Vec::new(), no_node(), None);
         while let Some(node) = self.ring.another(group.as_bytes(), &tried) {
+            let mut is_sent = false;
             let answer = async {
                 self.ring.must_answer(&node, self.config.timeout).await?;
+                is_sent = true;
                 within(self.config.timeout, ask(service(node.channel().for_ring(node.ring)))).await
             };
             let status = match answer.await {
@@ -235,6 +248,11 @@ impl Client {
                 Err(status) if status.code() == Code::NotFound => return Ok(None),
                 Err(status) => status,
             };
+            if let (Op::Write, true, unknown @ ClientError::OutcomeUnknown(_)) =
+                (op, is_sent, explained(status.clone(), &node.address).into())
+            {
+                return Err(unknown);
+            }
             // A node's own reason says more than a connection to another one that has failed.
             match (made_here(&status), error(status, &node.address)) {
                 (_, error) if is_final(&error) => return Err(error),

@@ -1,18 +1,20 @@
 //! The writes through one shard. They take effect in the order of their calls, and are repeated while it is held.
 //!
 //! A shard has one transaction in progress, because all of them lock the key of its claim. The writes that wait for it
-//! share the next one. An attempt whose outcome is unknown may still take effect until its timeout. Its repeat has the
-//! same values, so it goes out at once. But its callers and all later writes wait for that timeout.
+//! share the next one. The [`Writer`] decides when a transaction is sent again, and when it ends.
 
 use super::Shard;
+use super::working::now;
 use crate::client::connection::wrong_answer;
-use crate::client::{ClientError, OperationResult, TransactError, Transaction, Written};
+use crate::client::{ClientError, KeyCondition, OperationResult, TransactError, Transaction, Written};
+use crate::core::group::{Attempted, Then, Writer};
+use crate::core::ring::node::Moment;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
 /// The most transactions of all shards of a worker at once. Thousands of shards may save their state together.
 pub(super) const MOST_TRANSACTIONS: usize = 128;
@@ -24,12 +26,11 @@ const MOST_BYTES: usize = 1 << 20;
 /// The average pause before a repeat.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a write is repeated while the ring is overloaded or full. A full ring would keep its caller for ever.
-const EXHAUSTED_FOR: Duration = Duration::from_secs(10);
-
-/// The writes that wait; `None` while no task sends any.
-#[derive(Default)]
-pub(super) struct Writes(Mutex<Option<VecDeque<Write>>>);
+pub(super) struct Writes {
+    /// `None` while no task sends any.
+    waiting: Mutex<Option<VecDeque<Write>>>,
+    writer: Mutex<Writer>,
+}
 
 struct Write {
     key: Bytes,
@@ -39,9 +40,13 @@ struct Write {
 }
 
 impl Writes {
+    pub(super) fn new(token: u64, timeout: Duration) -> Self {
+        Writes { waiting: Mutex::default(), writer: Mutex::new(Writer::new(token, timeout)) }
+    }
+
     /// Takes the writes of the next transaction, except those whose callers have gone.
     fn next(&self) -> Option<Vec<Write>> {
-        let (mut queue, mut bytes) = (self.0.lock(), 0);
+        let (mut queue, mut bytes) = (self.waiting.lock(), 0);
         queue.as_mut()?.retain(|write| !write.done.is_closed());
         queue.take_if(|waiting| waiting.is_empty());
         let waiting = queue.as_mut()?;
@@ -60,7 +65,7 @@ impl Shard {
             tokio::spawn(self.clone().send_all());
             VecDeque::new()
         };
-        self.writes().0.lock().get_or_insert_with(begin).push_back(Write { key, value, done });
+        self.writes().waiting.lock().get_or_insert_with(begin).push_back(Write { key, value, done });
         result
             .await
             .unwrap_or_else(|_| Err(ClientError::OutcomeUnknown("the runtime is ending".into()).into()))
@@ -83,36 +88,52 @@ impl Shard {
         }
     }
 
-    /// Returns when none of its attempts can take effect any more.
     async fn send(&self, writes: &[Write]) -> Result<Vec<OperationResult>, TransactError> {
         let add = |transaction: Transaction, Write { key, value, .. }: &Write| match value {
             Some(value) => transaction.put(key.clone(), value.clone()),
             None => transaction.delete(key.clone()),
         };
-        let transaction = writes.iter().fold(Transaction::new().require(self.held()), add);
-        let (worker, mut unknown, mut exhausted_at) = (self.worker(), None, None);
+        let transaction = writes.iter().fold(Transaction::new(), add);
+        let (worker, writer, mut unknown) = (self.worker(), &self.writes().writer, None);
+        writer.lock().begin(writes.iter().all(|write| write.value.is_none()));
         let result = loop {
+            let number = writer.lock().number();
+            let condition = number.map_or_else(|| self.held(), |it| KeyCondition::number(self.claim(), it));
             let permit = worker.transactions.acquire().await;
-            let result = worker.client.commit(transaction.clone()).await;
+            let result = worker.client.commit(transaction.clone().require(condition)).await;
             drop(permit);
-            let may_pass = match &result {
-                Err(TransactError::Client(ClientError::OutcomeUnknown(why))) => {
-                    unknown = Some((why.clone(), Instant::now() + worker.client.config.timeout));
-                    true
-                }
-                Err(TransactError::Client(ClientError::Exhausted(_))) => {
-                    exhausted_at.get_or_insert_with(Instant::now).elapsed() < EXHAUSTED_FOR
-                }
-                result => matches!(result, Err(TransactError::Client(ClientError::Unavailable(_)))),
-            };
-            if !may_pass || !self.is_held() {
-                break result;
+            let attempted = attempted(&result);
+            if attempted == Attempted::Unknown {
+                unknown = result.clone().err();
             }
-            sleep(PAUSE.mul_f64(rand::random_range(0.5..1.5))).await;
+            let then = writer.lock().attempted(attempted, now());
+            match then {
+                Then::Repeat if self.is_held() => sleep(PAUSE.mul_f64(rand::random_range(0.5..1.5))).await,
+                Then::DropNumber(at) => wait_until(at).await,
+                Then::Repeat | Then::End => break result,
+            }
         };
-        let Some((why, until)) = unknown else { return result };
-        sleep_until(until).await;
-        result.map_err(|_says_nothing_of_that_attempt| ClientError::OutcomeUnknown(why).into())
+        let ends_at = writer.lock().ends_at();
+        wait_until(ends_at).await;
+        result.map_err(|error| unknown.unwrap_or(error))
+    }
+}
+
+/// Even a sleep of no time would take until the timer's next millisecond.
+async fn wait_until(moment: Moment) {
+    if let Some(left) = moment.checked_sub(now()) {
+        sleep(left).await;
+    }
+}
+
+fn attempted<T>(result: &Result<T, TransactError>) -> Attempted {
+    match result {
+        Ok(_) => Attempted::Done,
+        Err(TransactError::Client(ClientError::OutcomeUnknown(_))) => Attempted::Unknown,
+        Err(TransactError::Client(ClientError::Unavailable(_))) => Attempted::Unavailable,
+        Err(TransactError::Client(ClientError::Exhausted(_))) => Attempted::Exhausted,
+        Err(TransactError::Client(ClientError::Invalid(_))) => Attempted::Invalid,
+        Err(_) => Attempted::Refused,
     }
 }
 

@@ -1,7 +1,9 @@
 //! The gRPC service `GroupService`.
 
+use super::asked_timeout;
 use crate::core::group::{GroupName, Table};
 use crate::location::access::Access;
+use crate::store::calls::time_limit;
 use crate::store::error::StoreError;
 use crate::store::groups::Groups;
 use crate::store::groups::messages::{assignment_to, changes, renewal};
@@ -105,7 +107,9 @@ impl GroupService for Service {
         request: Request<pb::RemoveGroupRequest>,
     ) -> Result<Response<pb::RemoveGroupResponse>, Status> {
         let pb::RemoveGroupRequest { group, force } = request.get_ref();
-        self.0.remove(&name(group)?, *force, &Access::of(request.extensions())?).await?;
+        // The time grows with the shards. Clients up to 0.4.0 don't say how long they wait.
+        let timeout = time_limit(asked_timeout(&request).or(Some(Duration::MAX)));
+        self.0.remove(&name(group)?, *force, timeout, &Access::of(request.extensions())?).await?;
         Ok(Response::new(pb::RemoveGroupResponse {}))
     }
 }

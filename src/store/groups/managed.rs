@@ -5,7 +5,7 @@ use crate::core::coordinator::Reply;
 use crate::core::group::{Action, Assignment, Ending, GroupName, Manager, Outcome, StreamId, Table};
 use crate::core::ring::node::Moment;
 use crate::core::transaction::Item;
-use crate::store::calls::Stage;
+use crate::store::calls::{DEFAULT_TIMEOUT, Stage};
 use crate::store::error::StoreError;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Fuse};
@@ -130,7 +130,7 @@ impl Managed {
             let (due, items) = self.advance(groups, group, ended.take())?;
             if let Some(items) = items {
                 let requests = groups.requests.clone();
-                transaction = async move { requests.transact(items).await }.boxed().fuse();
+                transaction = async move { requests.transact(items, DEFAULT_TIMEOUT).await }.boxed().fuse();
             }
             tokio::select! {
                 result = &mut transaction => ended = Some(result),

@@ -125,12 +125,14 @@ impl Groups {
         self: &Arc<Self>,
         group: &GroupName,
         forces: bool,
+        timeout: Duration,
         access: &Access,
     ) -> Result<(), StoreError> {
         self.check(group, Level::Write, access)?;
-        let mut state = [Ok(None), Ok(None), Ok(None)];
+        let (mut state, deadline) = ([Ok(None), Ok(None), Ok(None)], Instant::now() + timeout);
+        let transact = |items| self.requests.transact(items, deadline - Instant::now());
         for (key, found) in group.state().into_iter().zip(&mut state) {
-            *found = match self.requests.transact(vec![(key, Item::Get)]).await {
+            *found = match transact(vec![(key, Item::Get)]).await {
                 Err(StoreError::ValueLost(_)) => Err(Lost),
                 read => Ok(read?.pop().flatten().map(|it| (it.version, it.value))),
             };
@@ -152,7 +154,7 @@ impl Groups {
             )),
             NotRemoved::Unreadable => Unreadable.into(),
         })?;
-        match self.requests.transact(items).await {
+        match transact(items).await {
             Err(StoreError::ConditionNotMetAt { .. }) => Err(StoreError::Impossible(format!(
                 "the group \"{group}\" has changed meanwhile, so nothing was done: stop its workers, and try again"
             ))),
@@ -167,8 +169,8 @@ impl Groups {
         access: &Access,
     ) -> Result<Table, StoreError> {
         self.check(group, Level::Read, access)?;
-        let read =
-            self.requests.transact(vec![(group.table(), Item::Get), (group.history(), Item::Get)]).await;
+        let gets = vec![(group.table(), Item::Get), (group.history(), Item::Get)];
+        let read = self.requests.transact(gets, DEFAULT_TIMEOUT).await;
         let found = read.map_err(|error| if_lost(group, error))?;
         let value = |at: usize| found.get(at)?.as_ref().map(|reply| &reply.value[..]);
         let table = Table::with_history(value(0).ok_or_else(|| missing(group))?, value(1))?;

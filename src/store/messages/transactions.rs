@@ -2,10 +2,11 @@
 
 use super::with_options;
 use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
+use crate::core::group::numbered;
 use crate::core::request::change::{Condition, Edit};
 use crate::core::request::quorum::Consistency;
-use crate::core::transaction::Item;
-use crate::store::calls::transaction;
+use crate::core::transaction::{Item, Number, Transaction};
+use crate::store::calls::checked_transaction;
 use crate::store::error::StoreError;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::key_condition::Condition as Required;
@@ -43,8 +44,17 @@ fn condition(KeyCondition { key, condition }: KeyCondition) -> Result<(Bytes, It
             Required::Exists(true) => Item::Require(Condition::Present),
             Required::Version(version) => Item::Require(Condition::Version(convert::version(Some(version)))),
             Required::Value(value) => Item::RequireValue(Bytes::copy_from_slice(&value)),
+            Required::Number(_) => return Err(misplaced_number()),
         };
     Ok((key, item))
+}
+
+fn misplaced_number() -> StoreError {
+    StoreError::Invalid(
+        "a number needs the key of a shard's claim, and no other condition. The operations must be puts and deletes \
+         of keys that are not reserved; nothing was done"
+            .into(),
+    )
 }
 
 fn operation(TransactOperation { operation }: TransactOperation) -> Result<(Bytes, Item), StoreError> {
@@ -79,9 +89,21 @@ impl TryFrom<TransactRequest> for Request {
     fn try_from(
         TransactRequest { conditions, operations, options }: TransactRequest,
     ) -> Result<Self, StoreError> {
-        let items = conditions.into_iter().map(condition).chain(operations.into_iter().map(operation));
-        let items = items.map(|item| item.map(|(key, item)| (Bytes::copy_from_slice(&key), item)));
-        let request = with_options(transaction(items.collect::<Result<_, _>>()?)?, options)?;
+        let copied =
+            |item: Result<(Bytes, Item), _>| item.map(|(key, it)| (Bytes::copy_from_slice(&key), it));
+        let operations = operations.into_iter().map(operation);
+        let transaction = match &conditions[..] {
+            [KeyCondition { key, condition: Some(Required::Number(it)) }] => {
+                let (claim, writes) = (Bytes::copy_from_slice(key), operations.map(copied));
+                let number = Number { fence: it.token, sequence: it.sequence };
+                numbered(claim, number, writes.collect::<Result<_, _>>()?).ok_or_else(misplaced_number)?
+            }
+            _ => {
+                let items = conditions.into_iter().map(condition).chain(operations);
+                Transaction::of(items.map(copied).collect::<Result<_, _>>()?)
+            }
+        };
+        let request = with_options(checked_transaction(transaction)?, options)?;
         check_options(&request)?;
         Ok(request)
     }

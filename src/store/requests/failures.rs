@@ -14,7 +14,7 @@ use crate::core::transaction::{
     MAX_HELD_BYTES, MAX_KEYS, MAX_READ_BYTES, MAX_RETURNED_BYTES, MAX_USED_BYTES,
 };
 use crate::store::error::StoreError;
-use crate::wire::texts::NOT_A_NUMBER;
+use crate::wire::texts::{LOST_VALUE, NOT_A_NUMBER};
 use crate::wire::{status, store as pb};
 use bytes::Bytes;
 
@@ -73,6 +73,15 @@ impl Requests {
                     Unmet::Condition => StoreError::ConditionNotMetAt { position, key, current },
                     _ => StoreError::Impossible(self.of_key(key, Failure::Unmet(why, current), layout).1),
                 }
+            }
+            // A client can neither put nor delete the claim or the receipt of a shard.
+            Failure::Undone(key, why)
+                if *why == Failure::ValueLost && is_internal(&key) && !is_decision(&key) =>
+            {
+                StoreError::ValueLost(format!(
+                    "{LOST_VALUE} a group's own key: it was damaged on a disk, and no owner that is up has a good \
+                     copy; start all owners, or stop the workers and run `storectl group rm`; nothing was done"
+                ))
             }
             Failure::Undone(key, why) => match self.of_key(key, *why, layout) {
                 (StoreError::Aborted(_) | StoreError::TimedOut(_), text) => nothing_done(&text),

@@ -97,7 +97,11 @@ fn check_keys(request: &Request, access: &Access) -> Result<(), StoreError> {
     let Operation::Transact(transaction) = &request.operation else {
         return request.keys().try_for_each(|(key, _, level)| check(key, level));
     };
-    request.keys().zip(transaction.keys()).try_for_each(|((key, _, level), it)| {
+    // The node itself has added the key of a receipt. That needs the right to write the group of the claim.
+    let has_receipt = transaction.number().is_some();
+    let named = &transaction.keys()[..transaction.keys().len() - usize::from(has_receipt)];
+    request.keys().zip(named).try_for_each(|((key, _, level), it)| {
+        let level = if has_receipt { Level::Write } else { level };
         match GroupName::of_claim(key).filter(|_| it.is_only_compared) {
             Some(group) => Ok(access.check_prefix(level, group.prefix().as_bytes())?),
             None => check(key, level),
@@ -223,8 +227,12 @@ impl Requests {
     }
 
     /// Carries out a transaction of this node itself, and returns the replies to its gets and changes.
-    pub(super) async fn transact(&self, items: Vec<(Bytes, Item)>) -> Result<Vec<Option<Reply>>, StoreError> {
-        let call = self.call(0, calls::transaction(items)?, Instant::now() + DEFAULT_TIMEOUT);
+    pub(super) async fn transact(
+        &self,
+        items: Vec<(Bytes, Item)>,
+        timeout: Duration,
+    ) -> Result<Vec<Option<Reply>>, StoreError> {
+        let call = self.call(0, calls::transaction(items)?, Instant::now() + timeout);
         Ok(self.carry_out_own(call, false).await?.replies)
     }
 

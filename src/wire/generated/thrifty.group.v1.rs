@@ -96,7 +96,8 @@ pub struct WorkResponse {
     #[prost(message, repeated, tag = "5")]
     pub grants: ::prost::alloc::vec::Vec<Grant>,
     /// For writes through a shard. Use StoreService.Transact with a condition: its key is this text followed by the number
-    /// of the shard, and its value is the token. Both numbers are decimal.
+    /// of the shard, and its value is the token. Both numbers are decimal. A transaction that may be sent again has a
+    /// ShardNumber instead of that value.
     #[prost(string, tag = "6")]
     pub claims: ::prost::alloc::string::String,
 }
@@ -542,7 +543,8 @@ pub mod group_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Removes a group, but not the keys that its workers have written. If it is made again, its tokens are higher than
-        /// before. NOT_FOUND if there is no such group, and FAILED_PRECONDITION if a worker has a lease.
+        /// before. NOT_FOUND if there is no such group, and FAILED_PRECONDITION if a worker has a lease. The node works on it
+        /// until the call's deadline, for at most a minute.
         pub async fn remove_group(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveGroupRequest>,
@@ -647,7 +649,8 @@ pub mod group_service_server {
             tonic::Status,
         >;
         /// Removes a group, but not the keys that its workers have written. If it is made again, its tokens are higher than
-        /// before. NOT_FOUND if there is no such group, and FAILED_PRECONDITION if a worker has a lease.
+        /// before. NOT_FOUND if there is no such group, and FAILED_PRECONDITION if a worker has a lease. The node works on it
+        /// until the call's deadline, for at most a minute.
         async fn remove_group(
             &self,
             request: tonic::Request<super::RemoveGroupRequest>,

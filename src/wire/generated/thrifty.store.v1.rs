@@ -298,7 +298,7 @@ pub struct KeyCondition {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// The condition.
-    #[prost(oneof = "key_condition::Condition", tags = "2, 3, 4")]
+    #[prost(oneof = "key_condition::Condition", tags = "2, 3, 4, 5")]
     pub condition: ::core::option::Option<key_condition::Condition>,
 }
 /// Nested message and enum types in `KeyCondition`.
@@ -315,7 +315,23 @@ pub mod key_condition {
         /// The key's value.
         #[prost(bytes, tag = "4")]
         Value(::prost::bytes::Bytes),
+        /// The key is the claim of a shard and has this token, and no transaction with a higher number has taken effect
+        /// there. It is the only condition, and all operations are puts and deletes without conditions. Nodes up to version
+        /// 0.4.0 refuse it with INVALID_ARGUMENT.
+        #[prost(message, tag = "5")]
+        Number(super::ShardNumber),
     }
+}
+/// Makes it safe to send a transaction through a shard again, at any time and to any node. It takes effect at most once,
+/// and a repeat gets its results until the next one has taken effect. See WorkResponse.claims in thrifty.group.v1.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardNumber {
+    /// The fencing token of the shard. Numbers are ordered by this first.
+    #[prost(uint64, tag = "1")]
+    pub token: u64,
+    /// The same in all attempts of a transaction, and higher in each later transaction under this token.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
 }
 /// One operation of a transaction.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

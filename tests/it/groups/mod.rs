@@ -305,6 +305,27 @@ fn each_shard_saves_its_state_while_a_node_hangs() {
 }
 
 #[test]
+fn a_shard_deletes_a_large_value_on_a_full_node() {
+    let rig = Rig::new();
+    let node = rig.node("1", &rig.any_port(), &["--bootstrap", "--memory", "--max-memory", "4MiB"]);
+    rig.settled(std::slice::from_ref(&node));
+    let client = client(&rig, &[node.address()]);
+    rig.wait(async {
+        let group = client.election("work", worker("a")).await.unwrap();
+        let (shard, large) = (has(&group, 1).await.remove(0), vec![0; 10_000]);
+        shard.put("state", large.clone()).await.unwrap();
+        for key in 0.. {
+            if let Err(refused) = client.put(key.to_string(), large.clone()).await {
+                assert!(matches!(refused, ClientError::Exhausted(_)), "{refused}");
+                break;
+            }
+        }
+        shard.delete("state").await.unwrap();
+        assert!(shard.get("state").await.unwrap().is_none());
+    });
+}
+
+#[test]
 fn a_worker_whose_name_was_taken_learns_that() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);

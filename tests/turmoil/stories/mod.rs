@@ -3,6 +3,7 @@
 mod changes;
 mod client;
 mod contention;
+mod groups;
 mod late;
 mod no_data;
 mod transactions;

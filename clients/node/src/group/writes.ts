@@ -1,15 +1,15 @@
 // The writes through one shard. They take effect in the order of their calls, and are repeated while it is held.
 //
 // A shard has one transaction in progress, because all of them lock the key of its claim. The writes that wait for it
-// share the next one. An attempt whose outcome is unknown may still take effect until its timeout. Its repeat has the
-// same values, so it goes out at once. But its callers and all later writes wait for that timeout.
+// share the next one. The `Writer` decides when a transaction is sent again, and when it ends.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { ExhaustedError, LockLostError, OutcomeUnknownError, UnavailableError } from "../errors";
+import { ExhaustedError, InvalidError, LockLostError, OutcomeUnknownError, UnavailableError } from "../errors";
 import { type Fence, transactUnder } from "../lock";
 import type { Ring } from "../ring/ring";
 import * as clock from "../wire/clock";
-import type * as pb from "../wire/protocol";
+import * as pb from "../wire/protocol";
+import { type Attempted, Writer } from "./writer";
 
 /** The most transactions of all shards of a worker at once. Thousands of shards may save their state together. */
 const MAX_TRANSACTIONS = 128;
@@ -21,8 +21,8 @@ const MAX_BYTES = 1 << 20;
 /** The average pause before a repeat. */
 const PAUSE_MS = 100;
 
-/** How long a write is repeated while the ring is overloaded or full. A full ring would keep its caller for ever. */
-const EXHAUSTED_FOR_MS = 10_000;
+/** What the writes need of their shard. */
+type Shard = Fence & { readonly token: bigint };
 
 interface Waiting {
   write: pb.Operation;
@@ -48,14 +48,16 @@ export class Transactions {
 
 export class Writes {
   readonly #ring: Ring;
-  readonly #fence: Fence;
+  readonly #shard: Shard;
+  readonly #writer: Writer;
   readonly #transactions: Transactions;
   readonly #waiting: Waiting[] = [];
   #isSending = false;
 
-  constructor(ring: Ring, fence: Fence, transactions: Transactions) {
+  constructor(ring: Ring, shard: Shard, transactions: Transactions) {
     this.#ring = ring;
-    this.#fence = fence;
+    this.#shard = shard;
+    this.#writer = new Writer(ring.settings.timeoutMs);
     this.#transactions = transactions;
   }
 
@@ -93,24 +95,45 @@ export class Writes {
     }
   }
 
-  /** Settles when none of its attempts can take effect any more. */
   async #send(writes: pb.Operation[]): Promise<pb.TransactResult[]> {
-    let unknown: { error: OutcomeUnknownError; until: number } | undefined;
-    let exhaustedAt: number | undefined;
+    const writer = this.#writer;
+    let unknown: unknown;
+    writer.begin(writes.every(({ kind }) => kind === "delete"));
     try {
       for (;;) {
         try {
-          return await this.#transactions.run(() => transactUnder(this.#ring, [this.#fence], [], writes));
+          const results = await this.#transactions.run(() => transactUnder(this.#ring, [this.#fence()], [], writes));
+          writer.attempted("done", clock.now());
+          return results;
         } catch (error) {
-          const now = clock.now();
-          const isOverload = error instanceof ExhaustedError && now < (exhaustedAt ??= now) + EXHAUSTED_FOR_MS;
-          if (error instanceof OutcomeUnknownError) unknown = { error, until: now + this.#ring.settings.timeoutMs };
-          else if (!isOverload && !(error instanceof UnavailableError)) throw unknown?.error ?? error;
+          if (error instanceof OutcomeUnknownError) unknown = error;
+          const then = writer.attempted(failure(error), clock.now());
+          if (then === "end") throw unknown ?? error;
+          await (then === "repeat" ? sleep(PAUSE_MS * (0.5 + Math.random())) : waitUntil(writer.earlierUntil));
         }
-        await sleep(PAUSE_MS * (0.5 + Math.random()));
       }
     } finally {
-      if (unknown) await sleep(Math.max(0, unknown.until - clock.now()));
+      await waitUntil(writer.endsAt);
     }
   }
+
+  /** The shard, with the number of the next attempt in its condition. */
+  #fence(): Fence {
+    const [shard, sequence] = [this.#shard, this.#writer.sequence];
+    if (sequence === undefined) return shard;
+    const condition = { key: shard.condition.key, number: { token: pb.long(shard.token), sequence } };
+    return { condition, checkHeld: () => shard.checkHeld(), lose: () => shard.lose() };
+  }
+}
+
+function failure(error: unknown): Attempted {
+  if (error instanceof OutcomeUnknownError) return "unknown";
+  if (error instanceof ExhaustedError) return "exhausted";
+  if (error instanceof UnavailableError) return "unavailable";
+  return error instanceof InvalidError ? "invalid" : "refused";
+}
+
+async function waitUntil(moment: number): Promise<void> {
+  const leftMs = moment - clock.now();
+  if (leftMs > 0) await sleep(leftMs);
 }

@@ -1,7 +1,7 @@
 //! Groups: workers divide the *shards* of a group, and each shard has at most one holder at a time.
 //!
 //! Workers are clients of the ring. Each one sends [renewals](Renewal) to any node, and gets
-//! [assignments](Assignment) back. All state is in four kinds of reserved keys:
+//! [assignments](Assignment) back. All state is in five kinds of reserved keys:
 //!
 //! | key | value | it changes |
 //! | --- | --- | --- |
@@ -9,6 +9,7 @@
 //! | the [history](History) | failed work, and drained workers without a lease | with the table, seldom |
 //! | the leases | for each worker, the number of the last write that has renewed its lease | with every write |
 //! | one claim for each shard | the token of its holder | with the table, if that shard changes hands |
+//! | one receipt for each shard | the [`Number`] of its last transaction | with each write through the shard |
 //!
 //! Each node that has clients of a group runs a [`Manager`] for it. There is no leader among them. A manager takes a
 //! *step*: it computes the next state from the one that it has read, and writes it in one transaction. The condition
@@ -25,7 +26,7 @@
 //!
 //! A worker that is paused in the middle of its work can't stop. For that case there are tokens. A token is the
 //! [revision](Table::revision) of the table that has granted the shard, so it only grows. A write *through a shard* is
-//! a transaction with the condition that the claim's key has this token.
+//! a transaction with the condition that the claim's key has this token. Its number makes it take effect once.
 //!
 //! | module | what it has |
 //! | --- | --- |
@@ -35,7 +36,7 @@
 //! | `step` | the rules for the next state |
 //! | `manager` | when to read and write, and whom to tell what |
 //! | `removal` | the end of a group |
-//! | `worker` | the client's side |
+//! | `worker`, `writer` | the client's side: which shards it holds, and its writes through one |
 
 mod codec;
 mod history;
@@ -46,6 +47,7 @@ mod step;
 mod table;
 mod timers;
 mod worker;
+mod writer;
 
 pub use codec::Unreadable;
 pub use history::{FORGOTTEN_AFTER, History, LONGEST_REST, WorkError};
@@ -54,9 +56,13 @@ pub use messages::{Assignment, Grant, Invalid, LEAST_LEASE, LONGEST_TIME, Profil
 pub use removal::{Found, Lost, NotRemoved};
 pub use table::{Claim, Entry, State, Table};
 pub use worker::{Order, Worker};
+pub use writer::{Attempted, Then, Writer};
 
 use crate::record::RESERVED_KEY;
+use crate::record::database::is_internal;
+use crate::request::change::{Change, Edit};
 use crate::ring::token::Segment;
+use crate::transaction::{Item, Number, Transaction};
 use bytes::Bytes;
 use std::fmt;
 use std::str::FromStr;
@@ -130,11 +136,31 @@ impl GroupName {
         format!("{}{shard}", self.claims()).into()
     }
 
+    /// The key with the receipt of a shard's last transaction.
+    fn receipt(&self, shard: Shard) -> Bytes {
+        format!("{RESERVED_KEY}group/receipt/{self}/{shard}").into()
+    }
+
     /// What the keys begin with that its workers keep for their shards. A user has the same rights for the group as for
     /// these keys.
     pub fn prefix(&self) -> String {
         format!("{self}/")
     }
+}
+
+/// The transaction that makes these writes once, if this claim has the token of their number. Returns `None` if the key
+/// is no claim, or for other items than puts and deletes without conditions: a receipt has only versions.
+pub fn numbered(claim: Bytes, number: Number, writes: Vec<(Bytes, Item)>) -> Option<Transaction> {
+    let group = GroupName::of_claim(&claim)?;
+    let shard = Segment(str::from_utf8(&claim[group.claims().len()..]).ok()?.parse().ok()?);
+    let is_plain = |(key, item): &(Bytes, Item)| {
+        matches!(item, Item::Change(Change { condition: None, edit: Edit::Put { .. } | Edit::Delete }))
+            && !is_internal(key)
+    };
+    writes.iter().all(is_plain).then(|| {
+        let held = (claim, Item::RequireValue(number.fence.to_string().into()));
+        Transaction::numbered([held].into_iter().chain(writes).collect(), number, group.receipt(shard))
+    })
 }
 
 impl FromStr for GroupName {
@@ -165,6 +191,24 @@ mod tests {
         }
         for bad in ["", "..", "-a", "a/b", "a b", "a\n", "ä", &"a".repeat(MAX_NAME_BYTES + 1)] {
             assert_eq!(bad.parse::<GroupName>(), Err(Invalid::GroupName), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_number_needs_a_claim_and_plain_writes() {
+        let name: GroupName = "billing".parse().unwrap();
+        let (claim, receipt) = (name.claim(Segment(7)), name.receipt(Segment(7)));
+        let last_key = |claim: &Bytes, key: &Bytes, condition, edit| {
+            let writes = vec![(key.clone(), Item::Change(Change { condition, edit }))];
+            numbered(claim.clone(), Number::default(), writes).map(|it| it.keys().last().unwrap().key.clone())
+        };
+        let (key, absent) = ("k".into(), Some(crate::request::change::Condition::Absent));
+        assert_eq!(last_key(&claim, &key, None, Edit::Delete), Some(receipt.clone()));
+        assert_eq!(last_key(&claim, &key, absent, Edit::Delete), None);
+        assert_eq!(last_key(&claim, &key, None, Edit::Increment { by: 1, ttl: None }), None);
+        assert_eq!(last_key(&claim, &receipt, None, Edit::Delete), None);
+        for other in [&key, &receipt, &name.claims().into()] {
+            assert_eq!(last_key(other, &key, None, Edit::Delete), None);
         }
     }
 

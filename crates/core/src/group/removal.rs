@@ -1,7 +1,7 @@
 //! Removes a group that has no workers, also if a disk has lost its state.
 //!
-//! The table and the claims are deleted. The leases and the history stay with the last revision, so that tokens still
-//! grow if the group is made again. Like a step, the transaction depends on the version of the leases.
+//! The table, the claims and the receipts are deleted. The leases and the history stay with the last revision, so that
+//! tokens still grow if the group is made again. Like a step, the transaction depends on the version of the leases.
 
 use super::manager::{put, unchanged};
 use super::table::Leases;
@@ -70,8 +70,10 @@ impl GroupName {
         let condition =
             found_leases.iter().map(|found| (self.leases(), Item::Require(unchanged(Some(found)))));
         let puts = [(self.leases(), put(next.encode())), (self.history(), put(history.encode()))];
-        let claims = (0..).map(|shard| self.claim(Segment(shard)));
-        let deleted = claims.take(table.map_or(MAX_SHARDS, |table| table.claims.len())).chain([self.table()]);
+        let shards = (0..).map(Segment).take(table.map_or(MAX_SHARDS, |table| table.claims.len()));
+        let receipts = shards.clone().filter(|_| !planted(Mutant::RemovalKeepsNumbers));
+        let receipts = receipts.map(|shard| self.receipt(shard));
+        let deleted = shards.map(|shard| self.claim(shard)).chain(receipts).chain([self.table()]);
         let delete = |key| (key, Item::Change(Change { condition: None, edit: Edit::Delete }));
         Ok(condition.chain(puts).chain(deleted.map(delete)).collect())
     }

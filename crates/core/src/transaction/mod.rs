@@ -21,8 +21,10 @@
 //! This module has what a transaction consists of. In the [coordinator](crate::coordinator), `leading` is the leader's
 //! side, and `holds` that of a key.
 
+mod number;
 mod step;
 
+pub use number::{Number, Verdict};
 pub use step::{LockStep, Step};
 
 use crate::record::wall::Time;
@@ -99,6 +101,7 @@ pub struct Transaction {
     keys: Vec<Key>,
     items: Vec<(usize, Item)>,
     program: Option<Bytes>,
+    number: Option<Number>,
     bytes: usize,
 }
 
@@ -152,10 +155,16 @@ impl Transaction {
         Transaction::new(items, Some(program), keys)
     }
 
+    /// A transaction of these items that takes effect at most once. None of them uses the key of its `receipt`.
+    pub(crate) fn numbered(items: Vec<(Bytes, Item)>, number: Number, receipt: Bytes) -> Self {
+        let usage = Usage { writes: true, needs_value: true };
+        Transaction { number: Some(number), ..Transaction::new(items, None, [(receipt, usage)]) }
+    }
+
     fn new(
         items: Vec<(Bytes, Item)>,
         program: Option<Bytes>,
-        of_program: impl IntoIterator<Item = (Bytes, Usage)>,
+        other_keys: impl IntoIterator<Item = (Bytes, Usage)>,
     ) -> Self {
         let (mut keys, mut numbers) = (Vec::<Key>::new(), BTreeMap::new());
         let mut add = |key: Bytes, usage: Usage, condition, is_only_compared| {
@@ -173,10 +182,10 @@ impl Transaction {
             (add(key, item.usage(), condition, matches!(item, Item::RequireValue(_))), item)
         };
         let items: Vec<_> = items.into_iter().enumerate().map(numbered).collect();
-        of_program.into_iter().for_each(|(key, usage)| _ = add(key, usage, None, false));
+        other_keys.into_iter().for_each(|(key, usage)| _ = add(key, usage, None, false));
         let sizes = keys.iter().map(|key| key.key.len()).chain(items.iter().map(|(_, item)| item.bytes()));
         let bytes = sizes.chain(program.as_ref().map(Bytes::len)).sum();
-        Transaction { keys, items, program, bytes }
+        Transaction { keys, items, program, number: None, bytes }
     }
 
     /// Its keys. Each is there once.
@@ -192,6 +201,11 @@ impl Transaction {
     /// The keys that it may change.
     pub fn written(&self) -> impl Iterator<Item = &Key> {
         self.keys.iter().filter(|key| key.usage.writes)
+    }
+
+    /// Its [`Number`], if it has one. Its last key then has the receipt.
+    pub fn number(&self) -> Option<Number> {
+        self.number
     }
 
     pub(crate) fn program(&self) -> Option<&Bytes> {

@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `world` | the nodes, the workers, and the messages between them |
 //! | `store` | the keys, and what must hold after each write |
+//! | `writes` | the writes through a shard, and what must hold for them |
 //! | `faults` | a run with random faults, and what must hold after them |
 //! | `stories` | runs without faults: how many shards move, and how fast |
 //! | `calls`, `traces` | what a worker does, for the tests of the other clients |
@@ -22,6 +23,7 @@ mod store;
 mod stories;
 mod traces;
 mod world;
+mod writes;
 
 use thrifty_core::mutants::{Mutant, plant};
 

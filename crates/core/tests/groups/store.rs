@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use thrifty_core::group::{Found, GroupName, Outcome, Shard, State, Table, WorkerId};
+use thrifty_core::group::{Found, GroupName, Outcome, Shard, State, Table, WorkerId, numbered};
 use thrifty_core::record::Version;
 use thrifty_core::request::change::{Change, Condition, Edit};
 use thrifty_core::ring::token::Segment;
-use thrifty_core::transaction::Item;
+use thrifty_core::transaction::{Item, Number, Verdict};
 
 pub(crate) struct Store {
     pub(crate) group: GroupName,
@@ -33,6 +33,22 @@ impl Store {
     /// The token with which a write through this shard succeeds.
     pub(crate) fn fence(&self, shard: Shard) -> Option<u64> {
         self.fences.get(shard.index())?.0
+    }
+
+    /// A write through a shard. Returns whether it takes effect now; `None` if it is refused.
+    pub(crate) fn write(&mut self, shard: Shard, fence: u64, number: Option<Number>) -> Option<bool> {
+        let is_held = self.fence(shard) == Some(fence);
+        let Some(number) = number else { return is_held.then_some(true) };
+        let transaction = numbered(self.group.claim(shard), number, Vec::new()).unwrap();
+        let key = transaction.keys().last().unwrap().key.clone();
+        match number.judge(self.keys.get(&key).map(|(_, receipt)| &receipt[..])) {
+            Verdict::New if is_held => {
+                self.keys.insert(key, (Version::ABSENT, number.receipt([])));
+                Some(true)
+            }
+            Verdict::Done(_) => Some(false),
+            Verdict::New | Verdict::Superseded => None,
+        }
     }
 
     pub(crate) fn transact(&mut self, items: Vec<(Bytes, Item)>) -> Result<Outcome, String> {
@@ -70,6 +86,9 @@ impl Store {
             self.table = table.transpose().unwrap().unwrap_or_default();
             self.check_claims()?;
             self.check_drains()?;
+            if !self.keys.contains_key(&self.group.table()) && self.keys.len() > 2 {
+                return Err("the removal has left more than the leases and the history".into());
+            }
         }
         Ok(Outcome::Done(results))
     }

@@ -5,6 +5,10 @@
 //! A line has the time in milliseconds and a call, which `advance` follows. After `=>` come the orders of both in
 //! alphabetical order, the end of the lease, and when to advance again. A grant is `SHARD:TOKEN:REVOKED`. A renewal
 //! ends with the shards that are held, those that have failed, and that of the last error.
+//!
+//! `testdata/writer_traces.txt` has the same for a [`Writer`] with a timeout of a second. A line has the time, and the
+//! beginning of a transaction or the end of an attempt. After `=>` come what follows, the sequence of the next attempt,
+//! and when the transaction may end.
 
 use crate::calls::Call;
 use crate::faults;
@@ -12,12 +16,12 @@ use crate::world::World;
 use check::rng::Rng;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use thrifty_core::group::{Assignment, Grant, Order, Shard, Worker};
+use thrifty_core::group::{Assignment, Attempted, Grant, Order, Shard, Then, Worker, Writer};
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::ring::node::Moment;
 use thrifty_core::ring::token::{Segment, SegmentCount};
 
-const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/worker_traces.txt");
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata");
 
 /// The number of traces of each kind, and the most calls of one.
 const TRACES: usize = 10;
@@ -136,16 +140,49 @@ fn traces() -> Vec<Trace> {
     (0..).flat_map(simulated).take(TRACES).chain((0..).map(random).take(TRACES)).collect()
 }
 
-#[test]
-fn the_recorded_traces_are_those_of_this_worker() {
-    let text = String::from_iter(traces().iter().map(replayed));
-    if std::env::var_os("THRIFTY_RECORD").is_some() {
-        std::fs::write(FILE, &text).unwrap();
+/// What a writer does if its attempts end at random.
+fn writer_trace() -> String {
+    use Attempted::{Done, Exhausted, Invalid, Refused, Unavailable, Unknown};
+    let (mut rng, mut writer) = (Rng::new(0), Writer::new(1, Duration::from_secs(1)));
+    let (mut text, mut now, mut then) = (String::new(), 0, Then::End);
+    for _ in 0..TRACES * CALLS {
+        now += rng.pick(&[0, 100, 5_000, 10_000]);
+        let call = if then == Then::End {
+            let only_deletes = rng.chance(500);
+            writer.begin(only_deletes);
+            then = Then::Repeat;
+            format!("begin {}", u8::from(only_deletes))
+        } else {
+            let attempted =
+                rng.pick(&[Done, Unknown, Unknown, Unavailable, Exhausted, Exhausted, Invalid, Refused]);
+            then = writer.attempted(attempted, Duration::from_millis(now));
+            format!("{attempted:?}").to_lowercase()
+        };
+        let then = match then {
+            Then::Repeat => "repeat".into(),
+            Then::DropNumber(at) => format!("drop_number {}", at.as_millis()),
+            Then::End => "end".into(),
+        };
+        let sequence = writer.number().map_or("none".into(), |number| number.sequence.to_string());
+        text += &format!("{now} {call} => {then}; {sequence}; {}\n", writer.ends_at().as_millis());
     }
-    assert!(
-        std::fs::read_to_string(FILE).unwrap() == text,
-        "the rules or the simulator have changed: record them with THRIFTY_RECORD=1, and test the other clients"
-    );
+    text
+}
+
+#[test]
+fn the_recorded_traces_are_those_of_these_rules() {
+    for (name, text) in
+        [("worker", String::from_iter(traces().iter().map(replayed))), ("writer", writer_trace())]
+    {
+        let file = format!("{FOLDER}/{name}_traces.txt");
+        if std::env::var_os("THRIFTY_RECORD").is_some() {
+            std::fs::write(&file, &text).unwrap();
+        }
+        assert!(
+            std::fs::read_to_string(file).unwrap() == text,
+            "the rules or the simulator have changed: record them with THRIFTY_RECORD=1, and test the other clients"
+        );
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use crate::calls::Call;
 use crate::store::Store;
+use crate::writes::{self, Writes};
 use bytes::Bytes;
 use check::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,6 +107,7 @@ enum Event {
     Transact(Vec<(Bytes, Item)>, Option<(usize, u64)>),
     Node(usize, u64, AtNode),
     Process(usize, AtProcess),
+    Write(writes::Event),
 }
 
 enum AtNode {
@@ -135,6 +137,7 @@ pub(crate) struct World {
     /// The time that a transaction takes for each of its items.
     pub(crate) item_time: Time,
     pub(crate) store: Store,
+    writes: Writes,
     pub(crate) nodes: Vec<Node>,
     pub(crate) processes: Vec<Process>,
     streams: Vec<Stream>,
@@ -154,6 +157,7 @@ impl World {
             trouble: 0,
             item_time: 0,
             store,
+            writes: Writes::new(seed),
             nodes,
             processes,
             streams,
@@ -320,13 +324,14 @@ impl World {
 
     fn handle(&mut self, event: Event) -> Result<(), String> {
         let paused_until = match event {
-            Event::Transact(..) => 0,
+            Event::Transact(..) | Event::Write(_) => 0,
             Event::Node(node, ..) => self.nodes[node].paused_until,
             Event::Process(process, _) => self.processes[process].paused_until,
         };
         match event {
             _ if self.now < paused_until => self.after(paused_until - self.now, event),
             Event::Transact(items, waiting) => self.transact(items, waiting)?,
+            Event::Write(event) => self.write(event)?,
             Event::Node(node, life, event) if life == self.nodes[node].life => self.at_node(node, event),
             Event::Process(process, event) if self.processes[process].is_alive => {
                 self.at_process(process, event)?
@@ -351,6 +356,16 @@ impl World {
             self.after(delay, Event::Node(node, self.nodes[node].life, AtNode::Hint));
         }
         self.processes.iter().try_for_each(|process| self.check(process))
+    }
+
+    fn write(&mut self, event: writes::Event) -> Result<(), String> {
+        let work =
+            self.processes.iter().filter(|it| it.is_alive).filter_map(|it| it.work.get(&writes::SHARD));
+        let is_held = |fence| work.clone().any(|work| work.fence == fence && !work.is_abandoned);
+        for (time, next) in self.writes.handle(event, self.now, &mut self.store, is_held)? {
+            self.after(time, Event::Write(next));
+        }
+        Ok(())
     }
 
     /// The invariant: if a worker may work on a shard, then the shard's claim has its token.
@@ -496,6 +511,9 @@ impl World {
                 it.work.insert(shard, Work { fence, is_stopping: false, has_failed, is_abandoned: false });
                 if self.store.fence(shard) != Some(fence) || !self.begun.insert((shard, fence)) {
                     return Err(format!("{} begins shard {shard} with an old token", it.profile.name));
+                }
+                if shard == writes::SHARD {
+                    self.after(0, Event::Write(writes::Event::Begin(fence)));
                 }
                 if has_failed {
                     self.after(RESTART_AFTER, Event::Process(process, AtProcess::Fail(shard, fence)));

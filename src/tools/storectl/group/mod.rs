@@ -27,7 +27,7 @@ Examples:
   storectl group rm billing
 
 Exit codes: 0 ok, 1 no such group or worker, 2 wrong usage, 3 the ring doesn't answer or the key has no owner now,
-4 refused.")]
+4 refused, 5 outcome unknown.")]
 pub(crate) enum GroupCommand {
     /// List the groups
     #[command(visible_alias = "list")]
@@ -65,6 +65,8 @@ pub(crate) enum GroupCommand {
         undo: bool,
     },
     /// Remove a group that has no workers. The keys that they have written stay
+    ///
+    /// Thousands of shards on slow disks may need a longer --timeout.
     #[command(visible_alias = "remove")]
     Rm {
         /// The name of the group

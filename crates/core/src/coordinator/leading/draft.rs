@@ -7,7 +7,7 @@ use crate::record::{Record, Version};
 use crate::request::change::{Change, Edit, Unmet, number};
 use crate::request::quorum::Consistency;
 use crate::ring::token::Epoch;
-use crate::transaction::{Item, MAX_RETURNED_BYTES, Program, Ran, Transaction};
+use crate::transaction::{Item, MAX_RETURNED_BYTES, Number, Program, Ran, Transaction, Verdict};
 
 /// What a result takes in a message, besides its value and its content type.
 const RESULT_BYTES: usize = 64;
@@ -65,7 +65,11 @@ impl Draft {
         let now_ms = gone.filter_map(|record| record.expires_at_ms).fold(time.now_ms, u64::max);
         let time = Time { now_ms, latest_ms: time.latest_ms.max(now_ms) };
         let mut draft = Draft { changes: vec![None; found.records.len()], found, time, result: None };
-        match (draft.apply_items(transaction), transaction.program()) {
+        let applied = match transaction.number() {
+            Some(number) => draft.apply_once(transaction, number),
+            None => draft.apply_items(transaction),
+        };
+        match (applied, transaction.program()) {
             (Ok(_), Some(text)) => {
                 let keys = transaction.keys().iter().enumerate();
                 let keys = keys.map(|(at, key)| (key.key.clone(), draft.there(at).cloned())).collect();
@@ -128,6 +132,34 @@ impl Draft {
         Reply::new(kind, version, Consistency::Quorum, self.found.epoch)
     }
 
+    /// The version that a key's value had before. A version of this transaction means nothing if it fails.
+    fn stored_version(&self, at: usize) -> Option<Version> {
+        let stored = self.found.records[at].as_ref().filter(|it| it.visible(self.time.now_ms).is_some());
+        stored.map(Record::shown_version)
+    }
+
+    /// Applies the items and stores their receipt, unless the stored receipt has this number or a higher one.
+    fn apply_once(&mut self, transaction: &Transaction, number: Number) -> Result<Reply, Failure> {
+        let at = transaction.keys().len() - 1;
+        let kinds = transaction.items().iter().filter_map(|(_, item)| match item {
+            Item::Change(change) => Some(RequestKind::of(&change.edit)),
+            _ => None,
+        });
+        match number.judge(self.there(at).and_then(|receipt| receipt.value.as_deref())) {
+            Verdict::New => {
+                let reply = self.apply_items(transaction)?;
+                let receipt = number.receipt(reply.replies.iter().flatten().map(|it| it.version));
+                self.changes[at] = Some(Record::value(self.found.versions[at], receipt));
+                Ok(reply)
+            }
+            Verdict::Done(versions) if versions.len() == kinds.clone().count() => {
+                let replies = kinds.zip(versions).map(|(kind, it)| Some(self.reply(kind, it))).collect();
+                Ok(Reply { replies, ..self.reply(RequestKind::Transaction, Version::ABSENT) })
+            }
+            _ => Err(Failure::UnmetAt(0, Unmet::Condition, self.stored_version(0))),
+        }
+    }
+
     fn apply_items(&mut self, transaction: &Transaction) -> Result<Reply, Failure> {
         let (mut replies, mut bytes) = (Vec::new(), 0);
         for (position, &(at, ref item)) in transaction.items().iter().enumerate() {
@@ -141,9 +173,7 @@ impl Draft {
                 Item::RequireValue(_) | Item::Get => Ok(()),
                 Item::Change(change) => self.apply(at, change),
             };
-            // A version of this transaction means nothing if it fails.
-            let stored = self.found.records[at].as_ref().filter(|it| it.visible(self.time.now_ms).is_some());
-            applied.map_err(|why| Failure::UnmetAt(position, why, stored.map(Record::shown_version)))?;
+            applied.map_err(|why| Failure::UnmetAt(position, why, self.stored_version(at)))?;
             let reply = match item {
                 Item::Require(_) | Item::RequireValue(_) => continue,
                 Item::Get => self.there(at).map(|record| Reply::of_value(record.clone(), self.found.epoch)),

@@ -6,7 +6,7 @@ use crate::record::intent::{AttemptId, Intent, aborted, is_decision};
 use crate::replica::engine::Engine;
 use crate::request::question::{Direction, Stretch};
 use crate::ring::protocol::TRANSACTIONS;
-use crate::transaction::{Item, LockStep, Step, Transaction};
+use crate::transaction::{Item, LockStep, Number, Step, Transaction};
 use std::collections::BTreeSet;
 
 /// An attempt of another leader.
@@ -127,6 +127,32 @@ fn a_transaction_that_changes_one_key_writes_no_intent() {
     .unwrap();
     let keys: Vec<_> = rig.records(B).into_iter().map(|(key, record)| (key, record.value)).collect();
     assert_eq!(keys, [("k".into(), Some("3".into())), ("lock".into(), None)]);
+}
+
+#[test]
+fn a_numbered_transaction_takes_effect_once_and_never_after_a_later_one() {
+    let mut rig = Rig::transacting(A);
+    let claim = "g".parse::<crate::group::GroupName>().unwrap().claim(Segment(0));
+    let grant = |token| transaction([(str::from_utf8(&claim).unwrap(), edit(value(token, None)))]);
+    let run = |rig: &mut Rig, fence, sequence| {
+        let writes = vec![("j".into(), edit(value("mine", None))), ("k".into(), edit(Edit::Delete))];
+        let numbered = crate::group::numbered(claim.clone(), Number { fence, sequence }, writes).unwrap();
+        let reply = rig.run(Request { operation: Operation::Transact(Arc::new(numbered)), ..get("") });
+        rig.pass(200);
+        reply.map(|reply| reply.replies)
+    };
+    let is_refused = |result| matches!(result, Err(Failure::UnmetAt(0, Unmet::Condition, _)));
+    rig.run(grant("7")).unwrap();
+    let first = run(&mut rig, 7, 2).unwrap();
+    rig.run(put("of another client")).unwrap();
+    assert_eq!(run(&mut rig, 7, 2), Ok(first.clone()));
+    assert!(is_refused(run(&mut rig, 7, 1)) && is_refused(run(&mut rig, 8, 1)));
+    rig.run(grant("8")).unwrap();
+    assert_eq!(run(&mut rig, 7, 2), Ok(first), "the receipt outlasts the claim");
+    assert!(is_refused(run(&mut rig, 7, 3)));
+    assert_eq!(rig.text("k").unwrap(), "of another client");
+    run(&mut rig, 8, 1).unwrap();
+    assert_eq!(rig.text("k"), None);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 The nodes decide who holds what. Each module uses only those before it:
 
-- worker: the rules of a worker, as a pure state machine
+- worker, writer: the rules of a worker and of its writes, as pure state machines
 - nodes: which node to call
 - table: a group as others see it, once or all the time
 - writes, claim: the writes through one shard, and that shard while this worker holds it

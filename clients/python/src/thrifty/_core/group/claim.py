@@ -39,7 +39,7 @@ class Claim:
         self.group = group
         self.number = number
         self.token = token
-        self.writes = Writes(self, requests)
+        self.writes = Writes(self, token, requests)
         self._requests = requests  # Limits those of all shards of the worker.
         self.was_revoked = False  # Whether it has not gone straight from kept to gone.
         self._claims = claims  # What the key of the claim begins with.

@@ -1,8 +1,7 @@
 """The writes through one shard. They take effect in the order of their calls, and are repeated while it is held.
 
 A shard has one transaction in progress, because all of them lock the key of its claim. The writes that wait for it
-share the next one. An attempt whose outcome is unknown may still take effect until its timeout. Its repeat has the same
-values, so it goes out at once. But its callers and all later writes wait for that timeout.
+share the next one. The `Writer` decides when a transaction is sent again, and when it ends.
 """
 
 import asyncio
@@ -21,18 +20,26 @@ from ..._errors import (
     ThriftyError,
     UnavailableError,
 )
-from ..._requests import Delete, Put
+from ..._requests import Delete, Put, Transact
 from ..._results import Written
 from ...store.v1 import store_pb2 as pb
-from ..transaction import Guard, transact_under
+from ..calls import call
+from ..pipeline import UnmetError
+from ..transaction import Guard
+from .writer import Attempted, Writer
 
 # The most writes of one transaction, and the most bytes unless it has only one.
 MAX_WRITES = 256
 MAX_BYTES = 1 << 20
 # The average pause before a repeat.
 PAUSE = 0.1
-# How long a write is repeated while the ring is overloaded or full. A full ring would keep its caller for ever.
-EXHAUSTED_FOR = 10
+
+_FAILURES: list[tuple[type[ThriftyError], Attempted]] = [
+    (OutcomeUnknownError, "unknown"),
+    (ExhaustedError, "exhausted"),
+    (UnavailableError, "unavailable"),
+    (InvalidError, "invalid"),
+]
 
 
 class _Waiting(NamedTuple):
@@ -41,8 +48,10 @@ class _Waiting(NamedTuple):
 
 
 class Writes:
-    def __init__(self, guard: Guard, requests: asyncio.Semaphore) -> None:
+    def __init__(self, guard: Guard, token: int, requests: asyncio.Semaphore) -> None:
         self._guard = guard
+        self._token = token
+        self._writer = Writer(guard.ring.timeout * 1000)
         self._requests = requests
         self._waiting: deque[_Waiting] = deque()
         self._sending: asyncio.Task[None] | None = None
@@ -90,26 +99,45 @@ class Writes:
                     done.set_result(write.result(result))
 
     async def _send(self, writes: list[Put | Delete]) -> Sequence[pb.TransactResult]:
-        """Ends when none of its attempts can take effect any more."""
-        unknown: OutcomeUnknownError | None = None
-        exhausted_at: float | None = None
-        settled_at = 0.0
+        writer, unknown = self._writer, None
+        writer.begin(all(isinstance(write, Delete) for write in writes))
         try:
             while True:
                 try:
                     async with self._requests:
-                        return await transact_under(self._guard.ring, [self._guard], [], writes)
-                except OutcomeUnknownError as error:
-                    unknown, settled_at = error, monotonic() + self._guard.ring.timeout
-                except ExhaustedError:
-                    exhausted_at = exhausted_at or monotonic()
-                    if monotonic() >= exhausted_at + EXHAUSTED_FOR:
-                        raise
-                except UnavailableError:
-                    pass
-                await asyncio.sleep(PAUSE * random.uniform(0.5, 1.5))
-        except ThriftyError as error:
-            raise unknown or error from None
+                        results = await self._attempt(writes)
+                except ThriftyError as error:
+                    attempted: Attempted = next((it for kind, it in _FAILURES if isinstance(error, kind)), "refused")
+                    unknown = error if attempted == "unknown" else unknown
+                    match writer.attempted(attempted, _now()):
+                        case "repeat":
+                            await asyncio.sleep(PAUSE * random.uniform(0.5, 1.5))
+                        case "drop_number":
+                            await _wait_until(writer.earlier_until)
+                        case "end":
+                            raise unknown or error from None
+                else:
+                    writer.attempted("done", _now())
+                    return results
         finally:
-            if unknown:
-                await asyncio.sleep(settled_at - monotonic())
+            await _wait_until(writer.ends_at)
+
+    async def _attempt(self, writes: list[Put | Delete]) -> Sequence[pb.TransactResult]:
+        shard, sequence = self._guard, self._writer.sequence
+        shard.check_writable()
+        condition = shard.condition
+        if sequence is not None:
+            condition = pb.KeyCondition(key=condition.key, number=pb.ShardNumber(token=self._token, sequence=sequence))
+        try:
+            return await call(shard.ring, Transact([condition], writes))
+        except UnmetError:
+            raise shard.lose() from None
+
+
+def _now() -> float:
+    return monotonic() * 1000
+
+
+async def _wait_until(moment: float) -> None:
+    if (left := moment - _now()) > 0:
+        await asyncio.sleep(left / 1000)
