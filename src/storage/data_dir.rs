@@ -6,6 +6,7 @@
 //! | `lock` | locked by the node's process, with its process id for messages |
 //! | `vault/` | the node's identity and state, see [`vault`] |
 //! | `engine/` | its records, if it keeps them on disk |
+//! | `data.removed-1/` | the data of a former node, if that can't be kept beside this folder |
 //!
 //! Two mistakes must never happen:
 //!
@@ -20,15 +21,19 @@
 //! Errors here appear when a user has just started a node. So each message is one line that names the folder, the cause
 //! and what to do.
 //!
-//! Left out on purpose: deleting data. When a node is removed from its ring, its folder is
-//! [renamed](DataDir::set_aside), and the operator decides when to delete it.
+//! Left out on purpose: deleting data. When a node is removed from its ring, its data is
+//! [set aside](DataDir::set_aside), and the operator decides when to delete it.
+
+mod aside;
 
 use crate::storage::StorageError;
 use crate::storage::vault::{self, DirVault, sync_folder};
+use aside::SET_ASIDE;
 use fs4::{FileExt, TryLockError};
-use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
+use std::io::ErrorKind::{
+    InvalidInput, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull, Unsupported,
+};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -44,8 +49,6 @@ const LOCK: &str = "lock";
 const VAULT: &str = "vault";
 const ENGINE: &str = "engine";
 const UNFINISHED_MARKER: &str = "THRIFTY.tmp";
-/// Added to the name of a folder that is set aside, followed by a number.
-const SET_ASIDE: &str = ".removed-";
 
 /// Why a node can't use a folder. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -108,7 +111,7 @@ pub struct DataDir {
     path: PathBuf,
     vault: DirVault,
     /// Closing the file releases the lock.
-    lock: File,
+    _lock: File,
 }
 
 impl DataDir {
@@ -140,10 +143,10 @@ impl DataDir {
         }
         // Checked again under the lock: another process may have marked the folder and ended meanwhile.
         let vault = if marked()? { Ok(()) } else { mark(&path) };
-        let vault = vault.and_then(|()| sync_names(&path));
+        let vault = vault.and_then(|()| sync_names(&path)).and_then(|()| aside::resume(&path));
         let vault = vault.and_then(|()| DirVault::open(path.join(VAULT)).map_err(cause));
         let vault = vault.map_err(unreadable)?;
-        Ok(DataDir { path, vault, lock })
+        Ok(DataDir { path, vault, _lock: lock })
     }
 
     /// The folder.
@@ -183,28 +186,6 @@ impl DataDir {
         available.map_err(|error| {
             StorageError::io(format!("reading the free space of {} failed", self.path.display()), error)
         })
-    }
-
-    /// Renames the folder to `<name>.removed-<n>`. The next start in its place creates a new node, and the data is
-    /// kept. All files in it must be closed before.
-    pub fn set_aside(self) -> Result<PathBuf, StorageError> {
-        let failed = |error| StorageError::io(format!("setting {} aside failed", self.path.display()), error);
-        // The path may end in `.` or `..`, which has no name to append to.
-        let path = fs::canonicalize(&self.path).map_err(failed)?;
-        let target = |n: u32| {
-            let mut name: OsString = path.clone().into_os_string();
-            name.push(format!("{SET_ASIDE}{n}"));
-            PathBuf::from(name)
-        };
-        let free = (1..u32::MAX).map(target).find(|target| fs::symlink_metadata(target).is_err());
-        let target = free.ok_or_else(|| failed(io::ErrorKind::AlreadyExists.into()))?;
-        if cfg!(windows) {
-            // Windows can't rename a folder with an open file.
-            drop(self.lock);
-        }
-        fs::rename(&path, &target).map_err(failed)?;
-        sync_folder(target.parent().unwrap_or(Path::new(".")))?;
-        Ok(target)
     }
 
     /// The data folders directly under `root`. Those whose names are numbers come first, in their order. Folders that
@@ -326,8 +307,11 @@ fn take_lock(path: &Path) -> Result<File, DataDirError> {
         }
         Err(TryLockError::Error(error)) => return Err(unreadable(error)),
     }
+    // The id is only for messages, so a full disk need not take it.
     let written = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
-    written.map_err(unreadable)?;
+    if let Some(error) = written.err().filter(|error| ![StorageFull, QuotaExceeded].contains(&error.kind())) {
+        return Err(unreadable(error));
+    }
     Ok(lock)
 }
 
@@ -423,21 +407,6 @@ mod tests {
         fs::write(&path, "").unwrap();
         let error = DataDir::open(&path).unwrap_err();
         assert!(matches!(error, DataDirError::Unreadable { .. }), "{error}");
-    }
-
-    #[test]
-    fn a_folder_set_aside_keeps_its_data_and_frees_its_name() {
-        let root = tempfile::tempdir().unwrap();
-        let path = root.path().join("1");
-        for n in 1..3u8 {
-            let dir = DataDir::open(&path).unwrap();
-            dir.vault().save("id", &[n]).unwrap();
-            let aside = dir.set_aside().unwrap();
-            assert!(aside.ends_with(format!("1.removed-{n}")), "{}", aside.display());
-            assert!(!path.exists());
-            assert_eq!(DataDir::open(aside).unwrap().vault().load("id").unwrap().unwrap(), [n]);
-        }
-        assert_eq!(DataDir::candidates(root.path()), [] as [PathBuf; 0]);
     }
 
     #[test]

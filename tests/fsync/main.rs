@@ -12,6 +12,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests are tests")]
 
+mod aside;
 mod disk;
 mod facts;
 mod full;
@@ -126,6 +127,11 @@ fn blobs_can_be_replaced_while_another_program_takes_all_free_space() {
 #[test]
 fn node_state_survives_kills_and_power_cuts() {
     holds(facts::node_state, 150);
+}
+
+#[test]
+fn data_is_set_aside_wholly_or_not_at_all() {
+    holds(aside::start_over, 240);
 }
 
 #[test]

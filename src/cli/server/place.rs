@@ -282,7 +282,7 @@ fn recall(directory: &DataDir) -> Result<(Memory, Option<String>), LocationError
     }
 }
 
-/// Returns the directory itself. If its node was removed from its ring, returns a new directory in its place.
+/// Returns the directory. If its node was removed from its ring, its data is set aside first.
 fn renewed(directory: DataDir) -> anyhow::Result<DataDir> {
     match removed_from(&directory.vault())? {
         Some(last) => {
@@ -293,21 +293,18 @@ fn renewed(directory: DataDir) -> anyhow::Result<DataDir> {
     }
 }
 
-/// Renames a directory and makes a new one in its place. The new node looks for the ring of the layout `last`, and
-/// `replaces` a member.
+/// Sets the data in a directory aside, for a new node. That node looks for the ring of the layout `last`, and `replaces`
+/// a member.
 fn start_over(
-    directory: DataDir,
+    mut directory: DataDir,
     last: Option<&Layout>,
     replaces: Option<ShortId>,
 ) -> anyhow::Result<DataDir> {
-    let path = directory.path().to_owned();
-    let aside = directory.set_aside()?;
+    let aside = directory.start_over(|vault| {
+        save_replaced(vault, replaces)?;
+        last.map_or(Ok(()), |last| save_departure(vault, last))
+    })?;
     news!("the data of the former node is kept in {}", aside.display());
-    let directory = DataDir::open(&path)?;
-    save_replaced(&directory.vault(), replaces)?;
-    if let Some(last) = last {
-        save_departure(&directory.vault(), last)?;
-    }
     Ok(directory)
 }
 
