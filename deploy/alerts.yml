@@ -8,7 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Some keys of {{ $labels.job }} can't be read or written
-          description: Too few of their owners are up and have good copies. `storectl doctor` says what to do.
+          description: Too few of their owners are up, have good copies, and have room. `storectl doctor` says what to do.
       # Without this, the alerts about copies would end when the last node fails.
       - alert: ThriftyRingUnknown
         expr: max by (job) (max_over_time(thrifty_segments[7d])) unless max by (job) (thrifty_segments)
@@ -31,14 +31,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The next failure of a node makes keys of {{ $labels.job }} unavailable
-          description: A node is missing, is down, heals, or its disk hangs. `storectl status` shows which one.
+          description: A node is missing, is down or full, heals, or its disk hangs. `storectl status` shows which one.
       - alert: ThriftyCopiesMissing
         expr: max by (job) (thrifty_segments_without_all_owners) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: Some keys of {{ $labels.job }} have fewer copies than they should
-          description: The ring can't make them by itself, for example because it has too few nodes. `storectl doctor` says what to do.
+          description: The ring can't make them by itself, for example because it has too few nodes or too little space. `storectl doctor` says what to do.
       - alert: ThriftyValuesRefused
         expr: thrifty_refuses_values == 1
         for: 1m

@@ -32,7 +32,7 @@ tests:
           - exp_labels: { severity: warning, job: a }
             exp_annotations:
               summary: The next failure of a node makes keys of a unavailable
-              description: A node is missing, is down, heals, or its disk hangs. `storectl status` shows which one.
+              description: A node is missing, is down or full, heals, or its disk hangs. `storectl status` shows which one.
       - { eval_time: 25m, alertname: ThriftyKeysUnavailable }
       - eval_time: 25m
         alertname: ThriftyClockWrong

@@ -50,6 +50,11 @@ pub fn one_line(text: &str) -> String {
     line
 }
 
+/// An amount of space that is needed, rounded up to whole MiB.
+pub(crate) fn mebibytes(bytes: u64) -> String {
+    format!("{} MiB", bytes.div_ceil(1 << 20))
+}
+
 /// The error of a parser as one short line. It may quote any amount of input, so this leaves out its middle.
 pub fn excerpt(error: impl ToString) -> String {
     let text = error.to_string();

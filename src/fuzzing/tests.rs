@@ -163,6 +163,7 @@ fn peer_seeds(ring: &Layout) -> Vec<Seed> {
         ring_id: ring_id.clone(),
         member: Some(joiner),
         settings: Some(pb::Settings { replicas: Some(3), segments: Some(8) }),
+        ..pb::JoinRequest::default()
     };
     let prepare =
         pb::PrepareRequest { from: from.clone(), ring_id: ring_id.clone(), target: 6, ballot: ballot() };

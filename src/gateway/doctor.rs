@@ -3,13 +3,13 @@
 mod copies;
 mod traffic;
 
-pub use copies::{CANNOT_TAKE_OVER, can_remove, shortage};
+pub use copies::{CANNOT_TAKE_OVER, can_remove, lacking_room, shortage};
 pub use traffic::traffic_hints;
 
 use super::json::{disk_hangs, id, redundancy, state};
 use crate::core::ring::census::Census;
 use crate::core::ring::layout::{Kind, Layout};
-use crate::text::{counted, utc};
+use crate::text::{counted, mebibytes, one_line, utc};
 use crate::wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -140,14 +140,23 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
             let slow = "its disk is slow: one of 100 writes waited for";
             Ok((took > SLOW_SYNC).then(|| format!("{slow} {} ms or longer", took.as_millis())))
         });
+        let lacking = lacking_room(status, layout);
         all.each("there is enough free space", |node, health| {
             let free = health.free_bytes.ok_or(Unknown)?;
             let only = format!("it has only {} MiB of free space", free >> 20);
-            Ok(match node.full {
-                true => Some(format!("{only}, so it refuses new values: free some, or delete keys")),
-                false => (node.durable && free < LITTLE_SPACE).then_some(only),
-            })
+            let problem = match lacking.get(&id(node)) {
+                _ if node.full => Some(format!("{only}, so it refuses new values: free some, or delete keys")),
+                Some(lacks) => Some(format!(
+                    "a change of the ring has filled it, and is not tried again until about {} more are free there: \
+                     free some space, delete keys, or start another node",
+                    mebibytes(*lacks)
+                )),
+                None => (node.durable && free < LITTLE_SPACE).then_some(only),
+            };
+            Ok(problem.map(|problem| health.former_data.iter().fold(problem, |all, it| all + ". " + &one_line(it))))
         });
+        let delayed = nodes.iter().flat_map(|node| &node.health).flat_map(|health| &health.delayed_joins);
+        all.found.extend(delayed.map(|why| Finding { ok: false, text: one_line(why) }));
         all.each("no disk is known to be damaged, and no scrub is overdue", |node, health| {
             Ok(health.disk.as_ref().and_then(|disk| damage(disk, node.clock_ms?)))
         });
@@ -295,9 +304,8 @@ mod tests {
                 sync_p99_us: Some(900),
                 free_bytes: Some(1 << 40),
                 certificate_expires_ms: Some(NOW_MS + 90 * 86_400_000),
-                disk: None,
-                unsupported: Vec::new(),
                 backed_up_at_ms: Some(NOW_MS - at * 49 * 3_600_000),
+                ..Health::default()
             }),
             ..NodeStatus::default()
         };
@@ -331,6 +339,10 @@ mod tests {
         check("free some space there", &|status| {
             (status.nodes[0].clock_ms, status.nodes[1].full) = (None, true);
             status.nodes[0].set_state(NodeState::Down);
+        });
+        check("fewer than 3 good copies: free some space", &|status| status.nodes[0].full = true);
+        check("8 of 8 segments take no new values", &|status| {
+            status.nodes[1..].iter_mut().for_each(|node| node.full = true);
         });
         check("next failure", &|status| status.may_lose = 0);
         check("off by -3.0 s", &|status| status.nodes[2].skew_ms = Some(-3_000));

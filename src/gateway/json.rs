@@ -38,7 +38,7 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
             })),
         })
     };
-    let Redundancy { without_quorum, lacking, unknown, .. } = redundancy(status, layout);
+    let Redundancy { without_quorum, without_room, lacking, unknown, .. } = redundancy(status, layout);
     json!({
         "ring": status.ring,
         "ring_id": convert::ring_id(&status.ring_id).map(|id| id.to_string()).unwrap_or_default(),
@@ -49,6 +49,7 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
         "segments": status.segments,
         "may_lose": status.may_lose,
         "segments_without_quorum": without_quorum,
+        "segments_without_room": without_room,
         "segments_without_all_owners": lacking,
         "nodes_unknown": unknown,
         "segments_with_too_few_owners": layout.short(),

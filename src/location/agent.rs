@@ -33,7 +33,7 @@ use bytes::Bytes;
 use foca::Timer;
 pub(super) use second_ring::Stranger;
 use second_ring::Surveys;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,7 +61,7 @@ pub enum Event {
     /// A message of another node, with the call that waits for the answer, if one does.
     Message(NodeId, Message, Option<oneshot::Sender<Reply>>),
     /// Packets of the sender's failure detector. The number is set if the sender suspects this node: it is the
-    /// suspected incarnation. The flag says whether the sender has no space left.
+    /// suspected incarnation. The flag says whether the sender has no space left, which the census knows already.
     Packets(NodeId, Vec<Bytes>, Option<u16>, bool),
     /// A node sent its epoch.
     Met(NodeId, Epoch),
@@ -156,6 +156,7 @@ pub(crate) fn start_with(
         holdings: HoldingsSource(Arc::downgrade(&host)),
         fetches: Default::default(),
         vitals: Default::default(),
+        room: Default::default(),
         written: Default::default(),
         events,
         at_disk: Default::default(),
@@ -276,8 +277,8 @@ struct Agent {
     leaving: Option<Leaving>,
     /// Set while this node wants to leave or to have another one removed.
     waiting: Option<Waiting>,
-    /// The members that last reported that they have no space left.
-    full: BTreeSet<NodeId>,
+    /// What the log has said about the data of former nodes since this one is full.
+    advised: Vec<String>,
     /// The last liveness of each member in the log.
     reported: HashMap<NodeId, Liveness>,
     /// A member to remove as soon as it is down. [`Agent::replace`] clears it if that member is alive.
@@ -324,7 +325,7 @@ impl Agent {
             gathering: None,
             leaving: None,
             waiting: None,
-            full: BTreeSet::new(),
+            advised: Vec::new(),
             reported: HashMap::new(),
             replaces: None,
             rival: None,
@@ -418,9 +419,9 @@ impl Agent {
                 let outputs = self.decide(|m, now, view| m.handle(from, message, now, view));
                 return self.carry_out(outputs, reply.map(|reply| (from, reply))).await;
             }
-            Event::Packets(from, packets, suspected, full) => {
+            Event::Packets(from, packets, suspected, _) => {
                 self.heard(from);
-                self.hear_gossip(from, &packets, suspected, full);
+                self.hear_gossip(from, &packets, suspected);
             }
             Event::Met(from, epoch) => {
                 self.heard(from);
@@ -487,15 +488,10 @@ impl Agent {
         Ok(None)
     }
 
-    /// Takes in what another node gossips. `suspected` is set if that node suspects this one, and `full` if it has no
-    /// space left.
-    fn hear_gossip(&mut self, from: NodeId, packets: &[Bytes], suspected: Option<u16>, full: bool) {
+    /// Takes in what another node gossips. `suspected` is set if that node suspects this one.
+    fn hear_gossip(&mut self, from: NodeId, packets: &[Bytes], suspected: Option<u16>) {
         let layout = self.membership.layout().clone();
         let is_member = |id| layout.is_member(id);
-        self.full.retain(|id| *id != from && is_member(*id));
-        if full && is_member(from) {
-            self.full.insert(from);
-        }
         packets.iter().for_each(|packet| self.gossip.receive(from, packet, is_member));
         let suspected = suspected.filter(|_| is_member(from));
         suspected.into_iter().for_each(|incarnation| self.gossip.refute(incarnation));
@@ -535,6 +531,7 @@ impl Agent {
         self.report_liveness(&layout);
         resume::remember(&self.location, &mut self.state, &self.members.addresses).await;
         self.replace().await?;
+        self.location.observe_room(&layout);
         let own = self.location.vitals();
         self.location
             .each_vitals(&layout, &own, |id, vitals| self.membership.hear_vitals(id, vitals.cloned()));
@@ -548,6 +545,7 @@ impl Agent {
         if departure.is_none() {
             self.explain_waiting();
             self.log_handoff();
+            self.advise_on_former_data();
         }
         Ok(departure)
     }

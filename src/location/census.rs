@@ -9,10 +9,11 @@ use std::sync::atomic::Ordering;
 impl Location {
     /// The state of this node's copies.
     pub(crate) fn vitals(&self) -> Vitals {
-        let mut vitals = self.shared.holdings.0.upgrade().map(|host| host.vitals()).unwrap_or_default();
+        let host = self.shared.holdings.0.upgrade();
+        let mut vitals = host.map(|it| Vitals { is_full: it.is_full(), ..it.vitals() }).unwrap_or_default();
         let gathered = self.progress().map_or(0, |progress| progress.steps.load(Ordering::Relaxed));
         vitals.steps = vitals.steps.saturating_add(gathered);
-        vitals
+        self.gauged(vitals)
     }
 
     /// The census by gossip.
@@ -46,12 +47,9 @@ impl Location {
     }
 
     /// Keeps what a member has said with its gossip.
-    pub(super) fn hear_vitals(&self, layout: &Layout, from: NodeId, vitals: Option<Vitals>) {
+    pub(super) fn hear_vitals(&self, layout: &Layout, from: NodeId, vitals: Vitals) {
         let mut heard = self.heard_vitals();
-        match vitals {
-            Some(vitals) => heard.insert(from, vitals),
-            None => heard.remove(&from),
-        };
+        heard.insert(from, vitals);
         if heard.len() >= layout.members.len() {
             heard.retain(|id, _| layout.is_member(*id));
         }

@@ -104,13 +104,16 @@ async fn join(location: &Location, ring: &Known) -> Result<Option<Arc<Layout>>, 
             replicas: config.replicas.map(convert::replicas_to),
             segments: config.segments.map(|count| count.get() as u32),
         }),
+        ..JoinRequest::default()
     };
     let (mut said, mut explained) = (false, String::new());
     let mut addresses: VecDeque<Address> = ring.members.iter().cloned().collect();
     let mut silent = 0;
     while silent < 2 * addresses.len() + 4 {
         let Some(address) = addresses.front().cloned() else { break };
-        match location.shared.peers.join(&address, join.clone()).await {
+        let limit = location.vitals().limit.map(convert::limit_to);
+        let request = JoinRequest { limit, former_data: location.former_data(), ..join.clone() };
+        match location.shared.peers.join(&address, request).await {
             Ok((layout, _)) if layout.is_member(location.me()) => return Ok(Some(Arc::new(layout))),
             Ok((layout, obstacle)) => {
                 silent = 0;
@@ -123,9 +126,11 @@ async fn join(location: &Location, ring: &Known) -> Result<Option<Arc<Layout>>, 
                     said = true;
                     news!("found ring {} of {}, asking to join", layout.name, layout.members.len());
                 }
-                if !obstacle.is_empty() && obstacle != explained {
-                    news!("ring {} can't take this node in yet: {obstacle}", layout.name);
-                    explained = obstacle;
+                // The figures in it may change with each answer.
+                let reason = obstacle.replace(|char: char| char.is_ascii_digit(), "");
+                if !reason.is_empty() && reason != explained {
+                    tracing::warn!(target: "thrifty::news", "ring {} can't take this node in yet: {obstacle}", layout.name);
+                    explained = reason;
                 }
             }
             Err(status) if status.code() == tonic::Code::FailedPrecondition => {

@@ -30,6 +30,7 @@
 //! - `sources`: the machine's clocks and random numbers, or those of a test
 //! - `clocks`: the node's time, and the limit for stamps of other nodes
 //! - `census`: what the members say about their copies
+//! - `room`: what a node knows and says about a lack of space
 //! - [`pulse`]: status, liveness and readiness
 //!
 //! `agent`, `gossip` and `peers` are deprecated for use outside this crate. They stay public because version 0.1.0 has
@@ -53,6 +54,7 @@ pub mod peers;
 pub mod pulse;
 mod refusals;
 mod resume;
+mod room;
 mod search;
 pub mod service;
 mod sources;
@@ -64,6 +66,8 @@ pub use crate::core::ring::node::{Address, Liveness, NodeId};
 pub use crate::core::ring::ownership::OwnershipChange;
 pub use crate::core::ring::token::{Epoch, Segment, SegmentCount};
 pub use ownership::{Owner, OwnershipChanges};
+#[cfg(feature = "bin")]
+pub(crate) use room::FormerData;
 
 use crate::core::record::clock::ACCEPT_AHEAD;
 use crate::core::replica::collection::Found;
@@ -428,6 +432,7 @@ struct Shared {
     written: Mutex<HashMap<NodeId, u64>>,
     /// What the other members have last said about their copies.
     vitals: Mutex<BTreeMap<NodeId, Vitals>>,
+    room: Mutex<room::Room>,
     /// Whether the agent waits for the disk.
     at_disk: AtomicBool,
     /// When this node was first asked to leave or stop.

@@ -193,7 +193,8 @@ impl Metrics {
         });
         self.gauges("members", "Members of the ring.", members);
         let census = location.census(layout);
-        let Redundancy { may_lose, without_quorum, lacking, unknown, .. } = census.redundancy(layout);
+        let Redundancy { may_lose, without_quorum, without_room, lacking, unknown, .. } =
+            census.redundancy(layout);
         self.gauge(
             "members_unknown",
             "Members whose state this node doesn't know. Their copies count as missing.",
@@ -207,13 +208,18 @@ impl Metrics {
         self.gauge("segments", "Segments of which the ring consists.", layout.segments.get() as f64);
         self.gauge(
             "segments_without_all_owners",
-            "Segments with fewer good copies than replicas: an owner is missing, is down, heals, or its disk hangs.",
+            "Segments with fewer good copies than replicas: an owner is missing, is down or full, heals, or its disk hangs.",
             lacking as f64,
         );
         self.gauge(
             "segments_without_quorum",
             "Segments whose keys can't be written, because too few of their copies are good.",
             without_quorum as f64,
+        );
+        self.gauge(
+            "segments_without_room",
+            "Segments that take no new values, only because too many of their owners are full.",
+            without_room as f64,
         );
         let owned = layout.ids().zip(layout.shares()).find(|(id, _)| *id == location.me());
         self.gauge(

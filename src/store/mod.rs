@@ -245,6 +245,12 @@ impl SegmentHost for Store {
             disk_hangs: self.owner.disk_hangs(),
             needs_collection: needs_collection.load(Ordering::Relaxed),
             steps: healed.steps.load(Ordering::Relaxed) + self.sent().map_or(0, |sent| sent.bytes),
+            // At exactly the reserve, a node is not full yet.
+            room: self.owner.space.last_seen().map(|(free, reserve)| match self.owner.is_full() {
+                true => 0,
+                false => free.saturating_sub(reserve).max(1),
+            }),
+            ..Vitals::default()
         }
     }
 

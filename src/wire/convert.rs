@@ -7,7 +7,7 @@ mod scan;
 mod snapshots;
 mod users;
 
-pub use census::{census, sent, sent_to, vitals, vitals_to};
+pub use census::{census, limit, limit_to, sent, sent_to, vitals, vitals_to};
 pub use group::Joining;
 pub use ring::{
     accepted, accepted_to, announcement, announcement_to, announcements, ballot, ballot_to, kind, kind_to,

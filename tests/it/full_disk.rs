@@ -26,11 +26,11 @@ const RESERVE: [&str; 2] = ["--disk-reserve", "480MiB"];
 const LITTLE: u64 = 450;
 
 /// A small file system. It is unmounted when this is dropped.
-struct SmallDisk(PathBuf);
+pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Mounts a file system; `None` if the test may not do that.
-    fn mount(at: &Path) -> Option<Self> {
+    pub(crate) fn mount(at: &Path) -> Option<Self> {
         fs::create_dir(at).unwrap();
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", SIZE, "tmpfs"]).arg(at).status();
         if mounted.is_ok_and(|status| status.success()) {
@@ -59,7 +59,7 @@ impl SmallDisk {
     }
 
     /// Fills the disk until this many MiB are free.
-    fn fill_up_to(&self, remain: u64) {
+    pub(crate) fn fill_up_to(&self, remain: u64) {
         let mut filler = File::options().create(true).append(true).open(self.filler()).unwrap();
         let mebibyte = vec![0; 1 << 20];
         while self.free_mebibytes() > remain {

@@ -32,6 +32,7 @@ mod pipeline;
 mod redis;
 mod replicas;
 mod restore;
+mod room;
 mod scan;
 mod service;
 mod services;

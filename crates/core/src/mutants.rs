@@ -428,6 +428,8 @@ mutants! {
         NoLeap,
         /// The ring removes a member by itself although no other one can take its copies.
         RemovedUnreplaced,
+        /// A change that has filled a node is tried again without more space.
+        LimitIgnored,
         /// Accepts of an older epoch still count at the next one.
         AcceptsAddedAcrossEpochs,
         /// A replica serves requests of a newer epoch than the installed one.

@@ -4,6 +4,7 @@
 mod config;
 mod damage;
 mod exit;
+mod former;
 mod gates;
 mod ignored;
 mod limits;
@@ -16,7 +17,7 @@ use crate::cli::{notice, runtime};
 use crate::core::ring::layout::Kind;
 use crate::gateway::cross_site::Hosts;
 use crate::location::state::{Memory, NodeState, peek, removed_from, save_departure};
-use crate::location::{Departure, LocationConfig, LocationError};
+use crate::location::{Departure, FormerData, LocationConfig, LocationError};
 use crate::node::{self, Command, Extras, Node, NodeError, Role, StoreSettings};
 use crate::storage::data_dir::DataDir;
 use crate::storage::disk::DiskEngine;
@@ -109,6 +110,7 @@ fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()>
                         cause = %error.root_cause(),
                         "the disk is too full for this node to run: free some space, and it goes on by itself"
                     );
+                    former::name(&run.former_data);
                 }
                 std::thread::sleep(FULL_PAUSE);
                 if inbox.try_recv().is_ok() {
@@ -163,6 +165,7 @@ struct Run {
     end: End,
     place: Former,
     directory: Weak<DataDir>,
+    former_data: Vec<FormerData>,
 }
 
 enum End {
@@ -185,12 +188,14 @@ async fn run_node(
     let mut gates = Gates::bind(&options.gate)?;
     let Place { listener, address, directory, bootstrap, known } = place::choose(kind, options, again)?;
     let bound = listener.local_addr().context("the bound address can't be read")?;
+    let former_data = directory.as_deref().map(former::find).unwrap_or_default();
     let run = |end| {
         let path = directory.as_ref().map(|directory| directory.path().to_owned());
         Run {
             end,
             place: Former { bound, path },
             directory: directory.as_ref().map_or(Weak::new(), Arc::downgrade),
+            former_data: former_data.clone(),
         }
     };
     let vault: Arc<dyn Vault> = match &directory {
@@ -210,6 +215,10 @@ async fn run_node(
     let (role, state) = match opened.and_then(|role| Ok((role, NodeState::open(vault.clone())?))) {
         Err(error) if lacks_space(&error) && matches!(peek(&*vault)?.0, Memory::Member(_)) => {
             return Ok(run(End::NoSpace(error)));
+        }
+        Err(error) if lacks_space(&error) => {
+            former::name(&former_data);
+            return Err(error);
         }
         opened => opened?,
     };
@@ -256,11 +265,13 @@ async fn run_node(
     }
     let mut running = std::pin::pin!(running);
     let mut following = std::pin::pin!(manager.follow(&location));
+    let mut advising = std::pin::pin!(former::follow(&location, former_data.clone()));
     let mut told_to_end = false;
     let ended = loop {
         tokio::select! {
             ended = &mut running => break ended,
             never = &mut following => match never {},
+            never = &mut advising => match never {},
             Some(command) = inbox.recv() => {
                 told_to_end = true;
                 manager.report_end(if command == Command::Leave { "leaving" } else { STOPPING }).await;

@@ -8,6 +8,7 @@ use crate::gateway::json::{disk_hangs, id, is_healing, redundancy};
 use crate::text::counted;
 use crate::wire::convert;
 use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
+use std::collections::BTreeMap;
 
 /// The reason and the remedy if a member [can't be removed](can_remove).
 pub const CANNOT_TAKE_OVER: &str =
@@ -16,10 +17,12 @@ pub const CANNOT_TAKE_OVER: &str =
 /// What is missing, and the remedy; `None` if every segment has all its copies. `status`, `doctor` and the page all
 /// say this.
 pub fn shortage(status: &StatusResponse, layout: &Layout) -> Option<String> {
-    let Redundancy { without_quorum, lacking, replicas, unknown, .. } = redundancy(status, layout);
+    let Redundancy { without_quorum, without_room, lacking, replicas, unknown, .. } =
+        redundancy(status, layout);
     let (nodes, all) = (&status.nodes, status.segments);
     let mut what = match (without_quorum, lacking) {
         (0, 0) => return None,
+        (0, _) if without_room > 0 => format!("{without_room} of {all} segments take no new values"),
         (0, _) => format!("{lacking} of {all} segments have fewer than {replicas} good copies"),
         _ => format!("{without_quorum} of {all} segments have no quorum"),
     };
@@ -28,7 +31,9 @@ pub fn shortage(status: &StatusResponse, layout: &Layout) -> Option<String> {
     }
     let is_away = nodes.iter().any(|node| node.clock_ms.is_none() && node.state() != NodeState::Joining);
     let healing = nodes.iter().filter(|node| is_healing(node)).count();
+    let is_full = nodes.iter().any(|node| node.full);
     let remedy = match () {
+        () if is_away && is_full => "bring all nodes back, and free some space on those that are full",
         () if is_away && without_quorum > 0 => {
             "bring their nodes back, or, if their data is lost, run `storectl remove ID --force`"
         }
@@ -41,10 +46,13 @@ pub fn shortage(status: &StatusResponse, layout: &Layout) -> Option<String> {
             "free some space on the node that heals"
         }
         () if healing > 0 => "stop no node until all have healed",
+        () if is_full => "free some space on the nodes that are full, or start another node",
         () if nodes.len() < replicas => {
             &format!("start {}", counted((replicas - nodes.len()) as u64, "more node"))
         }
-        () if nodes.iter().any(|node| node.full) => "free some space, or start another node",
+        () if !lacking_room(status, layout).is_empty() => {
+            "the new ones have filled a node, so the ring waits for more space; see `storectl doctor`"
+        }
         () => "the ring is making new ones",
     };
     Some(format!("{what}: {remedy}"))
@@ -77,8 +85,19 @@ pub(super) fn fate(node: &NodeStatus, status: &StatusResponse, layout: &Layout) 
 
 /// Whether the other members could take over now, if an operator asked for the removal of this one.
 pub fn can_remove(member: NodeId, status: &StatusResponse, layout: &Layout) -> bool {
-    layout.phase != Phase::Stable
-        || planned(status, layout).1.dual_without(layout, &[member].into()).is_some()
+    let (census, wishes) = planned(status, layout);
+    layout.phase != Phase::Stable || wishes.dual_without(layout, &census, &[member].into()).is_some()
+}
+
+/// The members for which a change of the ring waits, because it has filled them before, and the room that each lacks.
+pub fn lacking_room(status: &StatusResponse, layout: &Layout) -> BTreeMap<NodeId, u64> {
+    if layout.phase != Phase::Stable {
+        return BTreeMap::new();
+    }
+    let (census, wishes) = planned(status, layout);
+    let going = status.nodes.iter().filter(|node| node.health.as_ref().is_some_and(|health| health.going));
+    let (leaves, removals) = (going.map(id).collect(), census.down.clone());
+    Wishes { leaves, removals, ..wishes }.respect_limits(layout, &census)
 }
 
 /// What the claimant would plan with.

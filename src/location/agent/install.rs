@@ -68,6 +68,7 @@ impl Agent {
         self.abort_gathering();
         let (host, installed) = (self.host.clone(), layout.clone());
         self.location.at_disk(move || host.install(installed)).await?;
+        self.location.observe_room(&layout);
         self.location.peers().set_vitals(self.location.vitals());
         let now = Instant::now();
         for id in layout.ids() {

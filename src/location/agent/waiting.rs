@@ -2,16 +2,20 @@
 
 use super::Agent;
 use crate::core::ring::census::{Census, Redundancy};
-use crate::core::ring::layout::Phase;
+use crate::core::ring::layout::{Phase, Standing};
 use crate::core::ring::leave::LeaveTimer;
 use crate::core::ring::node::{Liveness, Moment, NodeId};
 use crate::core::ring::obstacle::Obstacle;
+use crate::core::ring::transition::Wishes;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A change begins within a second if nothing prevents it. After this time the log says so even if the reason is not
 /// certain.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// How often the node then looks for the reason, for which it may have to compute a table.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// How often a leaving node logs how far its handoff is.
 const LOG_EVERY: Duration = Duration::from_secs(5);
@@ -33,6 +37,8 @@ impl Leaving {
 pub(super) struct Waiting {
     /// Since when no other change is under way.
     since: Instant,
+    /// When this node last looked for members without space.
+    looked: Option<Instant>,
     /// The last reason in the log.
     told: String,
 }
@@ -46,12 +52,16 @@ impl Agent {
             (None, Some(id)) => format!("{} can't be removed yet", self.name_of(*id)),
             (None, None) => return self.waiting = None,
         };
-        let mut waiting =
-            self.waiting.take().unwrap_or_else(|| Waiting { since: Instant::now(), told: String::new() });
+        let mut waiting = self.waiting.take().unwrap_or_else(|| Waiting {
+            since: Instant::now(),
+            looked: None,
+            told: String::new(),
+        });
         if self.membership.layout().phase != Phase::Stable {
             waiting.since = Instant::now();
         }
-        if let Some(why) = self.obstacle(waiting.since)
+        if waiting.looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY)
+            && let Some(why) = self.obstacle(waiting.since, &mut waiting.looked)
             && why != waiting.told
         {
             news!("{what}: {why}{}", self.consequence());
@@ -72,6 +82,19 @@ impl Agent {
             }
             None => {}
         }
+    }
+
+    /// Names the folders of former nodes while this one is full. A joining node hears that from the member that it asks,
+    /// which knows the ring better.
+    pub(super) fn advise_on_former_data(&mut self) {
+        let layout = self.membership.layout();
+        let has_joined = layout.member(self.state.id).is_some_and(|me| me.standing != Standing::Joining);
+        let is_due = has_joined && self.host.is_full();
+        let advice = if is_due { self.location.advice_on_former_data(layout) } else { Vec::new() };
+        for new in advice.iter().filter(|it| !self.advised.contains(it)) {
+            tracing::warn!(target: "thrifty::news", "this node is full: {new}");
+        }
+        self.advised = advice;
     }
 
     /// Why this node stops now although it has not left, if it does.
@@ -116,7 +139,7 @@ impl Agent {
     }
 
     /// The reason why the change has not begun since then, if one is known or enough time has passed.
-    fn obstacle(&self, since: Instant) -> Option<String> {
+    fn obstacle(&self, since: Instant, looked: &mut Option<Instant>) -> Option<String> {
         let layout = self.membership.layout();
         let up = |id| self.is_up(id);
         if let Some(obstacle) = Obstacle::to(layout, up) {
@@ -125,6 +148,7 @@ impl Agent {
         if since.elapsed() < EXPLAIN_AFTER {
             return None;
         }
+        *looked = Some(Instant::now());
         let census = self.location.census(layout);
         if let Some((id, _)) = census.vitals.iter().find(|(id, vitals)| up(**id) && !vitals.lost.is_empty()) {
             return Some(format!(
@@ -138,8 +162,13 @@ impl Agent {
                 self.name_of(*id)
             ));
         }
-        let full = layout.ids().filter(|id| up(*id) && self.full.contains(id)).map(|id| self.name_of(id));
-        let full: Vec<String> = full.collect();
+        let leaves = self.leaving.iter().map(|_| self.state.id).collect();
+        let removals = self.membership.removals().clone();
+        let full = census.vitals.iter().filter(|(id, vitals)| up(**id) && vitals.is_full).map(|(id, _)| *id);
+        let mut wishes = Wishes { leaves, removals, ..Wishes::none(layout, &census, full.collect()) };
+        wishes.respect_limits(layout, &census);
+        let others = wishes.full.iter().filter(|id| !wishes.leaves.contains(id));
+        let full: Vec<String> = others.map(|id| self.name_of(*id)).collect();
         Some(match full.is_empty() {
             true => "the other nodes have not taken over yet. `storectl status` shows which are slow or down"
                 .into(),

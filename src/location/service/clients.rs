@@ -285,7 +285,7 @@ impl Service {
         if member.id == shared.me {
             let host = shared.holdings.0.upgrade();
             let holdings = host.as_ref().and_then(|host| host.holdings()).unwrap_or_default();
-            entry.health = Some(health::health(&self.location, &holdings, host.as_deref()));
+            entry.health = Some(health::health(&self.location, layout, &holdings, host.as_deref()));
             let Holdings { keys, bytes, full, cache_hits, cache_misses, .. } = holdings;
             entry.vitals = Some(convert::vitals_to(&self.location.vitals()));
             entry.sent = host.as_ref().and_then(|host| host.sent()).map(convert::sent_to);

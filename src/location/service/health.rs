@@ -2,7 +2,7 @@
 
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::token::Token;
-use crate::location::{Holdings, Location, SegmentHost};
+use crate::location::{Holdings, Layout, Location, SegmentHost};
 use crate::storage::open_files;
 use crate::wire::location as pb;
 use std::sync::OnceLock;
@@ -17,7 +17,12 @@ fn machine() -> u64 {
     })
 }
 
-pub(super) fn health(location: &Location, holdings: &Holdings, host: Option<&dyn SegmentHost>) -> pb::Health {
+pub(super) fn health(
+    location: &Location,
+    layout: &Layout,
+    holdings: &Holdings,
+    host: Option<&dyn SegmentHost>,
+) -> pb::Health {
     pb::Health {
         version: env!("CARGO_PKG_VERSION").into(),
         newest_protocol: Protocols::OWN.newest,
@@ -27,6 +32,9 @@ pub(super) fn health(location: &Location, holdings: &Holdings, host: Option<&dyn
         free_bytes: holdings.free_bytes,
         certificate_expires_ms: location.tls().map(|tls| tls.expires_at().as_millis() as u64),
         backed_up_at_ms: host.and_then(SegmentHost::backed_up_at_ms),
+        going: location.shared.going.get().is_some(),
+        former_data: location.advice_on_former_data(layout),
+        delayed_joins: location.delayed_joins(layout),
         unsupported: Vec::from_iter(host.into_iter().flat_map(SegmentHost::unsupported_commands).map(|it| {
             let client = it.client.map(|client| client.to_string()).unwrap_or_default();
             pb::UnsupportedCommand { name: it.name, count: it.count, client }

@@ -74,13 +74,17 @@ impl LocationPeerService for Service {
         let mut request = request.into_inner();
         let member = convert::member(request.member.take().ok_or(Malformed::Missing("the member"))?)?;
         let layout = self.check_join(&request, member.protocols)?;
-        if !layout.is_member(member.id) {
+        let is_new = !layout.is_member(member.id);
+        let limit = request.limit.filter(|_| is_new).map(convert::limit);
+        let delay =
+            limit.and_then(|it| self.location.delays_join(&layout, &member, it, &request.former_data));
+        if is_new && delay.is_none() {
             self.tell(Event::Message(member.id, Message::Join(member), None)).await?;
         }
         let obstacle = Obstacle::to(&layout, |id| self.location.liveness(id) != Liveness::Down);
         Ok(Response::new(pb::JoinResponse {
             layout: Some(convert::layout_to(&layout)),
-            obstacle: obstacle.map(|obstacle| obstacle.to_string()).unwrap_or_default(),
+            obstacle: obstacle.map(|obstacle| obstacle.to_string()).or(delay).unwrap_or_default(),
         }))
     }
 
@@ -104,7 +108,7 @@ impl LocationPeerService for Service {
         if let Some(clock_ms) = request.clock_ms {
             self.location.hear_clock(&layout, from, clock_ms, request.time_bound_ms);
         }
-        self.location.hear_vitals(&layout, from, request.vitals.as_ref().map(convert::vitals));
+        self.location.hear_vitals(&layout, from, convert::vitals(request.vitals.as_ref(), request.full));
         // A member that has just restarted sends 0 until it knows how much of its data is durable.
         if request.written > 0 && layout.is_member(from) {
             let mut written = shared.written.lock();

@@ -3,25 +3,60 @@
 use super::node_id;
 use crate::core::ring::census::{Census, Vitals};
 use crate::core::ring::leave::Sent;
+use crate::core::ring::room::Limit;
 use crate::core::ring::token::Segment;
 use crate::wire::location as pb;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a node says about its copies. Bits beyond the last possible segment are ignored.
-pub fn vitals(vitals: &pb::Vitals) -> Vitals {
-    let pb::Vitals { ref lost, stuck, disk_hangs, needs_collection, steps } = *vitals;
+/// What a node says about its copies. Whether it is full has a field beside these, which older programs send, too.
+/// Bits beyond the last possible segment are ignored.
+pub fn vitals(vitals: Option<&pb::Vitals>, is_full: bool) -> Vitals {
+    let Some(vitals) = vitals else { return Vitals { is_full, is_older: true, ..Vitals::default() } };
+    let pb::Vitals { ref lost, stuck, disk_hangs, needs_collection, steps, room_bytes, segment_bytes, limit } =
+        *vitals;
     let bits = lost.iter().flat_map(|byte| (0..8).map(move |bit| byte >> bit & 1 == 1));
     let lost = bits.zip(0..=u16::MAX).filter_map(|(is_lost, at)| is_lost.then_some(Segment(at)));
-    Vitals { lost: Arc::new(lost.collect()), is_stuck: stuck, disk_hangs, needs_collection, steps }
+    Vitals {
+        lost: Arc::new(lost.collect()),
+        is_stuck: stuck,
+        disk_hangs,
+        needs_collection,
+        steps,
+        is_full,
+        room: room_bytes,
+        segment_size: segment_bytes,
+        limit: limit.map(self::limit),
+        is_older: false,
+    }
 }
 
 /// The protobuf form.
 pub fn vitals_to(vitals: &Vitals) -> pb::Vitals {
-    let Vitals { ref lost, is_stuck, disk_hangs, needs_collection, steps } = *vitals;
+    let Vitals { ref lost, is_stuck, disk_hangs, needs_collection, steps, room, segment_size, limit, .. } =
+        *vitals;
     let mut bits = vec![0u8; lost.last().map_or(0, |last| last.index() / 8 + 1)];
     lost.iter().for_each(|segment| bits[segment.index() / 8] |= 1 << (segment.index() % 8));
-    pb::Vitals { lost: bits.into(), stuck: is_stuck, disk_hangs, needs_collection, steps }
+    pb::Vitals {
+        lost: bits.into(),
+        stuck: is_stuck,
+        disk_hangs,
+        needs_collection,
+        steps,
+        room_bytes: room,
+        segment_bytes: segment_size,
+        limit: limit.map(limit_to),
+    }
+}
+
+/// How much a node can gather.
+pub fn limit(pb::Limit { room_bytes, cost }: pb::Limit) -> Limit {
+    Limit { room: room_bytes, cost }
+}
+
+/// The protobuf form.
+pub fn limit_to(Limit { room, cost }: Limit) -> pb::Limit {
+    pb::Limit { room_bytes: room, cost }
 }
 
 /// How far the handoff of a leaving node is.
@@ -51,7 +86,7 @@ pub fn census(nodes: &[pb::NodeStatus]) -> Census {
         } else if is_unknown {
             census.silent.insert(id);
         }
-        census.vitals.extend(node.vitals.as_ref().map(|said| (id, vitals(said))));
+        census.vitals.insert(id, vitals(node.vitals.as_ref(), node.full));
     }
     census
 }
@@ -65,9 +100,19 @@ mod tests {
         for lost in [&[][..], &[0], &[7, 8, 1023], &[u16::MAX]] {
             let said =
                 Vitals { lost: Arc::new(lost.iter().copied().map(Segment).collect()), ..Vitals::default() };
-            assert_eq!(vitals(&vitals_to(&said)), said);
+            assert_eq!(vitals(Some(&vitals_to(&said)), false), said);
         }
         let too_long = pb::Vitals { lost: vec![0xff; 1 << 20].into(), ..pb::Vitals::default() };
-        assert_eq!(vitals(&too_long).lost.len(), 1 << 16);
+        assert_eq!(vitals(Some(&too_long), false).lost.len(), 1 << 16);
+    }
+
+    #[test]
+    fn a_full_node_of_any_version_is_no_good_copy() {
+        let ring = crate::core::testing::ring_of(1, 1, 8);
+        for vitals in [None, Some(pb::Vitals::default())] {
+            let (id, clock_ms) = (crate::wire::convert::id_bytes(1), Some(1));
+            let node = pb::NodeStatus { id, clock_ms, vitals, full: true, ..pb::NodeStatus::default() };
+            assert_eq!(census(&[node]).redundancy(&ring).without_room, 8);
+        }
     }
 }

@@ -291,7 +291,7 @@ pub struct StatusResponse {
     /// The number of segments.
     #[prost(uint32, tag = "6")]
     pub segments: u32,
-    /// How many more nodes may fail, in the worst case, before some segment has no quorum.
+    /// How many more nodes may fail, in the worst case, before some segment has no quorum. Full nodes count in none.
     #[prost(uint32, tag = "7")]
     pub may_lose: u32,
     /// One entry per member.
@@ -399,6 +399,25 @@ pub struct Vitals {
     /// Grows while it copies, sends, checks or heals segments.
     #[prost(uint64, tag = "5")]
     pub steps: u64,
+    /// Its free space beyond the reserve, or 0 while it is full; absent if it has no limit, or runs version 0.4.0 or older.
+    #[prost(uint64, optional, tag = "6")]
+    pub room_bytes: ::core::option::Option<u64>,
+    /// An estimate of the space that one of its segments takes on average; absent if that is not known.
+    #[prost(uint64, optional, tag = "7")]
+    pub segment_bytes: ::core::option::Option<u64>,
+    /// How much it can gather; absent unless a change of the ring has filled it.
+    #[prost(message, optional, tag = "8")]
+    pub limit: ::core::option::Option<Limit>,
+}
+/// How much a node can gather, after a change of the ring has filled it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Limit {
+    /// The space that it has for new segments.
+    #[prost(uint64, tag = "1")]
+    pub room_bytes: u64,
+    /// The space that it needs for each 1000 estimated bytes of segments; 0 = any space is enough for another attempt.
+    #[prost(uint64, tag = "2")]
+    pub cost: u64,
 }
 /// What a leaving node has sent of the segments that get a new owner.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -454,6 +473,15 @@ pub struct Health {
     /// The last 16 commands of Redis that clients have sent within a day, and that it doesn't have.
     #[prost(message, repeated, tag = "10")]
     pub unsupported: ::prost::alloc::vec::Vec<UnsupportedCommand>,
+    /// Whether it was asked to leave or to stop.
+    #[prost(bool, tag = "11")]
+    pub going: bool,
+    /// For each folder of a former node on its disk, a text that names it and says whether it is safe to delete.
+    #[prost(string, repeated, tag = "12")]
+    pub former_data: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For each node that asks it to join and has to wait for more space, a text that says so.
+    #[prost(string, repeated, tag = "13")]
+    pub delayed_joins: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A command of Redis that a node has refused.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -631,7 +659,7 @@ pub struct ProbeResponse {
     pub time_bound_ms: ::core::option::Option<u64>,
 }
 /// See LocationPeerService.Join.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinRequest {
     /// The name of the ring to join.
     #[prost(string, tag = "1")]
@@ -648,6 +676,26 @@ pub struct JoinRequest {
     /// The settings that the caller expects. If the ring has other ones, the request fails.
     #[prost(message, optional, tag = "5")]
     pub settings: ::core::option::Option<Settings>,
+    /// How much the caller can gather; absent unless an earlier attempt has filled it. The request has no effect while
+    /// that is too little.
+    #[prost(message, optional, tag = "6")]
+    pub limit: ::core::option::Option<Limit>,
+    /// The folders of former nodes on the caller's disk.
+    #[prost(message, repeated, tag = "7")]
+    pub former_data: ::prost::alloc::vec::Vec<FormerData>,
+}
+/// A folder with the data of a node that was removed or replaced.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FormerData {
+    /// Its path.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// That node's id: 16 bytes. Empty if it is not known, or if a forced removal may have dropped that node.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub node_id: ::prost::bytes::Bytes,
+    /// The id of its ring: 16 bytes, or empty like `node_id`.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub ring_id: ::prost::bytes::Bytes,
 }
 /// Settings that are fixed when a ring is made.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

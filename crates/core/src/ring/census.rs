@@ -1,8 +1,11 @@
 //! How many good copies each segment has, and so what the ring can spare.
 //!
-//! A copy is *good* if it counts in a quorum now: its owner answers, has a working disk, and has not lost the segment.
-//! A [`Census`] has these facts about all members, and [`Census::copies`] is the one place that counts. The status, the
-//! metrics, readiness, leaves, removals and scrubs all use it.
+//! A copy is *good* if it counts in a quorum now: its owner answers, has a working disk with room, and has not lost the
+//! segment. A [`Census`] has these facts about all members, and [`Census::copies`] is the one place that counts. The
+//! status, the metrics, readiness, leaves, removals and scrubs all use it.
+//!
+//! The copy of a full owner is *readable*, but not good. It misses new values, and may refuse the write-back with which
+//! a read repairs that. It still has all that it has acknowledged, so new owners can copy from it.
 //!
 //! A node takes its census from gossip, which carries the [`Vitals`] of its sender. A status asks each member instead,
 //! because gossip is some seconds late.
@@ -10,6 +13,7 @@
 use crate::request::quorum::majority;
 use crate::ring::layout::{Kind, Layout, Replicas};
 use crate::ring::node::{Liveness, NodeId};
+use crate::ring::room::Limit;
 use crate::ring::token::Segment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +31,16 @@ pub struct Vitals {
     pub needs_collection: bool,
     /// Grows while it copies, sends, checks or heals segments.
     pub steps: u64,
+    /// Whether it refuses new values for lack of space.
+    pub is_full: bool,
+    /// Its free space beyond the reserve, or 0 while it is full; `None` if it doesn't say.
+    pub room: Option<u64>,
+    /// The mean [size](crate::ring::room::size_of) of its segments, if it has measured that.
+    pub segment_size: Option<u64>,
+    /// How much it can gather, if a change has filled it.
+    pub limit: Option<Limit>,
+    /// Whether its program is of version 0.3.0 or older, and so says only whether it is full.
+    pub is_older: bool,
 }
 
 impl Vitals {
@@ -43,7 +57,7 @@ pub struct Census {
     pub down: BTreeSet<NodeId>,
     /// The members that don't answer, and are not known to be down.
     pub silent: BTreeSet<NodeId>,
-    /// What the members have said last. Those of version 0.3.0 and older say nothing.
+    /// What the members have said last.
     pub vitals: BTreeMap<NodeId, Vitals>,
 }
 
@@ -54,6 +68,8 @@ pub struct Copies {
     pub owners: usize,
     /// Those with a good copy.
     pub good: usize,
+    /// These, and those whose only trouble is that they are full.
+    pub readable: usize,
 }
 
 impl Copies {
@@ -64,8 +80,28 @@ impl Copies {
 
     /// Whether they include one of every quorum, so that a new copy of them has every acknowledged write.
     pub fn can_be_copied(self) -> bool {
-        self.good + majority(self.owners) > self.owners
+        self.readable + majority(self.owners) > self.owners
     }
+
+    fn service(self) -> Service {
+        match self.spare() {
+            Some(_) => Service::Quorum,
+            None if self.readable == self.owners && self.owners > 0 => Service::NoRoom,
+            None if self.readable >= majority(self.owners) => Service::FullQuorum,
+            None => Service::NoQuorum,
+        }
+    }
+}
+
+/// How well a segment is served, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Service {
+    NoQuorum,
+    /// An owner is missing, and a quorum needs full ones. Even a read fails if it has to repair them.
+    FullQuorum,
+    /// No owner is missing, but too many are full to take new values.
+    NoRoom,
+    Quorum,
 }
 
 /// The copies of all segments, summed up. What is unknown counts as missing.
@@ -75,6 +111,8 @@ pub struct Redundancy {
     pub may_lose: usize,
     /// The segments without a quorum.
     pub without_quorum: usize,
+    /// The segments that take no new values, only because too many owners are full. They count as having a quorum.
+    pub without_room: usize,
     /// The copies that each segment should have, also if the ring has fewer members.
     pub replicas: usize,
     /// The segments with fewer good copies than that.
@@ -103,12 +141,22 @@ impl Census {
     /// Counts the good copies of a segment among these owners.
     pub fn copies(&self, segment: Segment, owners: impl IntoIterator<Item = NodeId>) -> Copies {
         let lacks = |vitals: &Vitals| vitals.disk_hangs || vitals.lost.contains(&segment);
-        let mut copies = Copies { owners: 0, good: 0 };
+        let mut copies = Copies { owners: 0, good: 0, readable: 0 };
         for id in owners {
+            let vitals = self.vitals.get(&id);
+            let is_readable = self.answers(id) && !vitals.is_some_and(lacks);
             copies.owners += 1;
-            copies.good += usize::from(self.answers(id) && !self.vitals.get(&id).is_some_and(lacks));
+            copies.readable += usize::from(is_readable);
+            copies.good += usize::from(is_readable && !vitals.is_some_and(|it| it.is_full));
         }
         copies
+    }
+
+    /// The service of a segment, and how many of its owners may fail. The worse of its owner sets counts.
+    fn worst(&self, layout: &Layout, segment: Segment) -> (Service, usize) {
+        let sets = layout.owner_sets(segment);
+        let copies = sets.iter().map(|set| self.copies(segment, set.owners().iter().copied()));
+        copies.map(|it| (it.service(), it.spare().unwrap_or(0))).min().unwrap_or((Service::NoQuorum, 0))
     }
 
     /// Sums up all segments. During a transition, both owner sets need a quorum. But a new owner counts as a copy only
@@ -123,11 +171,10 @@ impl Census {
         let unknown = if is_cut_off { self.silent.union(&self.down).count() } else { self.silent.len() };
         let mut all = Redundancy { may_lose: usize::MAX, replicas, unknown, ..Redundancy::default() };
         for segment in layout.segments.all() {
-            let sets = layout.owner_sets(segment);
-            let spares = sets.iter().map(|set| self.copies(segment, set.owners().iter().copied()).spare());
-            let spare = spares.min().flatten();
-            all.may_lose = all.may_lose.min(spare.unwrap_or(0));
-            all.without_quorum += usize::from(spare.is_none());
+            let (service, spare) = self.worst(layout, segment);
+            all.may_lose = all.may_lose.min(spare);
+            all.without_quorum += usize::from(service < Service::NoRoom);
+            all.without_room += usize::from(service == Service::NoRoom);
             all.lacking += usize::from(self.copies(segment, layout.read_owners(segment)).good < replicas);
         }
         all
@@ -135,18 +182,24 @@ impl Census {
 
     /// Whether some keys lose their quorum if this member stops.
     pub fn needs(&self, layout: &Layout, id: NodeId) -> bool {
-        let without = self.clone().without([id]).redundancy(layout);
-        layout.kind == Kind::Store && without.without_quorum > self.redundancy(layout).without_quorum
+        let without = self.clone().without([id]);
+        let suffers = |segment| without.worst(layout, segment).0 < self.worst(layout, segment).0;
+        layout.kind == Kind::Store && layout.segments.all().any(suffers)
     }
 
     /// Whether a new copy of a segment can be made. A silent owner may be back in a moment, so it counts here.
     pub fn can_copy(&self, layout: &Layout, segment: Segment) -> bool {
-        let Copies { owners, good } = self.copies(segment, layout.current_owners(segment));
+        let copies = self.copies(segment, layout.current_owners(segment));
         let silent = layout.current_owners(segment).filter(|id| self.silent.contains(id)).count();
-        !layout.keeps_data() || Copies { owners, good: good + silent }.can_be_copied()
+        !layout.keeps_data() || Copies { readable: copies.readable + silent, ..copies }.can_be_copied()
     }
 
-    /// Whether a member answers, and all its copies are good.
+    /// Whether the owners that answer have every write that a quorum has acknowledged.
+    pub fn has_all_writes(&self, layout: &Layout) -> bool {
+        layout.segments.all().all(|segment| self.copies(segment, layout.read_owners(segment)).can_be_copied())
+    }
+
+    /// Whether a member answers, and all its copies are readable.
     pub fn is_whole(&self, id: NodeId) -> bool {
         self.answers(id) && self.vitals.get(&id).is_none_or(|it| !it.disk_hangs && it.lost.is_empty())
     }
@@ -205,6 +258,29 @@ mod tests {
         check(&ring_of(2, 3, 8), down(&[]), [0, 0, 8, 0]);
         let vitals = [(NodeId(3), Vitals { disk_hangs: true, ..Vitals::default() })].into();
         check(&ring, Census { vitals, ..Census::default() }, [0, 0, 8, 0]);
+    }
+
+    fn full(ids: &[u128]) -> Census {
+        let vitals = ids.iter().map(|id| (NodeId(*id), Vitals { is_full: true, ..Vitals::default() }));
+        Census { vitals: vitals.collect(), ..Census::default() }
+    }
+
+    #[test]
+    fn a_full_owner_counts_in_no_quorum_but_can_be_copied_from() {
+        let ring = ring_of(3, 3, 8);
+        check(&ring, full(&[3]), [0, 0, 8, 0]);
+        let and_one_down = full(&[3]).without([NodeId(2)]);
+        assert!(and_one_down.can_copy(&ring, Segment(0)) && and_one_down.has_all_writes(&ring));
+        check(&ring, and_one_down, [0, 8, 8, 0]);
+        check(&ring, full(&[1, 2, 3]), [0, 0, 8, 0]);
+        assert_eq!([&[3][..], &[2, 3]].map(|ids| full(ids).redundancy(&ring).without_room), [0, 8]);
+    }
+
+    #[test]
+    fn beside_a_full_member_the_others_are_needed() {
+        let needs = |census: Census, id| census.needs(&ring_of(3, 3, 8), NodeId(id));
+        assert!(needs(full(&[3]), 2) && !needs(full(&[3]), 3) && !needs(full(&[]), 2));
+        assert!(needs(full(&[3]).without([NodeId(2)]), 3), "reads may still work");
     }
 
     #[test]

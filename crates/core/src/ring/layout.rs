@@ -520,7 +520,8 @@ impl Layout {
     /// The same for one segment.
     pub fn can_be_copied(&self, segment: Segment, alive: impl Fn(NodeId) -> bool) -> bool {
         let owners = || self.current_owners(segment);
-        let copies = Copies { owners: owners().count(), good: owners().filter(|id| alive(*id)).count() };
+        let good = owners().filter(|id| alive(*id)).count();
+        let copies = Copies { owners: owners().count(), good, readable: good };
         !self.needs_old_owners() || copies.can_be_copied()
     }
 

@@ -6,7 +6,8 @@
 //! whether a member serves again after a restart. [`second_ring`] says what a node does when it meets another ring.
 //! [`protocol`] and [`users`] are in the layout, too.
 //! A [`census`] counts the good copies of each segment. [`readiness`], [`leave`] and [`obstacle`] say what the state of
-//! the ring means for health checks, for a node that leaves, and for people.
+//! the ring means for health checks, for a node that leaves, and for people. [`room`] keeps the ring from repeating a
+//! change that has filled a node.
 //!
 //! Programs that use the ring to divide work follow their [`ownership`], and find each other's services by their
 //! [`announcement`]s.
@@ -25,6 +26,7 @@ pub mod placement;
 pub mod protocol;
 pub mod readiness;
 pub mod resume;
+pub mod room;
 pub mod second_ring;
 pub mod token;
 pub mod transition;

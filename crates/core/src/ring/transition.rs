@@ -35,8 +35,9 @@
 //! finds a layout that was chosen already.
 //!
 //! **A member in trouble does not delay the others.** A member is *frozen* while it is full, is not
-//! [whole](Census::is_whole), or has just failed to gather its segments. The next table leaves a frozen member what it
-//! owns and gives it nothing new. If a change is not possible that way, the claimant tries more, in this order:
+//! [whole](Census::is_whole), has just failed to gather its segments, or lacks the [room](crate::ring::room) for them.
+//! The next table leaves a frozen member what it owns and gives it nothing new. If a change is not possible that way,
+//! the claimant tries more, in this order:
 //!
 //! 1. If a segment or the ring would have no quorum afterwards, the same change removes the members that a majority
 //!    considers down.
@@ -200,6 +201,24 @@ impl Wishes {
     pub fn none(layout: &Layout, census: &Census, full: BTreeSet<NodeId>) -> Self {
         let frozen = layout.ids().filter(|id| !census.is_whole(*id) || full.contains(id)).collect();
         Wishes { down: census.down.clone(), frozen, full, ..Wishes::default() }
+    }
+
+    /// Treats the members as full that the change would [fill again](crate::ring::room). Returns the room that each of
+    /// them lacks.
+    pub fn respect_limits(&mut self, layout: &Layout, census: &Census) -> BTreeMap<NodeId, u64> {
+        let (mut all, is_limited) = (BTreeMap::new(), census.vitals.values().any(|it| it.limit.is_some()));
+        // The segments that one of them doesn't take may be too many for the next.
+        while is_limited && let Some(dual) = self.dual(layout, &self.down) {
+            let takers = layout.ids().filter(|id| !self.frozen.contains(id));
+            let lacking = Vec::from_iter(takers.filter_map(|id| Some((id, census.lacks_room(&dual, id)?))));
+            if lacking.is_empty() {
+                break;
+            }
+            self.frozen.extend(lacking.iter().map(|(id, _)| id));
+            self.full.extend(lacking.iter().map(|(id, _)| id));
+            all.extend(lacking);
+        }
+        all
     }
 
     /// Whether the members stay as they are.
@@ -403,7 +422,7 @@ impl ChangePlanner {
         self.reports.insert(from, Heard { what: report, at: now, moved });
     }
 
-    /// What a member has last said about its copies; `None` if its program says nothing.
+    /// What a member has last said about its copies; `None` if it has said nothing.
     pub fn hear_vitals(&mut self, from: NodeId, vitals: Option<Vitals>) {
         match vitals {
             Some(vitals) => self.vitals.insert(from, vitals),
@@ -614,9 +633,11 @@ impl ChangePlanner {
             wishes.leaves.clear();
         }
         wishes.remove_expired(layout, &census, &expired);
+        wishes.respect_limits(layout, &census);
         if wishes.dual(layout, &wishes.down).is_none() {
             self.put_off(now);
-            return None;
+            // The wishes may wait for the space that a collection frees.
+            return self.collects(layout, now, liveness).then_some(RingChange::Collect);
         }
         Some(RingChange::Dual(wishes))
     }
@@ -684,9 +705,10 @@ impl ChangePlanner {
         };
         let unheard = layout.members.iter().filter(unheard).map(|m| m.id);
         let checkers = copies::checkers(layout, &Census::new(layout, liveness, self.vitals.clone()));
-        // Older programs send no vitals, and offer nothing unless they leave.
+        // Older programs offer nothing unless they leave.
         let surplus = layout.members.iter().filter(|m| m.standing == Standing::Staying).map(|m| m.id);
-        let surplus = surplus.filter(|id| self.vitals.contains_key(id) && layout.offers_any(*id));
+        let is_recent = |id: &NodeId| self.vitals.get(id).is_some_and(|it| !it.is_older);
+        let surplus = surplus.filter(|id| is_recent(id) && layout.offers_any(*id));
         let missing: BTreeSet<NodeId> = pullers
             .union(&checkers)
             .copied()

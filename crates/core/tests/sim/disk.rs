@@ -28,6 +28,10 @@ pub(crate) struct Disk {
     pub(crate) gathered_at: Option<Epoch>,
     /// Whether it was a member of a Stable layout once. If so and it no longer is, it must stop for good.
     pub(crate) settled: bool,
+    /// The size of the records that it has room for, if that is limited.
+    pub(crate) capacity: Option<u64>,
+    /// How often they have filled it.
+    pub(crate) times_full: u32,
     /// The backups of the tool on this machine.
     pub(crate) folder: Arc<Mutex<Folder>>,
 }

@@ -62,6 +62,7 @@ mod renewals;
 mod repeats;
 mod rest;
 mod results;
+mod room;
 mod rot;
 mod rounds;
 mod scans;

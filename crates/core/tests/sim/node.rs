@@ -22,10 +22,10 @@ use thrifty_core::replica::digest::Digest;
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::replica::{Handled, Refusal, Replica};
 use thrifty_core::request::question::{Answer, Question};
-use thrifty_core::ring::census::Vitals;
 use thrifty_core::ring::layout::{Layout, Member, Phase};
 use thrifty_core::ring::membership::{Membership, Message, Output};
 use thrifty_core::ring::node::{Liveness, NodeId, RingId};
+use thrifty_core::ring::room::Gauge;
 use thrifty_core::ring::token::{Epoch, Segment};
 use thrifty_core::ring::transition::NO_PROGRESS;
 
@@ -65,6 +65,7 @@ pub(crate) struct Process {
     pub(crate) replica: Arc<Replica<SharedEngine>>,
     pub(crate) requests: Requests,
     pub(crate) upkeep: Upkeep,
+    pub(crate) gauge: Gauge,
     pub(crate) leaving: bool,
     /// If it leaves: what it had when the others took over.
     pub(crate) legacy: Vec<(Bytes, Version)>,
@@ -122,6 +123,7 @@ impl Process {
             upkeep: Upkeep::new(replica.clone(), &disk, env),
             replica,
             disk,
+            gauge: Gauge::default(),
             leaving: false,
             legacy: Vec::new(),
             ended: None,
@@ -246,8 +248,8 @@ impl Process {
         let epoch = self.membership.layout().epoch;
         self.membership.found(self.upkeep.found(epoch));
         self.membership.needs_layout(self.replica.needs_layout());
-        self.membership.full(self.replica.is_full());
-        let vitals = Vitals { lost: self.replica.lost_segments().into(), ..Vitals::default() };
+        let vitals = self.measure(env);
+        self.membership.full(vitals.is_full);
         self.membership.hear_vitals(self.id, Some(vitals.clone()));
         env.vitals.insert(self.id, vitals);
         let outputs = self.membership.tick(env.moment(), &|id| view.of(id));
@@ -267,7 +269,9 @@ impl Process {
                 false => up.into_iter().map(index_of).collect(),
             };
             let to = env.rng.pick(&up);
-            env.send(self.index, to, Packet::Membership(Message::Join(member)));
+            if self.has_room_to_join(&member, env) {
+                env.send(self.index, to, Packet::Membership(Message::Join(member)));
+            }
             env.send(self.index, to, Packet::GetLayout);
         }
     }

@@ -169,6 +169,7 @@ impl Process {
     /// Starts what the layout asks of this node. Called when a layout is installed, and when the process starts.
     pub(crate) fn begin_handoff(&mut self, env: &mut Env) {
         self.upkeep.gathering = None;
+        self.measure(env);
         let (layout, shell) = (self.layout(), self.upkeep.shell.clone());
         let (epoch, progress) = (layout.epoch, Arc::<Progress>::default());
         if layout.phase == Phase::Dual && env.plan.host(self.id) != Host::KeepsData {
@@ -221,6 +222,7 @@ impl Process {
             env.counts.add(Kind::NoRoom, (!is_complete && self.replica.is_full()).into());
             self.membership.pull_ended(*epoch, is_complete);
             *gathering = None;
+            self.measure(env);
         }
     }
 }
@@ -398,6 +400,7 @@ impl Driver for Shell {
         self.at_disk(move |process, env| {
             let absorb = |(slot, page): (Slot, SnapshotPage)| {
                 env.note(|| format!("{} takes {slot:?}: {:?}", process.index, page.records));
+                process.look_at_disk();
                 process.replica.absorb(epoch, slot, page).map_err(|refusal| setback(refusal, env))
             };
             Ok(pages.into_iter().map(absorb).collect())

@@ -50,10 +50,10 @@ impl Mood {
 /// One line that says how the ring is doing.
 pub(super) fn headline(sample: &Sample) -> Markup {
     let status = &sample.seen.status;
-    let Redundancy { without_quorum, replicas, .. } = redundancy(status, &sample.layout);
+    let Redundancy { without_quorum, without_room, replicas, .. } = redundancy(status, &sample.layout);
     let replicas = sample.layout.replicas_so_far().unwrap_or(replicas.min(status.nodes.len()));
     let (mood, says) = match shortage(status, &sample.layout) {
-        Some(shortage) if without_quorum > 0 => (Mood::Bad, shortage),
+        Some(shortage) if without_quorum + without_room > 0 => (Mood::Bad, shortage),
         Some(shortage) => (Mood::Fair, format!("all keys can be used, but {shortage}")),
         None if phase(status) != Phase::Stable => {
             (Mood::Good, "all keys can be used, and some are moving".into())

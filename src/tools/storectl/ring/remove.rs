@@ -60,7 +60,8 @@ impl Remove {
                 confirm(&mut std::io::stdin().lock())?;
             }
         }
-        let is_full = status.nodes.iter().any(|node| node.full);
+        let is_full =
+            status.nodes.iter().any(|node| node.full || node.vitals.iter().any(|it| it.limit.is_some()));
         let waits = !self.force && is_full && !can_remove(id, &status, &client.layout());
         let removed = client.remove(id, self.force).await?;
         if waits {

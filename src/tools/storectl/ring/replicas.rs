@@ -5,7 +5,9 @@ use super::status::{bytes, headline};
 use crate::cli::{self, Exit, Failure, setting};
 use crate::client::{Client, ClientError};
 use crate::core::ring::layout::{Layout, Phase, Replicas};
+use crate::core::ring::room::size_of;
 use crate::core::ring::token::Epoch;
+use crate::gateway::doctor::lacking_room;
 use crate::gateway::json::{disk_hangs, id, is_healing};
 use crate::text::counted;
 use crate::tools::storectl::TOOL;
@@ -139,13 +141,16 @@ fn must_have_room(status: &StatusResponse, layout: &Layout, replicas: Replicas) 
     if after <= before || replicas == layout.replicas {
         return Ok(());
     }
-    let one_copy = status.nodes.iter().map(|node| node.bytes() as f64).sum::<f64>() / before as f64;
+    let size = |node: &NodeStatus| size_of(node.keys(), node.bytes()) as f64;
+    let one_copy = status.nodes.iter().map(size).sum::<f64>() / before as f64;
     let lacks = |node: &NodeStatus| {
-        let (held, free) = (node.bytes? as f64, node.health.as_ref()?.free_bytes?);
+        // Programs up to version 0.4.0 don't say how large their reserve is.
+        let room = node.vitals.as_ref().and_then(|vitals| vitals.room_bytes);
+        let (held, free) = (size(node), room.or(node.health.as_ref()?.free_bytes)?);
         let needs = (one_copy.min(held * after as f64 / before as f64) - held) as u64;
         (needs > free).then(|| {
             let (id, address, needs, free) = (id(node), &node.address, bytes(needs), bytes(free));
-            format!("node {id:.8} at {address} needs about {needs} more, and has {free} free")
+            format!("node {id:.8} at {address} needs about {needs} more, and has room for {free}")
         })
     };
     status.nodes.iter().find_map(lacks).map_or(Ok(()), |why| {
@@ -174,10 +179,12 @@ fn is_done(layout: &Layout) -> bool {
 /// How far the ring is, or what it waits for.
 fn progress(status: &StatusResponse, layout: &Layout) -> Option<String> {
     let sum = |count: fn(&NodeStatus) -> u32| status.nodes.iter().map(count).map(u64::from).sum::<u64>();
+    let lacking = lacking_room(status, layout);
     let trouble = |node: &NodeStatus| {
         let why = match () {
             () if node.clock_ms.is_none() => "does not answer",
             () if node.full => "has no room (a change needs some even if it deletes copies)",
+            () if lacking.contains_key(&id(node)) => "needs more space, because this change has filled it",
             () if disk_hangs(node) => "has a disk that hangs",
             () if is_healing(node) => "is healing",
             () => return None,
@@ -201,14 +208,15 @@ fn progress(status: &StatusResponse, layout: &Layout) -> Option<String> {
 mod tests {
     use super::*;
     use crate::core::testing::ring_of;
-    use crate::wire::location::Health;
+    use crate::wire::location::{Health, Vitals};
 
     #[test]
-    fn more_replicas_need_room_on_each_node() {
+    fn more_replicas_need_room_beyond_the_reserve_of_each_node() {
         let ring = ring_of(5, 3, 8);
-        let has_room = |free, layout: &Layout, replicas| {
-            let health = Some(Health { free_bytes: Some(free), ..Health::default() });
-            let node = NodeStatus { bytes: Some(3_000), health, ..NodeStatus::default() };
+        let has_room = |room, layout: &Layout, replicas| {
+            let health = Some(Health { free_bytes: Some(room + 1_000_000), ..Health::default() });
+            let vitals = Some(Vitals { room_bytes: Some(room), ..Vitals::default() });
+            let node = NodeStatus { bytes: Some(3_000), health, vitals, ..NodeStatus::default() };
             let status = StatusResponse { nodes: vec![node; 5], ..StatusResponse::default() };
             must_have_room(&status, layout, Replicas::Count(replicas)).is_ok()
         };

@@ -31,8 +31,8 @@ collection. `storectl ls | wc -l` counts exactly.
 With --keys --json, the first line is the status. One line follows for each key, with key (key_base64 if
 it is not UTF-8), version, written_at and expires_at_ms.
 
-Exit codes: 0 all keys can be read and written, 2 wrong usage, 3 some segments have no quorum (the first
-line says how many), or no node answers.")]
+Exit codes: 0 all segments have a quorum, 2 wrong usage, 3 some have none (the first line says how many),
+or no node answers. A full node counts in no quorum, unless all owners of the segment are up.")]
 pub(crate) struct Status {
     /// Also list every key of the ring, as `ls` prints it, with the time of its last write
     #[arg(long)]
@@ -93,8 +93,8 @@ impl Status {
             )),
             _ if status.nodes.iter().all(|node| node.clock_ms.is_some()) => Err(Failure::new(
                 Exit::Unavailable,
-                "some keys have no quorum, because their owners have lost data or their disks hang: `storectl doctor` \
-                 says what to do",
+                "some keys have no quorum, because their owners have lost data, are full, or their disks hang: \
+                 `storectl doctor` says what to do",
             )),
             _ => Err(Failure::new(
                 Exit::Unavailable,

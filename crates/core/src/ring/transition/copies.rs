@@ -40,13 +40,20 @@ impl Layout {
 
 impl Wishes {
     /// The Dual that also removes these members; `None` if the others can't take over.
-    pub fn dual_without(&self, layout: &Layout, members: &BTreeSet<NodeId>) -> Option<Layout> {
-        Wishes { removals: &self.removals | members, ..self.clone() }.dual(layout, &self.down)
+    pub fn dual_without(
+        &self,
+        layout: &Layout,
+        census: &Census,
+        members: &BTreeSet<NodeId>,
+    ) -> Option<Layout> {
+        let mut wishes = Wishes { removals: &self.removals | members, ..self.clone() };
+        wishes.respect_limits(layout, census);
+        wishes.dual(layout, &self.down)
     }
 
     /// Whether the ring may remove these members by itself in the same change, because they have been down for long.
     pub fn may_remove(&self, layout: &Layout, census: &Census, members: &BTreeSet<NodeId>) -> bool {
-        let Some(dual) = self.dual_without(layout, members) else { return false };
+        let Some(dual) = self.dual_without(layout, census, members) else { return false };
         let is_replaced = match layout.replicas {
             // The others have all its keys. They must be enough to bear the next failure.
             Replicas::All => Census::default().redundancy(&dual.settled()).may_lose > 0,
@@ -79,7 +86,9 @@ impl ChangePlanner {
         census: &Census,
         now: Moment,
     ) -> bool {
-        let dual = (!wishes.leaves.is_empty()).then(|| wishes.dual(layout, &wishes.down)).flatten();
+        let dual = (!wishes.leaves.is_empty())
+            .then(|| wishes.dual_without(layout, census, &BTreeSet::new()))
+            .flatten();
         let Some(dual) = dual.filter(|dual| dual.shrinking().next().is_some()) else { return false };
         let back_off = |id| self.back_off.get(&id).filter(|it| now < it.until).map(|it| it.length);
         let mut stay = layout.ids().filter(|id| !wishes.leaves.contains(id));
@@ -95,7 +104,8 @@ pub(super) fn checkers(dual: &Layout, census: &Census) -> BTreeSet<NodeId> {
         .shrinking()
         .filter(|at| dual.loses_live_copy(*at, census))
         .flat_map(|segment| dual.keepers(segment));
-    let all: BTreeSet<NodeId> = keepers.filter(|id| census.vitals.contains_key(id)).collect();
+    let all: BTreeSet<NodeId> =
+        keepers.filter(|id| census.vitals.get(id).is_some_and(|it| !it.is_older)).collect();
     let is_out = |id: &NodeId| census.down.contains(id) || census.vitals[id].disk_hangs;
     let out: BTreeSet<NodeId> = all.iter().copied().filter(is_out).collect();
     if !out.is_empty() && dual.can_end(&out, &BTreeSet::new()) { &all - &out } else { all }
@@ -106,6 +116,7 @@ mod tests {
     use super::*;
     use crate::ring::census::Vitals;
     use crate::ring::node::Liveness;
+    use crate::ring::room::Limit;
     use crate::ring::transition::{Patience, Report, RingChange};
     use crate::testing::{member, ring_of};
     use std::sync::Arc;
@@ -143,6 +154,9 @@ mod tests {
         let full = reports(Report { full: true, ..Report::default() });
         assert_eq!(members_after(&four, Liveness::Down, full), [1, 2, 3, 4]);
         assert_eq!(members_after(&four, Liveness::Down, says(healing())), [1, 2, 3, 4]);
+        let filled = |room| says(Vitals { limit: Some(Limit { room, cost: 1000 }), ..Vitals::default() });
+        assert_eq!(members_after(&four, Liveness::Down, filled(1)), [1, 2, 3, 4]);
+        assert_eq!(members_after(&four, Liveness::Down, filled(8)), [2, 3, 4]);
         let joins_late = |planner: &mut ChangePlanner, now: Moment| {
             if now.as_secs() > 400 {
                 planner.hear_join(member(4), now);
@@ -209,6 +223,7 @@ mod tests {
         let next = |planner: &mut ChangePlanner| planner.next(&dual, now, &|_| Liveness::Up);
         let synced = Report { synced: dual.epoch, ..Report::default() };
         planner.hear_report(NodeId(2), synced.clone(), now);
+        planner.hear_vitals(NodeId(1), Some(Vitals { is_older: true, ..Vitals::default() }));
         assert_eq!(next(&mut planner), Some(RingChange::ReadNew), "an older program would never report");
         planner.hear_vitals(NodeId(1), Some(Vitals::default()));
         assert_eq!(next(&mut planner), None);

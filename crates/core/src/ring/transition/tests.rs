@@ -333,6 +333,23 @@ fn a_full_member_gives_up_segments_that_would_have_no_quorum_without_a_leaver() 
 }
 
 #[test]
+fn a_leave_that_waits_for_space_delays_no_collection() {
+    let (ring, mut planner) = (ring_of(3, 3, 16), ChangePlanner::new(Patience::default()));
+    let change = [3600.0, 3600.5].into_iter().find_map(|at| {
+        for id in ring.ids() {
+            let (leaving, full) = (id.0 == 2, id.0 == 3);
+            planner.hear_report(
+                id,
+                Report { leaving, full, found: Found::All, ..report(ring.epoch, 0) },
+                secs(at),
+            );
+        }
+        planner.next(&ring, secs(at), UP)
+    });
+    assert_eq!(change, Some(RingChange::Collect));
+}
+
+#[test]
 fn an_impossible_leave_delays_no_join() {
     // Node 3 is full, so two nodes can't take over the segments of three.
     let ring = ring_of(3, 3, 16);

@@ -1,0 +1,92 @@
+//! What the ring knows and does about nodes that lack room.
+
+use crate::full_disk::SmallDisk;
+use crate::rig::http::metrics;
+use crate::rig::{Rig, until};
+
+/// Waits until the doctor finds a problem with these words, and returns all that it says.
+#[track_caller]
+fn doctor_says(rig: &Rig, peer: &str, words: &str) -> String {
+    until(format!("the doctor says {words:?}"), || {
+        let said = String::from_utf8(rig.tool("storectl", &["--peer", peer, "doctor"]).stdout).unwrap();
+        if said.lines().any(|line| line.starts_with("PROBLEM") && line.contains(words)) {
+            Ok(said)
+        } else {
+            Err(said)
+        }
+    })
+}
+
+#[test]
+fn full_node_counts_in_no_quorum() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let peer = nodes[0].address();
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &peer], arguments].concat());
+    nodes[2].stop();
+    nodes[2] = rig.node("3", &nodes[2].address(), &["--disk-reserve", "1024000GiB"]);
+    rig.settled(&nodes);
+    let status = tool(&["status"]).ok();
+    assert!(status.contains("may lose 0; 1 node has no room"), "{status}");
+    assert!(status.contains("64 of 64 segments have fewer than 3 good copies: free some space"), "{status}");
+    until("the metrics of another node know it", || {
+        let seen = metrics(&nodes[0]);
+        let seen = ["nodes_may_fail", "segments_without_all_owners", "members_unknown"]
+            .map(|it| seen[&format!("thrifty_{it}")]);
+        (seen == [0.0, 64.0, 0.0]).then_some(())
+    });
+
+    let stopped = tool(&["shutdown", &nodes[1].address()]);
+    assert!(stopped.stderr.contains("64 of 64 segments have no quorum"), "{stopped:?}");
+    nodes[1].ends_well();
+    assert_eq!(tool(&["status"]).code, Some(3));
+}
+
+#[test]
+fn more_replicas_that_have_filled_a_node_wait_until_they_fit() {
+    let rig = Rig::new();
+    let nodes = rig.ring_in_memory(&["--replicas", "1", "--max-memory", "8MiB"]);
+    let peer = nodes[0].address();
+    let replicas =
+        |more: &[&str]| rig.tool("storectl", &[&["--peer", &peer, "replicas", "3"], more].concat());
+    let client = rig.client(std::slice::from_ref(&peer));
+    // All keys would fit into the memory of a node with its reserve, but not without it.
+    (0..850).for_each(|key| _ = rig.wait(client.put(key.to_string(), vec![b'v'; 10_000])).unwrap());
+    replicas(&[]).fails(4, &["nothing was done", "has room for"]);
+
+    (850..1200).for_each(|key| _ = rig.wait(client.put(key.to_string(), vec![b'v'; 10_000])).unwrap());
+    replicas(&["--force", "--no-wait"]).ok();
+    doctor_says(&rig, &peer, "a change of the ring has filled it, and is not tried again until");
+
+    (200..1200).for_each(|key| _ = rig.wait(client.delete(key.to_string())).unwrap());
+    assert!(replicas(&[]).ok().ends_with("3 nodes, 3 replicas, may lose 1\n"));
+}
+
+#[test]
+fn removed_node_returns_on_a_mount_point_when_the_folder_that_it_names_is_deleted() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let mut nodes = rig.ring_of(2);
+    let peer = nodes[0].address();
+    nodes.push(rig.node("disk", &rig.any_port(), &["--peer", &peer, "--disk-reserve", "480MiB"]));
+    rig.settled(&nodes);
+    let client = rig.client(std::slice::from_ref(&peer));
+    (0..200).for_each(|key| _ = rig.wait(client.put(key.to_string(), vec![b'v'; 400_000])).unwrap());
+    rig.identical(&peer);
+    let mut away = nodes.pop().unwrap();
+    away.kill();
+    rig.sees_down(&peer, &away.address());
+    rig.tool("storectl", &["--peer", &peer, "remove", &away.address()]).ok();
+    rig.settled(&nodes);
+
+    disk.fill_up_to(520);
+    let mut back = away.start_again();
+    let old = rig.data("disk/data.removed-1");
+    let advice =
+        format!("{} has the data of a former node, and takes space on that disk. It is safe", old.display());
+    back.says(&advice);
+    assert!(doctor_says(&rig, &peer, &advice).contains("can't join"));
+    std::fs::remove_dir_all(old).unwrap();
+    back.says("joined ring");
+    assert_eq!(back.stderr().matches("gave up the change").count(), 1, "{}", back.stderr());
+}
