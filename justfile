@@ -15,23 +15,20 @@ test:
 stories:
     cargo test --test it --test thorough
 
-# Kill, pause and cut off real nodes under load, and check that no write is lost: `just torture 1000 1000000`.
-torture kills="1000" keys="1000000":
-    THRIFTY_TORTURE_KILLS={{kills}} THRIFTY_TORTURE_KEYS={{keys}} \
-        cargo test --release --test thorough torture::torture -- --nocapture
+# Torture real rings with new seeds for so many seconds. Words choose among the seeds: `just torture 600 full backup`.
+torture seconds="600" *words:
+    THRIFTY_TORTURE_SECONDS={{seconds}} THRIFTY_TORTURE_WITH="{{words}}" \
+        cargo test --release --test thorough torture::seeds_on_request -- --ignored --nocapture
 
-# Kill, pause and cut off workers of a group and their nodes, and check that no shard has two holders or loses a count.
-torture-group seconds="3600":
-    THRIFTY_TORTURE_SECONDS={{seconds}} cargo test --release --test thorough torture::group::no_shard -- --nocapture
+# Repeat seeds of the torture test. THRIFTY_PROGRAMS may name a folder with other programs: `just torture-seeds 17 4`.
+torture-seeds +seeds:
+    THRIFTY_TORTURE_SEEDS="{{seeds}}" \
+        cargo test --release --test thorough torture::seeds_on_request -- --ignored --nocapture
 
 # Send generated commands to a ring and to redis-server, and compare the replies: `just compare-redis 10000 0`.
 compare-redis seeds="2000" first="0":
     THRIFTY_REDIS_SEEDS={{seeds}} THRIFTY_REDIS_FIRST_SEED={{first}} \
         cargo test --release --test thorough redis::compared -- --nocapture
-
-# Let nodes join and leave under load, and check that no write is lost and no read is wrong: `just changes 100`.
-changes count="100":
-    THRIFTY_CHANGES={{count}} cargo test --release --test thorough changes:: -- --nocapture
 
 # Start five nodes at the same time, again and again, and check that they always form one ring: `just starts 100`.
 starts rounds="20":
@@ -52,13 +49,8 @@ sizing *flags:
     python3 -B benches/sizing --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" {{flags}}
     THRIFTY_LARGE_RING=1000 cargo test --quiet --package thrifty --lib large_ring -- --nocapture
 
-# Damage a random file of a stopped node again and again, and check that the ring heals each time: `just damage 200 1`.
-damage rounds="200" seed="1":
-    THRIFTY_DAMAGE_ROUNDS={{rounds}} THRIFTY_DAMAGE_SEED={{seed}} \
-        cargo test --release --test thorough damage::ring_heals -- --nocapture
-
 # Replace the nodes of a ring under load, from each released version or from other commits: `just upgrade HEAD~10`.
-upgrade +commits="987de49 c5df7a2 cf34405":
+upgrade +commits="987de49 c5df7a2 cf34405 a1455200":
     #!/usr/bin/env bash
     set -euxo pipefail
     for commit in {{commits}}; do
@@ -73,7 +65,7 @@ upgrade +commits="987de49 c5df7a2 cf34405":
     done
 
 # Compare the Rust API with that of each released version. Changes in `store` and `gateway` are allowed.
-api +commits="987de49 c5df7a2 cf34405":
+api +commits="987de49 c5df7a2 cf34405 a1455200":
     #!/usr/bin/env bash
     set -euo pipefail
     command -v cargo-semver-checks >/dev/null || cargo install cargo-semver-checks --locked

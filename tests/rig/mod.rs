@@ -22,8 +22,8 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use thrifty::client::{Client, ClientConfig};
 use thrifty::core::ring::layout::Layout;
@@ -113,12 +113,26 @@ struct Log {
     text: Mutex<String>,
 }
 
+/// One file with the stderr of all programs, in the order of time.
+struct Transcript {
+    file: File,
+    begun: Instant,
+}
+
+impl Transcript {
+    fn add(&self, who: &str, line: &str) {
+        let line = format!("{:8.3} {who:>8}  {line}\n", self.begun.elapsed().as_secs_f64());
+        (&self.file).write_all(line.as_bytes()).unwrap();
+    }
+}
+
 /// The surroundings of a story: its folder, address and processes.
 pub(crate) struct Rig {
     folder: TempDir,
     ip: Ipv4Addr,
     ring: String,
     logs: Mutex<Vec<Arc<Log>>>,
+    transcript: OnceLock<Arc<Transcript>>,
     /// The environment variables of all servers.
     variables: Mutex<Vec<(&'static str, PathBuf)>>,
     alone: Option<Alone>,
@@ -152,6 +166,7 @@ impl Rig {
             ip,
             ring: format!("ring-{}-{count}", std::process::id()),
             logs: Mutex::default(),
+            transcript: OnceLock::new(),
             variables: Mutex::default(),
             alone,
             runtime,
@@ -193,6 +208,17 @@ impl Rig {
         lock(&self.variables).extend(variables);
     }
 
+    /// Writes what the programs say to this file as they say it. A story that fails then doesn't print it.
+    pub(crate) fn transcribe(&self, path: &Path) {
+        let file = File::options().create(true).append(true).open(path).unwrap();
+        self.transcript.get_or_init(|| Arc::new(Transcript { file, begun: Instant::now() }));
+    }
+
+    /// Adds a line of the story itself to that file.
+    pub(crate) fn note(&self, what: &str) {
+        self.transcript.get().inspect(|transcript| transcript.add("TEST", what));
+    }
+
     /// Starts a server with exactly these arguments.
     pub(crate) fn spawn(&self, name: &str, arguments: &[&str]) -> Node<'_> {
         self.spawn_with(&[], name, arguments)
@@ -200,17 +226,30 @@ impl Rig {
 
     /// Starts a server with exactly these arguments, and these environment variables.
     pub(crate) fn spawn_with(&self, variables: &[(&str, &str)], name: &str, arguments: &[&str]) -> Node<'_> {
-        let mut command = command(name, self.folder(), None);
-        command.envs(variables.iter().copied());
-        self.spawn_as(command, name, arguments)
+        self.spawn_as(name, None, variables, name, arguments)
     }
 
     /// Starts a server with exactly these arguments, in a network namespace if one is given.
     pub(crate) fn spawn_in(&self, namespace: Option<&str>, name: &str, arguments: &[&str]) -> Node<'_> {
-        self.spawn_as(command(name, self.folder(), namespace), name, arguments)
+        self.spawn_as(name, namespace, &[], name, arguments)
     }
 
-    fn spawn_as(&self, mut command: Command, name: &str, arguments: &[&str]) -> Node<'_> {
+    /// The same with these environment variables. The [transcript](Rig::transcribe) calls it `who`.
+    pub(crate) fn spawn_as(
+        &self,
+        who: &str,
+        namespace: Option<&str>,
+        variables: &[(&str, &str)],
+        name: &str,
+        arguments: &[&str],
+    ) -> Node<'_> {
+        let mut command = command(name, self.folder(), namespace);
+        command.envs(variables.iter().copied());
+        self.launch(who, command, name, arguments)
+    }
+
+    fn launch(&self, who: &str, mut command: Command, name: &str, arguments: &[&str]) -> Node<'_> {
+        self.note(&format!("{who} starts: {}", arguments.join(" ")));
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.envs(lock(&self.variables).clone()).spawn().unwrap();
         let number = lock(&self.logs).len() + 1;
@@ -221,10 +260,11 @@ impl Rig {
         lock(&self.logs).push(log.clone());
         let stderr = BufReader::new(child.stderr.take().unwrap());
         let reader = {
-            let log = log.clone();
+            let (log, transcript, who) = (log.clone(), self.transcript.get().cloned(), who.to_owned());
             std::thread::spawn(move || {
                 for line in stderr.lines().map_while(Result::ok) {
                     lock(&log.text).push_str(&format!("{line}\n"));
+                    transcript.iter().for_each(|transcript| transcript.add(&who, &line));
                 }
             })
         };
@@ -268,8 +308,7 @@ impl Rig {
             all.extend(["--segments", SEGMENTS]);
         }
         all.extend(arguments);
-        let command = command("storeserver", self.folder(), namespace);
-        let mut node = self.spawn_as(command, "storeserver", &all);
+        let mut node = self.spawn_in(namespace, "storeserver", &all);
         node.namespace = namespace.map(str::to_owned);
         name.clone_into(&mut node.name);
         node.options = arguments.iter().map(|&argument| argument.to_owned()).collect();
@@ -353,6 +392,11 @@ impl Rig {
     /// See [`Rig::settled`].
     #[track_caller]
     pub(crate) fn settled_at(&self, addresses: &[String]) -> StatusResponse {
+        until(format!("a settled ring of {addresses:?}"), || self.is_settled(addresses))
+    }
+
+    /// One look of [`Rig::settled`]. The error says what a node sees instead.
+    pub(crate) fn is_settled(&self, addresses: &[String]) -> Result<StatusResponse, String> {
         let mut wanted: Vec<&str> = addresses.iter().map(String::as_str).collect();
         wanted.sort_unstable();
         let settled = |status: &StatusResponse| {
@@ -361,23 +405,19 @@ impl Rig {
             let up = status.nodes.iter().all(|node| node.state() == NodeState::Up);
             status.phase() == Phase::Stable && up && there == wanted
         };
-        until(format!("a settled ring of {addresses:?}"), || {
-            // For each status, a node asks all others. So a look ends at the first one that differs.
-            let mut first: Option<StatusResponse> = None;
-            for address in addresses {
-                let status = self.status(address);
-                let agrees = |its: &StatusResponse| {
-                    first
-                        .as_ref()
-                        .is_none_or(|first| (its.epoch, &its.ring_id) == (first.epoch, &first.ring_id))
-                };
-                if !status.as_ref().is_some_and(|status| settled(status) && agrees(status)) {
-                    return Err(format!("{address} sees {}", summary(status.as_ref())));
-                }
-                first = first.or(status);
+        // For each status, a node asks all others. So a look ends at the first one that differs.
+        let mut first: Option<StatusResponse> = None;
+        for address in addresses {
+            let status = self.status(address);
+            let agrees = |its: &StatusResponse| {
+                first.as_ref().is_none_or(|first| (its.epoch, &its.ring_id) == (first.epoch, &first.ring_id))
+            };
+            if !status.as_ref().is_some_and(|status| settled(status) && agrees(status)) {
+                return Err(format!("{address} sees {}", summary(status.as_ref())));
             }
-            first.ok_or_else(|| "no nodes".to_owned())
-        })
+            first = first.or(status);
+        }
+        first.ok_or_else(|| "no nodes".to_owned())
     }
 
     /// Waits until the node at one address takes another for dead.
@@ -411,7 +451,7 @@ impl Rig {
 impl Drop for Rig {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for log in lock(&self.logs).iter() {
+            for log in lock(&self.logs).iter().filter(|_| self.transcript.get().is_none()) {
                 println!("--- {}\n{}", log.name, lock(&log.text));
             }
         } else if let Some(panicked) = self.panicked() {

@@ -101,7 +101,8 @@ impl Node<'_> {
         assert!(ended.is_none(), "{} ended by itself ({ended:?}):\n{}", self.log.name, self.stderr());
     }
 
-    fn try_end(&mut self) -> Option<ExitStatus> {
+    /// How it has ended, if it has.
+    pub(crate) fn try_end(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
             self.ended = self.child.try_wait().unwrap();
         }

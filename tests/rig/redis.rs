@@ -39,7 +39,7 @@ impl Rig {
         // For Redis, port 0 means no port at all.
         let (ip, address) = (self.ip.to_string(), self.at(6380));
         let arguments = ["--bind", &ip, "--port", "6380", "--save", "", "--protected-mode", "no"];
-        let server = self.spawn_as(command, "redis-server", &arguments);
+        let server = self.launch("redis", command, "redis-server", &arguments);
         until("Redis listens", || TcpStream::connect(&address));
         Some((server, address))
     }

@@ -7,8 +7,12 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The path of a program of this version, or the given path.
+/// The path of a program of this version, or the given path. `THRIFTY_PROGRAMS` names a folder with other programs to
+/// test, such as those of a release.
 pub(crate) fn program(name: &str) -> &str {
+    if let Some(folder) = std::env::var("THRIFTY_PROGRAMS").ok().filter(|_| !name.contains('/')) {
+        return std::fs::canonicalize(folder).unwrap().join(name).display().to_string().leak();
+    }
     match name {
         "storeserver" => env!("CARGO_BIN_EXE_storeserver"),
         "location" => env!("CARGO_BIN_EXE_location"),

@@ -1,13 +1,11 @@
 //! Files of a node are damaged. In a ring it heals by itself, and alone it gives back what it still has.
 
-mod sectors;
+pub(crate) mod sectors;
 
-use crate::rig::{Node, Ran, Rig, addresses, setting, until};
+use crate::rig::{Node, Ran, Rig, addresses, until};
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use redis::Commands;
-use sectors::Sectors;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -52,44 +50,9 @@ impl Expected {
     }
 }
 
-/// The files below a folder, by the folder that they are in. The tree's own are two kinds, the vault's one each.
-fn kinds(folder: &Path, all: &mut BTreeMap<PathBuf, Vec<PathBuf>>) {
-    for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
-        if path.is_dir() {
-            kinds(&path, all);
-        } else if fs::metadata(&path).unwrap().len() > 0 {
-            let is_one_of_many = folder.ends_with("tables") || folder.ends_with("journal");
-            all.entry(if is_one_of_many { folder.to_owned() } else { path.clone() }).or_default().push(path);
-        }
-    }
-}
-
 /// The length of a file without the zeros at its end.
-fn used(bytes: &[u8]) -> usize {
+pub(crate) fn used(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1)
-}
-
-/// Makes a sector unreadable, changes a bit, zeroes a megabyte, shortens the file or deletes it. Returns what it has
-/// done.
-fn damage(path: &Path, sectors: Option<&Sectors>, rng: &mut StdRng) -> String {
-    let mut bytes = fs::read(path).unwrap();
-    let used = used(&bytes);
-    let at = rng.random_range(0..used);
-    if let Some(sectors) = sectors.filter(|_| rng.random_ratio(1, 3)) {
-        sectors.spoil(path, at);
-        return format!("{} has a bad sector at {at}", path.display());
-    }
-    let how = ["a bit", "zeros", "the end", "everything"].choose(rng).unwrap();
-    match *how {
-        // Another digit in the marker would be another data format, which the node has to refuse.
-        "a bit" if path.ends_with("THRIFTY") => bytes[at] ^= 0x80,
-        "a bit" => bytes[at] ^= 1 << rng.random_range(0..8),
-        "zeros" => bytes[at..used.min(at + (1 << 20))].fill(0),
-        "the end" => bytes.truncate(at),
-        _ => return fs::remove_file(path).map(|()| format!("{} is deleted", path.display())).unwrap(),
-    }
-    fs::write(path, bytes).unwrap();
-    format!("{} loses {how} at {at}", path.display())
 }
 
 fn flip(path: &Path, at: usize) {
@@ -130,38 +93,6 @@ fn whole(rig: &Rig, nodes: &[Node<'_>]) {
         if ran.code == Some(0) { Ok(()) } else { Err(ran) }
     });
     rig.identical(&peer);
-}
-
-/// `just damage` runs many rounds.
-#[test]
-fn ring_heals_whichever_file_of_a_stopped_node_is_damaged() {
-    let (rounds, seed) = (setting("DAMAGE_ROUNDS"), setting("DAMAGE_SEED").unwrap_or(1));
-    let (rig, mut rng, mut expected) = (Rig::new(), StdRng::seed_from_u64(seed), Expected::default());
-    let sectors = Sectors::new(&rig);
-    let mut nodes = rig.ring_of(3);
-    let client = rig.client(&addresses(&nodes));
-    expected.write(&rig, &client, &mut rng);
-    whole(&rig, &nodes);
-    for round in 1..=rounds.unwrap_or(3) {
-        expected.write(&rig, &client, &mut rng);
-        let mut node = nodes.remove(rng.random_range(0..3));
-        if rng.random() {
-            node.kill()
-        } else {
-            node.stop()
-        }
-        let mut all = BTreeMap::new();
-        kinds(&rig.data(node.name()), &mut all);
-        // The engine has fewer kinds than the vault, but nearly all the bytes.
-        let weight = |(kind, _): &(&PathBuf, &Vec<PathBuf>)| if kind.is_dir() { 6 } else { 1 };
-        let (_, files) = *Vec::from_iter(&all).choose_weighted(&mut rng, weight).unwrap();
-        println!("round {round}: {}", damage(files.choose(&mut rng).unwrap(), sectors.as_ref(), &mut rng));
-        nodes.push(node.start_again());
-        expected.check(&rig, &client);
-        expected.write(&rig, &client, &mut rng);
-        whole(&rig, &nodes);
-        expected.check(&rig, &client);
-    }
 }
 
 #[test]

@@ -13,7 +13,6 @@ mod rig;
 #[cfg(target_os = "linux")]
 mod abuse;
 mod at_once;
-mod changes;
 #[cfg(target_os = "linux")]
 mod clocks;
 mod comes_back;

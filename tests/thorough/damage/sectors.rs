@@ -6,14 +6,14 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-/// The bad sectors of all nodes of a story, see `sectors.c`.
-pub(super) struct Sectors {
-    list: PathBuf,
+/// The bad sectors of a file system, see `sectors.c`.
+pub(crate) struct Sectors {
+    pub(crate) list: PathBuf,
 }
 
 impl Sectors {
     /// Applies to the servers that start from now on. Prints a note and returns `None` where that is not possible.
-    pub(super) fn new(rig: &Rig) -> Option<Self> {
+    fn new(rig: &Rig) -> Option<Self> {
         if !cfg!(all(target_os = "linux", target_env = "gnu")) {
             not_tested("bad sectors, which need Linux and glibc");
             return None;
@@ -27,7 +27,7 @@ impl Sectors {
     }
 
     /// Makes all reads fail at this byte of a file.
-    pub(super) fn spoil(&self, path: &Path, at: usize) {
+    pub(crate) fn spoil(&self, path: &Path, at: usize) {
         self.add(path, at, false);
     }
 

@@ -10,7 +10,7 @@ use redis::{Connection, RedisResult};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use thrifty::client::{Found, ScanOptions};
+use thrifty::client::Found;
 use thrifty::{Client, ClientError, TransactError, Transaction};
 
 const ACCOUNTS: [&str; 8] = ["a/0", "a/1", "a/2", "a/3", "a/4", "a/5", "a/6", "a/7"];
@@ -97,8 +97,10 @@ impl Bank {
         until("each client of the bank succeeds", all_ended);
         let books =
             Books(self.clients.drain(..).map(|(job, client)| (job, client.join().unwrap())).collect());
-        println!("{books:?}");
-        assert!(books.0.iter().all(|(_, tally)| tally.wrong.is_empty()), "a reader saw a wrong sum");
+        assert!(
+            books.0.iter().all(|(_, tally)| tally.wrong.is_empty()),
+            "a reader saw a wrong sum: {books:?}"
+        );
         books
     }
 }
@@ -127,32 +129,7 @@ impl Books {
 /// Checks what all accounts have together.
 pub(super) fn check_sum(rig: &Rig, client: &Client, what: &str) {
     let balances = until("the accounts are read", || rig.wait(client.get_many(ACCOUNTS)));
-    assert_eq!(balances.into_iter().map(number).sum::<i64>(), SUM, "{what}");
-}
-
-/// Waits until the nodes hold only the keys and values that clients see. A decision would add a key, and an intent
-/// would add bytes.
-pub(super) fn nothing_is_left(rig: &Rig, seeds: &[String]) {
-    let (client, owners) = (client(rig, seeds), 3);
-    let expected = until("all keys are listed", || {
-        rig.wait(async {
-            let (mut scan, mut keys, mut bytes) = (client.scan(ScanOptions::default()), 0, 0);
-            while let Some(item) = scan.next().await.transpose()? {
-                // Locks that have lost their holders expire.
-                if item.expires_at_ms.is_none() {
-                    (keys, bytes) =
-                        (keys + owners, bytes + owners * (item.key.len() + item.value.len()) as u64);
-                }
-            }
-            Ok::<_, ClientError>((keys, bytes))
-        })
-    });
-    until(format!("the nodes hold {expected:?} keys and bytes"), || {
-        let nodes = rig.status(&seeds[0]).unwrap_or_default().nodes;
-        let held =
-            nodes.iter().fold((0, 0), |(keys, bytes), node| (keys + node.keys(), bytes + node.bytes()));
-        if held == expected { Ok(()) } else { Err(held) }
-    });
+    assert_eq!(balances.into_iter().map(number).sum::<i64>(), SUM, "the sum of the accounts in {what}");
 }
 
 /// How a request has failed.

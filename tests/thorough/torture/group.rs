@@ -1,26 +1,23 @@
-//! Workers of a group are killed, interrupted, paused and cut off, while the same happens to the nodes.
+//! The workers of a group. They share the networks of the first machines, so cuts strike them, too.
 //!
 //! Each worker is a process that writes down when it believes to hold a shard. All use this machine's clock, so two
 //! holders at once would show. Each also counts for its shards, and saves that now and then and at each handover,
 //! without any condition but the shard. So a write of a former holder would repeat a number, and so would a count that
 //! a handover has lost. The work of the first worker fails for half of the shards.
-//!
-//! `THRIFTY_TORTURE_SECONDS` sets the length of a run.
 
-use super::history::History;
-use super::{Fault, HANGS_MS, NODES, Torture};
-use crate::rig::{Network, Node, Rig, Signal, setting, until};
-use rand::RngExt;
+use super::ring::Ring;
+use crate::rig::{Node, Rig, Signal};
 use rustix::time::{ClockId, clock_gettime};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use thrifty::client::{GroupOptions, Shard};
 use thrifty::{Client, ClientConfig, ClientError, TransactError};
 
-const WORKERS: usize = 4;
+pub(super) const GROUP: &str = "torture";
+pub(super) const WORKERS: usize = 4;
 const SHARDS: u32 = 8;
 
 /// Shorter than many pauses and cuts.
@@ -31,81 +28,87 @@ const NOTE_EVERY: Duration = Duration::from_millis(20);
 const COUNT_EVERY: Duration = Duration::from_millis(400);
 
 /// The file to which all workers append their lines: `KIND SHARD NUMBER TOKEN`. The number is a time for `held`, and a
-/// count for the others: `loaded`, `counted`, `handed` at a handover, and `unsaved` if a write has failed.
+/// count for the others: `loaded`, `counted`, and `unsaved` if a write has failed.
 const NOTES: &str = "notes";
 
-#[test]
-fn no_shard_ever_has_two_holders() {
-    let seconds = setting("TORTURE_SECONDS").unwrap_or(20);
-    let seed = setting("TORTURE_SEED").unwrap_or_else(|| rand::random_range(0..1_000_000));
-    println!("torture of a group: seed {seed}, {seconds} s");
-    let (network, rig, begun) = (Network::make(*NODES.end()), Rig::new(), Instant::now());
-    let history = Arc::new(History::new("torture", &format!("group-{seconds}-seconds.jsonl")));
-    let mut torture = Torture::begin(&rig, network.as_ref(), history, seed);
-    let mut workers: Vec<_> = (0..WORKERS).map(|at| start(&torture, at)).collect();
-    let (mut deck, mut struck) = (Vec::new(), BTreeMap::<_, u64>::new());
-    while begun.elapsed().as_secs() < seconds {
-        let victim = torture.rng.random_range(0..WORKERS);
-        let (name, signal) = [("kill", Signal::KILL), ("interrupt", Signal::INT), ("pause", Signal::STOP)]
-            [torture.rng.random_range(0..3)];
-        *struck.entry(name).or_default() += 1;
-        workers[victim].signal(signal);
-        if torture.rng.random_bool(0.5) {
-            if deck.is_empty() {
-                deck = torture.shuffled_deck();
-                // Workers share the networks of nodes, so cuts strike both.
-                deck.extend(network.iter().flat_map(|_| [Fault::Cut; 6]));
-            }
-            let fault = deck.swap_remove(torture.rng.random_range(0..deck.len()));
-            torture.strike(fault);
-        }
-        torture.pass(HANGS_MS);
-        match signal {
-            Signal::STOP => workers[victim].signal(Signal::CONT),
-            _ => workers[victim] = start(&torture, victim),
-        }
-        torture.pass(HANGS_MS);
+/// The running workers.
+pub(super) struct Workers<'r> {
+    rig: &'r Rig,
+    processes: Vec<Node<'r>>,
+    /// The workers that have got a signal.
+    struck: Vec<(usize, Signal)>,
+    /// The length of the notes when the last of them came back.
+    back_at: usize,
+}
+
+impl<'r> Workers<'r> {
+    pub(super) fn start(rig: &'r Rig, ring: &Ring<'r>) -> Self {
+        let processes = (0..WORKERS).map(|at| start(rig, ring, at)).collect();
+        Workers { rig, processes, struck: Vec::new(), back_at: 0 }
     }
-    torture.settled();
-    let notes = || fs::read_to_string(rig.folder().join(NOTES)).unwrap_or_default();
-    let before = notes().rfind('\n').map_or(0, |end| end + 1);
-    until("each shard has a holder again", || {
-        let counted: BTreeSet<_> = lines(&notes()[before..], "counted").map(|[shard, ..]| shard).collect();
-        (counted.len() == SHARDS as usize).then_some(())
-    });
-    drop(workers);
-    let notes = notes();
-    let [held, counted] = ["held", "counted"].map(|kind| {
-        let mut lines: Vec<_> = lines(&notes, kind).collect();
-        lines.sort_unstable();
-        for pair in lines.windows(2).filter(|pair| pair[0][0] == pair[1][0]) {
-            let ([_, number, token], [_, next_number, next_token]) = (pair[0], pair[1]);
+
+    pub(super) fn strike(&mut self, at: usize, signal: Signal) {
+        self.processes[at].signal(signal);
+        self.struck.push((at, signal));
+    }
+
+    /// Lets the paused workers continue, and replaces those that were told to end.
+    pub(super) fn bring_back(&mut self, ring: &Ring<'r>) {
+        for (at, signal) in self.struck.drain(..) {
+            match signal {
+                Signal::STOP => self.processes[at].signal(Signal::CONT),
+                _ => self.processes[at] = start(self.rig, ring, at),
+            }
+        }
+        self.back_at = self.notes().rfind('\n').map_or(0, |end| end + 1);
+    }
+
+    /// Whether each shard has counted since [`Workers::bring_back`].
+    pub(super) fn are_working(&self) -> Result<(), String> {
+        let notes = self.notes();
+        let counted: BTreeSet<_> =
+            lines(&notes[self.back_at..], "counted").map(|[shard, ..]| shard).collect();
+        if counted.len() == SHARDS as usize {
+            Ok(())
+        } else {
+            Err(format!("only the shards {counted:?} count"))
+        }
+    }
+
+    /// Ends the workers, and checks that no shard had two holders or lost a count.
+    pub(super) fn check(mut self) {
+        self.processes.clear();
+        let notes = self.notes();
+        let [_, counted] = ["held", "counted"].map(|kind| {
+            let mut lines: Vec<_> = lines(&notes, kind).collect();
+            lines.sort_unstable();
+            for pair in lines.windows(2).filter(|pair| pair[0][0] == pair[1][0]) {
+                let ([_, number, token], [_, next_number, next_token]) = (pair[0], pair[1]);
+                let in_order = token <= next_token && (kind == "held" || number < next_number);
+                assert!(in_order, "a shard had two holders: {kind} {pair:?}");
+            }
+            lines
+        });
+        assert_eq!(
+            Vec::from_iter(lines(&notes, "unsaved")),
+            [[0; 3]; 0],
+            "a holder could not save its count"
+        );
+        let mut starts =
+            Vec::from_iter(lines(&notes, "loaded").map(|[shard, count, token]| (shard, token, count)));
+        starts.sort_unstable();
+        for [shard, count, token] in &counted {
+            let next = starts.get(starts.partition_point(|it| (it.0, it.1) <= (*shard, *token)));
             assert!(
-                token <= next_token && (kind == "held" || number < next_number),
-                "seed {seed}: {kind} {pair:?}"
+                next.is_none_or(|it| it.0 != *shard || it.2 >= *count),
+                "count {count} is lost in {next:?}"
             );
         }
-        lines
-    });
-    assert_eq!(Vec::from_iter(lines(&notes, "unsaved")), [[0; 3]; 0], "seed {seed}");
-    let mut starts =
-        Vec::from_iter(lines(&notes, "loaded").map(|[shard, count, token]| (shard, token, count)));
-    starts.sort_unstable();
-    for [shard, count, token] in &counted {
-        let next = starts.get(starts.partition_point(|it| (it.0, it.1) <= (*shard, *token)));
-        assert!(
-            next.is_none_or(|it| it.0 != *shard || it.2 >= *count),
-            "seed {seed}: {count} is lost in {next:?}"
-        );
     }
-    let holders = held.iter().map(|[shard, _, token]| (shard, token)).collect::<BTreeSet<_>>().len();
-    println!(
-        "{holders} holders, {} notes, {} writes, {} at handovers; workers: {struck:?}; nodes: {:?}",
-        held.len(),
-        counted.len(),
-        lines(&notes, "handed").count(),
-        torture.done
-    );
+
+    fn notes(&self) -> String {
+        fs::read_to_string(self.rig.folder().join(NOTES)).unwrap_or_default()
+    }
 }
 
 /// The numbers in the whole lines of this kind.
@@ -118,16 +121,15 @@ fn lines<'a>(notes: &'a str, kind: &'a str) -> impl Iterator<Item = [u64; 3]> + 
 }
 
 /// Starts this test program again, as [`worker`]. The harness takes its two arguments for further names of tests.
-fn start<'r>(torture: &Torture<'r>, at: usize) -> Node<'r> {
-    let (program, peers) = (std::env::current_exe().unwrap(), torture.addresses().join(","));
-    let arguments =
-        ["--ignored", "--nocapture", "--exact", "torture::group::worker", &format!("worker-{at}"), &peers];
-    let namespace = torture.network.map(|network| network.namespace(at));
-    torture.rig.spawn_in(namespace.as_deref(), program.to_str().unwrap(), &arguments)
+fn start<'r>(rig: &'r Rig, ring: &Ring<'r>, at: usize) -> Node<'r> {
+    let (program, name, peers) =
+        (std::env::current_exe().unwrap(), format!("worker-{at}"), ring.addresses().join(","));
+    let arguments = ["--ignored", "--nocapture", "--exact", "torture::group::worker", &name, &peers];
+    rig.spawn_as(&name, ring.machines[at].namespace.as_deref(), &[], program.to_str().unwrap(), &arguments)
 }
 
 #[tokio::test]
-#[ignore = "no test, but a program that the test above starts"]
+#[ignore = "no test, but a program that the torture starts"]
 async fn worker() {
     let arguments: Vec<_> = std::env::args().collect();
     let [_, _, _, _, _, name, peers] = &arguments[..] else { return };
@@ -137,9 +139,7 @@ async fn worker() {
     let options = GroupOptions::new(name).shards(SHARDS).lease(LEASE).run(run);
     let join = async || {
         let peers = peers.split(',').map(|peer| peer.parse().unwrap()).collect();
-        Arc::new(Client::connect(peers, ClientConfig::default()).await?)
-            .group("torture", options.clone())
-            .await
+        Arc::new(Client::connect(peers, ClientConfig::default()).await?).group(GROUP, options.clone()).await
     };
     let group = loop {
         match join().await {
@@ -179,13 +179,13 @@ async fn work(shard: Shard, notes: Arc<File>, is_broken: bool) -> Result<(), Tra
             count += 1;
             if let Err(error) = shard.put("count", count.to_string()).await {
                 if shard.is_held() {
+                    eprintln!("shard {} can't save {count}: {error}", shard.number());
                     note("unsaved", count);
                 }
                 return Err(error);
             }
             note("counted", count);
             if is_last {
-                note("handed", count);
                 return Ok(());
             }
         }

@@ -173,7 +173,7 @@ impl History {
     }
 
     /// Nanoseconds since the history began. Read while the history is locked, so that its lines are in order.
-    fn now(&self) -> u64 {
+    pub(super) fn now(&self) -> u64 {
         self.started.elapsed().as_nanos() as u64
     }
 }
