@@ -246,7 +246,9 @@ mutants! {
 
     /// The bugs that the simulator has to find while clients send transactions.
     TRANSACTIONS {
-        /// The commit of a transaction that changes one key leaves no receipt.
+        /// A client's transaction that changes one key writes no intent, so owners show the value before it has committed.
+        OnlyChangeCommitsItself,
+        /// The commit of an internal transaction that changes one key leaves no receipt.
         CommitLeavesNoReceipt,
         /// A transaction writes its decision without a lock, so a read of the decision doesn't abort it.
         DecisionUnlocked,

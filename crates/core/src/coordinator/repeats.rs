@@ -183,10 +183,9 @@ impl<W: Waiter> Coordinator<W> {
         now: &Now<'_>,
     ) -> Option<Result<Box<Reply>, Failure>> {
         let pending = &mut self.requests[id];
-        let was_sent = pending.is_repeat() || pending.tries.as_ref().is_some_and(|tries| tries.was_refuted);
         let unknown = match result {
             Ok(_) | Err(Failure::Unmet(..) | Failure::UnmetAt(..)) => return Some(result),
-            _ if !was_sent || planted(Mutant::RepeatSaysNothingDone) => return Some(result),
+            _ if !pending.is_repeat() || planted(Mutant::RepeatSaysNothingDone) => return Some(result),
             Err(Failure::PassedBack(_) | Failure::Declined(_)) => Failure::Declined(Declined::Unfinished),
             Err(why) if why.is_unknown() => why,
             Err(why) => Failure::InDoubt(Some(Box::new(why))),

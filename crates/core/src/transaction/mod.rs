@@ -11,7 +11,10 @@
 //!
 //! The transaction takes effect between its last lock and its first write. After the reply, the coordinators replace
 //! the intents by their new contents. The leader deletes the decision when a quorum of each key is rid of its intent.
-//! If only one key changes, there are no intents: the write of that key is the commit.
+//!
+//! A read at ONE and a scan show what a single owner has. So even a single change needs an intent: an owner may store
+//! the record of an attempt that never commits. Only an [internal](Transaction::is_internal) transaction that changes
+//! one key goes without, and the write of that key is its commit.
 //!
 //! A request that finds an intent *settles* the key: it locks it, reads the decision, and writes what the intent stands
 //! for. A read of a decision takes over its lock, so an attempt that has not committed by then never will. A decision
@@ -27,6 +30,7 @@ mod step;
 pub use number::{Number, Verdict};
 pub use step::{LockStep, Step};
 
+use crate::record::database::is_internal;
 use crate::record::wall::Time;
 use crate::record::{MAX_STORED_BYTES, Record};
 use crate::request::change::{Change, Condition, Edit};
@@ -103,6 +107,7 @@ pub struct Transaction {
     program: Option<Bytes>,
     number: Option<Number>,
     bytes: usize,
+    is_internal: bool,
 }
 
 /// A program of a transaction, with all that it is judged by. The node runs it.
@@ -185,7 +190,19 @@ impl Transaction {
         other_keys.into_iter().for_each(|(key, usage)| _ = add(key, usage, None, false));
         let sizes = keys.iter().map(|key| key.key.len()).chain(items.iter().map(|(_, item)| item.bytes()));
         let bytes = sizes.chain(program.as_ref().map(Bytes::len)).sum();
-        Transaction { keys, items, program, number: None, bytes }
+        let is_internal = keys.iter().all(|key| is_internal(&key.key));
+        Transaction { keys, items, program, number: None, bytes, is_internal }
+    }
+
+    /// Whether all its keys are thrifty's own, as when a group renews its leases. These are read only at QUORUM.
+    pub fn is_internal(&self) -> bool {
+        self.is_internal
+    }
+
+    /// Lets it count as internal or not, whatever its keys are.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn as_if_internal(self, is_internal: bool) -> Self {
+        Transaction { is_internal, ..self }
     }
 
     /// Its keys. Each is there once.

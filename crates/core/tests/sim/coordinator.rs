@@ -386,6 +386,7 @@ impl Process {
             if matches!(question.ask, Ask::WriteBack(_)) && self.requests.rounds.is_read(trace) {
                 env.count(Kind::WriteBack);
             }
+            question.ask.record().into_iter().for_each(|record| env.deals.sent(&question.key, record));
             let ask_id = env.fresh();
             self.requests.asked.insert(ask_id, Awaited { id, to, until: env.now + env.plan.ask_timeout });
             env.note(|| format!("{} asks {} #{ask_id}: {question:?}", self.index, index_of(to)));

@@ -3,9 +3,13 @@
 //! The other checks follow the rounds of each key. This one knows only what clients send and hear:
 //!
 //! 1. All deals at QUORUM have [one order](crate::serial). One that has heard "nothing was done" is not in it.
-//! 2. Scans and reads at ONE show no intent, no decision, and no value of a transaction that has not committed.
+//! 2. Scans and reads at ONE show no intent, no decision, and no value of an attempt that does not commit. Few of
+//!    these reads come at the right moment. So each record that is sent to an owner counts as read there.
 //! 3. A scan at QUORUM shows each account at least as new as any reply has before the scan began.
 //! 4. In the end, collection leaves no intent and no decision, see [`rest`](crate::rest).
+//!
+//! Some transactions count as internal, like those of groups. Their single changes have no intents, as with the leaders
+//! of 0.4.0 and before, so they are exempt from the second rule.
 //!
 //! A forced removal may lose some keys of a transaction and keep others. So the first three rules end with it.
 
@@ -18,7 +22,7 @@ use crate::serial::{self, KEYS, Values};
 use crate::stragglers::Straggler;
 use bytes::Bytes;
 use check::linear::{Value, Verdict};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::coordinator::{Failure, Limit, Operation, Request, Scanning, Submitted};
@@ -33,6 +37,9 @@ const MOST_STEPS: usize = 2_000_000;
 
 /// Only the accounts from this one on are ever deleted.
 const FIRST_DELETED: usize = 2;
+
+/// Each run of a program adds this to the values that it writes, so that no two attempts write the same.
+const RUN: u64 = 1 << 32;
 
 /// A kind of deal.
 #[derive(Clone, Copy, Debug)]
@@ -82,17 +89,18 @@ enum Asked {
 struct Deal {
     asked: Asked,
     operation: serial::Operation,
+    transaction: Option<Arc<Transaction>>,
     is_refused: bool,
 }
 
-/// All deals of a run, by their numbers. A deal writes its number.
+/// All deals of a run, by their numbers. A deal writes its number, plus a multiple of [`RUN`].
 #[derive(Default)]
 pub(crate) struct Deals {
     all: BTreeMap<u64, Deal>,
     /// The newest version of each account that a reply has named, with its value.
     newest: [(Version, Value); KEYS],
     /// The values that scans and reads at ONE have shown.
-    shown: Vec<u64>,
+    shown: BTreeSet<u64>,
     /// The first rule that is broken.
     broken: Option<String>,
 }
@@ -123,17 +131,26 @@ impl Deals {
         let deal = self.all.get_mut(&number(text).expect("a number")).expect("it was sent");
         let at = |key: &Bytes| (0..KEYS).find(|at| account(*at) == key).expect("an account");
         deal.operation.reads = keys.iter().map(|(key, record)| (at(key), value(record.as_ref()))).collect();
+        deal.operation.writes.iter_mut().for_each(|(_, value)| *value = value.map(|it| it + RUN));
         let written = |key| deal.operation.writes.iter().find(|(of, _)| *of == at(key)).map(|it| edit(it.1));
         (format!("{:?}", deal.operation.reads).into(), keys.iter().map(|(key, _)| written(key)).collect())
     }
 
+    /// A record is sent to an owner, where a read at ONE would show it.
+    pub(crate) fn sent(&mut self, key: &[u8], record: &Record) {
+        if key.starts_with(b"account") {
+            let shown = value(Some(record.intent().as_ref().map_or(record, |intent| &intent.old)));
+            self.shown.extend(shown.filter(|it| self.all[&(it % RUN)].transaction.is_some()));
+        }
+    }
+
     /// A client hears the result of a deal at this time.
     fn hears(&mut self, id: u64, result: &Outcome, time: u64) -> Result<(), String> {
-        let Deal { asked, operation, is_refused } = self.all.get_mut(&id).expect("it was sent");
+        let Deal { asked, operation, is_refused, .. } = self.all.get_mut(&id).expect("it was sent");
         let mut named = Vec::new();
         match (&*asked, result) {
             (Asked::Stale, Ok(reply)) => {
-                self.shown.push(number(&reply.value).ok_or("a read shows an intent")?)
+                self.shown.insert(number(&reply.value).ok_or("a read shows an intent")?);
             }
             (Asked::Scan(floors), Ok(reply)) => {
                 let records = &reply.page.as_ref().expect("a scan has one").records;
@@ -187,11 +204,22 @@ impl Deals {
     /// After the run: checks the rules.
     pub(crate) fn check(&mut self) -> Result<(), String> {
         self.broken.take().map_or(Ok(()), Err)?;
-        for id in &self.shown {
-            let deal = self.all.get_mut(id).filter(|deal| !deal.is_refused);
-            let deal = deal.ok_or_else(|| format!("the value {id} is shown, though nothing was done"))?;
-            // A single write may stay on a minority for ever.
-            deal.operation.took_effect |= deal.operation.writes.len() > 1;
+        for shown in &self.shown {
+            let (id, run) = (shown % RUN, shown / RUN);
+            let Deal { operation, transaction, is_refused, .. } = self.all.get_mut(&id).expect("it was sent");
+            if transaction.as_ref().is_some_and(|it| it.is_internal() && it.written().count() == 1) {
+                continue;
+            }
+            if *is_refused {
+                return Err(format!("the value of deal {id} is shown, though nothing was done"));
+            }
+            if !operation.writes.iter().any(|(_, value)| *value == Some(*shown)) {
+                return Err(format!(
+                    "the value of deal {id} is shown from run {run}, which was not its last"
+                ));
+            }
+            // A plain write may stay on a minority for ever.
+            operation.took_effect |= transaction.is_some();
         }
         check_order(self.so_far())
     }
@@ -243,7 +271,10 @@ fn accounts(least: u64, env: &mut Env) -> Vec<usize> {
 fn deal(id: u64, env: &mut Env) -> (Request, Asked, Values, Values) {
     let at = env.rng.below(KEYS as u64) as usize;
     let plain = |operation| Request::new(account(at), operation, Consistency::Quorum);
-    let transact = |it| Request::new(Bytes::new(), Operation::Transact(Arc::new(it)), Consistency::Quorum);
+    let transact = |it: Transaction| {
+        let operation = Operation::Transact(Arc::new(it.as_if_internal(id.is_multiple_of(2))));
+        Request::new(Bytes::new(), operation, Consistency::Quorum)
+    };
     let written =
         |at: usize, env: &mut Env| (at, Some(id).filter(|_| at < FIRST_DELETED || env.rng.chance(600)));
     let (version, holds) = env.deals.newest[at];
@@ -351,10 +382,11 @@ impl Cluster {
         let Some(process) = seat.process.as_mut().filter(|_| seat.paused_until <= env.now) else { return };
         let operation = serial::Operation { begun: env.checker.time(), reads, writes, ..Default::default() };
         env.note(|| format!("{node} accepts deal {id}: {asked:?} {operation:?}"));
-        env.deals.all.insert(id, Deal { asked, operation, is_refused: false });
+        let transaction =
+            if let Operation::Transact(it) = &request.operation { Some(it.clone()) } else { None };
+        let is_patient = transaction.is_some() && !env.healed && env.rng.chance(200);
+        env.deals.all.insert(id, Deal { asked, operation, transaction, is_refused: false });
         let timeout = Duration::from_micros(patience);
-        let is_patient =
-            matches!(request.operation, Operation::Transact(_)) && !env.healed && env.rng.chance(200);
         let submitted = Caller::Deal(id).submits(request, env.moment() + timeout);
         let limit = if is_patient { Limit::Patient(timeout) } else { submitted.limit };
         process.requests.submit(Submitted { limit, ..submitted });

@@ -4,8 +4,8 @@
 //!
 //! Until it has sent its commit, an attempt may abort for any reason. Afterwards it never says that nothing was done,
 //! unless the commit was refused with that promise, or the decision is [aborted]. A missing decision proves nothing,
-//! because a [sweep](super::sweep) may have deleted it. A commit without a decision has a receipt, and a
-//! [repeat](crate::repeat) that changes nothing asks for that.
+//! because a [sweep](super::sweep) may have deleted it. An internal transaction that changes one key has no decision.
+//! Its commit has a receipt, and a [repeat](crate::repeat) that changes nothing asks for that.
 
 use super::super::holds::{LEASE, STEP_TIMEOUT};
 use super::super::{Failure, Operation, Reply, Request};
@@ -90,10 +90,17 @@ fn positions(reply: &Reply) -> impl Iterator<Item = usize> {
     reply.value.as_chunks().0.iter().map(|it| u32::from_be_bytes(*it) as usize)
 }
 
+/// Whether a transaction needs intents and a decision to change so many keys.
+fn needs_decision(transaction: &Transaction, changes: usize) -> bool {
+    let is_unseen = transaction.is_internal() || planted(Mutant::OnlyChangeCommitsItself);
+    changes > usize::from(is_unseen)
+}
+
 impl Attempt {
     pub(super) fn start(id: AttemptId, age: Version, transaction: Arc<Transaction>, now: Moment) -> Self {
         let keys = transaction.keys().len();
-        let locks_decision = transaction.written().nth(1).is_some() && !planted(Mutant::DecisionUnlocked);
+        let locks_decision =
+            needs_decision(&transaction, transaction.written().count()) && !planted(Mutant::DecisionUnlocked);
         let locks = keys + usize::from(locks_decision);
         let most_bytes = if transaction.written().next().is_some() { MAX_USED_BYTES } else { MAX_READ_BYTES };
         Attempt {
@@ -196,8 +203,10 @@ impl Attempt {
                 self.begin(Stage::Judge, []);
             }
             (Stage::Judge, _) => {
-                let several = self.changed().nth(1).and(Some(self.transaction.keys().len()));
-                let commits = several.or(self.changed().next());
+                let commits = match needs_decision(&self.transaction, self.changed().count()) {
+                    true => Some(self.transaction.keys().len()),
+                    false => self.changed().next(),
+                };
                 self.commits = commits;
                 self.begin(Stage::Write, (0..self.holds.len()).filter(|at| Some(*at) != commits));
             }
@@ -248,7 +257,6 @@ impl Attempt {
 
     fn abort(&mut self, at: usize, why: Failure, out: &mut Vec<Next>) {
         out.extend(self.nodes.keys().map(|node| Next::Tell(*node, self.step(KEEP, Step::Abort))));
-        out.extend((self.is_refuted && !self.has_intents()).then_some(Next::Refuted));
         let condition = self.transaction.keys().get(at).and_then(|key| key.condition);
         let is_passing = match &why {
             Failure::NotHeld | Failure::Unsent | Failure::KeyBusy | Failure::Late => true,
@@ -311,7 +319,7 @@ impl Attempt {
     /// The decision was read after a commit that may have failed. At a later epoch, even one that says "aborted" may
     /// have been committed, deleted and collected before.
     fn verified(&mut self, at: usize, Reply { record, epoch, .. }: &Reply) {
-        let is_current = self.holds[at].is_some_and(|(.., locked_at)| locked_at == *epoch)
+        let is_current = matches!(self.holds.get(at), Some(Some((.., locked_at))) if locked_at == epoch)
             || planted(Mutant::AbortTrustedPastCollection);
         let is_aborted = record.as_ref().is_some_and(|record| **record == aborted(record.version));
         if record.as_ref().is_some_and(|record| record.value.is_some()) {

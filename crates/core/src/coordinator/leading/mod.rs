@@ -29,7 +29,8 @@ use super::{
 use crate::record::Version;
 use crate::record::intent::AttemptId;
 use crate::request::question::TraceId;
-use crate::ring::node::{Moment, NodeId};
+use crate::request::quorum::{Consistency, all_meet};
+use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Token;
 use crate::transaction::{MAX_KEYS, Ran};
 use attempt::Attempt;
@@ -59,7 +60,7 @@ const PAUSE: Duration = Duration::from_millis(4);
 /// See [`PAUSE`].
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 
-/// How many ids a node tries to find a decision that it coordinates itself, which saves two hops.
+/// How many ids a node tries to find a decision whose owners are up, and that it coordinates itself to save two hops.
 const IDS_TRIED: usize = 32;
 
 /// What a transaction keeps from one attempt to the next.
@@ -67,8 +68,6 @@ const IDS_TRIED: usize = 32;
 pub(super) struct Tries {
     age: Version,
     count: u32,
-    /// See [`Next::Refuted`]. The transaction then never ends with "nothing was done", like a repeat.
-    pub(super) was_refuted: bool,
 }
 
 #[derive(Debug)]
@@ -191,8 +190,7 @@ impl<W: Waiter> Coordinator<W> {
         }
         let age =
             || Version { hlc: (now.clock)().tick(now.node_ms).unwrap_or_default(), node: self.me.low() };
-        let tries =
-            pending.tries.get_or_insert_with(|| Box::new(Tries { age: age(), count: 0, was_refuted: false }));
+        let tries = pending.tries.get_or_insert_with(|| Box::new(Tries { age: age(), count: 0 }));
         tries.count += 1;
         let (age, weight) = (tries.age, weight(transaction.keys().len()));
         let plan: Box<dyn Plan> = match tries.count == 1 && pending.request.reads() {
@@ -204,12 +202,20 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     fn new_attempt(&mut self, now: &Now<'_>) -> AttemptId {
-        let is_here = |id: &AttemptId| {
+        let (liveness, mut elsewhere) = (self.contacts.liveness(now), None);
+        for _ in 0..IDS_TRIED {
+            let id = self.leads.new_id();
             let segment = self.layout.segment(&id.decision());
-            self.layout.candidates(segment, &self.contacts.liveness(now)).first() == Some(&self.me)
-        };
-        let here = (0..IDS_TRIED).map(|_| self.leads.new_id()).find(is_here);
-        here.unwrap_or_else(|| self.leads.new_id())
+            if all_meet(&self.layout.owner_sets(segment), Consistency::Quorum, |id| {
+                liveness(id) == Liveness::Up
+            }) {
+                if self.layout.candidates(segment, &liveness).first() == Some(&self.me) {
+                    return id;
+                }
+                elsewhere = Some(id);
+            }
+        }
+        elsewhere.unwrap_or_else(|| self.leads.new_id())
     }
 
     /// Takes on an [`Operation::Sweep`].
@@ -315,12 +321,6 @@ impl<W: Waiter> Coordinator<W> {
                     if let Some(id) = self.leads.running[id].request.take() {
                         let result = result.map(Box::new).map_err(|why| self.blame(id, why, now));
                         self.end_once_saved(id, result, expired_at_ms, now);
-                    }
-                }
-                Next::Refuted => {
-                    let pending = self.leads.running[id].request.map(|id| &mut self.requests[id]);
-                    if let Some(tries) = pending.and_then(|pending| pending.tries.as_mut()) {
-                        tries.was_refuted = true;
                     }
                 }
                 Next::Again(why) => {

@@ -57,8 +57,6 @@ pub(super) enum Next {
     Wrote(Token, Version, bool),
     /// Reply to the client. The result may show that a value has expired at this time.
     Reply(Result<Reply, Failure>, Option<u64>),
-    /// The commit of a single key has not taken effect. But an owner may have its record, and show it to scans.
-    Refuted,
     /// Nothing was done, for this reason. Begin the transaction again.
     Again(Failure),
     /// The plan has ended.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::mutants::plant;
+use crate::record::RESERVED_KEY;
 use crate::record::intent::{AttemptId, Intent, aborted, is_decision};
 use crate::replica::engine::Engine;
 use crate::request::question::{Direction, Stretch};
@@ -117,16 +118,38 @@ fn intents_are_replaced_with_the_next_write_or_when_a_request_waits() {
 }
 
 #[test]
-fn a_transaction_that_changes_one_key_writes_no_intent() {
-    let mut rig = Rig::transacting(A);
-    rig.run(transaction([
-        ("lock", Item::Require(Condition::Absent)),
-        ("k", increment(1)),
-        ("k", increment(2)),
-    ]))
-    .unwrap();
+fn an_internal_transaction_that_changes_one_key_writes_no_intent() {
+    let (mut rig, key) = (Rig::transacting(A), format!("{RESERVED_KEY}k"));
+    let items = [Item::Require(Condition::Absent), increment(1), increment(2)];
+    rig.run(transaction(items.map(|item| (&key, item)))).unwrap();
     let keys: Vec<_> = rig.records(B).into_iter().map(|(key, record)| (key, record.value)).collect();
-    assert_eq!(keys, [("k".into(), Some("3".into())), ("lock".into(), None)]);
+    assert_eq!(keys, [(key.into(), Some("3".into()))]);
+}
+
+#[test]
+fn no_owner_shows_the_only_change_of_a_transaction_that_fails_later() {
+    needs(Mutant::OnlyChangeCommitsItself, || {
+        let mut rig = Rig::transacting(A);
+        let before = rig.run(put("old")).unwrap().version;
+        rig.submit([transaction([
+            ("lock", Item::Require(Condition::Absent)),
+            ("k", edit(value("new", None))),
+        ])]);
+        // In each round, the own copy comes first. The record with the new value reaches no other one.
+        while rig.records(A)[0].1.version == before {
+            rig.slow.clear();
+            assert!(rig.deliver());
+            rig.slow = vec![B, C];
+            rig.settle();
+        }
+        let shown = rig.run(Request { operation: Operation::GetLocal, ..get("k") }).unwrap().value;
+        for key in ["k", "lock"] {
+            rig.tell_owners(&[B, C], key, Ask::Write(Record::value(version(START_MS + 1), "other").into()));
+        }
+        rig.slow.clear();
+        rig.pass(2 * TIMEOUT_MS);
+        shown == "old" && matches!(rig.failure(1), Failure::UnmetAt(0, ..))
+    });
 }
 
 #[test]

@@ -53,7 +53,7 @@ enum Ours {
     Both,
     /// An increment of `y`.
     Increment,
-    /// The same as a transaction, whose commit has no decision.
+    /// The same as an internal transaction, whose commit has no decision.
     Commit,
 }
 

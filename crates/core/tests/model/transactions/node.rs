@@ -368,7 +368,7 @@ fn request(client: Client, Scenario { ours, rival, .. }: Scenario) -> (Request, 
         (Client::Transaction, _) if ours == Ours::Increment => (KEYS[1], Operation::Change(add(1)), 2),
         (Client::Transaction, _) if ours == Ours::Commit => {
             let items = vec![(KEYS[1].into(), Item::Change(add(1)))];
-            ("", Operation::Transact(Arc::new(Transaction::of(items))), 2)
+            ("", Operation::Transact(Arc::new(Transaction::of(items).as_if_internal(true))), 2)
         }
         (Client::Transaction, _) => ("", both(Item::Change(add(1))), 2),
         (Client::Rival, Rival::Reader) => ("", both(Item::Get), 3),
