@@ -2,7 +2,7 @@
 
 use super::{client, worker};
 use crate::rig::http::{ask, connect};
-use crate::rig::{Node, Rig, Signal, addresses, resumed, until};
+use crate::rig::{Node, Rig, Signal, addresses, program, resumed, until};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 
@@ -153,6 +153,18 @@ fn a_command_that_ignores_the_signal_is_killed_after_the_handover() {
     assert_eq!(a.end(), Some(128 + Signal::KILL.as_raw()));
 }
 
+/// Commands that start a shell in a session of its own and wait for it, as `su`, `runuser` and `sudo` do. Where the real
+/// program would need a password or a terminal for that, `setsid` gets its name.
+fn wrappers(rig: &Rig) -> [&'static str; 3] {
+    let prepare = "chmod 777 . && for name in su runuser sudo; do ln -s \"$(command -v setsid)\" $name; done";
+    rig.tool("/bin/sh", &["-c", prepare]).ok();
+    let sudo = "./sudo -fw env -i sh";
+    match rustix::process::geteuid().is_root() {
+        true => ["su -s /bin/sh nobody", "/sbin/runuser -s /bin/sh nobody", sudo],
+        false => ["./su -fw sh", "./runuser -fw sh", sudo],
+    }
+}
+
 #[test]
 fn a_command_and_its_children_end_before_the_next_holder_begins_if_storectl_is_killed_or_paused() {
     let rig = Rig::new();
@@ -162,15 +174,16 @@ fn a_command_and_its_children_end_before_the_next_holder_begins_if_storectl_is_k
         "group" => candidate(&rig, &at, name, &["--lease", "4s"], script),
         _ => rig.spawn("storectl", &["--peer", &at, "lock", "--ttl", "4s", "job", "--", "sh", "-c", script]),
     };
-    for (tool, signal) in
-        ["group", "lock"].into_iter().flat_map(|it| [(it, Signal::KILL), (it, Signal::STOP)])
-    {
+    let [su, runuser, sudo] = wrappers(&rig);
+    for (tool, signal, shell) in [
+        ("group", Signal::KILL, su),
+        ("group", Signal::STOP, "sh"),
+        ("lock", Signal::KILL, sudo),
+        ("lock", Signal::STOP, runuser),
+    ] {
         // The child has the file locked for as long as it runs. `timeout` makes a process group of its own.
-        let mut first = holder(
-            tool,
-            "a",
-            "timeout 600 flock held sh -c 'touch began; while [ -e held ]; do sleep 0.05; done' & wait",
-        );
+        let child = "timeout 600 flock held sh -c 'touch began; while [ -e held ]; do sleep 0.05; done'";
+        let mut first = holder(tool, "a", &format!("{shell} -c \"{child} & wait\" & wait"));
         exists(&rig, "began");
         first.signal(signal);
         holder(tool, "b", "flock --nonblock held rm began").ends_well();
@@ -187,6 +200,58 @@ fn a_lock_is_held_until_the_children_of_its_command_have_ended() {
     rig.spawn("storectl", &["--peer", &nodes[0].address(), "lock", "job", "--", "sh", "-c", script])
         .ends_well();
     assert!(rig.folder().join("saved").exists());
+}
+
+#[test]
+fn a_signal_ends_the_children_of_su_before_the_lock_is_free_and_spares_a_daemon() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let [su, ..] = wrappers(&rig);
+    let script = format!(
+        r#"setsid flock daemon sh -c 'touch left; while [ -e daemon ]; do sleep 0.05; done' 2>/dev/null &
+        {su} -c '(trap "sleep 0.3; touch saved; exit" TERM; touch began; while [ -e began ]; do sleep 0.05; done) & wait'"#
+    );
+    let mut lock =
+        rig.spawn("storectl", &["--peer", &nodes[0].address(), "lock", "job", "--", "sh", "-c", &script]);
+    ["left", "began"].into_iter().for_each(|file| exists(&rig, file));
+    lock.signal(Signal::TERM);
+    until("the lock is free", || {
+        let next = ["--peer", &nodes[0].address(), "lock", "--no-wait", "job", "--", "true"];
+        (rig.tool("storectl", &next).code == Some(0)).then_some(())
+    });
+    assert!(rig.folder().join("saved").exists());
+    assert_eq!(lock.end(), Some(128 + Signal::TERM.as_raw()));
+    assert_eq!(rig.tool("/bin/sh", &["-c", "flock --nonblock daemon true"]).code, Some(1));
+}
+
+#[test]
+fn a_command_can_ask_on_the_terminal_and_gives_it_back() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let session = format!(
+        r#"lock() {{ {} --peer {} lock job -- "$@"; echo $? >>heard; }}
+        ask='stty -echo; touch $0; read answer; stty echo; echo $answer >>heard'
+        trap 'echo interrupted >>heard' INT
+        lock sh -c "$ask" first
+        lock sh -c 'timeout 600 sh -c "$0" second; exit 7' "$ask"
+        lock sh -c "$ask" third
+        stty -a | grep -o ' echo ' >>heard
+        sh -c "$ask" fourth"#,
+        program("storectl"),
+        nodes[0].address()
+    );
+    std::fs::write(rig.folder().join("session"), session).unwrap();
+    let mut terminal = rig.tool_begun("/usr/bin/script", &["-qec", "exec sh session", "/dev/null"]);
+    for (prompt, keys) in [("first", "a\n"), ("second", "b\n"), ("third", "\x03"), ("fourth", "d\n")] {
+        exists(&rig, prompt);
+        terminal.stdin.as_ref().unwrap().write_all(keys.as_bytes()).unwrap();
+    }
+    assert!(until("the session ends", || terminal.try_wait().unwrap()).success());
+    let heard = std::fs::read_to_string(rig.folder().join("heard")).unwrap();
+    assert_eq!(
+        Vec::from_iter(heard.split_whitespace()),
+        ["a", "0", "b", "7", "interrupted", "130", "echo", "d"]
+    );
 }
 
 #[test]

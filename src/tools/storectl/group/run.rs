@@ -41,8 +41,9 @@ ended, and the command starts again with the new ones. If they end by themselves
 the worker leaves, and `storectl` ends with the command's exit code. If the lease is lost, they are killed. That
 also happens one lease after --handover is over.
 
-If `storectl` itself is killed, or is paused until the lease ends, a second process kills the command. Neither
-stops a daemon, which leaves the session. SIGUSR1 and SIGUSR2 are passed on.")]
+If `storectl` itself is killed, or is paused until the lease ends, a second process kills the command. Children of su,
+runuser and sudo count as its own, but other daemons that leave the session, as with setsid, don't. SIGUSR1 and
+SIGUSR2 are passed on.")]
 pub(crate) struct Run {
     /// The name of the group
     group: String,

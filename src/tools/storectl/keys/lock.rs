@@ -25,7 +25,8 @@ Examples:
 
 It holds the lock until the command and all that it has started have ended, and ends with the command's exit code. If
 the lock is lost, it kills all of them, and ends with code 4. A second process does that if `storectl` itself is
-killed or paused. Neither stops a daemon, which leaves the session. The command can't read from the terminal.
+killed or paused. Children of su, runuser and sudo count, but other daemons that leave the session, as with setsid,
+don't. The command may ask questions on the terminal.
 
 If the whole machine pauses, another command may start after --ttl, before this one is killed. If that would do harm,
 use $THRIFTY_LOCK_TOKEN, a number that grows with each holder of the lock: send it to whatever the command changes,

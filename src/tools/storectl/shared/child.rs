@@ -1,11 +1,15 @@
 //! A command that may only run while this program holds a lock or shards.
 
-use super::family::Family;
+use super::family::{Family, Members};
 use super::guard::Guard;
-use crate::cli::{Exit, Failure};
+use super::terminal::Terminal;
+use crate::cli::{Exit, Failure, notice};
 use crate::client::lease_clock;
+use crate::tools::storectl::TOOL;
 use rustix::fs::{Access, access};
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpgid};
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, waitid, waitpgid,
+};
 use std::ffi::OsString;
 use std::future::poll_fn;
 use std::io::{ErrorKind, IsTerminal};
@@ -17,22 +21,31 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// How soon this program looks again whether the children of a command have ended, at first and at most. The system
-/// sends no signal for that.
+/// How soon this program looks again at the children of a command: at first, at most, and at most after the command
+/// has ended. The system sends no signal when they begin, stop or end.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_LAST_PAUSE: Duration = Duration::from_millis(250);
 
 /// The guard gets a new time whenever this part of the last one has passed.
 const TELL_AFTER: u32 = 8;
 
+const PROTECTED: &str = "some processes of the command belong to another user, so only `su` or `sudo` can end them, and \
+                         they may run on: start `storectl` as root or as that user";
+
 /// A running command with all that it has started. They are killed when this is dropped, and by a [`Guard`].
 pub(crate) struct Child<L> {
     process: tokio::process::Child,
+    /// Says when the command may have stopped or ended.
+    changes: tokio::signal::unix::Signal,
     /// `None` when all have ended.
     family: Option<Family>,
     guard: Guard,
+    terminal: Option<Terminal>,
     /// Says how much longer this program holds its lock or shards without a renewal.
     time_left: L,
+    /// Whether this program has told the command to end.
+    is_signalled: bool,
     is_killed: bool,
 }
 
@@ -66,20 +79,31 @@ impl<L: Fn() -> Duration> Child<L> {
         let (program, arguments) = split(words)?;
         let mut command = Command::new(program);
         command.args(arguments).envs(variables.iter().cloned()).env(Family::variable(getpid()), "1");
-        // In a group of its own, it can be killed with all processes that it has started. But such a group would be
-        // suspended when it reads from the terminal.
+        // In a group of its own, it can be killed with all processes that it has started.
         command.process_group(0);
-        if std::io::stdin().is_terminal() {
+        let terminal = Terminal::open();
+        // A job in the background shouldn't stop only because a program like `ssh` reads all its input.
+        if std::io::stdin().is_terminal() && !terminal.as_ref().is_some_and(Terminal::is_ours) {
             command.stdin(Stdio::null());
         }
-        let guard = Guard::start().map_err(not_run)?;
+        let (guard, changes) =
+            (Guard::start().map_err(not_run)?, signal(SignalKind::child()).map_err(not_run)?);
         let process = command.spawn().map_err(|error| match error.kind() {
             ErrorKind::NotFound => no_program(program),
             _ => not_run(error),
         })?;
         let command = process.id().and_then(|id| Pid::from_raw(id as i32));
-        let family = command.map(|command| Family { command, parent: getpid() });
-        let mut child = Child { process, family, guard, time_left, is_killed: false };
+        let family = command.map(|command| Family::new(command, getpid()));
+        let mut child = Child {
+            process,
+            changes,
+            family,
+            guard,
+            terminal,
+            time_left,
+            is_signalled: false,
+            is_killed: false,
+        };
         child.tell_guard()?;
         Ok(child)
     }
@@ -87,28 +111,78 @@ impl<L: Fn() -> Duration> Child<L> {
     /// Waits for its end, and for all processes that it has started. This has to be awaited most of the time, or the
     /// guard kills them.
     pub(crate) async fn wait(&mut self) -> Result<Ended, Failure> {
-        let ended = loop {
-            let pause = (self.tell_guard()? / TELL_AFTER).max(LOOK_AGAIN);
-            if let Ok(ended) = tokio::time::timeout(pause, self.process.wait()).await {
-                break ended.map_err(not_run)?;
-            }
-        };
         let mut pause = LOOK_AGAIN;
-        while let Some(family) = self.family {
+        let ended = loop {
+            if let Some(ended) = self.process.try_wait().map_err(not_run)? {
+                break ended;
+            }
+            let (members, stopped_by) = (self.members(), self.stopped_by());
+            // The guard stops them before it kills them, but says so first.
+            if !self.tell_guard()?.is_zero() && !self.is_killed {
+                self.share_terminal(&members, stopped_by);
+            }
+            self.pause(&mut pause, LONGEST_PAUSE).await?;
+        };
+        if let Some(terminal) = self.terminal.as_mut().filter(|it| it.borrower().is_some()) {
+            terminal.take_back(ended.signal().is_some());
+            // Ctrl-C has reached only the group that had the terminal.
+            if ended.signal() == Some(Signal::INT.as_raw()) && !self.is_signalled {
+                terminal.send_to_own_group(Signal::INT);
+            }
+        }
+        pause = LOOK_AGAIN;
+        while let Some(family) = &mut self.family {
             // As the first process of a container, this program inherits them, and has to collect their exit codes.
             while let Ok(Some(_)) = waitpgid(family.command, WaitOptions::NOHANG) {}
-            if !family.runs() {
-                break;
+            match family.members().is_empty() {
+                true => self.family = None,
+                false => self.pause(&mut pause, LONGEST_LAST_PAUSE).await?,
             }
-            if self.is_killed {
-                family.send(Signal::KILL);
-            }
-            pause = (pause + pause / 4).min(self.tell_guard()? / TELL_AFTER).clamp(LOOK_AGAIN, LONGEST_PAUSE);
-            tokio::time::sleep(pause).await;
         }
-        self.family = None;
+        self.tell_guard()?;
         let code = ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1);
-        Ok(if self.is_killed || self.guard.has_killed() { Ended::Killed(code) } else { Ended::Exited(code) })
+        Ok(if self.is_killed { Ended::Killed(code) } else { Ended::Exited(code) })
+    }
+
+    /// Waits a little longer than the last time, or until the command stops or ends.
+    async fn pause(&mut self, pause: &mut Duration, longest: Duration) -> Result<(), Failure> {
+        let left = self.tell_guard()?;
+        *pause = (*pause + *pause / 4).min(longest);
+        match &mut self.family {
+            Some(family) if self.is_killed => _ = family.kill(),
+            _ => *pause = (*pause).min(left / TELL_AFTER).max(LOOK_AGAIN),
+        }
+        let _no_change = tokio::time::timeout(*pause, self.changes.recv()).await;
+        Ok(())
+    }
+
+    fn members(&mut self) -> Members {
+        self.family.as_mut().map(Family::members).unwrap_or_default()
+    }
+
+    /// The signal that has stopped the command, if it is stopped.
+    fn stopped_by(&self) -> Option<Signal> {
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let status = waitid(WaitId::Pid(self.family.as_ref()?.command), options).ok()??;
+        Signal::from_named_raw(status.stopping_signal()?)
+    }
+
+    /// Lends the terminal to the processes that need it, and takes it back when they have ended or are suspended.
+    fn share_terminal(&mut self, members: &Members, stopped_by: Option<Signal>) {
+        let (Some(terminal), Some(family)) = (&mut self.terminal, &self.family) else { return };
+        if terminal.borrower().is_some_and(|group| !members.has_group(group)) {
+            terminal.take_back(false);
+        }
+        match stopped_by {
+            Some(Signal::TTIN | Signal::TTOU) => terminal.lend(family.command),
+            // Ctrl-Z has reached only the group that had the terminal.
+            Some(_) if terminal.borrower().is_some() => {
+                terminal.take_back(false);
+                terminal.send_to_own_group(Signal::TSTP);
+            }
+            Some(_) => {}
+            None => members.waiting_for_terminal(family.command).into_iter().for_each(|it| terminal.lend(it)),
+        }
     }
 
     /// Returns the time that is left.
@@ -116,7 +190,7 @@ impl<L: Fn() -> Duration> Child<L> {
         // The clock comes first, because this process may be paused at any point.
         let (now, left) = (lease_clock(), (self.time_left)());
         self.is_killed |= self.guard.has_killed();
-        if let Some(family) = self.family.filter(|_| !self.is_killed)
+        if let Some(family) = self.family.as_ref().filter(|_| !self.is_killed)
             && self.guard.allow(family, now + left).is_err()
         {
             self.is_killed = self.guard.has_killed();
@@ -132,36 +206,40 @@ impl<L: Fn() -> Duration> Child<L> {
 
     pub(crate) fn kill(&mut self) {
         self.is_killed = true;
-        self.send_to_all(Signal::KILL);
+        if self.family.as_mut().is_some_and(|family| !family.kill()) {
+            notice(TOOL, PROTECTED);
+        }
     }
 
     /// Passes a signal on. Those that end a program go to all processes that the command has started.
     ///
     /// Ctrl-Z suspends this program, too. The command goes on afterwards only if it still has its right to run.
-    pub(crate) fn send(&self, signal: Signal) {
+    pub(crate) fn send(&mut self, signal: Signal) {
         match signal {
             Signal::TSTP => {
-                self.send_to_all(Signal::STOP);
+                self.members().send(Signal::STOP);
+                self.terminal.iter_mut().for_each(|terminal| terminal.take_back(false));
                 suspend();
-                if !(self.time_left)().is_zero() {
-                    self.send_to_all(Signal::CONT);
-                }
             }
-            Signal::USR1 | Signal::USR2 => _ = self.family.map(|it| kill_process(it.command, signal)),
-            signal => self.send_to_all(signal),
+            Signal::USR1 | Signal::USR2 => {
+                let _may_have_ended = self.family.as_ref().map(|it| kill_process(it.command, signal));
+                return;
+            }
+            signal => {
+                self.is_signalled = true;
+                self.members().send(signal);
+            }
         }
-    }
-}
-
-impl<L> Child<L> {
-    fn send_to_all(&self, signal: Signal) {
-        self.family.into_iter().for_each(|family| family.send(signal));
+        // A process that is stopped handles no signal.
+        if !(self.time_left)().is_zero() {
+            self.members().send(Signal::CONT);
+        }
     }
 }
 
 impl<L> Drop for Child<L> {
     fn drop(&mut self) {
-        self.send_to_all(Signal::KILL);
+        self.family.iter_mut().for_each(|family| _ = family.kill());
     }
 }
 

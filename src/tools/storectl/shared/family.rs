@@ -1,83 +1,244 @@
 //! A command and the processes that it has started.
 //!
-//! They are in its process group, unless they make their own, as `timeout` does. On Linux, those are recognised by a
-//! variable that they inherit. A daemon doesn't count, because it leaves the session.
+//! They are in its process group, unless they make their own, as `timeout` does. On Linux, those are recognised by
+//! their parents, or by a variable that they inherit. A daemon doesn't count, because it leaves the session.
+//!
+//! The [`WRAPPERS`] may give their child a session of its own, too. But they wait for it, so it is no daemon, and all
+//! of that session belongs to the family. Only the child's parent shows this, so the family remembers these sessions.
 
-use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
-use std::collections::HashSet;
+use rustix::io::Errno;
+use rustix::process::{
+    Pid, Signal, getpid, kill_process, kill_process_group, test_kill_process, test_kill_process_group,
+};
+use std::collections::{HashMap, HashSet};
+use std::fmt::Display;
 use std::fs;
-use std::path::Path;
 
-#[derive(Clone, Copy)]
+/// The programs that run a command as another user. With each comes the signal at which it terminates its child, and
+/// kills it two seconds later. Only that ends a child which this user may not signal.
+const WRAPPERS: [(&str, Signal); 3] =
+    [("su", Signal::TERM), ("runuser", Signal::TERM), ("sudo", Signal::ALARM)];
+
+/// How often the family is searched for new processes before it is killed. Those that can't be stopped may always have
+/// new ones.
+const MOST_SEARCHES: usize = 8;
+
 pub(super) struct Family {
     /// The command, which leads a process group.
     pub(super) command: Pid,
     /// The process that has started it.
-    pub(super) parent: Pid,
+    parent: Pid,
+    /// The leaders of the sessions that wrappers have made. Each has its start time, because ids are used again.
+    sessions: HashMap<Pid, u64>,
+}
+
+/// The processes of a family that run.
+#[derive(Default)]
+pub(super) struct Members {
+    /// Its group gets each signal, even if the system hides the processes.
+    command: Option<Pid>,
+    all: HashMap<Pid, Process>,
 }
 
 impl Family {
+    pub(super) fn new(command: Pid, parent: Pid) -> Self {
+        Family { command, parent, sessions: HashMap::new() }
+    }
+
     /// The variable that the commands of this parent get.
     pub(super) fn variable(parent: Pid) -> String {
         format!("STORECTL_PARENT_{}", parent.as_raw_nonzero())
     }
 
-    /// Whether any of them still runs.
-    pub(super) fn runs(self) -> bool {
-        match self.groups() {
-            Some(groups) => !groups.is_empty(),
-            None => test_kill_process_group(self.command).is_ok(),
-        }
+    /// All that another process needs to know of it.
+    pub(super) fn to_numbers(&self) -> Vec<u64> {
+        let number = |id: Pid| id.as_raw_nonzero().get().unsigned_abs().into();
+        let sessions = self.sessions.iter().flat_map(|(leader, started)| [number(*leader), *started]);
+        [self.command, self.parent].map(number).into_iter().chain(sessions).collect()
     }
 
-    pub(super) fn send(self, signal: Signal) {
-        let _may_have_ended = kill_process_group(self.command, signal);
-        for group in self.groups().into_iter().flatten().filter(|group| *group != self.command) {
-            let _may_have_ended = kill_process_group(group, signal);
-        }
+    pub(super) fn from_numbers(numbers: &[u64]) -> Option<Self> {
+        let id = |number: u64| Pid::from_raw(number.try_into().ok()?);
+        let (&[command, parent], sessions) = numbers.as_chunks::<2>().0.split_first()?;
+        let sessions =
+            sessions.iter().filter_map(|&[leader, started]| Some((id(leader)?, started))).collect();
+        Some(Family { command: id(command)?, parent: id(parent)?, sessions })
     }
 
-    /// The process groups of those that run; `None` if the system doesn't tell.
-    fn groups(self) -> Option<HashSet<Pid>> {
-        let (session, variable) =
-            (Process::at("/proc/self".as_ref())?.session, Family::variable(self.parent) + "=");
-        let group_if_member = |folder: &Path| {
-            let has_variable = || {
-                let all = fs::read(folder.join("environ")).unwrap_or_default();
-                all.split(|byte| *byte == 0).any(|entry| entry.starts_with(variable.as_bytes()))
-            };
-            // The first process of a container may never collect the exit codes of zombies.
-            let process = Process::at(folder).filter(|it| !it.is_zombie)?;
-            process
-                .group
-                .filter(|group| *group == self.command || (process.session == session && has_variable()))
+    /// Finds its processes, and remembers their sessions.
+    pub(super) fn members(&mut self) -> Members {
+        let (command, own) = (Some(self.command), Process::read("self").filter(|own| own.id == getpid()));
+        let Some((own, mut others)) = own.zip(Process::all()) else {
+            // Without a `/proc` of this container, the command stands for its group.
+            let runs = test_kill_process_group(self.command) != Err(Errno::SRCH);
+            let all = runs.then(|| (self.command, Process::leader(self.command))).into_iter().collect();
+            return Members { command, all };
         };
-        Some(
-            fs::read_dir("/proc")
-                .ok()?
-                .flatten()
-                .filter_map(|entry| group_if_member(&entry.path()))
-                .collect(),
-        )
+        self.sessions.retain(|leader, started| {
+            others.iter().any(|it| it.session == Some(*leader))
+                && others.iter().all(|it| it.id != *leader || it.started == *started)
+        });
+        let variable = Family::variable(self.parent) + "=";
+        let is_marked =
+            |it: &mut Process| it.group == self.command || (it.session == own.session && it.has(&variable));
+        let mut members: HashMap<Pid, Process> =
+            others.extract_if(.., is_marked).map(|it| (it.id, it)).collect();
+        loop {
+            let follows = |it: &mut Process| {
+                let parent = it.parent.and_then(|id| members.get(&id));
+                parent.is_some_and(|parent| parent.session == it.session || parent.wrapper.is_some())
+                    || it.session.is_some_and(|id| self.sessions.contains_key(&id))
+            };
+            let found = Vec::from_iter(others.extract_if(.., follows));
+            if found.is_empty() {
+                return Members { command, all: members };
+            }
+            let leaders = found.iter().filter(|it| it.session == Some(it.id));
+            self.sessions.extend(leaders.map(|it| (it.id, it.started)));
+            members.extend(found.into_iter().map(|it| (it.id, it)));
+        }
+    }
+
+    /// Kills all its processes. Returns whether this user may do that.
+    pub(super) fn kill(&mut self) -> bool {
+        // They are stopped first. Otherwise a wrapper could make a session after the search, and then die.
+        let (mut members, mut stopped) = (self.members(), HashSet::<Pid>::new());
+        for _ in 0..MOST_SEARCHES {
+            if members.all.keys().all(|id| stopped.contains(id)) {
+                break;
+            }
+            members.send(Signal::STOP);
+            stopped.extend(members.all.into_keys());
+            members = self.members();
+        }
+        members.send(Signal::KILL);
+        members.send(Signal::CONT);
+        !members.all.values().any(Process::is_protected)
+    }
+}
+
+impl Members {
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(super) fn has_group(&self, group: Pid) -> bool {
+        self.all.values().any(|it| it.group == group)
+    }
+
+    /// A process group in the session of this member that may be stopped because it has used the terminal.
+    pub(super) fn waiting_for_terminal(&self, member: Pid) -> Option<Pid> {
+        let session = self.all.get(&member)?.session;
+        self.all.values().find(|it| it.session == session && it.may_want_terminal).map(|it| it.group)
+    }
+
+    /// Sends a signal to all of them. Whole groups get it if possible, which includes processes that have just begun.
+    pub(super) fn send(&self, signal: Signal) {
+        let groups: HashSet<_> = self.all.values().map(|it| it.group).chain(self.command).collect();
+        for group in groups {
+            let all = self.all.values().filter(|it| it.group == group);
+            let signals = Vec::from_iter(all.map(|it| (it.id, self.signal_for(it, signal))));
+            if signals.iter().all(|(_, own)| *own == Some(signal)) {
+                let _may_have_ended = kill_process_group(group, signal);
+            } else {
+                signals.into_iter().for_each(|(id, own)| _ = own.map(|signal| kill_process(id, signal)));
+            }
+        }
+    }
+
+    /// What a process gets of a signal for all. A wrapper ends with its child, and would pass the signal on a second
+    /// time. So it gets one only for a child that is protected.
+    fn signal_for(&self, process: &Process, signal: Signal) -> Option<Signal> {
+        let Some(kills) = process.wrapper.filter(|_| self.children(process).next().is_some()) else {
+            return Some(signal);
+        };
+        // With a terminal, `sudo` is two processes. The second one obeys only the first.
+        let is_second =
+            process.parent.and_then(|id| self.all.get(&id)).is_some_and(|it| it.wrapper == Some(kills));
+        match (signal, self.wraps_protected(process)) {
+            (Signal::CONT, _) | (Signal::KILL, false) => Some(signal),
+            (Signal::STOP, _) | (_, false) => None,
+            _ if is_second => None,
+            (Signal::KILL, true) => Some(kills),
+            (_, true) => Some(signal),
+        }
+    }
+
+    fn wraps_protected(&self, process: &Process) -> bool {
+        process.wrapper.is_some()
+            && self.children(process).any(|it| it.is_protected() || self.wraps_protected(it))
+    }
+
+    fn children(&self, parent: &Process) -> impl Iterator<Item = &Process> {
+        self.all.values().filter(move |it| it.parent == Some(parent.id))
     }
 }
 
 /// What Linux says about a process. An id is `None` if it is outside of this container.
 struct Process {
-    is_zombie: bool,
-    group: Option<Pid>,
+    id: Pid,
+    parent: Option<Pid>,
+    group: Pid,
     session: Option<Pid>,
+    /// In ticks since the machine has started.
+    started: u64,
+    /// Its signal in [`WRAPPERS`], if it is one.
+    wrapper: Option<Signal>,
+    may_want_terminal: bool,
 }
 
 impl Process {
-    fn at(folder: &Path) -> Option<Self> {
-        let stat = fs::read(folder.join("stat")).ok()?;
-        let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
-        let [state, _parent, group, session, ..] = Vec::from_iter(fields.split_whitespace())[..] else {
-            return None;
-        };
-        let [group, session] =
-            [group, session].map(|id| Pid::from_raw(id.parse().ok().filter(|id| *id > 0)?));
-        Some(Process { is_zombie: state == "Z", group, session })
+    fn leader(id: Pid) -> Self {
+        Process {
+            id,
+            parent: None,
+            group: id,
+            session: None,
+            started: 0,
+            wrapper: None,
+            may_want_terminal: false,
+        }
+    }
+
+    fn all() -> Option<Vec<Self>> {
+        let entries = fs::read_dir("/proc").ok()?.flatten();
+        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+        Some(ids.filter_map(Process::read).collect())
+    }
+
+    /// `None` for a zombie, too. The first process of a container may never collect their exit codes.
+    fn read(name: impl Display) -> Option<Self> {
+        let stat = fs::read(format!("/proc/{name}/stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        let ((id, program), fields) =
+            stat.rsplit_once(") ").and_then(|(it, rest)| Some((it.split_once(" (")?, rest)))?;
+        let fields = Vec::from_iter(fields.split_whitespace());
+        // The numbers are those of `man 5 proc_pid_stat`.
+        let field = |number: usize| fields.get(number - 3).copied().unwrap_or_default();
+        let pid = |text: &str| Pid::from_raw(text.parse().ok().filter(|id| *id > 0)?);
+        let id = pid(id).filter(|_| field(3) != "Z")?;
+        // The signal that has stopped it is not always shown.
+        let stopped_by = field(52).parse().ok().and_then(Signal::from_named_raw);
+        Some(Process {
+            id,
+            parent: pid(field(4)),
+            group: pid(field(5)).unwrap_or(id),
+            session: pid(field(6)),
+            started: field(22).parse().ok()?,
+            wrapper: WRAPPERS.iter().find(|(name, _)| *name == program).map(|(_, signal)| *signal),
+            may_want_terminal: field(3) == "T"
+                && matches!(stopped_by, None | Some(Signal::TTIN | Signal::TTOU)),
+        })
+    }
+
+    /// Whether an entry of its environment begins like this.
+    fn has(&self, variable: &str) -> bool {
+        let all = fs::read(format!("/proc/{}/environ", self.id.as_raw_nonzero())).unwrap_or_default();
+        all.split(|byte| *byte == 0).any(|entry| entry.starts_with(variable.as_bytes()))
+    }
+
+    /// Whether it belongs to another user, so that this one may not signal it.
+    fn is_protected(&self) -> bool {
+        test_kill_process(self.id) == Err(Errno::PERM)
     }
 }

@@ -1,15 +1,13 @@
 //! The guard of a command: a second process that kills the command if `storectl` can't, because it is dead or paused.
 //!
 //! It is the same program under another name, so `pkill storectl` spares it. Its standard input is a socket, on which
-//! `storectl` keeps saying until when the command may run. The guard kills its [`Family`] when the time is
-//! over, or when the socket is closed.
+//! `storectl` keeps sending a line of numbers: until when the command may run, and its [`Family`]. The guard kills that
+//! when the time is over, or when the socket is closed.
 
 use super::family::Family;
 use crate::cli::logging;
 use crate::client::lease_clock;
-use bytes::{Buf, BufMut};
-use rustix::process::{Pid, Signal};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -21,6 +19,11 @@ const NAME: &str = "thrifty-guard";
 
 /// The longest sleep. Timeouts stand still while the machine is suspended, so the guard looks at its clock this often.
 const LONGEST_SLEEP: Duration = Duration::from_millis(250);
+
+/// How often and how soon it kills again while processes of another user are left. `su` and `sudo` would give these two
+/// seconds, but a further signal ends that wait.
+const KILLS: usize = 40;
+const KILL_AGAIN: Duration = Duration::from_millis(50);
 
 /// A running guard. Dropping it ends the guard, and leaves the command as it is.
 pub(super) struct Guard {
@@ -41,11 +44,9 @@ impl Guard {
     }
 
     /// Lets a command run until this time of the [`lease_clock`].
-    pub(super) fn allow(&self, Family { command, parent }: Family, until: Duration) -> io::Result<()> {
-        let mut message = Vec::new();
-        message.put_u64(until.as_millis() as u64);
-        [command, parent].into_iter().for_each(|id| message.put_i32(id.as_raw_nonzero().get()));
-        (&self.socket).write_all(&message)
+    pub(super) fn allow(&self, family: &Family, until: Duration) -> io::Result<()> {
+        let numbers = Vec::from_iter(family.to_numbers().iter().map(u64::to_string));
+        (&self.socket).write_all(format!("{} {}\n", until.as_millis(), numbers.join(" ")).as_bytes())
     }
 
     /// Whether it has killed the command since this was last called.
@@ -61,22 +62,37 @@ pub(crate) fn run_if_guard() -> Option<ExitCode> {
 
 fn guard() -> io::Result<()> {
     let _only_on_linux = std::fs::write("/proc/self/comm", NAME);
-    let (mut socket, mut message) = (UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?), [0; 16]);
-    socket.read_exact(&mut message)?;
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut reader = BufReader::new(&socket);
+    let (mut until, mut family) = next_message(&mut reader)?;
     loop {
-        let left = Duration::from_millis((&message[..]).get_u64()).saturating_sub(lease_clock());
+        let left = until.saturating_sub(lease_clock());
         // If this process was paused itself, a later time may be waiting.
         socket.set_read_timeout(Some(left.clamp(Duration::from_micros(1), LONGEST_SLEEP)))?;
-        match socket.read_exact(&mut message) {
-            Ok(()) => {}
+        match next_message(&mut reader) {
+            Ok(message) => (until, family) = message,
             Err(error) if error.kind() == ErrorKind::WouldBlock && !left.is_zero() => {}
             Err(_) => break,
         }
     }
-    let _may_be_dead = socket.write_all(&[0]);
-    if let [Some(command), Some(parent)] = [8, 12].map(|at| Pid::from_raw((&message[at..]).get_i32().max(0)))
-    {
-        Family { command, parent }.send(Signal::KILL);
+    let _may_be_dead = (&socket).write_all(&[0]);
+    for _ in 0..KILLS {
+        if family.kill() {
+            break;
+        }
+        std::thread::sleep(KILL_AGAIN);
     }
     Ok(())
+}
+
+/// Reads what [`Guard::allow`] has sent.
+fn next_message(reader: &mut impl BufRead) -> io::Result<(Duration, Family)> {
+    let mut line = String::new();
+    reader.read_line(&mut line)?;
+    let parse = |line: &str| {
+        let numbers = line.split(' ').map(|it| it.parse().ok()).collect::<Option<Vec<u64>>>()?;
+        let (until, family) = numbers.split_first()?;
+        Some((Duration::from_millis(*until), Family::from_numbers(family)?))
+    };
+    line.strip_suffix('\n').and_then(parse).ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }

@@ -8,6 +8,7 @@ pub(crate) mod keyboard;
 pub(crate) mod node_name;
 pub(crate) mod progress;
 pub(crate) mod target;
+mod terminal;
 
 use crate::core::record::database::Database;
 
