@@ -210,6 +210,7 @@ fn an_intent_outlives_both_of_its_values_and_each_keeps_its_expiry() {
     assert_eq!(rig.run(get("k")).unwrap().expires_at_ms, expires_at_ms);
     rig.pass(60);
     rig.run(transaction([("k", Item::Require(Condition::Absent)), ("j", increment(1))])).unwrap();
+    rig.pass(10);
 }
 
 #[test]
