@@ -5,11 +5,12 @@
 
 use crate::rig::{Rig, until};
 use crate::torture::through_redis;
-use crate::torture::work::{BREATH, PAUSE, client};
+use crate::torture::work::{client, rest};
 use redis::{Connection, RedisResult};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
+use std::time::Instant;
 use thrifty::client::Found;
 use thrifty::{Client, ClientError, TransactError, Transaction};
 
@@ -67,6 +68,7 @@ impl Bank {
                 let (mut tally, mut connection) = (Tally::default(), None);
                 let mut nodes = nodes.iter().cycle();
                 while !stop.load(Ordering::Relaxed) {
+                    let begun = Instant::now();
                     let ended = match job {
                         Job::Transact | Job::Increments | Job::GetMany => {
                             runtime.block_on(by_grpc(job, &client))
@@ -80,7 +82,7 @@ impl Bank {
                     if succeeded && closes.load(Ordering::Relaxed) {
                         break;
                     }
-                    std::thread::sleep(if succeeded { BREATH } else { PAUSE });
+                    std::thread::sleep(rest(begun, succeeded));
                 }
                 tally
             };
@@ -108,6 +110,8 @@ impl Bank {
 impl Drop for Bank {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
+        // They must not outlive the runtime.
+        self.clients.drain(..).for_each(|(_, client)| drop(client.join()));
     }
 }
 

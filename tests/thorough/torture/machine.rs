@@ -7,9 +7,9 @@ use crate::rig::{Network, Node, Rig, Signal, not_tested};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -247,13 +247,14 @@ impl Disk {
     }
 
     /// Also takes what the node has freed meanwhile.
-    fn keep_full(&mut self) {
-        static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
-        let Some((filler, wanted)) = &mut self.filler else { return };
+    fn keep_full(&self) {
+        /// A larger step would more often fail, because the node has written meanwhile.
+        const STEP: u64 = 16 << 20;
+        let Some((filler, wanted)) = &self.filler else { return };
         loop {
-            let space = rustix::fs::fstatvfs(&filler).unwrap();
-            let excess = (space.f_bavail * space.f_frsize).saturating_sub(*wanted) as usize;
-            if excess == 0 || filler.write_all(&ZEROS[..excess.min(ZEROS.len())]).is_err() {
+            let (space, end) = (fstatvfs(filler).unwrap(), filler.metadata().unwrap().len());
+            let excess = (space.f_bavail * space.f_frsize).saturating_sub(*wanted);
+            if excess == 0 || fallocate(filler, FallocateFlags::empty(), end, excess.min(STEP)).is_err() {
                 return;
             }
         }

@@ -41,17 +41,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The seeds of `.ci/run`, for two tests that run beside each other.
-const FIXED: [[u64; 2]; 2] = [[1, 2], [3, 4]];
+/// The seeds of `.ci/run`. Each has a test of its own, so that they run beside each other.
+const FIXED: [u64; 3] = [1075, 981, 1082];
 
 #[test]
-fn first_fixed_seeds_find_nothing() {
-    torture(FIXED[0].into_iter());
+fn first_fixed_seed_finds_nothing() {
+    torture([FIXED[0]]);
 }
 
 #[test]
-fn second_fixed_seeds_find_nothing() {
-    torture(FIXED[1].into_iter());
+fn second_fixed_seed_finds_nothing() {
+    torture([FIXED[1]]);
+}
+
+#[test]
+fn third_fixed_seed_finds_nothing() {
+    torture([FIXED[2]]);
 }
 
 #[test]
@@ -74,7 +79,7 @@ fn has_line_with(seed: u64, words: &str) -> bool {
 }
 
 /// Runs all seeds, also after one has failed. Only the folders of those that fail are kept.
-fn torture(seeds: impl Iterator<Item = u64>) {
+fn torture(seeds: impl IntoIterator<Item = u64>) {
     let network = Network::make(PLACES);
     let (mut passed, mut failures) = (0, Vec::new());
     for seed in seeds {
@@ -117,14 +122,6 @@ fn fixed_seeds_have_every_condition_and_act() {
     let conditions = "Damaged Reinstalled Removed Full Slow WrongClock Killed Paused CutOff";
     let acts = "Join Leave Replicas Restart Scrub Collection Backup Restore Handover SecondRing FastClocks";
     for word in conditions.split(' ').chain(acts.split(' ')) {
-        assert!(FIXED.as_flattened().iter().any(|seed| has_line_with(*seed, word)), "{word}");
-    }
-}
-
-#[test]
-#[ignore = "TEMP"]
-fn temp_print() {
-    for seed in 0..3000 {
-        println!("SEED {seed}\n{}", Schedule::of(seed));
+        assert!(FIXED.iter().any(|seed| has_line_with(*seed, word)), "{word}");
     }
 }

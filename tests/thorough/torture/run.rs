@@ -35,7 +35,7 @@ const RUNS_FOR_MS: [u64; 3] = [700, 100, 1_500];
 const TICK: Duration = Duration::from_millis(20);
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
-const UNIQUE_KEYS_PER_SECOND: u64 = 100;
+const UNIQUE_KEYS_PER_SECOND: u64 = 50;
 
 /// The number of keys with which "may lose N" is tried: enough to have some for every set of owners.
 const PROBES: usize = 100;
@@ -329,7 +329,7 @@ impl Run<'_> {
             if run.backups.is_running() {
                 return Err("the backup has not succeeded".into());
             }
-            if work.is_some_and(|work| work.acknowledged() < acknowledged + 50) {
+            if work.is_some_and(|work| work.acknowledged() < acknowledged + 20) {
                 return Err("clients can't write".into());
             }
             run.workers.iter().try_for_each(Workers::are_working)?;

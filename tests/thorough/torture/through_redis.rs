@@ -3,10 +3,11 @@
 //! Their replies have no versions. The judge finds out the version of a value from the other clients.
 
 use crate::torture::history::Op;
-use crate::torture::work::{BREATH, CONTENDED_KEYS, NUMBERED_KEYS, PAUSE, Shared, TRY, contended, counter};
+use crate::torture::work::{CONTENDED_KEYS, NUMBERED_KEYS, PAUSE, Shared, TRY, contended, counter, rest};
 use redis::{Connection, ConnectionLike, RedisError, RedisResult, Value};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 use thrifty::client::ClientError;
 
 /// The requests that a client sends at once. Each counts as a client of its own.
@@ -39,7 +40,7 @@ fn ask(shared: &Shared, number: usize, connection: &mut Connection) -> bool {
     let read =
         if rand::random() { written.clone() } else { contended(rand::random_range(0..CONTENDED_KEYS)) };
     let added = counter(rand::random_range(0..NUMBERED_KEYS));
-    let history = &shared.history;
+    let (history, begun) = (&shared.history, Instant::now());
     let write = history.invoke(number, Op::Write, &written);
     let (get, add) =
         (history.invoke(number + 1, Op::Read, &read), history.invoke(number + 2, Op::Add, &added));
@@ -54,7 +55,7 @@ fn ask(shared: &Shared, number: usize, connection: &mut Connection) -> bool {
     history.stored(write, &next::<()>(&mut replies));
     history.found(get, &next::<Option<String>>(&mut replies));
     history.numbered(add, next::<u64>(&mut replies).as_ref().copied());
-    std::thread::sleep(if works { BREATH } else { PAUSE });
+    std::thread::sleep(rest(begun, works));
     works
 }
 

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::BufReader;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use thrifty::client::{Client, ClientConfig, ClientError, Found, Lock, PutOptions};
 use thrifty::core::record::ttl::Ttl;
 use thrifty::core::request::change::Condition;
@@ -43,7 +43,16 @@ pub(super) const TRY: Duration = Duration::from_secs(2);
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
 
 /// The time between two requests for contended keys, so that they don't fill the history or keep the processors busy.
-pub(super) const BREATH: Duration = Duration::from_millis(25);
+const BREATH: Duration = Duration::from_millis(25);
+
+/// The longest time between two requests of a client.
+const LONGEST_REST: Duration = Duration::from_secs(1);
+
+/// How long a client rests after a request that began then. It rests longer while the ring is slow, because on a busy
+/// machine the load would otherwise starve the nodes.
+pub(super) fn rest(begun: Instant, has_succeeded: bool) -> Duration {
+    (4 * begun.elapsed()).clamp(if has_succeeded { BREATH } else { PAUSE }, LONGEST_REST)
+}
 
 pub(super) struct Shared {
     pub(super) history: Arc<History>,
@@ -290,25 +299,24 @@ impl Process {
                 continue;
             }
             // A unique key is never written twice, because a refused write must never appear.
-            if self.write(&unique(shared.keys.fetch_add(1, Ordering::Relaxed))).await {
-                shared.acknowledged.fetch_add(1, Ordering::Relaxed);
-            } else {
-                tokio::time::sleep(PAUSE).await;
-            }
+            let begun = Instant::now();
+            let fine = self.write(&unique(shared.keys.fetch_add(1, Ordering::Relaxed))).await;
+            shared.acknowledged.fetch_add(fine.into(), Ordering::Relaxed);
+            tokio::time::sleep(rest(begun, fine)).await;
         }
     }
 
     async fn reads_unique_keys(self) {
         while self.shared.goes_on() {
-            let keys = self.shared.keys.load(Ordering::Relaxed);
+            let (keys, begun) = (self.shared.keys.load(Ordering::Relaxed), Instant::now());
             let fine = keys == 0 || self.read(&unique(rand::random_range(0..keys))).await;
-            tokio::time::sleep(if fine { BREATH } else { PAUSE }).await;
+            tokio::time::sleep(rest(begun, fine)).await;
         }
     }
 
     async fn contends(self, op: Op, name: fn(u64) -> String, keys: u64) {
         while self.shared.goes_on() {
-            let key = name(rand::random_range(0..keys));
+            let (key, begun) = (name(rand::random_range(0..keys)), Instant::now());
             let fine = match op {
                 Op::Write => self.write(&key).await,
                 Op::Read => self.read(&key).await,
@@ -317,7 +325,7 @@ impl Process {
                 Op::Add => self.add(&key).await,
                 Op::Lock => self.lock(&key).await,
             };
-            tokio::time::sleep(if fine { BREATH } else { PAUSE }).await;
+            tokio::time::sleep(rest(begun, fine)).await;
         }
     }
 }
