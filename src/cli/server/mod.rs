@@ -19,7 +19,7 @@ use crate::gateway::cross_site::Hosts;
 use crate::location::state::{Memory, NodeState, peek, removed_from, save_departure};
 use crate::location::{Departure, FormerData, LocationConfig, LocationError};
 use crate::node::{self, Command, Extras, Node, NodeError, Role, StoreSettings};
-use crate::storage::data_dir::DataDir;
+use crate::storage::data_dir::{DataDir, DataDirError};
 use crate::storage::disk::DiskEngine;
 use crate::storage::vault::{MemoryVault, Vault};
 use crate::storage::{StorageError, open_files};
@@ -29,6 +29,7 @@ use gates::Gates;
 use notify::Manager;
 use options::{Options, Parsed};
 use place::{Former, Place};
+use std::io::ErrorKind;
 use std::process::ExitCode;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -105,12 +106,11 @@ fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()>
             End::NoSpace(error) => {
                 if told_full.is_none_or(|at| at.elapsed() >= TELL_FULL_EVERY) {
                     told_full = Some(Instant::now());
+                    tracing::debug!("{}", exit::message(&error));
                     tracing::error!(
                         target: "thrifty::news",
-                        cause = %error.root_cause(),
                         "the disk is too full for this node to run: free some space, and it goes on by itself"
                     );
-                    former::name(&run.former_data);
                 }
                 std::thread::sleep(FULL_PAUSE);
                 if inbox.try_recv().is_ok() {
@@ -186,7 +186,14 @@ async fn run_node(
 ) -> anyhow::Result<Run> {
     // The gates bind first, so that a start that fails because of a gate changes nothing.
     let mut gates = Gates::bind(&options.gate)?;
-    let Place { listener, address, directory, bootstrap, known } = place::choose(kind, options, again)?;
+    let Place { listener, address, directory, bootstrap, known } =
+        match (place::choose(kind, options, again), again) {
+            (Err(error), Some(former)) if lacks_space(&error) => {
+                let place = Former { bound: former.bound, path: former.path.clone() };
+                return Ok(Run { end: End::NoSpace(error), place, directory: Weak::new() });
+            }
+            (place, _) => place?,
+        };
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let former_data = directory.as_deref().map(former::find).unwrap_or_default();
     let run = |end| {
@@ -316,7 +323,13 @@ async fn run_node(
 
 /// Whether a start has failed because the disk is full.
 fn lacks_space(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(LocationError::Storage(error)) if error.lacks_space())
+    match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(LocationError::Storage(error)), _) => error.lacks_space(),
+        (_, Some(DataDirError::Unreadable { source, .. })) => {
+            matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        }
+        _ => false,
+    }
 }
 
 /// Opens what the node serves.

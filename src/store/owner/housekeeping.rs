@@ -84,7 +84,10 @@ impl Owner {
                     _ => owner.engine.delete_unneeded_files(free),
                 })
             });
-            if let Ok(Err(error)) = given_back.await {
+            // The log already says that the disk is full.
+            if let Ok(Err(error)) = given_back.await
+                && !error.lacks_space()
+            {
                 tracing::warn!(%error, "could not free disk space that the engine doesn't need");
             }
         }
