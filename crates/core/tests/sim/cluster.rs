@@ -406,6 +406,7 @@ impl Cluster {
             Event::DiskEmptied(index) => {
                 if let Some(process) = &self.seats[index].process {
                     process.replica.set_full(false);
+                    process.disk.engine.set_full(false);
                 }
             }
         }

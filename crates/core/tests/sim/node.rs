@@ -19,6 +19,7 @@ use thrifty_core::record::Version;
 use thrifty_core::record::clock::{Clock, wall_ms};
 use thrifty_core::record::wall::{Time, WallClock};
 use thrifty_core::replica::digest::Digest;
+use thrifty_core::replica::engine::StorageError;
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::replica::{Handled, Refusal, Replica};
 use thrifty_core::request::question::{Answer, Question};
@@ -209,7 +210,7 @@ impl Process {
                 self.free_expired(env);
                 self.requests.beat(env);
             }
-            Timer::Tidy => self.replica.tidy(&self.replica.layout()).expect("no engine fails here"),
+            Timer::Tidy => self.tidy(env),
             Timer::Sync => {
                 self.sync_due = false;
                 self.sync(env);
@@ -410,7 +411,7 @@ impl Process {
         }
         self.replica.install(layout.clone());
         match env.plan.tidies_within {
-            0 => self.replica.tidy(&self.replica.layout()).expect("no engine fails here"),
+            0 => self.tidy(env),
             within => {
                 let delay = env.rng.below(within);
                 self.wake_after(delay, Timer::Tidy, env);
@@ -432,6 +433,14 @@ impl Process {
             }
         }
         self.begin_handoff(env);
+    }
+
+    /// Deletes the slots that it no longer owns. On a full disk it tries again later.
+    fn tidy(&mut self, env: &mut Env) {
+        match self.replica.tidy(&self.replica.layout()) {
+            Err(StorageError::NoSpace { .. }) => self.wake_after(100 * MS, Timer::Tidy, env),
+            tidied => tidied.expect("no engine fails here"),
+        }
     }
 
     /// Called before something is made durable. Returns whether the disk fails at it, which ends the process.

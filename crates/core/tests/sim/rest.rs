@@ -116,6 +116,7 @@ impl Cluster {
         for index in 0..self.seats.len() {
             if let Some(process) = &mut self.seats[index].process {
                 process.replica.set_full(false);
+                process.disk.engine.set_full(false);
                 process.slow = (1, 0);
                 process.fails_after = None;
             }

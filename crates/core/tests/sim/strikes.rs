@@ -121,10 +121,13 @@ impl Cluster {
             }
             Fault::DiskFull => {
                 let victim = self.some_puller().unwrap_or(victim);
-                if let Some(process) = &self.seats[victim].process {
-                    process.replica.set_full(true);
-                }
                 let delay = self.env.rng.range(50 * MS, SECOND);
+                match &self.seats[victim].process {
+                    // Another program takes the last block, and the node learns of that only when it writes.
+                    Some(process) if delay.is_multiple_of(3) => process.disk.engine.set_full(true),
+                    Some(process) => _ = process.replica.set_full(true),
+                    None => {}
+                }
                 self.env.after(delay, Event::DiskEmptied(victim));
             }
             Fault::DiskSlow if self.env.rng.chance(300) => {

@@ -16,9 +16,9 @@
 //! - After a crash, everything is synced.
 //! - No result depends on a hash seed.
 //!
-//! Left out on purpose: failing writes, because a process ends when its engine fails to write. To others, that is a
-//! crash which keeps some operations. Nor does a crash interrupt a drop: the caller repeats drops at the next start, as
-//! the [trait](Engine::drop_slot) requires.
+//! Left out on purpose: writes that fail for another reason than a [full](SimulatedEngine::set_full) disk, because a
+//! process ends then. To others, that is a crash which keeps some operations. Nor does a crash interrupt a drop: the
+//! caller repeats drops at the next start, as the [trait](Engine::drop_slot) requires.
 
 use crate::record::Record;
 use crate::record::clock::Stamp;
@@ -60,6 +60,7 @@ struct State {
     unsynced: Vec<Undo>,
     lost: Lost,
     has_damaged_files: bool,
+    is_full: bool,
     /// The keys whose values have rotted, and that no read or scrub has met since then, or since the last crash.
     unnoticed: BTreeSet<(Slot, Bytes)>,
 }
@@ -142,7 +143,13 @@ impl SimulatedEngine {
         }
         state.unsynced.clear();
         state.unnoticed = state.lost_values().into_iter().collect();
+        state.is_full = false;
         Ok(())
+    }
+
+    /// Simulates a disk without a free block, until the next crash: every write is refused.
+    pub fn set_full(&self, is_full: bool) {
+        self.state().is_full = is_full;
     }
 
     /// Simulates damage to the disk: all records of these segments are lost, even durable ones. The others are durable
@@ -169,6 +176,12 @@ impl SimulatedEngine {
         state.slots.entry(slot).or_default().put(Token::of(key), key, Some(&encoded))
     }
 
+    /// The state, for a write.
+    fn with_room(&self) -> Result<MutexGuard<'_, State>, StorageError> {
+        let no_space = || StorageError::io("writing failed", std::io::ErrorKind::StorageFull.into());
+        Some(self.state()).filter(|state| !state.is_full).ok_or_else(no_space)
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         // Code under this lock can't panic in the middle of a change.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -191,7 +204,7 @@ impl Engine for SimulatedEngine {
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
         check(entries)?;
-        let mut state = self.state();
+        let mut state = self.with_room()?;
         let mut merged = Vec::with_capacity(entries.len());
         let mut undo = Vec::new();
         for entry in entries {
@@ -229,7 +242,7 @@ impl Engine for SimulatedEngine {
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {
-        let mut state = self.state();
+        let mut state = self.with_room()?;
         if let Some(table) = state.slots.remove(&slot) {
             state.unsynced.push(Undo::Drop(slot, Box::new(table)));
         }
@@ -237,7 +250,7 @@ impl Engine for SimulatedEngine {
     }
 
     fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
-        let mut state = self.state();
+        let mut state = self.with_room()?;
         let mut undo = Vec::new();
         for dead in dead {
             let slot = dead.slot;
