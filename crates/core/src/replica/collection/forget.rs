@@ -107,6 +107,10 @@ impl<E: Engine> Replica<E> {
                 Entry { slot, token, key, record, sender: Sender::Owner }
             };
             let entries: Vec<_> = page.into_iter().filter(expired).map(entry).collect();
+            // The guard counts as a change, which would break the barrier of a backup.
+            if entries.is_empty() {
+                continue;
+            }
             let (_guard, _layout) = self.guard();
             self.merge(&entries)?;
             freed += entries.len();
