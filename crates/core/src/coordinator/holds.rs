@@ -47,6 +47,9 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The intent of a delete has the old value. A larger one than this must not use up the reserve of a full disk.
 const SMALL_INTENT_BYTES: usize = 4 << 10;
 
+/// The first keys of a transaction may have larger ones. So a delete under a lock or a shard frees space there, too.
+const LARGE_INTENTS: u32 = 2;
+
 /// The keys that a node holds, and the attempts for which it does.
 #[derive(Debug)]
 pub(super) struct Holds {
@@ -266,7 +269,9 @@ impl<W: Waiter> Coordinator<W> {
             _ => return self.end(id, Err(Failure::NotHeld), now),
         };
         // Full disks refuse new values. They accept small deletes, and the ring's own decisions and leases.
-        let is_large = writing == Writing::Intent && record.value_bytes() > SMALL_INTENT_BYTES;
+        let is_large = writing == Writing::Intent
+            && record.value_bytes() > SMALL_INTENT_BYTES
+            && (is_internal(key) || self.holds.keys[&token].lock.position >= LARGE_INTENTS);
         let adds_value = is_large
             || (matches!(&**step, Step::Propose(new) | Step::Commit(new) if new.value.is_some())
                 && !is_internal(key));
