@@ -13,6 +13,7 @@
 
 use super::{DataDir, ENGINE, MARKER, VAULT, cause};
 use crate::storage::StorageError;
+use crate::storage::spare::Spare;
 use crate::storage::vault::{DirVault, sync_folder};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -22,8 +23,6 @@ const PREPARED: &str = "aside.tmp";
 const BEGUN: &str = "aside";
 /// The vault of the new node in these.
 const NEXT_VAULT: &str = "next";
-/// The file with which a vault reserves space.
-const SPARE: &str = "spare";
 /// The start of the name of data that is set aside within the data folder.
 const INSIDE: &str = "data";
 /// Added to the name of data that is set aside, followed by a number.
@@ -81,7 +80,7 @@ fn begin(path: &Path) -> io::Result<PathBuf> {
     let prepared = path.join(PREPARED);
     if_present(fs::remove_dir_all(&prepared))?;
     // On a full disk, the following steps need this space.
-    if_present(fs::remove_file(path.join(VAULT).join(SPARE)))?;
+    Spare::of(&path.join(VAULT)).release(u64::MAX);
     fs::create_dir(&prepared)?;
     // It may leave the protection of the data folder. A file system without permissions has no such protection.
     let _or_none = fs::set_permissions(&prepared, fs::metadata(path)?.permissions());
