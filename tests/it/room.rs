@@ -24,7 +24,7 @@ fn full_node_counts_in_no_quorum() {
     let peer = nodes[0].address();
     let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &peer], arguments].concat());
     nodes[2].stop();
-    nodes[2] = rig.node("3", &nodes[2].address(), &["--disk-reserve", "1024000GiB"]);
+    nodes[2] = rig.node("3", &nodes[2].address(), &["--disk-reserve", "1024GiB"]);
     rig.settled(&nodes);
     let status = tool(&["status"]).ok();
     assert!(status.contains("may lose 0; 1 node has no room"), "{status}");
