@@ -30,6 +30,11 @@ const LONGEST_LAST_PAUSE: Duration = Duration::from_millis(250);
 /// The guard gets a new time whenever this part of the last one has passed.
 const TELL_AFTER: u32 = 8;
 
+/// Finding and killing the processes takes a while, and the next holder may begin at once. So the guard acts early: by
+/// this part of the lease, and at most by this time.
+const EARLY_PART: u32 = 10;
+const EARLIEST: Duration = Duration::from_secs(1);
+
 const PROTECTED: &str = "some processes of the command belong to another user, so only `su` or `sudo` can end them, and \
                          they may run on: start `storectl` as root or as that user";
 
@@ -44,6 +49,8 @@ pub(crate) struct Child<L> {
     terminal: Option<Terminal>,
     /// Says how much longer this program holds its lock or shards without a renewal.
     time_left: L,
+    /// The most that it has ever said.
+    lease: Duration,
     /// Whether this program has told the command to end.
     is_signalled: bool,
     is_killed: bool,
@@ -101,6 +108,7 @@ impl<L: Fn() -> Duration> Child<L> {
             guard,
             terminal,
             time_left,
+            lease: Duration::ZERO,
             is_signalled: false,
             is_killed: false,
         };
@@ -170,7 +178,7 @@ impl<L: Fn() -> Duration> Child<L> {
     /// Lends the terminal to the processes that need it, and takes it back when they have ended or are suspended.
     fn share_terminal(&mut self, members: &Members, stopped_by: Option<Signal>) {
         let (Some(terminal), Some(family)) = (&mut self.terminal, &self.family) else { return };
-        if terminal.borrower().is_some_and(|group| !members.has_group(group)) {
+        if terminal.borrower().is_some_and(|group| group != family.command && !members.has_group(group)) {
             terminal.take_back(false);
         }
         match stopped_by {
@@ -185,10 +193,12 @@ impl<L: Fn() -> Duration> Child<L> {
         }
     }
 
-    /// Returns the time that is left.
+    /// Returns how much longer the guard lets the command run.
     fn tell_guard(&mut self) -> Result<Duration, Failure> {
         // The clock comes first, because this process may be paused at any point.
         let (now, left) = (lease_clock(), (self.time_left)());
+        self.lease = self.lease.max(left);
+        let left = left.saturating_sub((self.lease / EARLY_PART).min(EARLIEST));
         self.is_killed |= self.guard.has_killed();
         if let Some(family) = self.family.as_ref().filter(|_| !self.is_killed)
             && self.guard.allow(family, now + left).is_err()
