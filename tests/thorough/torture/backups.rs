@@ -35,11 +35,13 @@ pub(super) struct Backups<'r> {
     /// Whether it has failed already. Only the first failure is worth a restore.
     has_failed: bool,
     copies: Vec<State>,
+    /// Whether clients still write. On a busy machine there may then be no backup of one moment.
+    is_under_load: bool,
 }
 
 impl<'r> Backups<'r> {
     pub(super) fn new(rig: &'r Rig, history: Arc<History>) -> Self {
-        Backups { rig, history, running: None, has_failed: false, copies: Vec::new() }
+        Backups { rig, history, running: None, has_failed: false, copies: Vec::new(), is_under_load: true }
     }
 
     pub(super) fn begin(&mut self, ring: &Ring<'r>, one_moment: bool) {
@@ -56,6 +58,9 @@ impl<'r> Backups<'r> {
     pub(super) fn poll(&mut self) -> bool {
         let Some((command, begun)) = &mut self.running else { return false };
         let Some(ended) = command.poll() else { return false };
+        if self.is_under_load {
+            command.arguments.retain(|argument| argument != "--one-moment");
+        }
         let now = self.history.now();
         let begun = std::mem::replace(begun, now);
         let is_of_one_moment = !ended.stderr.contains("not of one moment");
@@ -83,13 +88,14 @@ impl<'r> Backups<'r> {
     pub(super) fn check_copies(&mut self) {
         let history = fs::read_to_string(self.history.path()).unwrap();
         let changes = changes(history.lines().map(|line| serde_json::from_str(line).unwrap()));
-        for State { name, time, is_of_one_moment } in self.copies.drain(..) {
-            let keys = restored(self.rig, &name, is_of_one_moment);
-            cold::check(&keys, None, &name);
+        self.is_under_load = false;
+        for State { name, time, is_of_one_moment } in &self.copies {
+            let keys = restored(self.rig, name, *is_of_one_moment);
+            cold::check(&keys, None, name);
             for (key, changes) in changes.iter().filter(|(key, _)| **key != rewritten()) {
                 let found = keys.get(key).map(String::as_str);
                 assert!(
-                    may_hold(changes, &time, found),
+                    may_hold(changes, time, found),
                     "{name} of the time {time:?} has {found:?} for {key}"
                 );
             }

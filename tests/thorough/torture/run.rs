@@ -88,11 +88,15 @@ pub(super) fn run(
     }
     // Two keys of a group stay, and one lists the restores.
     run.nothing_is_left(2 * u64::from(has_group) + u64::from(restores));
-    match schedule.disaster {
-        Some(Disaster::SecondRing) => run.second_ring(),
-        Some(Disaster::FastClocks) => run.fast_clocks(),
-        None => {}
+    if schedule.disaster == Some(Disaster::FastClocks) {
+        run.fast_clocks();
     }
+    run.back_up();
+    let truth = until("all keys are listed", || scan(rig, &run.client, ""));
+    if schedule.disaster == Some(Disaster::SecondRing) {
+        run.second_ring();
+    }
+    run.backups.check_folder(&truth);
     slowest
 }
 
@@ -363,8 +367,6 @@ impl Run<'_> {
 /// The disasters.
 impl Run<'_> {
     fn second_ring(&mut self) {
-        self.back_up();
-        let truth = until("all keys are listed", || scan(self.rig, &self.client, ""));
         self.note("all nodes but the first are lost, and one makes a second ring");
         self.ring.used().skip(1).for_each(Machine::kill);
         let reinstalled = self.ring.used().nth(1).unwrap();
@@ -373,8 +375,11 @@ impl Run<'_> {
         reinstalled.start_with(&["--bootstrap", &format!("--segments={segments}")]);
         self.rig.settled_at(&[address]);
         self.backups.begin(&self.ring, true);
-        until("the backup ends", || self.backups.poll().then_some(()));
-        self.backups.check_folder(&truth);
+        let begun = Instant::now();
+        while !self.backups.poll() {
+            assert!(begun.elapsed() < WHOLE_WITHIN, "a backup without a majority doesn't end");
+            std::thread::sleep(TICK);
+        }
     }
 
     fn fast_clocks(&mut self) {
@@ -389,10 +394,10 @@ impl Run<'_> {
                 machine.start_with(&["--collect-every=1h"]);
             }
             self.becomes_whole(None);
-            self.back_up();
+            if ahead_s > 0 {
+                self.back_up();
+            }
         }
-        let truth = until("all keys are listed", || scan(self.rig, &self.client, ""));
-        self.backups.check_folder(&truth);
     }
 }
 
