@@ -190,7 +190,8 @@ async fn run_node(
         match (place::choose(kind, options, again), again) {
             (Err(error), Some(former)) if lacks_space(&error) => {
                 let place = Former { bound: former.bound, path: former.path.clone() };
-                return Ok(Run { end: End::NoSpace(error), place, directory: Weak::new() });
+                let (directory, former_data) = Default::default();
+                return Ok(Run { end: End::NoSpace(error), place, directory, former_data });
             }
             (place, _) => place?,
         };
