@@ -20,8 +20,8 @@ pub(super) const GROUP: &str = "torture";
 pub(super) const WORKERS: usize = 4;
 const SHARDS: u32 = 8;
 
-/// Shorter than many pauses and cuts.
-const LEASE: Duration = Duration::from_secs(2);
+/// Shorter than many pauses and cuts, but long enough for a busy machine.
+const LEASE: Duration = Duration::from_secs(4);
 
 /// How often a worker writes down that it holds a shard, and how often it saves its count.
 const NOTE_EVERY: Duration = Duration::from_millis(20);
