@@ -201,13 +201,13 @@ impl Driver for Upkeep {
             }
             let absorbed = self.owner.blocking(move |owner| {
                 let (replica, committer) = (owner.replica()?, owner.committer()?);
-                for (slot, page) in pages.by_ref() {
+                // A barrier may be raised while this waits for its thread, or between two pages.
+                let mut has_waited = met.is_some();
+                while (std::mem::take(&mut has_waited) || barrier(committer).is_none())
+                    && let Some((slot, page)) = pages.next()
+                {
                     owner.space.look(replica);
                     results.push(replica.absorb(epoch, slot, page).map_err(|why| owner.refused(&why).into()));
-                    // The next page would break a barrier that was raised meanwhile.
-                    if barrier(committer).is_some() {
-                        break;
-                    }
                 }
                 Ok((pages, results))
             });
