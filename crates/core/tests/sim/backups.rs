@@ -176,7 +176,9 @@ struct Tool {
     mishaps: Mishaps,
     /// Whether the second ring answers the next request for snapshots.
     meets_second_ring: AtomicBool,
-    /// The node of that ring.
+    /// Snapshots that it gets instead of new ones, as in a ring without writes.
+    unchanged: Mutex<Option<Snapshots>>,
+    /// The node of the second ring.
     stranger: Arc<Replica<MemoryEngine>>,
 }
 
@@ -200,6 +202,7 @@ pub(crate) async fn run(shell: Arc<Shell>, folder: Arc<Mutex<Folder>>) {
             folder: folder.clone(),
             awaits_moment: AtomicBool::new(false),
             mishaps,
+            unchanged: Mutex::default(),
             meets_second_ring: AtomicBool::new(mishaps.meets_second_ring),
             stranger: stranger.clone(),
         };
@@ -213,11 +216,17 @@ pub(crate) async fn run(shell: Arc<Shell>, folder: Arc<Mutex<Folder>>) {
             continue;
         }
         let ran = backup::run(&tool, found.ring, Fallback::Fail).await;
-        let Ok(Some(Snapshots { layout, ids, .. })) = ran else { continue };
+        let Ok(Some(Snapshots { layout, ids, time_ms })) = ran else { continue };
         tool.shell.count(Kind::BackedUpAhead, (mishaps.ahead_ms > 0).into());
         tool.shell.count(Kind::BackedUp, 1);
         tool.shell.count(Kind::BackedUpInTransition, (layout.phase != Phase::Stable).into());
         tool.shell.count(Kind::BackedUpWithoutAll, (ids.len() < layout.members.len()).into());
+        if mishaps.ahead_ms > 0 {
+            // The clocks are corrected. The clients would change nearly every part before new snapshots are taken.
+            let unchanged = Mutex::new(Some(Snapshots { layout, ids, time_ms: time_ms - mishaps.ahead_ms }));
+            let tool = Tool { mishaps: Mishaps::default(), unchanged, ..tool };
+            let _may_fail = backup::run(&tool, found.ring, Fallback::Fail).await;
+        }
     }
 }
 
@@ -237,6 +246,10 @@ impl backup::Driver for Tool {
     }
 
     async fn ask(&self, node: NodeId, ask: SnapshotAsk) -> Result<SnapshotAnswer, Refused> {
+        // The next backup reads these snapshots again.
+        if matches!(ask, SnapshotAsk::Drop(_)) && self.mishaps.ahead_ms > 0 {
+            return Ok(SnapshotAnswer::Done);
+        }
         if node == self.stranger.id() {
             let answer = self.stranger.answer_backup(&ask, SnapshotId(0), self.now());
             return answer.map_err(|why| Refused::ForNow(why.to_string()));
@@ -261,6 +274,10 @@ impl backup::Tool for Tool {
 
     async fn take(&self) -> Result<Snapshots, Refused> {
         use upkeep::Driver;
+        let unchanged = self.unchanged.lock().expect("one thread uses it").take();
+        if let Some(snapshots) = unchanged {
+            return Ok(snapshots);
+        }
         let is_stranger = self.meets_second_ring.swap(false, Ordering::Relaxed);
         self.shell.count(Kind::SecondRingAnswered, is_stranger.into());
         let layout = if is_stranger { self.stranger.layout() } else { self.shell.replica().layout() };
