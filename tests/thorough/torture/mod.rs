@@ -42,7 +42,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// The seeds of `.ci/run`. Each has a test of its own, so that they run beside each other.
-const FIXED: [u64; 3] = [1075, 981, 1082];
+const FIXED: [u64; 3] = [272, 1422, 1639];
 
 #[test]
 fn first_fixed_seed_finds_nothing() {
