@@ -1,5 +1,5 @@
-//! The backups of a run, which all go into one folder. Each state of that folder is restored into a new ring, and has to
-//! be the truth: what the history allows for the time of the backup. A backup that fails has to keep the last one.
+//! The backups of a run, which all go into one folder. Each state of that folder is restored into a new ring, and has
+//! to be the truth: what the history allows for the time of the backup. A backup that fails has to keep the last one.
 
 use super::history::History;
 use super::ring::{Command, Ring};
@@ -184,8 +184,8 @@ fn changes(lines: impl Iterator<Item = Value>) -> HashMap<String, Vec<Change>> {
     all
 }
 
-/// Whether a backup that ran during this time may have found this for a key. It may have a request that was in progress,
-/// even if that has failed later.
+/// Whether a backup that ran during this time may have found this for a key. It may have a request that was in
+/// progress, even if that has failed later.
 fn may_hold(changes: &[Change], time: &Range<u64>, found: Option<&str>) -> bool {
     let certain = changes.iter().filter(|it| it.is_acknowledged && it.time.end < time.start);
     let mut possible = changes

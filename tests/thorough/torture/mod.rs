@@ -10,8 +10,8 @@
 //! - A backup that exits with 0 restores to the truth, and one that fails keeps the last (`backups.rs`).
 //! - After the conditions end, the ring finishes all acts and is whole within two minutes.
 //!
-//! The seed determines the schedule, but the timing also depends on the machine. So a failure may need a few attempts to
-//! show again. Its folder keeps the schedule, the history (`README.md`), and one log of all programs.
+//! The seed determines the schedule, but the timing also depends on the machine. So a failure may need a few attempts
+//! to show again. Its folder keeps the schedule, the history (`README.md`), and one log of all programs.
 //!
 //! | `THRIFTY_`… | what `seeds_on_request` runs |
 //! | --- | --- |

@@ -344,8 +344,8 @@ impl Run<'_> {
         begun.elapsed()
     }
 
-    /// Waits until the nodes hold only the keys and values that clients see, and up to so many `hidden` keys. An expired
-    /// value or a decision would add a key, and an intent would add bytes.
+    /// Waits until the nodes hold only the keys and values that clients see, and up to so many `hidden` keys. An
+    /// expired value or a decision would add a key, and an intent would add bytes.
     fn nothing_is_left(&mut self, hidden: u64) {
         self.becomes_whole(None);
         self.within(WHOLE_WITHIN, "all garbage is collected", |run| {
