@@ -111,6 +111,7 @@ fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()>
                         target: "thrifty::news",
                         "the disk is too full for this node to run: free some space, and it goes on by itself"
                     );
+                    former::name(&run.former_data);
                 }
                 std::thread::sleep(FULL_PAUSE);
                 if inbox.try_recv().is_ok() {
