@@ -36,7 +36,7 @@ const MOST_OVERHEAD: f64 = 1.5;
 /// That factor doubles with each failure, up to this many times, because it may be too low for these records.
 const MOST_DOUBLINGS: i32 = 3;
 
-/// How often a node measures its segments.
+/// How often a node measures its segments, for each 1024 segments of the ring, because that takes longer with more.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
 /// The size of so many keys, which have so many bytes with their values.
@@ -146,11 +146,12 @@ impl Gauge {
         held: impl Fn() -> u64,
         census: impl Fn() -> Census,
     ) {
+        let pause = MEASURE_EVERY * layout.segments.get().div_ceil(1024) as u32;
         let before = self.attempt.take();
         let Some(member) = layout.member(me) else { return };
         match layout.phase {
             // In a change, some of its slots are incomplete.
-            Phase::Stable if self.segment_size.is_none_or(|(_, at)| now >= at + MEASURE_EVERY) => {
+            Phase::Stable if self.segment_size.is_none_or(|(_, at)| now >= at + pause) => {
                 self.segment_size = held().checked_div(layout.slots(me).len() as u64).map(|size| (size, now));
             }
             Phase::Stable => {}
