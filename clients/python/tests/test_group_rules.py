@@ -65,10 +65,10 @@ def test_writer_does_what_that_of_the_rust_core_has_done() -> None:
     writer = Writer(1000)
     for line in (Path(__file__).parents[3] / "testdata/writer_traces.txt").read_text().splitlines():
         given, expected = line.split(" => ")
-        time, call, *words = given.split()
+        time, call = given.split()
         then = "repeat"
         if call == "begin":
-            writer.begin(words == ["1"])
+            writer.begin()
         elif (then := writer.attempted(cast(Attempted, call), int(time))) == "drop_number":
             then += f" {writer.earlier_until}"
         assert f"{then}; {writer.sequence or 'none'}; {writer.ends_at}" == expected, line

@@ -19,8 +19,10 @@ use tokio::time::sleep;
 /// The most transactions of all shards of a worker at once. Thousands of shards may save their state together.
 pub(super) const MOST_TRANSACTIONS: usize = 128;
 
-/// The most writes of one transaction, and the most bytes unless it has only one.
-const MOST_WRITES: usize = 256;
+/// The most writes of one transaction. Full disks still accept the receipt of so many deletes.
+const MOST_WRITES: usize = 100;
+
+/// The most bytes of one transaction, unless it has only one write.
 const MOST_BYTES: usize = 1 << 20;
 
 /// The average pause before a repeat.
@@ -95,7 +97,7 @@ impl Shard {
         };
         let transaction = writes.iter().fold(Transaction::new(), add);
         let (worker, writer, mut unknown) = (self.worker(), &self.writes().writer, None);
-        writer.lock().begin(writes.iter().all(|write| write.value.is_none()));
+        writer.lock().begin();
         let result = loop {
             let number = writer.lock().number();
             let condition = number.map_or_else(|| self.held(), |it| KeyCondition::number(self.claim(), it));

@@ -320,6 +320,8 @@ fn a_shard_deletes_a_large_value_on_a_full_node() {
                 break;
             }
         }
+        let others = (0..300).map(|key| shard.delete(key.to_string()));
+        assert!(join_all(others).await.iter().all(Result::is_ok));
         shard.delete("state").await.unwrap();
         assert!(shard.get("state").await.unwrap().is_none());
     });

@@ -68,6 +68,6 @@ fn removal_may_take_as_long_as_its_client_waits() {
         rig.slow_links(&[0, 1, 2], Duration::from_millis(60)).await;
         let began = Instant::now();
         assert!(client.remove_group("g", false).await.unwrap());
-        assert!(began.elapsed() > 2 * ClientConfig::default().timeout, "{:?}", began.elapsed());
+        assert!(began.elapsed() > ClientConfig::default().timeout, "{:?}", began.elapsed());
     });
 }

@@ -14,9 +14,7 @@ export class Writer {
   #sequence = 0;
   /** Until when an attempt of unknown outcome may take effect. */
   #openUntil = 0;
-  #mode: "numbered" | "oldNode" | "fullDisk" = "numbered";
-  #onlyDeletes = false;
-  #wasUnknown = false;
+  #isNumbered = true;
   #exhaustedAt: number | undefined;
 
   constructor(timeoutMs: number) {
@@ -25,48 +23,40 @@ export class Writer {
 
   /** That of the next attempt's number, if it has one. */
   get sequence(): number | undefined {
-    return this.#mode === "numbered" ? this.#sequence : undefined;
+    return this.#isNumbered ? this.#sequence : undefined;
   }
 
   /** Not before this do the callers get the result, and does the next transaction begin. */
   get endsAt(): number {
-    return this.#mode === "numbered" ? 0 : this.#openUntil;
+    return this.#isNumbered ? 0 : this.#openUntil;
   }
 
   /** Begins the next transaction. */
-  begin(onlyDeletes: boolean): void {
+  begin(): void {
     this.#sequence++;
-    this.#mode = "numbered";
-    this.#onlyDeletes = onlyDeletes;
-    this.#wasUnknown = false;
+    this.#isNumbered = true;
     this.#exhaustedAt = undefined;
     this.earlierUntil = this.#openUntil;
   }
 
   attempted(attempted: Attempted, now: number): "repeat" | "dropNumber" | "end" {
-    const isNumbered = this.#mode === "numbered";
     switch (attempted) {
       case "done":
-        if (isNumbered) this.#openUntil = 0;
+        if (this.#isNumbered) this.#openUntil = 0;
         return "end";
       case "unknown":
         this.#openUntil = now + this.#timeoutMs;
-        this.#wasUnknown = true;
-        return this.#mode === "fullDisk" ? "end" : "repeat";
+        return "repeat";
       case "invalid":
-        return isNumbered ? this.#dropNumber("oldNode") : "end";
+        if (!this.#isNumbered) return "end";
+        this.#isNumbered = false;
+        return "dropNumber";
       case "exhausted":
-        if (isNumbered && this.#onlyDeletes && !this.#wasUnknown) return this.#dropNumber("fullDisk");
         return now < (this.#exhaustedAt ??= now) + EXHAUSTED_FOR_MS ? "repeat" : "end";
       case "unavailable":
         return "repeat";
       case "refused":
         return "end";
     }
-  }
-
-  #dropNumber(mode: "oldNode" | "fullDisk"): "dropNumber" {
-    this.#mode = mode;
-    return "dropNumber";
   }
 }

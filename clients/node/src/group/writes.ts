@@ -14,8 +14,10 @@ import { type Attempted, Writer } from "./writer";
 /** The most transactions of all shards of a worker at once. Thousands of shards may save their state together. */
 const MAX_TRANSACTIONS = 128;
 
-/** The most writes of one transaction, and the most bytes unless it has only one. */
-const MAX_WRITES = 256;
+/** The most writes of one transaction. Full disks still accept the receipt of so many deletes. */
+const MAX_WRITES = 100;
+
+/** The most bytes of one transaction, unless it has only one write. */
 const MAX_BYTES = 1 << 20;
 
 /** The average pause before a repeat. */
@@ -98,7 +100,7 @@ export class Writes {
   async #send(writes: pb.Operation[]): Promise<pb.TransactResult[]> {
     const writer = this.#writer;
     let unknown: unknown;
-    writer.begin(writes.every(({ kind }) => kind === "delete"));
+    writer.begin();
     try {
       for (;;) {
         try {

@@ -2,13 +2,11 @@
 //! Node follow the same rules.
 //!
 //! A shard has one transaction in progress. It has a [`Number`], so the worker may repeat it at any time, and its
-//! success shuts out all earlier attempts. In two cases it goes on without the number:
+//! success shuts out all earlier attempts.
 //!
-//! - Nodes up to 0.4.0 refuse the number as invalid. There, a repeat may take effect a second time.
-//! - Full disks may refuse deletes because of their receipt. Without it, they are not repeated after an unknown outcome.
-//!
-//! Only time keeps the order then, because no attempt takes effect after its timeout. So a transaction without a number
-//! begins after the timeouts of all earlier ones, and ends after its own.
+//! Nodes up to 0.4.0 refuse the number as invalid. The transaction then goes on without it, and a repeat may take effect
+//! a second time. Only time keeps the order there, because no attempt takes effect after its timeout. So a transaction
+//! without a number begins after the timeouts of all earlier ones, and ends after its own.
 
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
@@ -49,71 +47,54 @@ pub enum Then {
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct Writer {
-    number: Number,
     /// The timeout of an attempt.
     timeout: Duration,
     /// Until when an attempt of unknown outcome may take effect.
     open_until: Moment,
-    current: Current,
-}
-
-/// The transaction in progress.
-#[derive(Debug, Default)]
-struct Current {
-    mode: Mode,
-    only_deletes: bool,
-    /// [`Writer::open_until`] at its beginning.
+    /// The same for the transactions before the one in progress.
     earlier_until: Moment,
-    was_unknown: bool,
+    number: Number,
+    is_numbered: bool,
     exhausted_at: Option<Moment>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Mode {
-    #[default]
-    Numbered,
-    OldNode,
-    FullDisk,
 }
 
 impl Writer {
     /// The writer of a shard that was granted with this token.
     pub fn new(fence: u64, timeout: Duration) -> Self {
-        let number = Number { fence, sequence: 0 };
-        Writer { number, timeout, open_until: Moment::ZERO, current: Current::default() }
+        let (number, (open_until, earlier_until)) = (Number { fence, sequence: 0 }, Default::default());
+        Writer { timeout, open_until, earlier_until, number, is_numbered: true, exhausted_at: None }
     }
 
     /// Begins the next transaction.
-    pub fn begin(&mut self, only_deletes: bool) {
-        self.number.sequence += u64::from(!(self.current.was_unknown && planted(Mutant::NumberUsedAgain)));
-        self.current = Current { only_deletes, earlier_until: self.open_until, ..Current::default() };
+    pub fn begin(&mut self) {
+        self.number.sequence += u64::from(self.open_until.is_zero() || !planted(Mutant::NumberUsedAgain));
+        (self.earlier_until, self.is_numbered, self.exhausted_at) = (self.open_until, true, None);
     }
 
     /// The number for the next attempt.
     pub fn number(&self) -> Option<Number> {
-        (self.current.mode == Mode::Numbered).then_some(self.number)
+        self.is_numbered.then_some(self.number)
     }
 
     /// An attempt has ended.
     pub fn attempted(&mut self, attempted: Attempted, now: Moment) -> Then {
-        let current = &mut self.current;
-        match (attempted, current.mode) {
-            (Attempted::Done, Mode::Numbered) => {
+        match attempted {
+            Attempted::Done if self.is_numbered => {
                 self.open_until = Moment::ZERO;
                 Then::End
             }
-            (Attempted::Unknown, mode) => {
-                (self.open_until, current.was_unknown) = (now + self.timeout, true);
-                if mode == Mode::FullDisk { Then::End } else { Then::Repeat }
-            }
-            (Attempted::Invalid, Mode::Numbered) => current.drop_number(Mode::OldNode),
-            (Attempted::Exhausted, Mode::Numbered) if current.only_deletes && !current.was_unknown => {
-                current.drop_number(Mode::FullDisk)
-            }
-            (Attempted::Exhausted, _) if now < *current.exhausted_at.get_or_insert(now) + EXHAUSTED_FOR => {
+            Attempted::Unknown => {
+                self.open_until = now + self.timeout;
                 Then::Repeat
             }
-            (Attempted::Unavailable, _) => Then::Repeat,
+            Attempted::Invalid if self.is_numbered => {
+                self.is_numbered = false;
+                Then::DropNumber(if planted(Mutant::UnnumberedOvertakes) { now } else { self.earlier_until })
+            }
+            Attempted::Exhausted if now < *self.exhausted_at.get_or_insert(now) + EXHAUSTED_FOR => {
+                Then::Repeat
+            }
+            Attempted::Unavailable => Then::Repeat,
             _ => Then::End,
         }
     }
@@ -121,14 +102,6 @@ impl Writer {
     /// Not before this moment do the callers get the result, and does the next transaction begin. A failure counts as
     /// an unknown outcome if any attempt had one.
     pub fn ends_at(&self) -> Moment {
-        let waits = self.current.mode != Mode::Numbered && !planted(Mutant::UnnumberedEndsEarly);
-        if waits { self.open_until } else { Moment::ZERO }
-    }
-}
-
-impl Current {
-    fn drop_number(&mut self, mode: Mode) -> Then {
-        self.mode = mode;
-        Then::DropNumber(if planted(Mutant::UnnumberedOvertakes) { Moment::ZERO } else { self.earlier_until })
+        if self.is_numbered || planted(Mutant::UnnumberedEndsEarly) { Moment::ZERO } else { self.open_until }
     }
 }

@@ -148,10 +148,9 @@ fn writer_trace() -> String {
     for _ in 0..TRACES * CALLS {
         now += rng.pick(&[0, 100, 5_000, 10_000]);
         let call = if then == Then::End {
-            let only_deletes = rng.chance(500);
-            writer.begin(only_deletes);
+            writer.begin();
             then = Then::Repeat;
-            format!("begin {}", u8::from(only_deletes))
+            "begin".into()
         } else {
             let attempted =
                 rng.pick(&[Done, Unknown, Unknown, Unavailable, Exhausted, Exhausted, Invalid, Refused]);

@@ -33,7 +33,6 @@ pub(crate) enum Event {
 #[derive(Default)]
 struct Transaction {
     fence: u64,
-    only_deletes: bool,
     effects: usize,
     was_unknown: bool,
     has_met_old_node: bool,
@@ -43,9 +42,8 @@ struct Transaction {
 
 pub(crate) struct Writes {
     rng: Rng,
-    /// Of a thousand attempts, so many reach a node up to 0.4.0, and so many find full disks.
+    /// Of a thousand attempts, so many reach a node up to 0.4.0.
     old: u64,
-    full: u64,
     /// The writer of each token, and how many transactions it has begun.
     writers: BTreeMap<u64, (Writer, usize)>,
     transactions: Vec<Transaction>,
@@ -56,8 +54,8 @@ pub(crate) struct Writes {
 impl Writes {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(!seed);
-        let (old, full) = (rng.pick(&[0, 0, 300, 1000]), rng.pick(&[0, 200]));
-        Writes { rng, old, full, writers: BTreeMap::new(), transactions: Vec::new(), last: (0, 0) }
+        let old = rng.pick(&[0, 0, 300, 700, 1000]);
+        Writes { rng, old, writers: BTreeMap::new(), transactions: Vec::new(), last: (0, 0) }
     }
 
     /// Returns the events that follow, each with its delay. `is_held` says what the holder of a token believes.
@@ -77,9 +75,8 @@ impl Writes {
                     return Ok(Vec::new());
                 }
                 *begun += 1;
-                let only_deletes = self.rng.chance(300);
-                writer.begin(only_deletes);
-                self.transactions.push(Transaction { fence, only_deletes, ..Transaction::default() });
+                writer.begin();
+                self.transactions.push(Transaction { fence, ..Transaction::default() });
                 vec![(0, Event::Send(self.transactions.len() - 1))]
             }
             Event::Send(at) => self.send(at),
@@ -121,7 +118,7 @@ impl Writes {
             1 => vec![(MS, Event::Answer(at, Attempted::Refused))],
             2..5 => {
                 // Numbers need no help from time.
-                let latest = if self.old + self.full == 0 { 5 * TIMEOUT } else { TIMEOUT };
+                let latest = if self.old == 0 { 5 * TIMEOUT } else { TIMEOUT };
                 let (arrives, breaks) = (self.rng.below(latest), self.rng.pick(&[MS, TIMEOUT]));
                 vec![
                     (arrives, Event::Arrive(at, number, false)),
@@ -137,9 +134,6 @@ impl Writes {
         if number.is_some() && self.rng.chance(self.old) {
             it.has_met_old_node = true;
             return Ok(Attempted::Invalid);
-        }
-        if (number.is_some() || !it.only_deletes) && self.rng.chance(self.full) {
-            return Ok(Attempted::Exhausted);
         }
         let Some(takes_effect) = store.write(SHARD, it.fence, number) else { return Ok(Attempted::Refused) };
         if takes_effect {

@@ -3,7 +3,6 @@
 These are the rules of `crates/core/src/group/writer.rs`, which has their reasons.
 """
 
-from enum import Enum, auto
 from typing import Literal, TypeAlias
 
 # How long a transaction is repeated while the ring is overloaded or full. A full ring would keep its caller for ever.
@@ -13,54 +12,43 @@ Attempted: TypeAlias = Literal["done", "unknown", "unavailable", "exhausted", "i
 Then: TypeAlias = Literal["repeat", "drop_number", "end"]
 
 
-class _Mode(Enum):
-    NUMBERED = auto()
-    OLD_NODE = auto()
-    FULL_DISK = auto()
-
-
 class Writer:
     def __init__(self, timeout: float) -> None:
+        self.earlier_until: float = 0  # No attempt without a number is made before this.
         self._timeout = timeout
-        self._sequence = -1
         self._open_until: float = 0  # Until when an attempt of unknown outcome may take effect.
-        self.begin(only_deletes=False)
+        self._sequence = 0
+        self._is_numbered = True
+        self._exhausted_at: float | None = None
 
-    def begin(self, only_deletes: bool) -> None:
+    def begin(self) -> None:
         """Begins the next transaction."""
         self._sequence += 1
-        self._mode = _Mode.NUMBERED
-        self._only_deletes = only_deletes
-        self._was_unknown = False
-        self._exhausted_at: float | None = None
-        self.earlier_until = self._open_until  # No attempt without a number is made before this.
+        self.earlier_until, self._is_numbered, self._exhausted_at = self._open_until, True, None
 
     @property
     def sequence(self) -> int | None:
         """That of the next attempt's number, if it has one."""
-        return self._sequence if self._mode == _Mode.NUMBERED else None
+        return self._sequence if self._is_numbered else None
 
     @property
     def ends_at(self) -> float:
         """Not before this do the callers get the result, and does the next transaction begin."""
-        return 0 if self._mode == _Mode.NUMBERED else self._open_until
+        return 0 if self._is_numbered else self._open_until
 
     def attempted(self, attempted: Attempted, now: float) -> Then:
-        match attempted, self._mode:
-            case "done", _Mode.NUMBERED:
+        match attempted:
+            case "done" if self._is_numbered:
                 self._open_until = 0
-            case "unknown", mode:
-                self._open_until, self._was_unknown = now + self._timeout, True
-                return "end" if mode == _Mode.FULL_DISK else "repeat"
-            case "invalid", _Mode.NUMBERED:
-                self._mode = _Mode.OLD_NODE
+            case "unknown":
+                self._open_until = now + self._timeout
+                return "repeat"
+            case "invalid" if self._is_numbered:
+                self._is_numbered = False
                 return "drop_number"
-            case "exhausted", _Mode.NUMBERED if self._only_deletes and not self._was_unknown:
-                self._mode = _Mode.FULL_DISK
-                return "drop_number"
-            case "exhausted", _:
+            case "exhausted":
                 self._exhausted_at = now if self._exhausted_at is None else self._exhausted_at
                 return "repeat" if now < self._exhausted_at + EXHAUSTED_FOR else "end"
-            case "unavailable", _:
+            case "unavailable":
                 return "repeat"
         return "end"

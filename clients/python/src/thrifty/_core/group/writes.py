@@ -28,8 +28,9 @@ from ..pipeline import UnmetError
 from ..transaction import Guard
 from .writer import Attempted, Writer
 
-# The most writes of one transaction, and the most bytes unless it has only one.
-MAX_WRITES = 256
+# The most writes of one transaction. Full disks still accept the receipt of so many deletes.
+MAX_WRITES = 100
+# The most bytes of one transaction, unless it has only one write.
 MAX_BYTES = 1 << 20
 # The average pause before a repeat.
 PAUSE = 0.1
@@ -100,7 +101,7 @@ class Writes:
 
     async def _send(self, writes: list[Put | Delete]) -> Sequence[pb.TransactResult]:
         writer, unknown = self._writer, None
-        writer.begin(all(isinstance(write, Delete) for write in writes))
+        writer.begin()
         try:
             while True:
                 try:
