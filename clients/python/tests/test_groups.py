@@ -26,7 +26,7 @@ from thrifty import (
     Transaction,
     Worker,
 )
-from thrifty._core import transaction
+from thrifty._core import calls
 from thrifty._core.group import working
 from thrifty._core.group.claim import Stage
 
@@ -131,12 +131,12 @@ def test_write_of_a_cancelled_task_does_not_overtake_its_cleanup(
     order: list[bytes] = []
     is_sent = threading.Event()
 
-    async def slow_at_first(ring: Any, guards: Any, conditions: Any, writes: Any) -> Any:
+    async def slow_at_first(ring: Any, request: Any) -> Any:
         if not is_sent.is_set():
             is_sent.set()
             await asyncio.sleep(0.3)
-        order.extend(write.message.put.value for write in writes)
-        return await transaction.transact_under(ring, guards, conditions, writes)
+        order.extend(write.put.value for write in request.message.transact.operations)
+        return await calls.call(ring, request)
 
     async def run(shard: AsyncShard) -> None:
         try:
@@ -149,7 +149,7 @@ def test_write_of_a_cancelled_task_does_not_overtake_its_cleanup(
         async with client.election(key, name="a", run=run):
             await asyncio.to_thread(is_sent.wait, TIMEOUT)
 
-    monkeypatch.setattr("thrifty._core.group.writes.transact_under", slow_at_first)
+    monkeypatch.setattr("thrifty._core.group.writes.call", slow_at_first)
     with_asyncio(shared, main)
     assert (order, value(client, f"{key}/0/state")) == ([b"old", b"new"], b"new")
 
@@ -362,10 +362,10 @@ def test_writes_that_wait_together_share_a_transaction_and_keep_their_order(
     sizes: list[int] = []
     may_send = threading.Event()
 
-    async def counted(ring: Any, guards: Any, conditions: Any, writes: Any) -> Any:
-        sizes.append(len(writes))
+    async def counted(ring: Any, request: Any) -> Any:
+        sizes.append(len(request.message.transact.operations))
         await asyncio.to_thread(may_send.wait, TIMEOUT)
-        return await transaction.transact_under(ring, guards, conditions, writes)
+        return await calls.call(ring, request)
 
     async def main(client: AsyncClient) -> None:
         async with client.election(key, name="a") as group:
@@ -377,7 +377,7 @@ def test_writes_that_wait_together_share_a_transaction_and_keep_their_order(
             assert [found and found.text for found in (await shard.get("0"), await shard.get("1"))] == ["98", "99"]
             await asyncio.gather(*(shard.put(str(number), bytes(1 << 20)) for number in range(6)))
 
-    monkeypatch.setattr("thrifty._core.group.writes.transact_under", counted)
+    monkeypatch.setattr("thrifty._core.group.writes.call", counted)
     with_asyncio(shared, main)
     assert len(sizes) <= 2 + 6
 
