@@ -3,7 +3,6 @@
 //! A *spare* is a file of zeros. Its owner shortens it when a write finds the disk full, and lets it grow again later.
 //! It may not help on file systems that compress or copy on write.
 
-use fs4::FileExt as _;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -42,7 +41,7 @@ impl Spare {
     pub(super) fn refill(&self, bytes: u64) {
         // Not every file system can allocate, and some allocate all or nothing.
         let grow = |mut file: &File| {
-            file.allocate(bytes)
+            allocate(file, bytes)
                 .or_else(|_| file.write_all(&vec![0; bytes.saturating_sub(self.measure()) as usize]))
         };
         let before = self.measure();
@@ -66,4 +65,14 @@ impl Spare {
         self.bytes.store(bytes, Ordering::Relaxed);
         bytes
     }
+}
+
+#[cfg(feature = "location")]
+fn allocate(file: &File, bytes: u64) -> io::Result<()> {
+    fs4::FileExt::allocate(file, bytes)
+}
+
+#[cfg(not(feature = "location"))]
+fn allocate(_: &File, _: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }

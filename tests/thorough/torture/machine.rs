@@ -276,12 +276,12 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// The files below a folder, by the folder that they are in. The tree's own are two kinds, the vault's one each. The
-/// data of removed nodes is left out.
+/// data of removed nodes is left out, and so are the spares, which nobody reads.
 fn kinds(folder: &Path, all: &mut BTreeMap<PathBuf, Vec<PathBuf>>) {
     for path in entries(folder).into_iter().filter(|path| !path.to_string_lossy().contains("removed-")) {
         if path.is_dir() {
             kinds(&path, all);
-        } else if fs::metadata(&path).unwrap().len() > 0 {
+        } else if fs::metadata(&path).unwrap().len() > 0 && !path.ends_with("spare") {
             let is_one_of_many = folder.ends_with("tables") || folder.ends_with("journal");
             all.entry(if is_one_of_many { folder.to_owned() } else { path.clone() }).or_default().push(path);
         }
