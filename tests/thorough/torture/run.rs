@@ -9,7 +9,7 @@ use super::machine::{Machine, Told};
 use super::ring::{Command, Ring};
 use super::schedule::{Act, Condition, Disaster, HANGS_MS, Handover, Round, Schedule};
 use super::work::Work;
-use crate::rig::{LONGEST, Network, Rig, Signal, until};
+use crate::rig::{Network, Rig, Signal, until};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -428,7 +428,6 @@ impl Run<'_> {
         }
     }
 
-    /// Waits until `look` finds something. On a machine that is too busy, the limit is longer by that factor.
     #[track_caller]
     fn within<T>(
         &mut self,
@@ -436,26 +435,16 @@ impl Run<'_> {
         what: &str,
         mut look: impl FnMut(&Self) -> Result<T, String>,
     ) -> T {
-        let (begun, mut spent) = (Instant::now(), Duration::ZERO);
+        let begun = Instant::now();
         loop {
-            let looked = Instant::now();
             self.pass(Duration::ZERO);
-            let instead = match look(self) {
+            match look(self) {
                 Ok(found) => return found,
-                Err(instead) => instead,
-            };
-            let is_in_time = spent < limit && begun.elapsed() < LONGEST;
-            assert!(is_in_time, "not true after {:.0?}: {what}; {instead}", begun.elapsed());
+                Err(instead) => {
+                    assert!(begun.elapsed() < limit, "not true within {limit:?}: {what}; {instead}")
+                }
+            }
             self.pass(LOOK_AGAIN);
-            spent += looked.elapsed().div_f64(overload());
         }
     }
-}
-
-/// How many threads have lately wanted each processor, but at least 1. Only Linux tells.
-fn overload() -> f64 {
-    let averages = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let load: f64 = averages.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or_default();
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    (load / processors as f64).max(1.0)
 }
