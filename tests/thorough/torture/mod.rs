@@ -41,22 +41,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The seeds of `.ci/run`. Each has a test of its own, so that they run beside each other.
+/// The seeds of `.ci/run`.
 const FIXED: [u64; 3] = [272, 1422, 1639];
 
 #[test]
-fn first_fixed_seed_finds_nothing() {
-    torture([FIXED[0]]);
-}
-
-#[test]
-fn second_fixed_seed_finds_nothing() {
-    torture([FIXED[1]]);
-}
-
-#[test]
-fn third_fixed_seed_finds_nothing() {
-    torture([FIXED[2]]);
+#[ignore = "its clients keep two processors busy, so `.ci/run` runs it alone"]
+fn fixed_seeds_find_nothing() {
+    torture(FIXED);
 }
 
 #[test]
