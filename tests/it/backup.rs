@@ -246,9 +246,35 @@ fn tools_get_nothing_from_another_ring_at_the_address_of_a_member() {
     tool(&peer, &["--timeout", "1", "backup", "--one-moment", "b"])
         .fails(3, &["the last backup is as it was"]);
     tool(&second.address(), &["backup", "b"]).fails(4, &["another ring"]);
+    tool(&format!("{},{peer}", second.address()), &["backup", "new-folder"]).fails(4, &["two rings"]);
     assert!(rig.tool("storectl", &["restore", "b", "--check"]).ok().contains("has 1 key of"));
     let scrubbed = tool(&peer, &["scrub"]);
     assert!(!String::from_utf8_lossy(&scrubbed.stdout).contains(&second.address()), "{scrubbed:?}");
+}
+
+#[test]
+fn backup_from_before_a_forced_removal_stays_and_brings_the_lost_keys_back() {
+    let rig = Rig::new();
+    let mut nodes =
+        vec![rig.node("1", &rig.any_port(), &["--bootstrap", "--replicas", "1", "--segments", "64"])];
+    let peer = nodes[0].address();
+    nodes.push(rig.node("2", &rig.any_port(), &["--peer", &peer]));
+    rig.settled(&nodes);
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &peer], arguments].concat());
+    let (client, keys) = (rig.client(std::slice::from_ref(&peer)), || tool(&["export"]).ok().lines().count());
+    (0..50).for_each(|key| _ = rig.wait(client.put(key.to_string(), "v")).unwrap());
+    tool(&["backup", "b"]).ok();
+    let mut dead = nodes.pop().unwrap();
+    dead.kill();
+    rig.sees_down(&peer, &dead.address());
+    tool(&["remove", &dead.address(), "--force"]).ok();
+    rig.settled(&nodes);
+    assert!(keys() < 50);
+
+    tool(&["backup", "b"]).fails(4, &["before a forced removal", "storectl restore b"]);
+    tool(&["restore", "b"]).ok();
+    assert_eq!(keys(), 50);
+    tool(&["backup", "c"]).ok();
 }
 
 #[test]

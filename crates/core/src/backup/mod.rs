@@ -183,10 +183,10 @@ pub fn parts(segments: SegmentCount) -> usize {
     segments.get().min(MOST_PARTS)
 }
 
-/// Whether a backup of this layout's ring may replace one of the ring `saved`. After a forced removal it may, but the
-/// nodes that were dropped may not replace a backup of those that remain.
+/// Whether a backup of this layout's ring may replace one of the ring `saved`. A forced removal gives the ring a
+/// new id, and may lose keys of which the backup has the only copy. So no later backup may replace that one.
 pub fn may_replace(layout: &Layout, saved: RingId) -> bool {
-    layout.continues(saved) || planted(Mutant::FolderOfOtherRingReplaced)
+    layout.ring == saved || planted(Mutant::FolderOfOtherRingReplaced)
 }
 
 /// Makes a backup of a ring that [may replace](may_replace) the last one. Returns the snapshots that it has read, which
@@ -224,7 +224,7 @@ async fn open<T: Tool>(tool: &T, ring: RingId) -> Result<Reader<'_, T>, Refused>
     let mut attempts = 0;
     loop {
         let opened = match tool.take().await {
-            Ok(taken) if taken.layout.continues(ring) || planted(Mutant::SnapshotsOfOtherRingSaved) => {
+            Ok(taken) if taken.layout.ring == ring || planted(Mutant::SnapshotsOfOtherRingSaved) => {
                 Reader::open(tool, taken, tool.page_bytes()).await
             }
             Ok(_) => Err(Refused::ForNow("a node of another ring has answered".into())),

@@ -14,8 +14,10 @@ use super::{lost, restores};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
-use crate::client::Client;
+use crate::client::{Client, ClientConfig};
 use crate::core::backup::{self, Failed, Fallback, Refused};
+use crate::core::ring::layout::Layout;
+use crate::core::ring::node::Address;
 use crate::text::{self, counted, of_step};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::access::user;
@@ -24,6 +26,7 @@ use crate::wire::store::NoteBackupRequest;
 use crate::wire::{channel, convert};
 use clap::Args;
 use folder::{Folder, Saved};
+use futures_util::future::join_all;
 use prost::Message;
 use snapshots::Snapshotting;
 use std::path::PathBuf;
@@ -34,6 +37,9 @@ const RETRY_FOR: Duration = Duration::from_secs(30);
 
 /// How long a node may take to tell the others of a backup.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long each peer may take to name its ring.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NOT_SAVED: &str = "the backup doesn't have it";
 
@@ -52,8 +58,8 @@ warns, and reads each key as it is when its turn comes. If a backup is interrupt
 it again: it keeps the parts that have not changed.
 
 Exit codes: 0 complete, 2 wrong usage, 3 unavailable, no snapshots with --one-moment, or the disk is full, 4 the folder
-has the backup of another ring; or the backup is complete but for values that were lost on a damaged disk. These are
-named on stderr, and keep what the last backup had.")]
+has the backup of another ring, or one from before a forced removal; or the backup is complete but for values that were
+lost on a damaged disk. These are named on stderr, and keep what the last backup had.")]
 pub(crate) struct Backup {
     /// The folder for the backup
     #[arg(value_name = "DIR", value_parser = path())]
@@ -68,6 +74,9 @@ impl Backup {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let (client, begun) = (target.store(&CARE).await?, Instant::now());
         let (layout, begun_ms) = (client.layout(), text::now_ms());
+        if !Folder::is_of(&self.folder, &layout) {
+            must_be_one_ring(target, &layout).await?;
+        }
         let mut folder = Folder::open(&self.folder, &layout)?;
         read_users(&client, &mut folder).await?;
         folder.set_origin(begun_ms, restores::read(&client).await);
@@ -94,6 +103,33 @@ impl Backup {
         cli::print(format!("{} has {keys}; {read} of {parts} parts had changed", self.folder.display()))?;
         lost::check(lost, "backed up")
     }
+}
+
+/// Fails if one of the given peers is of another ring than `layout`. The one that has answered first may have come back
+/// empty. Peers that don't answer are left out.
+async fn must_be_one_ring(target: &Target, layout: &Layout) -> Result<(), Failure> {
+    let peers = target.connect.peers();
+    if peers.len() < 2 {
+        return Ok(());
+    }
+    let stranger = async |peer: Address| {
+        let config = ClientConfig {
+            tls: target.connect.tls().ok()?,
+            timeout: PEER_TIMEOUT,
+            ..ClientConfig::default()
+        };
+        let other = Client::connect(vec![peer.clone()], config).await.ok()?.layout();
+        (!layout.continues(other.ring)).then_some(peer)
+    };
+    let Some(peer) = join_all(peers.into_iter().map(stranger)).await.into_iter().flatten().next() else {
+        return Ok(());
+    };
+    let members = Vec::from_iter(layout.members.iter().map(|member| member.address.to_string())).join(", ");
+    let message = format!(
+        "--peer names nodes of two rings: {peer} is in another ring than {members}. Nothing was done. Give only \
+         nodes of the right ring: `storectl --peer HOST:PORT status` shows the ring of one"
+    );
+    Err(Failure::new(Exit::Conflict, message))
 }
 
 /// Without the right to read the users, the folder keeps those that it has.

@@ -71,6 +71,13 @@ impl Folder {
         let (_locked, mut next) = (lock(path, File::try_lock)?, Index::empty(layout));
         let last = match Index::read(path)? {
             Some(last) if last.fits(layout) => last,
+            Some(last) if last.rings().last().is_some_and(|ring| layout.continues(*ring)) => {
+                let path = path.display();
+                let message = format!(
+                    "{path} has a backup from before a forced removal, and may have the only copy of some keys. `storectl restore {path}` brings them back, and also keys that were deleted since. Choose another folder for new backups"
+                );
+                return Err(Failure::new(Exit::Conflict, message));
+            }
             Some(Index { ring, .. }) => {
                 let (path, ring) = (path.display(), text::one_line(&ring));
                 let message = format!(
@@ -97,6 +104,11 @@ impl Folder {
         let folder = Folder { path: path.to_owned(), last, next, noted, read, done, progress, _locked };
         folder.tidy().map_err(|error| unwritable(path, &error))?;
         Ok(folder)
+    }
+
+    /// Whether a folder has a backup of this layout's ring.
+    pub(super) fn is_of(path: &Path, layout: &Layout) -> bool {
+        matches!(Index::read(path), Ok(Some(last)) if last.fits(layout))
     }
 
     /// The new backup, as far as it has come.

@@ -2,7 +2,7 @@
 
 use super::RETRY_FOR;
 use super::folder::{Folder, Writer};
-use crate::cli::{Failure, notice};
+use crate::cli::{Exit, Failure, notice};
 use crate::client::{Client, ScanOptions, Scanned};
 use crate::core::backup::{self, Driver, Refused, Snapshots, Summary, Tool};
 use crate::core::record::Record;
@@ -205,6 +205,10 @@ impl Tool for Snapshotting<'_> {
                 folder().add(&mut writer, &found)?;
             }
             folder().end(writer, None)?;
+        }
+        if !folder().next().fits(&self.client.layout()) {
+            let message = "the ring has had a forced removal meanwhile, and the last backup is as it was";
+            return Err(Failure::new(Exit::Conflict, message));
         }
         folder().publish(begun_ms, false)
     }
