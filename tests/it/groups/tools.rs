@@ -203,6 +203,17 @@ fn a_lock_is_held_until_the_children_of_its_command_have_ended() {
 }
 
 #[test]
+fn a_lock_is_held_for_a_child_that_has_no_variables_and_whose_parent_has_ended() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    // `storectl` looks for processes once a second.
+    let script = "env -i timeout 600 sh -c 'sleep 4; touch saved' >/dev/null 2>&1 & sleep 3";
+    rig.spawn("storectl", &["--peer", &nodes[0].address(), "lock", "job", "--", "sh", "-c", script])
+        .ends_well();
+    assert!(rig.folder().join("saved").exists());
+}
+
+#[test]
 fn a_signal_ends_the_children_of_su_before_the_lock_is_free_and_spares_a_daemon() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);

@@ -5,6 +5,7 @@
 //!
 //! The [`WRAPPERS`] may give their child a session of its own, too. But they wait for it, so it is no daemon, and all
 //! of that session belongs to the family. Only the child's parent shows this, so the family remembers these sessions.
+//! It remembers process groups, too, because `sudo` and `env -i` remove the variable.
 
 use rustix::io::Errno;
 use rustix::process::{
@@ -28,8 +29,8 @@ pub(super) struct Family {
     pub(super) command: Pid,
     /// The process that has started it.
     parent: Pid,
-    /// The leaders of the sessions that wrappers have made. Each has its start time, because ids are used again.
-    sessions: HashMap<Pid, u64>,
+    /// The leaders of its other process groups and sessions. Each has its start time, because ids are used again.
+    leaders: HashMap<Pid, u64>,
 }
 
 /// The processes of a family that run.
@@ -42,7 +43,7 @@ pub(super) struct Members {
 
 impl Family {
     pub(super) fn new(command: Pid, parent: Pid) -> Self {
-        Family { command, parent, sessions: HashMap::new() }
+        Family { command, parent, leaders: HashMap::new() }
     }
 
     /// The variable that the commands of this parent get.
@@ -53,19 +54,18 @@ impl Family {
     /// All that another process needs to know of it.
     pub(super) fn to_numbers(&self) -> Vec<u64> {
         let number = |id: Pid| id.as_raw_nonzero().get().unsigned_abs().into();
-        let sessions = self.sessions.iter().flat_map(|(leader, started)| [number(*leader), *started]);
-        [self.command, self.parent].map(number).into_iter().chain(sessions).collect()
+        let leaders = self.leaders.iter().flat_map(|(leader, started)| [number(*leader), *started]);
+        [self.command, self.parent].map(number).into_iter().chain(leaders).collect()
     }
 
     pub(super) fn from_numbers(numbers: &[u64]) -> Option<Self> {
         let id = |number: u64| Pid::from_raw(number.try_into().ok()?);
-        let (&[command, parent], sessions) = numbers.as_chunks::<2>().0.split_first()?;
-        let sessions =
-            sessions.iter().filter_map(|&[leader, started]| Some((id(leader)?, started))).collect();
-        Some(Family { command: id(command)?, parent: id(parent)?, sessions })
+        let (&[command, parent], leaders) = numbers.as_chunks::<2>().0.split_first()?;
+        let leaders = leaders.iter().filter_map(|&[leader, started]| Some((id(leader)?, started))).collect();
+        Some(Family { command: id(command)?, parent: id(parent)?, leaders })
     }
 
-    /// Finds its processes, and remembers their sessions.
+    /// Finds its processes, and remembers their groups and sessions.
     pub(super) fn members(&mut self) -> Members {
         let (command, own) = (Some(self.command), Process::read("self").filter(|own| own.id == getpid()));
         let Some((own, mut others)) = own.zip(Process::all()) else {
@@ -74,8 +74,8 @@ impl Family {
             let all = runs.then(|| (self.command, Process::leader(self.command))).into_iter().collect();
             return Members { command, all };
         };
-        self.sessions.retain(|leader, started| {
-            others.iter().any(|it| it.session == Some(*leader))
+        self.leaders.retain(|leader, started| {
+            others.iter().any(|it| it.session == Some(*leader) || it.group == *leader)
                 && others.iter().all(|it| it.id != *leader || it.started == *started)
         });
         let variable = Family::variable(self.parent) + "=";
@@ -84,17 +84,17 @@ impl Family {
         let mut members: HashMap<Pid, Process> =
             others.extract_if(.., is_marked).map(|it| (it.id, it)).collect();
         loop {
+            let leaders = members.values().filter(|it| it.group == it.id && it.id != self.command);
+            self.leaders.extend(leaders.map(|it| (it.id, it.started)));
             let follows = |it: &mut Process| {
                 let parent = it.parent.and_then(|id| members.get(&id));
                 parent.is_some_and(|parent| parent.session == it.session || parent.wrapper.is_some())
-                    || it.session.is_some_and(|id| self.sessions.contains_key(&id))
+                    || it.session.into_iter().chain([it.group]).any(|id| self.leaders.contains_key(&id))
             };
             let found = Vec::from_iter(others.extract_if(.., follows));
             if found.is_empty() {
                 return Members { command, all: members };
             }
-            let leaders = found.iter().filter(|it| it.session == Some(it.id));
-            self.sessions.extend(leaders.map(|it| (it.id, it.started)));
             members.extend(found.into_iter().map(|it| (it.id, it)));
         }
     }
