@@ -145,6 +145,9 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
             let free = health.free_bytes.ok_or(Unknown)?;
             let only = format!("it has only {} MiB of free space", free >> 20);
             let problem = match lacking.get(&id(node)) {
+                _ if node.full && node.durable && free == 0 => Some(format!(
+                    "{only}, so it refuses new values: free some, or delete keys. If `df` shows space, see `df -i`"
+                )),
                 _ if node.full => Some(format!("{only}, so it refuses new values: free some, or delete keys")),
                 Some(lacks) => Some(format!(
                     "a change of the ring has filled it, and is not tried again until about {} more are free there: \

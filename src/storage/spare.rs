@@ -37,6 +37,13 @@ impl Spare {
         before > 0 && self.change(|file| file.set_len(before.saturating_sub(bytes))) < before
     }
 
+    /// Gives its file another name, for a disk on which no file can be created. Returns whether it had a file.
+    pub(super) fn move_to(&self, path: &Path) -> bool {
+        let is_moved = std::fs::rename(&self.path, path).is_ok();
+        self.measure();
+        is_moved
+    }
+
     /// Grows to this size, as far as the disk has space.
     pub(super) fn refill(&self, bytes: u64) {
         // Not every file system can allocate, and some allocate all or nothing.

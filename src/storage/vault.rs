@@ -13,7 +13,8 @@
 //! A node that can't save its state has to stop, because it would break a promise otherwise. It should not stop just
 //! because other programs fill the disk. So the vault keeps a *spare*, a file that a save shortens by what it needs.
 //! Such a program may also take each block that comes free. So until the spare is whole again, a save *exchanges* the
-//! two files instead of renaming one, and the next save overwrites the blocks of the old blob.
+//! two files instead of renaming one, and the next save overwrites the blocks of the old blob. If the disk has no
+//! free inode, a save takes the file of the spare, or the temporary file of another blob.
 //!
 //! Left out on purpose: changing several blobs in one step. Facts that must change together belong into one blob.
 
@@ -150,7 +151,9 @@ impl DirVault {
             if planted(Mutant::VaultFileNotSynced) { Ok(()) } else { out.sync_all() }
         };
         while let Err(error) = write().map_err(|error| failed("writing", unfinished, error)) {
-            if !(error.lacks_space() && self.spare.release((content.len() + FILE_BYTES) as u64)) {
+            let makes_room =
+                || self.spare.release((content.len() + FILE_BYTES) as u64) || self.reuse_file_as(unfinished);
+            if !(error.lacks_space() && makes_room()) {
                 return Err(error);
             }
         }
@@ -158,6 +161,14 @@ impl DirVault {
             fs::rename(unfinished, file).map_err(|error| failed("replacing", file, error))?;
         }
         self.sync()
+    }
+
+    /// Gives a file that is not needed the name of one that can't be created. Returns whether there was one.
+    fn reuse_file_as(&self, unfinished: &Path) -> bool {
+        let paths = fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut unused = paths.filter(|path| path.to_string_lossy().ends_with(UNFINISHED));
+        !unfinished.exists()
+            && (self.spare.move_to(unfinished) || unused.any(|path| fs::rename(path, unfinished).is_ok()))
     }
 }
 

@@ -68,7 +68,7 @@ impl SmallDisk {
     }
 
     /// Fills the disk completely.
-    fn fill(&self) {
+    pub(crate) fn fill(&self) {
         let mut filler = File::options().create(true).append(true).open(self.filler()).unwrap();
         while filler.write_all(&[0; 4096]).is_ok() {}
     }
@@ -82,7 +82,7 @@ impl SmallDisk {
         self.0.join("filler")
     }
 
-    fn make_room(&self) {
+    pub(crate) fn make_room(&self) {
         fs::remove_file(self.filler()).unwrap();
     }
 }
@@ -172,6 +172,31 @@ fn node_on_a_disk_without_a_free_block_collects_and_deletes_until_it_has_room() 
     until("values are accepted again", || rig.wait(client.put("new", "v")).ok());
     assert_eq!(rig.tool("storeget", &["--peer", &address, "setting"]).silent(), "v");
     assert!(!node.stderr().contains("too full for this node to run"), "{}", node.stderr());
+}
+
+#[test]
+fn member_on_a_disk_without_inodes_restarts_and_serves_reads() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let mut node = rig.node("disk/1", &rig.any_port(), &["--bootstrap"]);
+    rig.settled(std::slice::from_ref(&node));
+    let address = node.address();
+    let put = |key| rig.tool("storeput", &["--peer", &address, key, "apple"]);
+    put("a").silent();
+    assert!(
+        Command::new("mount").args(["-o", "remount,nr_inodes=500"]).arg(&disk.0).status().unwrap().success()
+    );
+    fs::create_dir(disk.filler()).unwrap();
+    assert!((0..500).any(|name: u32| File::create(disk.filler().join(name.to_string())).is_err()));
+    node.says("is nearly full");
+    node.kill();
+    let mut node = node.start_again();
+    rig.settled(std::slice::from_ref(&node));
+    assert_eq!(rig.tool("storeget", &["--peer", &address, "a"]).silent(), "apple");
+    put("b").fails(3, &["disks are full"]);
+    fs::remove_dir_all(disk.filler()).unwrap();
+    node.says("there is room again");
+    put("b").silent();
 }
 
 #[test]

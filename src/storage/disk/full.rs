@@ -55,11 +55,17 @@ impl Shortage {
 }
 
 impl Data {
-    /// The free space on the disk, with the spare.
+    /// The free space on the disk, with the spare. Without inodes for new files, that is none.
     pub(super) fn free_bytes(&self) -> Result<u64, StorageError> {
-        let free = fs4::available_space(&self.folder);
-        let free = free.map_err(|error| journal::failed("reading the free space of", &self.folder, error))?;
-        Ok(free + self.shortage.spare.bytes())
+        /// Enough for the journals and tables of what the node has accepted.
+        const LEAST_INODES: u64 = 64;
+        let disk = rustix::fs::statvfs(&self.folder).map_err(std::io::Error::from);
+        let disk = disk.map_err(|error| journal::failed("reading the free space of", &self.folder, error))?;
+        // Some file systems have no fixed number of inodes, and report 0.
+        if disk.f_files > 0 && disk.f_favail < LEAST_INODES {
+            return Ok(0);
+        }
+        Ok(disk.f_bavail * disk.f_frsize + self.shortage.spare.bytes())
     }
 
     /// Notes that the disk has refused a write.
