@@ -2,7 +2,9 @@
 
 use crate::full_disk::SmallDisk;
 use crate::rig::http::metrics;
-use crate::rig::{Rig, until};
+use crate::rig::{LONGEST, Rig, until};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 /// Waits until the doctor finds a problem with these words, and returns all that it says.
 #[track_caller]
@@ -89,4 +91,39 @@ fn removed_node_returns_on_a_mount_point_when_the_folder_that_it_names_is_delete
     std::fs::remove_dir_all(old).unwrap();
     back.says("joined ring");
     assert_eq!(back.stderr().matches("gave up the change").count(), 1, "{}", back.stderr());
+}
+
+#[test]
+fn removed_node_waits_if_its_successor_finds_no_free_block() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let mut nodes = rig.ring_of(2);
+    let peer = nodes[0].address();
+    nodes.push(rig.node("disk/3", &rig.any_port(), &["--peer", &peer]));
+    rig.settled(&nodes);
+    let mut away = nodes.pop().unwrap();
+    away.kill();
+    rig.sees_down(&peer, &away.address());
+    rig.tool("storectl", &["--peer", &peer, "remove", &away.address()]).ok();
+    rig.settled(&nodes);
+
+    // Another program takes each block that comes free.
+    let is_over = AtomicBool::new(false);
+    disk.fill();
+    let back = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let begun = Instant::now();
+            while !is_over.load(Ordering::Relaxed) && begun.elapsed() < LONGEST {
+                disk.fill();
+                std::thread::yield_now();
+            }
+        });
+        let mut back = away.start_again();
+        back.says("3.removed-1 has the data of a former node");
+        is_over.store(true, Ordering::Relaxed);
+        back
+    });
+    disk.make_room();
+    nodes.push(back);
+    rig.settled(&nodes);
 }

@@ -109,7 +109,7 @@ fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()>
                     tracing::debug!("{}", exit::message(&error));
                     tracing::error!(
                         target: "thrifty::news",
-                        "the disk is too full for this node to run: free some space, and it goes on by itself"
+                        "the disk is too full for this node to run: free some space or inodes, and it goes on by itself"
                     );
                     former::name(&run.former_data);
                 }
@@ -222,7 +222,7 @@ async fn run_node(
     // must stay as it is.
     let opened = open_role(kind, directory.as_ref(), options).await;
     let (role, state) = match opened.and_then(|role| Ok((role, NodeState::open(vault.clone())?))) {
-        Err(error) if lacks_space(&error) && matches!(peek(&*vault)?.0, Memory::Member(_)) => {
+        Err(error) if lacks_space(&error) && has_ring(&*vault, &former_data)? => {
             return Ok(run(End::NoSpace(error)));
         }
         Err(error) if lacks_space(&error) => {
@@ -321,6 +321,15 @@ async fn run_node(
         _ => {}
     }
     Ok(run(end))
+}
+
+/// Whether a node is a member, or returns to its ring in the place of a former one. Such a node waits for space.
+fn has_ring(vault: &dyn Vault, former_data: &[FormerData]) -> Result<bool, LocationError> {
+    Ok(match peek(vault)?.0 {
+        Memory::Member(_) => true,
+        Memory::Left(_) => !former_data.is_empty(),
+        Memory::Fresh | Memory::Removed(_) => false,
+    })
 }
 
 /// Whether a start has failed because the disk is full.
