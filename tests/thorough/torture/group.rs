@@ -28,7 +28,8 @@ const NOTE_EVERY: Duration = Duration::from_millis(20);
 const COUNT_EVERY: Duration = Duration::from_millis(400);
 
 /// The file to which all workers append their lines: `KIND SHARD NUMBER TOKEN`. The number is a time for `held`, and a
-/// count for the others: `loaded`, `counted`, and `unsaved` if a write has failed.
+/// count for the others: `loaded`, `counted`, `refused` if the ring had no room for a write, and `unsaved` if one has
+/// failed for another reason.
 const NOTES: &str = "notes";
 
 /// The running workers.
@@ -75,8 +76,9 @@ impl<'r> Workers<'r> {
         }
     }
 
-    /// Ends the workers, and checks that no shard had two holders or lost a count.
-    pub(super) fn check(mut self) {
+    /// Ends the workers, and checks that no shard had two holders or lost a count. A holder's write may only fail if
+    /// disks were full, and must say so.
+    pub(super) fn check(mut self, were_disks_full: bool) {
         self.processes.clear();
         let notes = self.notes();
         let [_, counted] = ["held", "counted"].map(|kind| {
@@ -89,8 +91,9 @@ impl<'r> Workers<'r> {
             }
             lines
         });
+        let refused = lines(&notes, "refused").filter(|_| !were_disks_full);
         assert_eq!(
-            Vec::from_iter(lines(&notes, "unsaved")),
+            Vec::from_iter(lines(&notes, "unsaved").chain(refused)),
             [[0; 3]; 0],
             "a holder could not save its count"
         );
@@ -180,7 +183,8 @@ async fn work(shard: Shard, notes: Arc<File>, is_broken: bool) -> Result<(), Tra
             if let Err(error) = shard.put("count", count.to_string()).await {
                 if shard.is_held() {
                     eprintln!("shard {} can't save {count}: {error}", shard.number());
-                    note("unsaved", count);
+                    let is_refused = matches!(error, TransactError::Client(ClientError::Exhausted(_)));
+                    note(if is_refused { "refused" } else { "unsaved" }, count);
                 }
                 return Err(error);
             }

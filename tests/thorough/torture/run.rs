@@ -74,7 +74,9 @@ pub(super) fn run(
 
     run.note("the last backup under load");
     run.back_up();
-    run.workers.take().into_iter().for_each(Workers::check);
+    let mut conditions = schedule.rounds.iter().flat_map(|round| &round.conditions);
+    let were_disks_full = conditions.any(|it| matches!(it, Condition::Full { .. }));
+    run.workers.take().into_iter().for_each(|workers| workers.check(were_disks_full));
     let (books, members, acknowledged) = (bank.close(), run.ring.members(), work.acknowledged());
     let verdict = work.judged(rig, &members);
     rig.note(&format!("{verdict:?} {books:?}"));
