@@ -217,9 +217,12 @@ impl Care {
                 "deleted" => "; if the others return without the one that did, the key comes back",
                 _ => "; only one owner has the value, and it may be lost if that node fails",
             };
+            let or_full = if done == "read" { "" } else { " or had room" };
             notice(
                 tool,
-                &format!("{less}: too few of the key's owners answered (--strict refuses this){risk}"),
+                &format!(
+                    "{less}: too few of the key's owners answered{or_full} (--strict refuses this){risk}"
+                ),
             );
         }
     }
