@@ -53,7 +53,7 @@ impl<'r> Workers<'r> {
         self.struck.push((at, signal));
     }
 
-    /// Lets the paused workers continue, and replaces those that were told to end.
+    /// Lets the paused workers continue, and replaces those that got SIGINT or SIGKILL.
     pub(super) fn bring_back(&mut self, ring: &Ring<'r>) {
         for (at, signal) in self.struck.drain(..) {
             match signal {

@@ -5,7 +5,7 @@
 //! between accounts (`bank.rs`), and work on shards (`group.rs`). `run.rs` carries a schedule out, and checks:
 //!
 //! - Each key is linearizable, and no acknowledged write is lost (`judge.rs`). No shard has two holders.
-//! - No node ends unless it is told to.
+//! - No node ends unless the test stops it.
 //! - "May lose N" is true: without N more nodes, all keys can be written and read.
 //! - A backup that exits with 0 restores to the truth, and one that fails keeps the last (`backups.rs`).
 //! - After the conditions end, the ring finishes all acts and is whole within two minutes.

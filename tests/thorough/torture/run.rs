@@ -272,7 +272,7 @@ impl Run<'_> {
     /// Kills as many nodes as the status says that the ring may lose, and checks that all keys stay usable. It takes
     /// nodes that are well, because that is the worst case.
     fn try_may_lose(&mut self, conditions: &[Condition], order: &[usize]) {
-        // What the ring may lose now says nothing about the ring that it was told to become.
+        // What the ring may lose now says nothing about the ring after the requested change.
         let is_changing = self.ring.machines.iter().any(|machine| machine.told.is_some())
             || self.commands.iter().any(|command| command.arguments[1] == "replicas");
         if is_changing {
@@ -324,7 +324,7 @@ impl Run<'_> {
         })
     }
 
-    /// Waits until all acts are done, the ring has all its copies, and clients and workers get on. Returns that time.
+    /// Waits until all acts are done, the ring has all its copies, and clients and workers succeed. Returns that time.
     fn becomes_whole(&mut self, work: Option<&Work>) -> Duration {
         let (begun, acknowledged) = (Instant::now(), work.map_or(0, Work::acknowledged));
         let cold = self.within(WHOLE_WITHIN, "the ring is whole", |run| {
