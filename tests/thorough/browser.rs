@@ -14,6 +14,16 @@ pub(crate) struct Browser {
 }
 
 impl Rig {
+    /// Surroundings for a story with a browser: this thread and all that it starts get a network of their own.
+    ///
+    /// Chromium aborts its requests whenever an interface of its machine changes, and other tests add bridges. Where
+    /// this test may not make a network, those may not either.
+    pub(crate) fn for_browser() -> Self {
+        #[cfg(target_os = "linux")]
+        enter_own_network();
+        Rig::new()
+    }
+
     /// Opens a page. Prints a note and returns `None` if Chromium is not installed.
     pub(crate) fn browser(&self, page: &str) -> Option<Browser> {
         if let Err(why) = Command::new("chromium").arg("--version").output() {
@@ -38,6 +48,25 @@ impl Rig {
             session: Value::Null,
         })
     }
+}
+
+/// Moves this thread into a new network namespace that has only loopback, if it may.
+#[cfg(target_os = "linux")]
+fn enter_own_network() {
+    use rustix::thread::{LinkNameSpaceType::Network, move_into_link_name_space};
+    use std::os::fd::AsFd;
+    let mut command = Command::new("unshare");
+    command.args(["--net", "sh", "-c", "ip link set lo up && echo && exec cat"]);
+    let Ok(mut maker) = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()
+    else {
+        return;
+    };
+    if BufReader::new(maker.stdout.take().unwrap()).read_line(&mut String::new()).unwrap() > 0 {
+        let space = std::fs::File::open(format!("/proc/{}/ns/net", maker.id())).unwrap();
+        move_into_link_name_space(space.as_fd(), Some(Network)).unwrap();
+    }
+    // This closes its stdin, so it ends.
+    maker.wait().unwrap();
 }
 
 impl Browser {

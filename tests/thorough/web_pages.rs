@@ -120,7 +120,7 @@ fn node_accepts_only_its_own_host_names() {
 
 #[test]
 fn web_page_in_a_real_browser_reaches_no_rpc() {
-    let rig = Rig::new();
+    let rig = Rig::for_browser();
     let mut nodes = rig.ring_of(1);
     let listener = TcpListener::bind(rig.any_port()).unwrap();
     let page = format!("http://{}/", listener.local_addr().unwrap());
@@ -168,7 +168,7 @@ fn follow(browser: &mut Browser, name: &str) {
 
 #[test]
 fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_stored() {
-    let rig = Rig::new();
+    let rig = Rig::for_browser();
     let nodes = rig.ring_of(1);
     let at = nodes[0].address();
     let put = |key: &str, value: &[u8]| {
@@ -229,7 +229,7 @@ fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_st
 
 #[test]
 fn the_page_of_keys_makes_keys_sets_expiries_and_edits_the_hashes_of_a_database() {
-    let rig = Rig::new();
+    let rig = Rig::for_browser();
     let nodes = rig.ring_of(1);
     let mut connection = crate::rig::redis::connect(&nodes[0]);
     let mut send = |words: &[&[u8]]| redis::Cmd::new().arg(words).query::<String>(&mut connection).unwrap();
@@ -281,7 +281,7 @@ fn the_page_of_keys_makes_keys_sets_expiries_and_edits_the_hashes_of_a_database(
 
 #[test]
 fn a_wide_table_stays_inside_the_page() {
-    let rig = Rig::new();
+    let rig = Rig::for_browser();
     let nodes = rig.ring_of(1);
     let Some(mut browser) = rig.browser(&format!("http://{}/", nodes[0].address())) else { return };
     browser
@@ -294,7 +294,7 @@ fn a_wide_table_stays_inside_the_page() {
 
 #[test]
 fn the_page_of_a_group_follows_its_workers() {
-    let rig = Rig::new();
+    let rig = Rig::for_browser();
     let nodes = rig.ring_of(1);
     let at = nodes[0].address();
     let client = Arc::new(rig.client(std::slice::from_ref(&at)));
