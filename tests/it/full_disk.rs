@@ -73,6 +73,14 @@ impl SmallDisk {
         while filler.write_all(&[0; 4096]).is_ok() {}
     }
 
+    /// Creates empty files until the disk takes no more.
+    pub(crate) fn use_all_inodes(&self) {
+        let limited = Command::new("mount").args(["-o", "remount,nr_inodes=500"]).arg(&self.0).status();
+        assert!(limited.unwrap().success());
+        fs::create_dir(self.filler()).unwrap();
+        assert!((0..500).any(|name: u32| File::create(self.filler().join(name.to_string())).is_err()));
+    }
+
     fn free_mebibytes(&self) -> u64 {
         let said = Command::new("df").args(["--output=avail", "-m"]).arg(&self.0).output().unwrap().stdout;
         String::from_utf8(said).unwrap().lines().last().unwrap().trim().parse().unwrap()
@@ -83,7 +91,7 @@ impl SmallDisk {
     }
 
     pub(crate) fn make_room(&self) {
-        fs::remove_file(self.filler()).unwrap();
+        fs::remove_file(self.filler()).or_else(|_| fs::remove_dir_all(self.filler())).unwrap();
     }
 }
 
@@ -183,18 +191,14 @@ fn member_on_a_disk_without_inodes_restarts_and_serves_reads() {
     let address = node.address();
     let put = |key| rig.tool("storeput", &["--peer", &address, key, "apple"]);
     put("a").silent();
-    assert!(
-        Command::new("mount").args(["-o", "remount,nr_inodes=500"]).arg(&disk.0).status().unwrap().success()
-    );
-    fs::create_dir(disk.filler()).unwrap();
-    assert!((0..500).any(|name: u32| File::create(disk.filler().join(name.to_string())).is_err()));
+    disk.use_all_inodes();
     node.says("is nearly full");
     node.kill();
     let mut node = node.start_again();
     rig.settled(std::slice::from_ref(&node));
     assert_eq!(rig.tool("storeget", &["--peer", &address, "a"]).silent(), "apple");
     put("b").fails(3, &["disks are full"]);
-    fs::remove_dir_all(disk.filler()).unwrap();
+    disk.make_room();
     node.says("there is room again");
     put("b").silent();
 }

@@ -2,9 +2,8 @@
 
 use crate::full_disk::SmallDisk;
 use crate::rig::http::metrics;
-use crate::rig::{LONGEST, Rig, until};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use crate::rig::{Node, Rig, until};
+use std::sync::mpsc::{self, TryRecvError};
 
 /// Waits until the doctor finds a problem with these words, and returns all that it says.
 #[track_caller]
@@ -93,10 +92,8 @@ fn removed_node_returns_on_a_mount_point_when_the_folder_that_it_names_is_delete
     assert_eq!(back.stderr().matches("gave up the change").count(), 1, "{}", back.stderr());
 }
 
-#[test]
-fn removed_node_waits_if_its_successor_finds_no_free_block() {
-    let rig = Rig::new();
-    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+/// A ring of two nodes, and a third in `disk/3` that was removed while it was down.
+fn ring_and_removed_node(rig: &Rig) -> (Vec<Node<'_>>, Node<'_>) {
     let mut nodes = rig.ring_of(2);
     let peer = nodes[0].address();
     nodes.push(rig.node("disk/3", &rig.any_port(), &["--peer", &peer]));
@@ -106,21 +103,55 @@ fn removed_node_waits_if_its_successor_finds_no_free_block() {
     rig.sees_down(&peer, &away.address());
     rig.tool("storectl", &["--peer", &peer, "remove", &away.address()]).ok();
     rig.settled(&nodes);
+    (nodes, away)
+}
 
-    // Another program takes each block that comes free.
-    let is_over = AtomicBool::new(false);
+#[test]
+fn removed_node_waits_if_it_has_no_room_to_set_its_data_aside() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let (mut nodes, away) = ring_and_removed_node(&rig);
+    disk.use_all_inodes();
+    let mut back = away.start_again();
+    back.says("starting over as a new one");
+    back.says("the disk is too full for this node to run");
+    // This start finds the removal in the directory.
+    back.kill();
+    let mut back = back.start_again();
+    back.says("the disk is too full for this node to run");
+    disk.make_room();
+    back.says("joined ring");
+    nodes.push(back);
+    rig.settled(&nodes);
+}
+
+#[test]
+fn removed_node_waits_while_another_program_takes_each_free_block() {
+    let rig = Rig::new();
+    let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
+    let (mut nodes, away) = ring_and_removed_node(&rig);
+
+    // Another program takes each block that comes free. So the node gets stuck at any of its steps.
     disk.fill();
     let back = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let begun = Instant::now();
-            while !is_over.load(Ordering::Relaxed) && begun.elapsed() < LONGEST {
+        let (_until_dropped, goes_on) = mpsc::channel::<()>();
+        let disk = &disk;
+        scope.spawn(move || {
+            while goes_on.try_recv() == Err(TryRecvError::Empty) {
                 disk.fill();
                 std::thread::yield_now();
             }
         });
         let mut back = away.start_again();
-        back.says("3.removed-1 has the data of a former node");
-        is_over.store(true, Ordering::Relaxed);
+        back.says("starting over as a new one");
+        until("the successor waits for space", || {
+            back.still_runs();
+            let stderr = back.stderr();
+            let successor = stderr.split_once("starting over")?.1;
+            ["too full for this node to run", "has the data of a former node"]
+                .into_iter()
+                .find(|it| successor.contains(it))
+        });
         back
     });
     disk.make_room();

@@ -19,7 +19,7 @@ use crate::gateway::cross_site::Hosts;
 use crate::location::state::{Memory, NodeState, peek, removed_from, save_departure};
 use crate::location::{Departure, FormerData, LocationConfig, LocationError};
 use crate::node::{self, Command, Extras, Node, NodeError, Role, StoreSettings};
-use crate::storage::data_dir::{DataDir, DataDirError};
+use crate::storage::data_dir::{DataDir, DataDirError, MARKER};
 use crate::storage::disk::DiskEngine;
 use crate::storage::vault::{MemoryVault, Vault};
 use crate::storage::{StorageError, open_files};
@@ -67,8 +67,9 @@ pub fn main(kind: Kind) -> ExitCode {
 }
 
 /// Runs the node. If it was removed from its ring, runs a new node in its place. If it has found damaged records, runs
-/// it again, so that it heals. If a full disk has stopped it, runs it again until that succeeds. Each run has its own runtime, so that no task of the old one keeps working in the
-/// directory.
+/// it again, so that it heals. If a full disk has stopped it, runs it again until that succeeds.
+///
+/// Each run has its own runtime, so that no task of the old one keeps working in the directory.
 fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()> {
     let (commands, mut inbox) = mpsc::channel(4);
     listen_to_signals(commands, options.on_term)?;
@@ -129,7 +130,7 @@ fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()>
         if !is_closed(&run.directory) {
             bail!("the old data is still in use by this process: start it again");
         }
-        again = Some(run.place);
+        again = run.place.or(again);
     }
 }
 
@@ -164,7 +165,8 @@ const STOPPING: &str = "stopping, and staying in";
 /// How the run of one node ended.
 struct Run {
     end: End,
-    place: Former,
+    /// `None` if the disk was too full to prepare one.
+    place: Option<Former>,
     directory: Weak<DataDir>,
     former_data: Vec<FormerData>,
 }
@@ -187,22 +189,20 @@ async fn run_node(
 ) -> anyhow::Result<Run> {
     // The gates bind first, so that a start that fails because of a gate changes nothing.
     let mut gates = Gates::bind(&options.gate)?;
-    let Place { listener, address, directory, bootstrap, known } =
-        match (place::choose(kind, options, again), again) {
-            (Err(error), Some(former)) if lacks_space(&error) => {
-                let place = Former { bound: former.bound, path: former.path.clone() };
-                let (directory, former_data) = Default::default();
-                return Ok(Run { end: End::NoSpace(error), place, directory, former_data });
-            }
-            (place, _) => place?,
-        };
+    let Place { listener, address, directory, bootstrap, known } = match place::choose(kind, options, again) {
+        Err(error) if lacks_space(&error) => {
+            let (place, directory, former_data) = Default::default();
+            return Ok(Run { end: End::NoSpace(error), place, directory, former_data });
+        }
+        place => place?,
+    };
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let former_data = directory.as_deref().map(former::find).unwrap_or_default();
     let run = |end| {
         let path = directory.as_ref().map(|directory| directory.path().to_owned());
         Run {
             end,
-            place: Former { bound, path },
+            place: Some(Former { bound, path }),
             directory: directory.as_ref().map_or(Weak::new(), Arc::downgrade),
             former_data: former_data.clone(),
         }
@@ -332,12 +332,13 @@ fn has_ring(vault: &dyn Vault, former_data: &[FormerData]) -> Result<bool, Locat
     })
 }
 
-/// Whether a start has failed because the disk is full.
+/// Whether a start has failed because the disk of an existing directory is full.
 fn lacks_space(error: &anyhow::Error) -> bool {
-    match (error.downcast_ref(), error.downcast_ref()) {
-        (Some(LocationError::Storage(error)), _) => error.lacks_space(),
-        (_, Some(DataDirError::Unreadable { source, .. })) => {
+    match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {
+        (Some(LocationError::Storage(error)), ..) | (_, Some(error), _) => StorageError::lacks_space(error),
+        (.., Some(DataDirError::Unreadable { source, path })) => {
             matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+                && path.join(MARKER).exists()
         }
         _ => false,
     }
