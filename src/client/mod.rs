@@ -352,6 +352,13 @@ impl Client {
         self.ring.layout()
     }
 
+    /// The layout after a node was asked for a newer one.
+    #[cfg(feature = "bin")]
+    pub(crate) async fn current_layout(&self) -> Arc<Layout> {
+        self.refreshed(tokio::time::Instant::now() + self.config.timeout).await;
+        self.layout()
+    }
+
     /// Stores a value under a key.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Written, ClientError> {
         self.put_with(key, value, PutOptions::default()).await

@@ -246,7 +246,10 @@ fn tools_get_nothing_from_another_ring_at_the_address_of_a_member() {
     tool(&peer, &["--timeout", "1", "backup", "--one-moment", "b"])
         .fails(3, &["the last backup is as it was"]);
     tool(&second.address(), &["backup", "b"]).fails(4, &["another ring"]);
-    tool(&format!("{},{peer}", second.address()), &["backup", "new-folder"]).fails(4, &["two rings"]);
+    let both = format!("{},{peer}", second.address());
+    tool(&both, &["backup", "new-folder"]).fails(4, &["two rings"]);
+    let examined = tool(&both, &["doctor"]);
+    assert!(String::from_utf8_lossy(&examined.stdout).contains("PROBLEM --peer names nodes of two rings"));
     assert!(rig.tool("storectl", &["restore", "b", "--check"]).ok().contains("has 1 key of"));
     let scrubbed = tool(&peer, &["scrub"]);
     assert!(!String::from_utf8_lossy(&scrubbed.stdout).contains(&second.address()), "{scrubbed:?}");

@@ -310,6 +310,8 @@ mutants! {
         SnapshotsOfOtherRingSaved,
         /// A backup replaces that of another ring.
         FolderOfOtherRingReplaced,
+        /// A backup begins a new folder although its peers are of two rings.
+        PeerOfOtherRingIgnored,
         /// A restore into another ring replaces each value whose version is lower than the saved one.
         VersionsOfTwoRingsCompared,
         /// A restore trusts the time of a backup although that is in the future.

@@ -21,7 +21,8 @@
 //!    same digests is not read again while the same values have expired: it may have been saved under wrong clocks. A
 //!    part with an intent or a lost value is always read.
 //! 7. The new parts replace the last backup only when all of them are complete ([`run`]).
-//! 8. The last backup, the tool and the snapshots are all of one ring ([`may_replace`]).
+//! 8. The last backup, the tool and the snapshots are all of one ring ([`may_replace`]). So are the tool's peers when it
+//!    begins a new folder ([`may_begin`]).
 //!
 //! [`restore`] brings a backup into a ring, and [`LastBackup`] is what the nodes remember of it.
 //!
@@ -112,11 +113,22 @@ pub trait Tool: Driver {
     /// Completes it. With a summary, later backups may reuse it.
     fn end(&self, writer: Self::Writer, summary: Option<Summary>) -> Result<(), Self::Error>;
 
-    /// Replaces the last backup with the new one.
-    fn publish(&self, snapshots: &Snapshots) -> Result<(), Self::Error>;
+    /// Warns that there are no snapshots, and writes all parts with the keys as a scan finds them.
+    fn scan(&self, why: &Refused) -> impl Future<Output = Result<Source, Self::Error>>;
 
-    /// Warns that there are no snapshots, and replaces the last backup with the keys as a scan finds them.
-    fn scan(&self, why: &Refused) -> impl Future<Output = Result<(), Self::Error>>;
+    /// Replaces the last backup with the new one.
+    fn publish(&self, source: &Source) -> Result<(), Self::Error>;
+}
+
+/// What the parts of a backup were read from.
+#[derive(Clone, Debug)]
+pub struct Source {
+    /// The layout of the snapshots, or that at the end of the scan.
+    pub layout: Arc<Layout>,
+    /// The ring's time just before, by which values have expired.
+    pub time_ms: u64,
+    /// Whether these were snapshots.
+    pub is_one_moment: bool,
 }
 
 /// The snapshots of one moment.
@@ -128,6 +140,12 @@ pub struct Snapshots {
     pub time_ms: u64,
     /// The snapshots that count.
     pub ids: BTreeMap<NodeId, SnapshotId>,
+}
+
+impl Snapshots {
+    fn source(&self) -> Source {
+        Source { layout: self.layout.clone(), time_ms: self.time_ms, is_one_moment: true }
+    }
 }
 
 /// Tells whether a saved part is still current.
@@ -174,6 +192,8 @@ pub enum Refused {
 pub enum Failed<E> {
     /// There are no snapshots, or they can't be read.
     Ring(Refused),
+    /// The ring has had a forced removal during the scan, which may therefore lack keys.
+    ForcedRemoval,
     /// The folder can't be written, or the scan has failed.
     Tool(E),
 }
@@ -189,6 +209,12 @@ pub fn may_replace(layout: &Layout, saved: RingId) -> bool {
     layout.ring == saved || planted(Mutant::FolderOfOtherRingReplaced)
 }
 
+/// Whether a backup of this layout's ring may begin a new folder, although another of the tool's peers is in the ring
+/// `of_peer`. The peer that has answered first may have come back empty.
+pub fn may_begin(layout: &Layout, of_peer: RingId) -> bool {
+    layout.continues(of_peer) || planted(Mutant::PeerOfOtherRingIgnored)
+}
+
 /// Makes a backup of a ring that [may replace](may_replace) the last one. Returns the snapshots that it has read, which
 /// are dropped by then; `None` after a scan.
 pub async fn run<T: Tool>(
@@ -198,7 +224,11 @@ pub async fn run<T: Tool>(
 ) -> Result<Option<Snapshots>, Failed<T::Error>> {
     match of_one_moment(tool, ring).await {
         Err(Failed::Ring(why)) if fallback == Fallback::Scan => {
-            tool.scan(&why).await.map(|()| None).map_err(Failed::Tool)
+            let source = tool.scan(&why).await.map_err(Failed::Tool)?;
+            if !may_replace(&source.layout, ring) {
+                return Err(Failed::ForcedRemoval);
+            }
+            tool.publish(&source).map(|()| None).map_err(Failed::Tool)
         }
         ended => ended.map(Some),
     }
@@ -246,7 +276,7 @@ async fn save<T: Tool>(tool: &T, reader: &Reader<'_, T>) -> Result<(), Failed<T:
         .buffer_unordered(PARTS_AT_ONCE)
         .try_collect::<()>()
         .await?;
-    tool.publish(reader.snapshots()).map_err(Failed::Tool)
+    tool.publish(&reader.snapshots().source()).map_err(Failed::Tool)
 }
 
 async fn save_part<T: Tool>(tool: &T, reader: &Reader<'_, T>, part: usize) -> Result<(), Failed<T::Error>> {
@@ -278,7 +308,7 @@ async fn save_part<T: Tool>(tool: &T, reader: &Reader<'_, T>, part: usize) -> Re
     tool.end(writer, digests.map(|digests| Summary { digests, expired_at_ms, expires_at_ms }))
         .map_err(Failed::Tool)?;
     if planted(Mutant::PublishedPartByPart) {
-        tool.publish(reader.snapshots()).map_err(Failed::Tool)?;
+        tool.publish(&reader.snapshots().source()).map_err(Failed::Tool)?;
     }
     Ok(())
 }

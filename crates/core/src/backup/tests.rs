@@ -25,7 +25,10 @@ struct Rig {
     now: Mutex<Moment>,
     /// How long the tool needs for a part.
     part_takes: Duration,
+    takes_snapshots: bool,
     parts: Mutex<BTreeMap<usize, Saved>>,
+    /// Whether each backup so far was of one moment.
+    published: Mutex<Vec<bool>>,
     /// A node that is lost when it has sent one decision, and whether it has.
     lost_soon: Option<(NodeId, AtomicBool)>,
 }
@@ -39,8 +42,9 @@ impl Rig {
     fn new() -> Self {
         let layout = Arc::new(ring_of(3, 3, 8));
         let replica = |id| Replica::new(id, MemoryEngine::new(), layout.clone(), Clock::resume(0)).unwrap();
-        let (replicas, (now, part_takes, parts)) = (layout.ids().map(replica).collect(), Default::default());
-        Rig { layout, replicas, now, part_takes, parts, lost_soon: None }
+        let replicas = layout.ids().map(replica).collect();
+        let (now, part_takes, parts, published) = Default::default();
+        Rig { layout, replicas, now, part_takes, takes_snapshots: true, parts, published, lost_soon: None }
     }
 
     fn store(&self, owners: &[NodeId], key: impl Into<Bytes>, record: &Record) {
@@ -97,6 +101,9 @@ impl Tool for Rig {
     }
 
     async fn take(&self) -> Result<Snapshots, Refused> {
+        if !self.takes_snapshots {
+            return Err(Refused::ForGood("it is too old".into()));
+        }
         Ok(Snapshots { layout: self.layout.clone(), time_ms: 0, ids: take(self, &self.layout).await? })
     }
 
@@ -123,11 +130,12 @@ impl Tool for Rig {
         Ok(())
     }
 
-    fn publish(&self, _: &Snapshots) -> Result<(), Infallible> {
-        Ok(())
+    async fn scan(&self, _: &Refused) -> Result<Source, Infallible> {
+        Ok(Source { layout: self.layout.clone(), time_ms: 0, is_one_moment: false })
     }
 
-    async fn scan(&self, _: &Refused) -> Result<(), Infallible> {
+    fn publish(&self, source: &Source) -> Result<(), Infallible> {
+        self.published.lock().unwrap().push(source.is_one_moment);
         Ok(())
     }
 }
@@ -171,13 +179,20 @@ fn all_keys_of_a_transaction_follow_one_reading_of_its_decision() {
 }
 
 #[test]
-fn a_backup_without_snapshots_of_its_ring_scans_only_if_it_may() {
-    let (rig, other) = (Rig::new(), RingId(2));
-    let backup = |ring, fallback| run(&rig, ring, fallback).now_or_never().unwrap();
-    assert!(matches!(backup(other, Fallback::Fail), Err(Failed::Ring(_))));
-    assert!(matches!(backup(other, Fallback::Scan), Ok(None)));
-    assert!(rig.parts.lock().unwrap().is_empty());
-    assert!(matches!(backup(rig.layout.ring, Fallback::Scan), Ok(Some(_))));
+fn a_backup_without_snapshots_scans_only_if_it_may() {
+    let rig = Rig { takes_snapshots: false, ..Rig::new() };
+    let backup = |fallback| run(&rig, rig.layout.ring, fallback).now_or_never().unwrap();
+    assert!(matches!(backup(Fallback::Fail), Err(Failed::Ring(_))));
+    assert!(matches!(backup(Fallback::Scan), Ok(None)));
+    assert_eq!(*rig.published.lock().unwrap(), [false]);
+}
+
+#[test]
+fn a_scan_that_ends_after_a_forced_removal_replaces_no_backup() {
+    let (rig, before) = (Rig::new(), RingId(2));
+    let ran = run(&rig, before, Fallback::Scan).now_or_never().unwrap();
+    assert!(matches!(ran, Err(Failed::ForcedRemoval)), "{ran:?}");
+    assert!(rig.published.lock().unwrap().is_empty());
 }
 
 #[test]

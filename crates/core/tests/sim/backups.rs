@@ -27,7 +27,7 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use thrifty_core::backup::restore::Origin;
-use thrifty_core::backup::{self, Fallback, Refused, Snapshots, Summary};
+use thrifty_core::backup::{self, Fallback, Refused, Snapshots, Source, Summary};
 use thrifty_core::record::Record;
 use thrifty_core::record::clock::Clock;
 use thrifty_core::replica::engine::StorageError;
@@ -206,12 +206,12 @@ pub(crate) async fn run(shell: Arc<Shell>, folder: Arc<Mutex<Folder>>) {
             meets_second_ring: AtomicBool::new(mishaps.meets_second_ring),
             stranger: stranger.clone(),
         };
-        // A new folder takes the backup of any ring.
+        // The tool's node is always among its peers.
+        let own = shell.replica().layout();
+        let found = if mishaps.finds_second_ring { stranger.layout() } else { own.clone() };
+        tool.meets_second_ring.fetch_or(mishaps.finds_second_ring, Ordering::Relaxed);
         let saved = tool.folder().ring;
-        let is_astray = mishaps.finds_second_ring && saved.is_some();
-        let found = if is_astray { stranger.layout() } else { shell.replica().layout() };
-        tool.meets_second_ring.fetch_or(is_astray, Ordering::Relaxed);
-        if saved.is_some_and(|saved| !backup::may_replace(&found, saved)) {
+        if !saved.map_or(backup::may_begin(&found, own.ring), |saved| backup::may_replace(&found, saved)) {
             shell.count(Kind::FolderRefused, 1);
             continue;
         }
@@ -312,19 +312,16 @@ impl backup::Tool for Tool {
         Ok(())
     }
 
-    fn publish(&self, snapshots: &Snapshots) -> Result<(), Infallible> {
-        let (Folder { parts, ring }, Snapshots { layout, time_ms, .. }) = (&mut *self.folder(), snapshots);
-        assert!(
-            layout.ring != self.stranger.layout().ring,
-            "a backup of the second ring replaces the last one"
-        );
+    fn publish(&self, &Source { ref layout, time_ms, .. }: &Source) -> Result<(), Infallible> {
+        let Folder { parts, ring } = &mut *self.folder();
+        assert!(layout.ring != self.stranger.layout().ring, "the folder gets a backup of the second ring");
         *ring = Some(layout.ring);
         let mut all = parts.values().flat_map(|part| part.values.values());
-        assert!(all.all(|it| it.visible(snapshots.time_ms).is_some()), "a backup has an expired value");
+        assert!(all.all(|it| it.visible(time_ms).is_some()), "a backup has an expired value");
         // A restore refuses a folder that lacks a part.
-        if parts.len() == backup::parts(snapshots.layout.segments) {
+        if parts.len() == backup::parts(layout.segments) {
             let values = BTreeMap::from_iter(parts.values().flat_map(|part| part.values.clone()));
-            let (rings, time_ms, mishaps) = (vec![layout.ring], *time_ms, self.mishaps);
+            let (rings, mishaps) = (vec![layout.ring], self.mishaps);
             self.shell.queue(move |process, env| {
                 env.note(|| format!("{} publishes a backup: {values:?}", process.index));
                 let latest_ms = env.checker.latest_shown_ms.max(time_ms);
@@ -338,7 +335,7 @@ impl backup::Tool for Tool {
         Ok(())
     }
 
-    async fn scan(&self, _: &Refused) -> Result<(), Infallible> {
+    async fn scan(&self, _: &Refused) -> Result<Source, Infallible> {
         unreachable!("these backups are of one moment")
     }
 }

@@ -146,7 +146,7 @@ kinds! {
     BackedUpWithoutAll = "backups without the snapshot of some member",
     BackedUpAhead = "backups while the clocks were days ahead",
     SecondRingAnswered = "requests for snapshots that a second ring answered",
-    FolderRefused = "backups refused, because their folder had one of another ring",
+    FolderRefused = "backups refused, because their folder or a peer was of another ring",
     PartReused = "parts of backups that were not read again",
     BackupBegunAgain = "backups that lost their snapshots, and began again",
     HeldBack = "writes held back by a barrier",

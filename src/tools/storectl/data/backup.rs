@@ -14,19 +14,16 @@ use super::{lost, restores};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
-use crate::client::{Client, ClientConfig};
+use crate::client::Client;
 use crate::core::backup::{self, Failed, Fallback, Refused};
-use crate::core::ring::layout::Layout;
-use crate::core::ring::node::Address;
 use crate::text::{self, counted, of_step};
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::access::user;
-use crate::tools::storectl::shared::target::Target;
+use crate::tools::storectl::shared::target::{Target, two_rings};
 use crate::wire::store::NoteBackupRequest;
 use crate::wire::{channel, convert};
 use clap::Args;
 use folder::{Folder, Saved};
-use futures_util::future::join_all;
 use prost::Message;
 use snapshots::Snapshotting;
 use std::path::PathBuf;
@@ -37,9 +34,6 @@ const RETRY_FOR: Duration = Duration::from_secs(30);
 
 /// How long a node may take to tell the others of a backup.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long each peer may take to name its ring.
-const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NOT_SAVED: &str = "the backup doesn't have it";
 
@@ -75,7 +69,11 @@ impl Backup {
         let (client, begun) = (target.store(&CARE).await?, Instant::now());
         let (layout, begun_ms) = (client.layout(), text::now_ms());
         if !Folder::is_of(&self.folder, &layout) {
-            must_be_one_ring(target, &layout).await?;
+            let mut peers = target.rings_of_peers().await.into_iter();
+            if let Some((peer, _)) = peers.find(|(_, ring)| !backup::may_begin(&layout, *ring)) {
+                let message = format!("nothing was done, because {}", two_rings(&peer, &layout));
+                return Err(Failure::new(Exit::Conflict, message));
+            }
         }
         let mut folder = Folder::open(&self.folder, &layout)?;
         read_users(&client, &mut folder).await?;
@@ -85,6 +83,10 @@ impl Backup {
         match ran {
             Ok(_) => {}
             Err(Failed::Tool(failure)) => return Err(failure),
+            Err(Failed::ForcedRemoval) => {
+                let message = "the ring has had a forced removal meanwhile, and the last backup is as it was";
+                return Err(Failure::new(Exit::Conflict, message));
+            }
             Err(Failed::Ring(why)) => {
                 let how = match why {
                     Refused::ForNow(_) => "Try again later",
@@ -103,33 +105,6 @@ impl Backup {
         cli::print(format!("{} has {keys}; {read} of {parts} parts had changed", self.folder.display()))?;
         lost::check(lost, "backed up")
     }
-}
-
-/// Fails if one of the given peers is of another ring than `layout`. The one that has answered first may have come back
-/// empty. Peers that don't answer are left out.
-async fn must_be_one_ring(target: &Target, layout: &Layout) -> Result<(), Failure> {
-    let peers = target.connect.peers();
-    if peers.len() < 2 {
-        return Ok(());
-    }
-    let stranger = async |peer: Address| {
-        let config = ClientConfig {
-            tls: target.connect.tls().ok()?,
-            timeout: PEER_TIMEOUT,
-            ..ClientConfig::default()
-        };
-        let other = Client::connect(vec![peer.clone()], config).await.ok()?.layout();
-        (!layout.continues(other.ring)).then_some(peer)
-    };
-    let Some(peer) = join_all(peers.into_iter().map(stranger)).await.into_iter().flatten().next() else {
-        return Ok(());
-    };
-    let members = Vec::from_iter(layout.members.iter().map(|member| member.address.to_string())).join(", ");
-    let message = format!(
-        "--peer names nodes of two rings: {peer} is in another ring than {members}. Nothing was done. Give only \
-         nodes of the right ring: `storectl --peer HOST:PORT status` shows the ring of one"
-    );
-    Err(Failure::new(Exit::Conflict, message))
 }
 
 /// Without the right to read the users, the folder keeps those that it has.

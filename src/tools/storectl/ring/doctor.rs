@@ -7,7 +7,7 @@ use crate::gateway::doctor::{Finding, examine, expires_soon, hints, traffic_hint
 use crate::gateway::json::from_median;
 use crate::store::traffic::MOST_SLOW;
 use crate::text::now_ms;
-use crate::tools::storectl::shared::target::Target;
+use crate::tools::storectl::shared::target::{Target, two_rings};
 use clap::Args;
 use serde_json::json;
 
@@ -17,9 +17,9 @@ Examples:
   storectl doctor
   storectl doctor --json | jq '.[] | select(.ok | not)'
 
-It checks whether nodes are up, clocks, disks, limits for open files, certificates, and whether one machine has too
-many copies of some keys. It also names hot keys, clients with huge values, slow requests, and the commands of Redis
-that clients have sent in vain.
+It checks whether nodes are up, clocks, disks, limits for open files, certificates, whether all peers are of one
+ring, and whether one machine has too many copies of some keys. It also names hot keys, clients with huge values, slow
+requests, and the commands of Redis that clients have sent in vain.
 
 Exit codes: 0 all is well, 2 wrong usage, 3 no node answers, 4 something needs your attention.")]
 pub(crate) struct Doctor {
@@ -37,9 +37,12 @@ impl Doctor {
         // The nodes don't know the certificate that this program uses.
         let own = target.connect.tls()?.and_then(|own| expires_soon(own.expires_at(), now_ms()));
         found.extend(own.map(|why| Finding { ok: false, text: format!("this program: {why}") }));
+        let layout = client.layout();
+        let stranger = target.rings_of_peers().await.into_iter().find(|(_, ring)| !layout.continues(*ring));
+        found.extend(stranger.map(|(peer, _)| Finding { ok: false, text: two_rings(&peer, &layout) }));
         let wrong = found.iter().filter(|finding| !finding.ok).count();
-        let mut hints = hints(&status, &client.layout());
-        if client.layout().kind == Kind::Store {
+        let mut hints = hints(&status, &layout);
+        if layout.kind == Kind::Store {
             match traffic::ask(&client, MOST_SLOW as u32).await {
                 Ok(traffic) => hints.extend(traffic_hints(&traffic)),
                 Err(failure) => {

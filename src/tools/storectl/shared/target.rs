@@ -3,9 +3,14 @@
 use crate::cli::options::{Care, Connect, must_store};
 use crate::cli::{Exit, Failure};
 use crate::client::{Client, ClientConfig, ClientError};
-use crate::core::ring::layout::Kind;
-use crate::core::ring::node::Address;
+use crate::core::ring::layout::{Kind, Layout};
+use crate::core::ring::node::{Address, RingId};
 use clap::{Args, ValueEnum};
+use futures_util::future::join_all;
+use std::time::Duration;
+
+/// How long each peer may take to name its ring.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Which ring to connect to.
 #[derive(Args, Clone, Debug)]
@@ -43,6 +48,15 @@ fn name(kind: Kind) -> &'static str {
     }
 }
 
+/// Tells the user that one of the given peers is not in the ring of this layout.
+pub(crate) fn two_rings(peer: &Address, layout: &Layout) -> String {
+    let members = Vec::from_iter(layout.members.iter().map(|member| member.address.to_string())).join(", ");
+    format!(
+        "--peer names nodes of two rings: {peer} is in another ring than {members}. Give only nodes of the right \
+         ring: `storectl --peer HOST:PORT status` shows the ring of one"
+    )
+}
+
 impl Target {
     /// A client of the chosen ring, which may be of any kind.
     pub(crate) async fn client(&self) -> Result<Client, Failure> {
@@ -54,6 +68,21 @@ impl Target {
     pub(crate) async fn store(&self, care: &Care) -> Result<Client, Failure> {
         let config = ClientConfig { timeout: self.connect.timeout(), ..care.config() };
         must_store(self.connect_with(config).await?)
+    }
+
+    /// The ring of each peer that answers, if several are given.
+    pub(crate) async fn rings_of_peers(&self) -> Vec<(Address, RingId)> {
+        let peers = self.connect.peers();
+        if peers.len() < 2 {
+            return Vec::new();
+        }
+        let ring_of = async |peer: Address| {
+            let tls = self.connect.tls().ok()?;
+            let config = ClientConfig { tls, timeout: PEER_TIMEOUT, ..ClientConfig::default() };
+            let client = Client::connect(vec![peer.clone()], config).await.ok()?;
+            Some((peer, client.layout().ring))
+        };
+        join_all(peers.into_iter().map(ring_of)).await.into_iter().flatten().collect()
     }
 
     async fn connect_with(&self, config: ClientConfig) -> Result<Client, Failure> {

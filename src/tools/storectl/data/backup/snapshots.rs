@@ -2,9 +2,9 @@
 
 use super::RETRY_FOR;
 use super::folder::{Folder, Writer};
-use crate::cli::{Exit, Failure, notice};
+use crate::cli::{Failure, notice};
 use crate::client::{Client, ScanOptions, Scanned};
-use crate::core::backup::{self, Driver, Refused, Snapshots, Summary, Tool};
+use crate::core::backup::{self, Driver, Refused, Snapshots, Source, Summary, Tool};
 use crate::core::record::Record;
 use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
 use crate::core::ring::node::{Address, Moment, NodeId};
@@ -180,17 +180,13 @@ impl Tool for Snapshotting<'_> {
         self.folder.lock().end(writer, summary)
     }
 
-    fn publish(&self, snapshots: &Snapshots) -> Result<(), Failure> {
-        self.folder.lock().publish(snapshots.time_ms, true)
-    }
-
     /// No digest stands for what a scan finds, so all parts are read.
-    async fn scan(&self, why: &Refused) -> Result<(), Failure> {
+    async fn scan(&self, why: &Refused) -> Result<Source, Failure> {
         let folder = || self.folder.lock();
         folder().begin_again();
         let warning = "this backup is not of one moment, so it may have a part of a transaction";
         notice(TOOL, &format!("warning: {warning}: {}", of_step(why)));
-        let (layout, begun_ms) = (self.client.layout(), RingClock::read(self.client).await?.now_ms());
+        let (layout, time_ms) = (self.client.layout(), RingClock::read(self.client).await?.now_ms());
         let mut scan = self.client.scan(ScanOptions::default()).include_lost().all_databases();
         let mut ahead = None;
         for part in 0..backup::parts(layout.segments) {
@@ -206,10 +202,10 @@ impl Tool for Snapshotting<'_> {
             }
             folder().end(writer, None)?;
         }
-        if !folder().next().fits(&self.client.layout()) {
-            let message = "the ring has had a forced removal meanwhile, and the last backup is as it was";
-            return Err(Failure::new(Exit::Conflict, message));
-        }
-        folder().publish(begun_ms, false)
+        Ok(Source { layout: self.client.current_layout().await, time_ms, is_one_moment: false })
+    }
+
+    fn publish(&self, source: &Source) -> Result<(), Failure> {
+        self.folder.lock().publish(source.time_ms, source.is_one_moment)
     }
 }
