@@ -246,11 +246,13 @@ def test_async_client_explains_a_run_that_is_not_async(
 
 
 def test_handover_limits_a_hold_after_run_has_failed(client: Client, key: str) -> None:
-    may_fail = threading.Event()
+    may_fail, errors = threading.Event(), [ValueError("broken")]
 
     def run(_: Shard) -> None:
         may_fail.wait()
-        raise ValueError("broken")
+        # The shard may come back when `b` leaves. A failure during the last handover would be a failed cleanup.
+        if errors:
+            raise errors.pop()
 
     with (
         client.election(key, name="a", lease=5, handover=0.1, run=run) as a,
