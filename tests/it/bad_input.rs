@@ -452,23 +452,33 @@ fn spoilt(sample: &Bytes, rng: &mut StdRng) -> Bytes {
 #[test]
 fn no_message_makes_a_server_panic() {
     let rig = Rig::new();
-    let node = rig.node("1", &rig.any_port(), &["--bootstrap", "--segments", "16"]);
-    rig.settled(std::slice::from_ref(&node));
+    let start = |round: usize| {
+        let node = rig.node(&round.to_string(), &rig.any_port(), &["--bootstrap", "--segments", "16"]);
+        rig.settled(std::slice::from_ref(&node));
+        (rig.layout(&node.address()).unwrap(), node)
+    };
+    let (mut layout, mut node) = start(0);
     let seed: u64 = rand::random();
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let channel = connect(&rig, &node);
-    for _ in 0..ROUNDS {
-        // An earlier message may have moved the node to another ring.
-        let layout = rig.layout(&node.address()).unwrap();
-        let samples = samples(&layout, &mut rng);
+    for round in 1..=ROUNDS {
+        let (samples, channel) = (samples(&layout, &mut rng), connect(&rig, &node));
         let work: Vec<_> = METHODS
             .iter()
             .flat_map(|method| samples.iter().map(move |sample| (*method, sample)))
             .map(|(method, sample)| send_raw(&channel, method, spoilt(sample, &mut rng)))
             .collect();
         rig.wait(futures_util::future::join_all(work));
+        // A changed layout can be valid. It may move the node to another ring, or remove it.
+        match rig.layout(&node.address()) {
+            Some(installed) => layout = installed,
+            None => {
+                node.says("this node was removed from the ring");
+                node.still_runs();
+                node.kill();
+                (layout, node) = start(round);
+            }
+        }
     }
-    assert!(rig.status(&node.address()).is_some(), "the node does not reply any more");
     // The rig asserts at the end that no program has panicked.
 }
