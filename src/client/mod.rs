@@ -352,11 +352,11 @@ impl Client {
         self.ring.layout()
     }
 
-    /// The layout after a node was asked for a newer one.
+    /// The layout after a node was asked for a newer one; `None` if no node answers.
     #[cfg(feature = "bin")]
-    pub(crate) async fn current_layout(&self) -> Arc<Layout> {
-        self.refreshed(tokio::time::Instant::now() + self.config.timeout).await;
-        self.layout()
+    pub(crate) async fn current_layout(&self) -> Option<Arc<Layout>> {
+        let epoch = self.ring.epoch();
+        self.ring.fetch(epoch, epoch).await.then(|| self.layout())
     }
 
     /// Stores a value under a key.

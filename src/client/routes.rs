@@ -482,7 +482,9 @@ impl Ring {
 
     /// Updates this view from the first node whose epoch is at least `epoch`. The node sends its layout only if that is
     /// newer than `have_epoch`. If only nodes of other rings answer, this looks for a [`replacement`].
-    pub(super) async fn fetch(&self, epoch: u64, have_epoch: u64) {
+    ///
+    /// Returns whether such a node has answered.
+    pub(super) async fn fetch(&self, epoch: u64, have_epoch: u64) -> bool {
         let met_other_ring = &AtomicBool::new(false);
         let ask = |node: Arc<Node>| async move {
             let learned = self.learn_from(&node, have_epoch, epoch).await.inspect_err(|status| {
@@ -491,7 +493,8 @@ impl Ring {
             });
             if matches!(learned, Ok(true)) { Ok(()) } else { Err(()) }
         };
-        if first_good(self.in_turn(), ask).await != Some(Ok(()))
+        let is_answered = first_good(self.in_turn(), ask).await == Some(Ok(()));
+        if !is_answered
             && met_other_ring.load(Ordering::Relaxed)
             && !self.stays.load(Ordering::Relaxed)
             && let Some(new) = replacement::find(&self.layout(), &self.seeds, self.tls.as_ref()).await
@@ -500,6 +503,7 @@ impl Ring {
             self.routes.store(Routes::new(Arc::new(new), &[]));
             self.windows.forget();
         }
+        is_answered
     }
 
     /// Updates this view from a node. Returns `false` and changes nothing if the node's epoch is older than `least` or
@@ -594,6 +598,14 @@ mod tests {
         assert!(poll!(pin!(ring.fetch(2, 1))).is_pending());
         assert!(!ring.may_ask(&first), "it is being asked");
         assert!(ring.may_ask(&second), "its turn has not come");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fetch_says_that_no_node_has_answered() {
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut layout = ring_of(1, 1, 4);
+        layout.members[0].address = silent.local_addr().unwrap().into();
+        assert!(!Ring::new(Vec::new(), &ClientConfig::default(), layout, &[]).fetch(1, 1).await);
     }
 
     fn told(layout: Option<Layout>, unresponsive: &[u128]) -> View {

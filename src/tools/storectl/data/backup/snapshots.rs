@@ -2,7 +2,7 @@
 
 use super::RETRY_FOR;
 use super::folder::{Folder, Writer};
-use crate::cli::{Failure, notice};
+use crate::cli::{Exit, Failure, notice};
 use crate::client::{Client, ScanOptions, Scanned};
 use crate::core::backup::{self, Driver, Refused, Snapshots, Source, Summary, Tool};
 use crate::core::record::Record;
@@ -202,7 +202,11 @@ impl Tool for Snapshotting<'_> {
             }
             folder().end(writer, None)?;
         }
-        Ok(Source { layout: self.client.current_layout().await, time_ms, is_one_moment: false })
+        let unconfirmed = "the backup was not completed: no node answers after the scan, so it is unknown whether \
+                           the ring has lost keys meanwhile; run it again when the ring is up";
+        let layout = self.client.current_layout().await;
+        let layout = layout.ok_or_else(|| Failure::new(Exit::Unavailable, unconfirmed))?;
+        Ok(Source { layout, time_ms, is_one_moment: false })
     }
 
     fn publish(&self, source: &Source) -> Result<(), Failure> {
