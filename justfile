@@ -41,12 +41,12 @@ heal keys="100000":
 # Measure what the faults of one node cost the clients of the others, beside etcd: `just killed --faults hangs --runs 3`.
 killed *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-dist}" --bin storeserver --bin storectl
-    python3 -B benches/killed --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-dist}}" {{flags}}
+    PYTHONPATH=benches python3 -B -m killed --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-dist}}" {{flags}}
 
 # Measure large rings and distant nodes: `just sizing --nodes 3 50 --apart 30`.
 sizing *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release --bin storeserver
-    python3 -B benches/sizing --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" {{flags}}
+    PYTHONPATH=benches python3 -B -m sizing --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" {{flags}}
     THRIFTY_LARGE_RING=1000 cargo test --quiet --package thrifty --lib large_ring -- --nocapture
 
 # Replace the nodes of a ring under load, from each released version or from other commits: `just upgrade HEAD~10`.
@@ -157,9 +157,10 @@ listing keys="1000000":
 watch seconds="10":
     bash benches/watch.sh {{seconds}}
 
-# Send a ring ten times the load that it can serve: `just overload 3`.
-overload nodes="3" seconds="15" *flags:
-    bash benches/overload.sh {{nodes}} {{seconds}} {{flags}}
+# Send a ring ten times the load that it can serve, beside modest clients: `just overload --loads disk --runs 1`.
+overload *flags:
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-dist}" --bin storeserver --bin storectl --bin storebench
+    PYTHONPATH=benches python3 -B -m overload --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-dist}}" {{flags}}
 
 # Measure reads of popular keys by number of nodes, with and without caches. Needs root.
 hot-key seconds="3" percent="10":

@@ -38,8 +38,10 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from clients import Client, Run
-from servers import BenchmarkError, Cluster, Etcd, Ring, Server, command, until
+from cluster.clients import Client
+from cluster.servers import BenchmarkError, Cluster, Etcd, Ring, Server, command, preload, until
+
+from .load import Run
 
 FAULTS = ["killed", "hangs", "link", "disk", "restart", "join", "leave"]
 ETCD_FAULTS = ["killed", "hangs"]
@@ -126,15 +128,14 @@ def enter_own_network() -> bool:
 
 async def measure_all(work: Path, options: argparse.Namespace, faults: list[str], results: Results) -> list[str]:
     """Adds all runs to the results. Returns why clusters were given up; the others are still measured."""
-    preload = work / "hung_disk.so" if "disk" in faults else None
-    if preload:
-        await command("cc", "-O2", "-shared", "-fPIC", "-o", preload, Path(__file__).with_name("hung_disk.c"))
+    launcher = await preload(work, Path(__file__).with_name("hung_disk.c")) if "disk" in faults else []
     # A join and a leave undo each other, so they alternate, even if only one of them is reported.
     changes = ["join", "leave"] if {"join", "leave"} & set(faults) else []
     plan = [(fault, run) for fault in faults if fault not in changes for run in range(options.runs)]
     plan += [(fault, run) for run in range(options.runs) for fault in changes]
     plans: list[tuple[Cluster, int, list[tuple[str, int]]]] = [
-        (Ring(work, options.programs.resolve(), preload, groups="link" in faults), size, plan) for size in options.sizes
+        (Ring(work, options.programs.resolve(), launcher, groups="link" in faults), size, plan)
+        for size in options.sizes
     ]
     if plan := [(fault, run) for fault in faults if fault in ETCD_FAULTS for run in range(options.etcd_runs)]:
         plans.append((Etcd(work), min(options.sizes), plan))

@@ -1,5 +1,5 @@
 // Makes a program's disk hang: a sync waits while the file `hangs` exists in the program's working directory.
-// servers.py loads it with LD_PRELOAD.
+// The benchmark loads it with LD_PRELOAD.
 #include <sys/syscall.h>
 #include <unistd.h>
 

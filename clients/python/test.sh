@@ -30,15 +30,13 @@ venv=$work/test-venv
 make_venv "$venv" "${pytest[@]}" grpcio==1.86.1 protobuf==7.37.1 pytest-xdist==3.9.0 ruff==0.17.8 \
     mypy==2.5.0 types-grpcio==1.85.0.20261028 types-protobuf==7.37.0.20261218 gevent==26.9.0 eventlet==0.41.4 \
     hatchling==1.33.0
-"$venv/bin/ruff" format --no-cache --check src tests hatch_build.py ../../.ci ../../benches/{killed,sizing}
-"$venv/bin/ruff" check --no-cache src tests hatch_build.py ../../.ci ../../benches/{killed,sizing}
+"$venv/bin/ruff" format --no-cache --check src tests hatch_build.py ../../.ci ../../benches
+"$venv/bin/ruff" check --no-cache src tests hatch_build.py ../../.ci ../../benches
 
 # The sdist has the generated modules, which mypy needs.
 tar -xzf "$work"/dist/*.tar.gz -C "$work/dist" --strip-components 1
 "$venv/bin/mypy" --cache-dir "$work/mypy-cache" "$work/dist/src" tests hatch_build.py ../../.ci/*.py
-for bench in killed sizing; do
-    (cd "../../benches/$bench" && "$venv/bin/mypy" --strict --cache-dir "$work/mypy-cache" ./*.py)
-done
+(cd ../../benches && "$venv/bin/mypy" --strict --cache-dir "$work/mypy-cache" cluster killed overload sizing)
 
 # pip also installs the package from a fresh checkout, and from the sdist.
 rm -rf "$work/checkout"

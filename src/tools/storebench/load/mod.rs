@@ -117,11 +117,6 @@ impl Phase {
         Phase { schedule, paced: load.rate.is_some(), tally, callers, shown }
     }
 
-    /// How many requests have succeeded up to now.
-    pub(crate) fn answered(&self) -> u64 {
-        self.tally.lock().answered()
-    }
-
     /// Waits for the last answer.
     pub(crate) async fn end(mut self) -> Result<Outcome, Failure> {
         while let Some(one) = self.callers.join_next().await {

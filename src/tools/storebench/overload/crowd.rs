@@ -15,9 +15,11 @@ use crate::tools::storebench::load::workload::{Call, CallKind, Workload};
 use crate::wire::MAX_STREAMS;
 use crate::wire::convert::consistency_to;
 use crate::wire::store::{GetRequest, Options, PutRequest};
+use parking_lot::Mutex;
 use prost::Message;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
@@ -61,19 +63,19 @@ impl Counts {
     }
 }
 
-/// Sends up to `rate` requests a second for the duration of the load, with up to `most` in progress. Each request goes
-/// to the first coordinator of its key, unless the load wants any node.
+/// Sends up to `rate` requests a second for the duration of the load, with up to `most` in progress, and adds their
+/// outcomes to `counts`. Each request goes to the first coordinator of its key, unless the load wants any node.
 pub(crate) async fn send(
     load: &Load,
     layout: &Layout,
     workload: &Workload,
-    most: u32,
-    rate: f64,
-) -> Result<Counts, Failure> {
+    (most, rate): (u32, f64),
+    counts: &Arc<Mutex<Counts>>,
+) -> Result<(), Failure> {
     let nodes = layout.members.len() as u32;
-    let each = most.div_ceil(nodes).div_ceil(PER_CONNECTION);
+    let each = most.div_ceil(nodes).div_ceil(PER_CONNECTION).max(load.connections.into());
     let connections = nodes * each;
-    let mut all: JoinSet<Result<Counts, Failure>> = JoinSet::new();
+    let mut all: JoinSet<Result<(), Failure>> = JoinSet::new();
     for number in 0..connections {
         let member = &layout.members[(number / each) as usize];
         let mine = |key: &[u8]| {
@@ -93,26 +95,20 @@ pub(crate) async fn send(
         let address = member.address.clone();
         let rate = rate / f64::from(connections);
         let most = (most / connections).max(1) as usize;
-        let (time, timeout) = (load.seconds, load.connect.timeout());
+        let (time, timeout, counts) = (load.seconds, load.connect.timeout(), counts.clone());
         all.spawn(async move {
-            let connecting = Member::connect(address.clone(), requests, timeout, most, rate).await;
+            let connecting = Member::connect(address.clone(), requests, timeout, (most, rate), counts).await;
             let member = connecting.map_err(|error| {
                 Failure::new(Exit::Unavailable, format!("the crowd can't connect to {address}: {error}"))
             })?;
-            Ok(member.run(time).await)
+            member.run(time).await;
+            Ok(())
         });
     }
-    let mut sum = Counts::default();
     while let Some(one) = all.join_next().await {
-        let one = one.map_err(|error| Failure::new(Exit::Unknown, format!("a crowd failed: {error}")))??;
-        sum.good += one.good;
-        sum.turned_away += one.turned_away;
-        sum.unavailable += one.unavailable;
-        sum.unknown += one.unknown;
-        sum.other += one.other;
-        sum.lost += one.lost;
+        one.map_err(|error| Failure::new(Exit::Unknown, format!("a crowd failed: {error}")))??;
     }
-    Ok(sum)
+    Ok(())
 }
 
 /// The gRPC path and message of a request.
@@ -137,7 +133,7 @@ struct Member {
     timeout: Duration,
     most: usize,
     rate: f64,
-    counts: Counts,
+    counts: Arc<Mutex<Counts>>,
     connection: Connection,
 }
 
@@ -179,18 +175,18 @@ impl Member {
         address: Address,
         requests: Vec<(&'static str, Vec<u8>)>,
         timeout: Duration,
-        most: usize,
-        rate: f64,
+        (most, rate): (usize, f64),
+        counts: Arc<Mutex<Counts>>,
     ) -> io::Result<Self> {
         let connection = Connection::connect(&address).await?;
         let (path, message) = &requests[0];
         let first = frames::request(Some((&address, timeout.as_millis() as u32)), path, message);
         let requests = requests.iter().map(|(path, message)| frames::request(None, path, message)).collect();
-        Ok(Member { address, first, requests, timeout, most, rate, counts: Counts::default(), connection })
+        Ok(Member { address, first, requests, timeout, most, rate, counts, connection })
     }
 
     /// Sends requests for this time, then waits for those in progress.
-    async fn run(mut self, time: Duration) -> Counts {
+    async fn run(mut self, time: Duration) {
         let (start, mut due_before) = (Instant::now(), 0);
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -201,14 +197,14 @@ impl Member {
                 self.start(due - due_before, now);
                 due_before = due;
             } else if self.connection.under_way == 0 {
-                return self.counts;
+                return;
             }
             if self.exchange(&mut ticks).await.is_err() {
-                self.counts.unknown += self.connection.under_way as u64;
-                self.counts.lost += 1;
+                self.counts.lock().unknown += self.connection.under_way as u64;
+                self.counts.lock().lost += 1;
                 match Connection::connect(&self.address).await {
                     Ok(connection) => self.connection = connection,
-                    Err(_gone) => return self.counts,
+                    Err(_gone) => return,
                 }
             }
         }
@@ -265,7 +261,7 @@ impl Member {
                     self.connection.oldest,
                     &cancel,
                 );
-                self.counts.ended(End::Unknown);
+                self.counts.lock().ended(End::Unknown);
                 self.connection.under_way -= 1;
             }
             self.connection.sent.pop_front();
@@ -277,7 +273,7 @@ impl Member {
     fn ended(&mut self, stream: u32, end: End) {
         let at = stream.checked_sub(self.connection.oldest).map(|ahead| ahead as usize / 2);
         if at.and_then(|at| self.connection.sent.get_mut(at)).and_then(Option::take).is_some() {
-            self.counts.ended(end);
+            self.counts.lock().ended(end);
             self.connection.under_way -= 1;
         }
     }

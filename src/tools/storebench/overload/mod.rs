@@ -4,6 +4,8 @@
 //! A request is good if its answer arrives within the deadline, counted from when the request was sent. A request that
 //! is cancelled at the deadline has an unknown outcome. The number of requests in progress is limited, so the offered
 //! rate may be lower than intended. The report therefore includes the rate that was really sent.
+//!
+//! All three phases send single calls, so that their rates can be compared. A pipeline costs a node far less.
 
 mod crowd;
 mod frames;
@@ -11,14 +13,14 @@ mod frames;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::tools::storebench::TOOL;
 use crate::tools::storebench::load::options::{Load, ratio};
-use crate::tools::storebench::load::schedule::Extent;
+use crate::tools::storebench::load::prepare;
 use crate::tools::storebench::load::workload::Mode;
-use crate::tools::storebench::load::{Phase, prepare};
-use crate::tools::storebench::report::Outcome;
 use clap::Args;
 use crowd::Counts;
 use indicatif::HumanCount;
+use parking_lot::Mutex;
 use serde_json::json;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -49,6 +51,9 @@ const GOOD: f64 = 0.8;
 /// After the overload the ring must reach this fraction of its peak rate, within this time.
 const NORMAL: f64 = 0.9;
 const NORMAL_WITHIN: Duration = Duration::from_secs(10);
+
+/// A rate that no ring reaches, in requests a second.
+const UNLIMITED: f64 = 1e9;
 
 /// The interval over which the rate is measured after the overload.
 const WINDOW: Duration = Duration::from_millis(500);
@@ -119,27 +124,40 @@ pub(crate) async fn run(overload: Overload) -> Result<(), Failure> {
             "`overload` measures its own rate and takes no --rate, --requests or --report: give --seconds",
         ));
     }
+    if load.connect.uses_tls() {
+        return Err(Failure::new(Exit::Usage, "`overload` can't use TLS: measure a ring without it"));
+    }
     let (client, workload) = prepare(load, Mode::Mix { read_ratio: *read_ratio }).await?;
-    let time = Extent::Time(load.seconds);
-    let peak = Phase::start("peak", load, &client, workload.clone(), time).end().await?;
-    let peak = Rates::of("peak", counts(&peak), load.seconds);
+    let layout = client.layout();
+    let [peak, flood, after] = [(); 3].map(|()| Arc::new(Mutex::new(Counts::default())));
+    let send = |limits, counts| crowd::send(load, &layout, &workload, limits, counts);
+    let closed_loop = (load.callers, UNLIMITED);
+
+    notice(TOOL, "peak");
+    send(closed_loop, &peak).await?;
+    let peak = Rates::of("peak", *peak.lock(), load.seconds);
+    if peak.good == 0.0 {
+        let text = "no request succeeded before the overload: see `storectl doctor`, or give fewer --callers";
+        return Err(Failure::new(Exit::Unavailable, text));
+    }
 
     notice(TOOL, "overload");
-    let (layout, offered) = (client.layout(), peak.good * f64::from(*times));
-    let crowd = crowd::send(load, &layout, &workload, *crowd, offered);
     let over = Instant::now() + load.seconds;
-    let after = async {
+    let recovery = async {
         // This phase starts when the overload stops, while the crowd still waits for its last answers.
         sleep_until(over).await;
-        let after = Phase::start("after", load, &client, workload.clone(), time);
-        let normal = peak.good * NORMAL;
-        let back_after = timeout(load.seconds, reaches(&after, normal)).await.ok().map(|at| at - over);
-        Ok((after.end().await?, back_after))
+        let good = flood.lock().good;
+        notice(TOOL, "after");
+        let back = timeout(load.seconds, reaches(&after, peak.good * NORMAL));
+        let (sent, back) = tokio::join!(send(closed_loop, &after), back);
+        sent.map(|()| (good, back.ok().map(|at| at - over)))
     };
-    let (crowd, (after, back_after)) = tokio::try_join!(crowd, after)?;
+    let ((), (good, back_after)) =
+        tokio::try_join!(send((*crowd, peak.good * f64::from(*times)), &flood), recovery)?;
 
-    let phases =
-        [peak, Rates::of("overload", crowd, load.seconds), Rates::of("after", counts(&after), load.seconds)];
+    // The work that was done after the end of the overload doesn't count for it.
+    let flood = Rates::of("overload", Counts { good, ..*flood.lock() }, load.seconds);
+    let phases = [peak, flood, Rates::of("after", *after.lock(), load.seconds)];
     let verdict = Verdict { phases, back_after };
     cli::print(match load.json {
         true => as_json(&overload, layout.members.len(), &verdict),
@@ -151,18 +169,12 @@ pub(crate) async fn run(overload: Overload) -> Result<(), Failure> {
     }
 }
 
-fn counts(outcome: &Outcome) -> Counts {
-    let [no_node, invalid, unavailable, unknown, refused, turned_away] = outcome.tally.errors;
-    let other = no_node + invalid + refused;
-    Counts { good: outcome.tally.answered(), turned_away, unavailable, unknown, other, lost: 0 }
-}
-
 /// Waits until the ring answers this many requests a second.
-async fn reaches(phase: &Phase, rate: f64) -> Instant {
-    let (mut at, mut before) = (Instant::now(), phase.answered());
+async fn reaches(counts: &Mutex<Counts>, rate: f64) -> Instant {
+    let (mut at, mut before) = (Instant::now(), counts.lock().good);
     loop {
         sleep(WINDOW).await;
-        let (now, answered) = (Instant::now(), phase.answered());
+        let (now, answered) = (Instant::now(), counts.lock().good);
         if (answered - before) as f64 >= rate * (now - at).as_secs_f64() {
             return now;
         }

@@ -7,10 +7,10 @@ import signal
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from clients import Client, Http, Redis, RequestError
+from .clients import Client, Http, Redis, RequestError
 
 GIVE_UP_AFTER = 90.0
 """Seconds that a condition may take. A ring settles in a few."""
@@ -43,6 +43,13 @@ async def command(*words: str | Path) -> None:
     ran = await asyncio.to_thread(subprocess.run, words, capture_output=True, text=True, env=environment())
     if ran.returncode != 0:
         raise BenchmarkError(f"`{' '.join(map(str, words))}` failed: {ran.stderr.strip()}")
+
+
+async def preload(work: Path, source: Path) -> list[str]:
+    """Compiles a library. Returns the words that start a program with it."""
+    library = work / source.with_suffix(".so").name
+    await command("cc", "-O2", "-shared", "-fPIC", "-o", library, source)
+    return ["env", f"LD_PRELOAD={library}"]
 
 
 def environment() -> dict[str, str]:
@@ -115,16 +122,17 @@ class Cluster(ABC):
 
 
 class Ring(Cluster):
-    """Nodes of thrifty on disk, with default settings.
+    """Nodes of thrifty, with default settings. The words of `launcher` come before each one's command.
 
     With `groups`, each node runs with its port as its group id. A firewall can then tell whose connection it sees.
     """
 
     name = "thrifty"
 
-    def __init__(self, work: Path, programs: Path, preload: Path | None, *, groups: bool) -> None:
+    def __init__(self, work: Path, programs: Path, launcher: list[str], *, groups: bool = False) -> None:
         super().__init__(work)
-        self.programs, self.preload, self.groups = programs, preload, groups
+        self.programs, self.launcher, self.groups = programs, launcher, groups
+        self.storage = ["--data-dir", "data"]
 
     async def start(self, size: int) -> None:
         await self.add()
@@ -135,8 +143,7 @@ class Ring(Cluster):
 
     async def add(self) -> None:
         port = next(PORTS)
-        words = ["env", f"LD_PRELOAD={self.preload}"] if self.preload else []
-        words += [str(self.programs / "storeserver"), "--port", str(port), "--data-dir", "data"]
+        words = [*self.launcher, str(self.programs / "storeserver"), "--port", str(port), *self.storage]
         place = ["--peer", f"127.0.0.1:{self.members[0].port}"] if self.members else ["--bootstrap"]
         self.members.append(Server(self.work, port, words, port if self.groups else None))
         await self.members[-1].start(*place)
@@ -167,16 +174,20 @@ class Ring(Cluster):
 
 
 class Etcd(Cluster):
-    """Members of etcd with default settings. Its leader has the faults."""
+    """Members of etcd with default settings, each after the words of `launcher`. Its leader has the faults."""
 
     name = "etcd"
+
+    def __init__(self, work: Path, launcher: Sequence[str] = ()) -> None:
+        super().__init__(work)
+        self.launcher = launcher
 
     async def start(self, size: int) -> None:
         ports = {next(PORTS): f"http://127.0.0.1:{next(PORTS)}" for _ in range(size)}
         everyone = ",".join(f"{port}={peer}" for port, peer in ports.items())
         for port, peer in ports.items():
             url = f"http://127.0.0.1:{port}"
-            words = ["etcd", "--name", str(port), "--data-dir", "data", "--initial-cluster", everyone]
+            words = [*self.launcher, "etcd", "--name", str(port), "--data-dir", "data", "--initial-cluster", everyone]
             words += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             words += ["--listen-client-urls", url, "--advertise-client-urls", url]
             self.members.append(Server(self.work, port, words))

@@ -1,24 +1,11 @@
-"""Clients of thrifty and of etcd, and the load that they send."""
+"""Clients of thrifty and of etcd."""
 
 import asyncio
 import base64
-import itertools
 import json
-import time
 from abc import ABC, abstractmethod
-from collections import Counter
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from typing import Any, Self
 
-RATE = 1000
-"""Writes per second."""
-
-COUNTERS = 16
-"""Few enough that writes compete for each, and enough that each of five nodes nearly always coordinates one."""
-
-KEYS = 1000
 VALUE = "x" * 100
 
 TIMEOUT = 15.0
@@ -124,7 +111,10 @@ class Http(Client):
         return json.loads(await self.send(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()))
 
     async def call(self, path: str, **fields: str) -> Any:
-        body = json.dumps({name: base64.b64encode(text.encode()).decode() for name, text in fields.items()})
+        return await self.post(path, {name: base64.b64encode(text.encode()).decode() for name, text in fields.items()})
+
+    async def post(self, path: str, message: object) -> Any:
+        body = json.dumps(message)
         head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
         return json.loads(await self.send((head + body).encode()))
 
@@ -133,13 +123,15 @@ class Http(Client):
         headers = dict(line.split(": ", 1) for line in lines)
         if "content-length" in headers:
             body = await reader.readexactly(int(headers["content-length"]))
+        elif "transfer-encoding" not in headers:
+            body = b""
         else:
             body = b""
             while length := int(await reader.readuntil(b"\r\n"), 16):
                 body += (await reader.readexactly(length + 2))[:-2]
             while await reader.readuntil(b"\r\n") != b"\r\n":
                 pass  # A trailer.
-        if status.split()[1] == "200":
+        if status.split()[1].startswith("2"):
             return body
         try:
             return RequestError(str(json.loads(body)["error"]))
@@ -147,59 +139,9 @@ class Http(Client):
             return RequestError(status)
 
 
-@dataclass
-class Run:
-    """The writes around one fault, and what became of them."""
+class Native(Http):
+    """Speaks plain HTTP to a node of thrifty."""
 
-    name: str
-    errors: list[str] = field(default_factory=list)
-    longest_wait: float = 0.0
-    """Seconds from when a write was due until its reply or its error."""
-    acknowledged: Counter[str] = field(default_factory=Counter)
-    unknown: Counter[str] = field(default_factory=Counter)
-    wrong_counters: list[str] = field(default_factory=list)
-
-    @asynccontextmanager
-    async def load(self, clients: Sequence[Client]) -> AsyncIterator[None]:
-        """Starts writes on a fixed schedule, whether or not replies arrive. In the end, waits for all of them."""
-
-        async def schedule() -> None:
-            begun = time.monotonic()
-            for number in itertools.count():
-                due = begun + number / RATE
-                if due > time.monotonic():
-                    await asyncio.sleep(due - time.monotonic())
-                # Each counter is written through all nodes in turn.
-                client = clients[(number // (2 * COUNTERS) + number % (2 * COUNTERS) // 2) % len(clients)]
-                writes.create_task(self.write(client, number, due))
-
-        async with asyncio.TaskGroup() as writes:
-            scheduler = writes.create_task(schedule())
-            yield
-            scheduler.cancel()
-
-    async def write(self, client: Client, number: int, due: float) -> None:
-        counter = self.counter(number // 2 % COUNTERS) if number % 2 else None
-        try:
-            if counter:
-                await client.increment(counter)
-                self.acknowledged[counter] += 1
-            else:
-                await client.put(f"value/{number // 2 % KEYS}")
-        except RequestError as error:
-            self.errors.append(str(error))
-            if counter and not error.refused:
-                self.unknown[counter] += 1
-        self.longest_wait = max(self.longest_wait, time.monotonic() - due)
-
-    async def check_counters(self, client: Client) -> bool:
-        """Notes each counter that has lost an increment, or has counted one that was refused or counted before."""
-        sums = {key: await client.count(key) for key in map(self.counter, range(COUNTERS))}
-        for key, found in sums.items():
-            least, most = self.acknowledged[key], self.acknowledged[key] + self.unknown[key]
-            if not least <= found <= most:
-                self.wrong_counters.append(f"{key} is {found} after {least} to {most} increments")
-        return True
-
-    def counter(self, number: int) -> str:
-        return f"{self.name}/{number}"
+    async def put(self, key: str, value: str = VALUE) -> None:
+        head = f"PUT /v1/kv/{key} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(value)}\r\n\r\n"
+        await self.send((head + value).encode())

@@ -1,0 +1,1 @@
+"""The servers and clients that the benchmarks `killed` and `overload` share."""
