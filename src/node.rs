@@ -12,6 +12,7 @@
 //!
 //! - `connection_limits`: the number of connections, and how long they may be idle
 //! - the function `server` below: the number of requests on one connection
+//! - `intake`: the processor time for calls that come in bursts
 //! - `guard`: the memory of all messages, with `arrival` for requests and `delivery` for answers
 //! - `protocols`: keeps web pages away from the gRPC services
 //!
@@ -29,6 +30,7 @@ mod delivery;
 pub mod gate;
 mod guard;
 mod health;
+mod intake;
 mod library;
 mod protocols;
 #[cfg(feature = "store")]

@@ -299,7 +299,12 @@ mod tests {
                 request.headers_mut().insert(AUTHORIZATION, format!("Bearer {bearer}").parse().unwrap());
             }
             let budgets = Budgets::new(None);
-            let from = Accepted { budgets, caller: Some(Caller::of(holder)), origin: None };
+            let from = Accepted {
+                budgets,
+                caller: Some(Caller::of(holder)),
+                origin: None,
+                begun: Default::default(),
+            };
             authorizer.admit(&request, Some(&from)).err().map(|status| status.code())
         };
         let (denied, unknown) = (Some(Code::PermissionDenied), Some(Code::Unauthenticated));
@@ -335,7 +340,7 @@ mod tests {
         let (location, bearer) = member_with_user("jobs");
         let authorizer = Authorizer(location);
         let caller = Some(Caller::of(Some(Holder::Admin)));
-        let from = Accepted { budgets: Budgets::new(None), caller, origin: None };
+        let from = Accepted { budgets: Budgets::new(None), caller, origin: None, begun: Default::default() };
         for header in ["Bearer test~jobs~1", "Bearer test~jobs", &bearer, "Basic YTpi"] {
             let request = Request::builder().uri("/v1/kv/a").header(AUTHORIZATION, header).body(()).unwrap();
             let refused = authorizer.admit(&request, Some(&from)).unwrap_err();

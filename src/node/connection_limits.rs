@@ -10,6 +10,7 @@
 //! - A client has to read its answers in time.
 
 use super::guard::Budgets;
+use super::intake::{Begun, Intake, Turns};
 use super::secured::{Caller, Secured};
 use crate::wire::tls::{Holder, Tls};
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 #[cfg(feature = "store")]
 use tokio::io::AsyncReadExt;
@@ -132,6 +133,7 @@ struct Acceptor<L> {
     tls: Option<Tls>,
     budgets: Arc<Budgets>,
     slots: Arc<Semaphore>,
+    turns: Turns,
     /// The accepted connections, the oldest first. Some of them have ended.
     connections: Vec<Tracked>,
     /// How long a connection has to be idle before it may be closed for a new one.
@@ -170,6 +172,7 @@ impl<L: Listener> Acceptor<L> {
             tls: None,
             budgets,
             slots,
+            turns: Turns::start(),
             connections: Vec::new(),
             most,
             greeting,
@@ -263,11 +266,13 @@ impl<L: Listener> Acceptor<L> {
             end: None,
             _tracked: self.silent.0.subscribe(),
         };
+        let begun = Begun::default();
         Connection {
             stream,
+            intake: Intake::new(self.turns.clone(), begun.clone()),
             peeked: Bytes::new(),
             is_of_gate,
-            accepted: Accepted { budgets, caller, origin },
+            accepted: Accepted { budgets, caller, origin, begun },
             first_bytes: Some(first_bytes),
             close_requested,
             closes: false,
@@ -292,6 +297,7 @@ impl<L: Listener> Acceptor<L> {
 /// An accepted connection. Dropping it frees its slot.
 pub(super) struct Connection<S> {
     stream: Secured<S>,
+    intake: Intake,
     /// What was received and is read next.
     peeked: Bytes,
     #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has gates"))]
@@ -314,6 +320,7 @@ pub(super) struct Accepted {
     pub(super) caller: Option<Caller>,
     /// The address from which it comes.
     pub(super) origin: Option<SocketAddr>,
+    pub(super) begun: Begun,
 }
 
 /// A connection that has not sent its first bytes yet.
@@ -403,11 +410,16 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> AsyncRead for Connectio
             buffer.put_slice(&self.peeked.split_to(length));
             return Poll::Ready(Ok(()));
         }
-        let Connection { stream, first_bytes, .. } = &mut *self;
+        let Connection { stream, intake, first_bytes, .. } = &mut *self;
+        ready!(intake.poll_ready(context));
         let before = buffer.filled().len();
         let read = Pin::new(stream).poll_read(context, buffer);
+        let received = buffer.filled().len() - before;
+        if received > 0 {
+            intake.has_read();
+        }
         if let Some(waiting) = first_bytes {
-            waiting.received += buffer.filled().len() - before;
+            waiting.received += received;
             if waiting.received >= PREFACE_BYTES {
                 *first_bytes = None;
             } else if read.is_pending() && waiting.is_late(context) {

@@ -170,10 +170,9 @@ impl Budgets {
 
     /// Takes the budget that a request holds while it is in progress, in addition to its message.
     pub(super) fn hold(&self, path: &str) -> Result<Held, Status> {
-        let of_a_peer = path.split('/').nth(1).is_some_and(|service| service.ends_with("PeerService"));
         let budget = match &self.open {
             Some(open) if access::is_open(path) => open,
-            _ if of_a_peer => &self.peers,
+            _ if is_of_a_peer(path) => &self.peers,
             _ => &self.clients,
         };
         budget.hold(REQUEST_BYTES)
@@ -242,6 +241,9 @@ where
         accept_password(request.headers_mut());
         let mut arriving = Arriving::of(&mut request);
         let accepted = request.extensions().get::<Accepted>();
+        if let Some(accepted) = accepted.filter(|_| !is_of_a_peer(request.uri().path())) {
+            accepted.begun.add();
+        }
         let budgets = accepted.map_or(&self.limits.budgets, |accepted| &accepted.budgets).clone();
         let admitted = self.limits.authorizer.as_ref().map(|authorizer| authorizer.admit(&request, accepted));
         let taken =
@@ -272,6 +274,10 @@ where
             Ok(response.map(|body| Body::new(Leaving { body, delivery })))
         })
     }
+}
+
+fn is_of_a_peer(path: &str) -> bool {
+    path.split('/').nth(1).is_some_and(|service| service.ends_with("PeerService"))
 }
 
 /// In a browser, people give their token as the password, with any user name. From here on, it is like that of other
