@@ -113,7 +113,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The node {{ $labels.instance }} has too many requests and refuses some
-          description: Add nodes, or send less.
+          description: Run `storectl top --clients` to see who is refused. Add nodes, or send less.
       - alert: ThriftyClockWrong
         expr: abs(thrifty_clock_ahead_seconds) > 1
         for: 5m

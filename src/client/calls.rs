@@ -18,6 +18,7 @@ use crate::wire::{
     MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES, MAX_STREAMS, PIPELINED_BYTES, REQUEST_BYTES, status,
 };
 use prost::Message;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
@@ -70,11 +71,17 @@ fn next_after(status: &Status, op: Op) -> Next {
     match op {
         _ if never_sent(status) => Next::Another,
         _ if status::is_window_refused(status) => Next::Again,
-        _ if retryable(status) => Next::Later,
+        _ if retryable(status) || status::is_overloaded(status) => Next::Later,
         Op::Read if made_here(status) => Next::Another,
         Op::Read if is_temporary(status.code()) => Next::Later,
         _ => Next::Nothing,
     }
+}
+
+/// The time that a retry after this status needs. With less it may time out, which would turn "nothing was done" into an
+/// unknown outcome. An overloaded node lets it wait for half of that time, and is slow for the rest.
+fn least_time(status: &Status, timeout: Duration) -> Duration {
+    LEAST_TIME.max(timeout / if status::is_overloaded(status) { 3 } else { 10 })
 }
 
 /// Whether a request that a node refused with this status may be sent again.
@@ -99,6 +106,12 @@ pub(super) struct Failure {
 }
 
 impl Failure {
+    /// The connections to a node have had no capacity for a request.
+    fn crowded(node: &Node) -> Self {
+        let text = format!("too many requests to {} are in progress: this one was not sent", node.address);
+        Failure { status: status::exhausted(text), next: Next::Nothing, silent: false, is_unsent: true }
+    }
+
     /// Whether the node may have carried out a write without answering. For a read, any missing answer counts.
     pub(super) fn is_lost(&self, op: Op) -> bool {
         self.silent && (op == Op::Read || self.next == Next::Nothing)
@@ -171,6 +184,11 @@ pub(super) trait Routed: Message + Clone {
         false
     }
 
+    /// Whether it may renew a lock. Then it must not wait behind the other requests of this program.
+    fn is_renewal(&self) -> bool {
+        false
+    }
+
     /// The stamp of the version in the answer for a single key.
     fn stamp(_answer: &Self::Answer) -> Option<u64> {
         None
@@ -195,7 +213,7 @@ fn is_quorum(options: &Options) -> bool {
 }
 
 macro_rules! pipelined {
-    ($($message:ty => $answer:ty, $kind:ident: $is_conditional:expr),*) => {$(
+    ($($message:ty => $answer:ty, $kind:ident: $is_conditional:expr $(; renews: $is_renewal:expr)?),*) => {$(
         impl Routed for $message {
             type Answer = $answer;
 
@@ -215,6 +233,11 @@ macro_rules! pipelined {
             fn takes_window(&self) -> bool {
                 self.options.as_ref().is_none_or(is_quorum)
             }
+
+            $(fn is_renewal(&self) -> bool {
+                let is_renewal: fn(&Self) -> bool = $is_renewal;
+                is_renewal(self)
+            })?
 
             fn stamp(answer: &$answer) -> Option<u64> {
                 answer.version.as_ref().map(|version| version.hlc)
@@ -248,7 +271,7 @@ pipelined! {
     GetRequest => GetResponse, Get: |_| false,
     DeleteRequest => DeleteResponse, Delete: |delete| delete.condition.is_some(),
     IncrementRequest => IncrementResponse, Increment: |_| true,
-    TouchRequest => TouchResponse, Touch: |_| true
+    TouchRequest => TouchResponse, Touch: |_| true; renews: |touch| touch.condition.is_some()
 }
 
 impl Routed for TransactRequest {
@@ -365,9 +388,8 @@ impl Client {
         let mut tried = vec![first.address.clone()];
         let mut backoff = Backoff::default();
         let mut next = last.next;
-        // A retry with little time left may time out, which would turn "nothing was done" into an unknown outcome.
-        let least = LEAST_TIME.max(self.config.timeout / 10);
         loop {
+            let least = least_time(&last.status, self.config.timeout);
             if next == Next::Again {
                 tried.pop();
             }
@@ -423,7 +445,7 @@ impl Client {
     async fn ask<Q: Routed>(
         &self,
         call: &Call<'_, Q>,
-        node: &Node,
+        node: &Arc<Node>,
         bypasses: bool,
         time_limit: Duration,
     ) -> Result<Q::Answer, Failure> {
@@ -453,26 +475,38 @@ impl Client {
         ended
     }
 
-    /// Makes sure that a node is alive, and waits until a connection has capacity.
+    /// Waits until a connection has capacity, and makes sure that its node is alive.
+    ///
+    /// A call without capacity only waits. If a hundred thousand of them watched the node, their timers would keep the
+    /// runtime from reading its answer.
     pub(super) async fn ready<'a, Q: Routed>(
         &self,
         call: &Call<'_, Q>,
-        node: &'a Node,
+        node: &'a Arc<Node>,
         end: Instant,
     ) -> Result<Ready<'a>, Failure> {
-        self.ring.must_answer_first(node, call.key, end).await.map_err(|status| Failure {
+        let silent = |status| Failure {
             status: unsent(&status, &node.address),
             next: Next::Another,
             silent: true,
             is_unsent: true,
-        })?;
-        let Some((connection, _permit)) = permit(node, call.message.size(), call.op == Op::Read, end).await
-        else {
-            let text =
-                format!("too many requests to {} are in progress: this one was not sent", node.address);
-            let status = status::exhausted(text);
-            return Err(Failure { status, next: Next::Nothing, silent: false, is_unsent: true });
         };
+        let mut waiting = std::pin::pin!(node.permit(call.message.size(), call.op == Op::Read));
+        let (connection, _permit) = if call.message.is_renewal() {
+            (node.for_renewals(), None)
+        } else if let Poll::Ready(capacity) = futures_util::poll!(&mut waiting) {
+            capacity
+        } else {
+            // The node may hang with all the capacity, so one call finds that out for all.
+            if !node.is_greeted() {
+                self.ring.must_answer_first(node, call.key, end).await.map_err(silent)?;
+            }
+            within_half(end, waiting).await.ok_or_else(|| match node.is_shunned() {
+                true => silent(Status::deadline_exceeded("no answer in time")),
+                false => Failure::crowded(node),
+            })?
+        };
+        self.ring.must_answer_first(node, call.key, end).await.map_err(silent)?;
         Ok(Ready { node, connection, _permit, now: Instant::now(), end })
     }
 
@@ -562,19 +596,11 @@ impl Client {
     }
 }
 
-/// Waits for capacity on a connection to a node; `None` if there is none early enough before `end`.
-async fn permit(
-    node: &Node,
-    size: usize,
-    brings: bool,
-    end: Instant,
-) -> Option<(&Connection, Option<SemaphorePermit<'_>>)> {
-    let mut waiting = std::pin::pin!(node.permit(size, brings));
-    if let Poll::Ready(permit) = futures_util::poll!(&mut waiting) {
-        return Some(permit);
-    }
-    let waited = tokio::time::timeout_at(end, waiting).await.ok();
-    waited.filter(|_| end.saturating_duration_since(Instant::now()) >= LEAST_TIME)
+/// Waits for half of the time until `end`. The node needs the other half.
+async fn within_half<T>(end: Instant, waiting: impl Future<Output = T>) -> Option<T> {
+    let until = end - end.saturating_duration_since(Instant::now()) / 2;
+    let waited = tokio::time::timeout_at(until, waiting).await.ok();
+    waited.filter(|_| Instant::now() < until && until + LEAST_TIME <= end)
 }
 
 /// The status of a request that was not sent, because the node could not be reached or did not answer before.
@@ -630,7 +656,6 @@ mod tests {
     use crate::client::{ClientConfig, ClientError};
     use crate::core::testing::ring_of;
     use std::io;
-    use std::sync::Arc;
 
     #[tokio::test]
     async fn an_unreachable_node_is_not_mistaken_for_an_overloaded_one() {
@@ -720,7 +745,8 @@ mod tests {
             (status::unavailable("no quorum"), Next::Later, Next::Later),
             (status::unknown(Code::Aborted, "lost a race"), Next::Later, Next::Nothing),
             (Status::internal("a broken disk"), Next::Later, Next::Nothing),
-            (status::exhausted("too much to do"), Next::Nothing, Next::Nothing),
+            (status::exhausted("the disks are full"), Next::Nothing, Next::Nothing),
+            (status::overloaded("too much to do"), Next::Later, Next::Later),
             (Status::invalid_argument("no key"), Next::Nothing, Next::Nothing),
             (Status::not_found("no such key"), Next::Nothing, Next::Nothing),
         ];

@@ -169,6 +169,12 @@ impl ClientError {
         matches!(self, ClientError::Refused(message) if message.starts_with(LOST_VALUE))
     }
 
+    /// Whether the request was refused because of [overload](ClientError::Exhausted), and not for lack of space.
+    #[cfg(feature = "bin")]
+    pub(crate) fn is_overload(&self) -> bool {
+        matches!(self, ClientError::Exhausted(message) if message == crate::wire::texts::OVERLOADED)
+    }
+
     /// The error of a read. A read changes nothing, so its outcome is never unknown.
     pub(crate) fn of_read(status: Status) -> Self {
         match status.into() {

@@ -16,6 +16,8 @@ use crate::wire::location::GetLayoutRequest;
 use crate::wire::tls::Tls;
 use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, PIPELINED_BYTES, channel, convert, status};
 use arc_swap::ArcSwap;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -44,12 +46,16 @@ const PERMITS: usize = MAX_CONNECTION_BYTES / PERMIT_BYTES;
 /// The most watches on one connection. A node takes more calls, because those that have ended count for a moment.
 const WATCHES: u32 = MAX_STREAMS / 2;
 
+type Greeting = Shared<BoxFuture<'static, Result<(), Status>>>;
+
 pub(super) struct Node {
     pub(super) address: Address,
     /// The ring that the node has to be in.
     pub(super) ring: RingId,
     connections: Vec<Connection>,
     next: AtomicUsize,
+    /// Renewals of locks have a connection of their own, so that they wait behind no other requests.
+    for_renewals: Connection,
     /// Capacity for requests: as many permits as the node accepts on these connections at the same time. A large
     /// request takes several.
     permits: Semaphore,
@@ -61,8 +67,8 @@ pub(super) struct Node {
     answered_ms: AtomicU64,
     /// The bits of its [`Slowest`] recent answer.
     slowest: AtomicU64,
-    /// Held while one request checks whether the node is alive, so that others wait for its result.
-    greeting: tokio::sync::Mutex<()>,
+    /// The check whether the node is alive, while one is in progress. All requests share it.
+    greeting: Mutex<Option<Greeting>>,
     /// The connections for watches. A node closes one whose messages are not read, and that must not break requests.
     for_watches: Mutex<Vec<Arc<Channel>>>,
 }
@@ -77,19 +83,34 @@ impl Node {
             ring,
             connections,
             next: AtomicUsize::new(0),
+            for_renewals: Connection::new(address, ring, tls),
             permits,
             found: AtomicUsize::new(MAX_VALUE_BYTES),
             shun: AtomicU64::new(0),
             for_watches: Mutex::default(),
             answered_ms: AtomicU64::new(0),
             slowest: AtomicU64::new(0),
-            greeting: tokio::sync::Mutex::default(),
+            greeting: Mutex::default(),
         }
     }
 
     fn connection(&self) -> &Connection {
         let at = self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len();
         &self.connections[at]
+    }
+
+    pub(super) fn for_renewals(&self) -> &Connection {
+        &self.for_renewals
+    }
+
+    /// Whether a check is in progress that it is alive.
+    pub(super) fn is_greeted(&self) -> bool {
+        self.greeting.lock().is_some()
+    }
+
+    /// Whether it has failed, and not answered since.
+    pub(super) fn is_shunned(&self) -> bool {
+        self.shun.load(Ordering::Relaxed) != 0
     }
 
     pub(super) fn channel(&self) -> Channel {
@@ -393,18 +414,22 @@ impl Ring {
     ///
     /// This costs nothing if the node has just answered another request. Otherwise it sends a short request, which
     /// takes at most a quarter of `time`.
-    pub(super) async fn must_answer(&self, node: &Node, time: Duration) -> Result<(), Status> {
+    pub(super) async fn must_answer(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        time: Duration,
+    ) -> Result<(), Status> {
         match self.trusts(node) {
             true => Ok(()),
-            false => self.greet(node, time, || self.trusts(node)).await,
+            false => self.greet(node, time).await,
         }
     }
 
     /// The same for a request that other nodes can take. It also fails if the node is silent, and the next node for
     /// the key answers first. So a slow network is not mistaken for a node that hangs.
     pub(super) async fn must_answer_first(
-        &self,
-        node: &Node,
+        self: &Arc<Self>,
+        node: &Arc<Node>,
         key: &[u8],
         end: Instant,
     ) -> Result<(), Status> {
@@ -415,8 +440,7 @@ impl Ring {
         let another_answers = || async {
             tokio::time::sleep(Duration::from_millis(node.silence_ms(self.elapsed_ms()))).await;
             let other = self.another(key, std::slice::from_ref(&node.address))?;
-            let asked_ms = self.elapsed_ms();
-            self.greet(&other, time, || other.answered_ms.load(Ordering::Relaxed) > asked_ms).await.ok()
+            self.greet(&other, time).await.ok()
         };
         // The box keeps the future of every request small.
         Box::pin(async {
@@ -437,26 +461,32 @@ impl Ring {
         answered != 0 && self.elapsed_ms().saturating_sub(answered) <= TRUSTED_MS
     }
 
-    /// Sends a short request to a node, unless it `has_answered` when the checks of other requests have ended.
-    async fn greet(
-        &self,
-        node: &Node,
-        time: Duration,
-        has_answered: impl Fn() -> bool,
-    ) -> Result<(), Status> {
-        let greeted = async {
-            let _others_wait = node.greeting.lock().await;
-            if !has_answered() {
-                let sent_ms = self.elapsed_ms();
-                // `u64::MAX` keeps the node from sending its layout, which is large. The background task fetches it.
-                self.learn_from(node, u64::MAX, 0).await?;
-                let now_ms = self.elapsed_ms();
-                node.took(now_ms - sent_ms, now_ms);
-            }
-            Ok(())
+    /// Waits for a node to answer a short request. That has a task of its own, so it goes on when a caller gives up.
+    /// Otherwise a program with very many calls would never get an answer through.
+    async fn greet(self: &Arc<Self>, node: &Arc<Node>, time: Duration) -> Result<(), Status> {
+        let begin = || {
+            let task = tokio::spawn(self.clone().send_greeting(node.clone()));
+            task.map(|ended| ended.unwrap_or_else(|_| Err(Status::cancelled("the runtime has stopped"))))
+                .boxed()
+                .shared()
         };
-        let greeted = channel::within(SIGN_OF_LIFE.min(time / 4), greeted).await;
+        let greeting = {
+            let mut greeting = node.greeting.lock();
+            // The task may have ended with its runtime.
+            greeting.take_if(|it| it.peek().is_some());
+            greeting.get_or_insert_with(begin).clone()
+        };
+        let greeted = channel::within(SIGN_OF_LIFE.min(time / 4), greeting).await;
         greeted.inspect_err(|status| self.failed(node, status))
+    }
+
+    async fn send_greeting(self: Arc<Self>, node: Arc<Node>) -> Result<(), Status> {
+        let sent_ms = self.elapsed_ms();
+        // `u64::MAX` keeps the node from sending its layout, which is large. The background task fetches it.
+        let answer = self.learn_from(&node, u64::MAX, 0).await;
+        node.greeting.lock().take();
+        let now_ms = self.elapsed_ms();
+        answer.map(|_| node.took(now_ms - sent_ms, now_ms))
     }
 
     /// All nodes, for a request that any of them can answer. Nodes that the client avoids come last; this is decided

@@ -246,7 +246,7 @@ impl Scan<'_> {
     /// Waits for the next message of a node as long as that node is alive, until the deadline.
     async fn message(
         &self,
-        node: &Node,
+        node: &Arc<Node>,
         stream: &mut Streaming<ScanResponse>,
         deadline: Instant,
     ) -> Result<Option<ScanResponse>, Status> {

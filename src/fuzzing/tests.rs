@@ -261,6 +261,7 @@ fn store_seeds() -> Vec<Seed> {
             to: id_bytes(2),
             ring_id: id_bytes(3),
             takes_flat: false,
+            admits: false,
         }),
         flat: Bytes::new(),
         questions: vec![

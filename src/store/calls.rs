@@ -1,7 +1,7 @@
 //! What front ends and the other parts give to the node's coordinator, and how they get its results.
 
 use super::error::StoreError;
-use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Waiter};
+use crate::core::coordinator::{Client, Input, Limit, Operation, Reply, Request, Waiter};
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::judge::{Judged, Judging};
 use crate::core::request::quorum::Consistency;
@@ -83,7 +83,9 @@ pub(super) struct Caller {
     pub(super) number: u64,
     /// Whether it is another node, and not a client.
     pub(super) is_routed: bool,
-    pub(super) client: Access,
+    pub(super) access: Access,
+    /// See [`Waiter::client`].
+    pub(super) client: Option<Client>,
     /// See [`Call::commands`].
     pub(super) commands: u32,
 }
@@ -91,6 +93,10 @@ pub(super) struct Caller {
 impl Waiter for Caller {
     fn is_gone(&self) -> bool {
         self.to.is_gone(self.number)
+    }
+
+    fn client(&self) -> Option<Client> {
+        self.client
     }
 }
 

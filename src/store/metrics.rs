@@ -314,7 +314,7 @@ impl Metrics {
         );
         self.counter(
             "requests_rejected_total",
-            "Requests that were refused at once, because too many were in progress.",
+            "Requests that were refused, because the node was overloaded.",
             Some(requests.refused.load(Ordering::Relaxed)),
         );
         self.gauge(

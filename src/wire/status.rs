@@ -3,7 +3,7 @@
 //!
 //! - `UNAVAILABLE` with `RetryInfo`: nothing was done. The client can retry.
 //! - `RESOURCE_EXHAUSTED` with `RetryInfo`: nothing was done, because the node is overloaded or has no space. An
-//!   immediate retry would make that worse.
+//!   immediate retry would make that worse. For overload, there is also `ErrorInfo` with the reason `OVERLOADED`.
 //! - `FAILED_PRECONDITION` with `ErrorInfo` and the reason `CONDITION_NOT_MET`: the condition of a write did not hold.
 //! - `ABORTED` or `DEADLINE_EXCEEDED` with `ErrorInfo` and the reason `OUTCOME_UNKNOWN`: the request may have been
 //!   done.
@@ -14,7 +14,7 @@
 use super::convert;
 use super::pipe::Unanswered;
 use super::store::{Failure, Reason};
-use super::texts::{LOST_VALUE, MAYBE};
+use super::texts::{self, LOST_VALUE, MAYBE};
 use crate::core::record::Version;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::protocol::CONDITIONAL_WRITES;
@@ -28,6 +28,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 const OUTCOME_UNKNOWN: &str = "OUTCOME_UNKNOWN";
 const CONDITION_NOT_MET: &str = "CONDITION_NOT_MET";
 const OTHER_RING: &str = "OTHER_RING";
+const OVERLOADED: &str = "OVERLOADED";
 const WINDOW_REFUSED: &str = "WINDOW_REFUSED";
 
 /// The metadata of [`CONDITION_NOT_MET`] that has the version of the current value.
@@ -51,6 +52,13 @@ pub fn unavailable(message: impl Into<String>) -> Status {
 /// Nothing was done, because the node is overloaded or has no space. The client can retry later.
 pub fn exhausted(message: impl Into<String>) -> Status {
     nothing(Code::ResourceExhausted, message.into())
+}
+
+/// Nothing was done, because the node is overloaded. Unlike a full disk, that passes soon.
+pub fn overloaded(message: impl Into<String>) -> Status {
+    let mut details = ErrorDetails::with_retry_info(Some(RETRY_DELAY));
+    details.set_error_info(OVERLOADED, "thrifty", HashMap::new());
+    Status::with_error_details(Code::ResourceExhausted, message, details)
 }
 
 /// Nothing was done, because the call is for another ring than that of this layout. The client can try another node.
@@ -141,6 +149,9 @@ pub fn of_failure(failure: Failure) -> Status {
         _ if failure.outcome_unknown => unknown(code, failure.message),
         Code::Unavailable if failure.reason() == Reason::WindowRefused => window_refused(failure.message),
         Code::Unavailable => unavailable(failure.message),
+        Code::ResourceExhausted if texts::reason(&failure) == Reason::Overloaded => {
+            overloaded(failure.message)
+        }
         Code::ResourceExhausted => exhausted(failure.message),
         _ => Status::new(code, failure.message),
     }
@@ -166,6 +177,11 @@ pub fn outcome_unknown(status: &Status) -> bool {
 /// Whether the server said that it belongs to another ring.
 pub fn is_other_ring(status: &Status) -> bool {
     status.get_details_error_info().is_some_and(|info| info.reason == OTHER_RING)
+}
+
+/// Whether the server said that it is overloaded.
+pub fn is_overloaded(status: &Status) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.reason == OVERLOADED)
 }
 
 /// Whether the server refused the window of a write.

@@ -366,6 +366,7 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
         to: to.clone(),
         ring_id: ring_id.clone(),
         takes_flat: true,
+        admits: true,
     });
     let segments = vec![sp::SegmentDigest { segment: 70_000, digest: from.clone(), parts: 5, has: vec![9] }];
     vec![

@@ -36,8 +36,17 @@ impl Pipeline {
     }
 
     fn send(&self, requests: impl IntoIterator<Item = (u64, Request)>) {
-        let numbered =
-            |(number, request)| PipelinedRequest { number, request: Some(request), ..Default::default() };
+        self.send_with_timeout(requests, 0);
+    }
+
+    /// A timeout of 0 means the node's default.
+    fn send_with_timeout(&self, requests: impl IntoIterator<Item = (u64, Request)>, timeout_ms: u32) {
+        let numbered = |(number, request)| PipelinedRequest {
+            number,
+            request: Some(request),
+            timeout_ms,
+            ..Default::default()
+        };
         let requests = requests.into_iter().map(numbered).collect();
         self.requests.send(PipelineRequest { requests, cancelled: Vec::new() }).unwrap();
     }
@@ -100,7 +109,9 @@ fn requests_are_answered_by_their_numbers_and_fail_one_by_one() {
     let nodes = rig.ring_of(3);
     rig.wait(async {
         let mut pipeline = Pipeline::open(&nodes[0]).await;
-        pipeline.send((0..500).map(|number| (number, put(&format!("k{number}"), &format!("v{number}")))));
+        // A node admits a burst gradually, and refuses what has waited for half of its timeout.
+        let burst = (0..500).map(|number| (number, put(&format!("k{number}"), &format!("v{number}"))));
+        pipeline.send_with_timeout(burst, 60_000);
         let written = pipeline.receive(500).await.unwrap();
         assert!(written.values().all(|response| matches!(response, Response::Put(_))));
         let increment = IncrementRequest { key: "n".into(), by: 7, ..IncrementRequest::default() };

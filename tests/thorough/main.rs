@@ -28,6 +28,7 @@ mod killed;
 mod kubernetes;
 mod no_data;
 mod one_ring;
+mod overload;
 mod partition;
 mod redis;
 mod released;

@@ -14,7 +14,8 @@ pub(crate) async fn keep(layout: &Layout, to: NodeId, key: &str, version: Versio
     let address = &layout.member(to).unwrap().address;
     let mut peer = StorePeerServiceClient::connect(format!("http://{address}")).await.unwrap();
     let from = id_bytes(layout.ids().find(|id| *id != to).unwrap().0);
-    let hello = LinkHello { from, to: id_bytes(to.0), ring_id: id_bytes(layout.ring.0), takes_flat: false };
+    let hello =
+        LinkHello { from, to: id_bytes(to.0), ring_id: id_bytes(layout.ring.0), ..LinkHello::default() };
     let record = Record { version: Some(version), value: Some(value.to_owned().into()), ..Record::default() };
     let write = WriteQuestion {
         epoch: layout.epoch,

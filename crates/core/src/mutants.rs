@@ -148,10 +148,6 @@ mutants! {
         RunningCalledUndone,
         /// The requests of a sequence don't wait for each other.
         SequenceIgnored,
-        /// Pacing accepts the last request of a sequence first.
-        PacingReorders,
-        /// Pacing gives a sequence only one turn, however many of its requests wait.
-        PacingForgetsSequence,
         /// A program is put off although its round has run it.
         PutOffAfterRunning,
         /// A puller reports that it has gathered all segments before they are durable.
@@ -426,8 +422,36 @@ mutants! {
         AnsweredUnsynced,
     }
 
+    /// The bugs that the simulator's scenes of overload have to find.
+    OVERLOAD {
+        /// All requests have the same cost.
+        CostIgnoresBytes,
+        /// Requests that have failed count as work that was done.
+        FailuresRaiseLimit,
+        /// The limit follows the last span alone.
+        RateNotAveraged,
+        /// No request begins above the limit, even if its flow is within its share.
+        SharesIgnored,
+        /// Each connection gets the turns of a whole client.
+        ConnectionsCountAsClients,
+        /// After a refusal, a client's next request waits behind all others again.
+        RefusalLosesTurn,
+        /// The span is the same at any distance.
+        DistanceIgnored,
+        /// The second round trip of a forwarded request counts as time in a queue.
+        ForwardingIgnored,
+        /// The limit follows the average even while requests wait and the ring is idle.
+        NoSlowStart,
+        /// A node with a long span never lowers its limit to measure again.
+        NeverProbes,
+        /// A slow owner carries out all writes in its queue, however old.
+        LateWritesKept,
+    }
+
     // Each of these has a scenario of the model, or a test of its own.
     _ {
+        /// The last request of a flow begins first.
+        QueueReorders,
         /// After a refusal and a pause, a coordinator takes the very next stamp.
         NoLeap,
         /// The ring removes a member by itself although no other one can take its copies.

@@ -8,6 +8,7 @@
 
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::clock::{Clock, Stamp};
+use crate::core::replica::backlog;
 use crate::core::replica::batch::{Batch, Kind, MOST_ITEMS};
 use crate::core::request::question::Answer;
 use crate::core::ring::node::Moment;
@@ -80,8 +81,8 @@ pub enum Group {
 }
 
 enum Job {
-    /// Carry out writes, and answer when they are durable.
-    Write(Batch, Asker),
+    /// Carry out writes that have arrived then, and answer when they are durable.
+    Write(Batch, Moment, Asker),
     /// Send these answers after the next sync, because they show data that is not durable yet.
     Hold(Vec<Answer>, Asker),
 }
@@ -212,7 +213,7 @@ impl Committer {
         let count = batch.count();
         match (&self.jobs, batch.writes()) {
             (Some(_), true) => {
-                self.commit(batch.bytes(), count, done(count), |asker| Job::Write(batch, asker))
+                self.commit(batch.bytes(), count, done(count), |asker| Job::Write(batch, self.now(), asker))
             }
             (Some(_), false) if self.slow_reads.expected() => {
                 let (committer, mut unused) = (self.clone(), Some(done(count)));
@@ -359,16 +360,17 @@ fn commit_all(
 ) -> Result<(), StorageError> {
     let replica = &*marker.replica;
     let (mut batches, mut askers, mut held) = (Vec::new(), Vec::new(), Vec::new());
-    let mut last_commit = 0;
+    let (mut last_writes, mut last_commit) = (0, Moment::ZERO);
     while let Some(first) = inbox.blocking_recv() {
-        if last_commit >= MANY {
+        if last_writes >= MANY {
             std::thread::sleep(GATHER);
         }
-        let (mut bytes, mut writes) = (0, 0);
+        let (mut bytes, mut writes, now) = (0, 0, started.elapsed());
         let mut next = Some(first);
         while let Some(job) = next.take() {
             match job {
-                Job::Write(batch, asker) => {
+                Job::Write(_, arrived, _) if backlog::is_late(arrived, last_commit, now) => {}
+                Job::Write(batch, _, asker) => {
                     (bytes, writes) = (bytes + batch.bytes(), writes + batch.count());
                     askers.push((batch.count(), asker));
                     batches.push(batch);
@@ -379,7 +381,7 @@ fn commit_all(
                 next = inbox.try_recv().ok();
             }
         }
-        last_commit = writes;
+        (last_writes, last_commit) = (writes, now);
         watchdog.begins();
         space.look(replica);
         let barrier = replica.barrier_until().filter(|_| !batches.is_empty());

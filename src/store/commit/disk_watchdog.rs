@@ -16,6 +16,9 @@ use tokio::time::Interval;
 /// A batch that takes longer is logged. A busy disk takes a small fraction of it.
 const LONG: Duration = Duration::from_secs(5);
 
+/// A batch that takes longer is *slow*: its clients notice the wait. It is several syncs of a rotating disk.
+const SLOW: Duration = Duration::from_millis(50);
+
 /// Detects that a batch of writes takes too long, and counts how long the disk takes to sync.
 pub(in crate::store) struct DiskWatchdog {
     state: Mutex<State>,
@@ -29,6 +32,8 @@ const LATEST: usize = 1000;
 struct State {
     /// When the current batch began.
     since: Option<Instant>,
+    /// When the last slow batch ended.
+    slow_at: Option<Instant>,
     /// Whether the log says that the disk hangs.
     logged: bool,
     /// How long the latest syncs took.
@@ -80,7 +85,16 @@ impl DiskWatchdog {
 
     /// The batch is durable.
     pub(in crate::store) fn ends(&self) {
-        self.state().since = None;
+        let mut state = self.state();
+        if state.since.take().is_some_and(|since| since.elapsed() >= SLOW) {
+            state.slow_at = Some(Instant::now());
+        }
+    }
+
+    /// Whether the current batch is slow, or one that has ended within this time.
+    pub(in crate::store) fn was_slow_within(&self, time: Duration) -> bool {
+        let State { since, slow_at, .. } = *self.state();
+        since.is_some_and(|since| since.elapsed() >= SLOW) || slow_at.is_some_and(|at| at.elapsed() < time)
     }
 
     /// Whether the disk hung at the last look.

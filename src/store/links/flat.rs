@@ -14,6 +14,8 @@
 //! | 6 reply | its [kind](REPLIES) (1), [consistency](CONSISTENCIES) (1), epoch (8), sum (8), and the rest as a record |
 //! | 7 not found | nothing |
 //!
+//! Only an increment has a sum. Other replies have [`Reply::value_bytes`] in its place, or 0 up to version 0.4.0.
+//!
 //! The body of a request begins with `timeout_ms` (4), `deadline_us` (8), its consistency (1), whether it falls back to
 //! one owner (1), and its key (2 + n). If 64 is added to its kind, its [`Window`] comes next: the id, the epoch, the floor
 //! and the ceiling (8 each), and whether it is a repeat (1). Then follows:
@@ -171,7 +173,8 @@ pub(crate) fn result_to(
         let Some((head, reply)) = reply else { return put_item(number, NOT_FOUND, out, |_| {}) };
         put_item(number, REPLY, out, |out| {
             out.extend_from_slice(&head);
-            out.extend_from_slice([reply.epoch.to_be_bytes(), reply.sum.to_be_bytes()].as_flattened());
+            let sum = if reply.kind == RequestKind::Increment { reply.sum } else { reply.value_bytes as i64 };
+            out.extend_from_slice([reply.epoch.to_be_bytes(), sum.to_be_bytes()].as_flattened());
             let mut record = Record::value(reply.version, take(&mut reply.value));
             (record.content_type, record.expires_at_ms) =
                 (take(&mut reply.content_type), reply.expires_at_ms);
@@ -255,7 +258,11 @@ impl Item {
         let (epoch, sum) = (first_number(&mut body)?, first_number(&mut body)?.cast_signed());
         let Record { version, value, content_type, expires_at_ms, .. } = self.record(body)?;
         let reply = Reply::new(kind, version, consistency, epoch);
-        Some(Ok(Box::new(Reply { value: value?, content_type, expires_at_ms, sum, ..reply })))
+        let reply = match kind {
+            RequestKind::Increment => Reply { sum, ..reply },
+            _ => Reply { value_bytes: usize::try_from(sum).ok()?, ..reply },
+        };
+        Some(Ok(Box::new(Reply { value: value?, content_type, expires_at_ms, ..reply })))
     }
 
     /// A forwarded request, which is checked like that of a client.

@@ -435,7 +435,7 @@ impl Links {
         let links = Arc::downgrade(self);
         let report = move |outcomes| _ = links.upgrade().map(|links| links.report(to, outcomes));
         let (from, ring_id) = (id_bytes(self.ring.me.0), id_bytes(ring.0));
-        let hello = LinkHello { from, to: id_bytes(to.0), ring_id, takes_flat: true };
+        let hello = LinkHello { from, to: id_bytes(to.0), ring_id, takes_flat: true, admits: true };
         let hello = LinkRequest { hello: Some(hello), ..LinkRequest::default() };
         Pipe::reporting_to(report, hello, |frames| call(channel, frames))
     }

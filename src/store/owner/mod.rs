@@ -2,8 +2,10 @@
 //!
 //! `questions` answers coordinators, and `scans` reads parts of segments for their scans. [`segments`] serves handoff
 //! and repair. `expiry` has the time by which values have expired, and `housekeeping` watches the disk and frees space.
-//! `sending` counts what a leaving node has sent, and `snapshots` answers backups.
+//! `sending` counts what a leaving node has sent, and `snapshots` answers backups. `busy` tells when such work has to
+//! give way to clients.
 
+mod busy;
 mod expiry;
 mod housekeeping;
 mod questions;
@@ -25,6 +27,7 @@ use crate::location::state::NodeState;
 use crate::replica::{Refusal, Replica};
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
@@ -53,6 +56,8 @@ pub(crate) struct Owner {
     /// Limits the threads that read them.
     page_readers: Semaphore,
     pub(super) sending: sending::Sending,
+    /// Until when its queue makes it count as [`busy`], by the steady clock.
+    busy_until_ms: AtomicU64,
     /// Why the storage failed, once it has.
     failed: watch::Sender<Option<String>>,
 }
@@ -77,6 +82,7 @@ impl Owner {
             pages: Semaphore::new(scans::MAX_PAGES),
             page_readers: Semaphore::new(scans::PAGE_READERS),
             sending: sending::Sending::default(),
+            busy_until_ms: AtomicU64::new(0),
             failed: watch::Sender::default(),
         }
     }

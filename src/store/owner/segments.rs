@@ -171,9 +171,9 @@ async fn serve_segment(
     let (mut after, mut sent) = (None::<Bytes>, Instant::now());
     loop {
         let asked = wanted.clone();
-        let page = owner
-            .with_replica(move |replica| replica.page_for(epoch, &asked, after.as_deref(), READ_PAGE_BYTES))
-            .await?;
+        let read =
+            owner.with_replica(move |it| it.page_for(epoch, &asked, after.as_deref(), READ_PAGE_BYTES));
+        let page = owner.giving_way(read).await?;
         after = page.next;
         owner.sending.count(&page.records);
         let keyed = |(key, record)| KeyedRecord { key, record: Some(convert::record_to(record)) };

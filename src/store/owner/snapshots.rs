@@ -16,7 +16,8 @@ impl Owner {
         match ask {
             SnapshotAsk::Digests(_) | SnapshotAsk::Page(..) => {
                 let _being_read = self.pages.try_acquire().map_err(busy)?;
-                self.read_pages(move |owner| owner.answer_backup_here(&ask, StoreError::Missing)).await
+                let read = self.read_pages(move |owner| owner.answer_backup_here(&ask, StoreError::Missing));
+                self.giving_way(read).await
             }
             _ => self.blocking(move |owner| owner.answer_backup_here(&ask, StoreError::Unavailable)).await,
         }

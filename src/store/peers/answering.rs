@@ -2,7 +2,7 @@
 
 use super::Peers;
 use super::inbound_links::InboundLink;
-use crate::core::coordinator::{Declined, Reply};
+use crate::core::coordinator::{Client, Declined, Reply};
 use crate::core::record::clock::Stamp;
 use crate::core::replica::batch::{Batch, Kind, Questions};
 use crate::core::request::question::{Answer, Question};
@@ -101,11 +101,12 @@ impl Peers {
             false => stranger,
         };
         let answers = AnswerSender { queue: queue.clone(), takes_flat: hello.takes_flat };
+        let client = (!hello.admits).then_some(Client { id: from.low(), connection: 0 });
         let questions = async {
             while queue.wait_for_capacity().await
                 && let Some(frame) = frames.message().await?
             {
-                self.answer_all(from, frame, &answers).await?;
+                self.answer_all(from, client, frame, &answers).await?;
             }
             Ok(())
         };
@@ -124,10 +125,11 @@ impl Peers {
         Ok(convert::node_id(from)?)
     }
 
-    /// Begins to answer the questions of one frame.
+    /// Begins to answer the questions of one frame. With a `client`, its requests wait in this node's queue.
     async fn answer_all(
         &self,
         from: NodeId,
+        client: Option<Client>,
         frame: pb::LinkRequest,
         answers: &AnswerSender,
     ) -> Result<(), StoreError> {
@@ -173,9 +175,9 @@ impl Peers {
         batches.extend(translated.into_batches());
         match self.requests.budget.hold(calls.iter().map(|call| call.request.bytes()).sum()) {
             Ok(_) if calls.is_empty() => {}
-            Ok(_held) => self.requests.begin(
+            Ok(_held) => self.requests.begin_forwarded(
+                client,
                 calls,
-                true,
                 &(Arc::new(Forwarder { answers: answers.clone(), _held }) as _),
             ),
             Err(full) => calls.iter().for_each(|call| answers.result(call.number, Err(full.clone().into()))),
@@ -273,7 +275,11 @@ mod tests {
         let ask = pb::WriteQuestion { epoch, key: "k".into(), record: written, write_back: false };
         let question = pb::Question { number: 1, ask: Some(question::Ask::Write(ask)), ..Default::default() };
         let frame = pb::LinkRequest { questions: vec![question], ..Default::default() };
-        store.peers.answer_all(NodeId(2), frame, &AnswerSender { queue, takes_flat: true }).await.unwrap();
+        store
+            .peers
+            .answer_all(NodeId(2), None, frame, &AnswerSender { queue, takes_flat: true })
+            .await
+            .unwrap();
         let answer = answers.next().await.unwrap().unwrap().answers.remove(0).answer;
         assert!(matches!(answer, Some(answer::Answer::Silence(_))), "{answer:?}");
         let version = record.version.unwrap();

@@ -86,7 +86,7 @@ impl Requests {
             Failure::Undone(key, why) => match self.of_key(key, *why, layout) {
                 (StoreError::Aborted(_) | StoreError::TimedOut(_), text) => nothing_done(&text),
                 (StoreError::Unavailable(_), text) => StoreError::Unavailable(text),
-                (StoreError::Exhausted(_) | StoreError::Overloaded, text) => StoreError::Exhausted(text),
+                (StoreError::Exhausted(_), text) => StoreError::Exhausted(text),
                 (StoreError::ValueLost(why), _) if !request.reads() => {
                     StoreError::ValueLost(format!("{why}, without other keys; nothing was done"))
                 }
@@ -103,10 +103,7 @@ impl Requests {
                  client's requests"
             )),
             Failure::NoTransactions => StoreError::Unsupported(NO_TRANSACTIONS.into()),
-            Failure::Overloaded => StoreError::Overloaded,
-            Failure::CoordinatorOverloaded => {
-                StoreError::exhausted("the key's coordinator is overloaded; nothing was done")
-            }
+            Failure::Overloaded | Failure::CoordinatorOverloaded => StoreError::Overloaded,
             Failure::Crowded => nothing_done("too many requests for this key are waiting"),
             Failure::KeyBusy => nothing_done("timed out while waiting for other requests for this key"),
             Failure::Late => nothing_done("the deadline passed before this node could begin the request"),

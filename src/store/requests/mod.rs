@@ -20,7 +20,7 @@ use super::owner::Owner;
 use super::ring::Ring;
 use super::traffic::Traffic;
 use crate::cache::{Cache, CacheConfig};
-use crate::core::coordinator::{Input, Limit, Operation, Reply, Request, Submitted};
+use crate::core::coordinator::{Client, Input, Limit, Operation, Reply, Request, Submitted};
 use crate::core::group::GroupName;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
@@ -32,6 +32,7 @@ use crate::wire::convert;
 use crate::wire::trace::Trace;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -55,7 +56,7 @@ pub(crate) struct Requests {
     pub(super) cache: Cache,
     pub(super) counters: Counters,
     pub(crate) traffic: Arc<Traffic>,
-    /// How many requests were refused at once, because too many were in progress.
+    /// How many requests were refused, because the node was overloaded.
     pub(super) refused: AtomicU64,
     in_flight: AtomicUsize,
     sequences: AtomicU64,
@@ -84,6 +85,13 @@ async fn only(begin: impl FnOnce(&Arc<dyn Recipient>)) -> Result<Reply, StoreErr
     let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
     begin(&(Arc::new(Mutex::new(Some(sender))) as Arc<dyn Recipient>));
     result.await.map_err(|_dropped| stopped())?.map(|reply| *reply)
+}
+
+/// A client is a user at an address.
+fn client_of(access: &Access) -> Client {
+    let id = BuildHasherDefault::<DefaultHasher>::new()
+        .hash_one((access.user(), access.origin().map(|origin| origin.ip())));
+    Client { id, connection: access.origin().map_or(0, |origin| origin.port()) }
 }
 
 /// Fails for a key or a prefix that is thrifty's own.
@@ -158,15 +166,27 @@ impl Requests {
             }
             false
         });
-        self.begin_for(access, calls, false, to);
+        self.begin_for(access, Some(client_of(access)), calls, false, to);
     }
 
-    /// Gives requests of a node to the coordinator. See [`Submitted::is_routed`].
-    pub(super) fn begin(&self, calls: Vec<Call>, is_routed: bool, to: &Arc<dyn Recipient>) {
-        self.begin_for(&Access::FULL, calls, is_routed, to);
+    /// Begins requests that another node has forwarded. If it has not admitted them, they wait as those of `client`.
+    pub(super) fn begin_forwarded(&self, client: Option<Client>, calls: Vec<Call>, to: &Arc<dyn Recipient>) {
+        self.begin_for(&Access::FULL, client, calls, true, to);
     }
 
-    fn begin_for(&self, client: &Access, calls: Vec<Call>, is_routed: bool, to: &Arc<dyn Recipient>) {
+    /// Begins requests of this node itself. Those that it may forward are for clients, as for a watch, so they queue.
+    fn begin(&self, calls: Vec<Call>, is_routed: bool, to: &Arc<dyn Recipient>) {
+        self.begin_for(&Access::FULL, (!is_routed).then(|| client_of(&Access::FULL)), calls, is_routed, to);
+    }
+
+    fn begin_for(
+        &self,
+        access: &Access,
+        client: Option<Client>,
+        calls: Vec<Call>,
+        is_routed: bool,
+        to: &Arc<dyn Recipient>,
+    ) {
         let submitted = |Call { number, mut request, sequence, limit, commands }| {
             if request.fallback_to_one && self.ring.location().is_strict() {
                 Arc::make_mut(&mut request).fallback_to_one = false;
@@ -174,7 +194,14 @@ impl Requests {
             self.forget_cached(&request);
             Submitted {
                 request,
-                waiter: Caller { to: to.clone(), number, is_routed, client: client.clone(), commands },
+                waiter: Caller {
+                    to: to.clone(),
+                    number,
+                    is_routed,
+                    access: access.clone(),
+                    client,
+                    commands,
+                },
                 is_routed,
                 sequence,
                 limit,
@@ -211,14 +238,23 @@ impl Requests {
     }
 
     /// Carries out one request of a client.
+    ///
+    /// A refusal never comes before half of the timeout, not even when the queue is full. Callers that send their next
+    /// request at once would otherwise use up the processor with refusals, each of which costs as much as an answer.
     pub(crate) async fn carry_out(
         self: &Arc<Self>,
         request: Request,
         timeout: Duration,
         access: &Access,
     ) -> Result<Reply, StoreError> {
-        let call = self.call(0, request, Instant::now() + timeout);
-        only(|to| self.submit(vec![call], access, to)).await
+        let arrived = Instant::now();
+        let call = self.call(0, request, arrived + timeout);
+        let result = only(|to| self.submit(vec![call], access, to)).await;
+        if matches!(result, Err(StoreError::Overloaded)) {
+            // Boxed, because each request in progress would otherwise have the timer's size.
+            Box::pin(tokio::time::sleep_until(arrived + timeout / 2)).await;
+        }
+        result
     }
 
     /// Carries out one request of this node itself.
@@ -274,5 +310,25 @@ impl Requests {
     /// How many requests have been submitted and have not ended, with those in the inbox.
     pub(super) fn in_flight(&self) -> usize {
         self.in_flight.load(Ordering::Acquire)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::ring_of;
+    use crate::store::tests::member_of;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_takes_half_of_the_timeout_even_if_the_queue_is_full() {
+        let requests = member_of(ring_of(3, 3, 4)).await.requests.clone();
+        let get = |key: u64| Request::new(key.to_string().into(), Operation::Get, Consistency::Quorum);
+        let (began, timeout, (to, _results)) = (Instant::now(), Duration::from_secs(2), channel());
+        // The other owners never answer.
+        let flood = (0..10_000).map(|key| requests.call(key, get(key), began + timeout));
+        requests.submit(flood.collect(), &Access::FULL, &to);
+        let refused = requests.carry_out(get(0), timeout, &Access::FULL).await;
+        assert!(matches!(refused, Err(StoreError::Overloaded)), "{refused:?}");
+        assert!(began.elapsed() >= timeout / 2);
     }
 }

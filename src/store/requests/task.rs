@@ -296,11 +296,15 @@ impl Task {
     }
 
     /// Counts a request that has ended, and gives its caller the result.
-    fn end(&mut self, Ended { request, waiter, result, took, waits }: Ended<Caller>) {
+    fn end(&mut self, Ended { request, waiter, result, took, waits, has_waited }: Ended<Caller>) {
         self.large -= usize::from(keys(&request) > MANY_KEYS);
         let requests = &self.requests;
-        if took.is_none() && matches!(result, Err(Failure::Overloaded)) {
+        let was_refused = matches!(result, Err(Failure::Overloaded));
+        if was_refused {
             requests.refused.fetch_add(1, Ordering::Relaxed);
+        }
+        if has_waited {
+            requests.owner.note_wait(self.now);
         }
         let mut result = result.map_err(|failure| requests.explain(failure, &request, &self.layout));
         let is_own =
@@ -322,14 +326,16 @@ impl Task {
         let is_seen = !is_own
             && !matches!(request.operation, Operation::Scan(_))
             && (took.is_some() || !waiter.is_routed);
+        let bytes = request.bytes() + result.as_deref().map_or(0, reply_bytes);
         let ended = Finished {
             request: &request,
-            client: &waiter.client,
+            client: &waiter.access,
             is_forwarded: waiter.is_routed,
             commands: waiter.commands,
-            bytes: (request.bytes() + result.as_deref().map_or(0, reply_bytes)) as u64,
+            bytes: if was_refused { 0 } else { bytes as u64 },
             took: waits.as_ref().map(|waits| waits.took()).or(took).unwrap_or_default(),
             waits: waits.as_deref(),
+            has_waited,
             error: result
                 .as_ref()
                 .err()

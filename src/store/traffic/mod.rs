@@ -51,6 +51,8 @@ pub(super) struct Finished<'a> {
     pub(super) bytes: u64,
     pub(super) took: Duration,
     pub(super) waits: Option<&'a Waits>,
+    /// See [`Ended::has_waited`](crate::core::coordinator::Ended::has_waited).
+    pub(super) has_waited: bool,
     pub(super) error: Option<&'a StoreError>,
 }
 
@@ -71,8 +73,19 @@ struct Sketches {
     connections: Sketch<(SocketAddr, String)>,
 }
 
-fn load(Rate { requests, bytes }: Rate) -> pb::Load {
-    pb::Load { requests_per_s: requests, bytes_per_s: bytes, ..pb::Load::default() }
+fn load(Rate { requests, bytes, waited, refused }: Rate) -> pb::Load {
+    let (requests_per_s, bytes_per_s, waited_per_s, refused_per_s) = (requests, bytes, waited, refused);
+    pb::Load { requests_per_s, bytes_per_s, waited_per_s, refused_per_s, ..pb::Load::default() }
+}
+
+/// The reverse of [`load`].
+fn rate(load: &pb::Load) -> Rate {
+    Rate {
+        requests: load.requests_per_s,
+        bytes: load.bytes_per_s,
+        waited: load.waited_per_s,
+        refused: load.refused_per_s,
+    }
 }
 
 fn of_client(client: &impl ToString, user: String, rate: Rate) -> pb::Load {
@@ -121,15 +134,23 @@ impl Traffic {
         done
     }
 
-    fn count(&self, Finished { request, client, commands, .. }: &Finished<'_>, sample: Sample, now: Moment) {
+    fn count(
+        &self,
+        Finished { request, client, commands, has_waited, error, .. }: &Finished<'_>,
+        sample: Sample,
+        now: Moment,
+    ) {
         let sample = Sample {
             weight: sample.weight * f64::from(*commands),
             bytes: sample.bytes / u64::from(*commands),
+            has_waited: *has_waited,
+            was_refused: matches!(error, Some(StoreError::Overloaded)),
         };
         let keys = request.keys().count().max(1);
         let step = keys.div_ceil(MOST_KEYS);
         let first = if step > 1 { self.ring.location().sources().random::<u32>() as usize % step } else { 0 };
-        let of_key = Sample { weight: sample.weight * step as f64, bytes: sample.bytes / keys as u64 };
+        let of_key =
+            Sample { weight: sample.weight * step as f64, bytes: sample.bytes / keys as u64, ..sample };
         let mut sketches = self.sketches.lock();
         sketches.all.count((), sample, now);
         for (key, ..) in request.keys().skip(first).step_by(step).filter(|(key, ..)| !is_internal(key)) {

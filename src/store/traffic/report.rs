@@ -73,15 +73,15 @@ impl Traffic {
 }
 
 fn cost(load: &pb::Load) -> f64 {
-    Rate { requests: load.requests_per_s, bytes: load.bytes_per_s }.cost()
+    super::rate(load).cost()
 }
 
 /// The largest sums of the loads with the same name, the largest first.
 fn summed(loads: Vec<pb::Load>) -> Vec<pb::Load> {
     let mut sums = BTreeMap::<_, Rate>::new();
-    for pb::Load { key, client, user, requests_per_s, bytes_per_s } in loads {
-        let sum = sums.entry((key, client, user)).or_default();
-        (sum.requests, sum.bytes) = (sum.requests + requests_per_s, sum.bytes + bytes_per_s);
+    for load in loads {
+        let rate = super::rate(&load);
+        *sums.entry((load.key, load.client, load.user)).or_default() += rate;
     }
     let mut sums = Vec::from_iter(sums);
     sums.sort_by(|(_, one), (_, other)| other.cost().total_cmp(&one.cost()));

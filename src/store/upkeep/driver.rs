@@ -161,6 +161,10 @@ impl Driver for Upkeep {
         self.ring.location().ring_time().now_ms
     }
 
+    fn is_busy(&self) -> bool {
+        self.owner.is_busy()
+    }
+
     fn liveness(&self, node: NodeId) -> Liveness {
         self.ring.location().liveness(node)
     }

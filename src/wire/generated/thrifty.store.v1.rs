@@ -788,6 +788,12 @@ pub struct Load {
     /// The bytes of keys and values in a second, in both directions.
     #[prost(double, tag = "5")]
     pub bytes_per_s: f64,
+    /// Those of the requests in a second that have waited in a node's queue for 20 ms or more.
+    #[prost(double, tag = "6")]
+    pub waited_per_s: f64,
+    /// Those of the requests in a second that a node has refused, because it was overloaded.
+    #[prost(double, tag = "7")]
+    pub refused_per_s: f64,
 }
 /// A request that was slow or has failed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1162,6 +1168,9 @@ pub struct LinkHello {
     /// Whether the node that asks understands LinkResponse.flat. Those up to version 0.3.0 don't.
     #[prost(bool, tag = "4")]
     pub takes_flat: bool,
+    /// Whether the requests that it forwards have passed its own queue. Those of nodes up to version 0.4.0 haven't.
+    #[prost(bool, tag = "5")]
+    pub admits: bool,
 }
 /// One question.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

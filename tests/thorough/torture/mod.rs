@@ -23,6 +23,7 @@
 mod backups;
 mod bank;
 mod cold;
+mod flood;
 mod group;
 pub(crate) mod history;
 pub(crate) mod judge;
@@ -110,7 +111,7 @@ fn torture(seeds: impl IntoIterator<Item = u64>) {
 
 #[test]
 fn fixed_seeds_have_every_condition_and_act() {
-    let conditions = "Damaged Reinstalled Removed Full Slow WrongClock Killed Paused CutOff";
+    let conditions = "Damaged Reinstalled Removed Full Slow WrongClock Killed Paused CutOff Overloaded";
     let acts = "Join Leave Replicas Restart Scrub Collection Backup Restore Handover SecondRing FastClocks";
     for word in conditions.split(' ').chain(acts.split(' ')) {
         assert!(FIXED.iter().any(|seed| has_line_with(*seed, word)), "{word}");

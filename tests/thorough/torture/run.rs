@@ -2,19 +2,20 @@
 
 use super::backups::{Backups, scan};
 use super::bank::Bank;
-use super::cold;
 use super::group::{GROUP, Workers};
 use super::history::History;
 use super::machine::{Machine, Told};
 use super::ring::{Command, Ring};
 use super::schedule::{Act, Condition, Disaster, HANGS_MS, Handover, Round, Schedule};
 use super::work::Work;
+use super::{cold, flood};
 use crate::rig::{Network, Rig, Signal, until};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use thrifty::wire::location::{NodeState, NodeStatus, StatusResponse};
 use thrifty::{Client, ClientError};
+use tokio::runtime::Runtime;
 
 /// After the conditions have ended, the ring has so long to finish all acts and to become whole.
 const WHOLE_WITHIN: Duration = Duration::from_secs(120);
@@ -67,6 +68,7 @@ pub(super) fn run(
         backups: Backups::new(rig, history.clone()),
         commands: Vec::new(),
         is_restored: false,
+        flood: None,
         ring,
     };
     run.becomes_whole(Some(&work));
@@ -112,6 +114,7 @@ struct Run<'r> {
     /// The other commands that have not succeeded yet.
     commands: Vec<Command<'r>>,
     is_restored: bool,
+    flood: Option<Runtime>,
     ring: Ring<'r>,
 }
 
@@ -213,6 +216,9 @@ impl<'r> Run<'r> {
                 }
             }
             Condition::Paused { .. } => self.each(condition, |it| it.signal(Signal::STOP)),
+            Condition::Overloaded { callers, bytes } => {
+                self.flood = Some(flood::start(&self.ring.addresses(), callers, bytes));
+            }
             Condition::CutOff { ref places, ref others, outward, inward } => {
                 let Some(network) = self.network else { return };
                 for (one, other) in
@@ -240,6 +246,7 @@ impl<'r> Run<'r> {
     /// Ends all conditions.
     fn relieve(&mut self) {
         self.note("the conditions end");
+        self.flood = None;
         for machine in &mut self.ring.machines {
             machine.leave_free(None);
             machine.set_sync_time(0);

@@ -63,6 +63,11 @@ pub(super) enum Condition {
         outward: bool,
         inward: bool,
     },
+    /// So many callers of one program write values of this size, as fast as they can.
+    Overloaded {
+        callers: usize,
+        bytes: usize,
+    },
 }
 
 /// What the ring is asked to do during a round.
@@ -152,7 +157,9 @@ impl Schedule {
         let disasters = [None, None, Some(Disaster::SecondRing), Some(Disaster::FastClocks)];
         let disaster = *disasters.choose(&mut rng).unwrap();
         let mut draw = Draw { rng, members: (0..shape.nodes).collect(), replicas: FEWEST, free: Vec::new() };
-        Schedule { shape, rounds: (0..ROUNDS).map(|_| draw.round()).collect(), disaster }
+        let mut rounds: Vec<_> = (0..ROUNDS).map(|_| draw.round()).collect();
+        rounds.iter_mut().for_each(|round| round.conditions.extend(draw.overload()));
+        Schedule { shape, rounds, disaster }
     }
 
     pub(super) fn has(&self, is_meant: impl Fn(&Act) -> bool) -> bool {
@@ -289,6 +296,12 @@ impl Draw {
         })
     }
 
+    /// It fits any other condition, so it comes on top of them.
+    fn overload(&mut self) -> Option<Condition> {
+        let (callers, bytes) = self.any(&[(5_000, 100), (100, 100_000)]);
+        self.rng.random_ratio(1, 6).then_some(Condition::Overloaded { callers, bytes })
+    }
+
     fn take_one(&mut self) -> Option<usize> {
         Some(self.take(1, None)?[0])
     }
@@ -336,6 +349,7 @@ impl Condition {
             | Slow { place, .. }
             | WrongClock { place, .. } => std::slice::from_ref(place),
             Full { places, .. } | Killed { places, .. } | Paused { places } | CutOff { places, .. } => places,
+            Overloaded { .. } => &[],
         }
     }
 
@@ -349,6 +363,7 @@ impl Condition {
             Condition::Killed { .. } => 4,
             Condition::Paused { .. } => 5,
             Condition::CutOff { .. } => 6,
+            Condition::Overloaded { .. } => 7,
         }
     }
 

@@ -5,7 +5,6 @@ use super::turns::Turn;
 use super::{Coordinator, Due, Failure, Need, Now, Operation, Pending, Place, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
-use crate::record::database::is_internal;
 use crate::request::change::Edit;
 use crate::request::machine::Terms;
 use crate::request::quorum::Consistency;
@@ -70,14 +69,7 @@ impl<W: Waiter> Coordinator<W> {
             pending.place = Place::Time;
             return self.out.need(Need::Time);
         }
-        // A request that waits for its key takes no permit, so it doesn't hold up those for other keys.
-        let is_free = self.turns.is_free_for(pending.request.token, pending.turn());
-        // Rounds that have permits may wait for a decision. And leases must be renewed on a busy ring, too.
-        if is_free && !is_internal(&pending.request.key) && !self.admission.permits(id, self.rounds.len()) {
-            pending.place = Place::Permit(now.moment + pending.deadline.saturating_sub(now.moment) / 2);
-            return;
-        }
-        self.take_turn(id, is_free, now);
+        self.take_turn(id, now);
     }
 
     /// Moves a write that has begun to wait before those that are younger.
@@ -89,20 +81,10 @@ impl<W: Waiter> Coordinator<W> {
         }
     }
 
-    /// A request that has waited for a permit gets it.
-    pub(super) fn permitted(&mut self, id: RequestId, now: &Now<'_>) {
-        if self.requests.get(id).is_some_and(|it| matches!(it.place, Place::Permit(_)))
-            && self.may_begin(id, now)
-        {
-            let pending = &self.requests[id];
-            self.take_turn(id, self.turns.is_free_for(pending.request.token, pending.turn()), now);
-        }
-    }
-
-    fn take_turn(&mut self, id: RequestId, is_free: bool, now: &Now<'_>) {
+    fn take_turn(&mut self, id: RequestId, now: &Now<'_>) {
         let pending = &mut self.requests[id];
         let (token, turn) = (pending.request.token, pending.turn());
-        if is_free {
+        if self.turns.is_free_for(token, turn) {
             self.turns.begin(token, turn);
             match turn {
                 Turn::Read => self.begin_read(id, now),

@@ -51,11 +51,7 @@ impl<W: Waiter> Coordinator<W> {
         let (request, is_new) = (&pending.request, pending.place == Place::Follows);
         let is_plain_get = matches!((&request.operation, &pending.asker), (Operation::Get, Asker::Waiter(_)))
             && (request.consistency, request.fallback_to_one) == (Consistency::Quorum, false);
-        if !(is_plain_get
-            && is_new
-            && self.layout.next.is_none()
-            && self.admission.has_room(self.rounds.len()))
-        {
+        if !(is_plain_get && is_new && self.layout.next.is_none()) {
             return false;
         }
         if let Some(fewer) = self.glances.to_skip.checked_sub(1) {

@@ -12,6 +12,7 @@ impl<W> Coordinator<W> {
     pub fn check(&self) -> Result<(), &'static str> {
         ensure(self.due.is_empty() && self.actions.is_empty(), "a step leaves nothing to do")?;
         self.check_sequences()?;
+        self.admission.check(self.requests.values().filter_map(|pending| pending.permit.as_ref()))?;
 
         let in_rounds: BTreeSet<_> =
             self.rounds.values().flat_map(|round| &round.requests).copied().collect();

@@ -1,5 +1,6 @@
 //! What goes into a [`Coordinator`](super::Coordinator), and what comes out of it.
 
+use super::admission::Client;
 use super::request::{Failure, Reply, Request};
 use super::waits::Waits;
 use crate::record::clock::Clock;
@@ -32,6 +33,9 @@ slotmap::new_key_type! {
 pub trait Waiter {
     /// Whether it has stopped waiting. Its request then doesn't begin any more.
     fn is_gone(&self) -> bool;
+
+    /// In whose name its request waits in the queue. `None` if it is upkeep, or another node has admitted it.
+    fn client(&self) -> Option<Client>;
 }
 
 /// What the node knows at one step. The clocks are read after the inputs of the step have arrived, `moment` last.
@@ -95,7 +99,7 @@ pub struct Submitted<W> {
 pub enum Limit {
     /// Until this moment. An overloaded node refuses the request.
     Deadline(Moment),
-    /// For this long, once it may begin. A busy node accepts it later, which slows its client down.
+    /// For this long, once it may begin. A busy node begins it later, which slows its client down.
     Patient(Duration),
 }
 
@@ -181,6 +185,8 @@ pub struct Ended<W> {
     pub took: Option<Duration>,
     /// Where its time has gone; `None` if it was quick.
     pub waits: Option<Box<Waits>>,
+    /// Whether it has waited in this node's queue for more than a moment.
+    pub has_waited: bool,
 }
 
 /// A step of some requests.

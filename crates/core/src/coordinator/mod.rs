@@ -5,8 +5,7 @@
 //!
 //! | module | what it decides |
 //! | --- | --- |
-//! | `pacing` | when the node accepts a request whose client is slowed down instead of refused |
-//! | `admission` | whether the node accepts the request, and how many run at once |
+//! | `admission` | when a client's request begins, or whether it is refused |
 //! | `routing` | which owner of the key coordinates it: this node, or one to which it is forwarded |
 //! | `contacts`, `stall` | which nodes routing avoids: those that are silent, or wait for their disks |
 //! | `repeats` | when a write is sent again although it may have been done, and which result counts then |
@@ -45,7 +44,6 @@ mod invariants;
 mod leading;
 mod messages;
 mod own_writes;
-mod pacing;
 mod repeats;
 mod request;
 mod results;
@@ -60,6 +58,7 @@ mod waits;
 mod withdrawals;
 
 pub use crate::request::question::TraceId;
+pub use admission::Client;
 pub use messages::{
     Ended, Forwarded, Frame, Input, LeadId, Limit, Need, Now, Outputs, RequestId, RoundId, Submitted, Ticket,
     Traced, Waiter,
@@ -78,7 +77,7 @@ use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::protocol::CONDITIONAL_WRITES;
 use crate::ring::token::{Epoch, Token};
-use admission::Admission;
+use admission::{Admission, Permit, Waiting};
 use cleanup::Cleanup;
 use contacts::Contacts;
 use foldhash::fast::FixedState;
@@ -86,7 +85,6 @@ use glances::Glances;
 use holds::Holds;
 use leading::{Leads, Tries};
 use own_writes::{OwnWrites, Reread};
-use pacing::Pacing;
 use rounds::Round;
 use routing::Route;
 use slack::Slack;
@@ -122,8 +120,7 @@ pub struct Coordinator<W> {
     /// Each tick looks at all slots, and these never become fewer. Boxes keep that cheap after an overload.
     requests: SlotMap<RequestId, Box<Pending<W>>>,
     rounds: SlotMap<RoundId, Box<Round>>,
-    admission: Admission,
-    pacing: Pacing<W>,
+    admission: Admission<W>,
     /// The last request of each sequence for each key.
     last_in_sequence: HashMap<(u64, Token), RequestId, FixedState>,
     glances: Glances,
@@ -159,6 +156,8 @@ struct Pending<W> {
     /// For how many of its keys an earlier request of its sequence has not ended.
     earlier: u32,
     limit: Limit,
+    /// `None` if it has bypassed the queue of this node.
+    permit: Option<Permit>,
     /// When it could begin.
     since: Moment,
     deadline: Moment,
@@ -210,8 +209,6 @@ enum Place {
     Time,
     /// For another write, whose sync it can share.
     Deferred,
-    /// For its permit to run, at most until this moment.
-    Permit(Moment),
     /// For its turn on the key.
     Turn,
     /// For the end of its round.
@@ -251,8 +248,7 @@ impl<W: Waiter> Coordinator<W> {
             layout,
             requests: SlotMap::with_key(),
             rounds: SlotMap::with_key(),
-            admission: Admission::default(),
-            pacing: Pacing::new(hasher),
+            admission: Admission::new(hasher),
             last_in_sequence: HashMap::with_hasher(hasher),
             glances: Glances::default(),
             turns: Turns::new(hasher),
@@ -280,12 +276,7 @@ impl<W: Waiter> Coordinator<W> {
         }
         for input in inputs {
             match input {
-                Input::Requests(requests) => {
-                    let mut requests = requests.into_iter();
-                    while let Some(next) = requests.next() {
-                        self.submit(next, requests.len(), now);
-                    }
-                }
+                Input::Requests(requests) => requests.into_iter().for_each(|it| self.submit(it, now)),
                 Input::Answers(from, answers) => {
                     if answers.iter().any(|(_, it)| !matches!(it, Answer::Silence | Answer::Unsent)) {
                         self.contacts.heard(from, now.moment);
@@ -321,12 +312,12 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Whether it has nothing to do, not even for requests that have ended.
     pub fn is_idle(&self) -> bool {
-        self.requests.is_empty() && self.rounds.is_empty() && self.holds.is_empty() && self.leads.is_empty()
+        self.in_flight() == 0 && self.rounds.is_empty() && self.holds.is_empty() && self.leads.is_empty()
     }
 
     /// How many requests have been submitted and have not ended.
     pub fn in_flight(&self) -> usize {
-        self.requests.len() + self.pacing.waiting()
+        self.requests.len() + self.admission.waiting()
     }
 
     /// Whether a write of this key may have a version. Garbage collection relies on this, see
@@ -344,45 +335,58 @@ impl<W: Waiter> Coordinator<W> {
             Some(Due::Decided(round, version, read, result)) => {
                 self.decided(round, version, &read, result, now)
             }
-            None if self.lead_next(now) || self.clean_up(now) => {}
-            None => match self.admission.next_permitted(self.rounds.len()) {
-                Some(id) => self.permitted(id, now),
-                None if self.requests.len() >= admission::MOST => return false,
-                None => match self.pacing.next(self.admission.limit(), now.moment) {
-                    Some(submitted) => self.accept(submitted, now),
-                    None => return false,
-                },
-            },
+            None => return self.lead_next(now) || self.clean_up(now) || self.admit_next(now),
         }
         true
     }
 
-    /// Takes a request that has arrived. So many more have arrived with it.
-    fn submit(&mut self, submitted: Submitted<W>, more: usize, now: &Now<'_>) {
+    /// Takes a request that has arrived.
+    fn submit(&mut self, submitted: Submitted<W>, now: &Now<'_>) {
+        let (request, in_progress) = (&submitted.request, self.requests.len());
         // Scans have a limit of their own.
-        let request = &submitted.request;
         let is_exempt = || matches!(request.operation, Operation::Scan(_)) || request.continues();
-        if matches!(submitted.limit, Limit::Patient(_)) {
-            self.pacing.wait(submitted, more);
-        } else if self.requests.len() < admission::MOST || is_exempt() {
-            self.accept(submitted, now);
-        } else {
-            let Submitted { request, waiter, .. } = submitted;
-            self.out.ended.push(Ended {
-                request,
-                waiter,
-                result: Err(Failure::Overloaded),
-                took: None,
-                waits: None,
-            });
+        let refused = match submitted.waiter.client().filter(|_| !admission::never_waits(request)) {
+            Some(client) => self.admission.push(client, submitted, in_progress, now.moment),
+            None if in_progress < admission::MOST || is_exempt() => {
+                return self.accept(submitted, None, None, now);
+            }
+            None => Some(submitted),
+        };
+        match refused {
+            Some(submitted) => self.refuse(submitted, None),
+            None => _ = self.admit_next(now),
         }
     }
 
-    fn accept(&mut self, submitted: Submitted<W>, now: &Now<'_>) {
+    /// Begins or refuses the next request of the queue, if its time has come. Returns whether there was one.
+    fn admit_next(&mut self, now: &Now<'_>) -> bool {
+        let next = (self.requests.len() < admission::MOST).then(|| self.admission.pop(now)).flatten();
+        let Some((Waiting { submitted, arrived, .. }, permit)) = next else { return false };
+        // A patient request is meant to wait, so that doesn't make it slow.
+        let waits = matches!(submitted.limit, Limit::Deadline(_)).then(|| Waits::queued(arrived, now.moment));
+        match permit {
+            Some(_) => self.accept(submitted, permit, waits.flatten(), now),
+            None => self.refuse(submitted, waits.flatten()),
+        }
+        true
+    }
+
+    fn refuse(&mut self, Submitted { request, waiter, .. }: Submitted<W>, waits: Option<Box<Waits>>) {
+        let (result, has_waited) = (Err(Failure::Overloaded), waits.is_some());
+        self.out.ended.push(Ended { request, waiter, result, took: None, waits, has_waited });
+    }
+
+    fn accept(
+        &mut self,
+        submitted: Submitted<W>,
+        permit: Option<Permit>,
+        waits: Option<Box<Waits>>,
+        now: &Now<'_>,
+    ) {
         let Submitted { request, waiter, is_routed, sequence, limit } = submitted;
         let ordered = sequence.filter(|_| !planted(Mutant::SequenceIgnored));
         let pending = Pending::new(request.clone(), Asker::Waiter(waiter), limit, now.moment);
-        let id = self.requests.insert(Box::new(Pending { is_routed, sequence, ..pending }));
+        let id = self.requests.insert(Box::new(Pending { is_routed, sequence, permit, waits, ..pending }));
         if let Some(sequence) = ordered {
             for (_, token, _) in request.keys() {
                 if let Some(before) =
@@ -479,9 +483,10 @@ impl<W: Waiter> Coordinator<W> {
         }
         let Some(mut result) = self.unless_stale(id, result, now) else { return };
         let Some(pending) = self.requests.remove(id) else { return };
-        let Pending { request, asker, sequence, next, limit, since, place, route, waits, .. } = *pending;
-        if matches!(limit, Limit::Patient(_)) {
-            self.pacing.end(sequence, &request);
+        let Pending { request, asker, sequence, next, limit, permit, since, place, route, waits, .. } =
+            *pending;
+        if let Some(permit) = &permit {
+            self.admission.end(permit, result.as_deref(), route.node(place).is_some(), now);
         }
         if let Some(sequence) = sequence {
             for (_, token, _) in request.keys() {
@@ -500,9 +505,12 @@ impl<W: Waiter> Coordinator<W> {
         }
         match asker {
             Asker::Waiter(waiter) => {
-                let took = is_decided.then(|| now.moment.saturating_sub(since));
                 let waits = Waits::ended(waits, since, now.moment);
-                self.out.ended.push(Ended { request, waiter, result, took, waits });
+                let with_queue = waits.as_ref().filter(|_| matches!(limit, Limit::Deadline(_)));
+                let took = with_queue.map_or(now.moment.saturating_sub(since), |waits| waits.took());
+                let took = is_decided.then_some(took);
+                let has_waited = permit.is_some_and(|permit| permit.has_waited);
+                self.out.ended.push(Ended { request, waiter, result, took, waits, has_waited });
             }
             Asker::Lead(lead, number) => {
                 let from = route.node(place).unwrap_or(self.me);
@@ -588,6 +596,7 @@ impl<W> Pending<W> {
             next: SmallVec::new(),
             earlier: 0,
             limit,
+            permit: None,
             since,
             deadline: Moment::MAX,
             place: Place::Follows,

@@ -265,7 +265,8 @@ pub struct Reply {
     pub now_ms: u64,
     /// The number after an increment; otherwise 0.
     pub sum: i64,
-    /// The size of the value that a step has read or written, even if the reply leaves it out.
+    /// The size of the value that a step or a write under a lock has read or written, even if the reply leaves it out.
+    /// Writes that share a round divide it.
     pub value_bytes: usize,
     /// What [`Operation::GetRecord`] has found. A coordinator of version 0.1.0 replies as to a get instead.
     pub record: Option<Box<Record>>,

@@ -98,7 +98,7 @@ fn changed(kind: RequestKind, effect: &Effect, epoch: Epoch) -> Result<Reply, Fa
 impl<W: Waiter> Coordinator<W> {
     /// Ends a round whose machine has an outcome.
     pub(super) fn conclude(&mut self, id: RoundId, now: &Now<'_>) {
-        let Some(mut round) = self.remove_round(id, now) else { return };
+        let Some(mut round) = self.remove_round(id) else { return };
         let first = round.requests.first().copied().unwrap_or_default();
         let kind = self.requests.get(first).map(|pending| pending.request.kind());
         match &mut round.task {
@@ -152,7 +152,7 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Ends a round that has sent no record.
     pub(super) fn abandon(&mut self, id: RoundId, failure: &Failure, now: &Now<'_>) {
-        let Some(round) = self.remove_round(id, now) else { return };
+        let Some(round) = self.remove_round(id) else { return };
         self.out.trace(&round.traces, || Traced::Ended { outcome: Outcome::Unavailable, now_ms: 0 });
         let mut again = VecDeque::new();
         for id in round.requests {
@@ -177,13 +177,10 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     #[inline]
-    fn remove_round(&mut self, id: RoundId, now: &Now<'_>) -> Option<Box<Round>> {
+    fn remove_round(&mut self, id: RoundId) -> Option<Box<Round>> {
         let round = self.rounds.remove(id)?;
         if let Some(turn) = round.turn.filter(|_| !matches!(round.task, Task::Locked(_))) {
             self.end_turn(round.token, turn);
-        }
-        if round.turn.is_some() || matches!(round.task, Task::Glance(_)) {
-            self.admission.round_ended(now.moment.saturating_sub(round.since), now.moment);
         }
         Some(round)
     }
@@ -276,7 +273,9 @@ impl<W: Waiter> Coordinator<W> {
             self.coordinate(id, now);
         } else {
             let expired = expired(updated.record.as_ref(), updated.now_ms).filter(|_| !effect.changes());
-            let result = changed(pending.request.kind(), effect, epoch).map(Box::new);
+            let value_bytes = updated.record.as_ref().map_or(0, Record::value_bytes) / updated.effects.len();
+            let result = changed(pending.request.kind(), effect, epoch);
+            let result = result.map(|reply| Box::new(Reply { value_bytes, ..reply }));
             self.end_once_saved(id, result, expired, now);
         }
         false

@@ -436,7 +436,6 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     pub(super) fn tick_rounds(&mut self, now: &Now<'_>) {
-        self.admission.forget(|id| !self.requests.contains_key(id));
         let is_stuck = |this: &Self, round: &Round| {
             (round.turn.is_some() || matches!(round.task, Task::Held(_)))
                 && now.moment >= round.since + STALL

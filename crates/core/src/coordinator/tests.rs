@@ -1,6 +1,6 @@
 //! One coordinator with real replicas. A test decides which questions arrive, and plays the other coordinators.
 
-use super::admission::MOST;
+use super::admission::{MOST, RESERVED};
 use super::*;
 use crate::record::clock::{Clock, at_ms};
 use crate::record::ttl::Ttl;
@@ -33,17 +33,21 @@ const START_MS: u64 = 1_000_000;
 const TIMEOUT_MS: u64 = 2_000;
 const TIMED_OUT: Failure = Failure::Owners(Outcome::TimedOut, Vec::new());
 
-/// The number of a request, and whether all clients have gone away.
-struct Client(usize, Rc<Cell<bool>>);
+/// The number of a request, whether all clients have gone away, and its client if it passes the queue.
+struct Caller(usize, Rc<Cell<bool>>, Option<Client>);
 
-impl Waiter for Client {
+impl Waiter for Caller {
     fn is_gone(&self) -> bool {
         self.1.get()
+    }
+
+    fn client(&self) -> Option<Client> {
+        self.2
     }
 }
 
 struct Rig {
-    coordinator: Coordinator<Client>,
+    coordinator: Coordinator<Caller>,
     me: usize,
     nodes: Vec<NodeId>,
     replicas: Vec<Replica<MemoryEngine>>,
@@ -100,7 +104,7 @@ impl Rig {
         }
     }
 
-    fn step(&mut self, input: Input<Client>) {
+    fn step(&mut self, input: Input<Caller>) {
         let node = |id| self.nodes.iter().position(|node| *node == id).unwrap();
         let now_ms = START_MS + self.ms;
         let now = Now {
@@ -137,13 +141,13 @@ impl Rig {
     }
 
     /// Submits a batch. Requests are numbered from 0 on.
-    fn submit_as(&mut self, all: impl IntoIterator<Item = Request>, adjust: impl Fn(&mut Submitted<Client>)) {
+    fn submit_as(&mut self, all: impl IntoIterator<Item = Request>, adjust: impl Fn(&mut Submitted<Caller>)) {
         let batch = all.into_iter().map(|request| {
             self.results.push(None);
             self.waits.push(None);
             let mut submitted = Submitted {
                 request: Request { trace: TraceId::new(self.results.len() as u128), ..request }.into(),
-                waiter: Client(self.results.len() - 1, self.are_gone.clone()),
+                waiter: Caller(self.results.len() - 1, self.are_gone.clone(), None),
                 is_routed: false,
                 sequence: None,
                 limit: until(self.ms + TIMEOUT_MS),
@@ -299,10 +303,11 @@ fn found(at: Version) -> Result<Reply, Failure> {
 #[cfg(target_pointer_width = "64")]
 fn what_each_request_needs_stays_small() {
     use crate::request::{read::Read, write::Write};
+    type Waiter = (usize, Rc<()>);
     let sizes = [
-        ("a submitted request", size_of::<Submitted<Client>>(), 72),
-        ("one in progress", size_of::<Pending<Client>>(), 416),
-        ("one that has ended", size_of::<Ended<Client>>(), 96),
+        ("a submitted request", size_of::<Submitted<Waiter>>(), 72),
+        ("one in progress", size_of::<Pending<Waiter>>(), 448),
+        ("one that has ended", size_of::<Ended<Waiter>>(), 112),
         ("a round", size_of::<Round>(), 256),
         ("a read", size_of::<Read>(), 352),
         ("a write", size_of::<Write>(), 368),
@@ -313,6 +318,7 @@ fn what_each_request_needs_stays_small() {
     assert!(grown.is_empty(), "box what is seldom needed: {grown:?}");
 }
 
+mod admission;
 mod glances;
 mod keys;
 mod load;

@@ -3,7 +3,8 @@
 use super::contacts::PING_AFTER;
 use super::stall::STALL;
 use super::{
-    Asker, Coordinator, Declined, Failure, Now, Operation, Pending, Place, RequestId, RoundId, Ticket, Waiter,
+    Asker, Coordinator, Declined, Failure, Now, Operation, Pending, Place, RequestId, RoundId, Ticket,
+    Waiter, Waits,
 };
 use crate::mutants::{Mutant, planted};
 use crate::request::machine::Outcome;
@@ -20,6 +21,9 @@ impl<W: Waiter> Coordinator<W> {
         self.look_at_waits(now);
         self.tick_contacts(now);
         self.tick_withdrawals(now);
+        for request in self.admission.tick(now.moment) {
+            self.refuse(request.submitted, Waits::queued(request.arrived, now.moment));
+        }
         // Rounds first: at the deadline of a request, its round knows better whether anything was done.
         self.tick_rounds(now);
         for id in self.waiting(|pending| self.is_overdue(pending, now)) {
@@ -60,7 +64,7 @@ impl<W: Waiter> Coordinator<W> {
         match pending.place {
             Place::Led => false,
             _ if now.moment >= *deadline => true,
-            Place::Paused(until) | Place::Permit(until) => now.moment >= until,
+            Place::Paused(until) => now.moment >= until,
             Place::Behind => pending.is_early(self.epoch()) && now.moment >= *since + STALL,
             Place::Away(node) => self.leaves(pending, node, now),
             // A quarter of its time is left to lock the key.
@@ -100,7 +104,7 @@ impl<W: Waiter> Coordinator<W> {
         let pending = &mut self.requests[id];
         let has_time = now.moment < pending.deadline;
         let failure = match pending.place {
-            Place::Permit(_) | Place::Unled | Place::Led => Failure::Overloaded,
+            Place::Unled | Place::Led => Failure::Overloaded,
             // The other node forwards it again if its client still waits.
             Place::Paused(_) if pending.is_routed => Failure::PassedBack(self.layout.epoch),
             Place::Paused(_) | Place::Behind => return self.route(id, now),

@@ -17,7 +17,7 @@ pub const SLOW: Duration = Duration::from_millis(50);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// A request gets its first look when it has run for this long.
-const FIRST_LOOK: Duration = Duration::from_millis(20);
+pub(super) const FIRST_LOOK: Duration = Duration::from_millis(20);
 
 /// If a look is due for this long, the time has gone to this process, and not to what the requests wait for.
 const LATE: Duration = Duration::from_millis(40);
@@ -77,6 +77,14 @@ impl Waits {
         }
     }
 
+    /// The waits of a request that leaves the queue now, if it has been there for a while.
+    #[inline]
+    pub(super) fn queued(arrived: Moment, now: Moment) -> Option<Box<Self>> {
+        let mut waits = (now >= arrived + FIRST_LOOK).then(|| Waits::new(arrived))?;
+        waits.charge(Cause::Queue, now);
+        Some(waits)
+    }
+
     /// The waits of a request that ends now, if it has had a look or is slow.
     #[inline]
     pub(super) fn ended(waits: Option<Box<Self>>, since: Moment, now: Moment) -> Option<Box<Self>> {
@@ -97,7 +105,7 @@ impl<W> Pending<W> {
     /// `None` if its round or its steps know better.
     fn cause(&self) -> Option<Cause> {
         Some(match self.place {
-            Place::Permit(_) | Place::Unled | Place::Deferred => Cause::Queue,
+            Place::Unled | Place::Deferred => Cause::Queue,
             Place::Follows | Place::Turn => Cause::Key,
             // An attempt of a transaction has lost a key.
             Place::Paused(_) if self.tries.is_some() => Cause::Key,

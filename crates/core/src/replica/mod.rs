@@ -31,11 +31,12 @@
 //! compare what they hold: in [`repair`] regularly, and in [`handoff`] when a node gets new segments. [`collection`]
 //! decides when deleted keys are forgotten. The [`change_log`] tells watches what was stored. [`healing`]
 //! replaces segments that the disk has lost. [`leftovers`] saves what a node has copied before its join was aborted.
-//! [`snapshots`] serves backups.
+//! [`snapshots`] serves backups. [`backlog`] decides which writes a slow disk leaves out.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
 
+pub mod backlog;
 pub mod batch;
 pub mod change_log;
 pub mod collection;

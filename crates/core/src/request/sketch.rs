@@ -6,6 +6,7 @@
 //! So a name that causes more than one part in [`NAMES`] of the load always stays.
 
 use crate::ring::node::Moment;
+use std::ops::AddAssign;
 use std::time::Duration;
 
 /// A request costs as much as so many bytes, besides its own.
@@ -33,6 +34,10 @@ pub struct Sample {
     pub weight: f64,
     /// The size of its keys and values.
     pub bytes: u64,
+    /// Whether it has waited in the node's queue.
+    pub has_waited: bool,
+    /// Whether the node has refused it.
+    pub was_refused: bool,
 }
 
 /// See the module's documentation.
@@ -68,7 +73,12 @@ impl Sampler {
         if self.seen.1.is_multiple_of(2 * SAMPLES) {
             self.step = 4 * step.max(REQUEST_BYTES);
         }
-        Some(Sample { weight: (step as f64 / cost as f64).max(1.0), bytes })
+        Some(Sample {
+            weight: (step as f64 / cost as f64).max(1.0),
+            bytes,
+            has_waited: false,
+            was_refused: false,
+        })
     }
 }
 
@@ -79,10 +89,29 @@ pub struct Rate {
     pub requests: f64,
     /// The bytes of their keys and values, in both directions.
     pub bytes: f64,
+    /// Those of the requests that have waited in the node's queue.
+    pub waited: f64,
+    /// Those that the node has refused.
+    pub refused: f64,
+}
+
+impl AddAssign for Rate {
+    fn add_assign(&mut self, other: Rate) {
+        self.requests += other.requests;
+        self.bytes += other.bytes;
+        self.waited += other.waited;
+        self.refused += other.refused;
+    }
 }
 
 impl Rate {
-    /// Both in one number, by which names are ranked.
+    fn scaled(self, scale: impl Fn(f64) -> f64) -> Rate {
+        let [requests, bytes, waited, refused] =
+            [self.requests, self.bytes, self.waited, self.refused].map(scale);
+        Rate { requests, bytes, waited, refused }
+    }
+
+    /// The requests and their bytes in one number, by which names are ranked.
     pub fn cost(self) -> f64 {
         self.requests * REQUEST_BYTES as f64 + self.bytes
     }
@@ -114,10 +143,12 @@ impl<N> Default for Sketch<N> {
 
 impl<N: Clone + PartialEq> Sketch<N> {
     /// Counts a sample for a name.
-    pub fn count(&mut self, name: N, Sample { weight, bytes }: Sample, now: Moment) {
+    pub fn count(&mut self, name: N, sample: Sample, now: Moment) {
         self.advance(now);
-        let (counters, counted) =
-            (&mut self.counters[1], Rate { requests: weight, bytes: weight * bytes as f64 });
+        let (waited, refused) = (sample.has_waited.into(), sample.was_refused.into());
+        let counted = Rate { requests: 1.0, bytes: sample.bytes as f64, waited, refused }
+            .scaled(|it| it * sample.weight);
+        let counters = &mut self.counters[1];
         let mut new = Counter { name, rank: counted.cost(), counted, samples: 1 };
         if let Some(known) = counters.iter_mut().find(|it| it.name == new.name) {
             return known.add(&new);
@@ -143,8 +174,7 @@ impl<N: Clone + PartialEq> Sketch<N> {
         }
         all.retain(|it| it.samples >= FEWEST_SAMPLES || it.counted.requests <= f64::from(it.samples));
         let seconds = WINDOW.as_secs_f64() + now.as_secs_f64() % WINDOW.as_secs_f64();
-        let rate = |Rate { requests, bytes }| Rate { requests: requests / seconds, bytes: bytes / seconds };
-        all.into_iter().map(|it| (it.name, rate(it.counted))).collect()
+        all.into_iter().map(|it| (it.name, it.counted.scaled(|it| it / seconds))).collect()
     }
 
     fn advance(&mut self, now: Moment) {
@@ -160,8 +190,7 @@ impl<N: Clone + PartialEq> Sketch<N> {
 impl<N> Counter<N> {
     fn add(&mut self, other: &Counter<N>) {
         self.rank += other.rank;
-        self.counted.requests += other.counted.requests;
-        self.counted.bytes += other.counted.bytes;
+        self.counted += other.counted;
         self.samples += other.samples;
     }
 }
@@ -210,7 +239,7 @@ mod tests {
 
     #[test]
     fn few_requests_are_counted_exactly() {
-        let rate = Rate { requests: 5.0, bytes: 50.0 };
+        let rate = Rate { requests: 5.0, bytes: 50.0, ..Rate::default() };
         assert_eq!(after(10, |number| (number % 2, 10)).0, [(0, rate), (1, rate)]);
     }
 }

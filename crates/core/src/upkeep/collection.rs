@@ -2,7 +2,7 @@
 //!
 //! [`replica::collection`](crate::replica::collection) explains which records may be removed.
 
-use super::{Driver, Event, Setback, sleep, throttle};
+use super::{Driver, Event, Setback, give_way, sleep, throttle};
 use crate::coordinator::Operation;
 use crate::record::Record;
 use crate::replica::collection::{CollectionResult, CollectionTask, Collector, Found};
@@ -97,6 +97,7 @@ async fn carry_out(
             let records = page.await?.records;
             // The records of a page are read from the tree, together with their small values.
             let read: usize = records.iter().map(|(key, _)| key.len() + size_of::<Record>()).sum();
+            give_way(node, began).await;
             throttle(node, began, read as u64).await;
             return Ok(CollectionResult::Page(records, node.time_ms()));
         }

@@ -45,6 +45,13 @@ use std::time::Duration;
 /// disks and networks of the last ten years do.
 const BYTES_PER_SECOND: f64 = 64e6;
 
+/// On a [busy](Driver::is_busy) node, upkeep pauses this many times as long as it has worked. So it keeps a quarter of
+/// its speed.
+const PAUSE_PER_STEP: u32 = 3;
+
+/// The longest of these pauses. Other nodes wait several times as long for a page.
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
 /// What upkeep needs of its node. A call to another node ends within a time that the driver chooses.
 pub trait Driver: Sync {
     /// The engine of the replica.
@@ -61,6 +68,9 @@ pub trait Driver: Sync {
 
     /// The ring's time, by which values have expired.
     fn time_ms(&self) -> u64;
+
+    /// Whether requests of clients have had to wait for this node lately.
+    fn is_busy(&self) -> bool;
 
     /// What gossip says of a member.
     fn liveness(&self, node: NodeId) -> Liveness;
@@ -255,6 +265,18 @@ async fn sleep(node: &impl Driver, pause: Duration) {
 /// Waits until work that has moved these bytes since `began` is within [`BYTES_PER_SECOND`].
 async fn throttle(node: &impl Driver, began: Moment, bytes: u64) {
     node.sleep_until(began + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND)).await;
+}
+
+/// How long a [busy](Driver::is_busy) node pauses after a step of upkeep that took this long.
+pub fn pause_after(took: Duration) -> Duration {
+    LONGEST_PAUSE.min(took * PAUSE_PER_STEP)
+}
+
+/// Leaves the disk and the processor to clients for a while, if they need them. The last step `began` then.
+async fn give_way(node: &impl Driver, began: Moment) {
+    if node.is_busy() {
+        sleep(node, pause_after(node.now().saturating_sub(began))).await;
+    }
 }
 
 /// Makes records of other nodes durable, and the clock that they may have raised.

@@ -4,7 +4,7 @@
 //! that arrive after another layout is installed.
 
 use super::obstacles::Obstacles;
-use super::{Driver, Event, Page, Progress, Setback, mend, sleep};
+use super::{Driver, Event, Page, Progress, Setback, give_way, mend, sleep};
 use crate::mutants::{Mutant, planted};
 use crate::replica::digest::{Digest, Fingerprints, PartSet, Parts};
 use crate::replica::handoff::{PullTask, Puller, Wanted};
@@ -186,6 +186,7 @@ impl<'a, D: Driver> Transfer<'a, D> {
         let mut pages = pin!(self.node.pull(self.source, self.layout, wanted));
         let (mut full, mut synced) = (None, self.bytes);
         while let Some(some) = pages.next().await {
+            let began = self.node.now();
             let ended = some.iter().find_map(|page| page.as_ref().err().cloned());
             let some: Vec<Page> = some.into_iter().map_while(Result::ok).collect();
             let heads: Vec<_> = some.iter().map(|page| (page.segment, page.is_last, page.bytes)).collect();
@@ -209,6 +210,7 @@ impl<'a, D: Driver> Transfer<'a, D> {
                 synced = self.bytes;
                 self.node.sync().await?;
             }
+            give_way(self.node, began).await;
         }
         full.map_or(Ok(()), Err)
     }

@@ -97,6 +97,11 @@ impl Waiter for Caller {
     fn is_gone(&self) -> bool {
         false
     }
+
+    /// The few requests of a scenario would never wait, and the queue's accounts would only multiply the states.
+    fn client(&self) -> Option<thrifty_core::coordinator::Client> {
+        None
+    }
 }
 
 /// A state of one node's coordinator.

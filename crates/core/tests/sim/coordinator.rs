@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::coordinator::{
-    self, Coordinator, Declined, Ended, Failure, Frame, Input, LeadId, Limit, Need, Now, Operation, Request,
-    RequestId, RoundId, Submitted, Ticket, TraceId, Waiter,
+    self, Client, Coordinator, Declined, Ended, Failure, Frame, Input, LeadId, Limit, Need, Now, Operation,
+    Request, RequestId, RoundId, Submitted, Ticket, TraceId, Waiter,
 };
 use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::record::Record;
@@ -79,6 +79,11 @@ impl Waiter for Caller {
     /// No caller says that it has given up, so requests begin as late as they can.
     fn is_gone(&self) -> bool {
         false
+    }
+
+    fn client(&self) -> Option<Client> {
+        let is_admitted = matches!(self, Caller::Node(..) | Caller::Upkeep(_));
+        (!is_admitted).then_some(Client { id: 0, connection: 0 })
     }
 }
 

@@ -259,6 +259,8 @@ pub(crate) struct Env {
     pub(crate) trace: Trace,
     /// Set when the healing phase begins. No faults happen from then on.
     pub(crate) healed: bool,
+    /// Whether all upkeep gives way to clients, as in an overload.
+    pub(crate) is_busy: bool,
     queue: BinaryHeap<Reverse<Scheduled>>,
     numbers: u64,
     events: u64,
@@ -308,6 +310,7 @@ impl Env {
                 ..Trace::default()
             },
             healed: false,
+            is_busy: schedule.seed % 16 == 9,
             queue: BinaryHeap::new(),
             numbers: 0,
             events: 0,

@@ -33,6 +33,7 @@
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
 //! | `repeats`, `unnoticed` | writes that are sent again; one node fails, and no client of the others gets an error |
+//! | `overload` | clients that send more than the disks can write, and modest ones beside them |
 //! | `backups` | backups of one moment, and what they must have |
 //! | `rounds`, `checker`, `results`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
@@ -57,6 +58,7 @@ mod long_lived;
 mod no_data;
 mod node;
 mod one_fault;
+mod overload;
 mod programs;
 mod renewals;
 mod repeats;

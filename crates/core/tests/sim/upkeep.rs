@@ -54,6 +54,7 @@ pub(crate) struct Shell {
     replica: Arc<Replica<SharedEngine>>,
     /// Whether a future can go on.
     is_woken: AtomicBool,
+    is_busy: bool,
     state: Mutex<State>,
 }
 
@@ -109,7 +110,12 @@ impl Upkeep {
             garbage_bytes: LIST_PAGES * plan.page_bytes + usize::from(plan.transacts) * DECISIONS_BYTES,
         };
         let state = State { settings, now: env.now, time_ms: 0, view: View::default(), tasks: Vec::new() };
-        let shell = Arc::new(Shell { replica, is_woken: AtomicBool::new(true), state: Mutex::new(state) });
+        let shell = Arc::new(Shell {
+            replica,
+            is_woken: AtomicBool::new(true),
+            is_busy: env.is_busy,
+            state: Mutex::new(state),
+        });
         let [healing, mending, collecting] = [(); 3].map(|()| shell.clone());
         let mut background =
             vec![async move { _ = heal::heal(&*healing, &Progress::default()).await }.boxed()];
@@ -341,6 +347,10 @@ impl Driver for Shell {
 
     fn time_ms(&self) -> u64 {
         self.state().time_ms
+    }
+
+    fn is_busy(&self) -> bool {
+        self.is_busy
     }
 
     fn liveness(&self, node: NodeId) -> Liveness {

@@ -67,7 +67,9 @@ fn results_arrive_as_they_were_given() {
     for (kind, consistency) in REPLIES.into_iter().zip(CONSISTENCIES.into_iter().cycle()) {
         let (value, content_type) = ("v".into(), "a/b".into());
         let reply = Reply::new(kind, AT, consistency, 4);
-        let reply = Box::new(Reply { value, content_type, expires_at_ms: Some(5), sum: -6, ..reply });
+        let (sum, value_bytes) = if kind == RequestKind::Increment { (-6, 0) } else { (0, 7) };
+        let reply =
+            Box::new(Reply { value, content_type, expires_at_ms: Some(5), sum, value_bytes, ..reply });
         assert_eq!(only(written(result_to(9, &mut Ok(reply.clone())).unwrap())).result(), Some(Ok(reply)));
     }
     let not_found = only(written(result_to(9, &mut Err(StoreError::NotFound)).unwrap()));

@@ -4,7 +4,7 @@ use crate::client::{Client, ClientError, Done, Item};
 use std::cell::RefCell;
 use std::time::Duration;
 
-/// How often a request is sent before its failure ends the command.
+/// After so many tries in a row without any success, a failure ends the command. Overload never does.
 const TRIES: u32 = 7;
 
 /// The pause after the first failure. Each further pause is twice as long.
@@ -29,15 +29,15 @@ pub(super) async fn carry_out(
     trouble: &Trouble,
 ) -> Result<Vec<Ended>, (usize, ClientError)> {
     let mut ended: Vec<Option<Ended>> = items.iter().map(|_| None).collect();
-    let mut pause = FIRST_PAUSE;
-    for tries in 1.. {
+    let (mut tries, mut left_before) = (1, None);
+    loop {
         let left: Vec<usize> = (0..items.len()).filter(|at| ended[*at].is_none()).collect();
         if left.is_empty() {
             break;
         }
-        if tries > 1 {
-            tokio::time::sleep(pause).await;
-            pause *= 2;
+        if let Some(before) = left_before.replace(left.len()) {
+            tries = if left.len() < before { 2 } else { TRIES.min(tries + 1) };
+            tokio::time::sleep(FIRST_PAUSE * (1 << (tries - 2))).await;
         }
         let wanted = left.iter().map(|at| items[*at].clone()).collect();
         for (at, result) in left.into_iter().zip(client.batch(wanted).await) {
@@ -47,7 +47,9 @@ pub(super) async fn carry_out(
                 Err(error) if error.is_value_lost() && matches!(items[at], Item::Get(_)) => {
                     ended[at] = Some(Ended::Lost);
                 }
-                Err(error) if tries == TRIES || is_final(&error) => return Err((at, error)),
+                Err(error) if (tries == TRIES && !error.is_overload()) || is_final(&error) => {
+                    return Err((at, error));
+                }
                 Err(passes) => drop(trouble.replace(Some(passes.to_string()))),
             }
         }

@@ -37,7 +37,8 @@ how fast, and the time left. On a terminal the table is updated in place; elsewh
 last one. With --json, each update is one line.
 
 Keys and clients are those of the last two to four seconds, estimated from samples. Sizes count keys and
-values in both directions. Scans and reads from a node's cache don't count.
+values in both directions. Scans and reads from a node's cache don't count. The columns waited and refused
+show the requests that an overloaded node has kept in its queue for 20 ms or more, or has refused.
 
 Exit codes: 0 ended by --count or by the user, 2 wrong usage, 3 no node answers."#;
 

@@ -101,15 +101,19 @@ pub(super) fn silent(traffic: &TrafficResponse) -> Option<String> {
 }
 
 fn loads(what: &str, loads: &[Load], all: &Load, name: impl Fn(&Load) -> String) -> Table {
-    let mut table = fresh_table(&[what, "requests/s", "share", "size/s", "size/request"]);
+    let mut table =
+        fresh_table(&[what, "requests/s", "share", "size/s", "size/request", "waited", "refused"]);
+    let percent = |part: f64, whole: f64| right(format!("{:.0} %", (100.0 * part / whole).min(100.0)));
     for load in loads.iter().take(ROWS) {
         let rate = load.requests_per_s;
         table.add_row([
             Cell::new(name(load)),
             right(if rate < 10.0 { format!("{rate:.1}") } else { HumanCount(rate as u64).to_string() }),
-            right(format!("{:.0} %", (100.0 * rate / all.requests_per_s).min(100.0))),
+            percent(rate, all.requests_per_s),
             right(bytes(load.bytes_per_s as u64)),
             right(bytes((load.bytes_per_s / rate) as u64)),
+            percent(load.waited_per_s, rate),
+            percent(load.refused_per_s, rate),
         ]);
     }
     table
@@ -135,7 +139,10 @@ pub(super) fn clients(traffic: &TrafficResponse) -> String {
 
 pub(super) fn loads_as_json(loads: &[Load]) -> Value {
     let load = |load: &Load| {
-        let mut told = json!({ "requests_per_s": load.requests_per_s, "bytes_per_s": load.bytes_per_s });
+        let mut told = json!({
+            "requests_per_s": load.requests_per_s, "bytes_per_s": load.bytes_per_s,
+            "waited_per_s": load.waited_per_s, "refused_per_s": load.refused_per_s,
+        });
         match load.client.is_empty() {
             true => text::bytes::insert(&mut told, "key", &load.key),
             false => (told["client"], told["user"]) = (json!(load.client), json!(unless_empty(&load.user))),

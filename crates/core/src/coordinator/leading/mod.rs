@@ -264,6 +264,10 @@ impl<W: Waiter> Coordinator<W> {
         has_only_waited: bool,
         now: &Now<'_>,
     ) {
+        let permit = self.leads.request_of(id).and_then(|id| self.requests.get_mut(id)?.permit.as_mut());
+        if let (Some(permit), Ok(reply)) = (permit, &result) {
+            permit.add_step(reply);
+        }
         // A later step has to go to the node that holds its key.
         let may_repeat = has_only_waited && !request.continues();
         let extended = (result.is_ok() || may_repeat).then(|| self.extend_deadline(id, now)).flatten();

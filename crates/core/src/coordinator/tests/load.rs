@@ -5,46 +5,16 @@ use crate::mutants::plant;
 
 const TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS);
 
-fn patient(submitted: &mut Submitted<Client>) {
+fn patient(submitted: &mut Submitted<Caller>) {
     submitted.limit = Limit::Patient(Duration::from_millis(50));
 }
 
 #[test]
-fn a_full_node_refuses_a_request_but_lets_a_patient_one_wait_beyond_its_timeout() {
+fn a_full_node_refuses_what_others_forward() {
     let mut rig = Rig::at(A);
     rig.submit(gets(MOST + 1));
-    assert_eq!(rig.failure(MOST), Failure::Overloaded);
-    rig.submit_as([put("x")], patient);
-    rig.ms = 90;
-    rig.step(Input::Tick);
-    assert_eq!((rig.coordinator.in_flight(), rig.rounds.len()), (MOST + 1, MOST));
+    assert_eq!((rig.failure(MOST), rig.rounds.len()), (Failure::Overloaded, MOST));
     rig.settle();
-    assert_eq!(rig.ok(MOST + 1).kind, RequestKind::Put);
-}
-
-#[test]
-fn a_node_forwards_only_as_many_patient_requests_as_a_slow_coordinator_ends_in_time() {
-    let mut rig = Rig::at(OUTSIDER);
-    rig.submit_as(gets(2_000), |it| it.limit = Limit::Patient(TIMEOUT));
-    // It ends 200 in a second.
-    while rig.coordinator.in_flight() > 0 {
-        rig.pass(5);
-        rig.reply(A, found(version(1)));
-    }
-    assert!(rig.results.iter().all(|result| matches!(result, Some(Ok(_)))));
-}
-
-#[test]
-fn a_sequence_does_not_wait_for_the_slow_requests_of_another() {
-    let mut rig = Rig::at(OUTSIDER);
-    for (sequence, count) in [(1, 500), (2, 1)] {
-        rig.submit_as(gets(count), |it| (it.limit, it.sequence) = (Limit::Patient(TIMEOUT), Some(sequence)));
-    }
-    assert!(rig.forwards.len() < 500);
-    assert_eq!(rig.forwards.last().unwrap().2.trace, TraceId::new(501));
-    while rig.coordinator.in_flight() > 0 {
-        rig.reply(A, found(version(1)));
-    }
 }
 
 /// Submits 100 patient programs for one key. The last one is in the sequence 1.
@@ -54,7 +24,7 @@ fn submit_programs(rig: &mut Rig) {
     rig.submit_as([run], in_sequence);
 }
 
-fn in_sequence(submitted: &mut Submitted<Client>) {
+fn in_sequence(submitted: &mut Submitted<Caller>) {
     (submitted.limit, submitted.sequence) = (Limit::Patient(TIMEOUT), Some(1));
 }
 
@@ -112,25 +82,6 @@ fn the_time_of_a_patient_request_begins_when_the_one_before_it_has_ended() {
 }
 
 #[test]
-fn on_a_slow_node_a_request_waits_for_a_permit_for_half_of_its_time() {
-    let mut rig = Rig::at(A);
-    rig.slow = vec![B, C];
-    rig.submit_as([get("k")], |it| it.limit = until(100));
-    rig.pass(100);
-    rig.submit(gets(300));
-    let running = rig.rounds.len() - 1;
-    assert!(running < 300);
-    rig.submit_as([put("x")], |it| it.limit = until(140));
-    rig.pass(15);
-    assert_eq!(rig.results[301], None);
-    rig.pass(5);
-    assert_eq!(rig.failure(301), Failure::Overloaded);
-    rig.slow.clear();
-    rig.settle();
-    assert_eq!(rig.rounds.concat(), (0..=300).collect::<Vec<_>>(), "in order");
-}
-
-#[test]
 fn a_patient_request_begins_again_if_its_coordinator_is_overloaded() {
     let mut rig = Rig::at(OUTSIDER);
     rig.submit_as([put("x")], patient);
@@ -142,21 +93,6 @@ fn a_patient_request_begins_again_if_its_coordinator_is_overloaded() {
     );
     rig.reply(A, found(version(1)));
     assert_eq!(rig.ok(0).version, version(1));
-}
-
-#[test]
-fn a_patient_request_waits_for_a_permit_as_long_as_it_takes() {
-    let mut rig = Rig::at(A);
-    rig.slow = vec![B, C];
-    rig.submit_as([get("k")], |it| it.limit = until(100));
-    rig.pass(100);
-    rig.submit(gets(300));
-    rig.submit_as([put("x")], patient);
-    rig.pass(30);
-    rig.pass(30);
-    rig.slow.clear();
-    rig.settle();
-    assert_eq!(rig.ok(301).kind, RequestKind::Put);
 }
 
 #[test]

@@ -1,0 +1,162 @@
+//! The queue of a node, rule by rule. The simulator's scenes of overload try its limits.
+
+use super::*;
+use crate::mutants::plant;
+use crate::record::database::is_internal;
+use crate::record::intent::AttemptId;
+
+/// So many small requests begin on an idle node.
+const FIRST: usize = 32;
+
+const PATIENT: Limit = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
+
+fn from(id: u64, connection: u16) -> impl Fn(&mut Submitted<Caller>) {
+    move |it| it.waiter.2 = Some(Client { id, connection })
+}
+
+fn with(limit: Limit, client: impl Fn(&mut Submitted<Caller>)) -> impl Fn(&mut Submitted<Caller>) {
+    move |it| {
+        client(it);
+        it.limit = limit;
+    }
+}
+
+fn at(key: usize, request: &Request) -> Request {
+    Request { operation: request.operation.clone(), ..get(&key.to_string()) }
+}
+
+fn many(count: usize, request: Request) -> impl Iterator<Item = Request> {
+    (0..count).map(move |key| at(key, &request))
+}
+
+fn put_of(bytes: usize) -> Request {
+    change(None, Edit::Put { value: vec![0; bytes].into(), content_type: String::new(), ttl: None })
+}
+
+impl Rig {
+    /// A coordinator whose requests hang.
+    fn hanging() -> Self {
+        let mut rig = Rig::at(A);
+        rig.slow = vec![B, C];
+        rig
+    }
+
+    fn has_begun(&self, number: usize) -> bool {
+        self.rounds.iter().any(|round| round.contains(&number))
+    }
+
+    fn recover(&mut self) {
+        self.slow.clear();
+        self.settle();
+    }
+}
+
+#[test]
+fn a_request_waits_for_half_of_its_time_and_a_patient_one_for_as_long_as_it_takes() {
+    let mut rig = Rig::hanging();
+    rig.submit_as(many(FIRST + 1, put("x")), from(1, 0));
+    rig.submit_as([put("x")], with(until(40), from(1, 0)));
+    rig.submit_as([put("x")], with(Limit::Patient(Duration::from_millis(10)), from(1, 0)));
+    rig.pass(15);
+    assert_eq!((rig.rounds.len(), &rig.results[FIRST + 1]), (FIRST, &None));
+    rig.pass(5);
+    assert_eq!(rig.failure(FIRST + 1), Failure::Overloaded);
+    rig.pass(80);
+    rig.recover();
+    assert_eq!(rig.ok(FIRST + 2).kind, RequestKind::Put);
+    assert_eq!(rig.waits[FIRST].as_ref().unwrap().causes, [(Cause::Queue, Duration::from_millis(100))]);
+    assert!(!rig.has_begun(FIRST + 1));
+}
+
+#[test]
+fn a_request_does_not_begin_late_after_a_pause_of_the_node() {
+    let mut rig = Rig::hanging();
+    rig.submit_as(gets(FIRST + 1), from(1, 0));
+    rig.ms = TIMEOUT_MS / 2;
+    rig.recover();
+    assert_eq!(rig.failure(FIRST), Failure::Overloaded);
+}
+
+#[test]
+fn one_large_value_fills_the_limit_but_keeps_no_small_one_out() {
+    let mut rig = Rig::hanging();
+    rig.submit_as(many(2, put_of(100_000)).chain([put("x")]), from(1, 0));
+    assert_eq!(rig.rounds, [[0], [2]]);
+    rig.recover();
+}
+
+#[test]
+fn requests_that_hang_keep_out_neither_other_connections_nor_other_classes() {
+    let mut rig = Rig::hanging();
+    rig.submit_as(many(500, put("x")), from(1, 0));
+    rig.submit_as([at(500, &put("x"))], from(1, 1));
+    rig.submit_as([at(501, &add(1))], from(1, 0));
+    assert_eq!(rig.rounds[FIRST..], [[500], [501]]);
+    rig.recover();
+}
+
+#[test]
+fn a_client_renews_its_lock_beside_its_own_flood_from_many_connections() {
+    let mut rig = Rig::hanging();
+    (0..100).for_each(|connection| rig.submit_as([at(connection.into(), &add(1))], from(1, connection)));
+    let renewal = change(Some(Condition::Version(version(1))), Edit::Touch(Ttl::from_ms(1_000).ok()));
+    rig.submit_as([renewal], from(1, 0));
+    assert_eq!((rig.has_begun(99), rig.has_begun(100)), (false, true));
+    rig.recover();
+}
+
+#[test]
+fn internal_keys_never_wait() {
+    let mut rig = Rig::hanging();
+    let key = AttemptId(1).decision();
+    assert!(is_internal(&key));
+    let internal = Request::new(key, Operation::Get, Consistency::Quorum);
+    rig.submit_as(gets(100).chain([internal]), from(1, 0));
+    assert_eq!((rig.has_begun(99), rig.has_begun(100)), (false, true));
+    rig.recover();
+}
+
+#[test]
+fn a_flood_leaves_places_for_other_clients_and_for_patient_requests() {
+    let mut rig = Rig::hanging();
+    rig.submit_as(gets(MOST), from(1, 0));
+    rig.submit_as(gets(100), from(2, 0));
+    rig.submit_as(gets(1), with(PATIENT, from(1, 0)));
+    let refused = Vec::from_iter((0..rig.results.len()).filter(|number| rig.results[*number].is_some()));
+    assert_eq!(refused, Vec::from_iter(MOST - RESERVED..MOST));
+    assert_eq!(rig.failure(MOST - 1), Failure::Overloaded);
+    rig.recover();
+}
+
+#[test]
+fn a_sequence_keeps_its_order_across_classes() {
+    let reads_its_write = || {
+        let mut rig = Rig::hanging();
+        rig.submit_as(many(100, put("x")).chain([put("last"), get("k")]), |it| {
+            with(PATIENT, from(1, 0))(it);
+            it.sequence = Some(1);
+        });
+        rig.recover();
+        rig.results[101].clone().unwrap().is_ok_and(|reply| reply.value == "last")
+    };
+    assert!(reads_its_write());
+    plant(Some(Mutant::QueueReorders));
+    assert!(!reads_its_write(), "this test would not notice the mistake");
+    plant(None);
+}
+
+#[test]
+fn a_write_that_rewrites_a_large_value_costs_as_much_as_that_value() {
+    let mut rig = Rig::at(A);
+    rig.submit(many(20, put_of(100_000)));
+    rig.settle();
+    let touch = change(None, Edit::Touch(None));
+    rig.submit_as(many(10, touch.clone()), from(1, 0));
+    rig.settle();
+    // The limit falls again, and the estimate stays, also for a new connection.
+    rig.pass(1_000);
+    rig.rounds.clear();
+    rig.submit_as(many(20, touch), from(1, 1));
+    assert_eq!(rig.rounds.len(), 1);
+    rig.settle();
+}

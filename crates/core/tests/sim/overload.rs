@@ -1,0 +1,535 @@
+//! Scenes of overload: three nodes whose disks have a limited speed, greedy clients, and modest ones beside them.
+//!
+//! The coordinators and the replicas are the real ones. No node restarts here and no layout changes, so that a scene can
+//! have many thousands of requests. Each scene must keep three rules:
+//!
+//! - The greedy clients get most of the work done that the disks can do.
+//! - Hardly any of their writes has an unknown outcome.
+//! - A modest client gets no error, and is served quickly.
+
+use crate::env::{MS, Micros};
+use crate::setting;
+use bytes::Bytes;
+use check::rng::Rng;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use thrifty_core::coordinator::{
+    Client, Coordinator, Ended, Frame, Input, Limit, Now, Operation, Request, RequestId, Submitted, Ticket,
+    Waiter,
+};
+use thrifty_core::mutants::{Mutant, plant};
+use thrifty_core::record::clock::{Clock, at_ms};
+use thrifty_core::record::wall::Time;
+use thrifty_core::replica::engine::memory::MemoryEngine;
+use thrifty_core::replica::{Replica, backlog};
+use thrifty_core::request::change::{Change, Edit};
+use thrifty_core::request::question::{Answer, Question};
+use thrifty_core::request::quorum::Consistency;
+use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::node::{Liveness, Moment, NodeId};
+use thrifty_core::testing::ring_of;
+
+const SECOND: Micros = 1_000 * MS;
+const NODES: usize = 3;
+const TIMEOUT: Micros = 2 * SECOND;
+const TICK: Micros = 5 * MS;
+
+/// A sync takes this long, and the time for its bytes.
+const SYNC: Micros = 2 * MS;
+
+/// A disk needs as long for a record as for so many bytes, beside those of its value.
+const RECORD_BYTES: u64 = 1 << 10;
+
+/// A disk drops the writes beyond so many bytes.
+const DISK_QUEUE: u64 = 64 << 20;
+
+/// A commit ends when it has so many bytes.
+const COMMIT_BYTES: u64 = 16 << 20;
+
+/// The rules hold for this last part of a scene.
+const JUDGED: Micros = 10 * SECOND;
+
+/// What happens to the writes of some callers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Greedy,
+    Modest,
+    /// They are greedy, too, but no rule is about them.
+    Rival,
+    /// Only one owner of their keys answers.
+    Hanging,
+    /// The owners of their keys are full.
+    Failing,
+}
+
+/// Callers that each write, wait for the result, and pause.
+#[derive(Clone, Copy)]
+struct Callers {
+    role: Role,
+    count: u64,
+    bytes: usize,
+    /// The pause after a success, and after a failure.
+    pauses: (Micros, Micros),
+    /// Over so many clients they are spread, and over so many connections of each.
+    clients: u64,
+    connections: u64,
+}
+
+const GREEDY: Callers = Callers {
+    role: Role::Greedy,
+    count: 80,
+    bytes: 250_000,
+    pauses: (0, 10 * MS),
+    clients: 1,
+    connections: 1,
+};
+
+const MODEST: Callers = Callers {
+    role: Role::Modest,
+    count: 2,
+    bytes: 100,
+    pauses: (200 * MS, 200 * MS),
+    clients: 2,
+    connections: 1,
+};
+
+#[derive(Clone, Copy)]
+struct Scene {
+    name: &'static str,
+    /// The bytes that a disk writes in a second.
+    speed: u64,
+    /// The most writes that share a sync.
+    group: usize,
+    /// The time of a message between two nodes.
+    distance: Micros,
+    /// For how long all disks hang, after the first second.
+    hang: Micros,
+    /// If set, the last disk has only this speed. From that time on it is needed, because the first one answers no more.
+    straggler: Option<(u64, Micros)>,
+    length: Micros,
+    callers: &'static [Callers],
+    /// The bytes in a second that the greedy callers must get written, and the longest time of a modest write.
+    least_rate: u64,
+    slowest: Micros,
+}
+
+const BULK: Scene = Scene {
+    name: "a bulk writer",
+    speed: 5_000_000,
+    group: 1024,
+    distance: 100,
+    hang: 0,
+    straggler: None,
+    length: 15 * SECOND,
+    callers: &[GREEDY],
+    least_rate: 4_000_000,
+    slowest: 500 * MS,
+};
+
+const SMALL: Callers = Callers { count: 3_000, bytes: 100, pauses: (0, 50 * MS), ..GREEDY };
+
+const FLOOD: Scene =
+    Scene { name: "a flood of small puts", speed: 1_000_000, callers: &[SMALL], least_rate: 800_000, ..BULK };
+
+const SCENES: [Scene; 12] = [
+    BULK,
+    FLOOD,
+    Scene {
+        name: "retries after a pause",
+        speed: 4_000_000,
+        hang: 10 * SECOND,
+        length: 31 * SECOND,
+        callers: &[Callers {
+            count: 160,
+            bytes: 100_000,
+            pauses: (10 * SECOND, 200 * MS),
+            clients: 160,
+            ..GREEDY
+        }],
+        least_rate: 1_440_000,
+        ..BULK
+    },
+    Scene {
+        name: "a flood from many connections",
+        callers: &[Callers { connections: 3_000, ..SMALL }],
+        ..FLOOD
+    },
+    Scene {
+        name: "a rival with many connections",
+        callers: &[GREEDY, Callers { role: Role::Rival, connections: 80, ..GREEDY }],
+        least_rate: 2_000_000,
+        ..BULK
+    },
+    Scene {
+        name: "large writes whose turn comes after their refusal",
+        callers: &[
+            Callers { count: 150, connections: 150, ..GREEDY },
+            Callers { role: Role::Rival, ..GREEDY },
+        ],
+        least_rate: 1_500_000,
+        ..BULK
+    },
+    Scene {
+        name: "keys without a quorum",
+        speed: 2_000_000,
+        callers: &[
+            Callers { role: Role::Hanging, count: 900, ..SMALL },
+            Callers { count: 20, pauses: (50 * MS, 50 * MS), ..SMALL },
+        ],
+        least_rate: 320_000,
+        ..BULK
+    },
+    Scene {
+        name: "writes that fail at once",
+        callers: &[
+            GREEDY,
+            Callers { role: Role::Failing, count: 10, bytes: 10_000, pauses: (0, MS), ..GREEDY },
+        ],
+        ..BULK
+    },
+    Scene {
+        name: "nodes 100 ms apart",
+        speed: 8_000_000,
+        distance: 50 * MS,
+        callers: &[Callers { count: 60, bytes: 100_000, ..GREEDY }],
+        least_rate: 6_400_000,
+        ..BULK
+    },
+    Scene {
+        name: "a burst on distant nodes that are idle",
+        speed: 100_000_000,
+        distance: 50 * MS,
+        length: 11 * SECOND,
+        callers: &[Callers { count: 1_500, ..SMALL }],
+        // Without a limit, they would get 9.9 MB a second written.
+        least_rate: 9_500_000,
+        ..BULK
+    },
+    Scene {
+        name: "a slow owner that is needed at last",
+        speed: 20_000_000,
+        straggler: Some((5_000_000, 8 * SECOND)),
+        length: 28 * SECOND,
+        least_rate: 3_000_000,
+        ..BULK
+    },
+    Scene {
+        name: "minutes of overload, in which every write waits for all before it",
+        speed: 2_000_000,
+        group: 1,
+        length: 240 * SECOND,
+        least_rate: 1_400_000,
+        callers: &[Callers { bytes: 20_000, count: 400, ..GREEDY }],
+        ..BULK
+    },
+];
+
+/// Who waits for a request.
+enum Caller {
+    /// The caller with this number, since that time.
+    Own(Client, usize, Micros),
+    Node(usize, RequestId),
+}
+
+impl Waiter for Caller {
+    fn is_gone(&self) -> bool {
+        false
+    }
+
+    fn client(&self) -> Option<Client> {
+        if let Caller::Own(client, ..) = self { Some(*client) } else { None }
+    }
+}
+
+/// A question, with the node that has asked it.
+type Asked = (usize, Ticket, Question);
+
+enum Event {
+    Call(usize),
+    Input(usize, Input<Caller>),
+    Ask(usize, Asked),
+    Synced(usize, Vec<Asked>),
+}
+
+struct Node {
+    coordinator: Coordinator<Caller>,
+    replica: Replica<MemoryEngine>,
+    speed: u64,
+    /// The writes that wait for a sync with the time of their arrival, and their size.
+    unsynced: (VecDeque<(Moment, Asked)>, u64),
+    last_commit: Moment,
+    is_syncing: bool,
+}
+
+/// What has happened in the [judged](JUDGED) part of a scene.
+#[derive(Debug, Default)]
+struct Tally {
+    greedy_bytes: u64,
+    greedy_begun: u64,
+    greedy_unknown: u64,
+    modest_served: u64,
+    modest_failed: u64,
+    modest_slowest: Micros,
+}
+
+struct World {
+    scene: Scene,
+    layout: Arc<Layout>,
+    nodes: Vec<Node>,
+    callers: Vec<(Callers, Client, Bytes)>,
+    rng: Rng,
+    /// The ring's time when the scene begins.
+    start_ms: u64,
+    now: Micros,
+    events: BTreeMap<(Micros, u64), Event>,
+    next_event: u64,
+    tally: Tally,
+}
+
+fn disk_bytes(write: &Question) -> u64 {
+    RECORD_BYTES + write.ask.record().and_then(|record| record.value.as_ref()).map_or(0, Bytes::len) as u64
+}
+
+fn id_of(node: usize) -> NodeId {
+    NodeId(node as u128 + 1)
+}
+
+impl World {
+    fn new(scene: Scene, seed: u64) -> Self {
+        let (layout, mut rng) = (Arc::new(ring_of(NODES as u128, 3, 64)), Rng::new(seed));
+        let start_ms = rng.range(1_000_000, 2_000_000);
+        let node = |at| {
+            let replica = Replica::new(id_of(at), MemoryEngine::new(), layout.clone(), Clock::resume(0));
+            let replica = replica.expect("an empty engine");
+            replica.clock().marked(at_ms(2 * start_ms));
+            let slower = scene.straggler.filter(|_| at == NODES - 1).map(|(speed, _)| speed);
+            Node {
+                coordinator: Coordinator::new(id_of(at), layout.clone(), seed),
+                replica,
+                speed: slower.unwrap_or(scene.speed) * rng.range(95, 111) / 100,
+                unsynced: Default::default(),
+                last_commit: Moment::ZERO,
+                is_syncing: false,
+            }
+        };
+        let nodes = (0..NODES).map(node).collect();
+        let mut callers = Vec::new();
+        for (all, kind) in scene.callers.iter().chain([&MODEST]).zip(0..) {
+            let value = Bytes::from(vec![0; all.bytes]);
+            let client = |at| Client {
+                id: kind << 32 | (at % all.clients),
+                connection: (at % all.connections) as u16,
+            };
+            callers.extend((0..all.count).map(|at| (*all, client(at), value.clone())));
+        }
+        let (now, events, next_event, tally) = Default::default();
+        World { scene, layout, nodes, callers, rng, start_ms, now, events, next_event, tally }
+    }
+
+    fn run(mut self) -> Tally {
+        for caller in 0..self.callers.len() {
+            let delay = self.rng.below(self.callers[caller].0.pauses.0.max(10 * MS));
+            self.after(delay, Event::Call(caller));
+        }
+        (0..NODES).for_each(|node| self.after(0, Event::Input(node, Input::Tick)));
+        while let Some(((now, _), event)) =
+            self.events.pop_first().filter(|((at, _), _)| *at < self.scene.length)
+        {
+            self.now = now;
+            match event {
+                Event::Call(caller) => self.call(caller),
+                Event::Input(node, input) => self.step(node, input),
+                Event::Ask(node, asked) => self.ask(node, asked),
+                Event::Synced(node, all) => {
+                    all.into_iter().for_each(|asked| self.answer(node, asked));
+                    self.sync(node);
+                }
+            }
+        }
+        self.nodes.iter().for_each(|node| assert_eq!(node.coordinator.check(), Ok(())));
+        self.tally
+    }
+
+    fn after(&mut self, delay: Micros, event: Event) {
+        self.next_event += 1;
+        self.events.insert((self.now + delay, self.next_event), event);
+    }
+
+    fn send(&mut self, from: usize, to: usize, event: Event) {
+        self.after(if from == to { 0 } else { self.scene.distance }, event);
+    }
+
+    fn submit(request: Request, waiter: Caller, deadline: Moment) -> Input<Caller> {
+        let (is_routed, limit) = (waiter.client().is_none(), Limit::Deadline(deadline));
+        Input::Requests(vec![Submitted { request: request.into(), waiter, is_routed, sequence: None, limit }])
+    }
+
+    /// Sends a write to any node. Each caller has a key of its own, which is its number.
+    fn call(&mut self, caller: usize) {
+        let (_, client, value) = self.callers[caller].clone();
+        let edit = Edit::Put { value, content_type: String::new(), ttl: None };
+        let (key, put) = (caller.to_be_bytes().to_vec(), Operation::Change(Change { condition: None, edit }));
+        let (request, waiter) =
+            (Request::new(key.into(), put, Consistency::Quorum), Caller::Own(client, caller, self.now));
+        let node = self.rng.below(NODES as u64) as usize;
+        self.step(node, World::submit(request, waiter, Moment::from_micros(self.now + TIMEOUT)));
+    }
+
+    fn step(&mut self, node: usize, input: Input<Caller>) {
+        if matches!(input, Input::Tick) {
+            self.after(TICK, Event::Input(node, Input::Tick));
+        }
+        let (Node { coordinator, replica, .. }, now_ms) =
+            (&mut self.nodes[node], self.start_ms + self.now / MS);
+        let moment = Moment::from_micros(self.now);
+        let now = Now {
+            layout: &self.layout,
+            moment,
+            wall_ms: now_ms,
+            node_ms: now_ms,
+            time: Time { now_ms, latest_ms: now_ms },
+            knows_time: true,
+            must_save: &|_| false,
+            liveness: &|_| Liveness::Up,
+            clock: &|| replica.clock(),
+        };
+        let out = std::mem::take(coordinator.step([input], &now));
+        for Frame { to, questions, forwards } in out.frames {
+            let to = to.0 as usize - 1;
+            for (batch, tickets) in questions.into_batches() {
+                for (item, ticket) in batch.items().zip(tickets) {
+                    self.send(
+                        node,
+                        to,
+                        Event::Ask(to, (node, ticket, item.question().expect("a valid question"))),
+                    );
+                }
+            }
+            for it in forwards {
+                let input = World::submit(it.arrived(), Caller::Node(node, it.id), moment + it.left);
+                self.send(node, to, Event::Input(to, input));
+            }
+        }
+        out.ended.into_iter().for_each(|ended| self.ended(node, ended));
+    }
+
+    fn ask(&mut self, node: usize, asked: Asked) {
+        let (from, ticket, question) = &asked;
+        if question.ask.record().is_none() {
+            return self.answer(node, asked);
+        }
+        let caller = usize::from_be_bytes(question.key[..].try_into().expect("the key of a caller"));
+        let bytes = disk_bytes(question);
+        match self.callers[caller].0.role {
+            Role::Hanging if *from != node => {}
+            Role::Failing => {
+                let answers = Input::Answers(id_of(node), vec![(*ticket, Answer::NoSpace)]);
+                self.send(node, *from, Event::Input(*from, answers));
+            }
+            _ if node == 0 && self.scene.straggler.is_some_and(|(_, needed)| self.now >= needed) => {}
+            _ if self.nodes[node].unsynced.1 >= DISK_QUEUE => {}
+            _ => {
+                let Node { unsynced, is_syncing, .. } = &mut self.nodes[node];
+                unsynced.0.push_back((Moment::from_micros(self.now), asked));
+                unsynced.1 += bytes;
+                if !*is_syncing {
+                    self.sync(node);
+                }
+            }
+        }
+    }
+
+    /// Syncs the next writes that wait, if there are any.
+    fn sync(&mut self, node: usize) {
+        let Node { unsynced, last_commit, is_syncing, speed, .. } = &mut self.nodes[node];
+        let (mut all, mut bytes, now) = (Vec::new(), 0, Moment::from_micros(self.now));
+        while all.len() < self.scene.group
+            && bytes < COMMIT_BYTES
+            && let Some((arrived, asked)) = unsynced.0.pop_front()
+        {
+            unsynced.1 -= disk_bytes(&asked.2);
+            if !backlog::is_late(arrived, *last_commit, now) {
+                bytes += disk_bytes(&asked.2);
+                all.push(asked);
+            }
+        }
+        (*is_syncing, *last_commit) = (!all.is_empty(), now);
+        if *is_syncing {
+            let hangs =
+                if self.now >= SECOND { (SECOND + self.scene.hang).saturating_sub(self.now) } else { 0 };
+            let delay = hangs + SYNC + bytes * SECOND / *speed;
+            self.after(delay, Event::Synced(node, all));
+        }
+    }
+
+    fn answer(&mut self, node: usize, (from, ticket, question): Asked) {
+        let handled = self.nodes[node].replica.handle(&[question]).expect("memory doesn't fail");
+        let answers = handled.into_iter().map(|it| (ticket, Answer::from(it))).collect();
+        self.send(node, from, Event::Input(from, Input::Answers(id_of(node), answers)));
+    }
+
+    fn ended(&mut self, node: usize, Ended { waiter, result, .. }: Ended<Caller>) {
+        let (caller, since) = match waiter {
+            Caller::Own(_, caller, since) => (caller, since),
+            Caller::Node(from, id) => {
+                return self.send(
+                    node,
+                    from,
+                    Event::Input(from, Input::Results(id_of(node), vec![(id, result)])),
+                );
+            }
+        };
+        let Callers { role, bytes, pauses, .. } = self.callers[caller].0;
+        self.after(if result.is_ok() { pauses.0 } else { pauses.1 }, Event::Call(caller));
+        let (tally, is_unknown) = (&mut self.tally, result.as_ref().is_err_and(|why| why.is_unknown()));
+        match role {
+            _ if self.now + JUDGED < self.scene.length => {}
+            Role::Greedy => {
+                tally.greedy_bytes += u64::from(result.is_ok()) * (RECORD_BYTES + bytes as u64);
+                tally.greedy_begun += u64::from(result.is_ok() || is_unknown);
+                tally.greedy_unknown += u64::from(is_unknown);
+            }
+            Role::Modest => {
+                *(if result.is_ok() { &mut tally.modest_served } else { &mut tally.modest_failed }) += 1;
+                tally.modest_slowest = tally.modest_slowest.max(self.now - since);
+            }
+            Role::Rival | Role::Hanging | Role::Failing => {}
+        }
+    }
+}
+
+impl Scene {
+    /// Runs the scene, and returns the rule that it has broken.
+    fn run(self, seed: u64) -> Result<(), String> {
+        let tally = World::new(self, seed).run();
+        let broken = match () {
+            () if tally.greedy_bytes * SECOND / JUDGED < self.least_rate => "too little work was done",
+            () if tally.greedy_unknown * 100 > tally.greedy_begun => "too many outcomes are unknown",
+            () if tally.modest_failed > 0 || tally.modest_served == 0 => "a modest client has failed",
+            () if tally.modest_slowest > self.slowest => "a modest client has waited for too long",
+            () => return Ok(()),
+        };
+        Err(format!("{}, seed {seed}: {broken}: {tally:?}", self.name))
+    }
+}
+
+#[test]
+fn work_gets_done_and_modest_clients_are_served() {
+    let first = setting("THRIFTY_SIM_FIRST_SEED", 0);
+    let seeds = first..first + setting("THRIFTY_SIM_OVERLOAD_SEEDS", 2);
+    let broken =
+        Vec::from_iter(seeds.flat_map(|seed| SCENES.into_iter().filter_map(move |it| it.run(seed).err())));
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn each_rule_of_the_queue_is_needed_by_a_scene() {
+    let missed = Vec::from_iter(Mutant::OVERLOAD.into_iter().filter(|mutant| {
+        plant(Some(*mutant));
+        let broken = SCENES.into_iter().find_map(|scene| scene.run(0).err());
+        plant(None);
+        eprintln!("{mutant:?}: {broken:?}");
+        broken.is_none()
+    }));
+    assert_eq!(missed, []);
+}

@@ -1,0 +1,68 @@
+//! Clients that send more than the disks can write. The simulator has the limits, and `just overload` the figures.
+
+use crate::rig::http::metrics;
+use crate::rig::redis::connect;
+use crate::rig::{Node, Rig, addresses, not_tested, until};
+use bytes::Bytes;
+use redis::Commands;
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::sync::Arc;
+use thrifty::core::record::ttl::Ttl;
+
+/// Three nodes whose disks write 5 MB a second.
+fn slow_ring(rig: &Rig) -> Option<Vec<Node<'_>>> {
+    if !cfg!(all(target_os = "linux", target_env = "gnu")) {
+        not_tested("disks of a limited speed, which need Linux and glibc");
+        return None;
+    }
+    let (library, mut cc) = (rig.data("slow_disk.so"), Command::new("cc"));
+    cc.args(["-shared", "-fPIC", concat!(env!("CARGO_MANIFEST_DIR"), "/benches/overload/slow_disk.c"), "-o"]);
+    assert!(cc.arg(&library).status().unwrap().success(), "{cc:?} has failed");
+    rig.give_servers([("LD_PRELOAD", library)]);
+    Some(rig.ring_of(3))
+}
+
+/// A value that can't be compressed.
+fn noise(bytes: usize) -> Vec<u8> {
+    rand::random_iter().take(bytes).collect()
+}
+
+#[test]
+fn bulk_writer_keeps_its_lock_and_another_client_gets_no_error() {
+    let rig = Rig::new();
+    let Some(nodes) = slow_ring(&rig) else { return };
+    let client = Arc::new(rig.client(&addresses(&nodes)));
+    let lock = rig.wait(client.lock("lock", Ttl::from_ms(10_000).unwrap())).unwrap();
+    let value = Bytes::from(noise(250_000));
+    for caller in 0..200 {
+        let (client, value) = (client.clone(), value.clone());
+        rig.runtime().spawn(async move {
+            loop {
+                let _may_be_refused = client.put(format!("bulk/{caller}"), value.clone()).await;
+            }
+        });
+    }
+
+    let (mut modest, reader, mut versions) =
+        (connect(&nodes[1]), rig.client(&addresses(&nodes)), BTreeSet::new());
+    until("the lock is renewed three times", || {
+        modest.set::<_, _, ()>("small", "v").unwrap();
+        versions.insert(rig.wait(reader.get("lock")).unwrap().expect("the lock has expired").version);
+        (versions.len() > 3).then_some(())
+    });
+    assert!(lock.is_held());
+    let refused = |node| metrics(node)["thrifty_requests_rejected_total"];
+    assert!(nodes.iter().map(refused).sum::<f64>() > 0.0, "this was no overload");
+}
+
+#[test]
+fn pipeline_that_rewrites_large_values_is_slowed_down_and_nothing_fails() {
+    let rig = Rig::new();
+    let Some(nodes) = slow_ring(&rig) else { return };
+    let (mut redis, value, keys) = (connect(&nodes[0]), noise(200_000), 0..100);
+    let mut all = redis::pipe();
+    keys.clone().for_each(|key| _ = all.set(key, &value).ignore());
+    keys.clone().for_each(|key| _ = all.append(key, "x"));
+    assert_eq!(all.query(&mut redis), Ok(vec![value.len() + 1; keys.len()]));
+}
