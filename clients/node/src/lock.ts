@@ -82,7 +82,7 @@ export async function take(ring: Ring, claim: Claim, isWaiting: boolean): Promis
     const since = performance.now();
     const put = requests.put(key, value, version ? { ttlMs, ifVersion: version } : { ttlMs, ifAbsent: true });
     try {
-      version = written(await send(ring, put, { urgent: true })).version;
+      version = written(await send(ring, put, { isOfLock: true })).version;
     } catch (error) {
       if (!(error instanceof ConditionNotMetError || error instanceof OutcomeUnknownError)) throw error;
       const found = await read(ring, key).catch((unread) => {
@@ -147,7 +147,7 @@ function noLock(key: Buffer): RefusedError {
 }
 
 async function read(ring: Ring, key: Buffer): Promise<Found | undefined> {
-  return got(key, await send(ring, requests.get(key), { urgent: true }));
+  return got(key, await send(ring, requests.get(key), { isOfLock: true }));
 }
 
 export class HeldLock implements Lock, Fence {
@@ -243,7 +243,7 @@ export class HeldLock implements Lock, Fence {
     const lease = this.#lease;
     const timeoutMs = Math.min(this.#ring.settings.timeoutMs, lease.ttlMs * RENEW_AFTER);
     const write = async (version: Version) => {
-      lease.version = written(await send(this.#ring, request(version), { timeoutMs, urgent: true })).version;
+      lease.version = written(await send(this.#ring, request(version), { timeoutMs, isOfLock: true })).version;
     };
     try {
       await write(lease.version);

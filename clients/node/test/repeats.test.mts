@@ -6,7 +6,7 @@ import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { describe, test, type TestContext } from "node:test";
 import { promisify } from "node:util";
-import { Client, ConditionNotMetError, OutcomeUnknownError } from "thrifty-kv";
+import { Client, ConditionNotMetError, ExhaustedError, OutcomeUnknownError } from "thrifty-kv";
 import { range, TIMEOUT_MS, until } from "./support.mjs";
 
 // The package doesn't export these modules.
@@ -222,6 +222,18 @@ describe("the client", () => {
     await client.increment("a");
     assert.deepEqual(nodes[1].requests, []);
     assert.deepEqual(nodes[2].requests[0].window, repeatOf(nodes[0].requests[1]));
+  });
+
+  test("retries a write after overload, but not on full disks", async (t) => {
+    const { nodes, client } = await mockRing(t);
+    const sent = () => nodes.flatMap((node) => node.requests).length;
+    const before = sent();
+    nodes[0].script = [OVERLOADED];
+    await client.put("a", "");
+    assert.equal(sent(), before + 2);
+    for (const node of nodes) node.script = [{ code: OVERLOADED.code }];
+    await assert.rejects(client.put("a", ""), ExhaustedError);
+    assert.equal(sent(), before + 3);
   });
 
   test("goes on with repeats after refusals, until one counts", async (t) => {

@@ -57,6 +57,17 @@ def test_free_lock_is_not_reported_as_held(client: Client, key: str, monkeypatch
         take(client, key)
 
 
+def test_lock_is_renewed_although_its_client_takes_no_more_calls(
+    client: Client, shared: Ring, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with client.lock(key, ttl=6) as lock, shared.client() as other:
+        taken = other.get(key)
+        with monkeypatch.context() as patch:
+            patch.setattr(client._ring, "calls", calls.MAX_CALLS)
+            wait_until(lambda: other.get(key) != taken)
+        assert lock.is_held
+
+
 def test_lost_lock_names_the_last_error(client: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     drop(monkeypatch, Touch, 100)
     with pytest.raises(ThriftyError, match=r"was lost.*dropped"), client.lock(key, ttl=3) as lock:

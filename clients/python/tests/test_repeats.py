@@ -10,7 +10,7 @@ import pytest
 from rings import TIMEOUT, wait_until
 from test_repeat_rules import HLC, NOT_MET, OVERLOADED, REFUSED, UNKNOWN
 
-from thrifty import Client, ConditionNotMetError, OutcomeUnknownError, Put
+from thrifty import Client, ConditionNotMetError, ExhaustedError, OutcomeUnknownError, Put
 from thrifty.location.v1 import location_pb2 as location
 from thrifty.store.v1 import store_pb2 as pb
 
@@ -117,6 +117,17 @@ def test_repeat_passes_over_a_node_without_the_header(client: Client, nodes: lis
     client.increment("a")
     assert nodes[1].requests == []
     assert [request.window for request in nodes[2].requests] == [repeat_of(nodes[0].requests[1])]
+
+
+def test_write_is_retried_after_overload_but_not_on_full_disks(client: Client, nodes: list[Mock]) -> None:
+    nodes[0].script = [lambda _: OVERLOADED]
+    client.put("a", "")
+    assert sum(len(node.requests) for node in nodes) == 2
+    for node in nodes:
+        node.script = [lambda _: pb.Failure(code=OVERLOADED.code)]
+    with pytest.raises(ExhaustedError):
+        client.put("a", "")
+    assert sum(len(node.requests) for node in nodes) == 3
 
 
 def test_repeats_go_on_after_refusals_until_one_counts(client: Client, nodes: list[Mock]) -> None:

@@ -5,6 +5,7 @@ import { ExhaustedError, UnavailableError } from "../errors";
 import * as clock from "../wire/clock";
 import * as pb from "../wire/protocol";
 import { isRepeatable } from "../wire/repeats";
+import { OverloadError } from "../wire/status";
 import { Exchange, type Plan, WindowRefusedError } from "./exchange";
 import type { Node } from "./node";
 import type { Ring, Route } from "./ring";
@@ -16,13 +17,16 @@ const MAX_PAUSE_MS = 150;
 /** The share of its timeout that a request must have left to be sent. */
 const LEAST_SHARE = 1 / 8;
 
+/** The same after overload. The node lets a request wait for half of its time, and is slow for the rest. */
+const OVERLOAD_SHARE = 1 / 3;
+
 /** The longest wait for the connection to the best node, and the share of the timeout that it may take. */
 const BEST_NODE_MS = 500;
 const BEST_NODE_SHARE = 1 / 4;
 
 export interface AttemptOptions {
   timeoutMs?: number;
-  urgent?: boolean;
+  isOfLock?: boolean;
   signal?: AbortSignal;
   /** Whether to wait a moment for a better node than those that are connected. That pays for a stream that lasts. */
   waitsForBest?: boolean;
@@ -40,8 +44,8 @@ export async function send(ring: Ring, request: pb.Request, options?: AttemptOpt
       if ("condition" in request && request.condition) ring.requireConditions();
       return await new Exchange(ring, request, attempts).run(route, wantsWindow);
     } catch (error) {
-      // A read is retried, because its answer may only have been larger than the pipeline expected.
-      if (error instanceof ExhaustedError && !pb.isRead(request)) throw error;
+      // A full ring stays full. But a read's answer may only have been larger than the pipeline expected.
+      if (error instanceof ExhaustedError && !(error instanceof OverloadError || pb.isRead(request))) throw error;
       if (error instanceof WindowRefusedError) {
         wantsWindow = false;
         attempts.again();
@@ -54,7 +58,7 @@ export async function send(ring: Ring, request: pb.Request, options?: AttemptOpt
 export class Attempts implements Plan {
   deadline: number;
   readonly leastMs: number;
-  readonly urgent: boolean;
+  readonly isOfLock: boolean;
   readonly #timeoutMs: number;
   readonly #ring: Ring;
   readonly #key: Uint8Array;
@@ -64,11 +68,12 @@ export class Attempts implements Plan {
   #pauseMs = FIRST_PAUSE_MS;
   #error: Error | undefined;
 
-  constructor(ring: Ring, key: Uint8Array, { timeoutMs, urgent = false, signal, waitsForBest }: AttemptOptions = {}) {
+  constructor(ring: Ring, key: Uint8Array, options: AttemptOptions = {}) {
+    const { timeoutMs, isOfLock = false, signal, waitsForBest } = options;
     this.#timeoutMs = timeoutMs ?? ring.settings.timeoutMs;
     this.deadline = clock.now() + this.#timeoutMs;
     this.leastMs = this.#timeoutMs * LEAST_SHARE;
-    this.urgent = urgent;
+    this.isOfLock = isOfLock;
     this.#ring = ring;
     this.#key = key;
     this.#signal = signal;
@@ -142,13 +147,14 @@ export class Attempts implements Plan {
     this.#tried = this.#tried.slice(-1);
   }
 
-  #spareMs(): number {
-    return this.deadline - this.leastMs - clock.now();
+  #spareMs(leastMs = this.leastMs): number {
+    return this.deadline - leastMs - clock.now();
   }
 
   async #pause(error: Error): Promise<void> {
     const pauseMs = this.nextPauseMs();
-    if (pauseMs >= this.#spareMs()) throw error instanceof ExhaustedError ? error : unavailable(error.message);
+    const spareMs = this.#spareMs(error instanceof OverloadError ? this.#timeoutMs * OVERLOAD_SHARE : this.leastMs);
+    if (pauseMs >= spareMs) throw error instanceof ExhaustedError ? error : unavailable(error.message);
     await sleep(pauseMs);
   }
 }

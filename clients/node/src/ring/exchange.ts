@@ -17,6 +17,8 @@ export class WindowRefusedError extends UnavailableError {}
 /** When and where further attempts may be sent. */
 export interface Plan extends Schedule {
   readonly hasTime: boolean;
+  /** Whether the request takes the pipeline for locks. */
+  readonly isOfLock: boolean;
   /** Another node that is connected and not silent. */
   spare(): Route | undefined;
   use(route: Route): void;
@@ -48,7 +50,7 @@ export class Exchange {
       this.#resolve = resolve;
       this.#reject = reject;
       this.#send(route, wantsWindow);
-      if (route.pipeline.isSilent) this.#failOver();
+      if (this.#attempts[0]!.pipeline.isSilent) this.#failOver();
     });
   }
 
@@ -57,7 +59,8 @@ export class Exchange {
   }
 
   #send(route: Route, wantsWindow: boolean): void {
-    const attempt = new Attempt(route.pipeline, this.#request, this.#plan, {
+    const pipeline = this.#plan.isOfLock ? route.node.forLocks! : route.pipeline;
+    const attempt = new Attempt(pipeline, this.#request, this.#plan, {
       onResponse: (response) => this.#succeed(response, route),
       onError: (error) => this.#failed(attempt, error),
       onSilence: () => this.#failOver(),
@@ -66,7 +69,7 @@ export class Exchange {
     attempt.repeats = this.#attempts[0]?.window;
     if (wantsWindow) attempt.windows = this.#ring.windows;
     this.#attempts.push(attempt);
-    route.pipeline.send(attempt);
+    pipeline.send(attempt);
   }
 
   /** Turns to another node if no open attempt is likely to answer. */

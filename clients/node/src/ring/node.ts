@@ -14,13 +14,17 @@ interface Shared {
 export class Node {
   /** Opens the connection for the pipeline. */
   readonly connector = new Backoff(async () => {
-    if (!this.pipeline) this.#pipeline = new Pipeline(await this.#open());
+    if (!this.pipeline) {
+      const connection = await this.#open();
+      [this.#pipeline, this.#forLocks] = [new Pipeline(connection), new Pipeline(connection)];
+    }
     if (this.#isClosed) this.close();
   });
   readonly #open: () => Promise<Connection>;
   /** The connections for scans, watches and groups. A node closes one that is not read, which must not break writes. */
   readonly #shared = new Set<Shared>();
   #pipeline: Pipeline | undefined;
+  #forLocks: Pipeline | undefined;
   #isClosed = false;
 
   constructor(open: () => Promise<Connection>) {
@@ -30,6 +34,11 @@ export class Node {
   /** The pipeline, while the client is connected. */
   get pipeline(): Pipeline | undefined {
     return this.isLost ? undefined : this.#pipeline;
+  }
+
+  /** A second pipeline on that connection, so that the requests of locks wait behind no others. */
+  get forLocks(): Pipeline | undefined {
+    return this.#forLocks;
   }
 
   /** Whether the client is connected, and the node is not silent. */

@@ -56,8 +56,6 @@ export interface Schedule {
   deadline: number;
   /** With less time left, the request is not sent. It would likely time out, and its outcome would be unknown. */
   readonly leastMs: number;
-  /** Whether the request goes to the front of the queue. */
-  readonly urgent: boolean;
 }
 
 /** The pipeline calls these from a microtask, so they may send and withdraw attempts. */
@@ -170,8 +168,7 @@ export class Pipeline {
     const { closed, address } = this.connection;
     if (closed.aborted) return attempt.reject(closed.reason);
     if (this.#isIdle) this.#liveness.begin(attempt.queuedAt);
-    if (attempt.schedule.urgent) this.#queued.unshift(attempt);
-    else if (this.#queued.length < MAX_QUEUED) this.#queued.push(attempt);
+    if (this.#queued.length < MAX_QUEUED) this.#queued.push(attempt);
     else
       return attempt.reject(
         new ExhaustedError(`${MAX_QUEUED} requests wait for ${address}; nothing was done: use batch`),

@@ -10,6 +10,9 @@ const MAYBE = "the write may or may not have happened";
 /** The answer to a transaction from nodes up to version 0.2.0. */
 const EMPTY = "the request is empty";
 
+/** A node is overloaded. Unlike a full disk, that passes soon. */
+export class OverloadError extends errors.ExhaustedError {}
+
 /** A transaction has failed at `position`. Its conditions count from 0, and then its operations. */
 export class UnmetError extends errors.ConditionNotMetError {
   readonly position: number;
@@ -53,6 +56,7 @@ export function ofFailure(request: pb.Request, failure: pb.Failure): errors.Thri
     const advice = "upgrade all nodes, and then run `storectl finish-upgrade`";
     return new errors.RefusedError(`nothing was done, because a node is too old for transactions: ${advice}`);
   }
+  if (failure.reason === "REASON_OVERLOADED") return new OverloadError(message);
   if (code === status.UNIMPLEMENTED) return new errors.RefusedError(message);
   if (code === status.UNAVAILABLE) return new errors.UnavailableError(message);
   return refusal(code, message) ?? unanswered(request, message);

@@ -7,9 +7,9 @@ from typing import TypeVar
 from .._errors import ExhaustedError, ThriftyError, UnavailableError
 from .._requests import Request, is_read
 from .exchange import Exchange, WindowRefusedError
-from .pipeline import BacklogError
+from .pipeline import BacklogError, OverloadError
 from .repeats import is_repeatable
-from .retries import LONGEST_PAUSE, Retries
+from .retries import LONGEST_PAUSE, OVERLOAD_SHARE, Retries
 from .ring import Ring
 
 # The most requests of a client in progress. More of them would only make all of them late.
@@ -47,6 +47,10 @@ async def _call_with_retries(ring: Ring, request: Request[T], timeout: float, wa
             wants_window = False
         except BacklogError:
             raise
+        except OverloadError:
+            retries.failed_at(node.address)
+            if not await retries.pause(OVERLOAD_SHARE):
+                raise
         except UnavailableError as error:
             # A full ring stays full. But a read may only have met larger values than the pipeline expected.
             if isinstance(error, ExhaustedError) and not is_read(request.message):

@@ -259,7 +259,8 @@ class Lease:
         while version:
             until = monotonic() + self._ttl
             try:
-                return (await call(self.ring, Touch(self._key, self._ttl, version), timeout)).version, until
+                touch = Touch(self._key, self._ttl, version)
+                return (await call(self.ring.for_renewals(), touch, timeout)).version, until
             except ThriftyError as error:
                 self._renewal_error = error
             # A renewal with an unknown outcome may have changed the version.

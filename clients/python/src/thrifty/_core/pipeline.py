@@ -68,6 +68,10 @@ class BacklogError(ExhaustedError):
     """A request was not sent, because too many others of this client are ahead of it."""
 
 
+class OverloadError(ExhaustedError):
+    """A node is overloaded. Unlike a full disk, that passes soon."""
+
+
 class UnmetError(ConditionNotMetError):
     """A transaction has failed at `position`. Its conditions count from 0, and then its operations."""
 
@@ -343,6 +347,8 @@ def error_of(request: pb.PipelinedRequest, failure: pb.Failure) -> ThriftyError 
     if code == StatusCode.UNAUTHENTICATED:
         # The token was valid when the stream began. A retry connects again, with the token that the folder has now.
         return UnavailableError(failure.message)
+    if failure.reason == pb.REASON_OVERLOADED:
+        return OverloadError(failure.message)
     return REFUSALS[code](failure.message)
 
 

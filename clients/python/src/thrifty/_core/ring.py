@@ -31,13 +31,15 @@ MAX_REASONS = 3
 
 
 class Ring:
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, view: View | None = None) -> None:
         self.timeout = settings.timeout
         self.tls = settings.tls
-        self.view = View(settings.ring_name)
+        self.view = view or View(settings.ring_name)
         self.is_closed = False
         self.calls = 0  # The requests in progress.
+        self._settings = settings
         self._seeds = settings.peers
+        self._for_renewals: Ring | None = None
         self._nodes: dict[str, Node] = {}
         self._search: asyncio.Task[list[str]] | None = None
         self._refresher: asyncio.Task[None] | None = None
@@ -76,6 +78,14 @@ class Ring:
             node.check()
         return None
 
+    def for_renewals(self) -> "Ring":
+        """The same ring over connections of its own, so that the renewal of a lock waits behind no other request."""
+        self.check_open()
+        if not self._for_renewals:
+            self._for_renewals = Ring(self._settings, self.view)
+            self._for_renewals._seeds = self._seeds
+        return self._for_renewals
+
     def has_just_paused(self, address: str) -> bool:
         node = self._node(address)
         return node.is_trusted and node.is_silent
@@ -90,6 +100,8 @@ class Ring:
             self._refresher.cancel()
         while self._nodes:
             await self._nodes.popitem()[1].aclose()
+        if self._for_renewals:
+            await self._for_renewals.close()
 
     def _use(self, node: Node) -> Node:
         self.check_open()
