@@ -4,6 +4,7 @@ use super::*;
 use crate::mutants::plant;
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
+use crate::repeat::Window;
 
 /// So many small requests begin on an idle node.
 const FIRST: usize = 32;
@@ -75,6 +76,17 @@ fn a_request_does_not_begin_late_after_a_pause_of_the_node() {
     rig.ms = TIMEOUT_MS / 2;
     rig.recover();
     assert_eq!(rig.failure(FIRST), Failure::Overloaded);
+}
+
+#[test]
+fn a_refused_repeat_does_not_say_that_nothing_was_done() {
+    let mut rig = Rig::hanging();
+    let window = Window { id: 1, epoch: 1, floor: 0, ceiling: 1, is_repeat: true };
+    rig.submit_as(many(FIRST, put("x")), from(1, 0));
+    rig.submit_as([Request { window: Some(window), ..put("x") }], with(until(40), from(1, 0)));
+    rig.pass(20);
+    assert_eq!(rig.failure(FIRST), Failure::InDoubt(Some(Box::new(Failure::Overloaded))));
+    rig.recover();
 }
 
 #[test]
