@@ -231,7 +231,7 @@ impl Member {
         for _ in 0..count {
             if self.connection.under_way >= self.most
                 || self.connection.outgoing.len() > MAX_UNSENT
-                || self.connection.window <= 0
+                || self.connection.window < frames::MAX_FRAME as i64
             {
                 return;
             }
