@@ -17,11 +17,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// A connection needs a turn if one read has begun so many calls.
+/// The fewest calls from one read that make a connection wait for a turn.
 const BURST: usize = 16;
 
-/// All other tasks run once for so many calls. With many more, the requests in progress look slow to the fair queue,
-/// which then refuses most calls.
+/// The number of calls that the turns let in before all other tasks run again. With many more, the requests in progress
+/// look slow to the fair queue, which then refuses most calls.
 const CALLS_PER_YIELD: usize = 40;
 
 /// Connections with smaller bursts than this come first, so that a flood doesn't hold up a busy application.

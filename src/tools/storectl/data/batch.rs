@@ -4,7 +4,7 @@ use crate::client::{Client, ClientError, Done, Item};
 use std::cell::RefCell;
 use std::time::Duration;
 
-/// After so many tries in a row without any success, a failure ends the command. Overload never does.
+/// The most tries in a row without any success. Then a failure ends the command, unless it is overload.
 const TRIES: u32 = 7;
 
 /// The pause after the first failure. Each further pause is twice as long.
