@@ -446,6 +446,12 @@ mutants! {
         NeverProbes,
         /// A slow owner carries out all writes in its queue, however old.
         LateWritesKept,
+        /// An owner commits all writes in the order of their arrival.
+        SmallWritesWaitInLine,
+        /// An owner makes its commits smaller although the sync alone is what takes long.
+        SlowSyncsIgnored,
+        /// A request that has waited begins even if its time is too short.
+        BeginsTooLate,
     }
 
     // Each of these has a scenario of the model, or a test of its own.

@@ -1,14 +1,14 @@
 //! Group commit: writes that wait at the same time share one fsync.
 //!
 //! All writes of a node go through one thread, the committer. While the disk syncs one commit, the next one collects in
-//! the queue. So commits grow with the load, and a single write never waits for others. An engine that keeps nothing on
-//! a disk needs no thread: its writes are done at once.
+//! the queue. So commits grow with the load, and a single write never waits for others. The [`Backlog`] decides what each
+//! commit has. An engine that keeps nothing on a disk needs no thread: its writes are done at once.
 //!
 //! While a backup has raised a [barrier](crate::core::replica::snapshots), writes wait here.
 
 use crate::core::mutants::{Mutant, planted};
 use crate::core::record::clock::{Clock, Stamp};
-use crate::core::replica::backlog;
+use crate::core::replica::backlog::{self, Backlog, Waiting};
 use crate::core::replica::batch::{Batch, Kind, MOST_ITEMS};
 use crate::core::request::question::Answer;
 use crate::core::ring::node::Moment;
@@ -28,8 +28,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 
-/// The most jobs in the committer's queue: writes, and answers that wait until they are durable. Beyond that, questions
-/// get no answer, and their coordinators retry. Without a limit, a disk that hangs would fill the memory.
+/// The most jobs in the committer's inbox, and in its backlog: writes, and answers that wait until they are durable.
+/// Beyond that, questions get no answer, and their coordinators retry. Without a limit, a disk that hangs would fill the
+/// memory.
 const QUEUE: usize = 16_384;
 
 /// The most bytes of keys and values in the committer's queue.
@@ -52,9 +53,6 @@ const GATHER: Duration = Duration::from_micros(200);
 
 /// How often a write that waits behind a barrier looks whether that is lifted.
 const BARRIER_LOOK: Duration = Duration::from_millis(1);
-
-/// A commit ends when its values have this many bytes. The last value may exceed it.
-const MAX_COMMIT_BYTES: usize = 16 << 20;
 
 /// The most reads from a disk in one group. All of them wait if one has to.
 const READS_TOGETHER: usize = 16;
@@ -91,7 +89,21 @@ enum Job {
 struct Asker {
     done: Done,
     /// The job's share of [`QUEUE_BYTES`].
-    _held: Held,
+    held: Held,
+}
+
+/// The answers to a batch that was divided. They are sent when each of its writes is answered or dropped.
+struct Gathering {
+    answers: Vec<Answer>,
+    asker: Option<Asker>,
+}
+
+impl Drop for Gathering {
+    fn drop(&mut self) {
+        if let Some(asker) = self.asker.take() {
+            (asker.done)(std::mem::take(&mut self.answers));
+        }
+    }
 }
 
 /// Saves the clock's mark: after a restart the clock continues above it. Only one save runs at a time. If two ran at
@@ -308,7 +320,7 @@ impl Committer {
     ) -> Option<Vec<Answer>> {
         let Some(jobs) = &self.jobs else { return Some(silence(questions)) };
         match (self.budget.hold(questions * size_of::<Handled>() + bytes), jobs.try_reserve()) {
-            (Ok(_held), Ok(place)) => place.send(job(Asker { done, _held })),
+            (Ok(held), Ok(place)) => place.send(job(Asker { done, held })),
             _ => drop(tokio::spawn(async move {
                 tokio::time::sleep(REFUSED_AFTER).await;
                 done(silence(questions));
@@ -359,29 +371,25 @@ fn commit_all(
     unsynced: bool,
 ) -> Result<(), StorageError> {
     let replica = &*marker.replica;
-    let (mut batches, mut askers, mut held) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut last_writes, mut last_commit) = (0, Moment::ZERO);
-    while let Some(first) = inbox.blocking_recv() {
+    let (mut backlog, mut held, mut last_writes) = (Backlog::new(MAX_COMMIT), Vec::new(), 0);
+    loop {
+        let mut first = None;
+        if backlog.waiting() == 0 {
+            let Some(job) = inbox.blocking_recv() else { return Ok(()) };
+            first = Some(job);
+        }
         if last_writes >= MANY {
             std::thread::sleep(GATHER);
         }
-        let (mut bytes, mut writes, now) = (0, 0, started.elapsed());
-        let mut next = Some(first);
-        while let Some(job) = next.take() {
+        let arrived = first.into_iter().chain(std::iter::from_fn(|| inbox.try_recv().ok()));
+        for job in arrived.take(QUEUE.saturating_sub(backlog.waiting())) {
             match job {
-                Job::Write(_, arrived, _) if backlog::is_late(arrived, last_commit, now) => {}
-                Job::Write(batch, _, asker) => {
-                    (bytes, writes) = (bytes + batch.bytes(), writes + batch.count());
-                    askers.push((batch.count(), asker));
-                    batches.push(batch);
-                }
+                Job::Write(batch, arrived, asker) => enqueue(batch, arrived, asker, replica, &mut backlog),
                 Job::Hold(answers, asker) => held.push((answers, asker)),
             }
-            if writes + held.len() < MAX_COMMIT && bytes < MAX_COMMIT_BYTES {
-                next = inbox.try_recv().ok();
-            }
         }
-        (last_writes, last_commit) = (writes, now);
+        let (batches, askers): (Vec<_>, Vec<_>) = backlog.begin_commit(started.elapsed()).into_iter().unzip();
+        last_writes = batches.iter().map(Batch::count).sum();
         watchdog.begins();
         space.look(replica);
         let barrier = replica.barrier_until().filter(|_| !batches.is_empty());
@@ -389,7 +397,7 @@ fn commit_all(
             std::thread::sleep(BARRIER_LOOK);
         }
         let handled = replica.answer(&batches)?;
-        batches.clear();
+        drop(batches);
         if !unsynced {
             let begun = Instant::now();
             replica.sync()?;
@@ -397,11 +405,33 @@ fn commit_all(
         }
         marker.raise(Clock::mark_due)?;
         watchdog.ends();
+        backlog.end_commit(started.elapsed());
         let mut answers = handled.into_iter().map(Answer::from);
-        let answered = askers.drain(..).map(|(count, asker)| (answers.by_ref().take(count).collect(), asker));
+        let answered =
+            askers.into_iter().map(|(count, asker)| (answers.by_ref().take(count).collect(), asker));
         let _node_gone = release.send(answered.chain(held.drain(..)).collect());
     }
-    Ok(())
+}
+
+/// Adds a batch to the backlog, with the number of its answers and their asker. A large one is divided.
+fn enqueue(
+    batch: Batch,
+    arrived: Moment,
+    asker: Asker,
+    replica: &Replica<AnyEngine>,
+    backlog: &mut Backlog<(Batch, (usize, Asker))>,
+) {
+    let (writes, bytes) = (batch.count(), replica.bytes_to_store(&batch));
+    if writes == 1 || bytes < backlog::LARGE {
+        return backlog.push(Waiting { job: (batch, (writes, asker)), writes, bytes, arrived });
+    }
+    let (nothing, mut numbers) = (asker.held.another_beyond(0), 0..);
+    let all = Arc::new(Mutex::new(Gathering { answers: silence(writes), asker: Some(asker) }));
+    for (at, (_, write, _)) in batch.split(vec![(); writes], |_| numbers.next()).into_iter().enumerate() {
+        let all = all.clone();
+        let done = Box::new(move |answers| _ = all.lock().answers.splice(at..=at, answers));
+        enqueue(write, arrived, Asker { done, held: nothing.another_beyond(0) }, replica, backlog);
+    }
 }
 
 /// Whether the barrier that a write has met still stands. No write waits for a second one.

@@ -31,7 +31,7 @@
 //! compare what they hold: in [`repair`] regularly, and in [`handoff`] when a node gets new segments. [`collection`]
 //! decides when deleted keys are forgotten. The [`change_log`] tells watches what was stored. [`healing`]
 //! replaces segments that the disk has lost. [`leftovers`] saves what a node has copied before its join was aborted.
-//! [`snapshots`] serves backups. [`backlog`] decides which writes a slow disk leaves out.
+//! [`snapshots`] serves backups. [`backlog`] decides which writes share a commit.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
@@ -392,6 +392,17 @@ impl<E: Engine> Replica<E> {
             batches.iter().filter(|batch| batch.count() > 1).for_each(|batch| self.warm(layout, batch));
             self.answer_at(layout, batches, bytes)
         })
+    }
+
+    /// About how many bytes a batch of writes makes the engine store. A lock is stored with the value that its key has.
+    pub fn bytes_to_store(&self, batch: &Batch) -> usize {
+        let layout = self.layout();
+        let value_bytes = |item: Item<'_>| {
+            let slot = layout.slot(self.me, layout.segments.segment(item.token))?;
+            self.engine.head(slot, item.key).ok()??.value_bytes
+        };
+        batch.bytes()
+            + batch.items().filter(|item| item.kind == Kind::Prepare).filter_map(value_bytes).sum::<usize>()
     }
 
     fn warm(&self, layout: &Layout, batch: &Batch) {

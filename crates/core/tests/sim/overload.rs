@@ -11,7 +11,7 @@ use crate::env::{MS, Micros};
 use crate::setting;
 use bytes::Bytes;
 use check::rng::Rng;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use thrifty_core::coordinator::{
     Client, Coordinator, Ended, Frame, Input, Limit, Now, Operation, Request, RequestId, Submitted, Ticket,
@@ -20,8 +20,9 @@ use thrifty_core::coordinator::{
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::clock::{Clock, at_ms};
 use thrifty_core::record::wall::Time;
+use thrifty_core::replica::Replica;
+use thrifty_core::replica::backlog::{Backlog, Waiting};
 use thrifty_core::replica::engine::memory::MemoryEngine;
-use thrifty_core::replica::{Replica, backlog};
 use thrifty_core::request::change::{Change, Edit};
 use thrifty_core::request::question::{Answer, Question};
 use thrifty_core::request::quorum::Consistency;
@@ -31,20 +32,10 @@ use thrifty_core::testing::ring_of;
 
 const SECOND: Micros = 1_000 * MS;
 const NODES: usize = 3;
-const TIMEOUT: Micros = 2 * SECOND;
 const TICK: Micros = 5 * MS;
-
-/// A sync takes this long, and the time for its bytes.
-const SYNC: Micros = 2 * MS;
 
 /// A disk needs as long for a record as for so many bytes, beside those of its value.
 const RECORD_BYTES: u64 = 1 << 10;
-
-/// A disk drops the writes beyond so many bytes.
-const DISK_QUEUE: u64 = 64 << 20;
-
-/// A commit ends when it has so many bytes.
-const COMMIT_BYTES: u64 = 16 << 20;
 
 /// The rules hold for this last part of a scene.
 const JUDGED: Micros = 10 * SECOND;
@@ -68,6 +59,7 @@ struct Callers {
     role: Role,
     count: u64,
     bytes: usize,
+    timeout: Micros,
     /// The pause after a success, and after a failure.
     pauses: (Micros, Micros),
     /// Over so many clients they are spread, and over so many connections of each.
@@ -79,25 +71,22 @@ const GREEDY: Callers = Callers {
     role: Role::Greedy,
     count: 80,
     bytes: 250_000,
+    timeout: 2 * SECOND,
     pauses: (0, 10 * MS),
     clients: 1,
     connections: 1,
 };
 
-const MODEST: Callers = Callers {
-    role: Role::Modest,
-    count: 2,
-    bytes: 100,
-    pauses: (200 * MS, 200 * MS),
-    clients: 2,
-    connections: 1,
-};
+const MODEST: Callers =
+    Callers { role: Role::Modest, count: 2, bytes: 100, pauses: (200 * MS, 200 * MS), clients: 2, ..GREEDY };
 
 #[derive(Clone, Copy)]
 struct Scene {
     name: &'static str,
     /// The bytes that a disk writes in a second.
     speed: u64,
+    /// A sync takes this long, and the time for its bytes.
+    sync: Micros,
     /// The most writes that share a sync.
     group: usize,
     /// The time of a message between two nodes.
@@ -116,6 +105,7 @@ struct Scene {
 const BULK: Scene = Scene {
     name: "a bulk writer",
     speed: 5_000_000,
+    sync: 2 * MS,
     group: 1024,
     distance: 100,
     hang: 0,
@@ -131,8 +121,20 @@ const SMALL: Callers = Callers { count: 3_000, bytes: 100, pauses: (0, 50 * MS),
 const FLOOD: Scene =
     Scene { name: "a flood of small puts", speed: 1_000_000, callers: &[SMALL], least_rate: 800_000, ..BULK };
 
-const SCENES: [Scene; 12] = [
-    BULK,
+const SCENES: [Scene; 14] = [
+    Scene { slowest: 200 * MS, ..BULK },
+    Scene {
+        name: "large writes and slow syncs",
+        speed: 50_000_000,
+        sync: 80 * MS,
+        least_rate: 8_000_000,
+        ..BULK
+    },
+    Scene {
+        name: "retries with little time left",
+        callers: &[Callers { count: 40, ..GREEDY }, Callers { timeout: 100 * MS, ..GREEDY }],
+        ..BULK
+    },
     FLOOD,
     Scene {
         name: "retries after a pause",
@@ -255,9 +257,7 @@ struct Node {
     coordinator: Coordinator<Caller>,
     replica: Replica<MemoryEngine>,
     speed: u64,
-    /// The writes that wait for a sync with the time of their arrival, and their size.
-    unsynced: (VecDeque<(Moment, Asked)>, u64),
-    last_commit: Moment,
+    backlog: Backlog<Asked>,
     is_syncing: bool,
 }
 
@@ -307,8 +307,7 @@ impl World {
                 coordinator: Coordinator::new(id_of(at), layout.clone(), seed),
                 replica,
                 speed: slower.unwrap_or(scene.speed) * rng.range(95, 111) / 100,
-                unsynced: Default::default(),
-                last_commit: Moment::ZERO,
+                backlog: Backlog::new(scene.group),
                 is_syncing: false,
             }
         };
@@ -341,6 +340,7 @@ impl World {
                 Event::Input(node, input) => self.step(node, input),
                 Event::Ask(node, asked) => self.ask(node, asked),
                 Event::Synced(node, all) => {
+                    self.nodes[node].backlog.end_commit(Moment::from_micros(now));
                     all.into_iter().for_each(|asked| self.answer(node, asked));
                     self.sync(node);
                 }
@@ -366,13 +366,13 @@ impl World {
 
     /// Sends a write to any node. Each caller has a key of its own, which is its number.
     fn call(&mut self, caller: usize) {
-        let (_, client, value) = self.callers[caller].clone();
+        let (Callers { timeout, .. }, client, value) = self.callers[caller].clone();
         let edit = Edit::Put { value, content_type: String::new(), ttl: None };
         let (key, put) = (caller.to_be_bytes().to_vec(), Operation::Change(Change { condition: None, edit }));
         let (request, waiter) =
             (Request::new(key.into(), put, Consistency::Quorum), Caller::Own(client, caller, self.now));
         let node = self.rng.below(NODES as u64) as usize;
-        self.step(node, World::submit(request, waiter, Moment::from_micros(self.now + TIMEOUT)));
+        self.step(node, World::submit(request, waiter, Moment::from_micros(self.now + timeout)));
     }
 
     fn step(&mut self, node: usize, input: Input<Caller>) {
@@ -419,7 +419,7 @@ impl World {
             return self.answer(node, asked);
         }
         let caller = usize::from_be_bytes(question.key[..].try_into().expect("the key of a caller"));
-        let bytes = disk_bytes(question);
+        let bytes = disk_bytes(question) as usize;
         match self.callers[caller].0.role {
             Role::Hanging if *from != node => {}
             Role::Failing => {
@@ -427,11 +427,14 @@ impl World {
                 self.send(node, *from, Event::Input(*from, answers));
             }
             _ if node == 0 && self.scene.straggler.is_some_and(|(_, needed)| self.now >= needed) => {}
-            _ if self.nodes[node].unsynced.1 >= DISK_QUEUE => {}
             _ => {
-                let Node { unsynced, is_syncing, .. } = &mut self.nodes[node];
-                unsynced.0.push_back((Moment::from_micros(self.now), asked));
-                unsynced.1 += bytes;
+                let Node { backlog, is_syncing, .. } = &mut self.nodes[node];
+                backlog.push(Waiting {
+                    job: asked,
+                    writes: 1,
+                    bytes,
+                    arrived: Moment::from_micros(self.now),
+                });
                 if !*is_syncing {
                     self.sync(node);
                 }
@@ -441,23 +444,15 @@ impl World {
 
     /// Syncs the next writes that wait, if there are any.
     fn sync(&mut self, node: usize) {
-        let Node { unsynced, last_commit, is_syncing, speed, .. } = &mut self.nodes[node];
-        let (mut all, mut bytes, now) = (Vec::new(), 0, Moment::from_micros(self.now));
-        while all.len() < self.scene.group
-            && bytes < COMMIT_BYTES
-            && let Some((arrived, asked)) = unsynced.0.pop_front()
-        {
-            unsynced.1 -= disk_bytes(&asked.2);
-            if !backlog::is_late(arrived, *last_commit, now) {
-                bytes += disk_bytes(&asked.2);
-                all.push(asked);
-            }
-        }
-        (*is_syncing, *last_commit) = (!all.is_empty(), now);
+        let Node { backlog, is_syncing, speed, .. } = &mut self.nodes[node];
+        let now = Moment::from_micros(self.now);
+        let all = if backlog.waiting() > 0 { backlog.begin_commit(now) } else { Vec::new() };
+        let bytes: u64 = all.iter().map(|(.., write)| disk_bytes(write)).sum();
+        *is_syncing = !all.is_empty();
         if *is_syncing {
             let hangs =
                 if self.now >= SECOND { (SECOND + self.scene.hang).saturating_sub(self.now) } else { 0 };
-            let delay = hangs + SYNC + bytes * SECOND / *speed;
+            let delay = hangs + self.scene.sync + bytes * SECOND / *speed;
             self.after(delay, Event::Synced(node, all));
         }
     }

@@ -70,14 +70,15 @@ pub(super) fn actual(known: u32, stepped: u32, reply: Option<&Reply>) -> u32 {
     known.max(bounded(PER_KEY.saturating_add(found.max(stepped as usize))))
 }
 
-/// By how much recent requests have exceeded their known cost, on average.
+/// The average cost of recent requests. It includes their known part: a program that has just sent large values is likely
+/// to change them next.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Estimate(u32);
 
 impl Estimate {
     /// For a new client. Only a few of its writes under a lock begin at once, because each may rewrite a large value.
     pub(super) const FIRST: [Estimate; CLASSES] =
-        [Estimate(0), Estimate(0), Estimate(4 << 10), Estimate(4 << 10)];
+        [Estimate(0), Estimate(0), Estimate(5 << 10), Estimate(5 << 10)];
 
     /// The newest request counts as one of so many.
     const WEIGHT: u32 = 4;

@@ -13,10 +13,13 @@
 //! share of that limit. So requests that hang can't keep other flows out.
 //!
 //! **Refusals.** A request waits for half of its timeout, which leaves the other half to run it. Then it is refused, and
-//! nothing was done. Waiting is preferred, because a refusal costs nearly as much as an answer. A
-//! [patient](Limit::Patient) request is never refused, and its time doesn't run while it waits. Its connection limits
-//! how many wait. A client keeps the turn of a refused request. Otherwise a large request whose turn comes after more
-//! than half of its timeout could never begin, however often it was sent.
+//! nothing was done. Waiting is preferred, because a refusal costs nearly as much as an answer. It is also refused if
+//! less time is left at its turn than requests now take. Otherwise the last attempts of a client that retries within its
+//! timeout would have unknown outcomes.
+//!
+//! A client keeps the turn of a refused request. Otherwise a large request whose turn comes after more than half of its
+//! timeout could never begin, however often it was sent. A [patient](Limit::Patient) request is never refused, and its
+//! time doesn't run while it waits. Its connection limits how many wait.
 
 mod cost;
 mod throttle;
@@ -228,9 +231,10 @@ impl<W> Admission<W> {
         let waiting = &mut self.flows[id].waiting;
         let request = if planted(Mutant::QueueReorders) { waiting.pop_back() } else { waiting.pop_front() }?;
         self.dequeued(&request);
-        let permit = (now.moment < request.refuse_at()).then(|| self.permit(id, &request, now.moment));
+        let permit = self.has_time(&request, now.moment).then(|| self.permit(id, &request, now.moment));
         if permit.is_none() {
             self.count_out(id, request.class);
+            self.keep_turn(id);
         }
         self.schedule(id);
         Some((request, permit))
@@ -259,10 +263,11 @@ impl<W> Admission<W> {
             let took = now.moment.saturating_sub(Moment::from_micros(began_us));
             let sample = is_typical.then_some(Sample { took, was_forwarded });
             scheduler.throttle.succeeded(cost.into(), sample, !scheduler.heads.is_empty(), now);
-            if flow.estimates[class].observe(cost - known)
+            if class != Class::PlainWrite
+                && flow.estimates[class].observe(cost)
                 && let Some(account) = self.accounts.get_mut(&flow.name.account())
             {
-                account.estimates[class].observe(cost - known);
+                account.estimates[class].observe(cost);
             }
         }
         self.unchecked.extend(flow.head.map(|_| id));
@@ -392,6 +397,15 @@ impl<W> Admission<W> {
         None
     }
 
+    /// Whether a request whose turn has come is likely to end before its deadline. One that has not waited is always
+    /// tried, so that the node notices when the ring is quick again.
+    fn has_time(&self, request: &Waiting<W>, now: Moment) -> bool {
+        let Limit::Deadline(deadline) = request.submitted.limit else { return true };
+        let ends = || now + self.schedulers[request.class].throttle.expected_duration();
+        now < request.refuse_at()
+            && (now == request.arrived || ends() <= deadline || planted(Mutant::BeginsTooLate))
+    }
+
     fn permit(&mut self, id: FlowId, request: &Waiting<W>, now: Moment) -> Permit {
         let Waiting { class, known, .. } = *request;
         let (scheduler, flow) = (&mut self.schedulers[class], &mut self.flows[id]);
@@ -420,15 +434,21 @@ impl<W> Admission<W> {
             }
         }
         let flow = &self.flows[id];
-        let Some((class, finish)) = flow.head else { return };
-        if flow.waiting.front().is_none_or(|first| first.class != class) {
-            if let Some(account) = self.accounts.get_mut(&flow.name.account())
-                && account.kept_turns[class].len() < account.flows
-                && !planted(Mutant::RefusalLosesTurn)
-            {
-                account.kept_turns[class].push(Reverse(finish));
-            }
+        if flow.waiting.front().map(|first| first.class) != flow.head.map(|(class, _)| class) {
+            self.keep_turn(id);
             self.schedule(id);
+        }
+    }
+
+    /// Leaves the turn of a flow to its client, because its first request was refused.
+    fn keep_turn(&mut self, id: FlowId) {
+        let flow = &self.flows[id];
+        if let Some((class, finish)) = flow.head
+            && let Some(account) = self.accounts.get_mut(&flow.name.account())
+            && account.kept_turns[class].len() < account.flows
+            && !planted(Mutant::RefusalLosesTurn)
+        {
+            account.kept_turns[class].push(Reverse(finish));
         }
     }
 
@@ -505,7 +525,7 @@ impl FlowName {
 
 impl<W> Flow<W> {
     fn cost_of(&self, request: &Waiting<W>) -> u32 {
-        request.known + self.estimates[request.class].bytes()
+        request.known.max(self.estimates[request.class].bytes())
     }
 }
 

@@ -45,6 +45,9 @@ const PROBE_DIVISOR: f64 = 4.0;
 /// A request is quick if it has spent at most a span, divided by this, in queues.
 const QUICK_DIVISOR: u32 = 4;
 
+/// In the average duration, the newest request counts as one of so many.
+const DURATION_WEIGHT: u32 = 8;
+
 /// How long a request has taken that is typical of its class.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
@@ -64,6 +67,8 @@ pub(super) struct Throttle {
     period: u64,
     /// The duration of the quickest request in the period before it, and in this one.
     quickest: [Option<Duration>; 2],
+    /// The duration of recent requests, as a moving average.
+    usual: Duration,
     is_probing: bool,
     /// There is no slow start before this moment, because a request was not [quick](QUICK_DIVISOR).
     congested_until: Moment,
@@ -74,6 +79,11 @@ impl Throttle {
     pub(super) fn limit(&self) -> u64 {
         let done = if self.is_probing { self.done / PROBE_DIVISOR } else { self.done };
         CEILING.min(FLOOR + done as u64)
+    }
+
+    /// The time that a request needs now, with a margin.
+    pub(super) fn expected_duration(&self) -> Duration {
+        self.usual * 3 / 2
     }
 
     /// Lets time pass.
@@ -112,6 +122,7 @@ impl Throttle {
 
     fn observe(&mut self, Sample { took, was_forwarded }: Sample, now: Moment) {
         self.quickest[1] = Some(self.quickest[1].map_or(took, |quickest| quickest.min(took)));
+        self.usual = (self.usual * (DURATION_WEIGHT - 1) + took) / DURATION_WEIGHT;
         let round_trips = 1 + u32::from(was_forwarded && !planted(Mutant::ForwardingIgnored));
         let span = self.span();
         if took > self.quickest() * round_trips + span / QUICK_DIVISOR {

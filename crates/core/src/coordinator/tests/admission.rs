@@ -4,7 +4,6 @@ use super::*;
 use crate::mutants::plant;
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
-use crate::repeat::Window;
 
 /// So many small requests begin on an idle node.
 const FIRST: usize = 32;
@@ -76,17 +75,6 @@ fn a_request_does_not_begin_late_after_a_pause_of_the_node() {
     rig.ms = TIMEOUT_MS / 2;
     rig.recover();
     assert_eq!(rig.failure(FIRST), Failure::Overloaded);
-}
-
-#[test]
-fn a_refused_repeat_does_not_say_that_nothing_was_done() {
-    let mut rig = Rig::hanging();
-    let window = Window { id: 1, epoch: 1, floor: 0, ceiling: 1, is_repeat: true };
-    rig.submit_as(many(FIRST, put("x")), from(1, 0));
-    rig.submit_as([Request { window: Some(window), ..put("x") }], with(until(40), from(1, 0)));
-    rig.pass(20);
-    assert_eq!(rig.failure(FIRST), Failure::InDoubt(Some(Box::new(Failure::Overloaded))));
-    rig.recover();
 }
 
 #[test]
@@ -169,6 +157,19 @@ fn a_write_that_rewrites_a_large_value_costs_as_much_as_that_value() {
     rig.pass(1_000);
     rig.rounds.clear();
     rig.submit_as(many(20, touch), from(1, 1));
+    assert_eq!(rig.rounds.len(), 1);
+    rig.settle();
+}
+
+#[test]
+fn writes_that_carry_their_large_values_count_for_the_estimate() {
+    let mut rig = Rig::at(A);
+    let Operation::Change(put) = put_of(100_000).operation else { unreachable!() };
+    rig.submit_as(many(20, change(Some(Condition::Absent), put.edit)), from(1, 0));
+    rig.settle();
+    rig.pass(1_000);
+    rig.rounds.clear();
+    rig.submit_as(many(20, change(None, Edit::Touch(None))), from(1, 0));
     assert_eq!(rig.rounds.len(), 1);
     rig.settle();
 }
