@@ -415,9 +415,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> AsyncRead for Connectio
         let before = buffer.filled().len();
         let read = Pin::new(stream).poll_read(context, buffer);
         let received = buffer.filled().len() - before;
-        if received > 0 {
-            intake.has_read();
-        }
+        intake.has_read(received);
         if let Some(waiting) = first_bytes {
             waiting.received += received;
             if waiting.received >= PREFACE_BYTES {

@@ -7,76 +7,54 @@
 //! Therefore a connection that has begun a [burst](BURST) waits for a turn before it is read again. Between two turns,
 //! all other tasks run several times. On an idle node that takes microseconds. On one that lacks processor time, a flood
 //! waits in its sockets, and the requests that have begun are completed first.
+//!
+//! HTTP/2 reads all that has arrived before it begins the first call. So the number of calls alone would show a burst
+//! too late, and a connection also waits after [some bytes](BYTES_PER_TURN). That ends if those had only a few calls, as
+//! with large values, streams and other protocols.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
 
 /// The fewest calls from one read that make a connection wait for a turn.
-const BURST: usize = 16;
+const BURST: usize = 8;
 
-/// The number of calls that the turns let in before all other tasks run again. With many more, the requests in progress
-/// look slow to the fair queue, which then refuses most calls.
-const CALLS_PER_YIELD: usize = 40;
+/// So many bytes have some dozens of small calls.
+const BYTES_PER_TURN: usize = 4 << 10;
 
-/// Connections with smaller bursts than this come first, so that a flood doesn't hold up a busy application.
-const LARGE_BURST: usize = 4 * BURST;
-
-/// They overtake a connection with a large burst for at most this long.
-const OVERTAKEN_FOR: Duration = Duration::from_secs(2);
-
-/// A connection that waits for a turn.
-struct Waiting {
-    due: Instant,
-    calls: usize,
-    turn: oneshot::Sender<()>,
-}
+/// How often all other tasks run between two turns. With much fewer, the requests in progress look slow to the fair
+/// queue, which then refuses most calls.
+const YIELDS: usize = 2;
 
 /// Gives the connections of a node their turns. Each has at most one place in the queue.
 #[derive(Clone)]
-pub(super) struct Turns(mpsc::UnboundedSender<Waiting>);
+pub(super) struct Turns(mpsc::UnboundedSender<oneshot::Sender<()>>);
 
 impl Turns {
     /// Starts the task that gives the turns. It ends with the last clone of the result.
     pub(super) fn start() -> Self {
-        let (turns, arriving) = mpsc::unbounded_channel();
-        tokio::spawn(give_turns(arriving));
+        let (turns, mut queue) = mpsc::unbounded_channel::<oneshot::Sender<()>>();
+        tokio::spawn(async move {
+            while let Some(turn) = queue.recv().await {
+                let _has_closed = turn.send(());
+                for _ in 0..YIELDS {
+                    tokio::task::yield_now().await;
+                }
+            }
+        });
         Turns(turns)
     }
 
-    fn queue(&self, calls: usize) -> oneshot::Receiver<()> {
-        let due = Instant::now() + if calls < LARGE_BURST { Duration::ZERO } else { OVERTAKEN_FOR };
+    fn queue(&self) -> oneshot::Receiver<()> {
         let (turn, given) = oneshot::channel();
-        let _runtime_ends = self.0.send(Waiting { due, calls, turn });
+        let _runtime_ends = self.0.send(turn);
         given
     }
 }
 
-async fn give_turns(mut arriving: mpsc::UnboundedReceiver<Waiting>) {
-    let (mut queue, mut arrivals, mut calls) = (BTreeMap::new(), 0_u64, 0);
-    loop {
-        let arrived = if queue.is_empty() { arriving.recv().await } else { arriving.try_recv().ok() };
-        if let Some(waiting) = arrived {
-            arrivals += 1;
-            queue.insert((waiting.due, arrivals), waiting);
-            continue;
-        }
-        let Some((_, next)) = queue.pop_first() else { return };
-        let _has_closed = next.turn.send(());
-        calls += next.calls;
-        while calls >= CALLS_PER_YIELD {
-            calls -= CALLS_PER_YIELD;
-            tokio::task::yield_now().await;
-        }
-    }
-}
-
-/// The number of calls that a connection has begun since it was last read.
+/// The number of calls that a connection has begun. It may wrap around.
 #[derive(Clone, Default)]
 pub(super) struct Begun(Arc<AtomicUsize>);
 
@@ -84,35 +62,51 @@ impl Begun {
     pub(super) fn add(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
+
+    fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// Says when one connection may be read.
 pub(super) struct Intake {
     turns: Turns,
     begun: Begun,
+    /// That number at its last read or turn, and at its last turn.
+    at_read: usize,
+    at_turn: usize,
+    /// The bytes since its last turn, or since its socket was empty.
+    bytes: usize,
+    /// Whether it has begun no burst between its last two turns.
+    has_few_calls: bool,
     /// Its place in the queue.
     turn: Option<oneshot::Receiver<()>>,
 }
 
 impl Intake {
     pub(super) fn new(turns: Turns, begun: Begun) -> Self {
-        Intake { turns, begun, turn: None }
+        Intake { turns, begun, at_read: 0, at_turn: 0, bytes: 0, has_few_calls: false, turn: None }
     }
 
     /// Waits until the connection may be read.
     pub(super) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let calls = self.begun.0.load(Ordering::Relaxed);
-        if calls >= BURST {
-            let turn = self.turn.get_or_insert_with(|| self.turns.queue(calls));
+        let calls = self.begun.get();
+        if calls.wrapping_sub(self.at_read) >= BURST || (self.bytes >= BYTES_PER_TURN && !self.has_few_calls)
+        {
+            let turn = self.turn.get_or_insert_with(|| self.turns.queue());
             let _given_or_ended = ready!(Pin::new(turn).poll(context));
-            self.turn = None;
+            self.has_few_calls = calls.wrapping_sub(self.at_turn) < BURST;
+            (self.at_read, self.at_turn, self.bytes, self.turn) = (calls, calls, 0, None);
         }
         Poll::Ready(())
     }
 
-    /// Bytes have been read. A turn that finds none doesn't count, or the next burst would need no turn.
-    pub(super) fn has_read(&self) {
-        self.begun.0.store(0, Ordering::Relaxed);
+    /// A read has got so many bytes, perhaps none.
+    pub(super) fn has_read(&mut self, bytes: usize) {
+        match bytes {
+            0 => self.bytes = 0,
+            _ => (self.at_read, self.bytes) = (self.begun.get(), self.bytes.saturating_add(bytes)),
+        }
     }
 }
 
@@ -120,8 +114,7 @@ impl Intake {
 mod tests {
     use super::*;
     use futures_util::future::join_all;
-    use futures_util::{FutureExt, poll};
-    use parking_lot::Mutex;
+    use futures_util::poll;
     use std::future::poll_fn;
 
     fn after(calls: usize, turns: &Turns) -> Intake {
@@ -132,39 +125,50 @@ mod tests {
         poll_fn(|context| intake.poll_ready(context))
     }
 
+    /// Reads so many bytes. The calls in them begin only after the next read was tried. Returns whether that has to wait.
+    async fn waits_after(intake: &mut Intake, bytes: usize, calls: usize) -> bool {
+        intake.has_read(bytes);
+        let waits = poll!(ready(intake)).is_pending();
+        (0..calls).for_each(|_| intake.begun.add());
+        ready(intake).await;
+        waits
+    }
+
     #[tokio::test]
-    async fn only_a_burst_needs_a_turn_and_only_until_bytes_are_read() {
+    async fn only_a_burst_needs_a_turn() {
         let turns = Turns::start();
-        assert_eq!(ready(&mut after(BURST - 1, &turns)).now_or_never(), Some(()));
+        assert!(poll!(ready(&mut after(BURST - 1, &turns))).is_ready());
         let mut intake = after(BURST, &turns);
-        for _ in 0..2 {
-            assert!(poll!(ready(&mut intake)).is_pending());
-            ready(&mut intake).await;
-        }
-        intake.has_read();
+        assert!(poll!(ready(&mut intake)).is_pending());
+        ready(&mut intake).await;
         assert!(poll!(ready(&mut intake)).is_ready());
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn small_bursts_come_first_and_other_tasks_run_between_large_ones() {
-        let (turns, other, order) = (Turns::start(), Arc::new(AtomicUsize::new(0)), Mutex::new(Vec::new()));
+    #[tokio::test]
+    async fn many_bytes_need_a_turn_unless_the_last_ones_had_few_calls() {
+        let (mut intake, mut waits) = (after(0, &Turns::start()), Vec::new());
+        for calls in [BURST, BURST, 1, 1, BURST, BURST] {
+            waits.push(waits_after(&mut intake, BYTES_PER_TURN, calls).await);
+        }
+        assert_eq!(waits, [true, true, true, false, false, true]);
+    }
+
+    #[tokio::test]
+    async fn other_tasks_run_between_two_turns() {
+        let (turns, other) = (Turns::start(), Begun::default());
         let counted = other.clone();
         tokio::spawn(async move {
             loop {
-                counted.fetch_add(1, Ordering::Relaxed);
+                counted.add();
                 tokio::task::yield_now().await;
             }
         });
-        let read = async |calls| {
-            ready(&mut after(calls, &turns)).await;
-            order.lock().push((calls, other.load(Ordering::Relaxed)));
+        let read = async |_| {
+            ready(&mut after(BURST, &turns)).await;
+            other.get()
         };
-        join_all([240, 200, BURST].map(read)).await;
-        let (mut calls, ran): (Vec<_>, Vec<_>) = order.into_inner().into_iter().unzip();
-        // The first two may get their turns before either is polled.
-        calls[..2].sort_unstable();
-        assert_eq!(calls, [BURST, 240, 200]);
-        assert!(ran[2] - ran[1] >= 240 / CALLS_PER_YIELD - 1, "{ran:?}");
+        let ran = join_all([1, 2, 3, 4].map(read)).await;
+        assert!(ran[3] - ran[0] >= 2 * YIELDS, "{ran:?}");
     }
 
     #[tokio::test]
