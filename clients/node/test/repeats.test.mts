@@ -260,6 +260,18 @@ describe("the client", () => {
     });
   }
 
+  test("begins a write again if all its attempts are refused for overload", async (t) => {
+    const { nodes, client } = await mockRing(t);
+    for (const node of nodes) node.script = range(1000).map(() => OVERLOADED);
+    nodes[0].script = ["hang"];
+    const put = client.put("a", "");
+    await until(() => nodes[1].requests.length + nodes[2].requests.length);
+    nodes[0].resume(OVERLOADED);
+    await put;
+    assert.equal(nodes[0].requests.length, 3);
+    assert.ok(!nodes[0].requests.at(-1).window?.isRepeat);
+  });
+
   test("does not repeat a write that is answered as unknown", async (t) => {
     const { nodes, client } = await mockRing(t);
     nodes[0].script = [UNKNOWN];

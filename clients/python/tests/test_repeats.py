@@ -161,6 +161,23 @@ def test_after_an_unknown_repeat_only_a_success_counts(
         assert isinstance(put.exception(), OutcomeUnknownError if late_answer else type(None))
 
 
+def test_write_begins_again_if_all_its_attempts_are_refused_for_overload(client: Client, nodes: list[Mock]) -> None:
+    def refuse_late(context: grpc.ServicerContext) -> pb.Failure:
+        nodes[0].hang(context)
+        return OVERLOADED
+
+    client.increment("a")
+    for node in nodes:
+        node.script = [lambda _: OVERLOADED] * 1000
+    nodes[0].script = [refuse_late]
+    with ThreadPoolExecutor() as pool:
+        put = pool.submit(client.put, "a", "")
+        wait_until(lambda: nodes[1].requests or nodes[2].requests)
+        nodes[0].runs.set()
+        put.result()
+    assert [request.window.is_repeat for request in nodes[0].requests] == [False] * 3
+
+
 def test_write_that_is_answered_as_unknown_is_not_repeated(client: Client, nodes: list[Mock]) -> None:
     client.increment("a")
     nodes[0].script = [lambda _: UNKNOWN]

@@ -133,7 +133,7 @@ impl Client {
                 (false, Err(failure)) => failures.push((number, failure)),
                 (_, ended) => return ended,
             }
-            if number != FIRST && outcome == Outcome::Refused {
+            if number != FIRST && matches!(outcome, Outcome::Refused | Outcome::Overloaded) {
                 next_at = Instant::now() + backoff.pause();
             }
         }
@@ -151,6 +151,7 @@ fn outcome(failure: &Failure, op: Op, number: usize) -> Outcome {
         Op::Read if is_final => Outcome::Succeeded,
         Op::Write if status::outcome_unknown(&failure.status) => Outcome::Unknown,
         Op::Write if code == Code::FailedPrecondition => Outcome::Rejected,
+        _ if status::is_overloaded(&failure.status) => Outcome::Overloaded,
         _ => Outcome::Refused,
     }
 }

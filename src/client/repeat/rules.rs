@@ -35,7 +35,7 @@ pub(super) struct Attempts {
     open: usize,
     /// The newest repeat, until it ends or its node is silent.
     awaited: Option<usize>,
-    /// Whether a repeat that is no longer awaited may have reached a node.
+    /// Whether a repeat that is no longer awaited may have begun.
     was_repeated: bool,
     /// Whether a node has tried a repeat, and could not find out what has happened.
     is_undecidable: bool,
@@ -53,6 +53,8 @@ pub(super) enum Outcome {
     Rejected,
     /// The node says that the outcome is unknown.
     Unknown,
+    /// The node is overloaded, and has not begun it.
+    Overloaded,
     /// Any other failure that a node has sent.
     Refused,
     /// It was sent, and got no answer.
@@ -68,7 +70,7 @@ pub(super) enum Step {
     Repeat,
     /// Wait for the open attempts.
     Wait,
-    /// No repeat was sent, so the failure of the first attempt is true of the whole request.
+    /// No repeat has begun, so the failure of the first attempt is true of the whole request.
     TakeFirst,
     /// End with an unknown outcome.
     GiveUp,
@@ -109,7 +111,7 @@ impl Attempts {
         }
         self.open -= 1;
         self.awaited.take_if(|awaited| *awaited == number);
-        self.was_repeated |= outcome != Outcome::Unsent;
+        self.was_repeated |= !matches!(outcome, Outcome::Unsent | Outcome::Overloaded);
         self.is_undecidable |= outcome == Outcome::Unknown;
         matches!(outcome, Outcome::Succeeded | Outcome::Rejected)
     }
@@ -167,7 +169,7 @@ mod tests {
     use super::Outcome::*;
     use super::*;
 
-    const FAILURES: [Outcome; 5] = [Rejected, Unknown, Refused, Lost, Unsent];
+    const FAILURES: [Outcome; 6] = [Rejected, Unknown, Overloaded, Refused, Lost, Unsent];
 
     /// The attempts after repeats that have ended like this, one after the other. The first attempt is open.
     fn after(repeats: &[Outcome]) -> Attempts {
@@ -214,15 +216,16 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_of_the_first_attempt_is_taken_only_if_no_repeat_was_sent() {
+    fn a_failure_of_the_first_attempt_is_taken_only_if_no_repeat_has_begun() {
         for first in FAILURES {
-            for repeat in [Unknown, Refused, Lost, Unsent] {
+            for repeat in [Unknown, Overloaded, Refused, Lost, Unsent] {
                 let mut attempts = after(&[Unsent]);
                 let number = attempts.begin();
                 attempts.ended(FIRST, first);
                 assert_eq!(attempts.step(false), Step::Wait);
                 attempts.ended(number, repeat);
-                let expected = if repeat == Unsent && first != Lost { Step::TakeFirst } else { Step::GiveUp };
+                let has_begun = !matches!(repeat, Unsent | Overloaded);
+                let expected = if !has_begun && first != Lost { Step::TakeFirst } else { Step::GiveUp };
                 assert_eq!(attempts.step(false), expected, "{first:?} {repeat:?}");
             }
             let mut attempts = Attempts::default();

@@ -470,7 +470,8 @@ pub mod pipelined_request {
 /// from the last version that it has got for a write, and from the time since then.
 ///
 /// After a repeat was sent, only these answers count: a success of any attempt, and a repeat's `condition_not_met`
-/// or other FAILED_PRECONDITION. Without one of them, the outcome is unknown.
+/// or other FAILED_PRECONDITION. Without one of them, the outcome is unknown. But REASON_OVERLOADED says that its attempt
+/// has not begun, so nothing was done if all attempts get that.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Window {
     /// A random number. It is the same in all attempts of one write, like all fields but `is_repeat`.

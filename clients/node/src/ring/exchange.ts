@@ -111,6 +111,7 @@ export class Exchange {
     const [first, ...repeats] = this.#attempts;
     const isRepeat = attempt !== first;
     if (first!.window) {
+      if (this.#attempts.every(({ hasNeverBegun }) => hasNeverBegun)) return this.#fail(error);
       const verdict = judge(attempt.failure, { isRepeat, wasRepeated: repeats.some(({ isSent }) => isSent) });
       if (verdict === "counts") return this.#fail(error);
       if (verdict === "resend") {

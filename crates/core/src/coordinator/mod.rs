@@ -371,14 +371,8 @@ impl<W: Waiter> Coordinator<W> {
         true
     }
 
-    fn refuse(&mut self, submitted: Submitted<W>, waits: Option<Box<Waits>>) {
-        let Submitted { request, waiter, is_routed, .. } = submitted;
-        // The first attempt of a client's repeat may have taken effect. A node that forwards one knows that itself.
-        let failure = match !is_routed && request.window.is_some_and(|window| window.is_repeat) {
-            true => Failure::InDoubt(Some(Box::new(Failure::Overloaded))),
-            false => Failure::Overloaded,
-        };
-        let (result, has_waited) = (Err(failure), waits.is_some());
+    fn refuse(&mut self, Submitted { request, waiter, .. }: Submitted<W>, waits: Option<Box<Waits>>) {
+        let (result, has_waited) = (Err(Failure::Overloaded), waits.is_some());
         self.out.ended.push(Ended { request, waiter, result, took: None, waits, has_waited });
     }
 

@@ -116,7 +116,8 @@ impl Cluster {
 /// A client that repeats a write hears the result of one attempt.
 pub(crate) fn hears(command: Command, is_repeat: bool, result: &Outcome, env: &mut Env) {
     let has_changed = result.as_ref().is_ok_and(|reply| reply.version != Version::ABSENT);
-    if has_changed || is_repeat {
+    // A refusal is about its attempt alone, see `Window` in store.proto.
+    if has_changed || (is_repeat && *result != Err(Failure::Overloaded)) {
         env.hears(command, result);
     }
     if has_changed || (is_repeat && matches!(result, Ok(_) | Err(Failure::Unmet(..)))) {

@@ -119,6 +119,8 @@ class Exchange:
         first, *repeats = self._attempts
         if not first.window:
             return not (self._open and isinstance(error, UnavailableError))
+        if all(each.has_never_begun for each in self._attempts):
+            return True
         failure = attempt.response.failure if attempt.response else None
         verdict = judge(failure, is_repeat=attempt is not first, was_repeated=any(each.is_sent for each in repeats))
         if verdict is Verdict.RESEND:
