@@ -28,10 +28,11 @@ LOADS = ["disk", "cpu", "pause"]
 PROTOCOLS = ["gRPC", "HTTP", "Redis"]
 
 FLOODS = {
-    "disk": "--callers 64 --keys 1000 --value-bytes 10000",
-    "cpu": "--callers 1000 --keys 100000 --value-bytes 100",
+    "disk": "--callers 64 --crowd 20000 --keys 1000 --value-bytes 10000",
+    "cpu": "--callers 1000 --crowd 10000 --keys 100000 --value-bytes 100",
 }
-"""So many callers reach the peak, and their requests take about 100 ms."""
+"""So many callers reach the peak, and their requests take about 100 ms. The crowd is the most calls of the flood in
+progress. One processor must be able to decode them within their timeout."""
 
 BOUNDS = {
     "peak": ("writes per second at the peak", 1, math.inf),

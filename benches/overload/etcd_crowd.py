@@ -13,7 +13,7 @@ import sys
 import time
 from collections import Counter
 
-CROWD, TIMES, TIMEOUT, PER_CONNECTION = 20_000, 10, 2.0, 240
+TIMES, TIMEOUT, PER_CONNECTION = 10, 2.0, 240
 """Those of `storebench overload` in this benchmark."""
 
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
@@ -112,13 +112,13 @@ async def phase(ports: list[int], messages: list[bytes], most: int, rate: float,
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("ports", type=int, nargs="+")
-    for name in ("--seconds", "--callers", "--keys", "--value-bytes"):
+    for name in ("--seconds", "--callers", "--crowd", "--keys", "--value-bytes"):
         parser.add_argument(name, type=int, required=True)
     options = parser.parse_args()
     messages = [put(b"%016d" % key, os.urandom(options.value_bytes)) for key in range(options.keys)]
     peak = await phase(options.ports, messages, options.callers, math.inf, options.seconds)
     print("etcd: overload", file=sys.stderr, flush=True)
-    overload = await phase(options.ports, messages, CROWD, TIMES * peak["good_per_second"], options.seconds)
+    overload = await phase(options.ports, messages, options.crowd, TIMES * peak["good_per_second"], options.seconds)
     print(json.dumps({"phases": {"peak": peak, "overload": overload}}))
 
 
