@@ -65,17 +65,19 @@ impl Counts {
 
 /// Sends up to `rate` requests a second for the duration of the load, with up to `most` in progress, and adds their
 /// outcomes to `counts`. Each request goes to the first coordinator of its key, unless the load wants any node.
-pub(crate) async fn send(
+///
+/// Preparing the requests may take a second. That is done at once, so the future's time is only that of sending.
+pub(crate) fn prepare(
     load: &Load,
     layout: &Layout,
     workload: &Workload,
     (most, rate): (u32, f64),
     counts: &Arc<Mutex<Counts>>,
-) -> Result<(), Failure> {
+) -> Result<impl Future<Output = Result<(), Failure>> + use<>, Failure> {
     let nodes = layout.members.len() as u32;
     let each = most.div_ceil(nodes).div_ceil(PER_CONNECTION).max(load.connections.into());
     let connections = nodes * each;
-    let mut all: JoinSet<Result<(), Failure>> = JoinSet::new();
+    let mut all = Vec::new();
     for number in 0..connections {
         let member = &layout.members[(number / each) as usize];
         let mine = |key: &[u8]| {
@@ -96,19 +98,24 @@ pub(crate) async fn send(
         let rate = rate / f64::from(connections);
         let most = (most / connections).max(1) as usize;
         let (time, timeout, counts) = (load.seconds, load.connect.timeout(), counts.clone());
-        all.spawn(async move {
-            let connecting = Member::connect(address.clone(), requests, timeout, (most, rate), counts).await;
-            let member = connecting.map_err(|error| {
+        let (path, message) = &requests[0];
+        let first = frames::request(Some((&address, timeout.as_millis() as u32)), path, message);
+        let requests = requests.iter().map(|(path, message)| frames::request(None, path, message)).collect();
+        all.push(async move {
+            let connection = Connection::connect(&address).await.map_err(|error| {
                 Failure::new(Exit::Unavailable, format!("the crowd can't connect to {address}: {error}"))
             })?;
-            member.run(time).await;
-            Ok(())
+            Member { address, first, requests, timeout, most, rate, counts, connection }.run(time).await;
+            Ok::<_, Failure>(())
         });
     }
-    while let Some(one) = all.join_next().await {
-        one.map_err(|error| Failure::new(Exit::Unknown, format!("a crowd failed: {error}")))??;
-    }
-    Ok(())
+    Ok(async move {
+        let mut all = JoinSet::from_iter(all);
+        while let Some(one) = all.join_next().await {
+            one.map_err(|error| Failure::new(Exit::Unknown, format!("a crowd failed: {error}")))??;
+        }
+        Ok(())
+    })
 }
 
 /// The gRPC path and message of a request.
@@ -171,20 +178,6 @@ impl Connection {
 }
 
 impl Member {
-    async fn connect(
-        address: Address,
-        requests: Vec<(&'static str, Vec<u8>)>,
-        timeout: Duration,
-        (most, rate): (usize, f64),
-        counts: Arc<Mutex<Counts>>,
-    ) -> io::Result<Self> {
-        let connection = Connection::connect(&address).await?;
-        let (path, message) = &requests[0];
-        let first = frames::request(Some((&address, timeout.as_millis() as u32)), path, message);
-        let requests = requests.iter().map(|(path, message)| frames::request(None, path, message)).collect();
-        Ok(Member { address, first, requests, timeout, most, rate, counts, connection })
-    }
-
     /// Sends requests for this time, then waits for those in progress.
     async fn run(mut self, time: Duration) {
         let (start, mut due_before) = (Instant::now(), 0);

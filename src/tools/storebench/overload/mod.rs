@@ -130,17 +130,19 @@ pub(crate) async fn run(overload: Overload) -> Result<(), Failure> {
     let (client, workload) = prepare(load, Mode::Mix { read_ratio: *read_ratio }).await?;
     let layout = client.layout();
     let [peak, flood, after] = [(); 3].map(|()| Arc::new(Mutex::new(Counts::default())));
-    let send = |limits, counts| crowd::send(load, &layout, &workload, limits, counts);
+    let crowd_of = |limits, counts| crowd::prepare(load, &layout, &workload, limits, counts);
     let closed_loop = (load.callers, UNLIMITED);
 
     notice(TOOL, "peak");
-    send(closed_loop, &peak).await?;
+    crowd_of(closed_loop, &peak)?.await?;
     let peak = Rates::of("peak", *peak.lock(), load.seconds);
     if peak.good == 0.0 {
         let text = "no request succeeded before the overload: see `storectl doctor`, or give fewer --callers";
         return Err(Failure::new(Exit::Unavailable, text));
     }
 
+    let flooding = crowd_of((*crowd, peak.good * f64::from(*times)), &flood)?;
+    let recovering = crowd_of(closed_loop, &after)?;
     notice(TOOL, "overload");
     let over = Instant::now() + load.seconds;
     let recovery = async {
@@ -149,11 +151,10 @@ pub(crate) async fn run(overload: Overload) -> Result<(), Failure> {
         let good = flood.lock().good;
         notice(TOOL, "after");
         let back = timeout(load.seconds, reaches(&after, peak.good * NORMAL));
-        let (sent, back) = tokio::join!(send(closed_loop, &after), back);
+        let (sent, back) = tokio::join!(recovering, back);
         sent.map(|()| (good, back.ok().map(|at| at - over)))
     };
-    let ((), (good, back_after)) =
-        tokio::try_join!(send((*crowd, peak.good * f64::from(*times)), &flood), recovery)?;
+    let ((), (good, back_after)) = tokio::try_join!(flooding, recovery)?;
 
     // The work that was done after the end of the overload doesn't count for it.
     let flood = Rates::of("overload", Counts { good, ..*flood.lock() }, load.seconds);
