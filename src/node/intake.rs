@@ -24,6 +24,10 @@ const BURST: usize = 8;
 /// So many bytes have some dozens of small calls.
 const BYTES_PER_TURN: usize = 4 << 10;
 
+/// One in so many turns of a connection reads all that has arrived. Only then can HTTP/2 see that a client cancels
+/// hundreds of calls as fast as it makes them, and disconnect it.
+const WHOLE_TURN_EVERY: usize = 32;
+
 /// How often all other tasks run between two turns. With much fewer, the requests in progress look slow to the fair
 /// queue, which then refuses most calls.
 const YIELDS: usize = 2;
@@ -77,25 +81,28 @@ pub(super) struct Intake {
     at_turn: usize,
     /// The bytes since its last turn, or since its socket was empty.
     bytes: usize,
-    /// Whether it has begun no burst between its last two turns.
-    has_few_calls: bool,
+    /// How many turns it has had. It may wrap around.
+    count: usize,
+    /// Whether [`BYTES_PER_TURN`] holds until its next turn.
+    is_limited: bool,
     /// Its place in the queue.
     turn: Option<oneshot::Receiver<()>>,
 }
 
 impl Intake {
     pub(super) fn new(turns: Turns, begun: Begun) -> Self {
-        Intake { turns, begun, at_read: 0, at_turn: 0, bytes: 0, has_few_calls: false, turn: None }
+        Intake { turns, begun, at_read: 0, at_turn: 0, bytes: 0, count: 0, is_limited: true, turn: None }
     }
 
     /// Waits until the connection may be read.
     pub(super) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let calls = self.begun.get();
-        if calls.wrapping_sub(self.at_read) >= BURST || (self.bytes >= BYTES_PER_TURN && !self.has_few_calls)
-        {
+        if calls.wrapping_sub(self.at_read) >= BURST || (self.bytes >= BYTES_PER_TURN && self.is_limited) {
             let turn = self.turn.get_or_insert_with(|| self.turns.queue());
             let _given_or_ended = ready!(Pin::new(turn).poll(context));
-            self.has_few_calls = calls.wrapping_sub(self.at_turn) < BURST;
+            self.count = self.count.wrapping_add(1);
+            self.is_limited =
+                calls.wrapping_sub(self.at_turn) >= BURST && !self.count.is_multiple_of(WHOLE_TURN_EVERY);
             (self.at_read, self.at_turn, self.bytes, self.turn) = (calls, calls, 0, None);
         }
         Poll::Ready(())
@@ -151,6 +158,14 @@ mod tests {
             waits.push(waits_after(&mut intake, BYTES_PER_TURN, calls).await);
         }
         assert_eq!(waits, [true, true, true, false, false, true]);
+    }
+
+    #[tokio::test]
+    async fn now_and_then_a_turn_reads_all_that_has_arrived() {
+        let mut intake = after(0, &Turns::start());
+        for turn in 0..2 * WHOLE_TURN_EVERY {
+            assert_eq!(waits_after(&mut intake, BYTES_PER_TURN, BURST).await, turn != WHOLE_TURN_EVERY);
+        }
     }
 
     #[tokio::test]
