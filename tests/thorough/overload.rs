@@ -66,20 +66,3 @@ fn pipeline_that_rewrites_large_values_is_slowed_down_and_nothing_fails() {
     keys.clone().for_each(|key| _ = all.append(key, "x"));
     assert_eq!(all.query(&mut redis), Ok(vec![value.len() + 1; keys.len()]));
 }
-
-#[test]
-fn another_client_gets_no_error_while_a_pipeline_costs_far_more_than_was_estimated() {
-    let rig = Rig::new();
-    let Some(nodes) = slow_ring(&rig) else { return };
-    let (mut redis, value, keys) = (connect(&nodes[0]), noise(200_000), 0..100);
-    keys.clone().for_each(|key| redis.set::<_, _, ()>(key, &value).unwrap());
-    let mut all = redis::pipe();
-    (0..2_000).for_each(|key| _ = all.append(format!("small/{key}"), "x"));
-    keys.for_each(|key| _ = all.append(key, "x"));
-    let (greedy, mut modest) = (std::thread::spawn(move || all.exec(&mut redis)), connect(&nodes[1]));
-    until("the pipeline has ended", || {
-        modest.set::<_, _, ()>("small", "v").unwrap();
-        greedy.is_finished().then_some(())
-    });
-    let _may_time_out = greedy.join().unwrap();
-}

@@ -467,8 +467,10 @@ pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
 mod tests {
     use super::*;
     use crate::core::record::{Record, Version};
+    use crate::core::replica::batch::Questions;
     use crate::core::request::question::{Ask, Question};
     use crate::core::ring::node::NodeId;
+    use crate::core::ring::token::Token;
     use crate::core::testing::ring_of;
     use crate::location::state::NodeState;
     use crate::storage::engine::memory::MemoryEngine;
@@ -559,6 +561,28 @@ mod tests {
         let later = write(&committer, 1000, 1 << 20).await;
         let accepted = Answer::Accepted(Version { hlc: 1000, node: 1 });
         assert_eq!(later, Ok(vec![accepted]), "the queue has space again");
+    }
+
+    #[tokio::test]
+    async fn the_lock_of_a_large_value_is_overtaken_and_its_batch_is_answered_in_order() {
+        let (committer, _) = committer(|| u64::MAX);
+        write(&committer, 1, backlog::LARGE).await.unwrap();
+        let (epoch, lock) = (committer.replica().layout().epoch, Ask::Prepare(Version { hlc: 2, node: 1 }));
+        let mut questions = Questions::default();
+        for key in [&b"k"[..], b"l"] {
+            questions.push((), epoch, (key, Token::of(key)), (&lock, &[]), None);
+        }
+        let (batch, _) = questions.into_batches().into_iter().next().unwrap();
+        let (done, mut answers) = oneshot::channel();
+        let held = committer.budget.hold(1).unwrap();
+        let asker = Asker { done: Box::new(move |all| _ = done.send(all)), held };
+        let mut backlog = Backlog::new(MAX_COMMIT);
+        enqueue(batch, Moment::ZERO, asker, committer.replica(), &mut backlog);
+        for (place, (_, (_, asker))) in (1..).zip(backlog.begin_commit(Moment::ZERO)) {
+            assert!(answers.try_recv().is_err());
+            (asker.done)(vec![Answer::Stale(place)]);
+        }
+        assert_eq!(answers.try_recv(), Ok(vec![Answer::Stale(2), Answer::Stale(1)]));
     }
 
     #[tokio::test]
