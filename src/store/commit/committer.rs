@@ -381,6 +381,8 @@ fn commit_all(
         if last_writes >= MANY {
             std::thread::sleep(GATHER);
         }
+        // Finding the size of a batch may read from the disk.
+        watchdog.begins();
         let arrived = first.into_iter().chain(std::iter::from_fn(|| inbox.try_recv().ok()));
         for job in arrived.take(QUEUE.saturating_sub(backlog.waiting())) {
             match job {
@@ -390,7 +392,6 @@ fn commit_all(
         }
         let (batches, askers): (Vec<_>, Vec<_>) = backlog.begin_commit(started.elapsed()).into_iter().unzip();
         last_writes = batches.iter().map(Batch::count).sum();
-        watchdog.begins();
         space.look(replica);
         let barrier = replica.barrier_until().filter(|_| !batches.is_empty());
         while stands(barrier, replica, started) {
