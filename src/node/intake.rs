@@ -21,11 +21,11 @@ use tokio::sync::{mpsc, oneshot};
 /// The fewest calls from one read that make a connection wait for a turn.
 const BURST: usize = 8;
 
-/// So many bytes have some dozens of small calls.
+/// The bytes after which a connection waits for a turn. They hold some dozens of small calls.
 const BYTES_PER_TURN: usize = 4 << 10;
 
-/// One in so many turns of a connection reads all that has arrived. Only then can HTTP/2 see that a client cancels
-/// hundreds of calls as fast as it makes them, and disconnect it.
+/// The interval, in turns, at which a connection reads all that has arrived. Only then can HTTP/2 see that a client
+/// cancels hundreds of calls as fast as it makes them, and disconnect it.
 const WHOLE_TURN_EVERY: usize = 32;
 
 /// How often all other tasks run between two turns. With much fewer, the requests in progress look slow to the fair

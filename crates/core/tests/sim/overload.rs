@@ -34,7 +34,7 @@ const SECOND: Micros = 1_000 * MS;
 const NODES: usize = 3;
 const TICK: Micros = 5 * MS;
 
-/// A disk needs as long for a record as for so many bytes, beside those of its value.
+/// The fixed cost of a record for a disk, in bytes. The size of its value is added.
 const RECORD_BYTES: u64 = 1 << 10;
 
 /// The rules hold for this last part of a scene.
@@ -226,7 +226,7 @@ const SCENES: [Scene; 14] = [
     },
 ];
 
-/// Who waits for a request.
+/// The client or node that waits for a request.
 enum Caller {
     /// The caller with this number, since that time.
     Own(Client, usize, Micros),

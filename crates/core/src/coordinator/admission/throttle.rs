@@ -45,7 +45,7 @@ const PROBE_DIVISOR: f64 = 4.0;
 /// A request is quick if it has spent at most a span, divided by this, in queues.
 const QUICK_DIVISOR: u32 = 4;
 
-/// In the average duration, the newest request counts as one of so many.
+/// The number of recent requests that the average duration reflects.
 const DURATION_WEIGHT: u32 = 8;
 
 /// How long a request has taken that is typical of its class.
