@@ -262,7 +262,7 @@ describe("the client", () => {
 
   test("begins a write again if all its attempts are refused for overload", async (t) => {
     const { nodes, client } = await mockRing(t);
-    for (const node of nodes) node.script = range(1000).map(() => OVERLOADED);
+    for (const node of nodes) node.script = range(1000, () => OVERLOADED);
     nodes[0].script = ["hang"];
     const put = client.put("a", "");
     await until(() => nodes[1].requests.length + nodes[2].requests.length);
