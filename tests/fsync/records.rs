@@ -350,17 +350,17 @@ pub(crate) fn committer(mount: &Mount, seed: u64) -> Result<Run, Failure> {
                     let record = Record::value(Version { hlc: clock, node: 1 }, vec![0; 100]);
                     let ask = Ask::Write(record.into());
                     let (accepted, known) = (accepted.clone(), key.clone());
-                    let (heard, hear) = tokio::sync::oneshot::channel();
-                    let done = Box::new(move |answers: Vec<Answer>| {
+                    let (heard, mut hear) = tokio::sync::mpsc::channel(1);
+                    let done = Box::new(move |_, answers: Vec<Answer>| {
                         if let [Answer::Accepted(version)] = answers[..] {
-                            let _nobody = accepted.send((known, version));
+                            let _nobody = accepted.send((known.clone(), version));
                         }
-                        let _gone = heard.send(());
+                        let _gone = heard.try_send(());
                     });
                     let asked = committer.ask((&Question::new(1, key, ask)).into(), |_| done);
                     debug_assert!(asked.is_none());
                     // In some cases several writes are pending at the same time.
-                    if rng.random() && hear.await.is_err() {
+                    if rng.random() && hear.recv().await.is_none() {
                         break;
                     }
                 }

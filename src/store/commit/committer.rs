@@ -63,9 +63,9 @@ pub(in crate::store) const BYTES_AT_ONCE: usize = 256 << 10;
 /// The engine of a running node.
 pub type AnyEngine = Arc<dyn Engine>;
 
-/// Receives answers that had to wait, in the order of their questions. If it is dropped without a call, the questions
-/// get no answer.
-pub type Done = Box<dyn FnOnce(Vec<Answer>) + Send>;
+/// Receives answers that had to wait, and the position of their first question. It is called once for each part of a
+/// batch that was divided. When it is dropped, the remaining questions get no answer.
+pub type Done = Box<dyn FnMut(usize, Vec<Answer>) + Send>;
 
 /// Questions of a batch that are asked together. The numbers tell groups of the same kind apart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -90,20 +90,6 @@ struct Asker {
     done: Done,
     /// The job's share of [`QUEUE_BYTES`].
     held: Held,
-}
-
-/// The answers to a batch that was divided. They are sent when each of its writes is answered or dropped.
-struct Gathering {
-    answers: Vec<Answer>,
-    asker: Option<Asker>,
-}
-
-impl Drop for Gathering {
-    fn drop(&mut self) {
-        if let Some(asker) = self.asker.take() {
-            (asker.done)(std::mem::take(&mut self.answers));
-        }
-    }
 }
 
 /// Saves the clock's mark: after a restart the clock continues above it. Only one save runs at a time. If two ran at
@@ -231,19 +217,19 @@ impl Committer {
                 let (committer, mut unused) = (self.clone(), Some(done(count)));
                 self.slow_reads.run(move || {
                     let answers = committer
-                        .read_timed(batch, None, |_| unused.take().unwrap_or_else(|| Box::new(drop)));
-                    answers.zip(unused).into_iter().for_each(|(answers, done)| done(answers));
+                        .read_timed(batch, None, |_| unused.take().unwrap_or_else(|| Box::new(|_, _| ())));
+                    answers.zip(unused).into_iter().for_each(|(answers, mut done)| done(0, answers));
                 });
                 None
             }
             (Some(_), false) => self.read_timed(batch, Some(BYTES_AT_ONCE), done),
             (None, true) if stands(self.replica.barrier_until(), &self.replica, self.started) => {
                 let Ok(held) = self.budget.hold(batch.bytes()) else { return Some(silence(count)) };
-                let (committer, done) = (self.clone(), done(count));
+                let (committer, mut done) = (self.clone(), done(count));
                 tokio::spawn(async move {
                     committer.pass_barrier().await;
                     committer.space.look(&committer.replica);
-                    done(committer.ask_here(batch, None, |_| Box::new(drop)).unwrap_or_default());
+                    done(0, committer.ask_here(batch, None, |_| Box::new(|_, _| ())).unwrap_or_default());
                     drop(held);
                 });
                 None
@@ -315,7 +301,7 @@ impl Committer {
         &self,
         bytes: usize,
         questions: usize,
-        done: Done,
+        mut done: Done,
         job: impl FnOnce(Asker) -> Job,
     ) -> Option<Vec<Answer>> {
         let Some(jobs) = &self.jobs else { return Some(silence(questions)) };
@@ -323,7 +309,7 @@ impl Committer {
             (Ok(held), Ok(place)) => place.send(job(Asker { done, held })),
             _ => drop(tokio::spawn(async move {
                 tokio::time::sleep(REFUSED_AFTER).await;
-                done(silence(questions));
+                done(0, silence(questions));
             })),
         }
         None
@@ -414,7 +400,8 @@ fn commit_all(
     }
 }
 
-/// Adds a batch to the backlog, with the number of its answers and their asker. A large one is divided.
+/// Adds a batch to the backlog, with the number of its answers and their asker. A large one is divided into single
+/// writes, and each is answered alone. Otherwise the small writes of other clients would wait for the large ones.
 fn enqueue(
     batch: Batch,
     arrived: Moment,
@@ -427,10 +414,10 @@ fn enqueue(
         return backlog.push(Waiting { job: (batch, (writes, asker)), writes, bytes, arrived });
     }
     let (nothing, mut numbers) = (asker.held.another_beyond(0), 0..);
-    let all = Arc::new(Mutex::new(Gathering { answers: silence(writes), asker: Some(asker) }));
+    let all = Arc::new(Mutex::new(asker));
     for (at, (_, write, _)) in batch.split(vec![(); writes], |_| numbers.next()).into_iter().enumerate() {
         let all = all.clone();
-        let done = Box::new(move |answers| _ = all.lock().answers.splice(at..=at, answers));
+        let done = Box::new(move |_, answers| (all.lock().done)(at, answers));
         enqueue(write, arrived, Asker { done, held: nothing.another_beyond(0) }, replica, backlog);
     }
 }
@@ -452,8 +439,8 @@ type Synced = Vec<(Vec<Answer>, Asker)>;
 /// and answers of one commit share network frames.
 async fn deliver(mut released: mpsc::UnboundedReceiver<Synced>) {
     while let Some(synced) = released.recv().await {
-        for (answers, asker) in synced {
-            (asker.done)(answers);
+        for (answers, mut asker) in synced {
+            (asker.done)(0, answers);
         }
     }
 }
@@ -531,11 +518,11 @@ mod tests {
     /// Writes a value of this size.
     fn write(committer: &Committer, hlc: u64, bytes: usize) -> oneshot::Receiver<Vec<Answer>> {
         let (done, answers) = oneshot::channel();
+        let mut done = Some(done);
         let ask = Ask::Write(Record::value(Version { hlc, node: 1 }, vec![0; bytes]).into());
         let question = Question::new(committer.replica().layout().epoch, "k", ask);
-        let asked =
-            committer.ask(Batch::from(&question), |_| Box::new(move |answers| _ = done.send(answers)));
-        assert_eq!(asked, None);
+        let done = Box::new(move |_, answers| _ = done.take().unwrap().send(answers));
+        assert_eq!(committer.ask(Batch::from(&question), |_| done), None);
         answers
     }
 
@@ -565,7 +552,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_lock_of_a_large_value_is_overtaken_and_its_batch_is_answered_in_order() {
+    async fn a_small_write_is_answered_before_the_lock_of_a_large_value_in_its_batch() {
         let (committer, _) = committer(|| u64::MAX);
         write(&committer, 1, backlog::LARGE).await.unwrap();
         let (epoch, lock) = (committer.replica().layout().epoch, Ask::Prepare(Version { hlc: 2, node: 1 }));
@@ -574,16 +561,16 @@ mod tests {
             questions.push((), epoch, (key, Token::of(key)), (&lock, &[]), None);
         }
         let (batch, _) = questions.into_batches().into_iter().next().unwrap();
-        let (done, mut answers) = oneshot::channel();
+        let (done, answered) = std::sync::mpsc::channel();
         let held = committer.budget.hold(1).unwrap();
-        let asker = Asker { done: Box::new(move |all| _ = done.send(all)), held };
+        let asker = Asker { done: Box::new(move |at, _| _ = done.send(at)), held };
         let mut backlog = Backlog::new(MAX_COMMIT);
         enqueue(batch, Moment::ZERO, asker, committer.replica(), &mut backlog);
-        for (place, (_, (_, asker))) in (1..).zip(backlog.begin_commit(Moment::ZERO)) {
-            assert!(answers.try_recv().is_err());
-            (asker.done)(vec![Answer::Stale(place)]);
-        }
-        assert_eq!(answers.try_recv(), Ok(vec![Answer::Stale(2), Answer::Stale(1)]));
+        let answer = |(_, (_, mut asker)): (Batch, (usize, Asker))| {
+            (asker.done)(0, silence(1));
+            answered.try_recv().unwrap()
+        };
+        assert_eq!(backlog.begin_commit(Moment::ZERO).into_iter().map(answer).collect::<Vec<_>>(), [1, 0]);
     }
 
     #[tokio::test]

@@ -170,7 +170,7 @@ mod tests {
         let committer = store.owner.committer().unwrap();
         let request = |key: &'static str, ask| (&Question::new(ring.epoch, key, ask)).into();
         let record = Record::value(Version { hlc: 1, node: 1 }, "v");
-        let write = committer.ask(request("written", Ask::Write(record.into())), |_| Box::new(|_| ()));
+        let write = committer.ask(request("written", Ask::Write(record.into())), |_| Box::new(|_, _| ()));
         assert_eq!(write, None);
         barrier.wait();
         let (host, next) = (store.clone(), Arc::new(ring.collecting()));
@@ -182,7 +182,7 @@ mod tests {
             // On a busy machine, reads count as slow, and other threads answer them.
             let (done, later) = std::sync::mpsc::channel();
             let read =
-                committer.ask(request("read", Ask::Version), |_| Box::new(move |it| _ = done.send(it)));
+                committer.ask(request("read", Ask::Version), |_| Box::new(move |_, it| _ = done.send(it)));
             assert_eq!(
                 read.or_else(|| later.recv_timeout(LONG).ok()).unwrap(),
                 [Answer::Version(Version::ABSENT)]

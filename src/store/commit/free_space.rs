@@ -158,7 +158,7 @@ mod tests {
     use crate::store::tests::member_with;
     use crate::store::tests::new_store;
     use std::sync::atomic::{AtomicU64, Ordering};
-    use tokio::sync::oneshot;
+    use tokio::sync::mpsc;
 
     const RESERVE: u64 = 800;
 
@@ -190,7 +190,13 @@ mod tests {
         store.install(layout.clone()).unwrap();
         let write = |key: u64, record| {
             let request = Question::new(layout.epoch, key.to_string(), Ask::Write(record));
-            store.owner.committer().unwrap().ask((&request).into(), |_| Box::new(drop)).unwrap().remove(0)
+            store
+                .owner
+                .committer()
+                .unwrap()
+                .ask((&request).into(), |_| Box::new(|_, _| ()))
+                .unwrap()
+                .remove(0)
         };
         let version = |hlc| Version { hlc, node: 1 };
         let full =
@@ -220,7 +226,13 @@ mod tests {
             let record = Record::value(Version { hlc: 1, node: 1 }, vec![0; 1000]);
             let ask = Ask::Write(Record { expires_at_ms, ..record }.into());
             let request = Question::new(layout.epoch, key.to_string(), ask);
-            store.owner.committer().unwrap().ask((&request).into(), |_| Box::new(drop)).unwrap().remove(0)
+            store
+                .owner
+                .committer()
+                .unwrap()
+                .ask((&request).into(), |_| Box::new(|_, _| ()))
+                .unwrap()
+                .remove(0)
         };
         (0..100).for_each(|key| assert_ne!(write(key, None), Answer::NoSpace));
         let full = (100..).find(|key| write(*key, Some(1)) == Answer::NoSpace).unwrap();
@@ -253,10 +265,10 @@ mod tests {
         let write = async |hlc| {
             let version = Version { hlc, node: 1 };
             let ask = Ask::Write(Record::value(version, "v").into());
-            let (done, answers) = oneshot::channel();
+            let (done, mut answers) = mpsc::channel(1);
             let request = Question::new(layout.epoch, "k", ask);
-            committer.ask((&request).into(), |_| Box::new(|answers| done.send(answers).unwrap()));
-            answers.await.unwrap().remove(0)
+            committer.ask((&request).into(), |_| Box::new(move |_, it| done.try_send(it).unwrap()));
+            answers.recv().await.unwrap().remove(0)
         };
         assert_eq!(write(1).await, Answer::NoSpace);
         free.store(RESERVE / 10 * 11 - 1, Ordering::Relaxed);

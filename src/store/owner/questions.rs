@@ -6,7 +6,7 @@ use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
 use crate::store::commit::committer::{BYTES_AT_ONCE, Group};
 use std::collections::VecDeque;
-use std::mem::{replace, take};
+use std::mem::replace;
 use std::sync::Arc;
 
 /// The most memory, in KiB, for questions that wait until this node has installed the layout of their epoch. It is
@@ -24,21 +24,29 @@ pub(in crate::store) fn paired<T>(tags: Vec<T>, answers: Vec<Answer>) -> impl It
 
 /// Questions whose answers come later. If this is dropped before, they get silence, and their coordinator asks again.
 struct Unanswered<T, F: Fn(Vec<(T, Answer)>)> {
-    tags: Vec<T>,
+    /// `None` for those that were answered.
+    tags: Vec<Option<T>>,
     deliver: F,
 }
 
 impl<T, F: Fn(Vec<(T, Answer)>)> Unanswered<T, F> {
-    fn answer(&mut self, answers: Vec<Answer>) {
-        if !self.tags.is_empty() {
-            (self.deliver)(paired(take(&mut self.tags), answers).collect());
+    fn new(tags: Vec<T>, deliver: F) -> Self {
+        Unanswered { tags: tags.into_iter().map(Some).collect(), deliver }
+    }
+
+    /// Delivers the answers to the questions from the position `first` on.
+    fn answer(&mut self, first: usize, answers: impl IntoIterator<Item = Answer>) {
+        let paired = self.tags[first..].iter_mut().zip(answers);
+        let answered: Vec<_> = paired.filter_map(|(tag, answer)| Some((tag.take()?, answer))).collect();
+        if !answered.is_empty() {
+            (self.deliver)(answered);
         }
     }
 }
 
 impl<T, F: Fn(Vec<(T, Answer)>)> Drop for Unanswered<T, F> {
     fn drop(&mut self) {
-        self.answer(Vec::new());
+        self.answer(0, std::iter::repeat_with(|| Answer::Silence));
     }
 }
 
@@ -111,14 +119,14 @@ impl Owner {
         let Some((group, batch, mut tags)) = groups.next() else { return };
         groups.rev().for_each(|(_, batch, tags)| unasked.push_front((batch, tags)));
         if let Group::Page(_) = group {
-            let (owner, mut unanswered) = (self.clone(), Unanswered { tags, deliver: later.clone() });
-            tokio::spawn(async move { unanswered.answer(owner.page(batch).await) });
+            let (owner, mut unanswered) = (self.clone(), Unanswered::new(tags, later.clone()));
+            tokio::spawn(async move { unanswered.answer(0, owner.page(batch).await) });
             return;
         }
         let answers = committer.ask(batch.clone(), |count| {
             let rest = tags.split_off(count);
-            let mut unanswered = Unanswered { tags: replace(&mut tags, rest), deliver: later.clone() };
-            Box::new(move |answers| unanswered.answer(answers))
+            let mut unanswered = Unanswered::new(replace(&mut tags, rest), later.clone());
+            Box::new(move |first, answers| unanswered.answer(first, answers))
         });
         if let Some(answers) = answers {
             ready.extend(tags.drain(..answers.len().min(tags.len())).zip(answers));
@@ -172,7 +180,8 @@ mod tests {
     #[test]
     fn questions_that_are_dropped_get_silence() {
         let (deliver, delivered) = std::sync::mpsc::channel();
-        drop(Unanswered { tags: vec![7], deliver: move |answers| deliver.send(answers).unwrap() });
-        assert_eq!(delivered.iter().collect::<Vec<_>>(), [[(7, Answer::Silence)]]);
+        Unanswered::new(vec![7, 8], move |answers| deliver.send(answers).unwrap())
+            .answer(1, [Answer::NoSpace]);
+        assert_eq!(delivered.iter().collect::<Vec<_>>(), [[(8, Answer::NoSpace)], [(7, Answer::Silence)]]);
     }
 }

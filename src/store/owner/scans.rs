@@ -9,7 +9,7 @@ use crate::core::ring::token::{Epoch, Segment};
 use crate::store::error::StoreError;
 use bytes::Bytes;
 use std::sync::Arc;
-use tokio::sync::{TryAcquireError, oneshot};
+use tokio::sync::{TryAcquireError, mpsc};
 
 /// The most pages that are read or wait for a thread.
 pub(super) const MAX_PAGES: usize = 64;
@@ -39,13 +39,13 @@ impl Owner {
     /// node retries.
     pub(super) async fn page(self: &Arc<Self>, question: Batch) -> Vec<Answer> {
         let Ok(_being_read) = self.pages.try_acquire() else { return Vec::new() };
-        let (done, later) = oneshot::channel();
+        let (done, mut later) = mpsc::channel(1);
         let ask = |owner: &Owner| {
-            Ok(owner.committer()?.ask_here(question, None, |_| Box::new(|it| _ = done.send(it))))
+            Ok(owner.committer()?.ask_here(question, None, |_| Box::new(move |_, it| _ = done.try_send(it))))
         };
         match self.read_pages(ask).await {
             Ok(Some(answers)) => answers,
-            _ => later.await.unwrap_or_default(),
+            _ => later.recv().await.unwrap_or_default(),
         }
     }
 
@@ -78,7 +78,7 @@ impl Owner {
                 let segment = stretch.segment;
                 let question = Batch::from(&Question::new(epoch, Bytes::new(), Ask::Page(stretch)));
                 // A page with data that is not durable yet is left out, since its answer would come later.
-                if let Some(mut answers) = committer.ask_here(question, None, |_| Box::new(drop))
+                if let Some(mut answers) = committer.ask_here(question, None, |_| Box::new(|_, _| ()))
                     && let Some(Answer::Page(page)) = answers.pop()
                 {
                     bytes += page.bytes();
