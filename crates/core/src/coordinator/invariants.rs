@@ -10,7 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 impl<W> Coordinator<W> {
     /// Returns the first invariant that doesn't hold. It looks at all requests, so servers don't call it.
     pub fn check(&self) -> Result<(), &'static str> {
-        ensure(self.due.is_empty() && self.actions.is_empty(), "a step leaves nothing to do")?;
+        ensure(
+            self.events.is_empty() && self.due.is_empty() && self.actions.is_empty(),
+            "a step leaves nothing to do",
+        )?;
         self.check_sequences()?;
         self.admission.check(self.requests.values().filter_map(|pending| pending.permit.as_ref()))?;
 

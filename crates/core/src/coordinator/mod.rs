@@ -136,6 +136,7 @@ pub struct Coordinator<W> {
     own_writes: OwnWrites,
     /// When a tick has last looked at what the requests wait for.
     looked_at: Moment,
+    events: VecDeque<Event>,
     /// What this step still has to do. Doing it at once would nest as deep as a key's queue is long.
     due: VecDeque<Due>,
     /// What the machine of a round has asked for. All rounds share the list.
@@ -221,6 +222,15 @@ enum Place {
     SavedTime(u64),
 }
 
+/// Something that is handled before the next answer or request. A call instead would be recursion.
+#[derive(Debug)]
+enum Event {
+    /// The machine of this round has an outcome.
+    RoundEnded(RoundId),
+    /// This request is to be routed again.
+    Route(RequestId),
+}
+
 #[derive(Debug)]
 enum Due {
     /// No earlier request keeps this one from beginning.
@@ -262,6 +272,7 @@ impl<W: Waiter> Coordinator<W> {
             pauses: Pauses::default(),
             own_writes: OwnWrites::new(hasher),
             looked_at: Moment::ZERO,
+            events: VecDeque::new(),
             due: VecDeque::new(),
             actions: Vec::new(),
             out: Outputs::default(),
@@ -276,12 +287,20 @@ impl<W: Waiter> Coordinator<W> {
         }
         for input in inputs {
             match input {
-                Input::Requests(requests) => requests.into_iter().for_each(|it| self.submit(it, now)),
+                Input::Requests(requests) => {
+                    for submitted in requests {
+                        self.submit(submitted, now);
+                        self.handle_events(now);
+                    }
+                }
                 Input::Answers(from, answers) => {
                     if answers.iter().any(|(_, it)| !matches!(it, Answer::Silence | Answer::Unsent)) {
                         self.contacts.heard(from, now.moment);
                     }
-                    answers.into_iter().for_each(|(ticket, answer)| self.answered(from, ticket, answer, now));
+                    for (ticket, answer) in answers {
+                        self.answered(from, ticket, answer, now);
+                        self.handle_events(now);
+                    }
                 }
                 Input::Results(from, results) => {
                     self.contacts.reported(
@@ -289,13 +308,17 @@ impl<W: Waiter> Coordinator<W> {
                         results.iter().map(|(_, result)| result.as_ref().err()),
                         now.moment,
                     );
-                    results.into_iter().for_each(|(id, result)| self.forward_ended(id, from, result, now));
+                    for (id, result) in results {
+                        self.forward_ended(id, from, result, now);
+                        self.handle_events(now);
+                    }
                 }
                 Input::Judged(round, judged) => self.judged(round, judged, now),
                 Input::Ran(lead, ran) => self.ran(lead, ran),
                 Input::Provided(need) => self.provided(need, now),
                 Input::Tick => self.tick(now),
             }
+            self.handle_events(now);
         }
         while self.continues(now) {}
         for frame in self.out.frames.iter().filter(|frame| frame.to != self.me) {
@@ -326,8 +349,18 @@ impl<W: Waiter> Coordinator<W> {
         self.turns.is_written(Token::of(key))
     }
 
+    fn handle_events(&mut self, now: &Now<'_>) {
+        while let Some(event) = self.events.pop_front() {
+            match event {
+                Event::RoundEnded(id) => self.conclude(id, now),
+                Event::Route(id) => self.route(id, now),
+            }
+        }
+    }
+
     /// Does the next thing that has become possible. Returns `false` if there is none.
     fn continues(&mut self, now: &Now<'_>) -> bool {
+        self.handle_events(now);
         match self.due.pop_front() {
             Some(Due::Start(id)) => self.start(id, now),
             Some(Due::Key(token)) => self.next_turn(token, now),
@@ -479,7 +512,7 @@ impl<W: Waiter> Coordinator<W> {
                 let next = std::mem::take(&mut pending.next);
                 self.make_way_for(next);
             }
-            return self.renew(id, now);
+            return self.renew(id);
         }
         let Some(mut result) = self.unless_stale(id, result, now) else { return };
         let Some(pending) = self.requests.remove(id) else { return };
@@ -532,13 +565,13 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     /// Routes a request again under a new id, so that no result of its earlier attempts counts.
-    fn renew(&mut self, id: RequestId, now: &Now<'_>) {
+    fn renew(&mut self, id: RequestId) {
         let Some(mut pending) = self.requests.remove(id) else { return };
         let last = pending.sequence.filter(|_| pending.next.is_empty()).map(|it| (it, pending.request.token));
         (pending.place, pending.route) = (Place::Behind, Route::default());
         let id = self.requests.insert(pending);
         self.last_in_sequence.extend(last.map(|last| (last, id)));
-        self.route(id, now);
+        self.events.push_back(Event::Route(id));
     }
 
     /// The requests that wait at such a place.
@@ -553,7 +586,9 @@ impl<W: Waiter> Coordinator<W> {
         self.contacts.retain(|id| now.layout.is_member(id));
         self.stall.installed(now.layout.epoch);
         self.install_in_rounds(now);
+        self.handle_events(now);
         self.waiting(|pending| pending.place == Place::Behind).into_iter().for_each(|id| self.route(id, now));
+        self.handle_events(now);
     }
 
     fn provided(&mut self, need: Need, now: &Now<'_>) {

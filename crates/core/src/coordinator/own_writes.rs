@@ -115,7 +115,7 @@ impl<W: Waiter> Coordinator<W> {
         let request = Arc::make_mut(&mut pending.request);
         (request.consistency, request.fallback_to_one) = (Consistency::Quorum, false);
         pending.deadline = now.moment + pending.deadline.saturating_sub(now.moment) / 2;
-        self.renew(id, now);
+        self.renew(id);
         None
     }
 }

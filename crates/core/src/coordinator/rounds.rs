@@ -8,8 +8,8 @@
 use super::stall::STALL;
 use super::turns::Turn;
 use super::{
-    Asker, Coordinator, Declined, Failure, Need, Now, Operation, Place, Reply, Request, RequestId, RoundId,
-    Scanning, Ticket, TraceId, Traced, Waiter,
+    Asker, Coordinator, Declined, Event, Failure, Need, Now, Operation, Place, Reply, Request, RequestId,
+    RoundId, Scanning, Ticket, TraceId, Traced, Waiter,
 };
 use crate::record::Version;
 use crate::record::clock::Stamp;
@@ -251,7 +251,7 @@ impl<W: Waiter> Coordinator<W> {
         self.perform(id, now);
     }
 
-    /// Carries out what the machine of a round has asked for, and ends the round if it has an outcome.
+    /// Carries out what the machine of a round has asked for, and reports it if the round has an outcome.
     fn perform(&mut self, id: RoundId, now: &Now<'_>) {
         while !self.actions.is_empty() {
             let (round, mut follows) = (&mut self.rounds[id], None);
@@ -287,7 +287,7 @@ impl<W: Waiter> Coordinator<W> {
         }
         let task = &mut self.rounds[id].task;
         if matches!(task, Task::Locked(_)) || task.machine().is_some_and(|machine| machine.has_ended()) {
-            self.conclude(id, now);
+            self.events.push_back(Event::RoundEnded(id));
         }
     }
 

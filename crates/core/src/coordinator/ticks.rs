@@ -26,8 +26,10 @@ impl<W: Waiter> Coordinator<W> {
         }
         // Rounds first: at the deadline of a request, its round knows better whether anything was done.
         self.tick_rounds(now);
+        self.handle_events(now);
         for id in self.waiting(|pending| self.is_overdue(pending, now)) {
             self.move_on(id, now);
+            self.handle_events(now);
         }
         self.tick_leads();
         // The leads of this node renew their leases first.
