@@ -86,6 +86,31 @@ fn no_part_of_the_store_uses_a_later_one() {
 }
 
 #[test]
+fn no_role_of_the_coordinator_calls_back() {
+    let coordinator = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/core/src/coordinator");
+    for (role, unknown) in [("executor", ["router", "leader"]), ("leader", ["router", "executor"])] {
+        let mut files = Vec::new();
+        sources(&coordinator.join(role), &mut files);
+        for file in files {
+            let source = fs::read_to_string(&file).unwrap();
+            let mut code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
+            let uses = |line: &str, other: &str| {
+                let in_type = other[..1].to_uppercase() + &other[1..];
+                [format!("{other}::"), format!("::{other}"), format!(".{other}"), in_type]
+                    .iter()
+                    .any(|it| line.contains(it))
+            };
+            assert_eq!(
+                code.find(|line| unknown.iter().any(|other| uses(line, other))),
+                None,
+                "{}",
+                file.display()
+            );
+        }
+    }
+}
+
+#[test]
 fn the_check_sees_paths_in_code_and_not_in_comments() {
     let source = "use crate::core::ring::node;\n// crate::store\nlet x = crate::wire::convert::y();";
     assert_eq!(named(source), [(1, "core".into()), (3, "wire".into())]);

@@ -40,8 +40,8 @@ mutants! {
         DroppedBeforeStable,
         /// A read returns the newest version without making sure that a quorum holds it.
         ReadWithoutWriteBack,
-        /// A glance returns its own copy if that is the newest one, although no quorum holds it.
-        GlanceTrustsNewest,
+        /// An optimistic read returns its own copy if that is the newest one, although no quorum holds it.
+        OptimisticReadTrustsNewest,
         /// A newer copy that superseded a write counts as having accepted it.
         SupersededCountsAsAccepted,
         /// An answer contains a version that isn't durable yet.

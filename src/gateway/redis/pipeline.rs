@@ -510,7 +510,7 @@ impl Pipeline {
             number,
             request,
             sequence: Some(self.sequence),
-            limit: Limit::Patient(TIMEOUT),
+            limit: Limit::Backpressure(TIMEOUT),
             commands,
         }))
     }

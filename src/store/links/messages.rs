@@ -109,7 +109,7 @@ pub(super) fn forward_to(
         step: steps::step_to(&request.operation).map(Box::new),
         unlock: request.operation == Operation::Unlock,
         window: window.map(convert::window_to),
-        withdraw: request.operation == Operation::Withdraw,
+        withdraw: request.operation == Operation::Cancel,
         request: Some(request_to(request)),
         whole_record: request.operation == Operation::GetRecord,
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
@@ -126,7 +126,7 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
     } else if forward.unlock {
         request.operation = Operation::Unlock;
     } else if forward.withdraw {
-        request.operation = Operation::Withdraw;
+        request.operation = Operation::Cancel;
     } else if forward.whole_record {
         request.operation = Operation::GetRecord;
     }

@@ -62,7 +62,7 @@ impl Requests {
         let key = get.request.key.clone();
         let deadline = self.ring.at(match get.limit {
             Limit::Deadline(deadline) => deadline,
-            Limit::Patient(timeout) => self.ring.now() + timeout,
+            Limit::Backpressure(timeout) => self.ring.now() + timeout,
         });
         let load = async {
             match self.carry_out_own(get, false).await {

@@ -307,10 +307,9 @@ impl Task {
             requests.owner.note_wait(self.now);
         }
         let mut result = result.map_err(|failure| requests.explain(failure, &request, &self.layout));
-        let is_own =
-            matches!(request.operation, Operation::GetLocal | Operation::Unlock | Operation::Withdraw)
-                || request.kind() == RequestKind::Step
-                || request.keys().all(|(key, ..)| is_internal(key));
+        let is_own = matches!(request.operation, Operation::GetLocal | Operation::Unlock | Operation::Cancel)
+            || request.kind() == RequestKind::Step
+            || request.keys().all(|(key, ..)| is_internal(key));
         let ending = Ending::of(&request, &result);
         if let Some(took) = took.filter(|_| !is_own) {
             requests.counters.ended(request.kind(), request.consistency, ending, took);
@@ -374,8 +373,8 @@ async fn provide(requests: Arc<Requests>, need: Need) -> Input<Caller> {
 fn describe(step: &Traced, requests: usize) -> String {
     match step {
         Traced::Forwarded(node) => format!("this node forwards it to node {node:.8}"),
-        Traced::Glances => "this node is an owner of the key, and asks a quorum itself".into(),
-        Traced::GlanceFailed => "their answers need the key's coordinator".into(),
+        Traced::OptimisticRead => "this node is an owner of the key, and asks a quorum itself".into(),
+        Traced::OptimisticReadFailed => "their answers need the key's coordinator".into(),
         Traced::Began if requests == 1 => "it is its turn on the key".into(),
         Traced::Began => "it is its turn on the key, together with others".into(),
         Traced::Sent { record, base: None, .. } => format!("this node writes version {}", record.version),

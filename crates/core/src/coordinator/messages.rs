@@ -1,6 +1,5 @@
 //! What goes into a [`Coordinator`](super::Coordinator), and what comes out of it.
 
-use super::admission::Client;
 use super::request::{Failure, Reply, Request};
 use super::waits::Waits;
 use crate::record::clock::Clock;
@@ -36,6 +35,15 @@ pub trait Waiter {
 
     /// In whose name its request waits in the queue. `None` if it is upkeep, or another node has admitted it.
     fn client(&self) -> Option<Client>;
+}
+
+/// Where a request comes from.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Client {
+    /// Stands for a user at an address, or for a node.
+    pub id: u64,
+    /// Tells the connections of one client apart.
+    pub connection: u16,
 }
 
 /// What the node knows at one step. The clocks are read after the inputs of the step have arrived, `moment` last.
@@ -100,7 +108,7 @@ pub enum Limit {
     /// Until this moment. An overloaded node refuses the request.
     Deadline(Moment),
     /// For this long, once it may begin. A busy node begins it later, which slows its client down.
-    Patient(Duration),
+    Backpressure(Duration),
 }
 
 /// Says where the answer to a question belongs.
@@ -194,12 +202,12 @@ pub struct Ended<W> {
 pub enum Traced {
     /// It was sent to this coordinator.
     Forwarded(NodeId),
-    /// They have the turn on their key, and share a round.
+    /// They have the latch of their key, and share a round.
     Began,
-    /// It begins with a glance at its key.
-    Glances,
-    /// Its glance has no result, and it is routed like any other request.
-    GlanceFailed,
+    /// It begins with an optimistic read of its key.
+    OptimisticRead,
+    /// That read has no result, and the request is routed like any other.
+    OptimisticReadFailed,
     /// Their record is sent to the owners.
     Sent {
         /// The record.

@@ -43,7 +43,7 @@ pub enum Operation {
     /// Finish the transaction of which it is the decision.
     Sweep,
     /// Don't begin the write with the same [window](Request::window), because its client has gone.
-    Withdraw,
+    Cancel,
     /// Read a part of a segment. The request has no key.
     Scan(Box<Scanning>),
 }
@@ -211,7 +211,7 @@ impl Request {
             Operation::Change(_) | Operation::Run(_) | Operation::Unlock => true,
             Operation::Transact(_) | Operation::Step(..) | Operation::Sweep => true,
             Operation::Get | Operation::GetLocal | Operation::GetRecord => false,
-            Operation::Look(_) | Operation::Withdraw | Operation::Scan(_) => false,
+            Operation::Look(_) | Operation::Cancel | Operation::Scan(_) => false,
         }
     }
 
@@ -368,7 +368,7 @@ pub enum Failure {
     /// The programs for the key had not ended at the deadline.
     SlowProgram,
     /// Other programs for the key came first, and half of the time has passed. Or a transaction has held the key until
-    /// the deadline. A patient request begins again.
+    /// the deadline. A request under backpressure begins again.
     PutOff,
     /// The owners of the key did not carry it out. Has those that refused it because they are full.
     Owners(Outcome<()>, Vec<NodeId>),

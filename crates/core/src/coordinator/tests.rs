@@ -1,7 +1,9 @@
 //! One coordinator with real replicas. A test decides which questions arrive, and plays the other coordinators.
 
-use super::admission::{MOST, RESERVED};
+use super::context::MOST_REQUESTS;
+use super::router::RESERVED;
 use super::*;
+use crate::mutants::Mutant;
 use crate::record::clock::{Clock, at_ms};
 use crate::record::ttl::Ttl;
 use crate::record::wall::Time;
@@ -11,11 +13,11 @@ use crate::replica::batch::{Batch, Kind};
 use crate::replica::engine::memory::MemoryEngine;
 use crate::request::change::{Change, Condition, Edit, Unmet};
 use crate::request::judge::{Judging, MOST_SENT};
-use crate::request::machine::Outcome;
+use crate::request::machine::{Action, Outcome};
 use crate::request::question::{Ask, Question};
 use crate::request::quorum::Consistency;
 use crate::ring::node::Liveness;
-use crate::ring::token::Segment;
+use crate::ring::token::{Epoch, Segment};
 use crate::testing::ring_of;
 use bytes::Bytes;
 use std::cell::Cell;
@@ -254,9 +256,7 @@ impl Drop for Rig {
     fn drop(&mut self) {
         let it = &self.coordinator;
         let is_idle = it.in_flight() == 0 && it.is_idle();
-        assert!(
-            std::thread::panicking() || (is_idle && it.turns.is_empty() && it.last_in_sequence.is_empty())
-        );
+        assert!(std::thread::panicking() || is_idle);
     }
 }
 
@@ -308,7 +308,6 @@ fn what_each_request_needs_stays_small() {
         ("a submitted request", size_of::<Submitted<Waiter>>(), 72),
         ("one in progress", size_of::<Pending<Waiter>>(), 448),
         ("one that has ended", size_of::<Ended<Waiter>>(), 112),
-        ("a round", size_of::<Round>(), 256),
         ("a read", size_of::<Read>(), 352),
         ("a write", size_of::<Write>(), 368),
         ("an action", size_of::<Action>(), 112),
@@ -319,10 +318,10 @@ fn what_each_request_needs_stays_small() {
 }
 
 mod admission;
-mod glances;
 mod keys;
 mod load;
 mod lost;
+mod optimistic_reads;
 mod repeats;
 mod routing;
 mod time;

@@ -4,8 +4,10 @@
 //! Instead, a tick looks at those that have run for a while, like a sampling profiler. It charges each one the time
 //! since the last look, for what that request waits for now.
 
-use super::rounds::{Round, Task};
-use super::{Asker, Coordinator, Now, Pending, Place, RequestId, Waiter};
+use super::RequestId;
+use super::context::{Context, Pending, Place, ReplyTo};
+use super::executor::Executor;
+use super::leader::Leader;
 use crate::request::quorum::Owners;
 use crate::ring::node::{Moment, NodeId};
 use std::time::Duration;
@@ -63,7 +65,7 @@ impl Waits {
         Box::new(Waits { causes: Vec::new(), began, until: began })
     }
 
-    /// The whole time. It includes the earlier attempts of a [patient](super::Limit::Patient) request.
+    /// The whole time. It includes the earlier attempts of a request under [backpressure](super::Limit::Backpressure).
     pub fn took(&self) -> Duration {
         self.until.saturating_sub(self.began)
     }
@@ -97,68 +99,47 @@ impl Waits {
     }
 }
 
-impl<W> Pending<W> {
-    fn needs_look(&self, now: Moment) -> bool {
-        self.waits.is_some() || now >= self.since + FIRST_LOOK
-    }
-
-    /// `None` if its round or its steps know better.
-    fn cause(&self) -> Option<Cause> {
-        Some(match self.place {
-            Place::Unled | Place::Deferred => Cause::Queue,
-            Place::Follows | Place::Turn => Cause::Key,
-            // An attempt of a transaction has lost a key.
-            Place::Paused(_) if self.tries.is_some() => Cause::Key,
-            Place::Paused(_) | Place::Behind | Place::Time | Place::Doubt => Cause::Ring,
-            Place::Away(node) => Cause::Coordinator(node),
-            Place::SavedTime(_) => Cause::Disk,
-            Place::Round | Place::Led => return None,
-        })
-    }
+/// The profiler. See the module's documentation.
+#[derive(Debug, Default)]
+pub(super) struct Sampler {
+    looked_at: Moment,
 }
 
-impl Round {
-    fn cause(&mut self) -> Cause {
-        if self.lacks_stamps {
-            return Cause::Disk;
-        }
-        if matches!(&self.task, Task::Update(update) if update.is_judging()) {
-            return Cause::Program;
-        }
-        // A round that has asked no owner waits for the lock of another coordinator.
-        let awaited = self.task.machine().map(|machine| machine.awaited());
-        awaited.filter(|owners| !owners.is_empty()).map_or(Cause::Key, Cause::Owners)
-    }
-}
-
-impl<W: Waiter> Coordinator<W> {
+impl Sampler {
     /// Charges each request that has run for a while, if a look is due.
-    pub(super) fn look_at_waits(&mut self, now: &Now<'_>) {
-        let (now, due) = (now.moment, self.looked_at + LOOK_EVERY);
+    pub(super) fn look<W>(
+        &mut self,
+        executor: &mut Executor,
+        leader: &Leader,
+        cx: &mut Context<W>,
+        now: Moment,
+    ) {
+        let due = self.looked_at + LOOK_EVERY;
         if now < due {
             return;
         }
         self.looked_at = now;
+        let needs_look = |pending: &Pending<W>| pending.waits.is_some() || now >= pending.since + FIRST_LOOK;
         let (mut found, mut led) = (Vec::<(RequestId, Cause)>::new(), Vec::new());
-        for (id, pending) in self.requests.iter().filter(|(_, pending)| pending.needs_look(now)) {
-            found.extend(pending.cause().map(|cause| (id, cause)));
-            led.extend((pending.place == Place::Led).then_some((id, Cause::Steps)));
+        for (id, pending) in cx.requests.iter().filter(|(_, pending)| needs_look(pending)) {
+            let cause = match pending.place {
+                Place::Router(place) => Some(place.cause()),
+                Place::Executor(place) => place.cause(),
+                Place::Leader(place) => Some(place.cause()),
+                Place::Event => None,
+            };
+            if cause == Some(Cause::Steps) { &mut led } else { &mut found }
+                .extend(cause.map(|cause| (id, cause)));
         }
-        for round in self.rounds.values_mut() {
-            let needs_look = |id: &RequestId| self.requests.get(*id).is_some_and(|it| it.needs_look(now));
-            if round.requests.iter().any(needs_look) {
-                let cause = round.cause();
-                found.extend(round.requests.iter().copied().filter(needs_look).map(|id| (id, cause.clone())));
-            }
-        }
+        found.extend(executor.causes(|id| cx.requests.get(*id).is_some_and(|pending| needs_look(pending))));
         // A transaction pays for the first of its steps that is found. Further charges find no time left.
         for (id, cause) in found.into_iter().chain(led) {
-            let payer = match self.requests[id].asker {
-                Asker::Waiter(_) => Some(id),
-                Asker::Lead(lead, _) => self.leads.request_of(lead),
-                Asker::Round(..) | Asker::Nobody => None,
+            let payer = match cx.requests[id].reply_to {
+                ReplyTo::Waiter(_) => Some(id),
+                ReplyTo::Lead { lead, .. } => leader.request_of(lead),
+                ReplyTo::Round { .. } | ReplyTo::Nobody => None,
             };
-            let Some(pending) = payer.and_then(|id| self.requests.get_mut(id)) else { continue };
+            let Some(pending) = payer.and_then(|id| cx.requests.get_mut(id)) else { continue };
             let is_late = now >= due.max(pending.since) + LATE;
             let waits = pending.waits.get_or_insert_with(|| Waits::new(pending.since));
             waits.charge(if is_late { Cause::Process } else { cause }, now);

@@ -20,7 +20,7 @@
 //! If the target's value is [lost](Record::lost), the read asks all owners for a good copy. Without one, it goes on
 //! with the lost value as with any other.
 //!
-//! A *glance* is a read that is aborted if its first quorum doesn't agree. So it never writes, and waits for no lock.
+//! An *optimistic* read is aborted if its first quorum doesn't agree. So it never writes, and waits for no lock.
 
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
@@ -69,7 +69,7 @@ enum Mode {
     /// It makes the owners agree.
     Repairing,
     /// See the module's documentation.
-    Glance,
+    Optimistic,
     /// It asks only this node.
     Local,
 }
@@ -177,9 +177,9 @@ impl Read {
         read
     }
 
-    /// Makes a read that has just started a glance.
-    pub(crate) fn only_glance(&mut self) {
-        self.mode = Mode::Glance;
+    /// Makes a read that has just started optimistic.
+    pub(crate) fn make_optimistic(&mut self) {
+        self.mode = Mode::Optimistic;
     }
 
     /// The outcome; `None` while the read is in progress.
@@ -266,7 +266,7 @@ impl Read {
         self.ask_due(now, out);
         if self.consistency == Consistency::One {
             self.fetch_record(out);
-        } else if self.mode == Mode::Glance {
+        } else if self.mode == Mode::Optimistic {
             self.outcome = self.has_read_set().then_some(Outcome::Aborted);
         } else if self.settle_target() {
             self.fetch_record(out);
@@ -398,7 +398,7 @@ impl Read {
 
     fn quorum_holds(&self, target: Version) -> bool {
         if planted(Mutant::ReadWithoutWriteBack)
-            || (planted(Mutant::GlanceTrustsNewest) && self.mode == Mode::Glance)
+            || (planted(Mutant::OptimisticReadTrustsNewest) && self.mode == Mode::Optimistic)
         {
             return true;
         }

@@ -21,13 +21,14 @@
 //! may also be missing because it was deleted. But then the key has a newer record, and the write fails. A plain write
 //! replaces an intent without looking, and counts as coming after the transaction.
 //!
-//! This module has what a transaction consists of. In the [coordinator](crate::coordinator), `leading` is the leader's
-//! side, and `holds` that of a key.
+//! This module has what a transaction consists of. In the [coordinator](crate::coordinator), the `leader` drives
+//! it, and the `executor` of each key holds that key for it.
 
 mod number;
 mod step;
 
 pub use number::{Number, Verdict};
+pub(crate) use step::{LEASE, STEP_TIMEOUT};
 pub use step::{LockStep, Step};
 
 use crate::record::database::is_internal;

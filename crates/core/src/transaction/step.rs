@@ -2,6 +2,14 @@
 
 use crate::record::{Record, Version};
 use crate::request::change::Condition;
+use std::time::Duration;
+
+/// How long a silent leader keeps the keys for which other requests wait. A read waits longer for the lock of a dead
+/// coordinator.
+pub(crate) const LEASE: Duration = Duration::from_millis(150);
+
+/// The timeout of a step or a write that no client's deadline limits.
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One step of an attempt. `Lock` is routed like any request. The others go to the node that has answered it.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -250,8 +250,8 @@ impl Coordinators {
         for (traces, step) in out.traced {
             let op = op_of(traces.first().copied());
             match step {
-                Traced::Began | Traced::Glances => _ = running.rounds.insert(op, false),
-                Traced::Ended { .. } | Traced::GlanceFailed => _ = running.rounds.remove(&op),
+                Traced::Began | Traced::OptimisticRead => _ = running.rounds.insert(op, false),
+                Traced::Ended { .. } | Traced::OptimisticReadFailed => _ = running.rounds.remove(&op),
                 Traced::Sent { record, base: Some(base), .. } => {
                     running.rounds.insert(op, true);
                     let (first, last) = (self.scenario.request(op).writes, rank(record.version));

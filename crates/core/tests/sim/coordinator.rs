@@ -233,7 +233,7 @@ impl Process {
                 continue;
             }
             let submitted = Caller::Client(command).submits(request, env.moment() + timeout);
-            let limit = if burst.is_sequence { Limit::Patient(timeout) } else { submitted.limit };
+            let limit = if burst.is_sequence { Limit::Backpressure(timeout) } else { submitted.limit };
             self.requests.follow(command, Submitted { sequence, limit, ..submitted }, env);
         }
     }

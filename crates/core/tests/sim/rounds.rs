@@ -67,7 +67,7 @@ impl Rounds {
     }
 
     pub(crate) fn follow(&mut self, trace: TraceId, command: Command, limit: Limit) {
-        // Only the coordinator knows when a patient request could begin.
+        // Only the coordinator knows when a request under backpressure could begin.
         let deadline = if let Limit::Deadline(deadline) = limit { deadline } else { Moment::MAX };
         self.followed.insert(trace, Followed { command, deadline, expired_at_ms: None });
     }
@@ -100,8 +100,10 @@ impl Rounds {
             let at = || self.running.iter().position(|round| round.traces == traces).expect("it has begun");
             match step {
                 Traced::Forwarded(_) => {}
-                Traced::Began | Traced::Glances => self.began(traces, ring, reading, env),
-                Traced::GlanceFailed => self.running.remove(at()).end(&Outcome::Aborted, ring, 0, env),
+                Traced::Began | Traced::OptimisticRead => self.began(traces, ring, reading, env),
+                Traced::OptimisticReadFailed => {
+                    self.running.remove(at()).end(&Outcome::Aborted, ring, 0, env)
+                }
                 Traced::Sent { record, base, renews, earlier, now_ms } => {
                     let at = at();
                     self.running[at].earlier = earlier;

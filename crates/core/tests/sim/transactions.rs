@@ -388,7 +388,7 @@ impl Cluster {
         env.deals.all.insert(id, Deal { asked, operation, transaction, is_refused: false });
         let timeout = Duration::from_micros(patience);
         let submitted = Caller::Deal(id).submits(request, env.moment() + timeout);
-        let limit = if is_patient { Limit::Patient(timeout) } else { submitted.limit };
+        let limit = if is_patient { Limit::Backpressure(timeout) } else { submitted.limit };
         process.requests.submit(Submitted { limit, ..submitted });
         process.drain(env);
         self.handle_end(node);

@@ -8,7 +8,7 @@ use crate::record::intent::AttemptId;
 /// So many small requests begin on an idle node.
 const FIRST: usize = 32;
 
-const PATIENT: Limit = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
+const BACKPRESSURE: Limit = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
 
 fn from(id: u64, connection: u16) -> impl Fn(&mut Submitted<Caller>) {
     move |it| it.waiter.2 = Some(Client { id, connection })
@@ -52,11 +52,11 @@ impl Rig {
 }
 
 #[test]
-fn a_request_waits_for_half_of_its_time_and_a_patient_one_for_as_long_as_it_takes() {
+fn a_request_waits_for_half_of_its_time_and_one_under_backpressure_for_as_long_as_it_takes() {
     let mut rig = Rig::hanging();
     rig.submit_as(many(FIRST + 1, put("x")), from(1, 0));
     rig.submit_as([put("x")], with(until(40), from(1, 0)));
-    rig.submit_as([put("x")], with(Limit::Patient(Duration::from_millis(10)), from(1, 0)));
+    rig.submit_as([put("x")], with(Limit::Backpressure(Duration::from_millis(10)), from(1, 0)));
     rig.pass(15);
     assert_eq!((rig.rounds.len(), &rig.results[FIRST + 1]), (FIRST, &None));
     rig.pass(5);
@@ -117,14 +117,14 @@ fn internal_keys_never_wait() {
 }
 
 #[test]
-fn a_flood_leaves_places_for_other_clients_and_for_patient_requests() {
+fn a_flood_leaves_places_for_other_clients_and_for_requests_under_backpressure() {
     let mut rig = Rig::hanging();
-    rig.submit_as(gets(MOST), from(1, 0));
+    rig.submit_as(gets(MOST_REQUESTS), from(1, 0));
     rig.submit_as(gets(100), from(2, 0));
-    rig.submit_as(gets(1), with(PATIENT, from(1, 0)));
+    rig.submit_as(gets(1), with(BACKPRESSURE, from(1, 0)));
     let refused = Vec::from_iter((0..rig.results.len()).filter(|number| rig.results[*number].is_some()));
-    assert_eq!(refused, Vec::from_iter(MOST - RESERVED..MOST));
-    assert_eq!(rig.failure(MOST - 1), Failure::Overloaded);
+    assert_eq!(refused, Vec::from_iter(MOST_REQUESTS - RESERVED..MOST_REQUESTS));
+    assert_eq!(rig.failure(MOST_REQUESTS - 1), Failure::Overloaded);
     rig.recover();
 }
 
@@ -133,7 +133,7 @@ fn a_sequence_keeps_its_order_across_classes() {
     let reads_its_write = || {
         let mut rig = Rig::hanging();
         rig.submit_as(many(100, put("x")).chain([put("last"), get("k")]), |it| {
-            with(PATIENT, from(1, 0))(it);
+            with(BACKPRESSURE, from(1, 0))(it);
             it.sequence = Some(1);
         });
         rig.recover();

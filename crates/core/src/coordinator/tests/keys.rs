@@ -45,10 +45,10 @@ fn a_request_waits_for_its_key_until_its_deadline_and_holds_up_no_other() {
 #[test]
 fn only_so_many_writes_wait_for_a_key() {
     let mut rig = Rig::at(A);
-    rig.submit(vec![add(1); MOST / 2 + 2]);
-    assert_eq!(rig.failure(MOST / 2 + 1), Failure::Crowded);
+    rig.submit(vec![add(1); MOST_REQUESTS / 2 + 2]);
+    assert_eq!(rig.failure(MOST_REQUESTS / 2 + 1), Failure::Crowded);
     rig.settle();
-    assert_eq!((rig.ok(MOST / 2).sum as usize, rig.rounds.len()), (MOST / 2 + 1, 2));
+    assert_eq!((rig.ok(MOST_REQUESTS / 2).sum as usize, rig.rounds.len()), (MOST_REQUESTS / 2 + 1, 2));
 }
 
 #[test]

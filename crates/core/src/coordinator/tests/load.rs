@@ -5,27 +5,27 @@ use crate::mutants::plant;
 
 const TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS);
 
-fn patient(submitted: &mut Submitted<Caller>) {
-    submitted.limit = Limit::Patient(Duration::from_millis(50));
+fn backpressure(submitted: &mut Submitted<Caller>) {
+    submitted.limit = Limit::Backpressure(Duration::from_millis(50));
 }
 
 #[test]
 fn a_full_node_refuses_what_others_forward() {
     let mut rig = Rig::at(A);
-    rig.submit(gets(MOST + 1));
-    assert_eq!((rig.failure(MOST), rig.rounds.len()), (Failure::Overloaded, MOST));
+    rig.submit(gets(MOST_REQUESTS + 1));
+    assert_eq!((rig.failure(MOST_REQUESTS), rig.rounds.len()), (Failure::Overloaded, MOST_REQUESTS));
     rig.settle();
 }
 
-/// Submits 100 patient programs for one key. The last one is in the sequence 1.
+/// Submits 100 programs for one key, under backpressure. The last one is in the sequence 1.
 fn submit_programs(rig: &mut Rig) {
     let run = Request { operation: Operation::Run(Bytes::new()), ..get("k") };
-    rig.submit_as(vec![run.clone(); 99], |it| it.limit = Limit::Patient(TIMEOUT));
+    rig.submit_as(vec![run.clone(); 99], |it| it.limit = Limit::Backpressure(TIMEOUT));
     rig.submit_as([run], in_sequence);
 }
 
 fn in_sequence(submitted: &mut Submitted<Caller>) {
-    (submitted.limit, submitted.sequence) = (Limit::Patient(TIMEOUT), Some(1));
+    (submitted.limit, submitted.sequence) = (Limit::Backpressure(TIMEOUT), Some(1));
 }
 
 /// Runs rounds until the request with this number has ended. Each takes 100 ms, and runs one program.
@@ -41,7 +41,7 @@ fn run_programs_until(rig: &mut Rig, number: usize) {
 }
 
 #[test]
-fn patient_programs_do_not_run_out_of_time_while_others_for_their_key_succeed() {
+fn programs_under_backpressure_do_not_run_out_of_time_while_others_for_their_key_succeed() {
     let mut rig = Rig::at(A);
     submit_programs(&mut rig);
     for number in 0..100 {
@@ -68,11 +68,11 @@ fn a_program_that_is_put_off_keeps_its_place_in_its_sequence() {
 }
 
 #[test]
-fn the_time_of_a_patient_request_begins_when_the_one_before_it_has_ended() {
+fn the_time_of_a_request_under_backpressure_begins_when_the_one_before_it_has_ended() {
     let mut rig = Rig::at(A);
     rig.slow = vec![B, C];
     rig.submit_as([put("x"), put("y")], |it| {
-        patient(it);
+        backpressure(it);
         it.sequence = Some(1);
     });
     rig.pass(95);
@@ -82,9 +82,9 @@ fn the_time_of_a_patient_request_begins_when_the_one_before_it_has_ended() {
 }
 
 #[test]
-fn a_patient_request_begins_again_if_its_coordinator_is_overloaded() {
+fn a_request_under_backpressure_begins_again_if_its_coordinator_is_overloaded() {
     let mut rig = Rig::at(OUTSIDER);
-    rig.submit_as([put("x")], patient);
+    rig.submit_as([put("x")], backpressure);
     rig.submit([put("y")]);
     (0..2).for_each(|_| rig.reply(A, Err(Failure::CoordinatorOverloaded)));
     assert_eq!(

@@ -72,7 +72,7 @@ fn a_forwarded_write_whose_client_has_gone_does_not_begin() {
     origin.submit([add(1)]);
     origin.are_gone.set(true);
     origin.pass(200);
-    assert_eq!(origin.away(), [A, A], "it is withdrawn once");
+    assert_eq!(origin.away(), [A, A], "it is cancelled once");
     rig.submit([get("k")]);
     rig.submit_as(origin.forwards.iter().map(|(.., request)| request.clone()), |it| it.is_routed = true);
     rig.settle();

@@ -250,7 +250,7 @@ fn a_silent_leader_blocks_a_key_only_for_its_lease() {
         rig.step_of_other(Step::Keep { yields: true }).unwrap();
     }
     rig.step_of_other(Step::Propose(Record::value(version, "new"))).unwrap();
-    rig.pass(holds::LEASE.as_millis() as u64 - 5);
+    rig.pass(crate::transaction::LEASE.as_millis() as u64 - 5);
     assert_eq!(rig.results[read], None);
     rig.pass(5);
     assert_eq!(rig.ok(read).value, "old");
@@ -274,11 +274,11 @@ fn a_lease_lasts_longer_while_writes_are_slow() {
 }
 
 #[test]
-fn patient_requests_wait_for_a_transaction_that_outlasts_their_timeout() {
+fn requests_under_backpressure_wait_for_a_transaction_that_outlasts_their_timeout() {
     let mut rig = Rig::transacting(A);
     let version = rig.lock_for_other();
-    let patient = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
-    rig.submit_as([transfer(), add(10)], |submitted| submitted.limit = patient);
+    let backpressure = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
+    rig.submit_as([transfer(), add(10)], |submitted| submitted.limit = backpressure);
     for _ in 0..3 * TIMEOUT_MS / 100 {
         rig.pass(100);
         rig.step_of_other(Step::Keep { yields: true }).unwrap();
@@ -290,10 +290,10 @@ fn patient_requests_wait_for_a_transaction_that_outlasts_their_timeout() {
 }
 
 #[test]
-fn a_patient_transaction_begins_again_with_a_new_timeout() {
+fn a_transaction_under_backpressure_begins_again_with_a_new_timeout() {
     let mut rig = Rig::transacting(OUTSIDER);
-    let patient = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
-    rig.submit_as([transfer()], |submitted| submitted.limit = patient);
+    let backpressure = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
+    rig.submit_as([transfer()], |submitted| submitted.limit = backpressure);
     rig.ms += 2 * TIMEOUT_MS;
     rig.step(Input::Tick);
     rig.forwards.clear();
@@ -305,13 +305,13 @@ fn a_patient_transaction_begins_again_with_a_new_timeout() {
 }
 
 #[test]
-fn patient_requests_outlast_a_pause_of_their_node_but_not_owners_that_hang() {
+fn requests_under_backpressure_outlast_a_pause_of_their_node_but_not_owners_that_hang() {
     let outcomes = |is_paused| {
         let mut rig = Rig::transacting(A);
         rig.slow = vec![B, C];
         let increment = Request::new("n".into(), add(1).operation, Consistency::Quorum);
-        let patient = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
-        rig.submit_as([transfer(), increment, get("other")], |submitted| submitted.limit = patient);
+        let backpressure = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
+        rig.submit_as([transfer(), increment, get("other")], |submitted| submitted.limit = backpressure);
         rig.settle();
         match is_paused {
             true => rig.ms += TIMEOUT_MS,
@@ -326,10 +326,10 @@ fn patient_requests_outlast_a_pause_of_their_node_but_not_owners_that_hang() {
 }
 
 #[test]
-fn a_patient_transaction_asks_again_for_a_key_whose_coordinator_is_overloaded() {
+fn a_transaction_under_backpressure_asks_again_for_a_key_whose_coordinator_is_overloaded() {
     let mut rig = Rig::transacting(OUTSIDER);
-    let patient = Limit::Patient(Duration::from_millis(TIMEOUT_MS));
-    rig.submit_as([transfer()], |submitted| submitted.limit = patient);
+    let backpressure = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
+    rig.submit_as([transfer()], |submitted| submitted.limit = backpressure);
     let asked = rig.forwards.len();
     rig.reply(rig.away()[0], Err(Failure::CoordinatorOverloaded));
     assert_eq!((&rig.results[0], rig.forwards.len()), (&None, asked));
@@ -428,7 +428,7 @@ fn a_read_and_a_scan_do_not_wait_until_a_large_transaction_has_cleaned_up() {
     assert!(rig.records(B).iter().any(|(_, record)| record.is_intent()));
     let values = rig.ok(2).page.unwrap().records.into_iter().filter_map(|(_, record)| record.value);
     assert_eq!((rig.ok(1).value, values.collect()), ("1".into(), vec![Bytes::from("1"); KEYS]));
-    // Its lease has slack, because these writes were slow.
+    // Its lease has a grace period, because these writes were slow.
     rig.pass(500);
 }
 

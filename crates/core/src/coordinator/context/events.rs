@@ -1,0 +1,70 @@
+//! The two queues of a step.
+//!
+//! An [`Event`] takes the place of a call that would go back to the router, or that would be recursive. It is handled
+//! before the next answer or request, so no input finds a request between two roles.
+//!
+//! What is [`Due`] waits until the step has taken all its inputs. So the requests of one step share rounds and frames.
+
+use crate::coordinator::{Failure, LeadId, Reply, RequestId, RoundId};
+use crate::record::Version;
+use crate::ring::token::Token;
+use bytes::Bytes;
+
+/// Something that a role has found, and doesn't act on itself.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Event {
+    /// The machine of this round has an outcome.
+    RoundEnded(RoundId),
+    /// A request has its result.
+    Ended {
+        id: RequestId,
+        result: Result<Box<Reply>, Failure>,
+        /// The expiry that the result shows. The node saves the ring's time first, if the saved one is earlier.
+        expired_at_ms: Option<u64>,
+    },
+    /// A scan has read its page, which may still have intents.
+    Scanned(RequestId, Box<Reply>),
+    /// A request is to be routed again.
+    Route(RequestId),
+    /// The executor doesn't carry out a request, for this reason. The node that has its client routes it again.
+    GiveBack(RequestId, Failure),
+    /// The window of a request begins at an epoch that this node has not reached.
+    AwaitLayout(RequestId),
+    /// A read has found a lock or an intent that stays, so its key has to be unlocked.
+    Unlock(RequestId),
+    /// A transaction has written a key.
+    Wrote(Written),
+}
+
+/// A write that was acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Written {
+    pub(crate) token: Token,
+    pub(crate) version: Version,
+    /// Whether the key may be absent now, because it was deleted or has expired.
+    pub(crate) may_be_absent: bool,
+}
+
+/// Work that has become possible.
+#[derive(Debug)]
+pub(crate) enum Due {
+    /// No earlier request keeps this one from beginning.
+    Start(RequestId),
+    /// Requests that wait for the latch of this key may be able to begin.
+    Latch(Token),
+    /// A round can go on, because its decision was read.
+    Decided(Box<Decision>),
+    /// This lead has got results.
+    Lead(LeadId),
+}
+
+/// The result of reading a decision, for a round that has found an intent.
+#[derive(Debug)]
+pub(crate) struct Decision {
+    pub(crate) round: RoundId,
+    /// The version for which the round had locked its key.
+    pub(crate) lock: Version,
+    /// The key of the decision.
+    pub(crate) key: Bytes,
+    pub(crate) result: Result<Box<Reply>, Failure>,
+}

@@ -1,0 +1,225 @@
+//! The context: the state that the router, the executor and the leader share.
+//!
+//! | module | what it has |
+//! | --- | --- |
+//! | `pending` | a request in progress, and the place at which it waits |
+//! | `events` | what a role leaves for another one, or for later in the step |
+//! | `failure_detector` | which other nodes answer this one |
+//! | `stall` | whether this node waits for its disk or for a layout |
+//! | `grace` | how much longer a silent node keeps its leases on a slow ring |
+
+mod events;
+mod failure_detector;
+mod grace;
+mod pending;
+mod stall;
+
+pub(crate) use events::{Decision, Due, Event, Written};
+pub(crate) use failure_detector::PING_AFTER;
+pub(crate) use pending::{Pending, Place, ReplyTo};
+pub(crate) use stall::STALL;
+
+use super::{Failure, Limit, Now, Outputs, Reply, Request, RequestId, RoundId, Waiter};
+use crate::record::clock::at_ms;
+use crate::repeat::{Window, WriteId};
+use crate::request::quorum::Owners;
+use crate::ring::layout::Layout;
+use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::ring::protocol::CONDITIONAL_WRITES;
+use crate::ring::token::{Segment, Token};
+use failure_detector::FailureDetector;
+use grace::GracePeriod;
+use slotmap::SlotMap;
+use stall::Stall;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+/// The most requests that a node accepts, apart from those that wait under backpressure.
+pub(crate) const MOST_REQUESTS: usize = 8192;
+
+/// A [window](Window) reaches this far beyond the node's time, in milliseconds. So with right clocks, a write may wait
+/// for half of the usual timeout. A repeat puts the ring's stamps this far ahead of the time.
+const REACH_MS: u64 = 1_000;
+
+/// The width of a window if the stamps are ahead of the time, in milliseconds. It is small, because each repeat puts
+/// them further ahead. It doubles each time that a coordinator finds it too narrow.
+const WIDTH_MS: u64 = 100;
+
+/// How often it doubles at most.
+const MOST_WIDENINGS: u8 = 5;
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(crate) struct Context<W> {
+    pub(crate) me: NodeId,
+    pub(crate) layout: Arc<Layout>,
+    /// Whether all members know locks.
+    pub(crate) can_lock: bool,
+    /// The requests in progress. Each tick looks at all slots, and these never become fewer. Boxes keep that cheap after
+    /// an overload.
+    pub(crate) requests: SlotMap<RequestId, Box<Pending<W>>>,
+    /// The writes that other nodes have cancelled, with their deadlines.
+    pub(crate) cancelled: BTreeMap<WriteId, Moment>,
+    pub(crate) detector: FailureDetector,
+    pub(crate) stall: Stall,
+    pub(crate) grace: GracePeriod,
+    pub(crate) due: VecDeque<Due>,
+    pub(crate) out: Outputs<W>,
+    events: VecDeque<Event>,
+    ended_rounds: VecDeque<RoundId>,
+    last_write_id: WriteId,
+}
+
+impl<W> Context<W> {
+    pub(crate) fn new(me: NodeId, layout: Arc<Layout>, secret: u64) -> Self {
+        Context {
+            me,
+            can_lock: layout.speaks(CONDITIONAL_WRITES),
+            layout,
+            requests: SlotMap::with_key(),
+            cancelled: BTreeMap::new(),
+            detector: FailureDetector::default(),
+            stall: Stall::default(),
+            grace: GracePeriod::default(),
+            due: VecDeque::new(),
+            out: Outputs::default(),
+            events: VecDeque::new(),
+            ended_rounds: VecDeque::new(),
+            // The hash keeps the secret out of the ids.
+            last_write_id: Token::of(&(me.0 ^ u128::from(secret) << 64).to_le_bytes()).0 as u64,
+        }
+    }
+
+    pub(crate) fn install(&mut self, layout: Arc<Layout>) {
+        self.can_lock = layout.speaks(CONDITIONAL_WRITES);
+        self.detector.retain(|id| layout.is_member(id));
+        self.stall.installed(layout.epoch);
+        self.layout = layout;
+    }
+
+    /// Notes what this node waits for from now on, and returns the outputs of the step.
+    pub(crate) fn end_step(&mut self, now: Moment) -> &mut Outputs<W> {
+        for frame in self.out.frames.iter().filter(|frame| frame.to != self.me) {
+            self.detector.awaits(frame.to, now);
+        }
+        self.stall.stepped(&self.out, now);
+        &mut self.out
+    }
+
+    /// Emits an event. If that is about a request, the caller must leave the request alone from now on.
+    #[inline]
+    pub(crate) fn emit(&mut self, event: Event) {
+        match event {
+            Event::RoundEnded(id) => return self.ended_rounds.push_back(id),
+            Event::Ended { id, .. }
+            | Event::Scanned(id, _)
+            | Event::Route(id)
+            | Event::GiveBack(id, _)
+            | Event::AwaitLayout(id)
+            | Event::Unlock(id) => self.requests[id].place = Place::Event,
+            Event::Wrote(_) => {}
+        }
+        self.events.push_back(event);
+    }
+
+    /// Emits the end of a request whose result shows no expiry.
+    #[inline]
+    pub(crate) fn end(&mut self, id: RequestId, result: Result<Box<Reply>, Failure>) {
+        self.emit(Event::Ended { id, result, expired_at_ms: None });
+    }
+
+    /// The next event. All that follows from the end of one round comes before the end of the next. So if several reads
+    /// find a key locked, the first waits for the latch, and they unlock it together.
+    #[inline]
+    pub(crate) fn next_event(&mut self) -> Option<Event> {
+        self.events.pop_front().or_else(|| self.ended_rounds.pop_front().map(Event::RoundEnded))
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn has_events(&self) -> bool {
+        !(self.events.is_empty() && self.ended_rounds.is_empty())
+    }
+
+    /// Makes a request of this node itself, which begins later in this step. With `to`, no other node may get it.
+    pub(crate) fn ask(
+        &mut self,
+        request: impl Into<Arc<Request>>,
+        reply_to: ReplyTo<W>,
+        to: Option<NodeId>,
+        deadline: Moment,
+    ) {
+        let pending = Pending::new(request.into(), reply_to, Limit::Deadline(deadline), Moment::ZERO);
+        let id = self.requests.insert(Box::new(Pending { pinned_to: to, ..pending }));
+        self.due.push_back(Due::Start(id));
+    }
+
+    /// The ids of the requests that meet a condition.
+    pub(crate) fn select(&self, is_it: impl Fn(&Pending<W>) -> bool) -> Vec<RequestId> {
+        self.requests.iter().filter(|(_, pending)| is_it(pending)).map(|(id, _)| id).collect()
+    }
+
+    /// The [candidates](Layout::candidates) for a key, by gossip and by this node's own failure detector.
+    pub(crate) fn candidates(&self, token: Token, now: &Now<'_>) -> Owners {
+        self.layout.candidates(self.layout.segments.segment(token), &self.detector.liveness(now))
+    }
+
+    /// Whether the key has a coordinator besides `node` that seems to work.
+    pub(crate) fn has_stand_in(&self, node: NodeId, token: Token, now: &Now<'_>) -> bool {
+        let liveness = self.detector.liveness(now);
+        let coordinators = self.layout.coordinators(self.layout.segments.segment(token));
+        coordinators.into_iter().any(|id| id != node && liveness(id) == Liveness::Up)
+    }
+
+    /// Whether this node is [stalled](stall), and another one can coordinate the key.
+    pub(crate) fn gives_way(&self, token: Token, now: &Now<'_>) -> bool {
+        self.stall.is_stalled(now.moment) && self.has_stand_in(self.me, token, now)
+    }
+
+    /// Opens the window for the first attempt of a write, unless it has come with one. Coordinators have found its
+    /// earlier windows too narrow `widenings` times. The write keeps their floor, which is its age.
+    pub(crate) fn open_window(&mut self, id: RequestId, widenings: u8, now: &Now<'_>) {
+        let pending = &mut self.requests[id];
+        if pending.request.window.is_some()
+            || pending.is_repeat()
+            || !(self.can_lock && pending.is_repeatable())
+        {
+            return;
+        }
+        let stamp = (now.clock)().last().max(at_ms(now.node_ms).saturating_sub(1));
+        let width = at_ms(WIDTH_MS << widenings.min(MOST_WIDENINGS));
+        self.last_write_id = self.last_write_id.wrapping_add(1);
+        pending.window = Some(Window {
+            id: self.last_write_id,
+            epoch: self.layout.epoch,
+            floor: pending.window.map_or(stamp, |earlier| earlier.floor),
+            ceiling: stamp.saturating_add(width).max(at_ms(now.node_ms.saturating_add(REACH_MS))),
+            is_repeat: false,
+        });
+    }
+}
+
+impl<W: Waiter> Context<W> {
+    /// Whether the client, lead or round that has made a request is gone.
+    pub(crate) fn is_given_up(&self, id: RequestId) -> bool {
+        let Pending { reply_to, window, .. } = &*self.requests[id];
+        let is_cancelled = |window: Window| !window.is_repeat && self.cancelled.contains_key(&window.id);
+        match reply_to {
+            ReplyTo::Waiter(waiter) => waiter.is_gone() || window.is_some_and(is_cancelled),
+            ReplyTo::Lead { alive, .. } | ReplyTo::Round { alive, .. } => alive.strong_count() == 0,
+            ReplyTo::Nobody => false,
+        }
+    }
+}
+
+impl Layout {
+    /// The nodes that may coordinate requests for a segment: first those that are up, then those that are suspect.
+    /// Those that are down are left out.
+    pub fn candidates(&self, segment: Segment, liveness: &dyn Fn(NodeId) -> Liveness) -> Owners {
+        let mut candidates = self.coordinators(segment);
+        if candidates.iter().any(|id| liveness(*id) != Liveness::Up) {
+            candidates.retain(|id| liveness(*id) != Liveness::Down);
+            candidates.sort_by_key(|id| liveness(*id) != Liveness::Up);
+        }
+        candidates
+    }
+}

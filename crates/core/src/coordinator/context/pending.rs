@@ -1,0 +1,124 @@
+//! A request in progress. It is one allocation, with a part for each role that only that role can open.
+
+use crate::coordinator::executor::{ExecutorPlace, ExecutorState};
+use crate::coordinator::leader::{LeaderPlace, LeaderState};
+use crate::coordinator::router::{RouterPlace, RouterState};
+use crate::coordinator::{LeadId, Limit, Need, Operation, Request, RoundId, Waits};
+use crate::mutants::{Mutant, planted};
+use crate::record::Version;
+use crate::repeat::Window;
+use crate::request::judge::MOST_SENT;
+use crate::request::quorum::Consistency;
+use crate::ring::node::{Moment, NodeId};
+use crate::ring::token::Epoch;
+use std::sync::{Arc, Weak};
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(crate) struct Pending<W> {
+    pub(crate) request: Arc<Request>,
+    pub(crate) reply_to: ReplyTo<W>,
+    /// See [`Submitted::is_routed`](crate::coordinator::Submitted::is_routed).
+    pub(crate) is_routed: bool,
+    /// The only node that may get the request, because it holds the key.
+    pub(crate) pinned_to: Option<NodeId>,
+    /// The epoch at which the router chose its coordinator.
+    pub(crate) routed_at: Epoch,
+    pub(crate) limit: Limit,
+    /// When it could begin.
+    pub(crate) since: Moment,
+    pub(crate) deadline: Moment,
+    pub(crate) place: Place,
+    /// The window of a write: the one that it has come with, or one that this node has opened.
+    pub(crate) window: Option<Window>,
+    /// Whether the node has asked for the ring's time since the request arrived.
+    pub(crate) has_asked_time: bool,
+    pub(crate) waits: Option<Box<Waits>>,
+    pub(crate) router: RouterState,
+    pub(crate) executor: ExecutorState,
+    pub(crate) leader: LeaderState,
+}
+
+/// The recipient of a request's result. `alive` has no owner any more once that lead or round has ended.
+#[derive(Debug)]
+pub(crate) enum ReplyTo<W> {
+    /// A client, or another node.
+    Waiter(W),
+    /// A lead of this node, which knows the request by this number.
+    Lead {
+        lead: LeadId,
+        number: usize,
+        alive: Weak<()>,
+    },
+    /// A round that has locked its key for this version, and has found an intent. The request reads the decision.
+    Round {
+        round: RoundId,
+        lock: Version,
+        alive: Weak<()>,
+    },
+    Nobody,
+}
+
+/// The role that has a request, and what the request waits for there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Place {
+    Router(RouterPlace),
+    Executor(ExecutorPlace),
+    Leader(LeaderPlace),
+    /// An [event](super::Event) passes it on within this step.
+    Event,
+}
+
+impl Place {
+    /// What the node has to provide before the request can go on.
+    pub(crate) fn need(self) -> Option<Need> {
+        match self {
+            Place::Executor(ExecutorPlace::Time) | Place::Leader(LeaderPlace::Time) => Some(Need::Time),
+            Place::Router(RouterPlace::SavedTime(_)) => Some(Need::SavedTime),
+            _ => None,
+        }
+    }
+}
+
+impl<W> Pending<W> {
+    pub(crate) fn new(request: Arc<Request>, reply_to: ReplyTo<W>, limit: Limit, since: Moment) -> Self {
+        Pending {
+            window: request.window,
+            request,
+            reply_to,
+            is_routed: false,
+            pinned_to: None,
+            routed_at: 0,
+            limit,
+            since,
+            deadline: Moment::MAX,
+            place: Place::Router(RouterPlace::Sequence),
+            has_asked_time: false,
+            waits: None,
+            router: RouterState::default(),
+            executor: ExecutorState::default(),
+            leader: LeaderState::default(),
+        }
+    }
+
+    pub(crate) fn is_repeat(&self) -> bool {
+        self.window.is_some_and(|window| window.is_repeat)
+    }
+
+    /// Whether its window begins after this epoch.
+    pub(crate) fn is_early(&self, epoch: Epoch) -> bool {
+        if planted(Mutant::WindowsEpochIgnored) {
+            return false;
+        }
+        self.window.is_some_and(|window| window.epoch > epoch)
+    }
+
+    /// Whether it is a write of one key that a lock can fence. A larger program doesn't run on its coordinator.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        let changes = match &self.request.operation {
+            Operation::Run(program) => program.len() <= MOST_SENT,
+            operation => matches!(operation, Operation::Change(_)),
+        };
+        changes && self.request.consistency == Consistency::Quorum && !self.request.fallback_to_one
+    }
+}

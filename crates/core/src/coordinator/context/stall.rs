@@ -1,0 +1,55 @@
+//! Stalls: a node that answers, but can't coordinate, gives way to the next owner.
+//!
+//! A coordinator needs its own disk only now and then: to save the mark of its clock, the ring's time, and each layout.
+//! If one of these takes long, the node is *stalled*. It then ends its rounds and passes all requests back, as far as
+//! their keys have another coordinator that is up. The other nodes avoid it for a while.
+
+use crate::coordinator::{Need, Outputs};
+use crate::ring::node::Moment;
+use crate::ring::token::Epoch;
+use std::time::Duration;
+
+/// How long a node may wait for its disk or for a layout. A busy disk needs a fraction of it.
+pub(crate) const STALL: Duration = Duration::from_millis(250);
+
+/// For this long, a node believes another one that has named a newer epoch. Then it asks the owners again.
+const BELIEVED: Duration = Duration::from_secs(2);
+
+/// What a node waits for.
+#[derive(Debug, Default)]
+pub(crate) struct Stall {
+    needs: Vec<Awaited<Need>>,
+    layout: Option<Awaited<Epoch>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Awaited<T> {
+    what: T,
+    since: Moment,
+}
+
+impl Stall {
+    /// Looks at what a step has asked for.
+    pub(super) fn stepped<W>(&mut self, out: &Outputs<W>, now: Moment) {
+        for need in out.needs.iter().filter(|need| **need != Need::Time) {
+            if self.needs.iter().all(|other| other.what != *need) {
+                self.needs.push(Awaited { what: *need, since: now });
+            }
+        }
+        self.layout = self.layout.filter(|layout| now < layout.since + BELIEVED);
+        self.layout = self.layout.or(out.fetch.map(|(_, epoch)| Awaited { what: epoch, since: now }));
+    }
+
+    pub(crate) fn provided(&mut self, need: Need) {
+        self.needs.retain(|other| other.what != need);
+    }
+
+    pub(super) fn installed(&mut self, epoch: Epoch) {
+        self.layout = self.layout.filter(|layout| layout.what > epoch);
+    }
+
+    pub(crate) fn is_stalled(&self, now: Moment) -> bool {
+        let mut all = self.needs.iter().map(|need| need.since).chain(self.layout.map(|layout| layout.since));
+        all.any(|since| now >= since + STALL)
+    }
+}

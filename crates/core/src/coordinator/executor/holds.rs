@@ -1,0 +1,447 @@
+//! Holds: what the coordinator of a key does for the leader of a [transaction](crate::transaction).
+//!
+//! A step that has locked its key keeps the key's latch. The later steps write under that lock, and the last one
+//! releases the latch. So other requests for the key wait here, and neither take over its lock nor find its intent.
+//!
+//! **Holds only save work.** The locks of the owners keep a transaction safe, so a hold may end at any time:
+//!
+//! - An attempt has a *lease* on this node, which each of its steps renews. If the leader falls silent, its holds end.
+//! - An attempt that still waits for locks gives up a key for which an older transaction waits. So transactions never
+//!   wait in a circle, and each becomes the oldest in the end.
+//! - Nothing is written under a lock that a [collection](crate::replica::collection) may have removed.
+
+use super::Executor;
+use super::latches::LatchMode;
+use super::results::{done, ended, expired, looked};
+use super::rounds::{Round, Task};
+use crate::coordinator::context::{Context, Event, ReplyTo};
+use crate::coordinator::{Excess, Failure, Now, Operation, Reply, Request, RequestId, RequestKind, Waiter};
+use crate::mutants::{Mutant, planted};
+use crate::record::database::is_internal;
+use crate::record::intent::{AttemptId, Intent};
+use crate::record::{Record, Version};
+use crate::repeat::label::Label;
+use crate::request::change::renewed;
+use crate::request::judge::Judging;
+use crate::request::machine::Terms;
+use crate::request::quorum::Consistency;
+use crate::request::write::Write;
+use crate::ring::node::{Moment, RingId};
+use crate::ring::token::{Epoch, Token};
+use crate::transaction::{LEASE, LockStep, MAX_HELD_BYTES, STEP_TIMEOUT, Step};
+use bytes::Bytes;
+use foldhash::fast::FixedState;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+/// How long a silent leader keeps the keys for which no other request waits. Ending such a hold early would only abort a
+/// transaction that is slow.
+const UNCONTESTED_LEASE: Duration = Duration::from_secs(2);
+
+/// The intent of a delete has the old value. A larger one than this must not use up the reserve of a full disk.
+const SMALL_INTENT_BYTES: usize = 4 << 10;
+
+/// The first keys of a transaction may have larger ones. So a delete under a lock or a shard frees space there, too.
+const LARGE_INTENTS: u32 = 2;
+
+/// The keys that a node holds, and the attempts for which it does.
+#[derive(Debug)]
+pub(super) struct Holds {
+    keys: HashMap<Token, Hold, FixedState>,
+    leases: BTreeMap<AttemptId, Lease>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Hold {
+    key: Bytes,
+    attempt: AttemptId,
+    lock: LockStep,
+    /// The content that the key had, with the version of the lock.
+    old: Record,
+    /// The version that this content had before.
+    base: Version,
+    /// The content that its intent proposes, once that was sent.
+    new: Option<Record>,
+    /// The ring and the epoch at which the key was locked.
+    ring: RingId,
+    epoch: Epoch,
+    writing: Option<Writing>,
+}
+
+/// The write that is in progress for a hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Writing {
+    Intent,
+    /// A write with which the hold ends.
+    Last,
+    /// A last write that commits the transaction.
+    Commit,
+}
+
+/// A write under the lock of a hold.
+struct HeldWrite {
+    record: Record,
+    writing: Writing,
+    /// Whether a full disk refuses it.
+    adds_value: bool,
+    /// The step that it carries out; `None` if this node ends the hold by itself.
+    request: Option<RequestId>,
+}
+
+#[derive(Debug, Default)]
+struct Lease {
+    renewed_at: Moment,
+    held: BTreeSet<Token>,
+    /// The held keys for which other requests have waited.
+    contested: BTreeSet<Token>,
+    /// The positions of the keys that it has lost. The reply to its next `Keep` has them.
+    lost: Vec<u32>,
+    /// Whether it stays without holds, for locks that wait for their latches and for what it has lost.
+    lingers: bool,
+    is_aborted: bool,
+}
+
+impl Holds {
+    pub(super) fn new(hasher: FixedState) -> Self {
+        Holds { keys: HashMap::with_hasher(hasher), leases: BTreeMap::new(), bytes: 0 }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
+    fn has(&self, token: Token) -> bool {
+        !self.keys.is_empty() && self.keys.contains_key(&token)
+    }
+
+    fn renew(&mut self, attempt: AttemptId, at: Moment) -> &mut Lease {
+        let lease = self.leases.entry(attempt).or_default();
+        lease.renewed_at = lease.renewed_at.max(at);
+        lease
+    }
+
+    fn is_aborted(&self, attempt: AttemptId) -> bool {
+        self.leases.get(&attempt).is_some_and(|lease| lease.is_aborted)
+    }
+
+    /// The positions of an attempt's keys for which other requests have waited.
+    fn contested(&self, attempt: AttemptId) -> Vec<u32> {
+        let tokens = self.leases.get(&attempt).into_iter().flat_map(|lease| &lease.contested);
+        tokens.filter_map(|token| Some(self.keys.get(token)?.lock.position)).collect()
+    }
+
+    fn remove(&mut self, token: Token) -> Option<Hold> {
+        let hold = self.keys.remove(&token)?;
+        self.bytes -= hold.old.value_bytes();
+        let lease = self.leases.get_mut(&hold.attempt)?;
+        lease.held.remove(&token);
+        lease.contested.remove(&token);
+        if lease.held.is_empty() && !lease.lingers {
+            self.leases.remove(&hold.attempt);
+        }
+        Some(hold)
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl Holds {
+    pub(super) fn tokens(&self) -> impl Iterator<Item = Token> {
+        self.keys.keys().copied()
+    }
+
+    /// Compares the holds with their leases, and with the keys for which a round writes under a hold.
+    pub(super) fn check(&self, written: BTreeSet<Token>) -> Result<(), &'static str> {
+        use crate::testing::ensure;
+        let writing = self.keys.iter().filter(|(_, hold)| hold.writing.is_some()).map(|(token, _)| *token);
+        ensure(written == writing.collect(), "just the holds that write have a round")?;
+        let held: BTreeSet<_> = self.keys.iter().map(|(token, hold)| (hold.attempt, *token)).collect();
+        let leased = self.leases.iter().flat_map(|(of, lease)| lease.held.iter().map(|token| (*of, *token)));
+        ensure(leased.eq(held), "a lease names just the holds of its attempt")?;
+        let bytes: usize = self.keys.values().map(|hold| hold.old.value_bytes()).sum();
+        ensure(self.bytes == bytes, "the bytes of the holds are counted")
+    }
+}
+
+/// The record that replaces an intent. It needs a version of its own, because digests don't compare values. No other
+/// version lies between the two, so it needs no lock. No other node takes that version either: ids are random, so two
+/// of them are no more likely to be adjacent than to be equal.
+fn replacement(content: &Record) -> Record {
+    renewed(Some(content), content.version.just_after())
+}
+
+/// The reply to a step.
+fn stepped<W>(version: Version, cx: &Context<W>) -> Reply {
+    Reply::new(RequestKind::Step, version, Consistency::Quorum, cx.layout.epoch)
+}
+
+impl Executor {
+    /// Notes that a request waits for this key, if it is held.
+    pub(super) fn contest_hold(&mut self, token: Token) {
+        let attempt = self.holds.keys.get(&token).map(|hold| hold.attempt);
+        if let Some(lease) = attempt.and_then(|attempt| self.holds.leases.get_mut(&attempt)) {
+            lease.contested.insert(token);
+            self.cleanup.hurry();
+        }
+    }
+
+    /// Whether a request that waits for its key is a part of a transaction, or has one before it.
+    pub(super) fn waits_for_transactions<W>(&self, request: &Request, cx: &Context<W>) -> bool {
+        let is_lock = |id| cx.requests[id].request.lock().is_some();
+        request.lock().is_some()
+            || self.holds.has(request.token)
+            || self.latches.waiting(request.token).take(1).any(is_lock)
+    }
+
+    /// The failure of a request that has waited too long for its key.
+    pub(super) fn waited_in_vain<W>(&self, id: RequestId, cx: &Context<W>) -> Failure {
+        if self.waits_for_transactions(&cx.requests[id].request, cx) {
+            Failure::PutOff
+        } else {
+            Failure::KeyBusy
+        }
+    }
+
+    /// Whether a request would lock its key for an attempt that is aborted, or whose leader is silent.
+    pub(super) fn is_lease_over<W>(&self, id: RequestId, cx: &Context<W>, now: Moment) -> bool {
+        let pending = &cx.requests[id];
+        let Some((attempt, _)) = pending.request.lock() else { return false };
+        let renewed_at = self.holds.leases.get(&attempt).map_or(Moment::ZERO, |lease| lease.renewed_at);
+        self.holds.is_aborted(attempt) || now >= renewed_at.max(pending.since) + LEASE + cx.grace.at(now)
+    }
+
+    /// Begins a hold for a request whose round has locked its key, and still has the latch.
+    pub(super) fn hold(
+        &mut self,
+        token: Token,
+        request: Option<RequestId>,
+        Judging { key, base, version, .. }: &Judging,
+        cx: &mut Context<impl Waiter>,
+        now: &Now<'_>,
+    ) {
+        let Some((id, (attempt, &lock))) = request.and_then(|id| Some((id, cx.requests[id].request.lock()?)))
+        else {
+            return self.release_latch(token, LatchMode::Write, cx);
+        };
+        let now_ms = now.time.now_ms;
+        if base.as_ref().is_some_and(|base| base.is_lost_at(now_ms)) {
+            // Not even an abort may write a lost value under a new version.
+            self.release_latch(token, LatchMode::Write, cx);
+            return cx.end(id, Err(Failure::ValueLost));
+        }
+        let lease = self.holds.renew(attempt, cx.requests[id].since);
+        lease.held.insert(token);
+        lease.contested.extend(self.latches.waiting(token).next().map(|_| token));
+        let hold = Hold {
+            key: key.clone(),
+            attempt,
+            lock,
+            old: renewed(base.as_ref(), *version),
+            base: base.as_ref().map_or(Version::ABSENT, |base| base.version),
+            new: None,
+            ring: cx.layout.ring,
+            epoch: cx.layout.epoch,
+            writing: None,
+        };
+        self.holds.bytes += hold.old.value_bytes();
+        self.holds.keys.insert(token, hold);
+        let failure = match self.holds.is_aborted(attempt) {
+            true => Some(Failure::NotHeld),
+            false => (self.holds.bytes > MAX_HELD_BYTES).then_some(Failure::TooLarge(Excess::Held)),
+        };
+        if let Some(failure) = failure {
+            self.give_up(token, cx, now);
+            return cx.end(id, Err(failure));
+        }
+        let reply = looked(base.as_ref(), lock.needs_value, stepped(*version, cx), now_ms);
+        cx.emit(Event::Ended {
+            id,
+            result: Ok(Box::new(reply)),
+            expired_at_ms: expired(base.as_ref(), now_ms),
+        });
+    }
+
+    /// Carries out a step other than a lock.
+    pub(super) fn continue_hold(&mut self, id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        let Request { key, token, operation: Operation::Step(attempt, step), .. } = &*cx.requests[id].request
+        else {
+            return;
+        };
+        let (token, attempt) = (*token, *attempt);
+        let is_ours = |hold: &&mut Hold| hold.attempt == attempt && hold.key == key && hold.writing.is_none();
+        let (record, writing) = match (&**step, self.holds.keys.get_mut(&token).filter(is_ours)) {
+            (&Step::Keep { yields }, _) => return self.keep(id, attempt, yields, cx, now),
+            (Step::Abort, _) => return self.abort(id, attempt, cx, now),
+            (Step::Release(version), Some(Hold { old, new: None, .. })) if *version == old.version => {
+                (old.clone(), Writing::Last)
+            }
+            (Step::Commit(record), Some(Hold { old, new: None, .. })) if record.version == old.version => {
+                (record.clone(), Writing::Commit)
+            }
+            (Step::Propose(record), Some(Hold { old, new: new @ None, .. }))
+                if record.version == old.version =>
+            {
+                *new = Some(record.clone());
+                (Intent { attempt, old: old.clone(), new: record.clone() }.to_record(), Writing::Intent)
+            }
+            (Step::Finish, Some(Hold { new: Some(new), .. })) => (replacement(new), Writing::Last),
+            _ => return cx.end(id, Err(Failure::NotHeld)),
+        };
+        // Full disks refuse new values. They accept small deletes, and the ring's own decisions and leases.
+        let is_large = writing == Writing::Intent
+            && record.value_bytes() > SMALL_INTENT_BYTES
+            && (is_internal(key) || self.holds.keys[&token].lock.position >= LARGE_INTENTS);
+        let adds_value = is_large
+            || (matches!(&**step, Step::Propose(new) | Step::Commit(new) if new.value.is_some())
+                && !is_internal(key));
+        self.holds.renew(attempt, now.moment);
+        self.write_held(token, HeldWrite { record, writing, adds_value, request: Some(id) }, cx, now);
+    }
+
+    /// Carries out a [`Step::Keep`].
+    fn keep(
+        &mut self,
+        id: RequestId,
+        attempt: AttemptId,
+        yields: bool,
+        cx: &mut Context<impl Waiter>,
+        now: &Now<'_>,
+    ) {
+        self.holds.renew(attempt, now.moment).lingers = true;
+        let positions = if yields {
+            self.yield_to_older(attempt, cx, now);
+            std::mem::take(&mut self.holds.renew(attempt, now.moment).lost)
+        } else {
+            self.holds.contested(attempt)
+        };
+        let value = positions.into_iter().flat_map(u32::to_be_bytes).collect();
+        cx.end(id, Ok(Box::new(Reply { value, ..stepped(Version::ABSENT, cx) })));
+    }
+
+    /// Ends the holds of an attempt for which older transactions wait.
+    fn yield_to_older(&mut self, attempt: AttemptId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        if planted(Mutant::YoungerKeepsKeys) {
+            return;
+        }
+        for token in self.holds.leases[&attempt].contested.clone() {
+            let oldest = self
+                .latches
+                .waiting(token)
+                .filter_map(|id| Some(cx.requests[id].request.lock()?.1.age))
+                .min();
+            if oldest.zip(self.holds.keys.get(&token)).is_some_and(|(oldest, hold)| oldest < hold.lock.age) {
+                self.take_away(token, cx, now);
+            }
+        }
+    }
+
+    /// Carries out a [`Step::Abort`].
+    fn abort(&mut self, id: RequestId, attempt: AttemptId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        let lease = self.holds.renew(attempt, now.moment);
+        (lease.lingers, lease.is_aborted) = (true, true);
+        lease.held.clone().into_iter().for_each(|token| self.give_up(token, cx, now));
+        cx.end(id, Ok(Box::new(stepped(Version::ABSENT, cx))));
+    }
+
+    /// Ends the holds of the attempts whose leases are over.
+    pub(crate) fn tick_holds(&mut self, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        let (mut over, grace) = (Vec::new(), cx.grace.at(now.moment));
+        self.holds.leases.retain(|_, lease| {
+            let silence = now.moment.saturating_sub(lease.renewed_at + grace);
+            if silence >= LEASE {
+                over.extend(if silence >= UNCONTESTED_LEASE { &lease.held } else { &lease.contested });
+            }
+            !lease.held.is_empty() || silence < if lease.lost.is_empty() { LEASE } else { UNCONTESTED_LEASE }
+        });
+        over.into_iter().for_each(|token| self.take_away(token, cx, now));
+    }
+
+    /// Ends a hold whose attempt may go on. If that still waits for locks, it asks for this one again.
+    fn take_away(&mut self, token: Token, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        if let Some(Hold { attempt, lock, new: None, writing: None, .. }) = self.holds.keys.get(&token)
+            && let Some(lease) = self.holds.leases.get_mut(attempt)
+        {
+            lease.lingers = true;
+            lease.lost.push(lock.position);
+        }
+        self.give_up(token, cx, now);
+    }
+
+    /// Ends a hold without a step of its leader, unless it is writing.
+    fn give_up(&mut self, token: Token, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        let Some(hold @ Hold { writing: None, .. }) = self.holds.keys.get(&token) else { return };
+        let record = match hold.new {
+            None => hold.old.clone(),
+            Some(_) if self.holds.is_aborted(hold.attempt) => replacement(&hold.old),
+            Some(_) if planted(Mutant::SilenceTakenAsAbort) => replacement(&hold.old),
+            Some(_) => return self.end_hold(token, false, cx, now.moment),
+        };
+        let write = HeldWrite { record, writing: Writing::Last, adds_value: false, request: None };
+        self.write_held(token, write, cx, now);
+    }
+
+    fn write_held(&mut self, token: Token, write: HeldWrite, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        let HeldWrite { record, writing, adds_value, request } = write;
+        let Some(hold) = self.holds.keys.get_mut(&token) else { return };
+        let (layout, segment) = (cx.layout.clone(), cx.layout.segments.segment(token));
+        let mut may_be_collected =
+            layout.collected > hold.epoch && !layout.has_owned(cx.me, segment, hold.epoch);
+        if planted(Mutant::HeldPastCollection) {
+            may_be_collected = false;
+        }
+        if layout.ring != hold.ring || may_be_collected {
+            self.end_hold(token, false, cx, now.moment);
+            return request.into_iter().for_each(|id| cx.end(id, Err(Failure::NotHeld)));
+        }
+        hold.writing = Some(writing);
+        let deadline = request.map_or(now.moment + STEP_TIMEOUT, |id| cx.requests[id].deadline);
+        let terms = Terms::new(Consistency::Quorum, false, now.moment, deadline);
+        // Owners accept a tombstone as a plain write even when they have no space for a write-back.
+        let write_back = !adds_value && record.value.is_some();
+        let label = match writing {
+            Writing::Intent | Writing::Last => Label::after(hold.base),
+            Writing::Commit if planted(Mutant::CommitLeavesNoReceipt) => Label::after(hold.base),
+            Writing::Commit => Label::after(hold.base).with_change(hold.attempt.commit()),
+        };
+        let mut write =
+            Write::under_lock(cx.me, layout, segment, record, write_back, terms, &mut self.actions)
+                .labelled(label);
+        write.observe(&cx.detector.liveness(now));
+        let mut round = Round::new(hold.key.clone(), token, Task::Held(write), terms, now.moment);
+        round.requests.extend(request);
+        self.run(round, cx, now);
+    }
+
+    /// Goes on with a hold whose write has ended.
+    pub(super) fn has_written_held(
+        &mut self,
+        token: Token,
+        request: Option<RequestId>,
+        write: &Write,
+        cx: &mut Context<impl Waiter>,
+        now: &Now<'_>,
+    ) {
+        let result = done(ended(write.outcome()), write.without_space());
+        let Some(hold) = self.holds.keys.get_mut(&token) else { return };
+        let (version, attempt) = (hold.old.version, hold.attempt);
+        let value_bytes = hold.old.value_bytes() + hold.new.as_ref().map_or(0, Record::value_bytes);
+        match hold.writing.take() {
+            Some(Writing::Intent) if self.holds.is_aborted(attempt) => self.give_up(token, cx, now),
+            Some(Writing::Intent) if result.is_ok() => {}
+            _ => self.end_hold(token, result.is_ok(), cx, now.moment),
+        }
+        if let Some(id) = request {
+            cx.end(id, result.map(|_| Box::new(Reply { value_bytes, ..stepped(version, cx) })));
+        }
+    }
+
+    /// Ends a hold, and releases its latch. Unless its last write has succeeded, its intent may still be there.
+    fn end_hold<W>(&mut self, token: Token, has_written: bool, cx: &mut Context<W>, now: Moment) {
+        let Some(hold) = self.holds.remove(token) else { return };
+        self.release_latch(token, LatchMode::Write, cx);
+        if hold.new.is_some() && !has_written {
+            let settle = Request::new(hold.key, Operation::Unlock, Consistency::Quorum);
+            cx.ask(settle, ReplyTo::Nobody, None, now + STEP_TIMEOUT);
+        }
+    }
+}

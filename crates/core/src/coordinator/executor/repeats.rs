@@ -1,0 +1,65 @@
+//! What a round does for writes that may be [repeated](crate::repeat).
+//!
+//! A write gets a stamp within its window. If its record loses a race, the executor repeats the write itself.
+
+use crate::coordinator::context::{Context, Pending};
+use crate::coordinator::{Failure, Now};
+use crate::mutants::{Mutant, planted};
+use crate::record::Version;
+use crate::record::clock::Stamp;
+use crate::ring::node::{Liveness, Moment};
+
+/// The stamps that the windows of some writes allow.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StampRange {
+    pub(super) above: Stamp,
+    pub(super) at_most: Stamp,
+}
+
+impl StampRange {
+    pub(super) const ALL: StampRange = StampRange { above: 0, at_most: Stamp::MAX };
+
+    pub(super) fn intersect(self, other: StampRange) -> StampRange {
+        StampRange { above: self.above.max(other.above), at_most: self.at_most.min(other.at_most) }
+    }
+}
+
+impl<W> Pending<W> {
+    /// The stamps that its round may get. A window that this node has opened has no ceiling here, because no other node
+    /// has it.
+    pub(super) fn stamps(&self) -> StampRange {
+        let Some(window) = self.window else { return StampRange::ALL };
+        let at_most = if self.request.window.is_some() { window.at_most() } else { Stamp::MAX };
+        StampRange { above: window.above(), at_most }
+    }
+
+    /// Makes a write a repeat, after the round that has sent its change under this version has failed. Returns whether
+    /// the write waits for another round.
+    pub(super) fn repeats_here(&mut self, sent: Version, failure: &Failure, now: Moment) -> bool {
+        // Owners that are full would refuse it again.
+        let may_succeed = matches!(failure, Failure::Owners(_, full) if full.is_empty());
+        let Some(window) = self.window.as_mut().filter(|_| may_succeed && failure.is_unknown()) else {
+            return false;
+        };
+        if !window.is_repeat {
+            (window.ceiling, window.is_repeat) = (sent.hlc, true);
+            if planted(Mutant::SentChangeRepeated) {
+                window.is_repeat = false;
+            }
+        }
+        self.executor.losses = self.executor.losses.saturating_add(1);
+        now < self.deadline
+    }
+
+    /// Whether a plain write takes the lock, because an earlier owner may have writes of its key under way. A record
+    /// without a base would hide what came of those.
+    pub(super) fn stands_in(&self, cx: &Context<W>, now: &Now<'_>) -> bool {
+        let has_earlier_owner = || {
+            let coordinators = cx.layout.coordinators(cx.layout.segments.segment(self.request.token));
+            let mut earlier = coordinators.into_iter().take_while(|id| *id != cx.me);
+            earlier.any(|id| (now.liveness)(id) != Liveness::Down)
+        };
+        let may_lock = self.window.is_some() && !self.executor.is_alone && !self.request.coordinate_here;
+        may_lock && has_earlier_owner()
+    }
+}

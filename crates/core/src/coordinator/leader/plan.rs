@@ -1,0 +1,154 @@
+//! What the state machines of leads have in common.
+
+use crate::coordinator::context::Written;
+use crate::coordinator::{Failure, Operation, Reply, Request};
+use crate::record::wall::Time;
+use crate::request::quorum::Consistency;
+use crate::ring::node::{Moment, NodeId};
+use crate::transaction::{Program, Ran};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::time::Duration;
+
+/// The most requests of one lead that run at the same time.
+pub(super) const MOST_IN_FLIGHT: usize = 512;
+
+/// About the most bytes of values that these requests read or write.
+const BYTES_IN_FLIGHT: usize = 8 << 20;
+
+/// So many requests run before the first results show how large the values are, and how fast the ring is.
+pub(super) const FIRST_IN_FLIGHT: usize = 32;
+
+/// Beyond those, about as many run at a time as have ended within this time. So on a slow ring each still takes only a
+/// small part of its timeout.
+const PACE: Duration = Duration::from_millis(100);
+
+/// The state machine of a lead.
+pub(super) trait Plan: Debug + Send {
+    /// Does what has become possible.
+    fn advance(&mut self, times: Times, out: &mut Vec<Next>);
+
+    /// Takes the result of one of its requests.
+    fn ended(&mut self, ended: Part);
+
+    /// Notes that one of its requests was given to this node.
+    fn sent(&mut self, _to: NodeId) {}
+
+    /// Takes the result of the program that it has asked for.
+    fn ran(&mut self, _ran: Ran) {}
+}
+
+/// What a [`Plan`] asks for.
+#[derive(Debug)]
+pub(super) enum Next {
+    /// Make this request, under this number. With `to`, only that node may get it.
+    Ask {
+        number: usize,
+        request: Request,
+        to: Option<NodeId>,
+        deadline: Moment,
+    },
+    /// Send a request to this node. Its result doesn't matter.
+    Tell(NodeId, Request),
+    Run(Program),
+    /// Remember that a key is written.
+    Wrote(Written),
+    /// Reply to the client. The result may show that a value has expired at this time.
+    Reply {
+        result: Result<Reply, Failure>,
+        expired_at_ms: Option<u64>,
+    },
+    /// Nothing was done, for this reason. Begin the transaction again.
+    Again(Failure),
+    /// The plan has ended.
+    End,
+}
+
+/// A request of a lead that has ended.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) number: usize,
+    pub(super) key: Bytes,
+    /// The node that had it last, or the one for which it was meant.
+    pub(super) from: NodeId,
+    /// Whether that node is silent, by the failure detector.
+    pub(super) is_silent: bool,
+    pub(super) result: Result<Reply, Failure>,
+}
+
+impl Next {
+    /// A reply that shows no expiry.
+    pub(super) fn reply(result: Result<Reply, Failure>) -> Self {
+        Next::Reply { result, expired_at_ms: None }
+    }
+
+    /// A request at QUORUM that is routed like any other.
+    pub(super) fn ask(number: usize, key: Bytes, operation: Operation, deadline: Moment) -> Self {
+        Next::Ask { number, request: Request::new(key, operation, Consistency::Quorum), to: None, deadline }
+    }
+}
+
+/// The clocks for [`Plan::advance`]. They were read after the last result had arrived.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Times {
+    pub(super) now: Moment,
+    pub(super) ring: Time,
+    /// When the client needs its reply.
+    pub(super) deadline: Moment,
+}
+
+/// The requests of a plan, by their numbers, and the limit of those in flight. Fewer run at a time if values are large, or the ring is slow.
+#[derive(Debug)]
+pub(super) struct InFlight {
+    waiting: BTreeSet<usize>,
+    /// The requests that run before the others that wait.
+    urgent: Vec<usize>,
+    running: usize,
+    /// The size that the next values are expected to have.
+    expected: usize,
+    /// When the present interval of [`PACE`] began.
+    since: Moment,
+    /// How many requests have ended in the interval before it, and in this one.
+    ended: [usize; 2],
+}
+
+impl InFlight {
+    pub(super) fn of(numbers: impl IntoIterator<Item = usize>) -> Self {
+        let (waiting, expected) = (numbers.into_iter().collect(), BYTES_IN_FLIGHT / FIRST_IN_FLIGHT);
+        InFlight { waiting, urgent: Vec::new(), running: 0, expected, since: Moment::ZERO, ended: [0; 2] }
+    }
+
+    /// Adds a request, which runs before the others that wait.
+    pub(super) fn add(&mut self, number: usize) {
+        self.urgent.push(number);
+    }
+
+    /// Lets a request run before the others, if it still waits.
+    pub(super) fn hurry(&mut self, number: usize) {
+        self.urgent.extend(self.waiting.take(&number));
+    }
+
+    /// The next request to make.
+    pub(super) fn next(&mut self, now: Moment) -> Option<usize> {
+        if now >= self.since + PACE {
+            (self.since, self.ended) = (now, [self.ended[1], 0]);
+        }
+        let most = MOST_IN_FLIGHT.min(FIRST_IN_FLIGHT + self.ended[0].max(self.ended[1]));
+        let has_room = self.running < most && self.running * self.expected < BYTES_IN_FLIGHT;
+        let number = has_room.then(|| self.urgent.pop().or_else(|| self.waiting.pop_first()))??;
+        self.running += 1;
+        Some(number)
+    }
+
+    /// Counts a request that has ended. One large value counts for a while, because others like it may follow.
+    pub(super) fn end(&mut self, result: &Result<Reply, Failure>) {
+        self.ended[1] += usize::from(result.is_ok());
+        let bytes = result.as_ref().map_or(0, |reply| reply.value_bytes.min(BYTES_IN_FLIGHT));
+        (self.running, self.expected) = (self.running - 1, bytes.max(self.expected - self.expected / 16));
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.running == 0 && self.waiting.is_empty() && self.urgent.is_empty()
+    }
+}

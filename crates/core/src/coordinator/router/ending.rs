@@ -1,0 +1,146 @@
+//! Ending: what the router does with the result of a request.
+//!
+//! Usually it gives the result to the request's recipient. In four cases the request goes on instead:
+//!
+//! - The result shows that a value has expired, and the node has to save the ring's time first. So the value stays
+//!   expired after a restart, even if clocks are set back meanwhile. One save is enough for all values that have expired
+//!   by then.
+//! - It is a [repeat](super::repeats) with an unknown outcome, and an earlier attempt may still know more.
+//! - It is under [backpressure](Limit::Backpressure), and has only waited for others.
+//! - It is a read at ONE that has [missed a write](super::own_writes).
+
+use super::routing::Route;
+use super::{Local, Router, RouterPlace, repeats};
+use crate::coordinator::context::{Context, Decision, Due, Event, Pending, Place, ReplyTo};
+use crate::coordinator::leader::EndedPart;
+use crate::coordinator::{Ended, Failure, Limit, Need, Now, Operation, Reply, RequestId, Waiter, Waits};
+use crate::mutants::{Mutant, planted};
+
+/// Where a result was decided. Only that node counts the request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Decided {
+    Here,
+    Elsewhere,
+}
+
+impl<W: Waiter> Router<W> {
+    /// Ends a request whose result may show that a value has expired at this time.
+    pub(crate) fn end_once_saved(
+        &mut self,
+        id: RequestId,
+        result: Result<Box<Reply>, Failure>,
+        expired_at_ms: Option<u64>,
+        local: &mut Local<'_, W>,
+        now: &Now<'_>,
+    ) {
+        let Some(at_ms) = expired_at_ms.filter(|at_ms| (now.must_save)(*at_ms)) else {
+            return self.end(id, result, local, now);
+        };
+        if planted(Mutant::ExpiryNotDurable) {
+            return self.end(id, result, local, now);
+        }
+        let pending = &mut local.cx.requests[id];
+        pending.place = Place::Router(RouterPlace::SavedTime(at_ms));
+        pending.router.held = Some(Box::new(result));
+        local.cx.out.need(Need::SavedTime);
+    }
+
+    /// Goes on with a request after the node has tried to save the time for this expiry.
+    pub(crate) fn time_saved(&mut self, id: RequestId, at_ms: u64, local: &mut Local<'_, W>, now: &Now<'_>) {
+        let result = local.cx.requests[id].router.held.take().map_or(Err(Failure::SlowDisk), |held| *held);
+        self.end_once_saved(id, result, Some(at_ms), local, now);
+    }
+
+    /// Ends a request with a result of this node.
+    pub(super) fn end(
+        &mut self,
+        id: RequestId,
+        result: Result<Box<Reply>, Failure>,
+        local: &mut Local<'_, W>,
+        now: &Now<'_>,
+    ) {
+        let is_counted =
+            !matches!(result, Err(Failure::PassedBack(_) | Failure::Declined(_) | Failure::PutOff))
+                && !matches!(local.cx.requests[id].request.operation, Operation::Scan(_));
+        self.end_as(id, result, if is_counted { Decided::Here } else { Decided::Elsewhere }, local, now);
+    }
+
+    pub(super) fn end_as(
+        &mut self,
+        id: RequestId,
+        result: Result<Box<Reply>, Failure>,
+        decided: Decided,
+        local: &mut Local<'_, W>,
+        now: &Now<'_>,
+    ) {
+        // Another node may have a result while the request also waits here.
+        local.executor.dequeue(id, local.cx);
+        let pending = &mut local.cx.requests[id];
+        let Some(result) = repeats::unless_in_doubt(pending, result, now.moment) else { return };
+        let has_only_waited = result.as_ref().is_err_and(|why| self.has_only_waited(pending, why));
+        if let (true, Limit::Backpressure(timeout)) = (has_only_waited, pending.limit) {
+            (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
+            return self.renew(id, local.cx);
+        }
+        let Some(mut result) = self.own_writes.unless_stale(pending, result, now.moment) else {
+            return self.renew(id, local.cx);
+        };
+        let Some(mut pending) = local.cx.requests.remove(id) else { return };
+        let other_node = pending.other_node();
+        if let Some(permit) = &pending.router.permit {
+            self.admission.end(permit, result.as_deref(), other_node.is_some(), now);
+        }
+        self.sequences.leave(id, &mut pending, local.cx);
+        if let Ok(reply) = &mut result {
+            // The coordinator has found that the value has not expired, and that counts.
+            reply.now_ms =
+                now.time.now_ms.min(reply.expires_at_ms.map_or(u64::MAX, |at| at.saturating_sub(1)));
+        }
+        let Pending { request, reply_to, limit, since, waits, router, .. } = *pending;
+        match reply_to {
+            ReplyTo::Waiter(waiter) => {
+                let waits = Waits::ended(waits, since, now.moment);
+                let with_queue = waits.as_ref().filter(|_| matches!(limit, Limit::Deadline(_)));
+                let took = with_queue.map_or(now.moment.saturating_sub(since), |waits| waits.took());
+                let took = (decided == Decided::Here).then_some(took);
+                let has_waited = router.permit.is_some_and(|permit| permit.has_waited);
+                local.cx.out.ended.push(Ended { request, waiter, result, took, waits, has_waited });
+            }
+            ReplyTo::Lead { lead, number, .. } => {
+                let transaction = local.leader.request_of(lead).and_then(|id| local.cx.requests.get_mut(id));
+                if let (Some(permit), Ok(reply)) =
+                    (transaction.and_then(|it| it.router.permit.as_mut()), &result)
+                {
+                    permit.add_step(reply);
+                }
+                let from = other_node.unwrap_or(local.cx.me);
+                let part = EndedPart { number, request, from, result, has_only_waited };
+                local.leader.part_ended(lead, part, local.cx, now.moment);
+            }
+            ReplyTo::Round { round, lock, .. } => {
+                let decision = Decision { round, lock, key: request.key.clone(), result };
+                local.cx.due.push_back(Due::Decided(Box::new(decision)));
+            }
+            ReplyTo::Nobody => {}
+        }
+    }
+
+    /// Whether a request has failed only because it has waited for others or for this process, so that it can begin
+    /// again. The lead of a transaction decides that itself.
+    fn has_only_waited(&self, Pending { request, since, .. }: &Pending<W>, why: &Failure) -> bool {
+        let was_paused = self.pauses.has_ended_after(*since) && why.has_timed_out_undone(request);
+        (why.is_of_load() || was_paused) && !matches!(request.operation, Operation::Transact(_))
+    }
+
+    /// Routes a request again under a new id, so that no result of its earlier attempts counts.
+    fn renew(&mut self, id: RequestId, cx: &mut Context<W>) {
+        let Some(mut pending) = cx.requests.remove(id) else { return };
+        pending.router.route = Route::default();
+        if planted(Mutant::PutOffLosesItsPlace) {
+            pending.router.position.release_next(cx);
+        }
+        let id = cx.requests.insert(pending);
+        self.sequences.renamed(id, &cx.requests[id]);
+        cx.emit(Event::Route(id));
+    }
+}

@@ -1,0 +1,221 @@
+//! The router: when a request begins, which node gets it, and which result its client gets.
+//!
+//! Each request enters and leaves the node here, also one that another node has forwarded or that a lead has made. It
+//! passes these stages:
+//!
+//! | module | what it decides |
+//! | --- | --- |
+//! | `admission` | when a client's request begins, or whether it is refused |
+//! | `sequences` | which earlier requests it waits for |
+//! | `suspension` | whether a write waits a moment, because its client may have gone while this process stood still |
+//! | `routing` | which owner of the key executes it: this node, or one to which it is forwarded |
+//! | `timeouts` | when the router stops waiting for that node |
+//! | `repeats` | when a write is sent again although it may have been done, and which result counts then |
+//! | `cancellations` | when the other node is told that the client has gone |
+//! | `own_writes` | whether a read at ONE has missed what was written through this node |
+//! | `ending` | whether the request ends with its result, and who gets that |
+
+mod admission;
+mod cancellations;
+mod ending;
+mod own_writes;
+mod repeats;
+mod routing;
+mod sequences;
+mod suspension;
+mod timeouts;
+
+#[cfg(test)]
+pub(crate) use admission::RESERVED;
+pub(crate) use suspension::BEAT;
+
+use super::context::{Context, MOST_REQUESTS, Pending, Place, ReplyTo};
+use super::executor::Executor;
+use super::leader::Leader;
+use super::{
+    Cause, Declined, Ended, Failure, Limit, Now, Operation, Reply, RequestId, Submitted, Waiter, Waits,
+};
+use crate::ring::node::{Moment, NodeId};
+use admission::{Admission, Permit, Waiting};
+use foldhash::fast::FixedState;
+use own_writes::{OwnWrites, Reread};
+use repeats::ClockAllowance;
+use routing::Route;
+use sequences::{Position, Sequences};
+use std::time::Duration;
+use suspension::{Pauses, Reading};
+
+/// After this process was suspended, a write waits this long before it begins. If its client has given up, the
+/// connection shows it by then.
+const GONE_BY: Duration = Duration::from_millis(50);
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(crate) struct Router<W> {
+    admission: Admission<W>,
+    sequences: Sequences,
+    pauses: Pauses,
+    own_writes: OwnWrites,
+    clock_allowance: ClockAllowance,
+    /// When the router last looked for writes to cancel.
+    cancelled_at: Moment,
+}
+
+/// The other roles of this node, which the router calls, and their context.
+pub(crate) struct Local<'a, W> {
+    pub(crate) cx: &'a mut Context<W>,
+    pub(crate) executor: &'a mut Executor,
+    pub(crate) leader: &'a mut Leader,
+}
+
+/// The router's part of a request.
+#[derive(Debug, Default)]
+pub(crate) struct RouterState {
+    position: Position,
+    /// The right to run; `None` if the request has bypassed the queue of this node.
+    permit: Option<Permit>,
+    route: Route,
+    /// The result, while the request waits at [`RouterPlace::SavedTime`] or [`RouterPlace::Doubt`].
+    held: Option<Box<Result<Box<Reply>, Failure>>>,
+    reread: Option<Box<Reread>>,
+}
+
+/// What a request waits for in the router.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RouterPlace {
+    /// The end of the requests before it in its sequence. Each request begins here.
+    Sequence,
+    /// This moment, to be routed.
+    Paused(Moment),
+    /// A newer layout, to be routed again.
+    Layout,
+    /// The result from this coordinator.
+    Away(NodeId),
+    /// The results of its earlier attempts, after a repeat could not find out what has happened.
+    Doubt,
+    /// The node to save the time at which its value has expired.
+    SavedTime(u64),
+}
+
+impl RouterPlace {
+    pub(crate) fn cause(self) -> Cause {
+        match self {
+            RouterPlace::Sequence => Cause::Key,
+            RouterPlace::Paused(_) | RouterPlace::Layout | RouterPlace::Doubt => Cause::Ring,
+            RouterPlace::Away(node) => Cause::Coordinator(node),
+            RouterPlace::SavedTime(_) => Cause::Disk,
+        }
+    }
+}
+
+impl<W: Waiter> Router<W> {
+    pub(crate) fn new(hasher: FixedState) -> Self {
+        Router {
+            admission: Admission::new(hasher),
+            sequences: Sequences::new(hasher),
+            pauses: Pauses::default(),
+            own_writes: OwnWrites::new(hasher),
+            clock_allowance: ClockAllowance::default(),
+            cancelled_at: Moment::ZERO,
+        }
+    }
+
+    /// How many requests wait for their admission.
+    pub(crate) fn queued(&self) -> usize {
+        self.admission.waiting()
+    }
+
+    /// Notes that the process runs. Each step calls this first.
+    pub(crate) fn beat(&mut self, now: &Now<'_>) {
+        self.pauses.beat(Reading { steady: now.moment, wall_ms: now.wall_ms });
+    }
+
+    /// Takes a request that has arrived.
+    pub(crate) fn submit(&mut self, submitted: Submitted<W>, local: &mut Local<'_, W>, now: &Now<'_>) {
+        let (request, in_progress) = (&submitted.request, local.cx.requests.len());
+        // Scans have a limit of their own.
+        let is_exempt = || matches!(request.operation, Operation::Scan(_)) || request.continues();
+        let refused = match submitted.waiter.client().filter(|_| !admission::never_waits(request)) {
+            Some(client) => self.admission.push(client, submitted, in_progress, now.moment),
+            None if in_progress < MOST_REQUESTS || is_exempt() => {
+                return self.accept(submitted, None, None, local, now);
+            }
+            None => Some(submitted),
+        };
+        match refused {
+            Some(submitted) => refuse(submitted, None, local.cx),
+            None => _ = self.admit_next(local, now),
+        }
+    }
+
+    /// Begins or refuses the next request of the queue, if its time has come. Returns whether there was one.
+    pub(crate) fn admit_next(&mut self, local: &mut Local<'_, W>, now: &Now<'_>) -> bool {
+        let next = (local.cx.requests.len() < MOST_REQUESTS).then(|| self.admission.pop(now)).flatten();
+        let Some((Waiting { submitted, arrived, .. }, permit)) = next else { return false };
+        // A request under backpressure is meant to wait, so that doesn't make it slow.
+        let waits = matches!(submitted.limit, Limit::Deadline(_)).then(|| Waits::queued(arrived, now.moment));
+        match permit {
+            Some(_) => self.accept(submitted, permit, waits.flatten(), local, now),
+            None => refuse(submitted, waits.flatten(), local.cx),
+        }
+        true
+    }
+
+    fn accept(
+        &mut self,
+        Submitted { request, waiter, is_routed, sequence, limit }: Submitted<W>,
+        permit: Option<Permit>,
+        waits: Option<Box<Waits>>,
+        local: &mut Local<'_, W>,
+        now: &Now<'_>,
+    ) {
+        let mut pending = Box::new(Pending::new(request, ReplyTo::Waiter(waiter), limit, now.moment));
+        (pending.is_routed, pending.waits, pending.router.permit) = (is_routed, waits, permit);
+        let id = local.cx.requests.insert(pending);
+        if sequence.is_none_or(|sequence| self.sequences.join(id, sequence, local.cx)) {
+            self.start(id, local, now);
+        }
+    }
+
+    /// Starts a request that no earlier one keeps from beginning.
+    pub(crate) fn start(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
+        let Some(pending) = local.cx.requests.get_mut(id) else { return };
+        pending.since = now.moment;
+        pending.deadline = match pending.limit {
+            Limit::Deadline(deadline) => deadline,
+            Limit::Backpressure(timeout) => now.moment + timeout,
+        };
+        if !self.clock_allowance.accepts_window(pending, local.cx.can_lock, now) {
+            self.end(id, Err(Failure::Declined(Declined::Window)), local, now);
+        } else if !pending.request.reads() && self.pauses.has_just_ended(now.moment) {
+            pending.place = Place::Router(RouterPlace::Paused(now.moment + GONE_BY));
+        } else {
+            self.route(id, local, now);
+        }
+    }
+
+    pub(crate) fn tick(&mut self, cx: &mut Context<W>, now: &Now<'_>) {
+        timeouts::watch_nodes(cx, now);
+        self.cancel_abandoned(cx, now.moment);
+        for request in self.admission.tick(now.moment) {
+            refuse(request.submitted, Waits::queued(request.arrived, now.moment), cx);
+        }
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl<W> Router<W> {
+    pub(crate) fn check(&self, cx: &Context<W>) -> Result<(), &'static str> {
+        self.sequences.check(cx)?;
+        self.admission.check(cx.requests.values().filter_map(|pending| pending.router.permit.as_ref()))
+    }
+}
+
+fn refuse<W>(
+    Submitted { request, waiter, .. }: Submitted<W>,
+    waits: Option<Box<Waits>>,
+    cx: &mut Context<W>,
+) {
+    let (result, has_waited) = (Err(Failure::Overloaded), waits.is_some());
+    cx.out.ended.push(Ended { request, waiter, result, took: None, waits, has_waited });
+}

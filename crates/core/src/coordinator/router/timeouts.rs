@@ -1,0 +1,110 @@
+//! Timeouts: when a request has waited in the router for too long, and what happens to it then.
+
+use super::{Local, Router, RouterPlace};
+use crate::coordinator::context::{Context, PING_AFTER, Pending, ReplyTo, STALL};
+use crate::coordinator::leader::Leader;
+use crate::coordinator::{Declined, Failure, Now, Operation, RequestId, RoundId, Ticket, Waiter};
+use crate::request::question::Ask;
+use crate::request::read::HEDGE;
+use crate::ring::node::NodeId;
+use crate::ring::token::Token;
+
+/// The key of a ping. Its epoch is 0, so a replica of any version refuses it without a look.
+const PING: &[u8] = b"ping";
+
+/// Tells the failure detector which nodes this one waits for, and sends its pings.
+pub(super) fn watch_nodes<W>(cx: &mut Context<W>, now: &Now<'_>) {
+    // Any answer of a node ends the wait for it, although it may have further requests.
+    for pending in cx.requests.values() {
+        let sent_at = pending.router.route.sent_at();
+        if let Some(node) = pending.away_at().filter(|_| now.moment >= sent_at + PING_AFTER) {
+            cx.detector.awaits(node, sent_at);
+        }
+    }
+    if cx.stall.is_stalled(now.moment) {
+        cx.detector.stalled(cx.me, now.moment);
+    }
+    for node in cx.detector.tick(now) {
+        let (ticket, key) = (Ticket { round: RoundId::default(), epoch: 0 }, (PING, Token::of(PING)));
+        cx.out.frame(node).questions.push(ticket, 0, key, (&Ask::Version, &[]), None);
+    }
+}
+
+impl RouterPlace {
+    /// Whether a request has waited here for long enough.
+    pub(crate) fn is_overdue<W>(
+        self,
+        pending: &Pending<W>,
+        leader: &Leader,
+        cx: &Context<W>,
+        now: &Now<'_>,
+    ) -> bool {
+        let Pending { request, since, deadline, .. } = pending;
+        match self {
+            _ if now.moment >= *deadline => true,
+            RouterPlace::Paused(until) => now.moment >= until,
+            RouterPlace::Layout => pending.is_early(cx.layout.epoch) && now.moment >= *since + STALL,
+            RouterPlace::Away(node) => leaves(pending, node, leader, cx, now),
+            RouterPlace::SavedTime(_) => {
+                let is_bound_here = matches!(
+                    request.operation,
+                    Operation::Transact(_) | Operation::GetLocal | Operation::Scan(_)
+                );
+                !is_bound_here && cx.gives_way(request.token, now)
+            }
+            RouterPlace::Sequence | RouterPlace::Doubt => false,
+        }
+    }
+}
+
+/// Whether a request stops waiting for a coordinator that hangs. A read needs less evidence than a write.
+fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W>, now: &Now<'_>) -> bool {
+    let Pending { request, reply_to, router, window, .. } = pending;
+    if request.reads() && window.is_none() {
+        return now.moment >= router.route.sent_at() + HEDGE
+            && router.route.has_untried()
+            && !cx.detector.has_heard(node, HEDGE, now.moment);
+    }
+    if request.operation == Operation::Cancel {
+        return false;
+    }
+    let may_leave =
+        || window.is_some() || matches!(reply_to, ReplyTo::Lead { lead, .. } if leader.is_small(*lead));
+    cx.detector.is_silent(node) && may_leave() && cx.has_stand_in(node, request.token, now)
+}
+
+impl<W: Waiter> Router<W> {
+    /// Routes a request that is overdue again, or ends it.
+    pub(crate) fn time_out(
+        &mut self,
+        id: RequestId,
+        place: RouterPlace,
+        local: &mut Local<'_, W>,
+        now: &Now<'_>,
+    ) {
+        let pending = &mut local.cx.requests[id];
+        let has_time = now.moment < pending.deadline;
+        let failure = match place {
+            RouterPlace::Sequence => Failure::Late,
+            // The other node forwards it again if its client still waits.
+            RouterPlace::Paused(_) if pending.is_routed => Failure::PassedBack(local.cx.layout.epoch),
+            RouterPlace::Paused(_) | RouterPlace::Layout => return self.route(id, local, now),
+            RouterPlace::Away(_) if has_time && pending.window.is_some() => {
+                return self.repeat(id, local, now);
+            }
+            RouterPlace::Away(_) if has_time && pending.request.reads() => {
+                return self.try_next(id, local, now);
+            }
+            RouterPlace::Away(node) => Failure::CoordinatorSilent(node),
+            RouterPlace::Doubt => {
+                pending.router.held.take().and_then(|held| held.err()).unwrap_or(Failure::InDoubt(None))
+            }
+            // Its result changes nothing, so another node can find it again.
+            RouterPlace::SavedTime(_) if has_time => {
+                return self.give_back(id, Failure::Declined(Declined::Stalled), local, now);
+            }
+            RouterPlace::SavedTime(_) => Failure::SlowDisk,
+        };
+        self.end(id, Err(failure), local, now);
+    }
+}
