@@ -34,6 +34,8 @@ impl Protocol for Pipeline {
     type Questions = PipelineRequest;
     type Answers = PipelineResponse;
     type Tag = std::convert::Infallible;
+    /// Whether the node heeds windows.
+    type Features = bool;
 
     // After a pause, a node must not begin a write that its client has given up.
     const CANCELS: bool = true;
@@ -46,20 +48,20 @@ impl Protocol for Pipeline {
         Some((&mut ask.timeout_ms, &mut ask.deadline_us))
     }
 
-    fn is_understood(ask: &PipelinedRequest, headers: &MetadataMap) -> bool {
+    fn features(headers: &MetadataMap) -> bool {
+        headers.contains_key(TAKES_WINDOWS)
+    }
+
+    fn is_understood(ask: &PipelinedRequest, takes_windows: &bool) -> bool {
         // An earlier version ignores the window, and would carry out a write again when it is repeated.
-        ask.window.is_none() || headers.contains_key(TAKES_WINDOWS)
+        ask.window.is_none() || *takes_windows
     }
 
     fn age_us(frame: &PipelineResponse) -> u64 {
         frame.age_us
     }
 
-    fn frame(
-        requests: Vec<(u64, PipelinedRequest)>,
-        cancelled: Vec<u64>,
-        _: &MetadataMap,
-    ) -> PipelineRequest {
+    fn frame(requests: Vec<(u64, PipelinedRequest)>, cancelled: Vec<u64>, _: &bool) -> PipelineRequest {
         let numbered = |(number, request)| PipelinedRequest { number, ..request };
         PipelineRequest { requests: requests.into_iter().map(numbered).collect(), cancelled }
     }
@@ -248,9 +250,9 @@ mod tests {
     fn a_window_is_sent_only_to_a_node_that_takes_windows() {
         let windowed = PipelinedRequest { window: Some(Window::default()), ..Default::default() };
         let mut headers = MetadataMap::new();
-        assert!(Pipeline::is_understood(&PipelinedRequest::default(), &headers));
-        assert!(!Pipeline::is_understood(&windowed, &headers));
+        assert!(Pipeline::is_understood(&PipelinedRequest::default(), &Pipeline::features(&headers)));
+        assert!(!Pipeline::is_understood(&windowed, &Pipeline::features(&headers)));
         headers.insert(TAKES_WINDOWS, "1".parse().unwrap());
-        assert!(Pipeline::is_understood(&windowed, &headers));
+        assert!(Pipeline::is_understood(&windowed, &Pipeline::features(&headers)));
     }
 }

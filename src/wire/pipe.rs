@@ -84,6 +84,8 @@ pub trait Protocol: Send + 'static {
     type Answers: Message;
     /// Says where an answer belongs that no task waits for, see [`Pipe::reporting_to`].
     type Tag: Send;
+    /// What the other end knows of the protocol. The default is what any version knows.
+    type Features: Default + Send;
 
     /// Whether a frame can tell the other end which answers are no longer wanted.
     const CANCELS: bool;
@@ -94,15 +96,20 @@ pub trait Protocol: Send + 'static {
     /// The fields `timeout_ms` and `deadline_us` of a question, if it has them. The pipe sets them when it sends it.
     fn times(ask: &mut Self::Ask) -> Option<(&mut u32, &mut u64)>;
 
-    /// Whether an end that has sent these headers understands a question. Otherwise it is not sent.
-    fn is_understood(_ask: &Self::Ask, _headers: &MetadataMap) -> bool {
+    /// Decodes the headers with which the other end has accepted the pipe.
+    fn features(headers: &MetadataMap) -> Self::Features;
+
+    /// Whether the other end understands a question. Otherwise it is not sent.
+    fn is_understood(_ask: &Self::Ask, _features: &Self::Features) -> bool {
         true
     }
 
-    /// Makes a frame of questions and of the numbers of earlier ones that are cancelled. The other end has sent
-    /// `headers` when it accepted the pipe.
-    fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>, headers: &MetadataMap)
-    -> Self::Questions;
+    /// Makes a frame of questions and of the numbers of earlier ones that are cancelled.
+    fn frame(
+        questions: Vec<(u64, Self::Ask)>,
+        cancelled: Vec<u64>,
+        features: &Self::Features,
+    ) -> Self::Questions;
 
     /// The field `age_us` of a frame.
     fn age_us(frame: &Self::Answers) -> u64;
@@ -143,7 +150,7 @@ struct State<P: Protocol> {
     opened: Instant,
     /// The other end's clock, once that has accepted the pipe. Each end counts from when the pipe began there.
     clock: Option<PeerClock>,
-    headers: MetadataMap,
+    features: P::Features,
     /// Behind nginx: the bytes of the frames that were sent.
     proxied_bytes: Option<usize>,
     /// Whether questions can still be sent.
@@ -199,7 +206,7 @@ impl<P: Protocol> Pipe<P> {
             hello,
             opened: Instant::now(),
             clock: None,
-            headers: MetadataMap::new(),
+            features: P::Features::default(),
             proxied_bytes: None,
             sends: true,
             queue: VecDeque::new(),
@@ -359,7 +366,7 @@ impl<P: Protocol> State<P> {
     fn accepted(&mut self, headers: MetadataMap) {
         let server = headers.get("server").and_then(|name| name.to_str().ok()).unwrap_or_default();
         self.proxied_bytes = (server.contains("nginx") || server.contains("openresty")).then_some(0);
-        self.headers = headers;
+        self.features = P::features(&headers);
         self.read_clock(0);
     }
 
@@ -408,7 +415,7 @@ impl<P: Protocol> State<P> {
             && let Some(Queued { numbers, mut ask, size, since }) = self.queue.pop_front()
         {
             self.queued_bytes -= size;
-            if !P::is_understood(&ask, &self.headers) {
+            if !P::is_understood(&ask, &self.features) {
                 numbers.for_each(|number| self.tell(number, Err(Unanswered::NotUnderstood)));
                 continue;
             }
@@ -422,7 +429,7 @@ impl<P: Protocol> State<P> {
         }
         self.report();
         let cancelled = self.cancelled.len().min(FRAME_ITEMS);
-        let frame = P::frame(questions, self.cancelled.drain(..cancelled).collect(), &self.headers);
+        let frame = P::frame(questions, self.cancelled.drain(..cancelled).collect(), &self.features);
         self.proxied_bytes = self.proxied_bytes.map(|sent| sent + GRPC_PREFIX_BYTES + frame.encoded_len());
         Poll::Ready(Some(frame))
     }

@@ -1,5 +1,6 @@
 //! Forwarded requests, and the answers of other nodes, as protobuf messages.
 
+use super::older::Features;
 use super::{Forward, Said, steps};
 use crate::core::coordinator::{Declined, Failure, Operation, Reply, Request, RequestKind};
 use crate::core::record::clock::Stamp;
@@ -206,8 +207,8 @@ fn reported(failure: pb::Failure) -> Failure {
     }
 }
 
-/// The reverse of [`result`]. Nodes up to version 0.3.0 don't know why a request [is declined](Declined).
-pub(in crate::store) fn result_to(result: Result<Reply, StoreError>, knows_why: bool) -> Wire {
+/// The reverse of [`result`], in a form that `peer` knows.
+pub(in crate::store) fn result_to(result: Result<Reply, StoreError>, peer: Features) -> Wire {
     match result {
         Ok(Reply { record: Some(record), kind: RequestKind::Get, .. }) => {
             Wire::Record(convert::record_to(*record))
@@ -222,10 +223,10 @@ pub(in crate::store) fn result_to(result: Result<Reply, StoreError>, knows_why: 
             RequestKind::Step | RequestKind::Transaction => Wire::Stepped(steps::reply_to(reply)),
         },
         Err(StoreError::PassedBack(epoch)) => Wire::NotOwnerEpoch(epoch),
-        Err(StoreError::Declined(Declined::Stalled)) if !knows_why => Wire::NotOwnerEpoch(0),
+        Err(StoreError::Declined(Declined::Stalled)) if !peer.declines => Wire::NotOwnerEpoch(0),
         Err(StoreError::Declined(Declined::Stalled)) => Wire::Stalled(pb::Nothing {}),
         Err(StoreError::Declined(Declined::AboveCeiling(stamp))) => Wire::AboveCeiling(stamp),
-        Err(StoreError::Declined(Declined::Unfinished)) if knows_why => Wire::Unfinished(pb::Nothing {}),
+        Err(StoreError::Declined(Declined::Unfinished)) if peer.declines => Wire::Unfinished(pb::Nothing {}),
         Err(StoreError::NotHeld) => Wire::NotHeld(pb::Nothing {}),
         Err(StoreError::PutOff) => Wire::PutOff(pb::Nothing {}),
         Err(error) => Wire::Failure(error.into()),

@@ -5,7 +5,7 @@
 //! can't know how large an answer will be; [`crate::wire::answers`] handles that.
 //!
 //! The usual requests and answers travel in [`flat`] buffers. [`messages`] and `steps` convert the others from and to
-//! protobuf. [`older`] translates batches for nodes of earlier versions, and `programs` runs the programs that their
+//! protobuf. [`older`] says what nodes of earlier versions know, and `programs` runs the programs that their
 //! coordinator can't.
 
 pub(crate) mod flat;
@@ -31,22 +31,19 @@ use crate::core::ring::token::{Epoch, Segment};
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::channel::{self, Channel};
 use crate::wire::convert::{self, Malformed, id_bytes};
-use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, TAKES_WINDOWS, Unanswered};
+use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, Unanswered};
 use crate::wire::store::question::Ask;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
 use crate::wire::store::{self as pb, LinkHello, LinkRequest, LinkResponse, answer};
 use crate::wire::trace::Trace;
 use bytes::Bytes;
+use older::Features;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
-
-/// A node sends these headers when it accepts a link.
-pub(super) const TAKES_BATCHES: &str = "thrifty-batches";
-pub(super) const TAKES_FLAT: &str = "thrifty-flat";
 
 // A frame that is nearly full still takes the largest program, or its output.
 const _: () = assert!(2 * FRAME_BYTES + MOST_SENT <= MAX_MESSAGE_BYTES);
@@ -104,6 +101,7 @@ impl Protocol for Link {
     type Questions = LinkRequest;
     type Answers = LinkResponse;
     type Tag = Sent;
+    type Features = Features;
 
     // A coordinator often has a quorum before the last owner answers. Telling that owner would only cost time.
     const CANCELS: bool = false;
@@ -125,23 +123,23 @@ impl Protocol for Link {
         frame.age_us
     }
 
-    fn is_understood(asking: &Asking, headers: &MetadataMap) -> bool {
-        !matches!(asking, Asking::Forward(Forward { window: Some(_), .. }))
-            || headers.contains_key(TAKES_WINDOWS)
+    fn features(headers: &MetadataMap) -> Features {
+        Features::of_headers(headers)
     }
 
-    fn frame(asked: Vec<(u64, Asking)>, _: Vec<u64>, headers: &MetadataMap) -> LinkRequest {
-        let (takes_batches, takes_flat) =
-            (headers.contains_key(TAKES_BATCHES), headers.contains_key(TAKES_FLAT));
-        let forwards = asked.iter().filter(|(_, asking)| takes_flat && matches!(asking, Asking::Forward(_)));
+    fn is_understood(asking: &Asking, peer: &Features) -> bool {
+        peer.windows || !matches!(asking, Asking::Forward(Forward { window: Some(_), .. }))
+    }
+
+    fn frame(asked: Vec<(u64, Asking)>, _: Vec<u64>, peer: &Features) -> LinkRequest {
+        let forwards = asked.iter().filter(|(_, asking)| peer.flat && matches!(asking, Asking::Forward(_)));
         let flat_bytes =
             forwards.map(|(_, asking)| flat::REQUEST_BYTES + Self::size(asking).min(LARGE)).sum();
         let (mut questions, mut flat) = (Vec::new(), Vec::with_capacity(flat_bytes));
         for (number, asking) in asked {
             match asking {
-                Asking::Batch(batch) if takes_batches => {
-                    let batch =
-                        if headers.contains_key(TAKES_WINDOWS) { batch } else { batch.without_annexes() };
+                Asking::Batch(batch) if peer.batches => {
+                    let batch = if peer.windows { batch } else { batch.without_annexes() };
                     let (epoch, items, large_value) = batch.into_parts();
                     questions.push(numbered(
                         number,
@@ -151,7 +149,7 @@ impl Protocol for Link {
                 }
                 Asking::Batch(batch) => questions.extend(older::questions_to(&batch, number)),
                 Asking::Forward(forward) => {
-                    if !(takes_flat && flat::put_request(number, &forward, &mut flat)) {
+                    if !(peer.flat && flat::put_request(number, &forward, &mut flat)) {
                         let ask = Ask::Forward(Box::new(messages::forward_to(&forward)));
                         questions.push(numbered(number, ask, forward.request.trace));
                     }
@@ -435,7 +433,7 @@ impl Links {
         let links = Arc::downgrade(self);
         let report = move |outcomes| _ = links.upgrade().map(|links| links.report(to, outcomes));
         let (from, ring_id) = (id_bytes(self.ring.me.0), id_bytes(ring.0));
-        let hello = LinkHello { from, to: id_bytes(to.0), ring_id, takes_flat: true, admits: true };
+        let hello = LinkHello { from, to: id_bytes(to.0), ring_id, ..Features::hello() };
         let hello = LinkRequest { hello: Some(hello), ..LinkRequest::default() };
         Pipe::reporting_to(report, hello, |frames| call(channel, frames))
     }

@@ -1,12 +1,65 @@
-//! Batches for nodes of version 0.2.0 and before, which know only a message for each question.
+//! Nodes of earlier versions: what they know of a link's protocol, and single questions for those that know no batches.
 
 use crate::core::record::clock::Stamp;
 use crate::core::replica::batch::Batch;
 use crate::core::request::question::{Ask, Question};
 use crate::wire::convert::{self, Malformed};
-use crate::wire::store::{PrepareQuestion, ReadQuestion, WriteQuestion, question};
+use crate::wire::pipe::TAKES_WINDOWS;
+use crate::wire::store::{LinkHello, PrepareQuestion, ReadQuestion, WriteQuestion, question};
 use bytes::Bytes;
 use std::sync::Arc;
+use tonic::metadata::MetadataMap;
+
+/// A node sends these headers when it accepts a link, and [`TAKES_WINDOWS`].
+const TAKES_BATCHES: &str = "thrifty-batches";
+const TAKES_FLAT: &str = "thrifty-flat";
+
+/// What the other node of a link knows. The node that opens the link says so in its hello, and the one that accepts it
+/// in its headers. Each says only what the other needs to know. The default is a node of version 0.1.0.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(in crate::store) struct Features {
+    /// Whether it takes [batches](Batch) of questions. Nodes do since version 0.3.0.
+    pub(in crate::store) batches: bool,
+    /// Whether it reads [flat](super::flat) buffers, since 0.4.0.
+    pub(in crate::store) flat: bool,
+    /// Whether it heeds the windows of writes and the annexes of questions, since 0.4.0.
+    pub(in crate::store) windows: bool,
+    /// Whether it understands why a request [is declined](crate::core::coordinator::Declined), since 0.4.0.
+    pub(in crate::store) declines: bool,
+    /// Whether the requests that it forwards have passed its own queue, since 0.5.0.
+    pub(in crate::store) admits: bool,
+}
+
+impl Features {
+    /// Those of a node that has accepted a link.
+    pub(super) fn of_headers(headers: &MetadataMap) -> Self {
+        let [batches, flat, windows] =
+            [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS].map(|it| headers.contains_key(it));
+        Features { batches, flat, windows, ..Features::default() }
+    }
+
+    /// Those of a node that has opened a link.
+    pub(in crate::store) fn of_hello(hello: &LinkHello) -> Self {
+        Features {
+            flat: hello.takes_flat,
+            declines: hello.takes_flat,
+            admits: hello.admits,
+            ..Features::default()
+        }
+    }
+
+    /// Adds those of this node to the headers with which it accepts a link.
+    pub(in crate::store) fn add_to_headers(headers: &mut MetadataMap) {
+        for name in [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS] {
+            headers.insert(name, 1.into());
+        }
+    }
+
+    /// A hello with those of this node, and without ids.
+    pub(in crate::store) fn hello() -> LinkHello {
+        LinkHello { takes_flat: true, admits: true, ..LinkHello::default() }
+    }
+}
 
 /// The questions of a batch, with consecutive numbers from `first` on.
 pub(super) fn questions_to(batch: &Batch, first: u64) -> impl Iterator<Item = crate::wire::store::Question> {
@@ -58,13 +111,27 @@ pub(crate) fn question(ask: question::Ask) -> Result<Question, Malformed> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Asking, Link, TAKES_BATCHES};
+    use super::super::{Asking, Link};
     use super::*;
     use crate::core::record::{Record, Version};
     use crate::core::replica::batch::Questions;
     use crate::core::ring::token::Token;
     use crate::wire::pipe::Protocol;
-    use tonic::metadata::{MetadataMap, MetadataValue};
+
+    #[test]
+    fn a_node_of_this_version_has_all_features_and_one_that_says_nothing_has_none() {
+        let (mut headers, none) = (MetadataMap::new(), Features::default());
+        assert_eq!([Features::of_headers(&headers), Features::of_hello(&LinkHello::default())], [none; 2]);
+        Features::add_to_headers(&mut headers);
+        assert_eq!(
+            Features::of_headers(&headers),
+            Features { batches: true, flat: true, windows: true, ..none }
+        );
+        assert_eq!(
+            Features::of_hello(&Features::hello()),
+            Features { flat: true, declines: true, admits: true, ..none }
+        );
+    }
 
     #[test]
     fn a_node_that_has_not_said_that_it_takes_batches_gets_each_question_with_its_number() {
@@ -80,11 +147,13 @@ mod tests {
         let mut questions = Questions::default();
         asks.iter().for_each(|ask| questions.push((), 1, (b"k", Token::of(b"k")), (ask, &[]), None));
         let (batch, mut headers) = (questions.into_batches().remove(0).0, MetadataMap::new());
-        let frame =
-            |headers: &_| Link::frame(vec![(7, Asking::Batch(batch.clone()))], Vec::new(), headers).questions;
+        let frame = |headers: &_| {
+            Link::frame(vec![(7, Asking::Batch(batch.clone()))], Vec::new(), &Link::features(headers))
+                .questions
+        };
         let sent = frame(&headers).into_iter().map(|it| (it.number, question(it.ask.unwrap()).unwrap().ask));
         assert_eq!(sent.collect::<Vec<_>>(), (7..).zip(asks).collect::<Vec<_>>());
-        headers.insert(TAKES_BATCHES, MetadataValue::from(1));
+        headers.insert(TAKES_BATCHES, 1.into());
         assert_eq!(frame(&headers).len(), 1);
     }
 }

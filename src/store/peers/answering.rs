@@ -11,7 +11,8 @@ use crate::core::ring::token::Token;
 use crate::store::calls::{Call, Recipient, deadline_of};
 use crate::store::error::StoreError;
 use crate::store::links::messages::{self, answer_to, result_to};
-use crate::store::links::{Forward, flat, older};
+use crate::store::links::older::{self, Features};
+use crate::store::links::{Forward, flat};
 use crate::store::owner::{Unasked, paired};
 use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
@@ -33,13 +34,13 @@ const HELLO: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 struct AnswerSender {
     queue: Answering<pb::LinkResponse>,
-    takes_flat: bool,
+    peer: Features,
 }
 
 impl AnswerSender {
     /// Sends an answer of this node's replica.
     fn answer(&self, number: u64, answer: Answer) {
-        if let Some(write) = flat::answer_to(number, &answer).filter(|_| self.takes_flat) {
+        if let Some(write) = flat::answer_to(number, &answer).filter(|_| self.peer.flat) {
             return self.queue.send_flat(write);
         }
         self.message(number, answer_to(answer));
@@ -47,10 +48,10 @@ impl AnswerSender {
 
     /// Sends what came of a forwarded request.
     fn result(&self, number: u64, mut result: Result<Box<Reply>, StoreError>) {
-        if let Some(write) = flat::result_to(number, &mut result).filter(|_| self.takes_flat) {
+        if let Some(write) = flat::result_to(number, &mut result).filter(|_| self.peer.flat) {
             return self.queue.send_flat(write);
         }
-        self.message(number, result_to(result.map(|reply| *reply), self.takes_flat));
+        self.message(number, result_to(result.map(|reply| *reply), self.peer));
     }
 
     fn message(&self, number: u64, answer: pb::answer::Answer) {
@@ -100,8 +101,8 @@ impl Peers {
             true => self.inbound_links.take(Some(from)),
             false => stranger,
         };
-        let answers = AnswerSender { queue: queue.clone(), takes_flat: hello.takes_flat };
-        let client = (!hello.admits).then_some(Client { id: from.low(), connection: 0 });
+        let answers = AnswerSender { queue: queue.clone(), peer: Features::of_hello(&hello) };
+        let client = (!answers.peer.admits).then_some(Client { id: from.low(), connection: 0 });
         let questions = async {
             while queue.wait_for_capacity().await
                 && let Some(frame) = frames.message().await?
@@ -277,7 +278,12 @@ mod tests {
         let frame = pb::LinkRequest { questions: vec![question], ..Default::default() };
         store
             .peers
-            .answer_all(NodeId(2), None, frame, &AnswerSender { queue, takes_flat: true })
+            .answer_all(
+                NodeId(2),
+                None,
+                frame,
+                &AnswerSender { queue, peer: Features::of_hello(&Features::hello()) },
+            )
             .await
             .unwrap();
         let answer = answers.next().await.unwrap().unwrap().answers.remove(0).answer;

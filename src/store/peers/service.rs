@@ -5,14 +5,13 @@ use crate::core::replica::count::Count;
 use crate::core::request::question::ScanPage;
 use crate::core::ring::token::Segment;
 use crate::store::error::StoreError;
-use crate::store::links::{TAKES_BATCHES, TAKES_FLAT};
+use crate::store::links::older::Features;
 use crate::store::messages::{Streamed, held, streamed};
 use crate::store::owner::{Owner, segments};
 use crate::store::requests::scan::GROUP;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::answers::Answers;
 use crate::wire::convert::{self, Malformed};
-use crate::wire::pipe::TAKES_WINDOWS;
 use crate::wire::store as pb;
 use crate::wire::store::store_peer_service_server::{StorePeerService, StorePeerServiceServer};
 use tonic::{Request, Response, Status, Streaming};
@@ -43,9 +42,7 @@ impl StorePeerService for Peers {
             }
         });
         let mut accepted = Response::new(answers);
-        accepted.metadata_mut().insert(TAKES_BATCHES, 1.into());
-        accepted.metadata_mut().insert(TAKES_FLAT, 1.into());
-        accepted.metadata_mut().insert(TAKES_WINDOWS, 1.into());
+        Features::add_to_headers(accepted.metadata_mut());
         Ok(accepted)
     }
 

@@ -11,6 +11,7 @@ impl Protocol for Sizes {
     type Ask = (usize, (u32, u64));
     type Answer = u64;
     type Tag = u64;
+    type Features = ();
     type Questions = prost_types::FieldMask;
     type Answers = prost_types::FieldMask;
 
@@ -24,11 +25,13 @@ impl Protocol for Sizes {
         Some((timeout_ms, deadline_us))
     }
 
+    fn features(_: &MetadataMap) {}
+
     fn age_us(_: &Self::Answers) -> u64 {
         AGE_US
     }
 
-    fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>, _: &MetadataMap) -> Self::Questions {
+    fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>, (): &()) -> Self::Questions {
         let asked = questions.into_iter().map(|(number, _)| number.to_string());
         let cancelled = cancelled.into_iter().map(|number| format!("not {number}"));
         prost_types::FieldMask { paths: asked.chain(cancelled).collect() }

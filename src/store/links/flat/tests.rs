@@ -1,11 +1,11 @@
-use super::super::{Asking, Link, TAKES_BATCHES, TAKES_FLAT};
+use super::super::older::Features;
+use super::super::{Asking, Link};
 use super::*;
 use crate::core::coordinator::TraceId;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
 use crate::wire::pipe::Protocol;
 use std::time::Duration;
-use tonic::metadata::MetadataMap;
 
 const AT: Version = Version { hlc: 2, node: 3 };
 
@@ -122,27 +122,23 @@ fn what_the_format_would_cut_short_and_what_is_large_has_no_flat_form() {
 
 #[test]
 fn only_a_node_that_has_said_so_gets_flat_requests() {
-    let frame = |headers: &_| {
+    let frame = |flat| {
         let asking = Asking::forward(put("v", None, None).into(), None, Duration::from_secs(1));
-        let frame = Link::frame(vec![(9, asking)], Vec::new(), headers);
+        let frame = Link::frame(vec![(9, asking)], Vec::new(), &Features { flat, ..Features::default() });
         (frame.questions.len(), items(frame.flat).count())
     };
-    let mut headers = MetadataMap::new();
-    headers.insert(TAKES_BATCHES, 1.into());
-    assert_eq!(frame(&headers), (1, 0));
-    headers.insert(TAKES_FLAT, 1.into());
-    assert_eq!(frame(&headers), (0, 1));
+    assert_eq!([frame(false), frame(true)], [(1, 0), (0, 1)]);
 }
 
 #[test]
 fn only_a_node_that_has_said_so_gets_windows() {
-    let is_sent = |window, headers: &_| {
-        Link::is_understood(&Asking::forward(put("v", None, None).into(), window, Duration::ZERO), headers)
+    let is_sent = |window, windows| {
+        Link::is_understood(
+            &Asking::forward(put("v", None, None).into(), window, Duration::ZERO),
+            &Features { windows, ..Features::default() },
+        )
     };
-    let mut headers = MetadataMap::new();
-    assert!(is_sent(None, &headers) && !is_sent(Some(WINDOW), &headers));
-    headers.insert(crate::wire::pipe::TAKES_WINDOWS, 1.into());
-    assert!(is_sent(Some(WINDOW), &headers));
+    assert!(is_sent(None, false) && !is_sent(Some(WINDOW), false) && is_sent(Some(WINDOW), true));
 }
 
 #[test]
