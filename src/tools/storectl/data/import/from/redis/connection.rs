@@ -1,10 +1,10 @@
 //! The connection to the source, with its timeouts.
 
 use super::reply::Reply;
+use super::source_url::{Socket, SourceUrl};
 use super::tls::{self, Certificates};
-use super::{INVALID, unreadable, wrong};
+use super::{unreadable, wrong};
 use crate::cli::{Exit, Failure};
-use redis::{Cmd, ConnectionAddr, ConnectionInfo, Pipeline, cmd};
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
@@ -28,6 +28,20 @@ pub(super) trait Stream: Read + Write {}
 
 impl<T: Read + Write> Stream for T {}
 
+/// A command in the protocol of Redis.
+pub(super) struct Command(Vec<u8>);
+
+impl Command {
+    /// Encodes a name and its arguments.
+    pub(super) fn new(words: &[&dyn AsRef<[u8]>]) -> Self {
+        let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
+        for word in words.iter().map(|word| word.as_ref()) {
+            bytes.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
+        }
+        Command(bytes)
+    }
+}
+
 /// A connection on which the user is logged in.
 pub(super) struct Connection(BufReader<Timed>);
 
@@ -41,22 +55,21 @@ struct Timed {
 
 impl Connection {
     /// Connects and logs in.
-    pub(super) fn open(server: &ConnectionInfo, certificates: &Certificates) -> Result<Self, Failure> {
-        let stream: Box<dyn Stream> = match server.addr() {
-            ConnectionAddr::TcpTls { host, port, insecure, .. } => {
-                let session = certificates.session(host, *insecure)?;
+    pub(super) fn open(server: &SourceUrl, certificates: &Certificates) -> Result<Self, Failure> {
+        let stream: Box<dyn Stream> = match &server.socket {
+            Socket::Tls { host, port, is_insecure } => {
+                let session = certificates.session(host, *is_insecure)?;
                 Box::new(tls::Stream::new(session, tcp(host, *port).map_err(broken)?))
             }
             _ if certificates.are_given() => {
                 return Err(wrong("certificates need TLS: begin the URL with rediss://, or leave them out"));
             }
-            ConnectionAddr::Tcp(host, port) => Box::new(tcp(host, *port).map_err(broken)?),
-            ConnectionAddr::Unix(path) => Box::new(unix(path).map_err(broken)?),
-            _ => return Err(wrong(INVALID)),
+            Socket::Tcp { host, port } => Box::new(tcp(host, *port).map_err(broken)?),
+            Socket::Unix(path) => Box::new(unix(path).map_err(broken)?),
         };
         let mut connection = Connection::new(stream);
-        if let Some(password) = server.redis_settings().password() {
-            connection.log_in(server.redis_settings().username(), password)?;
+        if let Some(password) = &server.password {
+            connection.log_in(server.user.as_deref(), password)?;
         }
         Ok(connection)
     }
@@ -66,14 +79,16 @@ impl Connection {
     }
 
     /// Sends a command, and waits for its reply.
-    pub(super) fn ask(&mut self, command: &Cmd) -> Result<Reply, Failure> {
-        self.write(&command.get_packed_command())?;
+    pub(super) fn ask(&mut self, command: Command) -> Result<Reply, Failure> {
+        self.send([command])?;
         self.receive()
     }
 
     /// Sends several commands. The caller has to [`receive`](Self::receive) all their replies.
-    pub(super) fn send(&mut self, commands: &Pipeline) -> Result<(), Failure> {
-        self.write(&commands.get_packed_pipeline())
+    pub(super) fn send(&mut self, commands: impl IntoIterator<Item = Command>) -> Result<(), Failure> {
+        let bytes: Vec<u8> = commands.into_iter().flat_map(|command| command.0).collect();
+        let stream = &mut self.0.get_mut().stream;
+        stream.write_all(&bytes).and_then(|()| stream.flush()).map_err(broken)
     }
 
     /// Waits for the next reply.
@@ -83,13 +98,12 @@ impl Connection {
         Reply::read(&mut self.0).map_err(broken)
     }
 
-    fn write(&mut self, commands: &[u8]) -> Result<(), Failure> {
-        let stream = &mut self.0.get_mut().stream;
-        stream.write_all(commands).and_then(|()| stream.flush()).map_err(broken)
-    }
-
     fn log_in(&mut self, user: Option<&str>, password: &str) -> Result<(), Failure> {
-        match self.ask(cmd("AUTH").arg(user).arg(password))? {
+        let auth = match user {
+            Some(user) => Command::new(&[&"AUTH", &user, &password]),
+            None => Command::new(&[&"AUTH", &password]),
+        };
+        match self.ask(auth)? {
             // Before version 6, Redis had no users.
             Reply::Error(refusal) if user.is_some() && refusal.is_about("wrong number of arguments") => {
                 self.log_in(None, password)

@@ -1,7 +1,7 @@
 //! Reads the values of keys. It never keeps much more of one than the ring can store.
 
 use super::super::add;
-use super::connection::Connection;
+use super::connection::{Command, Connection};
 use super::reply::{Reply, foreign};
 use super::scan::{Cursor, KEYS, PAUSE};
 use crate::cli::Failure;
@@ -11,7 +11,6 @@ use crate::text::{excerpt, now_ms};
 use crate::tools::storectl::data::import::chunks::Chunks;
 use crate::tools::storectl::data::line::Line;
 use bytes::Bytes;
-use redis::{Cmd, cmd, pipe};
 use std::collections::HashSet;
 
 /// The entries of a structure that are read at once.
@@ -69,17 +68,16 @@ struct Copier<'a> {
 impl Copier<'_> {
     /// Copies keys in two round trips, and returns those that need more.
     fn copy_together<'k>(&mut self, keys: &[&'k [u8]]) -> Result<Vec<&'k [u8]>, Failure> {
-        let (mut asked, mut reads) = (pipe(), pipe());
-        keys.iter().for_each(|key| _ = asked.cmd("TYPE").arg(key));
-        self.server.send(&asked)?;
+        self.server.send(keys.iter().map(|key| Command::new(&[&"TYPE", key])))?;
         let types: Vec<_> =
             keys.iter().map(|_| type_name(self.server.receive()?)).collect::<Result<_, _>>()?;
-        for (key, type_name) in keys.iter().zip(&types) {
-            reads.add_command(first_request(key, type_name)).pttl(key);
-        }
+        let reads = keys
+            .iter()
+            .zip(&types)
+            .flat_map(|(key, type_name)| [first_request(key, type_name), Command::new(&[&"PTTL", key])]);
         // A value rather ends too early than too late.
         let began_ms = now_ms();
-        self.server.send(&reads)?;
+        self.server.send(reads)?;
         let mut unfinished = Vec::new();
         for (key, type_name) in keys.iter().zip(&types) {
             let (reply, left_ms) = (self.server.receive()?, self.server.receive()?.integer("PTTL")?);
@@ -100,7 +98,7 @@ impl Copier<'_> {
             content = whole_content(self.server, key)?;
         }
         let began_ms = now_ms();
-        let left_ms = self.server.ask(cmd("PTTL").arg(key))?.integer("PTTL")?;
+        let left_ms = self.server.ask(Command::new(&[&"PTTL", &key]))?.integer("PTTL")?;
         self.add(key, content, began_ms, left_ms)
     }
 
@@ -127,11 +125,13 @@ fn kind(type_name: &str) -> Option<Kind> {
 }
 
 /// The command that reads a small key of this type. For other types it reads nothing of use.
-fn first_request(key: &[u8], type_name: &str) -> Cmd {
+fn first_request(key: &[u8], type_name: &str) -> Command {
     match kind(type_name) {
         Some(kind) => Entries::new(kind).request(key),
-        None if type_name == "string" => cmd("GETRANGE").arg(key).arg(0).arg(MAX_VALUE_BYTES).clone(),
-        None => cmd("PTTL").arg(key).clone(),
+        None if type_name == "string" => {
+            Command::new(&[&"GETRANGE", &key, &"0", &MAX_VALUE_BYTES.to_string()])
+        }
+        None => Command::new(&[&"PTTL", &key]),
     }
 }
 
@@ -151,11 +151,11 @@ fn first_content(type_name: &str, reply: Reply) -> Result<Content, Failure> {
 
 /// The content of a key. It is unfinished only if its type changes meanwhile.
 fn whole_content(server: &mut Connection, key: &[u8]) -> Result<Content, Failure> {
-    let type_name = type_name(server.ask(cmd("TYPE").arg(key))?)?;
+    let type_name = type_name(server.ask(Command::new(&[&"TYPE", &key]))?)?;
     if let Some(kind) = kind(&type_name) {
         let mut entries = Entries::new(kind);
         loop {
-            if let Some(content) = entries.take(server.ask(&entries.request(key))?)? {
+            if let Some(content) = entries.take(server.ask(entries.request(key))?)? {
                 return Ok(content);
             }
         }
@@ -163,7 +163,7 @@ fn whole_content(server: &mut Connection, key: &[u8]) -> Result<Content, Failure
     if type_name != "string" {
         return Ok(other(&type_name));
     }
-    Ok(match server.ask(cmd("GET").arg(key))? {
+    Ok(match server.ask(Command::new(&[&"GET", &key]))? {
         Reply::Null => Content::Gone,
         reply if has_other_type(&reply) => Content::Unfinished,
         reply => string(reply.text("GET")?),
@@ -215,8 +215,8 @@ impl Entries {
     }
 
     /// The request for the next page.
-    fn request(&self, key: &[u8]) -> Cmd {
-        cmd(self.command()).arg(key).arg(self.cursor.next).arg("COUNT").arg(ENTRIES).clone()
+    fn request(&self, key: &[u8]) -> Command {
+        Command::new(&[&self.command(), &key, &self.cursor.next.to_string(), &"COUNT", &ENTRIES.to_string()])
     }
 
     /// Takes the reply to the request. The result is `None` if there is a further page.

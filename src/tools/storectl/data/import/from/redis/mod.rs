@@ -12,6 +12,7 @@ mod keys;
 mod reply;
 mod scan;
 mod source;
+mod source_url;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -21,10 +22,10 @@ pub(in super::super) use tls::Certificates;
 use super::wrong;
 use crate::cli::{Exit, Failure};
 use crate::tools::storectl::data::import::chunks::Chunks;
-use connection::Connection;
-use redis::{ConnectionInfo, IntoConnectionInfo, cmd};
+use connection::{Command, Connection};
 use reply::{Refusal, Reply};
 use source::Source;
+use source_url::SourceUrl;
 
 /// A server that accepts this number of a database is taken to accept any. Redis has 16 databases by default.
 const MAX_DATABASES: u64 = 1 << 16;
@@ -36,18 +37,8 @@ const NAME_ONE: &str = "If you need only database 0, end the URL with /0";
 
 /// Reads all databases, or the one that the URL names.
 pub(super) fn read(url: &str, certificates: &Certificates, chunks: &mut Chunks) -> Result<(), Failure> {
-    let (server, database) = parse(url).ok_or_else(|| wrong(INVALID))?;
-    copy(&mut Connection::open(&server, certificates)?, database, chunks)
-}
-
-/// The server of a URL, and its database if it names one.
-fn parse(url: &str) -> Option<(ConnectionInfo, Option<u64>)> {
-    // Other programs take a database from the query, which this library would ignore.
-    let server =
-        url.into_connection_info().ok().filter(|_| !url.contains("?db=") && !url.contains("&db="))?;
-    let database = u64::try_from(server.redis_settings().db()).ok()?;
-    let names_one = database > 0 || url.split(['?', '#']).next()?.ends_with("/0");
-    Some((server, names_one.then_some(database)))
+    let server = SourceUrl::parse(url).ok_or_else(|| wrong(INVALID))?;
+    copy(&mut Connection::open(&server, certificates)?, server.database, chunks)
 }
 
 fn copy(server: &mut Connection, database: Option<u64>, chunks: &mut Chunks) -> Result<(), Failure> {
@@ -99,7 +90,7 @@ fn unread(source: &Source, refused: u64, refusal: &Refusal) -> Option<Failure> {
 
 /// Selects a database. The inner error says that the server lacks it, or doesn't offer `SELECT`.
 fn select(server: &mut Connection, database: u64) -> Result<Result<(), Refusal>, Failure> {
-    match server.ask(cmd("SELECT").arg(database))? {
+    match server.ask(Command::new(&[&"SELECT", &database.to_string()]))? {
         Reply::Error(refusal) if refusal.is_lasting() => Ok(Err(refusal)),
         reply => reply.text("SELECT").map(|_ok| Ok(())),
     }

@@ -4,13 +4,12 @@
 //! servers, so the number of keys is compared with the size of the database. Writes can make a correct scan fall short,
 //! too, but only by chance: at most every second time. So a short scan is a failure only if many further ones are short.
 
-use super::connection::Connection;
+use super::connection::{Command, Connection};
 use super::reply::Reply;
 use super::source::Source;
 use super::unreadable;
 use crate::cli::{Exit, Failure};
 use crate::text::counted;
-use redis::cmd;
 use std::time::Duration;
 
 /// The keys that a page should have, and that are read in one round trip.
@@ -94,7 +93,8 @@ fn scan(
     let before = Size::ask(server, database)?;
     let (mut cursor, mut largest) = (Cursor::default(), before.keys);
     loop {
-        let (next, keys) = server.ask(cmd("SCAN").arg(cursor.next).arg("COUNT").arg(KEYS))?.page("SCAN")?;
+        let scan = Command::new(&[&"SCAN", &cursor.next.to_string(), &"COUNT", &KEYS.to_string()]);
+        let (next, keys) = server.ask(scan)?.page("SCAN")?;
         take(server, &keys)?;
         cursor.advance(next, keys.len());
         if next == 0 {
@@ -127,7 +127,7 @@ struct Size {
 
 impl Size {
     fn ask(server: &mut Connection, database: u64) -> Result<Self, Failure> {
-        let exact = match server.ask(&cmd("DBSIZE"))?.if_offered()? {
+        let exact = match server.ask(Command::new(&[&"DBSIZE"]))?.if_offered()? {
             Some(Reply::Integer(keys)) => u64::try_from(keys).ok(),
             _ => None,
         };

@@ -1,11 +1,10 @@
 //! What a server says about itself, and whether it has all keys.
 
-use super::connection::Connection;
+use super::connection::{Command, Connection};
 use super::reply::Reply;
 use super::unreadable;
 use crate::cli::{Exit, Failure};
 use crate::text::excerpt;
-use redis::cmd;
 use std::collections::HashMap;
 
 const CLUSTER: &str =
@@ -44,7 +43,7 @@ impl Source {
         let mut source = Source::info(server, None)?;
         // Users without `@dangerous` may not send `INFO`, but every user may send `HELLO`.
         if source.role().is_none()
-            && let Some(Reply::List(hello)) = server.ask(cmd("HELLO").arg(2))?.if_offered()?
+            && let Some(Reply::List(hello)) = server.ask(Command::new(&[&"HELLO", &"2"]))?.if_offered()?
         {
             for pair in hello.chunks(2) {
                 if let [Reply::Text(name), Reply::Text(value)] = pair {
@@ -108,7 +107,8 @@ impl Source {
     }
 
     fn info(server: &mut Connection, section: Option<&str>) -> Result<Self, Failure> {
-        let Some(Reply::Text(info)) = server.ask(cmd("INFO").arg(section))?.if_offered()? else {
+        let info = section.map_or(Command::new(&[&"INFO"]), |section| Command::new(&[&"INFO", &section]));
+        let Some(Reply::Text(info)) = server.ask(info)?.if_offered()? else {
             return Ok(Source::default());
         };
         let info = String::from_utf8_lossy(&info);
