@@ -3,6 +3,7 @@
 
 import * as grpc from "@grpc/grpc-js";
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { describe, test, type TestContext } from "node:test";
 import { promisify } from "node:util";
@@ -13,7 +14,8 @@ import { range, TIMEOUT_MS, until } from "./support.mjs";
 const require = createRequire(import.meta.url);
 const requests = require("./node_modules/thrifty-kv/dist/requests.js");
 const pb = require("./node_modules/thrifty-kv/dist/wire/protocol.js");
-const { isRepeatable, judge, Liveness, Windows } = require("./node_modules/thrifty-kv/dist/wire/repeats.js");
+const rules = require("./node_modules/thrifty-kv/dist/wire/repeats.js");
+const { Attempts, isRepeatable, Liveness, outcomeOf, Windows } = rules;
 
 const HLC = (1_800_000_000_000n << 16n) + 0x8007n;
 
@@ -74,18 +76,31 @@ describe("the rules", () => {
     assert.ok(windows.create(9n, 1000));
   });
 
-  test("which failures count for an only attempt, a repeated one, and a repeat", () => {
-    const check = (failure: object | undefined, expected: string) => {
-      const verdict = (isRepeat: boolean, wasRepeated: boolean) => judge(failure, { isRepeat, wasRepeated });
-      assert.equal([verdict(false, false), verdict(false, true), verdict(true, true)].join(" "), expected);
+  test("the outcome of each failure", () => {
+    const failures = [undefined, REFUSED, STOPPING, OVERLOADED, NOT_MET, NO_NUMBER, UNKNOWN];
+    const outcomes = failures.map((failure) => outcomeOf(failure, true));
+    assert.deepEqual(outcomes, ["lost", "refused", "refused", "overloaded", "rejected", "rejected", "unknown"]);
+    assert.equal(outcomeOf(undefined, false), "unsent");
+  });
+
+  test("the cases of all clients", () => {
+    const expand = (line: string): string[] => {
+      const [choice] = /\w+(\|\w+)+/.exec(line) ?? [];
+      return choice ? choice.split("|").flatMap((name) => expand(line.replace(choice, name))) : [line];
     };
-    check(undefined, "repeat repeat repeat");
-    check(REFUSED, "resend repeat repeat");
-    check(STOPPING, "counts repeat repeat");
-    check(OVERLOADED, "counts repeat repeat");
-    check(NOT_MET, "counts repeat counts");
-    check(NO_NUMBER, "counts repeat counts");
-    check(UNKNOWN, "counts stop stop");
+    const lines = readFileSync("repeat_cases.txt", "utf8").split("\n");
+    for (const line of lines.filter((line) => line && !line.startsWith("#")).flatMap(expand)) {
+      const [events, expected] = line.split(" => ");
+      const attempts = new Attempts();
+      let counts = false;
+      for (const [number, name] of events.split(", ").map((event) => event.split(" "))) {
+        assert.ok(!counts, line);
+        if (number === "repeat") attempts.begin();
+        else if (name === "silent") attempts.silent(Number(number));
+        else counts = attempts.ended(Number(number), name);
+      }
+      assert.equal(counts ? "counts" : `${attempts.step(true)} ${attempts.step(false)}`, expected, line);
+    }
   });
 
   test("a quiet node is pinged, and then silent until it answers", () => {

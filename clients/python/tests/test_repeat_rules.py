@@ -1,12 +1,17 @@
 """The rules for windows, repeats and silent nodes. They need no node."""
 
+from itertools import product
+from pathlib import Path
+
 import pytest
 from grpc import StatusCode
 
 from thrifty import Delete, Get, Put
-from thrifty._core.repeats import TICK, Liveness, Verdict, Windows, is_repeatable, judge
+from thrifty._core.repeats import TICK, Attempts, Liveness, Outcome, Windows, is_repeatable, outcome_of
 from thrifty._requests import Increment, Touch, Transact
 from thrifty.store.v1 import store_pb2 as pb
+
+CASES = (Path(__file__).parents[3] / "testdata/repeat_cases.txt").read_text().splitlines()
 
 HLC = (1_800_000_000_000 << 16) + 7
 
@@ -50,24 +55,29 @@ def test_after_a_refusal_windows_need_a_second_and_a_new_reading() -> None:
     assert windows.new(9, 11)
 
 
-@pytest.mark.parametrize(
-    ("failure", "of_only_attempt", "of_repeated_attempt", "of_repeat"),
-    [
-        (None, Verdict.REPEAT, Verdict.REPEAT, Verdict.REPEAT),
-        (REFUSED, Verdict.RESEND, Verdict.REPEAT, Verdict.REPEAT),
-        (STOPPING, Verdict.COUNTS, Verdict.REPEAT, Verdict.REPEAT),
-        (OVERLOADED, Verdict.COUNTS, Verdict.REPEAT, Verdict.REPEAT),
-        (NOT_MET, Verdict.COUNTS, Verdict.REPEAT, Verdict.COUNTS),
-        (NO_NUMBER, Verdict.COUNTS, Verdict.REPEAT, Verdict.COUNTS),
-        (UNKNOWN, Verdict.COUNTS, Verdict.STOP, Verdict.STOP),
-    ],
-)
-def test_which_failures_count(
-    failure: pb.Failure | None, of_only_attempt: Verdict, of_repeated_attempt: Verdict, of_repeat: Verdict
-) -> None:
-    assert judge(failure, is_repeat=False, was_repeated=False) is of_only_attempt
-    assert judge(failure, is_repeat=False, was_repeated=True) is of_repeated_attempt
-    assert judge(failure, is_repeat=True, was_repeated=True) is of_repeat
+def test_outcome_of_each_failure() -> None:
+    failures = [None, REFUSED, STOPPING, OVERLOADED, NOT_MET, NO_NUMBER, UNKNOWN]
+    outcomes = [outcome_of(failure, is_sent=True).name for failure in failures]
+    assert outcomes == ["LOST", "REFUSED", "REFUSED", "OVERLOADED", "REJECTED", "REJECTED", "UNKNOWN"]
+    assert outcome_of(None, is_sent=False) is Outcome.UNSENT
+
+
+@pytest.mark.parametrize("case", [line for line in CASES if line and not line.startswith("#")])
+def test_cases_of_all_clients(case: str) -> None:
+    text, expected = case.split(" => ")
+    events = [event.rpartition(" ") for event in text.split(", ")]
+    for names in product(*(names.split("|") for _, _, names in events)):
+        attempts, counts = Attempts(), False
+        for (number, _, _), name in zip(events, names, strict=True):
+            assert not counts, names
+            if name == "repeat":
+                attempts.begin()
+            elif name == "silent":
+                attempts.silent(int(number))
+            else:
+                counts = attempts.ended(int(number), Outcome[name.upper()])
+        steps = " ".join(attempts.step(has_time=has_time).name.lower() for has_time in (True, False))
+        assert ("counts" if counts else steps) == expected, names
 
 
 def test_quiet_node_is_pinged_and_then_silent_until_it_answers() -> None:

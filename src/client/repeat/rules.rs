@@ -1,7 +1,8 @@
 //! The rules of repeats, without a clock or I/O. Times are in milliseconds on the client's steady clock.
 //!
 //! Only [`Attempts`] protects data. A wrong [`Reading`] gets a window refused, and a wrong [`Slowest`] costs time or a
-//! needless repeat.
+//! needless repeat. The Python and Node clients have the same [`Attempts`], and all three replay
+//! `testdata/repeat_cases.txt`.
 
 /// How far a window reaches on each side of the estimated stamp. It covers clocks that differ, and time in queues.
 const MARGIN_MS: u64 = 1_000;
@@ -26,7 +27,7 @@ const SLOWEST_TIMES: u64 = 2;
 const RECENT_MS: u64 = 2_000;
 
 /// The attempts of a request whose first attempt has lost its connection, or waits for a silent node.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Attempts {
     first: Option<Outcome>,
     /// How many repeats have begun. They are numbered from 1.
@@ -35,7 +36,7 @@ pub(super) struct Attempts {
     open: usize,
     /// The newest repeat, until it ends or its node is silent.
     awaited: Option<usize>,
-    /// Whether a repeat that is no longer awaited may have begun.
+    /// Whether a repeat that has ended may have begun at its node.
     was_repeated: bool,
     /// Whether a node has tried a repeat, and could not find out what has happened.
     is_undecidable: bool,
@@ -82,7 +83,7 @@ impl Attempts {
         let first_is_known = self.first.is_some_and(|first| first != Outcome::Lost);
         match self.awaited {
             Some(_) => Step::Wait,
-            None if first_is_known && !self.was_repeated => Step::TakeFirst,
+            None if first_is_known && self.open == 0 && !self.was_repeated => Step::TakeFirst,
             None if has_time && !self.is_undecidable => Step::Repeat,
             None if self.first.is_none() || self.open > 0 => Step::Wait,
             None => Step::GiveUp,
@@ -97,7 +98,6 @@ impl Attempts {
 
     /// A repeat was sent, and its node is silent.
     pub(super) fn silent(&mut self, number: usize) {
-        self.was_repeated = true;
         self.awaited.take_if(|awaited| *awaited == number);
     }
 
@@ -166,73 +166,42 @@ impl Slowest {
 
 #[cfg(test)]
 mod tests {
-    use super::Outcome::*;
     use super::*;
 
-    const FAILURES: [Outcome; 6] = [Rejected, Unknown, Overloaded, Refused, Lost, Unsent];
-
-    /// The attempts after repeats that have ended like this, one after the other. The first attempt is open.
-    fn after(repeats: &[Outcome]) -> Attempts {
-        let mut attempts = Attempts::default();
-        for outcome in repeats {
-            assert_eq!(attempts.step(true), Step::Repeat);
-            let number = attempts.begin();
-            assert_eq!(attempts.step(true), Step::Wait);
-            assert!(!attempts.ended(number, *outcome));
-        }
-        attempts
-    }
-
-    #[test]
-    fn only_a_success_or_the_rejection_of_a_repeat_counts() {
-        for outcome in FAILURES.into_iter().chain([Succeeded]) {
-            let mut attempts = Attempts::default();
-            let repeat = attempts.begin();
-            assert_eq!(attempts.ended(FIRST, outcome), outcome == Succeeded);
-            assert_eq!(attempts.ended(repeat, outcome), matches!(outcome, Succeeded | Rejected));
-        }
-    }
-
-    #[test]
-    fn failed_repeats_are_retried_while_there_is_time() {
-        let mut attempts = after(&[Refused, Lost, Unsent]);
-        assert_eq!((attempts.step(true), attempts.step(false)), (Step::Repeat, Step::Wait));
-        attempts.ended(FIRST, Lost);
-        assert_eq!((attempts.step(true), attempts.step(false)), (Step::Repeat, Step::GiveUp));
-    }
-
-    #[test]
-    fn an_unknown_outcome_of_a_repeat_ends_repeating_but_not_waiting() {
-        let mut attempts = Attempts::default();
-        let silent = attempts.begin();
-        attempts.silent(silent);
-        assert_eq!(attempts.step(true), Step::Repeat);
-        let unknown = attempts.begin();
-        for (number, outcome) in [(unknown, Unknown), (FIRST, Lost), (silent, Lost)] {
-            assert_eq!(attempts.step(true), Step::Wait);
-            attempts.ended(number, outcome);
-        }
-        assert_eq!(attempts.step(true), Step::GiveUp);
-    }
-
-    #[test]
-    fn a_failure_of_the_first_attempt_is_taken_only_if_no_repeat_has_begun() {
-        for first in FAILURES {
-            for repeat in [Unknown, Overloaded, Refused, Lost, Unsent] {
-                let mut attempts = after(&[Unsent]);
-                let number = attempts.begin();
-                attempts.ended(FIRST, first);
-                assert_eq!(attempts.step(false), Step::Wait);
-                attempts.ended(number, repeat);
-                let has_begun = !matches!(repeat, Unsent | Overloaded);
-                let expected = if !has_begun && first != Lost { Step::TakeFirst } else { Step::GiveUp };
-                assert_eq!(attempts.step(false), expected, "{first:?} {repeat:?}");
+    /// Replays the rest of a case, once for each outcome that its events allow.
+    fn replay(attempts: &Attempts, events: &[&str], expected: &str, case: &str) {
+        let Some((event, rest)) = events.split_first() else {
+            let steps = [true, false].map(|has_time| format!("{:?}", attempts.step(has_time)).to_lowercase());
+            return assert_eq!(steps.join(" "), expected.replace('_', ""), "{case}");
+        };
+        let (number, names) = event.split_once(' ').unwrap_or(("0", event));
+        for name in names.split('|') {
+            let (mut attempts, number) = (attempts.clone(), number.parse().unwrap());
+            match name {
+                "repeat" => _ = attempts.begin(),
+                "silent" => attempts.silent(number),
+                _ if attempts.ended(number, outcome(name)) => {
+                    assert_eq!((rest, expected), (&[][..], "counts"), "{name} in {case}");
+                    continue;
+                }
+                _ => {}
             }
-            let mut attempts = Attempts::default();
-            let number = attempts.begin();
-            attempts.silent(number);
-            attempts.ended(FIRST, first);
-            assert_eq!(attempts.step(false), Step::Wait, "a silent node may still carry out the repeat");
+            replay(&attempts, rest, expected, case);
+        }
+    }
+
+    fn outcome(name: &str) -> Outcome {
+        use Outcome::*;
+        let all = [Succeeded, Rejected, Unknown, Overloaded, Refused, Lost, Unsent];
+        all.into_iter().find(|it| format!("{it:?}").eq_ignore_ascii_case(name)).expect(name)
+    }
+
+    #[test]
+    fn the_cases_of_all_clients_hold() {
+        let lines = include_str!("../../../testdata/repeat_cases.txt").lines();
+        for case in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let (events, expected) = case.split_once(" => ").expect(case);
+            replay(&Attempts::default(), &events.split(", ").collect::<Vec<_>>(), expected, case);
         }
     }
 

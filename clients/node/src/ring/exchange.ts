@@ -7,7 +7,7 @@
 import { ExhaustedError, OutcomeUnknownError, UnavailableError } from "../errors";
 import { Attempt, type Schedule } from "../wire/pipeline";
 import * as pb from "../wire/protocol";
-import { judge } from "../wire/repeats";
+import { Attempts, outcomeOf, type Step } from "../wire/repeats";
 import { unanswered } from "../wire/status";
 import type { Ring, Route } from "./ring";
 
@@ -30,10 +30,11 @@ export class Exchange {
   readonly #request: pb.Request;
   readonly #plan: Plan;
   readonly #attempts: Attempt[] = [];
+  readonly #rules = new Attempts();
   #resolve!: (response: pb.Response) => void;
   #reject!: (error: Error) => void;
   #isOver = false;
-  #isStopped = false;
+  #firstError: Error | undefined;
   #pause: NodeJS.Timeout | undefined;
   /** The error of the last attempt whose outcome is unknown. */
   #unknown: OutcomeUnknownError | undefined;
@@ -74,20 +75,40 @@ export class Exchange {
 
   /** Turns to another node if no open attempt is likely to answer. */
   #failOver(): void {
-    const open = this.#open;
-    if (this.#isOver || this.#pause || !open.every(({ pipeline }) => pipeline.isSilent)) return;
+    if (this.#isOver || !this.#open.every(({ pipeline }) => pipeline.isSilent)) return;
     const first = this.#attempts[0]!;
-    const canMove = pb.isRead(this.#request) || first.window || !first.isSent;
-    if (!canMove || this.#isStopped || this.#ring.settings.closed.aborted || !this.#plan.hasTime) {
+    const step = this.#nextStep();
+    if (step === "take_first") return this.#takeFirst();
+    if (step === "give_up") {
       const why = "a node was too slow, and no other one has confirmed the write";
-      if (open.length === 0) this.#fail(this.#unknown ?? unanswered(this.#request, why));
-      return;
+      return this.#fail(this.#unknown ?? unanswered(this.#request, why));
     }
+    if (step === "wait" || this.#pause) return;
     const route = this.#plan.spare();
     if (!route) return this.#failOverLater();
     if (!first.isSent) return this.#fail(new UnavailableError(`${first.pipeline.connection.address} does not answer`));
     this.#plan.use(route);
+    this.#rules.begin();
     this.#send(route, false);
+  }
+
+  /** What to do now that the nodes of all open attempts are silent. */
+  #nextStep(): Step {
+    const first = this.#attempts[0]!;
+    const hasTime = !this.#ring.settings.closed.aborted && this.#plan.hasTime;
+    if (first.window) {
+      this.#rules.silent(this.#attempts.length - 1);
+      return this.#rules.step(hasTime);
+    }
+    if (hasTime && (pb.isRead(this.#request) || !first.isSent)) return "repeat";
+    return this.#open.length > 0 ? "wait" : "give_up";
+  }
+
+  #takeFirst(): void {
+    const error = this.#firstError!;
+    if (this.#attempts[0]!.failure?.reason !== "REASON_WINDOW_REFUSED" || this.#unknown) return this.#fail(error);
+    this.#ring.windows.refused(performance.now());
+    this.#fail(new WindowRefusedError(error.message));
   }
 
   #failOverLater(): void {
@@ -108,23 +129,16 @@ export class Exchange {
 
   #failed(attempt: Attempt, error: Error): void {
     if (this.#isOver) return;
-    const [first, ...repeats] = this.#attempts;
-    const isRepeat = attempt !== first;
-    if (first!.window) {
-      if (this.#attempts.every(({ hasNeverBegun }) => hasNeverBegun)) return this.#fail(error);
-      const verdict = judge(attempt.failure, { isRepeat, wasRepeated: repeats.some(({ isSent }) => isSent) });
-      if (verdict === "counts") return this.#fail(error);
-      if (verdict === "resend") {
-        this.#ring.windows.refused(performance.now());
-        return this.#fail(new WindowRefusedError(error.message));
-      }
-      this.#isStopped ||= verdict === "stop";
+    const number = this.#attempts.indexOf(attempt);
+    if (this.#attempts[0]!.window) {
+      if (this.#rules.ended(number, outcomeOf(attempt.failure, attempt.isSent))) return this.#fail(error);
+      if (number === 0) this.#firstError = error;
       if (error instanceof OutcomeUnknownError) this.#unknown = error;
     } else if (this.#open.length === 0 || !(error instanceof UnavailableError || error instanceof ExhaustedError)) {
       return this.#fail(error);
     }
-    if (isRepeat) this.#failOverLater();
-    else this.#failOver();
+    if (number > 0) this.#failOverLater();
+    this.#failOver();
   }
 
   #fail(error: Error): void {

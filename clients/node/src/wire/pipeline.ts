@@ -92,11 +92,6 @@ export class Attempt {
     readonly listener: Listener,
   ) {}
 
-  /** Whether it has ended in this client's queue, or in that of its node. */
-  get hasNeverBegun(): boolean {
-    return !this.isOpen && (!this.isSent || this.failure?.reason === "REASON_OVERLOADED");
-  }
-
   get isSent(): boolean {
     return this.number !== undefined;
   }

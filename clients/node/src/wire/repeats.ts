@@ -77,27 +77,83 @@ export class Windows {
 }
 
 /**
- * What follows from the failure of an attempt with a window.
+ * How an attempt has ended.
  *
- * - `counts`: the failure is the result, as for a write without a window.
- * - `resend`: nothing was done. Send the write again at once, without a window.
- * - `repeat`: the write may have happened. Send a repeat, unless another attempt can still answer.
- * - `stop`: send no more repeats. Unless an open attempt brings the result, the outcome is unknown.
+ * - `rejected`: the key's value does not allow the write.
+ * - `unknown`: the node says that the outcome is unknown.
+ * - `overloaded`: the node has not begun it.
+ * - `refused`: any other failure that a node has sent.
+ * - `lost`: it was sent, and got no answer.
+ * - `unsent`: it never left this process.
  */
-export type Verdict = "counts" | "resend" | "repeat" | "stop";
+export type Outcome = "succeeded" | "rejected" | "unknown" | "overloaded" | "refused" | "lost" | "unsent";
 
-/** `failure` is undefined if the attempt has no answer. `wasRepeated` says whether any repeat was sent. */
-export function judge(
-  failure: pb.Failure | undefined,
-  { isRepeat, wasRepeated }: { isRepeat: boolean; wasRepeated: boolean },
-): Verdict {
-  if (!failure) return "repeat";
-  if (!isRepeat && !wasRepeated) {
-    return failure.reason === "REASON_WINDOW_REFUSED" && !failure.outcomeUnknown ? "resend" : "counts";
+/** The outcome of an attempt that has failed. `failure` is undefined if it has no answer. */
+export function outcomeOf(failure: pb.Failure | undefined, isSent: boolean): Outcome {
+  if (!failure) return isSent ? "lost" : "unsent";
+  if (failure.outcomeUnknown) return "unknown";
+  if (failure.conditionNotMet || failure.code === status.FAILED_PRECONDITION) return "rejected";
+  return failure.reason === "REASON_OVERLOADED" ? "overloaded" : "refused";
+}
+
+/**
+ * What to do while no answer counts.
+ *
+ * - `repeat`: send a repeat, and go on waiting for the open attempts.
+ * - `wait`: wait for the open attempts.
+ * - `take_first`: no repeat has begun, so the failure of the first attempt is true of the whole write.
+ * - `give_up`: end with an unknown outcome.
+ */
+export type Step = "repeat" | "wait" | "take_first" | "give_up";
+
+/**
+ * The attempts of a write with a window. The first one has the number 0.
+ *
+ * The Rust and Python clients have the same rules, and all three replay `testdata/repeat_cases.txt`.
+ */
+export class Attempts {
+  #first: Outcome | undefined;
+  #repeats = 0;
+  /** The repeats that have not ended. */
+  #open = 0;
+  /** The newest repeat, until it ends or its node is silent. */
+  #awaited: number | undefined;
+  /** Whether a repeat that has ended may have begun at its node. */
+  #wasRepeated = false;
+  /** Whether a node has tried a repeat, and could not find out what has happened. */
+  #isUndecidable = false;
+
+  /** `hasTime` says whether a repeat could still be answered before the deadline. */
+  step(hasTime: boolean): Step {
+    if (this.#awaited !== undefined) return "wait";
+    if (this.#first && this.#first !== "lost" && this.#open === 0 && !this.#wasRepeated) return "take_first";
+    if (hasTime && !this.#isUndecidable) return "repeat";
+    return !this.#first || this.#open > 0 ? "wait" : "give_up";
   }
-  if (failure.outcomeUnknown) return "stop";
-  // Only a repeat looks for the other attempts. The first one may have failed because a repeat has changed the key.
-  return isRepeat && (failure.conditionNotMet || failure.code === status.FAILED_PRECONDITION) ? "counts" : "repeat";
+
+  /** Begins a repeat, which gets the next number. */
+  begin(): void {
+    this.#open += 1;
+    this.#awaited = ++this.#repeats;
+  }
+
+  /** The node of an attempt is silent. */
+  silent(number: number): void {
+    if (this.#awaited === number) this.#awaited = undefined;
+  }
+
+  /** Returns whether the answer counts. A rejection of the first attempt may be the work of a repeat. */
+  ended(number: number, outcome: Outcome): boolean {
+    if (number === 0) {
+      this.#first = outcome;
+      return outcome === "succeeded";
+    }
+    this.#open -= 1;
+    if (this.#awaited === number) this.#awaited = undefined;
+    this.#wasRepeated ||= outcome !== "unsent" && outcome !== "overloaded";
+    this.#isUndecidable ||= outcome === "unknown";
+    return outcome === "succeeded" || outcome === "rejected";
+  }
 }
 
 /** Finds out that a node is silent: requests wait, and it has sent nothing for much longer than usual. */

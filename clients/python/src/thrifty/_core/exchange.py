@@ -13,7 +13,7 @@ from .._requests import is_read
 from ..store.v1 import store_pb2 as pb
 from .node import Node
 from .pipeline import Attempt, Pipeline, in_doubt
-from .repeats import WRITES, Verdict, judge
+from .repeats import WRITES, Attempts, Step, outcome_of
 from .retries import READ_SHARE, Retries
 from .ring import Ring
 
@@ -32,7 +32,8 @@ class Exchange:
         self._changed = asyncio.Event()
         self._attempts: list[Attempt] = []
         self._open: dict[Attempt, Pipeline] = {}
-        self._is_stopped = False
+        self._rules = Attempts()
+        self._first_error: ThriftyError | None = None
         self._paused_until = 0.0
         self._unknown: str | None = None  # The message of the last attempt whose outcome is unknown.
 
@@ -78,10 +79,15 @@ class Exchange:
         if not all(pipeline.is_silent for pipeline in self._open.values()):
             return None
         first = self._attempts[0]
-        can_move = self._reads or first.window or not first.is_sent
-        if not can_move or self._is_stopped or self._ring.is_closed or not self._retries.has_time():
-            if self._open:
-                return None
+        step = self._next_step()
+        if step is Step.WAIT:
+            return None
+        if step is Step.TAKE_FIRST and self._first_error:
+            if first.response and first.response.failure.reason == pb.REASON_WINDOW_REFUSED and not self._unknown:
+                self._ring.view.windows.refused(monotonic())
+                raise WindowRefusedError(str(self._first_error))
+            raise self._first_error
+        if step is not Step.REPEAT:
             if self._unknown:
                 raise OutcomeUnknownError(self._unknown)
             raise in_doubt(self._message, "a node was too slow, and no other one has confirmed the write")
@@ -93,8 +99,19 @@ class Exchange:
         if not first.is_sent and first in self._open:
             raise UnavailableError(f"the request was not sent, because {self._open[first].address} does not answer")
         self._retries.failed_at(node.address)  # The next attempt prefers another node.
+        self._rules.begin()
         self._send(node, repeats=first.window)
         return None
+
+    def _next_step(self) -> Step:
+        """What to do now that the nodes of all open attempts are silent."""
+        first, has_time = self._attempts[0], not self._ring.is_closed and self._retries.has_time()
+        if first.window:
+            self._rules.silent(len(self._attempts) - 1)
+            return self._rules.step(has_time=has_time)
+        if has_time and (self._reads or not first.is_sent):
+            return Step.REPEAT
+        return Step.WAIT if self._open else Step.GIVE_UP
 
     def _conclude(self, attempt: Attempt) -> pb.PipelinedResponse | None:
         """Returns or raises the result of the request, if this attempt decides it."""
@@ -116,17 +133,12 @@ class Exchange:
         return response
 
     def _counts(self, attempt: Attempt, error: ThriftyError) -> bool:
-        first, *repeats = self._attempts
-        if not first.window:
+        if not self._attempts[0].window:
             return not (self._open and isinstance(error, UnavailableError))
-        if all(each.has_never_begun for each in self._attempts):
-            return True
-        failure = attempt.response.failure if attempt.response else None
-        verdict = judge(failure, is_repeat=attempt is not first, was_repeated=any(each.is_sent for each in repeats))
-        if verdict is Verdict.RESEND:
-            self._ring.view.windows.refused(monotonic())
-            raise WindowRefusedError(str(error))
-        self._is_stopped |= verdict is Verdict.STOP
+        number = self._attempts.index(attempt)
+        if number == 0:
+            self._first_error = error
         if isinstance(error, OutcomeUnknownError):
             self._unknown = str(error)
-        return verdict is Verdict.COUNTS
+        failure = attempt.response.failure if attempt.response else None
+        return self._rules.ended(number, outcome_of(failure, is_sent=attempt.is_sent))

@@ -113,12 +113,6 @@ class Attempt:
     def is_sent(self) -> bool:
         return self.stream is not None
 
-    @property
-    def has_never_begun(self) -> bool:
-        """Whether it has ended in this client's queue, or in that of its node."""
-        is_refused = self.response is not None and self.response.failure.reason == pb.REASON_OVERLOADED
-        return self.is_done and (is_refused or not self.is_sent)
-
     def finish(self, response: pb.PipelinedResponse | None = None) -> None:
         if not self.is_done:
             self.is_done, self.response = True, response

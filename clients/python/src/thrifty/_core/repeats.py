@@ -71,28 +71,84 @@ class Windows:
         self._reading, self._paused_until = None, now + REFUSED_PAUSE
 
 
-class Verdict(Enum):
-    """What follows from the failure of an attempt with a window."""
+class Outcome(Enum):
+    """How an attempt has ended."""
 
-    COUNTS = auto()  # The failure is the result, as for a write without a window.
-    RESEND = auto()  # Nothing was done. Send the write again at once, without a window.
-    REPEAT = auto()  # The write may have happened. Send a repeat, unless another attempt can still answer.
-    STOP = auto()  # Send no more repeats. Unless an open attempt brings the result, the outcome is unknown.
+    SUCCEEDED = auto()
+    REJECTED = auto()  # The key's value does not allow the write.
+    UNKNOWN = auto()  # The node says that the outcome is unknown.
+    OVERLOADED = auto()  # The node has not begun it.
+    REFUSED = auto()  # Any other failure that a node has sent.
+    LOST = auto()  # It was sent, and got no answer.
+    UNSENT = auto()  # It never left this process.
 
 
-def judge(failure: pb.Failure | None, *, is_repeat: bool, was_repeated: bool) -> Verdict:
-    """`failure` is None if the attempt has no answer. `was_repeated` says whether any repeat was sent."""
+def outcome_of(failure: pb.Failure | None, *, is_sent: bool) -> Outcome:
+    """The outcome of an attempt that has failed. `failure` is None if it has no answer."""
     if failure is None:
-        return Verdict.REPEAT
-    if not is_repeat and not was_repeated:
-        is_refused = failure.reason == pb.REASON_WINDOW_REFUSED and not failure.outcome_unknown
-        return Verdict.RESEND if is_refused else Verdict.COUNTS
+        return Outcome.LOST if is_sent else Outcome.UNSENT
     if failure.outcome_unknown:
-        return Verdict.STOP
-    # Only a repeat looks for the other attempts. The first one may have failed because a repeat has changed the key.
-    if is_repeat and (failure.condition_not_met or failure.code == StatusCode.FAILED_PRECONDITION.value[0]):
-        return Verdict.COUNTS
-    return Verdict.REPEAT
+        return Outcome.UNKNOWN
+    if failure.condition_not_met or failure.code == StatusCode.FAILED_PRECONDITION.value[0]:
+        return Outcome.REJECTED
+    return Outcome.OVERLOADED if failure.reason == pb.REASON_OVERLOADED else Outcome.REFUSED
+
+
+class Step(Enum):
+    """What to do while no answer counts."""
+
+    REPEAT = auto()  # Send a repeat, and go on waiting for the open attempts.
+    WAIT = auto()  # Wait for the open attempts.
+    TAKE_FIRST = auto()  # No repeat has begun, so the failure of the first attempt is true of the whole write.
+    GIVE_UP = auto()  # End with an unknown outcome.
+
+
+class Attempts:
+    """The attempts of a write with a window. The first one has the number 0.
+
+    The Rust and Node clients have the same rules, and all three replay `testdata/repeat_cases.txt`.
+    """
+
+    def __init__(self) -> None:
+        self._first: Outcome | None = None
+        self._repeats = 0
+        self._open = 0  # The repeats that have not ended.
+        self._awaited: int | None = None  # The newest repeat, until it ends or its node is silent.
+        self._was_repeated = False  # Whether a repeat that has ended may have begun at its node.
+        self._is_undecidable = False  # Whether a node has tried a repeat, and could not find out what has happened.
+
+    def step(self, *, has_time: bool) -> Step:
+        """`has_time` says whether a repeat could still be answered before the deadline."""
+        if self._awaited is not None:
+            return Step.WAIT
+        if self._first not in (None, Outcome.LOST) and not self._open and not self._was_repeated:
+            return Step.TAKE_FIRST
+        if has_time and not self._is_undecidable:
+            return Step.REPEAT
+        return Step.WAIT if self._first is None or self._open else Step.GIVE_UP
+
+    def begin(self) -> None:
+        """Begins a repeat, which gets the next number."""
+        self._repeats += 1
+        self._open += 1
+        self._awaited = self._repeats
+
+    def silent(self, number: int) -> None:
+        """The node of an attempt is silent."""
+        if self._awaited == number:
+            self._awaited = None
+
+    def ended(self, number: int, outcome: Outcome) -> bool:
+        """Returns whether the answer counts. A rejection of the first attempt may be the work of a repeat."""
+        if number == 0:
+            self._first = outcome
+            return outcome is Outcome.SUCCEEDED
+        self._open -= 1
+        if self._awaited == number:
+            self._awaited = None
+        self._was_repeated |= outcome not in (Outcome.UNSENT, Outcome.OVERLOADED)
+        self._is_undecidable |= outcome is Outcome.UNKNOWN
+        return outcome in (Outcome.SUCCEEDED, Outcome.REJECTED)
 
 
 class Liveness:
