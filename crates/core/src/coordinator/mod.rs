@@ -19,9 +19,9 @@
 //! **Order.** Requests that run at the same time may take effect in any order. Only those of one *sequence*, such as
 //! the commands of a Redis connection, keep their order for each key.
 //!
-//! **Waiting.** Nothing here blocks. A request that has to wait has a `Place` in one of the roles, and a later step moves
-//! it on. Then it shares frames with the other requests of that step. Once it may begin, it waits no longer than until
-//! its deadline. `waits` finds out where the time of a slow request has gone.
+//! **Waiting.** Nothing here blocks. A request that has to wait has a `Place` in one of the roles, and a later step
+//! moves it on. Then it shares frames with the other requests of that step. Once it may begin, it waits no longer than
+//! until its deadline. `waits` finds out where the time of a slow request has gone.
 //!
 //! `invariants` says what holds after each step.
 //!

@@ -207,9 +207,9 @@ fn conditional_writes() -> Vec<Scenario> {
     ]
 }
 
-/// Turns, shared rounds, routing and batches.
+/// Latches, shared rounds, routing and batches.
 fn coordination() -> Vec<Scenario> {
-    // The first request of a batch takes the turn, and these two wait for it.
+    // The first request of a batch takes the latch, and these two wait for it.
     let [second, third] = [5, 6].map(|rank| batched(Request { writes: Some(rank), ..low(A) }));
     let first = Request { writes: Some(4), ..low(A) };
     let other_key = batched(Request { is_for_other_key: true, ..read(A) });

@@ -301,7 +301,7 @@ impl World {
             }
         }
         // If the floor has not changed, a request that begins later can't do more than one that began at once and whose
-        // messages are late. Unless that one would have had to wait for its turn.
+        // messages are late. Unless that one would have had to wait for its latch.
         self.fresh =
             floor != self.floor || waiting != self.free_to_begin(parts) || matches!(step, Step::Begin(_));
         // After a collection, the time at which a request begins matters.

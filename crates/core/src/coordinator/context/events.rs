@@ -3,7 +3,7 @@
 //! An [`Event`] takes the place of a call that would go back to the router, or that would be recursive. It is handled
 //! before the next answer or request, so no input finds a request between two roles.
 //!
-//! What is [`Due`] waits until the step has taken all its inputs. So the requests of one step share rounds and frames.
+//! What is [`Due`] waits for the end of the step, or for a tick. So the requests of one step share rounds and frames.
 
 use crate::coordinator::{Failure, LeadId, Reply, RequestId, RoundId};
 use crate::record::Version;

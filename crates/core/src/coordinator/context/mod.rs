@@ -106,7 +106,8 @@ impl<W> Context<W> {
         &mut self.out
     }
 
-    /// Emits an event. If that is about a request, the caller must leave the request alone from now on.
+    /// Emits an event. If that is about a request, the caller has taken the request out of its latch's queue, and leaves
+    /// it alone from now on.
     #[inline]
     pub(crate) fn emit(&mut self, event: Event) {
         match event {

@@ -107,10 +107,11 @@ impl<W> Pending<W> {
 
     /// Whether its window begins after this epoch.
     pub(crate) fn is_early(&self, epoch: Epoch) -> bool {
+        let is_early = self.window.is_some_and(|window| window.epoch > epoch);
         if planted(Mutant::WindowsEpochIgnored) {
             return false;
         }
-        self.window.is_some_and(|window| window.epoch > epoch)
+        is_early
     }
 
     /// Whether it is a write of one key that a lock can fence. A larger program doesn't run on its coordinator.

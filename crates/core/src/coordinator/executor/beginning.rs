@@ -24,10 +24,11 @@ impl<W> Pending<W> {
     /// Whether it has to lock its key at the owners.
     pub(super) fn needs_lock(&self) -> bool {
         let depends_on_record = self.executor.unlocks || self.request.is_conditional();
+        let needs_lock = depends_on_record || self.is_repeat();
         if planted(Mutant::PutRepeatedWithoutLock) {
             return depends_on_record;
         }
-        depends_on_record || self.is_repeat()
+        needs_lock
     }
 
     /// When a write or its transaction began. One without an age keeps its place among those that wait.
@@ -142,12 +143,12 @@ impl Executor {
         let (mut writes, mut repeats) = (SmallVec::new(), BTreeSet::new());
         while let Some(&id) = waiting.front() {
             let next = &cx.requests[id];
-            if planted(Mutant::TwiceInOneRound) {
-                repeats.clear();
-            }
             // Two repeats of one write would both find that it was never done. A first attempt is above its ceiling.
             if next.window.is_some_and(|window| window.is_repeat && !repeats.insert(window.id)) {
                 break;
+            }
+            if planted(Mutant::TwiceInOneRound) {
+                repeats.clear();
             }
             if let Some(first) = writes.first().map(|first| &cx.requests[*first]) {
                 let shares = first.may_share_a_round() && next.may_share_a_round();

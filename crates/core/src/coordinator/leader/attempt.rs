@@ -110,10 +110,11 @@ fn positions(reply: &Reply) -> impl Iterator<Item = usize> {
 
 /// Whether a transaction needs intents and a decision to change so many keys.
 fn needs_decision(transaction: &Transaction, changes: usize) -> bool {
+    let needs_decision = changes > usize::from(transaction.is_internal());
     if planted(Mutant::OnlyChangeCommitsItself) {
         return changes > 1;
     }
-    changes > usize::from(transaction.is_internal())
+    needs_decision
 }
 
 impl Attempt {

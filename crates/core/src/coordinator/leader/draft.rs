@@ -80,7 +80,8 @@ impl Draft {
         draft
     }
 
-    /// Applies what the program has done. It may change only keys that it [has named](crate::transaction::Usage) for that.
+    /// Applies what the program has done. It may change only keys that it [has named](crate::transaction::Usage) for
+    /// that.
     pub(super) fn ran(&mut self, transaction: &Transaction, (value, edits): Ran) {
         let edits = edits.into_iter().zip(transaction.keys()).enumerate();
         let mut edits = edits.filter_map(|(at, (edit, key))| Some((at, edit.filter(|_| key.usage.writes)?)));

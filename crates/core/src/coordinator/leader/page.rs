@@ -43,7 +43,8 @@ pub(super) struct Page {
     result: Result<Reply, Failure>,
     /// The attempts whose decisions are read, each with the positions of its intents.
     attempts: Vec<(AttemptId, Vec<usize>)>,
-    /// The reads, by the numbers of the attempts. The keys that are read again have the following numbers, by their positions.
+    /// The reads, by the numbers of the attempts. The keys that are read again have the following numbers, by their
+    /// positions.
     requests: InFlight,
     needs_values: bool,
 }

@@ -98,7 +98,8 @@ pub(super) struct Times {
     pub(super) deadline: Moment,
 }
 
-/// The requests of a plan, by their numbers, and the limit of those in flight. Fewer run at a time if values are large, or the ring is slow.
+/// The requests of a plan, by their numbers, and the limit of those in flight. Fewer run at a time if values are large,
+/// or the ring is slow.
 #[derive(Debug)]
 pub(super) struct InFlight {
     waiting: BTreeSet<usize>,

@@ -136,7 +136,7 @@ impl<W: Waiter> Router<W> {
     fn renew(&mut self, id: RequestId, cx: &mut Context<W>) {
         let Some(mut pending) = cx.requests.remove(id) else { return };
         pending.router.route = Route::default();
-        if planted(Mutant::PutOffLosesItsPlace) {
+        if planted(Mutant::PutOffLosesItsPlace) && pending.router.reread.is_none() {
             pending.router.position.release_next(cx);
         }
         let id = cx.requests.insert(pending);

@@ -156,13 +156,13 @@ impl<W: Waiter> Router<W> {
     /// hold the key for a transaction.
     pub(crate) fn route_unlock(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let cx = &mut *local.cx;
-        if planted(Mutant::HeldKeyTakenOver) {
-            return local.executor.unlock_and_read(id, cx, now);
-        }
         let patience = LOCK_PATIENCE + cx.grace.at(now.moment);
         let candidates = cx.candidates(cx.requests[id].request.token, now).into_iter();
         let is_alive = |node: &NodeId| cx.detector.has_heard(*node, patience, now.moment);
-        let earlier = candidates.take_while(|node| *node != cx.me).find(is_alive);
+        let mut earlier = candidates.take_while(|node| *node != cx.me).find(is_alive);
+        if planted(Mutant::HeldKeyTakenOver) {
+            earlier = None;
+        }
         match earlier {
             Some(node) => {
                 cx.requests[id].router.route.untried = Owners::from_iter([cx.me]);

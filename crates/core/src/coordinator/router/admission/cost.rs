@@ -54,10 +54,11 @@ impl<T> IndexMut<Class> for [T; CLASSES] {
 }
 
 pub(super) fn bounded(bytes: usize) -> u32 {
+    let mut cost = bytes.min(MOST);
     if planted(Mutant::CostIgnoresBytes) {
-        return PER_KEY as u32;
+        cost = cost.min(PER_KEY);
     }
-    bytes.min(MOST) as u32
+    cost as u32
 }
 
 /// The part of a request's cost that is known before it begins.

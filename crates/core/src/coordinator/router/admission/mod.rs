@@ -415,11 +415,12 @@ impl<W> Admission<W> {
     /// tried, so that the node notices when the ring is quick again.
     fn has_time(&self, request: &Waiting<W>, now: Moment) -> bool {
         let Limit::Deadline(deadline) = request.submitted.limit else { return true };
-        if planted(Mutant::BeginsTooLate) {
-            return now < request.refuse_at();
-        }
         let ends = || now + self.schedulers[request.class].throttle.expected_duration();
-        now < request.refuse_at() && (now == request.arrived || ends() <= deadline)
+        let mut ends_in_time = now == request.arrived || ends() <= deadline;
+        if planted(Mutant::BeginsTooLate) {
+            ends_in_time = true;
+        }
+        now < request.refuse_at() && ends_in_time
     }
 
     fn permit(&mut self, id: FlowId, request: &Waiting<W>, now: Moment) -> Permit {

@@ -136,10 +136,11 @@ impl Throttle {
     }
 
     fn quickest(&self) -> Duration {
+        let quickest = self.quickest.into_iter().flatten().min().unwrap_or_default();
         if planted(Mutant::DistanceIgnored) {
             return Duration::ZERO;
         }
-        self.quickest.into_iter().flatten().min().unwrap_or_default()
+        quickest
     }
 
     fn span(&self) -> Duration {
