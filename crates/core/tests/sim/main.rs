@@ -283,6 +283,8 @@ fn schedules_that_failed_once_pass() {
         include_str!("kept/certain_in_one_set.txt"),
         include_str!("kept/refuted_commit.txt"),
         include_str!("kept/older_write_in_one_record.txt"),
+        include_str!("kept/recalled_by_the_new_ring.txt"),
+        include_str!("kept/full_while_down.txt"),
     ] {
         let schedule = Schedule::parse(kept).expect("a schedule");
         assert!(run(&schedule, false).0.is_ok(), "{}", report_failure(&schedule));

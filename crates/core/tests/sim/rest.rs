@@ -120,6 +120,9 @@ impl Cluster {
                 process.slow = (1, 0);
                 process.fails_after = None;
             }
+            if let Some(disk) = &self.seats[index].disk {
+                disk.engine.set_full(false);
+            }
             self.restart_later(index, 200 * MS);
         }
         if self.env.plan.theme != Theme::NoData {

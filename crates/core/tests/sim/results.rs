@@ -12,7 +12,7 @@ use crate::coordinator::Outcome;
 use crate::counts::Kind;
 use crate::env::Env;
 use crate::programs::Program;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use thrifty_core::coordinator::{Failure, Operation, Reply};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::request::change::{Change, Condition, Edit};
@@ -56,8 +56,8 @@ struct Fate {
     follows: Option<u64>,
     /// Those of its rounds, unless they were refused with the promise that nothing was done.
     verdicts: Vec<Verdict>,
-    /// Whether a round has succeeded in which it was a repeat, and was not judged.
-    is_recalled: bool,
+    /// The checker's accounts of the rounds that have succeeded while it was a repeat in them, and was not judged.
+    recalled_in: BTreeSet<usize>,
     /// Whether it was judged by a value that some owner had freed or lost. The round may have found the value, or not.
     is_unclear: bool,
     has_ended: bool,
@@ -81,10 +81,10 @@ pub(crate) struct Results {
 
 impl Results {
     pub(crate) fn submitted(&mut self, number: u64, operation: Operation, follows: Option<u64>) {
-        let (verdicts, is_recalled, is_unclear, has_ended, is_undone) = Default::default();
+        let (verdicts, recalled_in, is_unclear, has_ended, is_undone) = Default::default();
         self.fates.insert(
             number,
-            Fate { operation, follows, verdicts, is_recalled, is_unclear, has_ended, is_undone },
+            Fate { operation, follows, verdicts, recalled_in, is_unclear, has_ended, is_undone },
         );
     }
 
@@ -150,13 +150,14 @@ impl Results {
         self.fates[&command.number].is_sent()
     }
 
-    /// The round that began at this time has succeeded. It has judged the first requests, and not the others.
-    pub(crate) fn succeeded(&mut self, begun: u64, judged: &[Command], earlier: &[Command]) {
+    /// The round that began at this time has succeeded in the ring of this account. It has judged the first requests, and
+    /// not the others.
+    pub(crate) fn succeeded(&mut self, begun: u64, account: usize, judged: &[Command], earlier: &[Command]) {
         self.each(judged, |fate| {
             let last = fate.verdicts.iter_mut().rfind(|verdict| verdict.round.begun == begun);
             last.into_iter().for_each(|verdict| verdict.has_succeeded = true);
         });
-        self.each(earlier, |fate| fate.is_recalled = true);
+        self.each(earlier, |fate| _ = fate.recalled_in.insert(account));
     }
 
     /// The record of this version was refused with the promise that nothing was done.
@@ -174,7 +175,7 @@ impl Results {
         fate.is_undone =
             result.as_ref().is_err_and(|why| !why.is_unknown() && !matches!(why, Failure::Unmet(..)));
         let is_told = |verdict: &&Verdict| match result {
-            _ if !verdict.has_succeeded && !fate.is_recalled => false,
+            _ if !verdict.has_succeeded && fate.recalled_in.is_empty() => false,
             Ok(reply) => fits(command.wish, reply, verdict),
             Err(Failure::Unmet(_, version)) => {
                 verdict.left.is_none() && version.is_some() == verdict.found.is_some()
@@ -221,7 +222,13 @@ impl Env {
             }
             Ok(Some(Verdict { round, has_succeeded: false, .. })) => {
                 self.count(Kind::Recalled);
-                self.checker.acknowledged(round.account, round.version, round.floor);
+                // After a forced removal, another ring may have recalled it. The first one then promises nothing. If both
+                // have, the reply doesn't show which one it is from.
+                let accounts = &self.results.fates[&command.number].recalled_in;
+                if let (Some(&account), 1) = (accounts.first(), accounts.len()) {
+                    let floor = if account == round.account { round.floor } else { Version::ABSENT };
+                    self.checker.acknowledged(account, round.version, floor);
+                }
             }
             Ok(_) => {}
         }

@@ -262,7 +262,7 @@ impl Round {
             _ => env.count(if self.is_plain { Kind::Unknown } else { Kind::UpdateUnknown }),
         }
         if matches!(outcome, Outcome::Done(..)) {
-            env.results.succeeded(self.begun, &self.commands(false), &self.commands(true));
+            env.results.succeeded(self.begun, account, &self.commands(false), &self.commands(true));
         }
     }
 
