@@ -341,7 +341,7 @@ pub enum Failure {
     NotHeld,
     /// A transaction exceeds this limit.
     TooLarge(Excess),
-    /// A transaction of so many keys was still in progress at its deadline.
+    /// A transaction was still in progress at its deadline. Has the number of its keys.
     TooSlow(usize),
     /// Some members are too old for transactions, or the upgrade of the ring is not finished.
     NoTransactions,

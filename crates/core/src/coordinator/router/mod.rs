@@ -11,9 +11,9 @@
 //! | `routing` | which owner of the key executes it: this node, or one to which it is forwarded |
 //! | `timeouts` | when the router stops waiting for that node |
 //! | `repeats` | when a write is sent again although it may have been done, and which result counts then |
-//! | `cancellations` | when the other node is told that the client has gone |
+//! | `cancellations` | when the router cancels a forwarded write, because its client has gone |
 //! | `own_writes` | whether a read at ONE has missed what was written through this node |
-//! | `ending` | whether the request ends with its result, and who gets that |
+//! | `ending` | whether the router delivers a result, or the request goes on |
 
 mod admission;
 mod cancellations;
