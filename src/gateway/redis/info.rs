@@ -2,65 +2,36 @@
 //!
 //! The section `keyspace` is about the ring, and the others are about this node. A number that thrifty doesn't have is
 //! left out.
-//!
-//! Many clients send `INFO` whenever they connect, so counting the keys must not cost much. A count ends after
-//! [`COUNTING`], and is reused for a while. MD5 spreads keys evenly, so a part of the ring gives a good estimate.
 
 use super::Client;
+use super::keyspace::{KeyCounter, Keys};
 use super::listing::MAX_PATTERN_BYTES;
 use crate::core::coordinator::SLOW;
-use crate::core::record::database::{Database, OTHER_DATABASES};
+use crate::core::record::database::Database;
 use crate::core::redis::pattern::Pattern;
 use crate::core::redis::reply::Reply;
-use crate::core::ring::token::Segment;
 use crate::location::access::Access;
-use crate::store::Store;
 use crate::store::traffic::MOST_SLOW;
 use bytes::Bytes;
-use futures_util::StreamExt;
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 /// The version of Redis whose commands these are. Some clients only work with a recent one.
 pub(super) const LIKE_REDIS: &str = "7.2.0";
-
-/// The longest time for which keys are counted.
-const COUNTING: Duration = Duration::from_secs(1);
-
-/// A count is reused for this multiple of the time that it took.
-const REUSED: u32 = 10;
-
-/// A part of the ring gives no estimate if it has fewer keys than this.
-const LEAST_SAMPLE: f64 = 1_000.0;
 
 /// What a node counts for `INFO`.
 pub(super) struct Statistics {
     started: Instant,
     pub(super) opened: AtomicU64,
     pub(super) commands: AtomicU64,
-    /// The last count, and until when it is reused.
-    keys: Mutex<(Keyspace, Instant)>,
+    keys: KeyCounter,
 }
 
 impl Default for Statistics {
     fn default() -> Self {
         let (started, [opened, commands]) = (Instant::now(), Default::default());
-        Statistics { started, opened, commands, keys: Mutex::new((Keyspace::new(), started)) }
+        Statistics { started, opened, commands, keys: KeyCounter::default() }
     }
-}
-
-/// The databases that have keys.
-type Keyspace = BTreeMap<Database, Keys>;
-
-#[derive(Clone, Copy, Default)]
-struct Keys {
-    count: f64,
-    expiring: f64,
-    /// The sum of their times to live.
-    left_ms: f64,
 }
 
 /// The sections that a client asks for.
@@ -83,21 +54,12 @@ impl Info {
 
     /// The reply, with the keys of the databases that the user may read.
     pub(super) async fn with_keys(&self, client: &Client, access: &Access) -> Reply {
-        let mut last = client.memory.statistics.keys.lock().await;
-        let began = Instant::now();
-        if began >= last.1 {
-            let counted = |prefix| count(&client.store, prefix, began + COUNTING);
-            let (mut all, mut others) = tokio::join!(counted(""), counted(OTHER_DATABASES));
-            // Keys with that prefix but without a database's number must not replace the count of database 0.
-            others.remove(&Database::default());
-            all.append(&mut others);
-            *last = (all, Instant::now() + began.elapsed() * REUSED);
-        }
+        let all = client.memory.statistics.keys.keys(&client.store, !self.0.is_empty()).await;
         let line = |(database, Keys { count, expiring, left_ms }): (&Database, &Keys)| {
             let average_ms = left_ms / expiring.max(1.0);
             format!("db{database}:keys={count:.0},expires={expiring:.0},avg_ttl={average_ms:.0}")
         };
-        let readable = last.0.iter().filter(|(database, _)| access.may_read(database.prefix().as_bytes()));
+        let readable = all.iter().filter(|(database, _)| access.may_read(database.prefix().as_bytes()));
         self.reply(client, Some(readable.map(line).collect()))
     }
 
@@ -147,39 +109,6 @@ impl Info {
         };
         Reply::text(sections.filter(|(name, _)| self.has(name)).map(text).collect::<Vec<_>>().join("\r\n"))
     }
-}
-
-/// Counts the keys with a prefix. If the ring is too large for the time, or has no quorum, this is an estimate or empty.
-async fn count(store: &Store, prefix: &'static str, deadline: Instant) -> Keyspace {
-    let Ok(layout) = store.ring.layout() else { return Keyspace::new() };
-    let (mut all, mut last_segment, now_ms) =
-        (Keyspace::new(), Segment(0), store.ring.location().ring_time().now_ms);
-    let counting = async {
-        let mut parts = store
-            .requests
-            .scan_keys(prefix.into(), Segment(0), u64::MAX, deadline, &Access::FULL)
-            .await
-            .ok()?;
-        while let Some(part) = parts.next().await {
-            for (key, record) in part.ok()?.items {
-                let keys = all.entry(Database::of(&key).0).or_default();
-                keys.count += 1.0;
-                keys.expiring += f64::from(record.expires_at_ms.is_some());
-                keys.left_ms += record.expires_at_ms.map_or(0, |at_ms| at_ms.saturating_sub(now_ms)) as f64;
-                last_segment = layout.segment(&key);
-            }
-        }
-        Some(())
-    };
-    if timeout_at(deadline, counting).await != Ok(Some(())) {
-        // On average, half of the last segment was read.
-        let factor = layout.segments.get() as f64 / (f64::from(last_segment.0) + 0.5);
-        all.retain(|_, keys| keys.count >= LEAST_SAMPLE);
-        for Keys { count, expiring, left_ms } in all.values_mut() {
-            [count, expiring, left_ms].into_iter().for_each(|number| *number *= factor);
-        }
-    }
-    all
 }
 
 /// The memory that this process uses. Only Linux tells it this way.

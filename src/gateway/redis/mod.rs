@@ -25,6 +25,7 @@ mod connection;
 mod flush;
 mod info;
 mod inline;
+mod keyspace;
 mod listing;
 mod names;
 mod output;
