@@ -226,7 +226,7 @@ impl StoreService for Service {
         let (held, access) = (held(&request), Access::of(request.extensions())?);
         let scan = scan_request(request.into_inner())?;
         let ordered = scan.order.is_some();
-        let parts = self.store.requests.scan(scan, deadline, held, &access)?;
+        let parts = self.store.requests.scan(scan, deadline, held, &access).await?;
         Ok(streamed(parts.map(move |part| part.map(|part| scan_response(part, ordered)))))
     }
 

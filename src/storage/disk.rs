@@ -92,7 +92,7 @@ use crate::core::record::Record;
 use crate::core::record::clock::Stamp;
 use crate::core::replica::digest::Parts;
 use crate::core::replica::healing::Lost;
-use crate::core::request::question::Direction;
+use crate::core::request::question::{Direction, ScanPage, Stretch};
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::engine::codec;
 use crate::storage::engine::table::WARMED;
@@ -104,7 +104,7 @@ use bytes::Bytes;
 use counts::Known;
 use data::{Data, KeyChange};
 use lost::LostSlots;
-use records::{Before, Keyed};
+use records::Before;
 pub(crate) use records::{split_stored_key, stored_key};
 #[cfg(feature = "bin")]
 pub(crate) use salvage::Salvaged;
@@ -239,28 +239,6 @@ impl DiskEngine {
         Ok(if mends { (Merged::Newer, Some(Cow::Owned(stored))) } else { (merged, record) })
     }
 
-    /// See [`Engine::outline`].
-    fn outline_in(
-        &self,
-        direction: Direction,
-        slot: Slot,
-        from: Bound<&[u8]>,
-        max_bytes: usize,
-    ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        let empty = |(key, stored): Keyed| {
-            let parts = codec::parse(&stored)?;
-            let has_value = parts.value.is_some() || parts.apart.is_some();
-            let record = if has_value { parts.with_value(&[]) } else { parts }.to_record()?;
-            Ok((key, record))
-        };
-        self.data
-            .records
-            .page_in(direction, slot, from, max_bytes, codec::paged_len)?
-            .into_iter()
-            .map(empty)
-            .collect()
-    }
-
     /// Writes the changes of a batch.
     fn commit(&self, writer: &mut data::Turn<'_>, changes: &[KeyChange<'_>]) -> Result<(), StorageError> {
         let deletes = |change: &KeyChange<'_>| change.record.as_ref().is_none_or(|it| it.value.is_none());
@@ -368,7 +346,7 @@ impl Engine for DiskEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        self.page(slot, from, max_bytes)
+        self.with_values(slot, self.data.records.page(slot, from, max_bytes, values::size)?)
     }
 
     fn outline(
@@ -377,7 +355,7 @@ impl Engine for DiskEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        self.outline_in(Direction::Forward, slot, from, max_bytes)
+        values::without_values(self.data.records.page(slot, from, max_bytes, codec::paged_len)?)
     }
 
     fn outline_backward(
@@ -386,7 +364,19 @@ impl Engine for DiskEngine {
         from: Bound<&[u8]>,
         max_bytes: usize,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        self.outline_in(Direction::Backward, slot, from, max_bytes)
+        let (page, _) =
+            self.data.records.page_in(Direction::Backward, slot, from, &[], max_bytes, codec::paged_len)?;
+        values::without_values(page)
+    }
+
+    fn page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
+        let (&Stretch { ref prefix, direction, keys_only, max_bytes, .. }, start) =
+            (stretch, stretch.start());
+        let (from, size) =
+            (start.as_ref().map(|key| &key[..]), if keys_only { codec::paged_len } else { values::size });
+        let (page, last) = self.data.records.page_in(direction, slot, from, prefix, max_bytes, size)?;
+        let records = if keys_only { values::without_values(page) } else { self.with_values(slot, page) }?;
+        Ok(ScanPage { records, last })
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {

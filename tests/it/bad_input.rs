@@ -297,7 +297,7 @@ fn forged_gossip_does_not_hide_a_dead_member() {
 const ROUNDS: usize = 25;
 
 /// All methods whose requests have fields, except those that stop the node.
-const METHODS: [&str; 20] = [
+const METHODS: [&str; 21] = [
     "/thrifty.location.v1.LocationService/GetLayout",
     "/thrifty.location.v1.LocationService/Locate",
     "/thrifty.location.v1.LocationService/Status",
@@ -315,6 +315,7 @@ const METHODS: [&str; 20] = [
     "/thrifty.store.v1.StoreService/Delete",
     "/thrifty.store.v1.StorePeerService/Link",
     "/thrifty.store.v1.StorePeerService/PullSegment",
+    "/thrifty.store.v1.StorePeerService/FindEmptySegments",
     "/thrifty.store.v1.StorePeerService/CompareDigests",
     "/thrifty.store.v1.StorePeerService/ConfirmGarbage",
     "/thrifty.store.v1.StorePeerService/ForgetGarbage",

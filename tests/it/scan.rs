@@ -368,3 +368,35 @@ fn keys_come_in_order_over_grpc_and_http_and_in_the_tools() {
     tool(&["get", "--prefix", "odd/"]).fails(1, &["no key begins with"]);
     assert_eq!(tool(&["ls", "-d", "/"]).ok(), "even/\nleaf\n");
 }
+
+#[test]
+fn repeated_listing_of_few_keys_has_each_new_one_while_nodes_fail_join_and_leave() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let (client, mut written) = (rig.client(&addresses(&nodes)), BTreeSet::new());
+    let options = || ScanOptions { prefix: "few/".into(), ..ScanOptions::default() };
+    let mut write_and_list = || {
+        for _ in 0..3 {
+            assert_eq!(keys(&rig.wait(all(&client, options()))), written);
+            let key = format!("few/{}", written.len());
+            rig.wait(client.put(key.clone(), "")).unwrap();
+            written.insert(key);
+            assert_eq!(
+                rig.wait(in_order(&client, options(), Order::ascending())),
+                Vec::from_iter(written.clone())
+            );
+        }
+    };
+    write_and_list();
+    nodes[2].kill();
+    write_and_list();
+    let restarted = nodes.pop().unwrap().start_again();
+    write_and_list();
+    nodes.extend([rig.join("4", &restarted.address()), restarted]);
+    write_and_list();
+    rig.settled(&nodes);
+    nodes[1].interrupt();
+    write_and_list();
+    nodes[1].ends_well();
+    write_and_list();
+}

@@ -1,6 +1,6 @@
 //! Watches of keys: from Rust, over HTTP, and with `storectl`.
 
-use crate::rig::http::{ask, connect};
+use crate::rig::http::{ask, connect, metrics};
 use crate::rig::{LONGEST, Node, Rig, Signal, addresses, keys_of, until};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -224,4 +224,37 @@ fn user_watches_only_its_keys_until_it_is_removed() {
     assert_eq!(until_synced(&rig, &mut watch), ["Reset", "jobs/1=new"]);
     user(&["rm", "jobs"]);
     assert!(is_denied(&mut watch));
+}
+
+#[test]
+fn watches_of_one_prefix_share_their_memory_and_keep_their_own_pace_and_markers() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let [client, slow_client] = [(); 2].map(|()| rig.client(&[node.address()]));
+    let put = |key: &str, value: String| rig.wait(client.put(key.to_owned(), value)).unwrap();
+    let memory = || metrics(&node)["thrifty_watch_memory_bytes"] as u64;
+    (0..20).for_each(|key| _ = put(&format!("f/{key}"), "1".into()));
+    let mut first = client.watch_prefix("f/");
+    let (listed, of_one) = (until_synced(&rig, &mut first), memory());
+    let mut others = [&client, &client, &slow_client].map(|client| client.watch_prefix("f/"));
+    others.iter_mut().for_each(|watch| assert_eq!(until_synced(&rig, watch), listed));
+    until("the node remembers each key once", || (memory() <= of_one).then_some(()));
+
+    let [mut quick, gone, mut slow] = others;
+    let options = WatchOptions { marker: gone.marker().into(), ..WatchOptions::default() };
+    drop((first, gone));
+    // This is more than the buffers of a connection hold.
+    for _ in 0..40 {
+        put("f/0", "x".repeat(1 << 20));
+        assert!(matches!(event(&rig, &mut quick), Ok(Event::Put(..))));
+    }
+    put("f/0", "last".into());
+    assert_eq!(next(&rig, &mut quick), "f/0=last");
+    let earlier = std::iter::repeat_with(|| event(&rig, &mut slow).unwrap())
+        .take_while(|event| !matches!(event, Event::Put(_, found) if found.value == "last"));
+    assert!(earlier.count() < 40);
+    let mut again = client.watch_with(Scope::Prefix("f/".into()), options);
+    assert_eq!(until_synced(&rig, &mut again), ["f/0=last"]);
+    drop((quick, slow, again));
+    until("the node has forgotten the keys", || (memory() == 0).then_some(()));
 }

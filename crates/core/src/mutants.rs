@@ -168,6 +168,28 @@ mutants! {
         ExpiryUnwatched,
     }
 
+    /// The bugs that the simulator has to find with scans that skip empty segments.
+    SURVEYS {
+        /// A scan at QUORUM skips a segment that one owner calls empty.
+        EmptyByOne,
+        /// A segment stays empty in a bitmap if repair or handoff brings its first record.
+        BitmapMissesCopies,
+        /// A replica calls a segment empty that it has lost.
+        LostSegmentEmpty,
+        /// A replica keeps its bitmaps when it gets other slots.
+        BitmapOfOtherSlots,
+    }
+
+    /// The bugs that the simulator has to find with clients that share a watch.
+    SHARED_WATCHES {
+        /// A subscriber joins a watch as if it had the same values.
+        JoinedWithoutComparing,
+        /// A subscriber that has missed changes gets the marker of its watch.
+        MarkerAheadOfSubscriber,
+        /// A subscriber that has missed changes is synced with its watch.
+        SyncedWhileBehind,
+    }
+
     /// The bugs that the simulator has to find in rings of which some or all members keep no data.
     WITHOUT_DATA {
         /// A ring that keeps data changes its owners without waiting for the old ones.
@@ -456,6 +478,8 @@ mutants! {
 
     // Each of these has a scenario of the model, or a test of its own.
     _ {
+        /// A subscriber gets the result of a read that began before it joined.
+        ReadFromBeforeJoining,
         /// The last request of a flow begins first.
         QueueReorders,
         /// After a refusal and a pause, a coordinator takes the very next stamp.

@@ -205,7 +205,7 @@ pub(super) async fn list(
     let held = holds.as_ref().map(|Extension(held)| held.clone());
     // A page without progress would hide an error that follows.
     let page_token = if asked.page_token.is_empty() { START.into() } else { asked.page_token.clone() };
-    let mut parts = store.requests.scan(asked, Some(deadline), held, &access)?;
+    let mut parts = store.requests.scan(asked, Some(deadline), held, &access).await?;
     while !page.is_enough() {
         let before = page.text.len();
         match parts.next().await {

@@ -306,26 +306,30 @@ impl Records {
         most: usize,
         size: impl Fn(&[u8], &[u8]) -> usize,
     ) -> Result<Vec<Keyed>, StorageError> {
-        self.page_in(Direction::Forward, slot, from, most, size)
+        Ok(self.page_in(Direction::Forward, slot, from, &[], most, size)?.0)
     }
 
-    /// The same in either direction.
+    /// The same in either direction, as far as the keys have `key_prefix`. Also returns whether these are all.
     pub(super) fn page_in(
         &self,
         direction: Direction,
         slot: Slot,
         from: Bound<&[u8]>,
+        key_prefix: &[u8],
         most: usize,
         size: impl Fn(&[u8], &[u8]) -> usize,
-    ) -> Result<Vec<Keyed>, StorageError> {
+    ) -> Result<(Vec<Keyed>, bool), StorageError> {
+        let is_wanted = |key: &[u8]| key_prefix.is_empty() || key.starts_with(key_prefix);
         // These overfill the page by themselves, unless they are all. So it ends before the first one that is missing.
-        let (mut copied, mut total) = (Vec::new(), 0_usize);
+        let (mut copied, mut total, mut count) = (Vec::new(), 0_usize, 0);
         let recent = self.recent.read();
         let tables = recent.memtables().filter_map(|memtable| memtable.table(slot));
         let mut merged = Table::merged(tables, direction, from);
-        while total <= most
-            && let Some((key, record)) = merged.next()
+        // The first record always fits.
+        while (total <= most || count < 2)
+            && let Some((key, record)) = merged.next().filter(|(key, _)| is_wanted(key))
         {
+            count += usize::from(!record.is_empty());
             total = total.saturating_add(if record.is_empty() { 0 } else { size(key, record) });
             copied.push((Bytes::copy_from_slice(key), Slice::from(record)));
         }
@@ -353,13 +357,15 @@ impl Records {
                 old.as_ref().is_none_or(|old: &Keyed| direction.compare(&new.0, &old.0).is_le())
             });
             let not_later = old.take_if(|old| new.as_ref().is_none_or(|new| new.0 == old.0));
-            let Some((key, record)) = new.or(not_later) else { return Ok(page) };
+            let Some((key, record)) = new.or(not_later).filter(|(key, _)| is_wanted(key)) else {
+                return Ok((page, true));
+            };
             if record.is_empty() {
                 continue;
             }
             let size = size(&key, &record);
             if size > left && !page.is_empty() {
-                return Ok(page);
+                return Ok((page, false));
             }
             left = left.saturating_sub(size);
             page.push((key, record));

@@ -1,14 +1,13 @@
 //! Reads the values that are in the journal, and finds those that are damaged. These read as [lost](Record::lost).
 
 use super::journal::ValuePointer;
-use super::records::stored_key;
+use super::records::{Keyed, stored_key};
 use super::{DiskEngine, Known};
 use crate::core::record::Record;
 use crate::core::ring::token::Slot;
 use crate::storage::StorageError;
 use crate::storage::engine::codec;
 use bytes::Bytes;
-use std::ops::Bound;
 
 /// The most damaged values that are listed. The others are found again later.
 pub(super) const MOST_DAMAGED: usize = 100_000;
@@ -86,14 +85,12 @@ impl DiskEngine {
         }
     }
 
-    /// The first records of a slot with their values.
-    pub(super) fn page(
+    /// Reads the values of a page of a slot.
+    pub(super) fn with_values(
         &self,
         slot: Slot,
-        from: Bound<&[u8]>,
-        max_bytes: usize,
+        page: Vec<Keyed>,
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        let page = self.data.records.page(slot, from, max_bytes, size)?;
         for (_, stored) in &page {
             Known::of(stored)?.pointer.into_iter().for_each(|pointer| self.data.journal.will_read(pointer));
         }
@@ -107,4 +104,14 @@ impl DiskEngine {
         }
         Ok(found)
     }
+}
+
+/// The records of a page with empty values.
+pub(super) fn without_values(page: Vec<Keyed>) -> Result<Vec<(Bytes, Record)>, StorageError> {
+    let empty = |(key, stored): Keyed| {
+        let parts = codec::parse(&stored)?;
+        let has_value = parts.value.is_some() || parts.apart.is_some();
+        Ok((key, if has_value { parts.with_value(&[]) } else { parts }.to_record()?))
+    };
+    page.into_iter().map(empty).collect()
 }

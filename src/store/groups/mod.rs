@@ -242,7 +242,7 @@ impl Groups {
         mut visit: impl FnMut(GroupName, Record) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
         let mut parts =
-            self.requests.scan_own(prefix.clone().into(), Instant::now() + 2 * DEFAULT_TIMEOUT)?;
+            self.requests.scan_own(prefix.clone().into(), Instant::now() + 2 * DEFAULT_TIMEOUT).await?;
         while let Some(part) = parts.next().await {
             for (key, record) in part?.items {
                 let group: GroupName = String::from_utf8_lossy(&key[prefix.len()..]).parse()?;

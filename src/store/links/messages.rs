@@ -112,7 +112,7 @@ pub(super) fn forward_to(
         window: window.map(convert::window_to),
         withdraw: request.operation == Operation::Cancel,
         request: Some(request_to(request)),
-        whole_record: request.operation == Operation::GetRecord,
+        whole_record: matches!(request.operation, Operation::GetRecord { .. }),
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
     }
 }
@@ -129,7 +129,7 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
     } else if forward.withdraw {
         request.operation = Operation::Cancel;
     } else if forward.whole_record {
-        request.operation = Operation::GetRecord;
+        request.operation = Operation::GetRecord { optimistic: false };
     }
     let (window, timeout_ms, deadline_us) =
         (forward.window.map(convert::window), forward.timeout_ms, forward.deadline_us);

@@ -27,6 +27,7 @@ use crate::core::replica::count::Count;
 use crate::core::request::judge::MOST_SENT;
 use crate::core::request::question::{Answer, Question, ScanPage, Stretch};
 use crate::core::ring::node::{Address, Liveness, NodeId, RingId};
+use crate::core::ring::segment_set::SegmentSet;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::channel::{self, Channel};
@@ -374,6 +375,19 @@ impl Links {
             Ok((segment, convert::page(page.page.ok_or(Malformed::Missing("a page"))?, latest)?))
         };
         Ok(answer.pages.into_iter().map(page).collect::<Result<_, _>>()?)
+    }
+
+    /// Asks another node which of its segments have no record with a prefix.
+    pub(super) async fn empty_segments(
+        self: &Arc<Self>,
+        to: NodeId,
+        epoch: Epoch,
+        prefix: Bytes,
+    ) -> Result<SegmentSet, StoreError> {
+        let (channel, ring_id) = self.for_pages(to)?;
+        let (from, to) = (id_bytes(self.ring.me.0), id_bytes(to.0));
+        let request = pb::FindEmptySegmentsRequest { ring_id, from, to, epoch, prefix };
+        Ok(SegmentSet::from_bytes(&client(channel).find_empty_segments(request).await?.into_inner().bitmap))
     }
 
     /// Asks another node how many keys these segments have.

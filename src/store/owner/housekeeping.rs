@@ -46,7 +46,7 @@ impl Owner {
         }
     }
 
-    /// Checks the wall clock, saves the clock's mark early, drops unused snapshots, and checks the free space.
+    /// Checks the wall clock, saves the clock's mark early, drops old snapshots and bitmaps, and checks the free space.
     async fn maintain(self: &Arc<Self>) {
         let mut every = self.ring.location().every(CHECK);
         loop {
@@ -65,6 +65,7 @@ impl Owner {
             // On a network disk, even reading the free space may take long.
             blocking::run(move || {
                 replica.drop_unused_snapshots(now);
+                replica.age_bitmaps();
                 space.look(&replica);
             })
             .await;

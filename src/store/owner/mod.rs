@@ -55,6 +55,8 @@ pub(crate) struct Owner {
     pages: Semaphore,
     /// Limits the threads that read them.
     page_readers: Semaphore,
+    /// Limits the threads that look for empty segments.
+    bitmap_builders: Arc<Semaphore>,
     pub(super) sending: sending::Sending,
     /// Until when its queue makes it count as [`busy`], by the steady clock.
     busy_until_ms: AtomicU64,
@@ -81,6 +83,7 @@ impl Owner {
             pullers: Arc::new(Semaphore::new(segments::MAX_PULLERS)),
             pages: Semaphore::new(scans::MAX_PAGES),
             page_readers: Semaphore::new(scans::PAGE_READERS),
+            bitmap_builders: Arc::new(Semaphore::new(scans::BITMAP_BUILDERS)),
             sending: sending::Sending::default(),
             busy_until_ms: AtomicU64::new(0),
             failed: watch::Sender::default(),

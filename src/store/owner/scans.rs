@@ -5,6 +5,7 @@ use crate::core::replica::batch::Batch;
 use crate::core::replica::count::Count;
 use crate::core::request::question::{Answer, Ask, Question, ScanPage, Stretch};
 use crate::core::ring::node::NodeId;
+use crate::core::ring::segment_set::SegmentSet;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::store::error::StoreError;
 use bytes::Bytes;
@@ -16,6 +17,10 @@ pub(super) const MAX_PAGES: usize = 64;
 
 /// The most threads that read pages. The allocator keeps some megabytes for each thread that has done so.
 pub(super) const PAGE_READERS: usize = 8;
+
+/// The most threads that build bitmaps for scans. They wait for writes, so on a stalled disk they must not be those
+/// that read pages.
+pub(super) const BITMAP_BUILDERS: usize = 2;
 
 /// An owner answers a question for the pages of many segments when it has read this many bytes, and leaves out the
 /// other segments.
@@ -47,6 +52,24 @@ impl Owner {
             Ok(Some(answers)) => answers,
             _ => later.recv().await.unwrap_or_default(),
         }
+    }
+
+    /// The segments that have no record with a prefix. If the caller gives up, a bitmap that was begun is still built
+    /// for the next one.
+    pub(in crate::store) async fn empty_segments(
+        self: &Arc<Self>,
+        epoch: Epoch,
+        prefix: Bytes,
+    ) -> Result<SegmentSet, StoreError> {
+        if let Some(empty) = self.replica()?.cached_empty_segments(epoch, &prefix) {
+            return Ok(empty);
+        }
+        let turn = self.bitmap_builders.clone().acquire_owned().await;
+        self.blocking(move |owner| {
+            let _until_built = turn;
+            owner.replica()?.empty_segments(epoch, &prefix).map_err(|refusal| owner.refused(&refusal))
+        })
+        .await
     }
 
     /// Counts the keys of segments. That may read all of them, so it counts as a page.

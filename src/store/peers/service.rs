@@ -104,6 +104,17 @@ impl StorePeerService for Peers {
         Ok(Response::new(pb::ReadPagesResponse { pages: pages.into_iter().map(page).collect() }))
     }
 
+    async fn find_empty_segments(
+        &self,
+        request: Request<pb::FindEmptySegmentsRequest>,
+    ) -> Result<Response<pb::FindEmptySegmentsResponse>, Status> {
+        let request = request.into_inner();
+        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
+        self.ring.reach(from, request.epoch).await?;
+        let empty = self.owner.empty_segments(request.epoch, convert::prefix(request.prefix)?).await?;
+        Ok(Response::new(pb::FindEmptySegmentsResponse { bitmap: empty.into_bytes().into() }))
+    }
+
     async fn count_keys(
         &self,
         request: Request<pb::CountKeysRequest>,

@@ -272,10 +272,11 @@ impl Requests {
         Ok(self.carry_out_own(call, false).await?.replies)
     }
 
-    /// Reads the records of keys through their coordinators, and returns them in the same order.
-    pub(super) async fn records(&self, keys: &[Bytes]) -> Vec<Result<Reply, StoreError>> {
+    /// Reads the records of keys, and returns them in the same order.
+    pub(super) async fn records(&self, keys: &[Bytes], optimistic: bool) -> Vec<Result<Reply, StoreError>> {
         let ((to, mut results), deadline) = (channel(), Instant::now() + DEFAULT_TIMEOUT);
-        let get = |key: &Bytes| Request::new(key.clone(), Operation::GetRecord, Consistency::Quorum);
+        let get =
+            |key: &Bytes| Request::new(key.clone(), Operation::GetRecord { optimistic }, Consistency::Quorum);
         self.begin(
             keys.iter().zip(0..).map(|(key, at)| self.call(at, get(key), deadline)).collect(),
             false,

@@ -4,12 +4,14 @@
 //! stretches of the next segments are fetched while the caller takes the current one. If the caller stops taking pages,
 //! the scan stops fetching. So a scan needs a fixed amount of memory, however much there is to scan.
 //!
-//! There are a thousand or more segments, and most have few matching keys or none. So the scan first asks each owner
-//! for the first pages of many segments in one call. It then reads only the remaining pages segment by segment.
+//! There are a thousand or more segments, and most have few matching keys or none. So the scan begins with a [`survey`],
+//! and skips the empty ones. It asks each owner for the first pages of many others in one call. It then reads only the
+//! remaining pages segment by segment.
 //!
 //! An [`ordered`] scan reads all segments at the same time instead.
 
 mod ordered;
+mod survey;
 
 use super::{Requests, check_unreserved};
 use crate::core::coordinator::{self, Operation, Request};
@@ -52,7 +54,7 @@ pub(in crate::store) const GROUP: usize = 256;
 /// as large, up to [`GROUP`].
 const FIRST_GROUP: usize = 4;
 
-/// The timeout of a call that reads first pages. If an owner exceeds it, the rest of the scan asks it last.
+/// The timeout of a call about many segments. If an owner exceeds it, the rest of the scan asks it last.
 const GROUP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The most groups that all scans of a node read at the same time. More would make the owners exceed [`GROUP_TIMEOUT`],
@@ -62,6 +64,9 @@ pub(super) const MAX_GROUPS: usize = 4;
 /// The most scans that a node serves at the same time. A slow caller keeps its scan running, and each scan may hold a
 /// few megabytes if values are large.
 pub(super) const MAX_SCANS: usize = 32;
+
+/// How long a further scan waits for its turn. A thousand small ones that arrive together take less.
+const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The memory that a scan reserves from the budget of the node and of its connection. It covers the pages of some
 /// owners for each segment ahead, and two messages.
@@ -175,14 +180,29 @@ impl Wanted {
         }
     }
 
-    fn step(&self, stretch: Stretch, pages: Vec<Given>, silent: &BTreeSet<NodeId>) -> coordinator::Scanning {
+    fn step(&self, stretch: Stretch, pages: Vec<Given>, asked_last: &AskedLast) -> coordinator::Scanning {
         coordinator::Scanning {
             stretch,
             is_local: self.local,
             all_databases: self.all_databases,
             pages,
-            silent: silent.iter().copied().collect(),
+            silent: asked_last.nodes().iter().copied().collect(),
         }
+    }
+}
+
+/// The owners that a scan asks only if it needs them.
+#[derive(Clone, Default)]
+struct AskedLast {
+    /// They have timed out.
+    silent: BTreeSet<NodeId>,
+    /// The survey had enough without them. That counts only while none is silent.
+    unneeded: BTreeSet<NodeId>,
+}
+
+impl AskedLast {
+    fn nodes(&self) -> &BTreeSet<NodeId> {
+        if self.silent.is_empty() { &self.unneeded } else { &self.silent }
     }
 }
 
@@ -273,7 +293,7 @@ fn too_many_scans() -> StoreError {
 impl Requests {
     /// Starts a scan, which runs as fast as the caller takes its results. `deadline` is for the whole scan, and `held`
     /// is the call's share of the memory budget.
-    pub(crate) fn scan(
+    pub(crate) async fn scan(
         self: &Arc<Self>,
         request: ScanRequest,
         deadline: Option<Instant>,
@@ -287,7 +307,7 @@ impl Requests {
         if request.all_databases {
             access.check_scan(OTHER_DATABASES.as_bytes())?;
         }
-        self.scan_any(request, deadline, held, access)
+        self.scan_any(request, deadline, held, access).await
     }
 
     /// Starts a scan of the keys of whole segments, which ends after the segment with the key number `at_least`. If too
@@ -309,7 +329,7 @@ impl Requests {
     }
 
     /// Starts a scan of reserved keys, for this node itself.
-    pub(in crate::store) fn scan_own(
+    pub(in crate::store) async fn scan_own(
         self: &Arc<Self>,
         prefix: Bytes,
         deadline: Instant,
@@ -326,10 +346,10 @@ impl Requests {
             consistency: Consistency::Quorum,
             fallback_to_one: false,
         };
-        self.scan_any(request, Some(deadline), None, &Access::FULL)
+        self.scan_any(request, Some(deadline), None, &Access::FULL).await
     }
 
-    fn scan_any(
+    async fn scan_any(
         self: &Arc<Self>,
         request: ScanRequest,
         deadline: Option<Instant>,
@@ -348,6 +368,8 @@ impl Requests {
             fallback_to_one: request.fallback_to_one,
             deadline,
         };
+        let half_left = deadline.map_or(TURN_TIMEOUT, |it| it.saturating_duration_since(Instant::now()) / 2);
+        let permit = self.turn_to_scan(Instant::now() + half_left.min(TURN_TIMEOUT)).await?;
         let (layout, page_token) = (self.ring.layout()?, request.page_token);
         let from = match request.order {
             Some(order) if order.backwards && !layout.speaks(TRANSACTIONS) => {
@@ -370,7 +392,6 @@ impl Requests {
             None => Start::BySegment(convert::page_token(&page_token, layout.segments)?),
         };
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
-        let permit = self.scans.clone().try_acquire_owned().map_err(|_none_left| too_many_scans())?;
         held.as_ref().map_or(Ok(()), |held| held.grow(HELD_BYTES))?;
         self.spawn_scan(wanted, from, limit, access, (permit, held))
     }
@@ -421,7 +442,7 @@ impl Requests {
         let (mut keys, mut after) = (0, Bytes::new());
         loop {
             let page = self
-                .stretch(&wanted, wanted.stretch(segment, after), Vec::new(), None, &BTreeSet::new())
+                .stretch(&wanted, wanted.stretch(segment, after), Vec::new(), None, &AskedLast::default())
                 .await?
                 .page;
             keys += page.records.iter().filter(|(_, record)| record.visible(now_ms).is_some()).count() as u64;
@@ -438,37 +459,46 @@ impl Requests {
         message: &mut Message,
     ) -> Result<(), Stopped> {
         let Cursor { segment: first, after } = from;
-        let mut silent = BTreeSet::new();
-        let (mut begin, mut size) = (first.index(), FIRST_GROUP);
-        while begin < segments {
-            let group = begin..segments.min(begin + size);
-            (begin, size) = (group.end, GROUP.min(size * 4));
-            let after = |index| if index == first.index() { after.clone() } else { Bytes::new() };
-            let group = group.map(|index| wanted.stretch(Segment(index as u16), after(index))).collect();
-            self.scan_group(wanted, group, segments, &mut silent, message).await?;
+        let (empty, mut asked_last) = self.survey(wanted, message).await?;
+        let after = |segment| if segment == first { after.clone() } else { Bytes::new() };
+        let all = (first.index()..segments).map(|index| Segment(index as u16));
+        let mut left = &Vec::from_iter(all.filter(|segment| !empty.contains(*segment)))[..];
+        // If most segments are empty, each of the others has about one key.
+        let is_sparse = 2 * empty.count() > segments;
+        let mut size = if is_sparse {
+            message.left.clamp(FIRST_GROUP as u64, GROUP as u64) as usize
+        } else {
+            FIRST_GROUP
+        };
+        while let Some(&last) = left.last() {
+            let (group, later) = left.split_at(size.min(left.len()));
+            (left, size) = (later, GROUP.min(size * 4));
+            let group = group.iter().map(|&segment| wanted.stretch(segment, after(segment))).collect();
+            self.scan_group(wanted, group, last, &mut asked_last, message).await?;
         }
         message.send(Bytes::new()).await
     }
 
-    /// Scans a group of consecutive segments.
+    /// Scans a group of segments. The whole scan ends with the segment `last`.
     async fn scan_group(
         self: &Arc<Self>,
         wanted: &Wanted,
         group: Vec<Stretch>,
-        segments: usize,
-        silent: &mut BTreeSet<NodeId>,
+        last: Segment,
+        asked_last: &mut AskedLast,
         message: &mut Message,
     ) -> Result<(), Stopped> {
         let began_ms = self.owner.time_of_read();
-        let mut read = self.read_ahead(wanted, &group, silent).await?;
-        let silent = Arc::new(silent.clone());
+        let mut read = self.read_ahead(wanted, &group, asked_last).await?;
+        let asked_last = Arc::new(asked_last.clone());
         let begins = group.into_iter().map(|stretch| {
             let segment = stretch.segment;
             let read = read.remove(&segment).unwrap_or_default();
-            let (requests, wanted, silent) = (self.clone(), wanted.clone(), silent.clone());
+            let (requests, wanted, asked_last) = (self.clone(), wanted.clone(), asked_last.clone());
             async move {
                 let now_ms = if read.is_empty() { requests.owner.time_of_read() } else { began_ms };
-                let scanning = async move { requests.stretch(&wanted, stretch, read, now_ms, &silent).await };
+                let scanning =
+                    async move { requests.stretch(&wanted, stretch, read, now_ms, &asked_last).await };
                 (segment, scanning.await)
             }
         });
@@ -489,7 +519,7 @@ impl Requests {
                         return Err(None);
                     }
                 }
-                let next = match (page.last, segment.index() + 1 == segments) {
+                let next = match (page.last, segment == last) {
                     (true, true) => return Ok(()),
                     (true, false) => Cursor { segment: Segment(segment.0 + 1), after: Bytes::new() },
                     (false, _) => cursor,
@@ -512,7 +542,7 @@ impl Requests {
                         wanted.stretch(segment, next.after),
                         Vec::new(),
                         self.owner.time_of_read(),
-                        &silent,
+                        &asked_last,
                     )
                     .await;
             }
@@ -530,12 +560,12 @@ impl Requests {
     }
 
     /// Reads the first pages of a group of segments from their owners, one call to each. Adds the owners that time out
-    /// to `silent`.
+    /// to `asked_last`.
     async fn read_ahead(
         &self,
         wanted: &Wanted,
         group: &[Stretch],
-        silent: &mut BTreeSet<NodeId>,
+        asked_last: &mut AskedLast,
     ) -> Result<HashMap<Segment, Vec<Given>>, StoreError> {
         let mut permit = self.scan_groups.acquire().await.ok();
         let (layout, now, liveness) =
@@ -543,7 +573,7 @@ impl Requests {
         let terms = Terms::new(wanted.consistency, wanted.fallback_to_one, now, now + GROUP_TIMEOUT);
         let mut questions: BTreeMap<NodeId, Vec<Stretch>> = BTreeMap::new();
         for stretch in group {
-            let (step, mut asks) = (wanted.step(stretch.clone(), Vec::new(), silent), Vec::new());
+            let (step, mut asks) = (wanted.step(stretch.clone(), Vec::new(), asked_last), Vec::new());
             step.start(self.ring.me, layout.clone(), terms, now, &liveness, &mut asks);
             for ask in asks {
                 if let Action::Ask(node, _, Ask::Page(stretch)) = ask {
@@ -573,7 +603,7 @@ impl Requests {
                 Ok(Err(error)) => {
                     tracing::debug!(%node, %error, "could not read the first pages from an owner")
                 }
-                Err(_elapsed) => _ = silent.insert(node),
+                Err(_elapsed) => _ = asked_last.silent.insert(node),
             }
         }
         Ok(read)
@@ -586,12 +616,12 @@ impl Requests {
         stretch: Stretch,
         read: Vec<Given>,
         now_ms: Option<u64>,
-        silent: &BTreeSet<NodeId>,
+        asked_last: &AskedLast,
     ) -> Result<Scanned, StoreError> {
         let left = wanted.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = left.unwrap_or(STRETCH_TIMEOUT).min(STRETCH_TIMEOUT);
         let direction = stretch.direction;
-        let operation = Operation::Scan(Box::new(wanted.step(stretch, read, silent)));
+        let operation = Operation::Scan(Box::new(wanted.step(stretch, read, asked_last)));
         let request = Request::new(Bytes::new(), operation, wanted.consistency);
         let request = Request { fallback_to_one: wanted.fallback_to_one, ..request };
         let reply = self.carry_out_own(self.call(0, request, Instant::now() + timeout), false).await?;
@@ -610,6 +640,19 @@ mod tests {
     use crate::core::request::change::{Change, Edit};
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
+
+    #[tokio::test(start_paused = true)]
+    async fn scan_beyond_the_limit_waits_for_its_turn_but_is_refused_before_its_deadline() {
+        let requests = member_of(ring_of(1, 1, 1)).await.requests.clone();
+        let running = requests.scans.acquire_many(MAX_SCANS as u32).await.unwrap();
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let refused = requests.scan_own(Bytes::new(), deadline).await;
+        assert!(matches!(refused, Err(StoreError::Exhausted(_))) && Instant::now() < deadline);
+        let (begun, ()) =
+            futures_util::future::join(requests.scan_own(Bytes::new(), deadline), async { drop(running) })
+                .await;
+        assert!(begun.is_ok());
+    }
 
     #[tokio::test]
     async fn page_token_of_database_0_names_no_key_of_another_but_one_that_does_is_accepted() {

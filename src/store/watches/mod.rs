@@ -1,9 +1,11 @@
 //! Watches send changes of keys to clients. [`core::watch`](crate::core::watch) decides which ones.
 //!
-//! - `serving`: the task of one watch, on the node that has its client
+//! - `serving`: the task of one client, on the node that it has called
+//! - `driver`: the task of one state machine, which the clients of the same keys share
 //! - `polls`: how that node asks the owners for hints, and how they answer
 //! - `messages`: both as protobuf messages
 
+mod driver;
 pub(crate) mod messages;
 mod polls;
 mod serving;
@@ -25,6 +27,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use serving::Serving;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -35,6 +38,9 @@ const MAX_WATCHES: usize = 5000;
 
 /// The memory in which all watches remember their keys. It is enough for a million short ones.
 const KEYS_BYTES: usize = 256 << 20;
+
+/// The memory for the keys that slow clients have missed. It is apart, so that these clients end only their own watches.
+const MISSED_BYTES: usize = 64 << 20;
 
 /// The memory for the polls that wait here, of the watches of all nodes.
 const POLLS_BYTES: usize = 128 << 20;
@@ -56,6 +62,13 @@ pub(crate) struct WatchRequest {
     pub(crate) keys_only: bool,
 }
 
+/// What clients have in common if they share a state machine.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Topic {
+    scope: Scope,
+    keys_only: bool,
+}
+
 /// A message to the client. One without events shows that the watch still works.
 #[derive(Debug)]
 pub(crate) struct Message {
@@ -74,6 +87,10 @@ pub(crate) struct Watches {
     links: Arc<Links>,
     requests: Arc<Requests>,
     stage: watch::Sender<Stage>,
+    /// The state machines that clients may join.
+    shared: Mutex<HashMap<Topic, Arc<driver::Shared>>>,
+    /// How many watches have begun.
+    begun: AtomicU64,
     /// The number of watches, not bytes.
     pub(super) count: Arc<Budget>,
     pub(super) keys: Arc<Budget>,
@@ -81,6 +98,7 @@ pub(crate) struct Watches {
     pub(super) events: AtomicU64,
     /// How many watches this node has ended because they stalled, needed too much memory, or were not read.
     pub(super) cut_off: AtomicU64,
+    missed: Arc<Budget>,
     polls: Arc<Budget>,
     last_poll: Mutex<Instant>,
     reads: Semaphore,
@@ -101,10 +119,13 @@ impl Watches {
             links,
             requests,
             stage,
+            shared: Mutex::default(),
+            begun: AtomicU64::new(0),
             count: Budget::new(MAX_WATCHES),
             keys: Budget::new(KEYS_BYTES),
             events: AtomicU64::new(0),
             cut_off: AtomicU64::new(0),
+            missed: Budget::new(MISSED_BYTES),
             polls: Budget::new(POLLS_BYTES),
             last_poll: Mutex::new(Instant::now()),
             reads: Semaphore::new(READS),
@@ -146,7 +167,8 @@ impl Watches {
             ))
         })?;
         let values = held.map_or_else(|| self.requests.budget.hold(0), |held| held.another(0))?;
-        let mut serving = Serving::new(self.clone(), scope, marker, request.keys_only, access, values)?;
+        let topic = Topic { scope, keys_only: request.keys_only };
+        let mut serving = Serving::new(self.clone(), topic, marker, access, values)?;
         let (sender, mut receiver) = mpsc::channel(1);
         let task = tokio::spawn(async move {
             let (Err(why), _counted) = (serving.run(&sender).await, counted);

@@ -1,32 +1,24 @@
-//! The task of one watch: it carries the polls and reads of the state machine, and sends its events to the client.
+//! The task of one client: it sends the events of its subscriber, and checks its permissions.
 //!
-//! It reads keys only while no events wait. So a slow client skips values, and they don't pile up in the node.
+//! A client begins with a state machine of its own. When that is synced, the client moves to the node's shared one for
+//! these keys. If there is none, or if that is far behind, its own becomes the one that later clients join.
 
-use super::{Message, Watches, marker_to};
-use crate::core::coordinator::Reply;
-use crate::core::record::Record;
-use crate::core::ring::node::NodeId;
+use super::driver::{self, Shared, State, Values, fits};
+use super::{Message, Topic, Watches, marker_to};
 use crate::core::ring::users::Level;
-use crate::core::watch::hint::{Hints, Scope};
-use crate::core::watch::{Marker, Watch, WatchAction};
+use crate::core::watch::hint::Scope;
+use crate::core::watch::{Marker, SubscriberId, Watch};
 use crate::location::access::Access;
 use crate::store::calls::Stage;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
-use crate::wire::convert;
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
-use std::collections::BTreeMap;
+use futures_util::FutureExt;
 use std::convert::Infallible;
-use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 /// A client gets a message at least this often. It keeps its marker fresh, and its connection open through proxies.
@@ -39,64 +31,45 @@ const UNREAD: Duration = Duration::from_secs(15);
 /// A message ends at this size. Its last value may exceed it.
 const MESSAGE_BYTES: usize = 256 << 10;
 
-/// The most keys that a watch reads at the same time.
-const MOST_READS: usize = 128;
-
-/// It reads fewer if their values are expected to be larger than this together.
-const READ_BYTES: usize = 4 << 20;
-
-const STALLED: &str = "too few owners of the watched keys answer this node: they are down, cut off, overloaded, or of \
-                       version 0.1.0. Continue from the last marker, at any node";
-
-/// The number of a read, and what it has found for each key.
-type Found = (u64, Vec<(Bytes, Result<Record, StoreError>)>);
-
 /// See the module's documentation.
 pub(super) struct Serving {
     watches: Arc<Watches>,
-    scope: Scope,
-    keys_only: bool,
+    id: SubscriberId,
+    topic: Topic,
     access: Access,
-    watch: Watch,
-    /// The poll that each owner has, with its number.
-    polls: BTreeMap<NodeId, (u64, BoxFuture<'static, Option<Hints>>)>,
-    reads: FuturesUnordered<BoxFuture<'static, Found>>,
-    /// The number of keys in `reads`.
-    reading: usize,
-    /// The expected size of a value. It grows at once and shrinks slowly.
-    value_bytes: usize,
-    /// The memory of the state machine.
-    keys: Held,
-    /// The memory for the values in its events.
-    values: Held,
+    shared: Arc<Shared>,
+    news: watch::Receiver<Option<StoreError>>,
+    /// Whether no other client can join its state machine yet.
+    is_private: bool,
+    /// The memory for the keys that it has missed.
+    missed: Held,
 }
 
 impl Serving {
     pub(super) fn new(
         watches: Arc<Watches>,
-        scope: Scope,
+        topic: Topic,
         marker: Marker,
-        keys_only: bool,
         access: Access,
         values: Held,
     ) -> Result<Self, StoreError> {
-        check(&access, &scope)?;
-        let (watch, keys) =
-            (Watch::start(scope.clone(), marker, watches.ring.layout()?), watches.keys.hold(0)?);
-        let (polls, reads, reading, value_bytes) =
-            (BTreeMap::new(), FuturesUnordered::new(), 0, MESSAGE_BYTES);
+        check(&access, &topic.scope)?;
+        let (id, missed) =
+            (SubscriberId(watches.begun.fetch_add(1, Ordering::Relaxed)), watches.missed.hold(0)?);
+        let state = State {
+            watch: Watch::start(id, topic.scope.clone(), marker, watches.ring.layout()?),
+            values: [(id, Values { held: values, refused: None })].into(),
+        };
+        let shared = driver::start(watches.clone(), state, topic.keys_only)?;
         Ok(Serving {
             watches,
-            scope,
-            keys_only,
+            id,
+            topic,
             access,
-            watch,
-            polls,
-            reads,
-            reading,
-            value_bytes,
-            keys,
-            values,
+            news: shared.news.clone(),
+            shared,
+            is_private: true,
+            missed,
         })
     }
 
@@ -105,28 +78,22 @@ impl Serving {
         &mut self,
         client: &mpsc::Sender<(Message, Held)>,
     ) -> Result<Infallible, StoreError> {
-        let (mut layouts, mut stage, mut sent) =
-            (self.watches.ring.location().watch(), self.watches.stage.subscribe(), Instant::now());
+        let (mut stage, mut sent) = (self.watches.stage.subscribe(), Instant::now());
         let mut stopping = pin!(stage.wait_for(|stage| *stage != Stage::Open).map(drop));
         let mut timer = pin!(sleep_until(sent));
         loop {
             tokio::task::coop::consume_budget().await;
-            let due = self.advance()?;
-            let has_message = self.watch.has_events() || sent.elapsed() >= HEARTBEAT;
+            if self.is_private {
+                self.share();
+            }
+            let has_message =
+                self.has_events().map_err(|why| self.cut_off(why))? || sent.elapsed() >= HEARTBEAT;
             if client.capacity() == 0 && sent.elapsed() >= UNREAD {
                 return Err(self.cut_off(StoreError::Unavailable(format!(
                     "the client has read nothing for {UNREAD:?}, so its watch has ended. Continue from the last marker"
                 ))));
             }
-            timer.as_mut().reset(due.min(sent + if has_message { UNREAD } else { HEARTBEAT }));
-            let answered = poll_fn(|context| {
-                let mut all = self.polls.iter_mut();
-                let first = all.find_map(|(owner, (number, poll))| match poll.poll_unpin(context) {
-                    Poll::Ready(hints) => Some((*owner, *number, hints)),
-                    Poll::Pending => None,
-                });
-                first.map_or(Poll::Pending, Poll::Ready)
-            });
+            timer.as_mut().reset(sent + if has_message { UNREAD } else { HEARTBEAT });
             tokio::select! {
                 biased;
                 () = &mut stopping => {
@@ -137,90 +104,80 @@ impl Serving {
                     sent = Instant::now();
                 }
                 () = client.closed() => return Err(StoreError::unavailable("the client is gone")),
-                Some(found) = self.reads.next() => self.take(found)?,
-                (owner, number, hints) = answered => {
-                    self.polls.remove(&owner);
-                    self.watch.answered(owner, number, hints, self.watches.ring.now());
-                }
-                Ok(()) = layouts.changed() => {}
+                news = self.news.changed() => news.map_err(|_panicked| {
+                    StoreError::Internal("an internal error on this node has ended the watch".into())
+                })?,
                 () = &mut timer => {}
             }
         }
     }
 
-    /// Starts the polls and reads that are due. Returns when to call this again at the latest.
-    fn advance(&mut self) -> Result<Instant, StoreError> {
-        let (now, now_ms, mut actions) =
-            (self.watches.ring.now(), self.watches.ring.location().ring_time().now_ms, Vec::new());
-        let mut reads = 0;
-        if !self.watch.has_events() {
-            self.values.resize(0);
-            reads = (READ_BYTES / self.value_bytes).clamp(1, MOST_READS).saturating_sub(self.reading);
+    /// Moves to the node's state machine for these keys, or offers its own as that, unless it is too early.
+    fn share(&mut self) {
+        let own = self.shared.clone();
+        let mut state = own.state.lock();
+        if !state.watch.may_join() {
+            return;
         }
-        self.watch.installed(self.watches.ring.layout()?);
-        let due = self.watch.advance(now, now_ms, reads, &mut actions);
-        if self.watch.has_stalled(now) {
-            return Err(self.cut_off(StoreError::unavailable(STALLED)));
+        self.is_private = false;
+        let other =
+            self.watches.shared.lock().entry(self.topic.clone()).or_insert_with(|| own.clone()).clone();
+        if Arc::ptr_eq(&own, &other) {
+            return;
         }
-        if self.keys.grow(self.watch.bytes().saturating_sub(self.keys.bytes())).is_err() {
-            return Err(self.cut_off(StoreError::exhausted(
-                "the watches of this node cover as many keys as it can remember: use a longer prefix, or another node",
-            )));
+        // No other client can find a private state, so the order of these locks is safe.
+        let mut theirs = other.state.lock();
+        let is_running = !theirs.values.is_empty() && other.news.has_changed().is_ok();
+        if !is_running || !theirs.watch.adopt(&mut state.watch, self.watches.ring.now()) {
+            self.watches.shared.lock().insert(self.topic.clone(), own.clone());
+            return;
         }
-        self.keys.resize(self.watch.bytes());
-        for action in actions {
-            match action {
-                WatchAction::Poll(owner, number, poll) => {
-                    self.polls.insert(owner, (number, self.watches.clone().poll(owner, poll).boxed()));
-                }
-                WatchAction::Read(number, keys) => {
-                    self.reading += keys.len();
-                    self.reads.push(read(self.watches.clone(), number, keys).boxed());
-                }
-            }
-        }
-        Ok(self.watches.ring.at(due))
+        theirs.values.extend(std::mem::take(&mut state.values));
+        drop((state, theirs));
+        own.wake.notify_one();
+        other.wake.notify_one();
+        (self.news, self.shared) = (other.news.clone(), other);
     }
 
-    /// Passes on what a read has found. A value for which there is no memory is read again later.
-    fn take(&mut self, (number, found): Found) -> Result<(), StoreError> {
-        self.reading -= found.len();
-        let now = self.watches.ring.now();
-        for (key, mut record) in found {
-            if let Some(value) = record.as_mut().ok().and_then(|record| record.value.as_mut()) {
-                self.value_bytes = value.len().max(self.value_bytes - self.value_bytes / 16);
-                if self.keys_only {
-                    *value = Bytes::new();
-                } else if let Err(status) = self.values.grow(value.len()) {
-                    record = Err(status.into());
-                }
-            }
-            let failed = record.as_ref().err().map(|why| {
-                format!("the key \"{:.200}\" can't be read: {why}", key.escape_ascii().to_string())
-            });
-            self.watch.read(number, key, record.ok(), now);
-            if let Some(why) = failed.filter(|_| self.watch.has_stalled(now)) {
-                check(&self.access, &self.scope)?;
-                return Err(self.cut_off(StoreError::Unavailable(why)));
-            }
+    /// Whether events wait for the client. Fails if its watch can't go on.
+    fn has_events(&mut self) -> Result<bool, StoreError> {
+        if let Some(why) = self.news.borrow_and_update().clone() {
+            // The error may name a key.
+            check(&self.access, &self.topic.scope)?;
+            return Err(why);
         }
-        Ok(())
+        let State { watch, values } = &*self.shared.state.lock();
+        if let Some(why) = &values[&self.id].refused
+            && watch.is_starved(self.id)
+        {
+            return Err(StoreError::Unavailable(format!("a watched value can't be read: {why}")));
+        }
+        if !fits(&self.missed, watch.missed_bytes(self.id)) {
+            return Err(StoreError::unavailable(
+                "the client is further behind than this node can remember. Continue from the last marker",
+            ));
+        }
+        Ok(watch.has_events(self.id))
     }
 
     /// The next message, with the memory for it.
     fn message(&mut self) -> Result<(Message, Held), StoreError> {
         // The user may have lost the right since the watch began.
-        check(&self.access, &self.scope)?;
-        let (events, marker) = self.watch.take_events(MESSAGE_BYTES);
-        self.watches.events.fetch_add(events.len() as u64, Ordering::Relaxed);
-        let message = Message {
-            events,
-            marker: marker_to(marker, &self.scope),
-            epoch: self.watches.ring.layout()?.epoch,
-        };
+        check(&self.access, &self.topic.scope)?;
+        let epoch = self.watches.ring.layout()?.epoch;
+        let mut state = self.shared.state.lock();
+        let (events, marker) = state.watch.take_events(self.id, MESSAGE_BYTES, self.watches.ring.now());
+        let (marker, queued) = (marker.clone(), &state.values[&self.id].held);
         // The memory for all events goes with the last of them.
-        let bytes = if self.watch.has_events() { 0 } else { self.values.bytes() };
-        Ok((message, self.values.another_beyond(bytes)))
+        let held = queued.another_beyond(if state.watch.has_events(self.id) { 0 } else { queued.bytes() });
+        queued.resize(queued.bytes() - held.bytes());
+        let has_reads = state.watch.has_queued_reads();
+        drop(state);
+        if has_reads {
+            self.shared.wake.notify_one();
+        }
+        self.watches.events.fetch_add(events.len() as u64, Ordering::Relaxed);
+        Ok((Message { events, marker: marker_to(&marker, &self.topic.scope), epoch }, held))
     }
 
     fn cut_off(&self, why: StoreError) -> StoreError {
@@ -229,21 +186,24 @@ impl Serving {
     }
 }
 
+impl Drop for Serving {
+    fn drop(&mut self) {
+        let mut state = self.shared.state.lock();
+        state.watch.unsubscribe(self.id);
+        state.values.remove(&self.id);
+        if state.values.is_empty() {
+            let mut all = self.watches.shared.lock();
+            if all.get(&self.topic).is_some_and(|it| Arc::ptr_eq(it, &self.shared)) {
+                all.remove(&self.topic);
+            }
+            self.shared.wake.notify_one();
+        }
+    }
+}
+
 fn check(access: &Access, scope: &Scope) -> Result<(), StoreError> {
     Ok(match scope {
         Scope::Key(key) => access.check(Level::Read, key),
         Scope::Prefix(prefix) => access.check_scan(prefix),
     }?)
-}
-
-/// Reads keys through their coordinators. There, a read waits until the write has ended that caused the hint.
-async fn read(watches: Arc<Watches>, number: u64, mut keys: Vec<Bytes>) -> Found {
-    let _permits = watches.reads.acquire_many(keys.len() as u32).await;
-    // No owner has a key that is invalid.
-    keys.retain(|key| convert::key(key).is_ok());
-    let records = watches.requests.records(&keys).await.into_iter().map(|ended| match ended {
-        Err(StoreError::NotFound) => Ok(Record::as_read(None, 0)),
-        ended => ended.map(Reply::into_record),
-    });
-    (number, keys.into_iter().zip(records).collect())
 }

@@ -1298,6 +1298,33 @@ pub struct ReadPagesResponse {
     #[prost(message, repeated, tag = "1")]
     pub pages: ::prost::alloc::vec::Vec<SegmentPage>,
 }
+/// See StorePeerService.FindEmptySegments.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindEmptySegmentsRequest {
+    /// The ring's id: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub ring_id: ::prost::bytes::Bytes,
+    /// The caller's id: 16 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub from: ::prost::bytes::Bytes,
+    /// The id of the node that is meant to answer: 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub to: ::prost::bytes::Bytes,
+    /// The caller's epoch.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+    /// The prefix of the scan; empty = all keys.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub prefix: ::prost::bytes::Bytes,
+}
+/// See StorePeerService.FindEmptySegments.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindEmptySegmentsResponse {
+    /// Segments that the node has whole, and that have no record with the prefix. It may leave out any of them. Segment n
+    /// is the bit of value 1 \<\< (n % 8) in byte n / 8. Missing bytes are 0.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub bitmap: ::prost::bytes::Bytes,
+}
 /// Records of one segment.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SegmentPage {
@@ -3718,6 +3745,36 @@ pub mod store_peer_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the segments that a scan can skip. Refused unless the called node has installed exactly this epoch.
+        pub async fn find_empty_segments(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindEmptySegmentsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindEmptySegmentsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StorePeerService/FindEmptySegments",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "thrifty.store.v1.StorePeerService",
+                        "FindEmptySegments",
+                    ),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Counts the keys of some segments.
         pub async fn count_keys(
             &mut self,
@@ -3880,6 +3937,14 @@ pub mod store_peer_service_server {
             request: tonic::Request<super::ReadPagesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReadPagesResponse>,
+            tonic::Status,
+        >;
+        /// Returns the segments that a scan can skip. Refused unless the called node has installed exactly this epoch.
+        async fn find_empty_segments(
+            &self,
+            request: tonic::Request<super::FindEmptySegmentsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindEmptySegmentsResponse>,
             tonic::Status,
         >;
         /// Counts the keys of some segments.
@@ -4115,6 +4180,55 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadPagesSvc(inner);
+                        let codec = crate::wire::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StorePeerService/FindEmptySegments" => {
+                    #[allow(non_camel_case_types)]
+                    struct FindEmptySegmentsSvc<T: StorePeerService>(pub Arc<T>);
+                    impl<
+                        T: StorePeerService,
+                    > tonic::server::UnaryService<super::FindEmptySegmentsRequest>
+                    for FindEmptySegmentsSvc<T> {
+                        type Response = super::FindEmptySegmentsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindEmptySegmentsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StorePeerService>::find_empty_segments(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FindEmptySegmentsSvc(inner);
                         let codec = crate::wire::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

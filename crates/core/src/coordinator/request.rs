@@ -27,7 +27,10 @@ pub enum Operation {
     /// Read only what this node holds itself, which may be stale.
     GetLocal,
     /// Read its record, also if that is deleted or has expired.
-    GetRecord,
+    GetRecord {
+        /// Whether another owner may try it first, as for a get. That is in vain while the key is being written.
+        optimistic: bool,
+    },
     /// Put, delete, increment or touch it.
     Change(Change),
     /// Run a [program](Mutation::Program) on it.
@@ -57,7 +60,7 @@ pub struct Scanning {
     pub is_local: bool,
     /// The pages that owners have sent already, with their epochs.
     pub pages: Vec<(NodeId, Epoch, ScanPage)>,
-    /// The owners that did not answer lately. They are asked last.
+    /// The owners to ask last, such as those that did not answer lately.
     pub silent: Vec<NodeId>,
     /// Whether a scan of database 0 also shows the keys of the [others](crate::record::database).
     pub all_databases: bool,
@@ -210,7 +213,7 @@ impl Request {
             Operation::Change(Change { condition: None, edit: Edit::Put { .. } | Edit::Delete }) => false,
             Operation::Change(_) | Operation::Run(_) | Operation::Unlock => true,
             Operation::Transact(_) | Operation::Step(..) | Operation::Sweep => true,
-            Operation::Get | Operation::GetLocal | Operation::GetRecord => false,
+            Operation::Get | Operation::GetLocal | Operation::GetRecord { .. } => false,
             Operation::Look(_) | Operation::Cancel | Operation::Scan(_) => false,
         }
     }

@@ -23,7 +23,7 @@ use crate::record::clock::Stamp;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, Record, Version};
 use crate::replica::digest::{Digest, Held, Parts, part_of};
 use crate::replica::healing::Lost;
-use crate::request::question::ScanPage;
+use crate::request::question::{Direction, ScanPage, Stretch};
 use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -259,6 +259,11 @@ pub trait Engine: Send + Sync + 'static {
         }
     }
 
+    /// The first records of a stretch. The default takes up to three seeks, and may read a page of other keys.
+    fn page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
+        page_by_scans(self, slot, stretch)
+    }
+
     /// Removes all records of a slot. Records that are merged meanwhile may or may not remain, and a crash may leave
     /// some. That is harmless: a slot is dropped only when it is no longer used, and again at the next start if it
     /// still exists.
@@ -360,6 +365,38 @@ pub trait Engine: Send + Sync + 'static {
     }
 }
 
+/// The default of [`Engine::page`].
+fn page_by_scans(
+    engine: &(impl Engine + ?Sized),
+    slot: Slot,
+    stretch: &Stretch,
+) -> Result<ScanPage, StorageError> {
+    let (Stretch { prefix, direction, max_bytes, .. }, start) = (stretch, stretch.start());
+    let from = start.as_ref().map(|key| &key[..]);
+    let outline = |from: Bound<&[u8]>, max_bytes| match direction {
+        Direction::Forward => engine.outline(slot, from, max_bytes),
+        Direction::Backward => engine.outline_backward(slot, from, max_bytes),
+    };
+    let is_next = |from: Bound<&[u8]>| {
+        // A size of 0 returns one record.
+        Ok::<_, StorageError>(outline(from, 0)?.first().is_some_and(|(key, _)| key.starts_with(prefix)))
+    };
+    let mut records = match prefix.is_empty() || is_next(from)? {
+        true if stretch.keys_only => outline(from, *max_bytes)?,
+        true => engine.scan(slot, from, *max_bytes)?,
+        false => Vec::new(),
+    };
+    // Keys with the same prefix follow each other. So if this page contains a key without it, the stretch ends here.
+    // Otherwise the key after the page decides.
+    let found = records.len();
+    records.retain(|(key, _)| key.starts_with(prefix));
+    let last = match records.last().filter(|_| records.len() == found) {
+        Some((key, _)) => !is_next(Bound::Excluded(key))?,
+        None => true,
+    };
+    Ok(ScanPage { records, last })
+}
+
 /// Implements methods by calling those of `self.$inner()`. A method with `=> call` goes through `self.hook`.
 macro_rules! forward {
     ($inner:ident: $($name:ident($($arg:ident: $type:ty),*) -> $result:ty $(=> $call:expr)?;)*) => {$(
@@ -387,6 +424,7 @@ impl<E: Engine + ?Sized> Engine for Arc<E> {
         scan(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
         outline(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
         outline_backward(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
+        page(slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError>;
         drop_slot(slot: Slot) -> Result<(), StorageError>;
         forget(dead: &[Dead]) -> Result<(), StorageError>;
         slots() -> Vec<(Slot, SlotStats)>;

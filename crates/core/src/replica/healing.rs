@@ -128,6 +128,7 @@ impl<E: Engine> Replica<E> {
         self.notes().raise_horizon(stamp);
         self.engine.healed(slots)?;
         self.lost.store(Arc::new(self.engine.lost()));
+        self.bitmaps().clear();
         Ok(())
     }
 

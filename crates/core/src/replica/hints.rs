@@ -5,11 +5,12 @@ use super::{Refusal, Replica};
 use crate::record::Version;
 use crate::replica::engine::Engine;
 use crate::request::question::{Direction, Stretch};
+use crate::ring::segment_set::SegmentSet;
 use crate::watch::hint::{Extent, Hint, Hints, Listed, Poll, RingKey, Scope};
 use bytes::Bytes;
 use std::sync::{MutexGuard, PoisonError};
 
-/// The most segments in one page of a listing. Each may need a read from the disk, even if it has no such key.
+/// The most segments that one page of a listing reads. Each may need the disk, even if it has no such key.
 const SEGMENTS: usize = 256;
 
 impl<E: Engine> Replica<E> {
@@ -28,7 +29,7 @@ impl<E: Engine> Replica<E> {
     /// Answers a poll at once, with about `max_bytes` of changes and as many of listed records; `None` without a log.
     /// Blocks only if the poll asks for a listing.
     pub fn hints(&self, poll: &Poll, max_bytes: usize) -> Result<Option<Hints>, Refusal> {
-        // The position comes before the listing, so that no record is missing from both.
+        // The position comes before the listing and its bitmap, so that no record is missing from both.
         let Some(from) = poll.from.or_else(|| self.change_log().as_ref().map(ChangeLog::end)) else {
             return Ok(None);
         };
@@ -46,8 +47,13 @@ impl<E: Engine> Replica<E> {
     }
 
     fn list(&self, scope: &Scope, (first, after): &RingKey, max_bytes: usize) -> Result<Listed, Refusal> {
-        let (layout, is_key) = (self.layout(), matches!(scope, Scope::Key(_)));
-        let segments = scope.segments(&layout).filter(|segment| segment >= first);
+        let (layout, empty) = self.read_at_one_layout(|_| match scope {
+            Scope::Key(_) => (self.layout(), SegmentSet::default()),
+            Scope::Prefix(prefix) => (self.layout(), self.find_empty(prefix)),
+        });
+        let is_key = matches!(scope, Scope::Key(_));
+        let segments =
+            scope.segments(&layout).filter(|segment| segment >= first && !empty.contains(*segment));
         let (mut hints, mut bytes) = (Vec::new(), 0);
         for (count, slot) in segments.filter_map(|segment| layout.slot(self.me, segment)).enumerate() {
             let segment = self.check_whole(slot)?.segment;

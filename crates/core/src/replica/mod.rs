@@ -31,13 +31,15 @@
 //! compare what they hold: in [`repair`] regularly, and in [`handoff`] when a node gets new segments. [`collection`]
 //! decides when deleted keys are forgotten. The [`change_log`] tells watches what was stored. [`healing`]
 //! replaces segments that the disk has lost. [`leftovers`] saves what a node has copied before its join was aborted.
-//! [`snapshots`] serves backups. [`backlog`] decides which writes share a commit.
+//! [`snapshots`] serves backups. [`backlog`] decides which writes share a commit. [`bitmaps`] tell scans and watches
+//! which segments to skip.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
 
 pub mod backlog;
 pub mod batch;
+pub mod bitmaps;
 pub mod change_log;
 pub mod collection;
 pub mod count;
@@ -162,6 +164,7 @@ pub struct Replica<E> {
     /// Taken shared from a merge to its notes, and exclusively to read the notes. So they lack no visible record.
     noting: RwLock<()>,
     change_log: Mutex<Option<ChangeLog>>,
+    bitmaps: Mutex<bitmaps::Bitmaps>,
     expiries: count::Expiries,
     /// What the engine has [lost](Engine::lost).
     lost: ArcSwap<Lost>,
@@ -225,6 +228,7 @@ impl<E: Engine> Replica<E> {
             clock: Mutex::new(clock),
             unsynced: Mutex::default(),
             change_log: Mutex::default(),
+            bitmaps: Mutex::default(),
             expiries: count::Expiries::default(),
             kept: Mutex::default(),
             shelf: snapshots::Shelf::default(),
@@ -328,6 +332,7 @@ impl<E: Engine> Replica<E> {
         let installed = self.layout();
         if layout.ring != installed.ring || layout.epoch > installed.epoch {
             self.shelf.count_change();
+            self.drop_bitmaps_for(&installed, &layout);
             self.installed.store(layout.clone());
             // Watches notice by themselves if an owner gets new slots, but not if it gets old ones.
             let is_old = |slot: &Slot| {
@@ -563,6 +568,7 @@ impl<E: Engine> Replica<E> {
             return Ok(Vec::new());
         };
         self.clock().observe(newest);
+        self.bitmaps().note(entries);
         let number = self.engine.needs_sync().then(|| self.unsynced().begin(entries));
         let noting = self.noting.read().unwrap_or_else(PoisonError::into_inner);
         let merged = self.engine.merge(entries);

@@ -6,7 +6,7 @@ use crate::record::{Record, Version};
 use crate::replica::digest::Fingerprints;
 use crate::replica::engine::{Engine, StorageError};
 use crate::replica::handoff::Wanted;
-use crate::request::question::{Answer, Direction, PROBE_BYTES, ScanPage, Stretch, prefix_end};
+use crate::request::question::{Answer, ScanPage, Stretch};
 use crate::ring::layout::{Layout, Phase};
 use crate::ring::token::{Epoch, Segment, Slot, Token};
 use bytes::Bytes;
@@ -32,37 +32,7 @@ impl<E: Engine> Replica<E> {
 
     /// The same, whether or not its records are durable.
     pub(super) fn scan_page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
-        let Stretch { prefix, after, direction, max_bytes, .. } = stretch;
-        let end = (*direction == Direction::Backward).then(|| prefix_end(prefix)).flatten();
-        let from = match (direction, &end) {
-            (Direction::Forward, _) if after.is_empty() || after < prefix => Bound::Included(&prefix[..]),
-            (_, Some(end)) if after.is_empty() || after > end => Bound::Excluded(&end[..]),
-            _ if after.is_empty() => Bound::Unbounded,
-            _ => Bound::Excluded(&after[..]),
-        };
-        let outline = |from: Bound<&[u8]>, max_bytes| match direction {
-            Direction::Forward => self.engine.outline(slot, from, max_bytes),
-            Direction::Backward => self.engine.outline_backward(slot, from, max_bytes),
-        };
-        let is_next = |from: Bound<&[u8]>| {
-            // A size of 0 returns one record.
-            Ok::<_, StorageError>(outline(from, 0)?.first().is_some_and(|(key, _)| key.starts_with(prefix)))
-        };
-        let is_probe = stretch.keys_only && *max_bytes == PROBE_BYTES;
-        // Most segments have no key with the prefix. This avoids reading a page of other keys there.
-        let mut records = match is_probe || prefix.is_empty() || is_next(from)? {
-            true if stretch.keys_only => outline(from, *max_bytes)?,
-            true => self.engine.scan(slot, from, *max_bytes)?,
-            false => Vec::new(),
-        };
-        // Keys with the same prefix follow each other. So if this page contains a key without it, the part ends here.
-        // Otherwise the key after the page decides.
-        let found = records.len();
-        records.retain(|(key, _)| key.starts_with(prefix));
-        let last = match records.last().filter(|_| records.len() == found) {
-            Some((key, _)) => !is_probe && !is_next(Bound::Excluded(key))?,
-            None => true,
-        };
+        let ScanPage { mut records, last } = self.engine.page(slot, stretch)?;
         for (key, record) in &mut records {
             // The value of an intent says whether the key has a value.
             if stretch.keys_only && record.is_intent() {

@@ -5,11 +5,12 @@
 //! round reads the segments that hold the horizon back, and others that will soon do so.
 //!
 //! Each segment is read [stretch by stretch](super::scan), as in any scan. So a key that exists all the time is
-//! returned once, also while the ring changes. Only keys are read here, because the first value of each segment could
-//! take a gigabyte together.
+//! returned once, also while the ring changes. Usually only keys are read here, because the first value of each
+//! segment could take a gigabyte together.
 
-use super::question::{Direction, PROBE_BYTES, ScanPage, Stretch, prefix_end};
+use super::question::{Direction, ScanPage, Stretch, prefix_end};
 use crate::record::{FOLDER_CONTENT_TYPE, MAX_KEY_BYTES, Record, Version};
+use crate::ring::segment_set::SegmentSet;
 use crate::ring::token::{Segment, SegmentCount};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -20,10 +21,15 @@ pub const START: &str = "~thrifty-6f99afde733d20c3ac091cb9/start";
 /// The memory for the keys of one page of each segment. A merge holds at most half as much again.
 const PAGES_BYTES: usize = 12 << 20;
 
-/// The first page of a segment has [`PROBE_BYTES`], because many callers want only a few keys. Each further one grows
-/// by this factor, until it fills its part of [`PAGES_BYTES`] or has [`MOST_PAGE_BYTES`].
+/// The first page of a segment is small, because many callers want only a few keys. Each further one grows by a factor,
+/// until it fills its part of [`PAGES_BYTES`] or has [`MOST_PAGE_BYTES`].
+const FIRST_PAGE_BYTES: usize = 512;
 const GROWTH: usize = 3;
 const MOST_PAGE_BYTES: usize = 64 << 10;
+
+/// A merge of at most so many segments may read values, too. It keeps those of up to [`SMALL_VALUE_BYTES`].
+const FEW_SEGMENTS: usize = 32;
+const SMALL_VALUE_BYTES: usize = 8 << 10;
 
 /// A round reads ahead in at most a quarter of the segments. It begins with fewer, and doubles them with each round.
 const SEGMENTS_PER_AHEAD: usize = 4;
@@ -113,8 +119,8 @@ struct Source {
     page_bytes: usize,
 }
 
-fn memory(key: &[u8]) -> usize {
-    key.len() + size_of::<(Bytes, Record)>()
+fn memory((key, record): &(Bytes, Record)) -> usize {
+    key.len() + record.value_bytes() + size_of::<(Bytes, Record)>()
 }
 
 /// See the module's documentation.
@@ -130,6 +136,7 @@ pub struct Merge {
     page_token: Bytes,
     /// How many segments the next round reads ahead.
     ahead: usize,
+    keys_only: bool,
 }
 
 impl Merge {
@@ -140,25 +147,53 @@ impl Merge {
             has_ended: false,
             keys: VecDeque::new(),
             bytes: 0,
-            page_bytes: PROBE_BYTES,
+            page_bytes: FIRST_PAGE_BYTES,
         };
         let (sources, passed) = (segments.all().map(source).collect(), order.start());
-        let mut merge =
-            Merge { prefix, order, sources, passed, folder: None, page_token: START.into(), ahead: 0 };
+        let mut merge = Merge {
+            prefix,
+            order,
+            sources,
+            passed,
+            folder: None,
+            page_token: START.into(),
+            ahead: 0,
+            keys_only: true,
+        };
         if !page_token.is_empty() && page_token != START {
             merge.pass(page_token);
         }
         merge
     }
 
+    /// Leaves out the segments that a [survey](super::survey) has found empty. To be called before the first round.
+    pub fn skip(&mut self, empty: &SegmentSet) {
+        for (index, source) in self.sources.iter_mut().enumerate() {
+            source.has_ended = empty.contains(Segment(index as u16));
+        }
+    }
+
+    /// Says that the caller wants up to so many values. If few segments are left, small values then come with their keys.
+    /// The caller has to read those that are empty.
+    pub fn want_values(&mut self, count: u64) {
+        let left = self.sources.iter().filter(|source| !source.has_ended).count();
+        self.keys_only = left > FEW_SEGMENTS
+            || left as u64 > count
+            || self.order.backwards
+            || !self.order.delimiter.is_empty();
+    }
+
     /// The stretches of the next round. Each needs a call of [`Merge::add`], and then [`Merge::take`] follows.
     pub fn wanted(&mut self) -> Vec<Stretch> {
         let (direction, share) = (self.order.direction(), self.share());
-        for source in self.sources.iter_mut().filter(|it| direction.compare(&it.after, &self.passed).is_lt())
+        for source in self
+            .sources
+            .iter_mut()
+            .filter(|it| !it.has_ended && direction.compare(&it.after, &self.passed).is_lt())
         {
             // A folder has reached beyond its last page. Larger pages would only be more keys to skip.
             (source.after, source.page_bytes) =
-                (self.passed.clone(), PROBE_BYTES.max(source.page_bytes / GROWTH));
+                (self.passed.clone(), FIRST_PAGE_BYTES.max(source.page_bytes / GROWTH));
         }
         let has_room = |(_, source): &(usize, &Source)| !source.has_ended && source.bytes <= share / 2;
         let mut open: Vec<_> = self.sources.iter().enumerate().filter(has_room).collect();
@@ -169,7 +204,7 @@ impl Merge {
             prefix: self.prefix.clone(),
             after: source.after.clone(),
             direction,
-            keys_only: true,
+            keys_only: self.keys_only,
             max_bytes: source.page_bytes,
         };
         let wanted = open.iter().take(needed.max(self.ahead)).map(stretch).collect();
@@ -191,9 +226,13 @@ impl Merge {
             }
             // A copy, so that a key doesn't keep a whole message in memory.
             source.after = Bytes::copy_from_slice(&key);
-            if record.visible(now_ms).is_some() {
-                (bytes, source.bytes) = (bytes + memory(&key), source.bytes + memory(&key));
-                source.keys.push_back((source.after.clone(), Record { value: Some(Bytes::new()), ..record }));
+            if let Some(value) = record.visible(now_ms) {
+                // A larger one is read twice, so the next pages go without.
+                self.keys_only |= value.len() > SMALL_VALUE_BYTES;
+                let value = if self.keys_only { Bytes::new() } else { Bytes::copy_from_slice(value) };
+                let kept = (source.after.clone(), Record { value: Some(value), ..record });
+                (bytes, source.bytes) = (bytes + memory(&kept), source.bytes + memory(&kept));
+                source.keys.push_back(kept);
             }
         }
         (source.has_ended, source.page_bytes) = (page.last, MOST_PAGE_BYTES.min(source.page_bytes * GROWTH));
@@ -205,11 +244,11 @@ impl Merge {
         let places = self.sources.iter().filter(|source| !source.has_ended).map(|source| &source.after);
         let horizon = places.min_by(|a, b| direction.compare(a, b)).cloned();
         let mut ready = Vec::new();
-        for source in &mut self.sources {
+        for source in self.sources.iter_mut().filter(|source| !source.keys.is_empty()) {
             let is_ready =
                 |(key, _): &(Bytes, _)| horizon.as_ref().is_none_or(|it| direction.compare(key, it).is_le());
             let count = source.keys.partition_point(is_ready);
-            ready.extend(source.keys.drain(..count).inspect(|(key, _)| source.bytes -= memory(key)));
+            ready.extend(source.keys.drain(..count).inspect(|kept| source.bytes -= memory(kept)));
         }
         ready.sort_by(|(a, _), (b, _)| direction.compare(a, b));
         let shown = ready.into_iter().filter_map(|(key, record)| self.show(key, record)).collect();
@@ -383,7 +422,7 @@ mod tests {
         let mut merge = Merge::new(SegmentCount::new(2).unwrap(), Bytes::new(), order, Bytes::new());
         for folder in 0..10 {
             assert_eq!(round(&mut merge, &ring, 1), [format!("{folder}/")]);
-            assert!(merge.sources.iter().all(|source| source.page_bytes <= PROBE_BYTES * GROWTH));
+            assert!(merge.sources.iter().all(|source| source.page_bytes <= FIRST_PAGE_BYTES * GROWTH));
         }
     }
 

@@ -8,6 +8,7 @@ use crate::ring::token::{Epoch, Segment};
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::num::NonZeroU128;
+use std::ops::Bound;
 use std::sync::Arc;
 
 #[deprecated(note = "it is called `ScanPage`")]
@@ -16,10 +17,6 @@ pub use ScanPage as Page;
 
 /// The id of a request that is followed through the logs of all nodes.
 pub type TraceId = NonZeroU128;
-
-/// A page of keys of this size has a few, and costs hardly more than a look at the key before or after it. So a replica
-/// reads it without these looks, and may not tell that it is the last one.
-pub(crate) const PROBE_BYTES: usize = 512;
 
 /// The direction in which keys are read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,6 +58,20 @@ pub struct Stretch {
     pub keys_only: bool,
     /// The size at which a page ends. It contains at least one record if there is one.
     pub max_bytes: usize,
+}
+
+impl Stretch {
+    /// Where it begins. It ends before the first key from there on that lacks the prefix.
+    pub fn start(&self) -> Bound<Bytes> {
+        let Stretch { prefix, after, direction, .. } = self;
+        let end = (*direction == Direction::Backward).then(|| prefix_end(prefix)).flatten();
+        match (direction, end) {
+            (Direction::Forward, _) if after.is_empty() || after < prefix => Bound::Included(prefix.clone()),
+            (_, Some(end)) if after.is_empty() || *after > end => Bound::Excluded(end.into()),
+            _ if after.is_empty() => Bound::Unbounded,
+            _ => Bound::Excluded(after.clone()),
+        }
+    }
 }
 
 /// The first records of a [`Stretch`] on one replica.

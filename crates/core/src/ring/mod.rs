@@ -28,6 +28,7 @@ pub mod readiness;
 pub mod resume;
 pub mod room;
 pub mod second_ring;
+pub mod segment_set;
 pub mod token;
 pub mod transition;
 pub mod users;

@@ -1,4 +1,4 @@
-//! The keys of one watch: which values its client has, and which keys have to be read, when.
+//! The keys of one watch: which values it has reported, and which keys have to be read, when.
 //!
 //! One read of a key runs at a time. Reads are linearizable, so the versions that they return never go back.
 
@@ -26,7 +26,7 @@ const HINT_TIMEOUT: Duration = Duration::from_secs(30);
 const AFTER_EXPIRY: Duration = Duration::from_millis(20);
 
 /// The memory for a key besides its bytes, in trees whose nodes are half full.
-const KEY_BYTES: usize = 240;
+pub(super) const KEY_BYTES: usize = 240;
 
 /// The further memory for a key that has to be read.
 const PENDING_BYTES: usize = 400;
@@ -40,7 +40,7 @@ pub(super) enum Reason {
 
 /// What the client has of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Known {
+pub(super) enum Known {
     Nothing,
     /// It may have any value from before its marker.
     Unsure,
@@ -50,6 +50,22 @@ enum Known {
         shown: Option<Version>,
         expires_at_ms: Option<u64>,
     },
+}
+
+impl Known {
+    /// Whether a client that has this has to get the record that a read has returned.
+    pub(super) fn lacks(self, record: &Record) -> bool {
+        let shown = record.value.as_ref().map(|_| record.shown_version());
+        match self {
+            Known::Nothing => shown.is_some(),
+            Known::Unsure => true,
+            // A value that expires is confirmed, because by the time of this node it may have expired already.
+            Known::Value { version, shown: None, expires_at_ms } => {
+                shown.is_none() || version != record.version || expires_at_ms.is_some()
+            }
+            Known::Value { shown: before, .. } => before != shown,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -86,8 +102,8 @@ struct OpenHint {
 /// What follows from a read.
 #[derive(Default)]
 pub(super) struct Finding {
-    /// Whether the client has to get the record.
-    pub(super) is_news: bool,
+    /// What the client had of the key; `None` if the read has failed or doesn't count.
+    pub(super) before: Option<Known>,
     /// The ids of the feeds of which a hint was given up.
     pub(super) given_up: Vec<u64>,
     /// How long the reads of the key have failed.
@@ -211,11 +227,7 @@ impl Keys {
         pending.failing = None;
         let Record { version, expires_at_ms, .. } = *record;
         let shown = record.value.as_ref().map(|_| record.shown_version());
-        let is_news = match *known {
-            Known::Nothing => shown.is_some(),
-            Known::Unsure | Known::Value { shown: None, .. } => true,
-            Known::Value { shown: before, .. } => before != shown,
-        };
+        let before = Some(*known);
         self.awaited -= usize::from(std::mem::take(&mut pending.is_awaited));
         let (given_up, again) = (pending.close((version, shown.is_none()), now), pending.next_read(now));
         self.know(at, shown.map_or(Known::Nothing, |_| Known::Value { version, shown, expires_at_ms }));
@@ -223,7 +235,38 @@ impl Keys {
             Some(again) => self.queue(at, Reason::Change, again),
             None => self.finish(at),
         }
-        Finding { is_news, given_up, ..Finding::default() }
+        Finding { before, given_up, ..Finding::default() }
+    }
+
+    /// Queues a key for a subscriber that has missed it, unless it is being read.
+    pub(super) fn read_again(&mut self, at: &RingKey, due: Moment) {
+        self.queue(at, Reason::Listing, due);
+    }
+
+    /// The keys of which the client of another watch may have something else, with what it has.
+    ///
+    /// A value that this watch has only seen in an owner's listing may have been deleted before its marker. The other
+    /// client is only sure to know that if it `began_later`.
+    pub(super) fn differing<'a>(
+        &'a self,
+        other: &'a Keys,
+        began_later: bool,
+    ) -> impl Iterator<Item = (&'a RingKey, Known)> {
+        let mut both = [self, other].map(|keys| keys.all.iter().peekable());
+        let all = std::iter::from_fn(move || {
+            let at = both.iter_mut().filter_map(|keys| Some(keys.peek()?.0)).min()?;
+            let keys = both.each_mut().map(|keys| keys.next_if(|(next, _)| *next == at));
+            Some((at, keys.map(|key| key.map_or(Known::Nothing, |(_, key)| key.known))))
+        });
+        all.filter_map(move |(at, known)| match known {
+            [Known::Nothing, Known::Nothing] => None,
+            [Known::Value { version, shown, .. }, Known::Value { version: theirs, .. }]
+                if version == theirs && (shown.is_some() || began_later) =>
+            {
+                None
+            }
+            [_, theirs] => Some((at, theirs)),
+        })
     }
 
     /// From now on, [`Keys::awaits_any`] is true until each key that is pending now was read.

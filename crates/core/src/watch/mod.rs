@@ -1,4 +1,4 @@
-//! One watch, as the node drives it that serves the client: hints and results of reads go in, events come out.
+//! One watch, as the node drives it that serves its clients: hints and results of reads go in, events come out.
 //!
 //! The watch asks each owner of its keys for [hints](hint). An owner first lists the records that it has, and then
 //! names each one that it stores. A hint is never shown. The watch reads the key at QUORUM, and reports what the read
@@ -15,23 +15,30 @@
 //! listings. So the owners list their records here, too. By the invariant, the client has those that are not in the log
 //! after the marker. If the logs of too few owners reach back that far, the watch begins with [`Event::Reset`].
 //!
+//! **Clients share a watch**, as its *subscribers*. Each begins with a watch of its own, so only polls that were sent
+//! after its start make it synced. Then it [joins](Watch::adopt) the node's watch of the same keys, which reads the keys
+//! again in which the two differ.
+//!
 //! | module | what it has |
 //! | --- | --- |
 //! | [`hint`] | the messages between a watch and an owner |
 //! | `feed` | the state of one owner |
 //! | `keys` | the state of each key |
+//! | `subscriber` | the state of each client |
 //! | `marker` | what a client needs to continue |
 
 mod feed;
 pub mod hint;
 mod keys;
 mod marker;
+mod subscriber;
 
 pub use marker::Marker;
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
-use crate::request::quorum::{Owners, everyone, majority};
+use crate::record::wall::Time;
+use crate::request::quorum::{Owners, majority};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -39,9 +46,10 @@ use bytes::Bytes;
 use feed::Feed;
 use hint::{Hint, HintKind, Hints, Poll, RingKey, Scope};
 use keys::{Keys, Reason};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use subscriber::{Offer, Subscriber};
 
 /// A watch has stalled if too few owners have answered for this long, or if the reads of a key have failed. Its
 /// client should then try another node.
@@ -52,6 +60,20 @@ const MOST_LISTED: usize = 4096;
 
 /// While so many changed keys wait to be read, further hints stay in the owners' logs.
 const MOST_CHANGED: usize = 16_384;
+
+/// A client doesn't join a watch that differs in more keys, or has more to read. That would delay its events.
+const MOST_BEHIND: usize = 1024;
+
+/// A new watch sends no poll that waits for this long. Its client has often joined another watch by then, and the owners
+/// would keep these polls for seconds.
+const FIRST_WAIT_AFTER: Duration = Duration::from_millis(10);
+
+/// The pause before a key is read again whose value a subscriber could not take, although its queue was empty.
+const OFFER_AGAIN: Duration = Duration::from_millis(50);
+
+/// Names a client among all those of a node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SubscriberId(pub u64);
 
 /// What a watch tells its client.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,14 +86,31 @@ pub enum Event {
     Synced,
 }
 
+impl Event {
+    fn bytes(&self) -> usize {
+        match self {
+            Event::Changed(key, record) => size_of::<Event>() + key.len() + record.value_bytes(),
+            Event::Reset | Event::Synced => size_of::<Event>(),
+        }
+    }
+}
+
 /// What the driver has to do for a watch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WatchAction {
     /// Send this to an owner, and pass the answer to [`Watch::answered`] with this number. The watch no longer waits
     /// for earlier answers of that owner.
     Poll(NodeId, u64, Poll),
-    /// Read these keys at QUORUM, and pass each result to [`Watch::read`] with this number.
-    Read(u64, Vec<Bytes>),
+    /// Read keys at QUORUM, and pass each result to [`Watch::read`].
+    Read {
+        /// The number to pass with it.
+        number: u64,
+        /// The keys.
+        keys: Vec<Bytes>,
+        /// Listed keys are seldom being written, so any owner can read them. A changed key goes to its coordinator, where
+        /// the read waits until the write has ended that caused the hint.
+        optimistic: bool,
+    },
 }
 
 /// How far a watch is with its beginning.
@@ -94,11 +133,17 @@ pub struct Watch {
     feeds: BTreeMap<NodeId, Feed>,
     keys: Keys,
     progress: Progress,
+    /// When it sent its first polls.
+    began: Option<Moment>,
     /// If it continues from a marker: none of the client's values from before expires earlier than this.
     resumed_expiry_ms: Option<u64>,
-    events: VecDeque<Event>,
-    /// The last marker that the client got.
-    marker: Marker,
+    /// Whether that time may have come on some node.
+    may_have_expired: bool,
+    subscribers: BTreeMap<SubscriberId, Subscriber>,
+    /// See [`Watch::take_news`].
+    has_news: bool,
+    /// The most keys that the driver reads at the same time.
+    reads_at_once: usize,
     /// The number of the last poll or read.
     number: u64,
     /// Since when too few owners answer.
@@ -108,8 +153,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// A watch that continues from a marker if it can, and otherwise begins with the current values.
-    pub fn start(scope: Scope, marker: Marker, layout: Arc<Layout>) -> Self {
+    /// A watch for one client. It continues from a marker if it can, and otherwise begins with the current values.
+    pub fn start(subscriber: SubscriberId, scope: Scope, marker: Marker, layout: Arc<Layout>) -> Self {
         let (read_sets, acquired) = owners(&scope, &layout);
         let feed = |(id, acquired)| {
             let holds = marker.ring == layout.ring.0 as u32 && acquired <= marker.epoch;
@@ -122,9 +167,12 @@ impl Watch {
             read_sets,
             keys: Keys::default(),
             progress: Progress::Listing,
+            began: None,
             resumed_expiry_ms: Some(marker.first_expiry_ms),
-            events: VecDeque::new(),
-            marker,
+            subscribers: [(subscriber, Subscriber::new(marker))].into(),
+            may_have_expired: false,
+            has_news: false,
+            reads_at_once: 1,
             number: 0,
             polls_fail: None,
             is_unreadable: false,
@@ -133,16 +181,32 @@ impl Watch {
         watch
     }
 
-    /// Does what is due, and starts up to `reads` reads. To be called after anything has happened, and at the returned
-    /// moment. `now_ms` is the ring's time.
-    pub fn advance(&mut self, now: Moment, now_ms: u64, reads: usize, out: &mut Vec<WatchAction>) -> Moment {
+    /// Does what is due. The driver is `reading` so many keys, and can read so many `at_once`. To be called after
+    /// anything has happened, and at the returned moment.
+    pub fn advance(
+        &mut self,
+        now: Moment,
+        Time { now_ms, latest_ms, .. }: Time,
+        reading: usize,
+        at_once: usize,
+        out: &mut Vec<WatchAction>,
+    ) -> Moment {
+        (self.began, self.reads_at_once) = (self.began.or(Some(now)), at_once);
+        // The quickest subscriber sets the pace.
+        let reads = if self.subscribers.values().all(Subscriber::has_events) {
+            0
+        } else {
+            at_once.saturating_sub(reading)
+        };
+        self.may_have_expired = self.resumed_expiry_ms.is_some_and(|at_ms| at_ms <= latest_ms);
         self.keys.expire(now, now_ms);
-        self.begin();
+        self.begin(now);
         let next_poll = self.poll(now, out);
         self.number += 1;
+        let optimistic = self.keys.queued(Reason::Change) == 0;
         let keys = self.keys.take_due(self.number, reads, now);
         let next_read = self.keys.next_read().filter(|_| keys.len() < reads);
-        out.extend((!keys.is_empty()).then_some(WatchAction::Read(self.number, keys)));
+        out.extend((!keys.is_empty()).then_some(WatchAction::Read { number: self.number, keys, optimistic }));
         let is_blind =
             self.feeds.values().any(Feed::is_failing) && !self.are_enough(|feed| !feed.is_failing());
         self.polls_fail = is_blind.then(|| self.polls_fail.unwrap_or(now));
@@ -168,7 +232,8 @@ impl Watch {
         };
         for (at, hint) in hints.changed.into_iter().filter_map(placed) {
             if planted(Mutant::HintShown) && hint.kind == HintKind::Tombstone {
-                self.events.push_back(Event::Changed(hint.key.clone(), Record::tombstone(hint.version)));
+                let event = Event::Changed(hint.key.clone(), Record::tombstone(hint.version));
+                self.subscribers.values_mut().for_each(|it| it.push(event.clone()));
             }
             self.keys.hinted(&at, &hint, &answer, Reason::Change, now);
         }
@@ -180,6 +245,11 @@ impl Watch {
                 HintKind::Value(expiry) if expiry.is_none() || expiry >= self.resumed_expiry_ms => {
                     self.keys.had(at, hint.version, expiry);
                 }
+                // A full owner replaces an expired value by a tombstone. Another one, whose time was behind, may have
+                // returned the value after that was reported.
+                HintKind::Tombstone if self.may_have_expired && self.keys.is_partial => {
+                    self.keys.hinted(at, hint, &answer, Reason::Listing, now);
+                }
                 // The client knows that the value is gone.
                 _ => {}
             }
@@ -190,12 +260,27 @@ impl Watch {
         }
     }
 
-    /// A read has returned this record, see [`Record::as_read`]; `None` if it has failed.
-    pub fn read(&mut self, number: u64, key: Bytes, record: Option<Record>, now: Moment) {
+    /// A read has returned this record, see [`Record::as_read`]; `None` if it has failed. `reserve` takes the memory for
+    /// its value from a subscriber's budget, and returns whether there was enough.
+    pub fn read(
+        &mut self,
+        number: u64,
+        key: Bytes,
+        record: Option<Record>,
+        now: Moment,
+        mut reserve: impl FnMut(SubscriberId) -> bool,
+    ) {
         let at = (self.layout.segment(&key), key);
         let finding = self.keys.read(number, &at, record.as_ref(), now);
         self.is_unreadable |= finding.failing_for >= STALLED_AFTER;
-        self.events.extend(record.filter(|_| finding.is_news).map(|record| Event::Changed(at.1, record)));
+        if let (Some(record), Some(before)) = (&record, finding.before) {
+            let offer = Offer { at: &at, record, before, number, highest: self.number, now };
+            for (id, subscriber) in &mut self.subscribers {
+                let due = if subscriber.offer(&offer, || reserve(*id)) { now } else { now + OFFER_AGAIN };
+                subscriber.catch_up(&mut self.keys, self.reads_at_once, due);
+                self.has_news |= subscriber.has_events() || subscriber.is_behind();
+            }
+        }
         // The invariant no longer holds for an owner that may still have the record. Its listing shows whether it does.
         let in_doubt = |feed: &&mut Feed| feed.id.is_some_and(|id| finding.given_up.contains(&id));
         self.feeds.values_mut().filter(in_doubt).for_each(|feed| *feed = Feed::new(None));
@@ -222,38 +307,68 @@ impl Watch {
         }
     }
 
-    /// Whether there are events to [take](Watch::take_events).
-    pub fn has_events(&self) -> bool {
-        !self.events.is_empty()
+    /// Takes over the subscribers of another watch of the same keys, which is then of no further use. Returns `false`
+    /// if that one [may not join](Watch::may_join) yet, or if this one is too far behind.
+    pub fn adopt(&mut self, other: &mut Watch, now: Moment) -> bool {
+        assert_eq!(self.scope, other.scope, "only watches of the same keys are shared");
+        if !self.is_current() || !other.may_join() || self.layout.ring != other.layout.ring {
+            return false;
+        }
+        let differing =
+            Vec::from_iter(self.keys.differing(&other.keys, other.began >= self.began).take(MOST_BEHIND));
+        if differing.len() == MOST_BEHIND {
+            return false;
+        }
+        other.subscribers.values_mut().for_each(|it| it.join(self.number, &differing));
+        for (id, mut subscriber) in std::mem::take(&mut other.subscribers) {
+            subscriber.catch_up(&mut self.keys, self.reads_at_once, now);
+            self.subscribers.insert(id, subscriber);
+        }
+        true
     }
 
-    /// The next events, until they have `max_bytes`, and the marker for a client that has them.
-    pub fn take_events(&mut self, max_bytes: usize) -> (Vec<Event>, &Marker) {
-        let (mut events, mut bytes) = (Vec::new(), 0);
-        while bytes < max_bytes
-            && let Some(event) = self.events.pop_front()
-        {
-            bytes += match &event {
-                Event::Changed(key, record) => {
-                    size_of::<Event>() + key.len() + record.value.as_ref().map_or(0, Bytes::len)
-                }
-                // Each of these ends its message, so that a marker follows it at once.
-                Event::Reset | Event::Synced => max_bytes,
-            };
-            events.push(event);
-        }
-        let is_synced = self.progress == Progress::Synced;
-        if self.events.is_empty() && (is_synced || self.resumed_expiry_ms.is_some()) {
-            let earlier = self.resumed_expiry_ms.filter(|_| !is_synced).unwrap_or(u64::MAX);
-            let position = |(id, feed): (&NodeId, &Feed)| Some((id.0 as u32, feed.reported()?));
-            self.marker = Marker {
-                ring: self.layout.ring.0 as u32,
-                epoch: self.layout.epoch,
-                first_expiry_ms: self.keys.first_expiry_ms().min(earlier),
-                positions: self.feeds.iter().filter_map(position).collect(),
-            };
-        }
-        (events, &self.marker)
+    /// Whether it is current, and its subscribers have taken all that it knows.
+    pub fn may_join(&self) -> bool {
+        self.subscribers.values().all(|it| !it.has_events() && !it.is_behind()) && self.is_current()
+    }
+
+    /// Forgets a client that is gone.
+    pub fn unsubscribe(&mut self, subscriber: SubscriberId) {
+        self.subscribers.remove(&subscriber);
+    }
+
+    /// Whether subscribers may have got events or missed changes since the last call.
+    pub fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.has_news)
+    }
+
+    /// Whether a subscriber has events to [take](Watch::take_events).
+    pub fn has_events(&self, subscriber: SubscriberId) -> bool {
+        self.subscribers[&subscriber].has_events()
+    }
+
+    /// The next events of a subscriber, until they have `max_bytes`, and the marker for a client that has them.
+    pub fn take_events(
+        &mut self,
+        subscriber: SubscriberId,
+        max_bytes: usize,
+        now: Moment,
+    ) -> (Vec<Event>, &Marker) {
+        let current = self.marker();
+        let subscriber = self.subscribers.get_mut(&subscriber).expect("it has not unsubscribed");
+        let events = subscriber.take(max_bytes, current);
+        subscriber.catch_up(&mut self.keys, self.reads_at_once, now);
+        (events, &subscriber.marker)
+    }
+
+    /// Whether any key waits to be read. If not, taking events needs no call of [`Watch::advance`].
+    pub fn has_queued_reads(&self) -> bool {
+        self.keys.next_read().is_some()
+    }
+
+    /// Whether a subscriber has lacked the memory for a value for so long that it should try another node.
+    pub fn is_starved(&self, subscriber: SubscriberId) -> bool {
+        self.subscribers[&subscriber].is_starved
     }
 
     /// Whether this node can't keep the watch current.
@@ -261,9 +376,33 @@ impl Watch {
         self.is_unreadable || self.stalls_at().is_some_and(|at| now >= at)
     }
 
-    /// The memory that it takes, without its events.
+    /// The memory that it takes, without its subscribers.
     pub fn bytes(&self) -> usize {
         self.keys.bytes() + self.read_sets.len() * size_of::<Owners>() + self.feeds.len() * size_of::<Feed>()
+    }
+
+    /// The memory for the keys that a subscriber has missed.
+    pub fn missed_bytes(&self, subscriber: SubscriberId) -> usize {
+        self.subscribers[&subscriber].missed_bytes
+    }
+
+    /// The marker for a client that has all that was read; `None` between a reset and the end of its listing.
+    fn marker(&self) -> Option<Marker> {
+        let earlier = if self.progress == Progress::Synced { u64::MAX } else { self.resumed_expiry_ms? };
+        let position = |(id, feed): (&NodeId, &Feed)| Some((id.0 as u32, feed.reported()?));
+        Some(Marker {
+            ring: self.layout.ring.0 as u32,
+            epoch: self.layout.epoch,
+            first_expiry_ms: self.keys.first_expiry_ms().min(earlier),
+            positions: self.feeds.iter().filter_map(position).collect(),
+        })
+    }
+
+    fn is_current(&self) -> bool {
+        self.progress == Progress::Synced
+            && !self.is_unreadable
+            && self.keys.queued(Reason::Change) < MOST_BEHIND
+            && self.are_enough(|feed| feed.complete_at.is_some() && !feed.is_failing())
     }
 
     fn stalls_at(&self) -> Option<Moment> {
@@ -271,7 +410,7 @@ impl Watch {
     }
 
     /// Takes the next steps from the start to [`Event::Synced`].
-    fn begin(&mut self) {
+    fn begin(&mut self, now: Moment) {
         if self.keys.is_partial && !self.can_resume() {
             self.reset();
         }
@@ -284,8 +423,11 @@ impl Watch {
             self.keys.await_pending();
         }
         if self.progress == Progress::Reading && !self.keys.awaits_any() {
-            self.progress = Progress::Synced;
-            self.events.push_back(Event::Synced);
+            (self.progress, self.has_news) = (Progress::Synced, true);
+            for subscriber in self.subscribers.values_mut() {
+                subscriber.sync();
+                subscriber.catch_up(&mut self.keys, self.reads_at_once, now);
+            }
         }
     }
 
@@ -298,7 +440,11 @@ impl Watch {
     fn reset(&mut self) {
         self.feeds.values_mut().for_each(|feed| *feed = Feed::new(None));
         (self.keys, self.progress) = (Keys::default(), Progress::Listing);
-        (self.events, self.marker, self.resumed_expiry_ms) = ([Event::Reset].into(), Marker::default(), None);
+        (self.resumed_expiry_ms, self.has_news) = (None, true);
+        for subscriber in self.subscribers.values_mut() {
+            *subscriber = Subscriber::default();
+            subscriber.push(Event::Reset);
+        }
     }
 
     /// Sends the polls that are due. Returns when the next one is.
@@ -306,11 +452,16 @@ impl Watch {
         if self.keys.queued(Reason::Change) >= MOST_CHANGED {
             return None;
         }
-        let may_list = !self.keys.is_partial && self.keys.queued(Reason::Listing) < MOST_LISTED;
+        let may_list = self.keys.queued(Reason::Listing) < MOST_LISTED;
+        let first_wait = self.began.unwrap_or(now) + FIRST_WAIT_AFTER;
         let poll = |(id, feed): (&NodeId, &mut Feed)| {
-            let list_after = feed.list_after.clone().filter(|_| feed.is_resumed || may_list);
+            let list_after =
+                feed.list_after.clone().filter(|_| may_list && (feed.is_resumed || !self.keys.is_partial));
             let is_complete = |at| at == self.layout.epoch || self.progress != Progress::Listing;
             let waits = feed.complete_at.is_some_and(is_complete) && !feed.is_failing();
+            if waits && now < first_wait {
+                return first_wait;
+            }
             let at_once = waits || list_after.is_some();
             match (now >= feed.due(at_once), feed.asked) {
                 (true, Some(_)) => feed.failed(now),
@@ -341,17 +492,27 @@ impl Watch {
 /// The read sets of a scope's segments. Also all their owners, old and new, each with the last epoch at which it
 /// acquired one of them.
 fn owners(scope: &Scope, layout: &Layout) -> (BTreeSet<Owners>, BTreeMap<NodeId, Epoch>) {
-    let (mut read_sets, mut acquired) = (BTreeSet::new(), BTreeMap::<NodeId, Epoch>::new());
+    let readable = layout.next.as_ref().filter(|_| layout.reads_next()).unwrap_or(&layout.current);
+    // Each start of a watch runs this for all segments, so it works with the positions of the members.
+    let (mut read_sets, mut read_set, mut acquired) =
+        (BTreeSet::new(), Vec::new(), vec![None; layout.members.len()]);
     for segment in scope.segments(layout) {
-        let mut read_set = layout.read_owners(segment);
+        read_set.clear();
+        read_set.extend(readable.row(segment).iter().map(|cell| usize::from(cell.member)));
         read_set.sort_unstable();
-        read_sets.insert(read_set);
-        for id in everyone(&layout.owner_sets(segment)) {
-            let last = acquired.entry(id).or_default();
-            *last = layout.slot(id, segment).map_or(*last, |slot| slot.acquired.max(*last));
+        if !read_sets.contains(&read_set) {
+            read_sets.insert(read_set.clone());
+        }
+        for cell in
+            layout.current.row(segment).iter().chain(layout.next.iter().flat_map(|it| it.row(segment)))
+        {
+            let last = &mut acquired[usize::from(cell.member)];
+            *last = Some(cell.acquired).max(*last);
         }
     }
-    (read_sets, acquired)
+    let ids = |set: Vec<usize>| set.into_iter().map(|at| layout.members[at].id).collect();
+    let acquired = layout.ids().zip(acquired).filter_map(|(id, last)| Some((id, last?)));
+    (read_sets.into_iter().map(ids).collect(), acquired.collect())
 }
 
 #[cfg(any(test, feature = "testing"))]

@@ -5,6 +5,11 @@ use super::*;
 use crate::record::Version;
 use crate::testing::ring_of;
 
+const TIME: Time = Time { now_ms: 0, latest_ms: 0 };
+
+const FIRST: SubscriberId = SubscriberId(1);
+const SECOND: SubscriberId = SubscriberId(2);
+
 /// A watch of all keys in a ring of three. The third owner never answers.
 struct Story {
     watch: Watch,
@@ -15,6 +20,11 @@ struct Story {
     quorum: BTreeMap<&'static str, Record>,
     /// The id of the owners' logs.
     log: u64,
+    /// The subscriber that takes its events, and one without memory.
+    reader: SubscriberId,
+    starved: Option<SubscriberId>,
+    /// How many keys were read.
+    reads: usize,
 }
 
 fn value(hlc: u64) -> Record {
@@ -24,9 +34,45 @@ fn value(hlc: u64) -> Record {
 impl Story {
     /// All have version 1 of the key `a`.
     fn new() -> Self {
-        let watch = Watch::start(Scope::Prefix("".into()), Marker::default(), Arc::new(ring_of(3, 3, 4)));
+        Story::of(FIRST)
+    }
+
+    fn of(reader: SubscriberId) -> Self {
+        let watch =
+            Watch::start(reader, Scope::Prefix("".into()), Marker::default(), Arc::new(ring_of(3, 3, 4)));
         let owners = [vec![("a", value(1))], vec![("a", value(1))]];
-        Story { watch, now: Moment::ZERO, owners, quorum: [("a", value(1))].into(), log: 1 }
+        Story {
+            watch,
+            now: Moment::ZERO,
+            owners,
+            quorum: [("a", value(1))].into(),
+            log: 1,
+            reader,
+            starved: None,
+            reads: 0,
+        }
+    }
+
+    /// The same, after two synced subscribers have come to share the watch.
+    fn shared() -> Self {
+        let [mut story, mut other] = [FIRST, SECOND].map(Story::of);
+        story.after(1);
+        assert!(!story.watch.adopt(&mut other.watch, story.now), "its own polls have to sync it");
+        other.after(1);
+        assert!(story.watch.adopt(&mut other.watch, story.now));
+        Story { reads: 0, ..story }
+    }
+
+    /// All get a large value of `a`, which the watch finds after a gap.
+    fn write(&mut self, hlc: u64) -> Event {
+        let record = Record::value(Version { hlc, node: 1 }, vec![0; 100_000]);
+        (self.owners, self.log) = ([(); 2].map(|()| vec![("a", record.clone())]), hlc);
+        self.quorum.insert("a", record.clone());
+        Event::Changed("a".into(), record)
+    }
+
+    fn position(&self, of: SubscriberId) -> Option<LogPosition> {
+        self.watch.subscribers[&of].marker.position_of(NodeId(1))
     }
 
     /// The events of the next seconds.
@@ -35,9 +81,9 @@ impl Story {
         for _ in 0..seconds * 10 {
             let mut actions = Vec::new();
             self.now += Duration::from_millis(100);
-            self.watch.advance(self.now, 0, 8, &mut actions);
+            self.watch.advance(self.now, TIME, 0, 8, &mut actions);
             actions.into_iter().for_each(|action| self.carry_out(action));
-            events.extend(self.watch.take_events(1 << 20).0);
+            events.extend(self.watch.take_events(self.reader, 1 << 20, self.now).0);
         }
         events
     }
@@ -55,10 +101,11 @@ impl Story {
                 });
                 self.watch.answered(owner, number, hints, self.now);
             }
-            WatchAction::Read(number, keys) => {
+            WatchAction::Read { number, keys, .. } => {
                 for key in keys {
                     let record = self.quorum.get(str::from_utf8(&key).unwrap()).cloned();
-                    self.watch.read(number, key, record, self.now);
+                    self.watch.read(number, key, record, self.now, |id| Some(id) != self.starved);
+                    self.reads += 1;
                 }
             }
         }
@@ -71,11 +118,11 @@ fn write_that_began_before_the_watch_is_reported_when_it_has_its_quorum() {
         let mut story = Story::new();
         story.owners[0] = vec![("a", value(2))];
         assert_eq!(story.after(seconds), [Event::Reset, Event::Changed("a".into(), value(1)), Event::Synced]);
-        assert_eq!(story.watch.marker.position_of(NodeId(1)), None);
+        assert_eq!(story.position(FIRST), None);
         // The third owner stores it, so no further hint comes.
         story.quorum.insert("a", value(2));
         assert_eq!(story.after(2), [Event::Changed("a".into(), value(2))]);
-        assert!(story.watch.marker.position_of(NodeId(1)).is_some());
+        assert!(story.position(FIRST).is_some());
     }
 }
 
@@ -102,8 +149,96 @@ fn one_unreadable_key_stalls_the_watch_while_others_are_read() {
 fn half_of_the_owners_do_not_sync_a_watch() {
     for (owners, is_synced) in [(3, true), (4, false)] {
         let layout = Arc::new(ring_of(owners.into(), owners, 4));
-        let watch = Watch::start(Scope::Prefix("".into()), Marker::default(), layout);
+        let watch = Watch::start(FIRST, Scope::Prefix("".into()), Marker::default(), layout);
         let events = Story { watch, ..Story::new() }.after(2);
         assert_eq!(events.contains(&Event::Synced), is_synced, "2 of {owners} owners answer");
     }
+}
+
+#[test]
+fn slow_subscriber_skips_values_and_holds_up_no_other() {
+    let (mut story, mut written) = (Story::shared(), Vec::new());
+    for hlc in 2..=5 {
+        written.push(story.write(hlc));
+        assert!(story.after(1) == written[written.len() - 1..]);
+    }
+    assert_eq!(story.reads, 4);
+    assert!(story.watch.take_events(SECOND, 1 << 20, story.now).0 == written[..1]);
+    assert_eq!([FIRST, SECOND].map(|id| story.position(id).unwrap().log), [5, 1]);
+    story.reader = SECOND;
+    assert!(story.after(1) == written[3..]);
+    assert_eq!(story.position(SECOND), story.position(FIRST));
+    assert_eq!([FIRST, SECOND].map(|id| story.watch.missed_bytes(id)), [0, 0]);
+}
+
+#[test]
+fn marker_moves_on_for_a_subscriber_that_is_always_behind() {
+    let mut story = Story::shared();
+    for hlc in 2..=20 {
+        story.write(hlc);
+        story.after(1);
+        if hlc % 4 == 0 {
+            story.watch.take_events(SECOND, 1 << 20, story.now);
+            assert!(story.watch.subscribers[&SECOND].is_behind());
+        }
+    }
+    assert_eq!(story.position(SECOND).unwrap().log, 16);
+}
+
+#[test]
+fn subscriber_without_memory_ends_alone() {
+    let mut story = Story { starved: Some(SECOND), ..Story::shared() };
+    let written = story.write(2);
+    assert!(story.after(4) == [written] && !story.watch.is_starved(SECOND));
+    assert!(story.after(3).is_empty() && story.watch.is_starved(SECOND));
+    assert!(!story.watch.is_starved(FIRST) && !story.watch.has_stalled(story.now));
+}
+
+#[test]
+fn missed_key_arrives_even_if_other_changes_fill_the_queue_first() {
+    let mut story = Story::shared();
+    story.write(2);
+    story.after(1);
+    let missed = story.write(3);
+    story.after(1);
+    story.watch.take_events(SECOND, 1 << 20, story.now);
+    let other = Event::Changed("b".into(), story.quorum["a"].clone());
+    story.watch.subscribers.get_mut(&SECOND).unwrap().push(other.clone());
+    story.after(1);
+    assert!(story.watch.take_events(SECOND, 1 << 20, story.now).0 == [other, missed]);
+}
+
+#[test]
+fn resumed_watches_are_shared_without_reads_unless_the_joining_one_began_first() {
+    let marker = Story::shared().watch.marker().unwrap();
+    for (seconds, reads) in [(2, 0), (0, 1)] {
+        let [mut story, mut other] = [(FIRST, 1), (SECOND, seconds)].map(|(id, seconds)| {
+            let watch =
+                Watch::start(id, Scope::Prefix("".into()), marker.clone(), Arc::new(ring_of(3, 3, 4)));
+            Story { watch, now: Moment::from_secs(seconds), ..Story::of(id) }
+        });
+        assert_eq!([story.after(3), other.after(1)], [[Event::Synced], [Event::Synced]]);
+        assert!(story.watch.adopt(&mut other.watch, story.now));
+        assert_eq!((story.after(1), story.watch.has_events(SECOND), story.reads), (vec![], false, reads));
+    }
+}
+
+#[test]
+fn subscriber_gets_no_older_value_from_a_read_that_began_before_it_joined() {
+    let events = || {
+        let ([mut story, mut other], mut actions) = ([FIRST, SECOND].map(Story::of), Vec::new());
+        story.after(1);
+        story.watch.keys.read_again(&(story.watch.layout.segment(b"a"), "a".into()), story.now);
+        story.watch.advance(story.now, TIME, 0, 8, &mut actions);
+        other.write(2);
+        other.after(1);
+        assert!(story.watch.adopt(&mut other.watch, story.now));
+        actions.into_iter().for_each(|action| story.carry_out(action));
+        story.write(2);
+        Story { reader: SECOND, ..story }.after(1).len()
+    };
+    assert_eq!(events(), 0);
+    crate::mutants::plant(Some(Mutant::ReadFromBeforeJoining));
+    assert_eq!(events(), 2, "this test would not notice the mistake");
+    crate::mutants::plant(None);
 }

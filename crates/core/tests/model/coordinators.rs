@@ -304,7 +304,7 @@ impl Running {
         let operation = match request.writes {
             Some(rank) if request.follows => Operation::Run(vec![rank].into()),
             Some(rank) => Operation::Change(Change { condition: None, edit: edit(rank) }),
-            None => Operation::GetRecord,
+            None => Operation::GetRecord { optimistic: false },
         };
         if let Some(stamp) = request.writes.map(u64::from) {
             let first = if self.stamps.is_empty() { stamp } else { self.stamps.start };

@@ -12,7 +12,7 @@ use crate::faults::{Fault, Plan, Theme};
 use crate::node::{Ended, Process};
 use crate::rest::AFTERGLOW;
 use crate::schedule::{Schedule, Strike};
-use crate::watches::Watcher;
+use crate::watches::{Served, Watcher};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use thrifty_core::ring::layout::{Kind as RingKind, Layout, Member, Replicas, Standing};
@@ -56,7 +56,9 @@ pub(crate) struct Cluster {
     pub(crate) env: Env,
     pub(crate) seats: Vec<Seat>,
     clients: Vec<Client>,
-    pub(crate) watcher: Option<Watcher>,
+    pub(crate) watchers: Vec<Watcher>,
+    /// The watches that nodes run for them.
+    pub(crate) watches: Vec<Served>,
     pub(crate) ended: BTreeMap<u64, Reply>,
     /// The given schedule, and the faults that have struck so far.
     pub(crate) schedule: Schedule,
@@ -82,7 +84,8 @@ impl Cluster {
             env,
             seats,
             clients,
-            watcher: None,
+            watchers: Vec::new(),
+            watches: Vec::new(),
             ended,
             schedule: schedule.clone(),
             struck,
@@ -262,7 +265,7 @@ impl Cluster {
     pub(crate) fn run(&mut self) -> Result<(), String> {
         self.start_clients();
         if self.schedule.watched {
-            self.start_watcher();
+            self.start_watchers();
         }
         if let Some(strikes) = self.schedule.strikes.clone() {
             strikes.into_iter().for_each(|strike| self.env.after(strike.at, Event::Strike(strike)));
@@ -357,7 +360,7 @@ impl Cluster {
                     self.restart_later(index, 60 * SECOND);
                 }
             }
-            Event::Watcher => self.wake_watcher(),
+            Event::Watcher(watcher) => self.wake_watcher(watcher),
             Event::PollFailed(owner, ask_id) => self.poll_ended(owner, ask_id, None),
             Event::Client(client) => self.send_request(client),
             Event::Repeat(write) => self.repeat(*write),

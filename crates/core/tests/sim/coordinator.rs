@@ -215,9 +215,9 @@ impl Process {
                 continue;
             }
             let account = env.checker.account(self.layout().ring, command.key);
-            let operation = match env.watched.contains_key(&command.number) {
-                true => Operation::GetRecord,
-                false => command.operation(env.checker.newest_of(account)),
+            let operation = match env.watched.get(&command.number) {
+                Some(&(optimistic, _)) => Operation::GetRecord { optimistic },
+                None => command.operation(env.checker.newest_of(account)),
             };
             env.results.submitted(command.number, operation.clone(), follows);
             follows = sequence.and(Some(command.number));
@@ -434,7 +434,9 @@ impl Process {
             Caller::Client(command) => {
                 env.hears(command, &result);
                 let reply = Reply::of(&result);
-                if let Some(found) = env.watched.get_mut(&command.number).filter(|_| reply == Reply::Done) {
+                if let Some((_, found)) =
+                    env.watched.get_mut(&command.number).filter(|_| reply == Reply::Done)
+                {
                     *found = Some(result.map_or(Record::as_read(None, 0), coordinator::Reply::into_record));
                 }
                 env.after(0, Event::Replied { command: command.number, reply });

@@ -121,6 +121,7 @@ kinds! {
     Scanned = "scans ended",
     ScannedInOrder = "ordered scans ended",
     ScannedOn = "scans that continued after a page",
+    SegmentSkipped = "segments that scans have skipped",
     ScanFailed = "scans failed",
     Unknown = "writes with an unknown outcome",
     Updated = "conditional writes acknowledged",
@@ -134,6 +135,8 @@ kinds! {
     WatchedChange = "changes reported by watches",
     WatchedExpiry = "expiries reported by watches",
     WatchReset = "watches that began with the current values",
+    WatchShared = "clients that joined another watch",
+    WatchMissed = "values for which the client of a watch had no memory",
     WatchResumed = "watches that continued from a marker",
     Committed = "transactions committed",
     Snapshot = "transactions that only read",
@@ -163,6 +166,9 @@ impl Kind {
         Kind::WatchResumed,
         Kind::ScannedInOrder,
     ];
+
+    /// The events that need surveys, or clients that share watches.
+    pub(crate) const OF_LISTINGS: [Kind; 3] = [Kind::SegmentSkipped, Kind::WatchShared, Kind::WatchMissed];
 
     /// The events that need transactions.
     pub(crate) const OF_TRANSACTIONS: [Kind; 6] =

@@ -33,6 +33,7 @@ use thrifty_core::ring::census::Vitals;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::node::{Moment, NodeId, RingId};
+use thrifty_core::ring::segment_set::SegmentSet;
 use thrifty_core::ring::token::{Epoch, Segment};
 use thrifty_core::watch::hint::{Hints, Poll};
 
@@ -94,6 +95,10 @@ pub(crate) enum Packet {
     Snapshot { ask_id: u64, ask: SnapshotAsk },
     /// Its reply.
     OfSnapshot { ask_id: u64, answer: Result<SnapshotAnswer, Refused> },
+    /// A scan asks an owner for its empty segments.
+    FindEmpty { ask_id: u64, epoch: Epoch, prefix: Bytes },
+    /// Its reply; `None` for a refusal.
+    Empty { ask_id: u64, empty: Option<SegmentSet> },
     /// A watch asks an owner for hints.
     Poll { ask_id: u64, poll: Poll },
     /// Its reply.
@@ -115,6 +120,8 @@ pub(crate) enum Timer {
     Tidy,
     /// Requests and upkeep check their deadlines.
     Deadlines,
+    /// The round of a survey with this id times out.
+    Survey(u64),
     /// A barrier runs out.
     Barrier,
     /// The node has got what requests wait for.
@@ -148,8 +155,8 @@ pub(crate) enum Event {
     Client(usize),
     /// A client repeats a write.
     Repeat(Box<(Command, Request)>),
-    /// The client that watches keys takes its next step.
-    Watcher,
+    /// A client that watches keys takes its next step.
+    Watcher(usize),
     /// The poll with this id fails, unless its owner has answered it.
     PollFailed(NodeId, u64),
     /// A client's request ended.
@@ -253,8 +260,8 @@ pub(crate) struct Env {
     pub(crate) vitals: BTreeMap<NodeId, Vitals>,
     /// The writes that were acknowledged at `ONE`. Perhaps only one owner has each of them.
     pub(crate) one_has: BTreeSet<Version>,
-    /// The running reads of a watch, with what they have found.
-    pub(crate) watched: BTreeMap<u64, Option<Record>>,
+    /// The running reads of a watch, whether they are optimistic, and what they have found.
+    pub(crate) watched: BTreeMap<u64, (bool, Option<Record>)>,
     pub(crate) counts: Counts,
     pub(crate) trace: Trace,
     /// Set when the healing phase begins. No faults happen from then on.
@@ -279,6 +286,9 @@ impl Env {
         (plan.transacts, plan.orders_scans) = (schedule.transacts, schedule.ordered);
         if schedule.resizes {
             plan.resize();
+        }
+        if schedule.surveys {
+            plan.survey(&mut rng);
         }
         let fate = Rng::new(rng.next());
         plan.calm(&schedule.calm);

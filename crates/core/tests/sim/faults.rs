@@ -176,6 +176,8 @@ pub(crate) struct Plan {
     pub(crate) scans: u64,
     /// Whether they merge all segments in key order.
     pub(crate) orders_scans: bool,
+    /// Whether they begin with a survey.
+    pub(crate) surveys: bool,
     /// How many writes in a thousand have a condition.
     pub(crate) conditional: u64,
     /// Whether tombstones and expired records are collected.
@@ -290,6 +292,7 @@ impl Plan {
             // Drawn from a generator of its own, so that scans don't change the rest of a seed's run.
             scans: Rng::new(rng.clone().next() ^ 5).pick(&[0, 0, 0, 200, 800]),
             orders_scans: false,
+            surveys: false,
             conditional: Rng::new(rng.clone().next() ^ 7).pick(&[0, 0, 300, 800]),
             collects: false,
             frees: true,

@@ -156,6 +156,7 @@ impl Process {
             | Packet::Layout(_)
             | Packet::Answer { .. }
             | Packet::Page { .. }
+            | Packet::Empty { .. }
             | Packet::Compared { .. }
             | Packet::Collected { .. }
             | Packet::OfSnapshot { .. }

@@ -29,7 +29,7 @@
 //! | `no_data` | rings that keep no data, and lose members for good |
 //! | `locks` | keys as locks while one clock is wrong |
 //! | `renewals` | values that are renewed and read in their last moment |
-//! | `watches` | a client that watches keys, and what it must get |
+//! | `watches` | clients that watch keys, and what they must get |
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
 //! | `repeats`, `unnoticed` | writes that are sent again; one node fails, and no client of the others gets an error |
@@ -208,6 +208,11 @@ fn simulate_other_numbers_of_replicas() {
     check_seeds(Schedule::resizing);
 }
 
+#[test]
+fn simulate_surveys_and_shared_watches() {
+    check_seeds(Schedule::listing);
+}
+
 fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), seeds());
     let begun = Instant::now();
@@ -219,9 +224,13 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
         eprintln!("seed {seed}: {why}\nnow shrinking it");
         panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
-    let Schedule { watched, no_data, rotting, transacts, backs_up, repeating, resizes, .. } =
-        schedule_of(first);
+    let Schedule {
+        watched, no_data, rotting, transacts, backs_up, repeating, resizes, surveys, shares, ..
+    } = schedule_of(first);
     let fits = |kind: &&Kind| {
+        if surveys || shares || Kind::OF_LISTINGS.contains(kind) {
+            return (surveys || shares) && Kind::OF_LISTINGS.contains(kind);
+        }
         if resizes || Kind::OF_RESIZING.contains(kind) {
             return resizes && Kind::OF_RESIZING.contains(kind);
         }
@@ -285,6 +294,8 @@ fn schedules_that_failed_once_pass() {
         include_str!("kept/older_write_in_one_record.txt"),
         include_str!("kept/recalled_by_the_new_ring.txt"),
         include_str!("kept/full_while_down.txt"),
+        include_str!("kept/read_after_it_was_freed.txt"),
+        include_str!("kept/reported_after_its_expiry.txt"),
     ] {
         let schedule = Schedule::parse(kept).expect("a schedule");
         assert!(run(&schedule, false).0.is_ok(), "{}", report_failure(&schedule));
@@ -384,6 +395,7 @@ fn first_seed_of(mutant: thrifty_core::mutants::Mutant) -> u64 {
         Mutant::LostSegmentSaved => 164,
         Mutant::LossForgotten => 157,
         Mutant::WriteBackLeavesNoNote => 125,
+        Mutant::LostSegmentEmpty => 106,
         _ => 0,
     }
 }
@@ -399,6 +411,8 @@ fn every_mutant_is_caught() {
     let mutants = Mutant::SIMULATED
         .into_iter()
         .chain(Mutant::WATCHES)
+        .chain(Mutant::SURVEYS)
+        .chain(Mutant::SHARED_WATCHES)
         .chain(Mutant::WITHOUT_DATA)
         .chain(Mutant::ROTTING)
         .chain(Mutant::TRANSACTIONS)
@@ -406,9 +420,11 @@ fn every_mutant_is_caught() {
         .chain(Mutant::REPEATS)
         .filter(|m| only.as_ref().is_none_or(|only| only.split(',').any(|name| name == format!("{m:?}"))));
     let mutants: Vec<Mutant> = mutants.collect();
-    let schedule = |mutant, seed| match Mutant::BACKUPS.contains(&mutant) {
-        true => Schedule::backing_up(seed),
-        false => Schedule {
+    let schedule = |mutant, seed| match () {
+        () if Mutant::BACKUPS.contains(&mutant) => Schedule::backing_up(seed),
+        () if Mutant::SURVEYS.contains(&mutant) => Schedule::listing(2 * seed),
+        () if Mutant::SHARED_WATCHES.contains(&mutant) => Schedule::listing(2 * seed + 1),
+        () => Schedule {
             watched: Mutant::WATCHES.contains(&mutant),
             no_data: Mutant::WITHOUT_DATA.contains(&mutant),
             rotting: Mutant::ROTTING.contains(&mutant),

@@ -10,6 +10,7 @@ use crate::disk::{Disk, SharedEngine};
 use crate::env::{Env, Event, Index, MS, Micros, Packet, Timer, index_of};
 use crate::long_lived;
 use crate::no_data::{self, Host};
+use crate::scans::Surveying;
 use crate::upkeep::Upkeep;
 use crate::watches::Waiting;
 use bytes::Bytes;
@@ -84,6 +85,7 @@ pub(crate) struct Process {
     /// When it frees expired values the next time.
     pub(crate) frees_at: Micros,
     pub(crate) polls: Vec<Waiting>,
+    pub(crate) surveys: Vec<Surveying>,
     sync_due: bool,
     deadline_check_due: bool,
     early: Vec<Early>,
@@ -135,6 +137,7 @@ impl Process {
             fails_after: None,
             frees_at: 0,
             polls: Vec::new(),
+            surveys: Vec::new(),
             sync_due: false,
             deadline_check_due: false,
             early: Vec::new(),
@@ -208,6 +211,7 @@ impl Process {
                 self.tick(env);
                 self.upkeep.check_deadlines(env);
                 self.free_expired(env);
+                self.replica.age_bitmaps();
                 self.requests.beat(env);
             }
             Timer::Tidy => self.tidy(env),
@@ -215,6 +219,7 @@ impl Process {
                 self.sync_due = false;
                 self.sync(env);
             }
+            Timer::Survey(ask_id) => self.end_round_of_survey(ask_id, env),
             Timer::Barrier => self.serve_barred(env),
             Timer::Provide(need) => self.provide(need, env),
             Timer::Judged(round) => self.requests.judged(round),
@@ -338,6 +343,14 @@ impl Process {
             }
             Packet::Confirm { .. } | Packet::Forget { .. } => self.serve_collector(from, packet, env),
             Packet::Snapshot { ask_id, ask } => self.serve_backup(from, ask_id, &ask, env),
+            Packet::FindEmpty { ask_id, epoch, prefix } => {
+                env.send(
+                    self.index,
+                    from,
+                    Packet::Empty { ask_id, empty: self.empty_segments(epoch, &prefix) },
+                );
+            }
+            Packet::Empty { ask_id, empty } => self.surveyed(ask_id, sender, empty, env),
             Packet::Poll { ask_id, poll } => self.serve_poll(from, ask_id, poll, env),
             Packet::Hints { .. } => unreachable!("the cluster gives them to the watch"),
             Packet::Forward(forward) => self.forwarded(from, forward, env),

@@ -43,6 +43,10 @@ pub(crate) struct Schedule {
     pub(crate) transacts: bool,
     /// Whether [scans](crate::scans) are ordered.
     pub(crate) ordered: bool,
+    /// Whether there are many scans, of prefixes, which skip the empty segments.
+    pub(crate) surveys: bool,
+    /// Whether several clients watch the same keys, if any does.
+    pub(crate) shares: bool,
     /// Whether nodes take [backups](crate::backups).
     pub(crate) backs_up: bool,
     /// Whether most writes are [repeated](crate::repeats).
@@ -105,6 +109,22 @@ impl Schedule {
         Schedule { resizes: true, ..kinds[(seed / 48) as usize % kinds.len()](seed) }
     }
 
+    /// Scans that skip empty segments, or clients that share watches. Some rings rot, or change their replicas.
+    pub(crate) fn listing(seed: u64) -> Self {
+        let (shares, ordered) = (seed % 2 == 1, seed % 8 < 4);
+        let (rotting, resizes, transacts) = (seed % 3 == 2, seed % 7 == 6, shares && seed % 5 == 4);
+        Schedule {
+            surveys: !shares,
+            shares,
+            watched: shares,
+            ordered,
+            rotting,
+            resizes,
+            transacts,
+            ..Schedule::of(seed)
+        }
+    }
+
     /// Parses the output of [`Display`](fmt::Display).
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut schedule = Schedule::default();
@@ -120,6 +140,8 @@ impl Schedule {
                 "rotting" => schedule.rotting = true,
                 "transacts" => schedule.transacts = true,
                 "ordered" => schedule.ordered = true,
+                "surveys" => schedule.surveys = true,
+                "shares" => schedule.shares = true,
                 "backs-up" => schedule.backs_up = true,
                 "repeating" => schedule.repeating = true,
                 "resizes" => schedule.resizes = true,
@@ -157,6 +179,12 @@ impl fmt::Display for Schedule {
         }
         if self.ordered {
             writeln!(f, "ordered")?;
+        }
+        if self.surveys {
+            writeln!(f, "surveys")?;
+        }
+        if self.shares {
+            writeln!(f, "shares")?;
         }
         if self.no_data {
             writeln!(f, "no-data")?;
@@ -208,6 +236,8 @@ fn schedule_survives_formatting_and_parsing() {
         rotting: true,
         transacts: true,
         ordered: true,
+        surveys: true,
+        shares: true,
         backs_up: true,
         repeating: true,
         resizes: true,

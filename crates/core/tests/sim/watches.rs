@@ -1,4 +1,5 @@
-//! A client that watches a key or a prefix. It loses its connection now and then, and continues at any node.
+//! A client that watches a key or a prefix. It loses its connection now and then, and continues at any node. In
+//! some runs there are several, which share a watch whenever they are at one node.
 //!
 //! These must hold:
 //!
@@ -23,7 +24,7 @@ use thrifty_core::replica::engine::Engine;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::node::NodeId;
 use thrifty_core::watch::hint::{Hints, LONG_POLL, Poll, Scope};
-use thrifty_core::watch::{self, Marker, Watch, WatchAction};
+use thrifty_core::watch::{self, Marker, SubscriberId, Watch, WatchAction};
 
 /// How often the client reads its messages.
 const TICK: Micros = 40 * MS;
@@ -44,17 +45,24 @@ pub(crate) struct Watcher {
     session: Option<Session>,
 }
 
-/// One connection, with the watch that its node runs for it.
+/// One connection.
 struct Session {
     node: Index,
-    life: u32,
     until: Micros,
-    watch: Watch,
     /// The newest acknowledged version of each key when it began.
     floors: Vec<(usize, Version)>,
     /// The keys whose values had expired when it began, until they are reported.
     expired: BTreeSet<usize>,
     was_reset: bool,
+}
+
+/// A watch that a node runs.
+pub(crate) struct Served {
+    node: Index,
+    life: u32,
+    watch: Watch,
+    /// The indexes of its watchers.
+    subscribers: Vec<SubscriberId>,
     /// The watch's numbers of the polls, by their ids.
     polls: BTreeMap<u64, u64>,
     /// The same for the reads, with their keys.
@@ -154,7 +162,7 @@ fn index_of_key(key: &Bytes, env: &Env) -> usize {
 }
 
 impl Cluster {
-    pub(crate) fn start_watcher(&mut self) {
+    pub(crate) fn start_watchers(&mut self) {
         // If any values expire, those of the last key do.
         let key = self.env.plan.keys.last().expect("a plan has keys").clone();
         let scope = match self.env.rng.below(3) as usize {
@@ -162,119 +170,173 @@ impl Cluster {
             // It can read only the keys of the plan.
             length => Scope::Prefix(key.slice(..length.max(self.schedule.transacts.into()))),
         };
-        let (marker, values, versions, unlisted) = Default::default();
-        self.watcher = Some(Watcher { scope, marker, values, versions, unlisted, session: None });
-        self.env.after(0, Event::Watcher);
+        for watcher in 0..if self.schedule.shares { 4 } else { 1 } {
+            let (marker, values, versions, unlisted) = Default::default();
+            self.watchers.push(Watcher {
+                scope: scope.clone(),
+                marker,
+                values,
+                versions,
+                unlisted,
+                session: None,
+            });
+            self.env.after(0, Event::Watcher(watcher));
+        }
     }
 
-    /// The client connects, or reads its messages, or loses its connection.
-    pub(crate) fn wake_watcher(&mut self) {
-        let Some(mut watcher) = self.watcher.take() else { return };
-        let mut session = watcher.session.take().or_else(|| self.connect(&watcher));
-        let env = &mut self.env;
-        session.take_if(|session| {
-            let seat = &self.seats[session.node];
-            let is_over = !env.healed && env.now >= session.until;
-            is_over || seat.life != session.life || !seat.alive || session.watch.has_stalled(env.moment())
-        });
-        if let Some(session) = &mut session {
-            let (events, marker) = session.watch.take_events(env.rng.pick(&[1, 1 << 20, 1 << 20]));
-            watcher.marker = marker.clone();
-            for event in events {
-                let broken = watcher.receive(event, session, env).filter(|_| !self.forcing);
-                broken.into_iter().for_each(|why| env.checker.fail(why));
+    /// A client connects, or reads its messages, or loses its connection.
+    pub(crate) fn wake_watcher(&mut self, index: usize) {
+        let id = SubscriberId(index as u64);
+        let mut session = self.watchers[index].session.take().or_else(|| self.connect(id));
+        let (at, watcher, env) = (self.watch_of(id), &mut self.watchers[index], &mut self.env);
+        if let Some((at, open)) = at.zip(session.as_mut()) {
+            let Served { node, life, watch, subscribers, .. } = &mut self.watches[at];
+            let is_over = !env.healed && env.now >= open.until;
+            let has_failed = watch.has_stalled(env.moment()) || watch.is_starved(id);
+            if is_over || has_failed || self.seats[*node].life != *life || !self.seats[*node].alive {
+                watch.unsubscribe(id);
+                subscribers.retain(|other| *other != id);
+                session = None;
+            } else {
+                let (events, marker) =
+                    watch.take_events(id, env.rng.pick(&[1, 1 << 20, 1 << 20]), env.moment());
+                watcher.marker = marker.clone();
+                for event in events {
+                    let broken = watcher.receive(event, open, env).filter(|_| !self.forcing);
+                    broken.into_iter().for_each(|why| env.checker.fail(why));
+                }
+                env.note(|| format!("watcher {index} has {:?}", watcher.marker));
             }
-            env.note(|| format!("the watcher has {:?}", watcher.marker));
         }
         // During a long absence, owners restart, logs overflow, and tombstones are collected.
         let left = env.plan.duration.saturating_sub(env.now);
         let away = env.rng.pick(&[0, 300 * MS, env.plan.duration / 3]).min(left);
         let pause = if session.is_some() { 0 } else { env.rng.below(away) };
-        env.after(TICK + pause, Event::Watcher);
-        self.watcher = Some(Watcher { session, ..watcher });
-        self.advance_watch();
+        env.after(TICK + pause, Event::Watcher(index));
+        watcher.session = session;
+        self.share(id);
+        self.watches.retain(|served| !served.subscribers.is_empty());
+        self.watch_of(id).into_iter().for_each(|at| self.advance_watch(at));
     }
 
-    fn connect(&mut self, watcher: &Watcher) -> Option<Session> {
-        let (running, env) = (self.running(), &mut self.env);
+    fn watch_of(&self, id: SubscriberId) -> Option<usize> {
+        self.watches.iter().position(|served| served.subscribers.contains(&id))
+    }
+
+    /// Moves a client that is alone to another watch of its node, if the two are ready.
+    fn share(&mut self, id: SubscriberId) {
+        let Some(at) = self.watches.iter().position(|served| served.subscribers == [id]) else { return };
+        for other in 0..self.watches.len() {
+            if let Ok([own, other]) = self.watches.get_disjoint_mut([at, other])
+                && (own.node, own.life) == (other.node, other.life)
+                && other.watch.adopt(&mut own.watch, self.env.moment())
+            {
+                self.env.note(|| format!("{id:?} joins the watch of {:?}", other.subscribers));
+                other.subscribers.append(&mut own.subscribers);
+                return self.env.count(Kind::WatchShared);
+            }
+        }
+    }
+
+    fn connect(&mut self, id: SubscriberId) -> Option<Session> {
+        let (mut running, watcher, env) = (self.running(), &self.watchers[id.0 as usize], &mut self.env);
+        if self.schedule.shares && env.rng.chance(700) {
+            running.truncate(1);
+        }
         let process = self.seats[client::choose(env, &running)?].process.as_mut()?;
         let now_ms = process.time(env).now_ms;
         let expired = watcher.values.iter().filter(|(_, record)| record.visible(now_ms).is_none());
         env.note(|| format!("{} begins a watch of {:?}", process.index, watcher.scope));
         let longest = env.rng.pick(&[200 * MS, 200 * MS, SECOND, 8 * SECOND]);
-        Some(Session {
+        self.watches.push(Served {
             node: process.index,
             life: process.life,
+            watch: Watch::start(id, watcher.scope.clone(), watcher.marker.clone(), process.layout()),
+            subscribers: vec![id],
+            polls: BTreeMap::new(),
+            reads: BTreeMap::new(),
+        });
+        Some(Session {
+            node: process.index,
             until: env.now + env.rng.range(TICK, longest),
-            watch: Watch::start(watcher.scope.clone(), watcher.marker.clone(), process.layout()),
             floors: watcher.keys(env).map(|key| (key, env.checker.floor(key))).collect(),
             expired: expired.map(|(key, _)| *key).collect(),
             was_reset: false,
-            polls: BTreeMap::new(),
-            reads: BTreeMap::new(),
         })
     }
 
-    /// Carries out what the watch wants done.
-    fn advance_watch(&mut self) {
-        let Some(Watcher { session: Some(session), .. }) = &mut self.watcher else { return };
-        let (node, env) = (session.node, &mut self.env);
+    /// Carries out what a watch wants done.
+    fn advance_watch(&mut self, at: usize) {
+        let served = &mut self.watches[at];
+        let (node, env) = (served.node, &mut self.env);
         let seat = &mut self.seats[node];
-        let runs = seat.life == session.life && seat.paused_until <= env.now;
+        let runs = seat.life == served.life && seat.paused_until <= env.now;
         let Some(process) = seat.process.as_mut().filter(|_| runs) else { return };
         let (mut actions, mut commands) = (Vec::new(), Vec::new());
-        session.watch.installed(process.layout());
-        let reads = if session.watch.has_events() { 0 } else { 4 - session.reads.len() };
-        session.watch.advance(env.moment(), process.time(env).now_ms, reads, &mut actions);
-        if let Err(invariant) = session.watch.check() {
+        served.watch.installed(process.layout());
+        served.watch.advance(env.moment(), process.time(env), served.reads.len(), 4, &mut actions);
+        if let Err(invariant) = served.watch.check() {
             env.checker.fail(format!("the watch breaks an invariant: {invariant}"));
         }
         for action in actions {
             match action {
                 WatchAction::Poll(to, number, poll) => {
                     let ask_id = env.fresh();
-                    session.polls.insert(ask_id, number);
+                    served.polls.insert(ask_id, number);
                     env.send(node, index_of(to), Packet::Poll { ask_id, poll });
                     // Some polls end early, as if their link broke. Most sessions are too short for a timeout.
                     if !env.healed && env.rng.chance(700) {
                         env.after(env.plan.ask_timeout, Event::PollFailed(to, ask_id));
                     }
                 }
-                WatchAction::Read(read, keys) => commands.extend(keys.into_iter().map(|name| {
-                    let (number, key, consistency) =
-                        (env.fresh(), index_of_key(&name, env), Consistency::Quorum);
-                    session.reads.insert(number, (read, name));
-                    env.watched.insert(number, None);
-                    Command {
-                        number,
-                        key,
-                        wish: Wish::Get,
-                        ttl: None,
-                        consistency,
-                        fallback: false,
-                        patience: 500 * MS,
-                    }
-                })),
+                WatchAction::Read { number: read, keys, optimistic } => {
+                    commands.extend(keys.into_iter().map(|name| {
+                        let (number, key, consistency) =
+                            (env.fresh(), index_of_key(&name, env), Consistency::Quorum);
+                        served.reads.insert(number, (read, name));
+                        env.watched.insert(number, (optimistic, None));
+                        Command {
+                            number,
+                            key,
+                            wish: Wish::Get,
+                            ttl: None,
+                            consistency,
+                            fallback: false,
+                            patience: 500 * MS,
+                        }
+                    }))
+                }
             }
         }
         commands.into_iter().for_each(|command| self.submit(node, command));
     }
 
     pub(crate) fn poll_ended(&mut self, from: NodeId, ask_id: u64, hints: Option<Hints>) {
-        let Some(Watcher { session: Some(session), .. }) = &mut self.watcher else { return };
-        let Some(number) = session.polls.remove(&ask_id) else { return };
+        let mut all = self.watches.iter_mut().enumerate();
+        let Some((at, number)) = all.find_map(|(at, it)| Some((at, it.polls.remove(&ask_id)?))) else {
+            return;
+        };
         self.env.note(|| format!("{} answers the watch: {hints:?}", index_of(from)));
-        session.watch.answered(from, number, hints, self.env.moment());
-        self.advance_watch();
+        self.watches[at].watch.answered(from, number, hints, self.env.moment());
+        self.advance_watch(at);
     }
 
     /// A request has ended, which may be a read of the watch.
     pub(crate) fn read_ended(&mut self, command: u64, reply: Option<Reply>) {
-        let record = self.env.watched.remove(&command).flatten().filter(|_| reply == Some(Reply::Done));
-        let Some(Watcher { session: Some(session), .. }) = &mut self.watcher else { return };
-        let Some((number, key)) = session.reads.remove(&command) else { return };
-        session.watch.read(number, key, record, self.env.moment());
-        self.advance_watch();
+        let record =
+            self.env.watched.remove(&command).and_then(|it| it.1).filter(|_| reply == Some(Reply::Done));
+        let (mut all, env) = (self.watches.iter_mut().enumerate(), &mut self.env);
+        let Some((at, (number, key))) = all.find_map(|(at, it)| Some((at, it.reads.remove(&command)?)))
+        else {
+            return;
+        };
+        // The values of a run never fill a queue. A client without memory misses a change in the same way.
+        self.watches[at].watch.read(number, key, record, env.moment(), |id| {
+            let misses = id.0 >= 2 && !env.healed && env.rng.chance(400);
+            env.counts.add(Kind::WatchMissed, misses.into());
+            !misses
+        });
+        self.advance_watch(at);
     }
 
     /// Checks the third rule. The owners are equal by now.
@@ -284,15 +346,16 @@ impl Cluster {
         self.unreported().map_or(Ok(()), Err)
     }
 
-    /// A key of which the client has something else than its first owner.
+    /// A key of which a client has something else than its first owner.
     fn unreported(&self) -> Option<String> {
-        let (watcher, layout) = (self.watcher.as_ref()?, self.env.checker.newest()?);
+        let layout = self.env.checker.newest()?;
         let time = |process: &Process| {
             let wall_ms = self.env.wall_ms(process.skew_ms);
             process.wall.clone().time(wall_ms, self.env.moment(), layout.members.len() == 1).now_ms
         };
         let earliest = self.seats.iter().filter_map(|seat| seat.process.as_ref()).map(time).min()?;
-        watcher.keys(&self.env).find_map(|key| {
+        let mut all = self.watchers.iter().flat_map(|it| it.keys(&self.env).map(move |key| (it, key)));
+        all.find_map(|(watcher, key)| {
             let name = &self.env.plan.keys[key];
             let owner = layout.current_owners(layout.segment(name)).next()?;
             let replica = &self.seats[index_of(owner)].process.as_ref()?.replica;

@@ -103,7 +103,7 @@ fn what_the_format_would_cut_short_and_what_is_large_has_no_flat_form() {
         put("v", None, Some(Condition::Absent)),
         put("v", Some(Ttl::from_ms(5).unwrap().ending_at(Some(6))), None),
         Request { trace: TraceId::new(1), ..put("v", None, None) },
-        Request { operation: Operation::GetRecord, ..put("v", None, None) },
+        Request { operation: Operation::GetRecord { optimistic: false }, ..put("v", None, None) },
     ] {
         assert_eq!(forwarded(request), None);
     }

@@ -1,18 +1,17 @@
 //! Ordered scans: reads the stretches that a [`Merge`] wants, and then the values of the keys that it returns.
 
-use super::{GROUP, Message, Requests, STRETCH_TIMEOUT, Stopped, Wanted};
+use super::{AskedLast, GROUP, Message, Requests, STRETCH_TIMEOUT, Stopped, Wanted};
 use crate::core::coordinator::{Operation, Reply, Request};
 use crate::core::record::{FOLDER_CONTENT_TYPE, Record};
 use crate::core::request::ordered::Merge;
 use crate::core::request::question::Stretch;
 use crate::core::request::quorum::Consistency;
-use crate::core::ring::node::NodeId;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -36,10 +35,14 @@ impl Requests {
         held: Option<&Held>,
         message: &mut Message,
     ) -> Result<(), Stopped> {
-        let (mut silent, mut counted) = (BTreeSet::new(), 0);
+        let ((empty, mut asked_last), mut counted) = (self.survey(wanted, message).await?, 0);
+        merge.skip(&empty);
+        if !wanted.keys_only {
+            merge.want_values(message.left);
+        }
         loop {
             for stretches in merge.wanted().chunks(GROUPS * GROUP) {
-                self.read_into(&mut merge, wanted, stretches, &mut silent, message).await?;
+                self.read_into(&mut merge, wanted, stretches, &mut asked_last, message).await?;
             }
             let bytes = merge.bytes().max(counted);
             held.map_or(Ok(()), |held| held.grow(bytes - counted)).map_err(StoreError::from)?;
@@ -58,25 +61,25 @@ impl Requests {
         merge: &mut Merge,
         wanted: &Wanted,
         stretches: &[Stretch],
-        silent: &mut BTreeSet<NodeId>,
+        asked_last: &mut AskedLast,
         message: &mut Message,
     ) -> Result<(), Stopped> {
         let (began_ms, mut read) = (self.owner.time_of_read(), HashMap::new());
         let mut groups = Vec::new();
         for group in stretches.chunks(stretches.len().div_ceil(GROUPS).max(LEAST_GROUP)) {
-            let mut silent = silent.clone();
+            let mut asked_last = asked_last.clone();
             groups.push(async move {
-                self.read_ahead(wanted, group, &mut silent).await.map(|pages| (pages, silent))
+                self.read_ahead(wanted, group, &mut asked_last).await.map(|pages| (pages, asked_last))
             });
         }
-        for (pages, mut more_silent) in try_join_all(groups).await? {
+        for (pages, more) in try_join_all(groups).await? {
             read.extend(pages);
-            silent.append(&mut more_silent);
+            asked_last.silent.extend(more.silent);
         }
-        let (silent, stretches) = (&*silent, stretches.to_vec());
+        let (asked_last, stretches) = (&*asked_last, stretches.to_vec());
         let pages = stream::iter(stretches).map(|stretch| {
             let (segment, read) = (stretch.segment, read.remove(&stretch.segment).unwrap_or_default());
-            async move { (segment, self.stretch(wanted, stretch, read, began_ms, silent).await) }
+            async move { (segment, self.stretch(wanted, stretch, read, began_ms, asked_last).await) }
         });
         let mut pages = pages.buffer_unordered(STRETCHES_AT_ONCE);
         while let Some((segment, scanned)) = pages.next().await {
@@ -121,7 +124,8 @@ impl Requests {
         key: Bytes,
         listed: Record,
     ) -> Result<Option<(Bytes, Record, Consistency)>, StoreError> {
-        if wanted.keys_only || listed.content_type == FOLDER_CONTENT_TYPE {
+        let has_value = listed.value.as_ref().is_some_and(|value| !value.is_empty());
+        if wanted.keys_only || has_value || listed.content_type == FOLDER_CONTENT_TYPE {
             return Ok(Some((key, listed, Consistency::All)));
         }
         let operation = if wanted.local { Operation::GetLocal } else { Operation::Get };
@@ -141,6 +145,7 @@ impl Requests {
 mod tests {
     use super::super::MESSAGE_AFTER;
     use super::*;
+    use crate::core::request::change::{Change, Edit};
     use crate::core::request::ordered::{Order, START};
     use crate::core::testing::ring_of;
     use crate::location::access::Access;
@@ -151,6 +156,10 @@ mod tests {
         let layout = ring_of(1, 1, 4);
         let merge = Merge::new(layout.segments, Bytes::new(), Order::default(), Bytes::new());
         let store = member_of(layout).await;
+        // Without any record, the scan would need no round.
+        let delete = Operation::Change(Change { condition: None, edit: Edit::Delete });
+        let delete = Request::new("key".into(), delete, Consistency::All);
+        store.requests.carry_out(delete, STRETCH_TIMEOUT, &Access::FULL).await.unwrap();
         let wanted = Wanted::keys(Bytes::new(), Instant::now() + STRETCH_TIMEOUT);
         let (sender, mut parts) = tokio::sync::mpsc::channel(8);
         let mut message = Message::new(sender, Access::FULL, Bytes::new(), u64::MAX);

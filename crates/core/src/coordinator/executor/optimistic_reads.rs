@@ -47,9 +47,11 @@ impl Executor {
     ) -> bool {
         let pending = &cx.requests[id];
         let request = &pending.request;
-        let is_plain_get =
-            matches!((&request.operation, &pending.reply_to), (Operation::Get, ReplyTo::Waiter(_)))
-                && (request.consistency, request.fallback_to_one) == (Consistency::Quorum, false);
+        let is_plain_get = matches!(
+            (&request.operation, &pending.reply_to),
+            (Operation::Get | Operation::GetRecord { optimistic: true }, ReplyTo::Waiter(_))
+        ) && (request.consistency, request.fallback_to_one)
+            == (Consistency::Quorum, false);
         if !(is_plain_get && cx.layout.next.is_none()) {
             return false;
         }

@@ -70,7 +70,7 @@ fn found(
             let reply = Reply::new(RequestKind::Get, Version::ABSENT, achieved, epoch);
             Ok(Box::new(looked(record.as_deref(), *needs_value, reply, now_ms)))
         }
-        (Operation::GetRecord, Some(record)) => {
+        (Operation::GetRecord { .. }, Some(record)) => {
             Ok(Box::new(Reply::of_record(Record::as_read(Some(*record), now_ms))))
         }
         (_, Some(record)) if record.visible(now_ms).is_some() => {

@@ -90,7 +90,7 @@ fn other_reads_and_those_of_a_node_that_is_no_owner_are_not_optimistic() {
         (OUTSIDER, get("k")),
         (C, Request { consistency: Consistency::All, ..get("k") }),
         (C, Request { fallback_to_one: true, ..get("k") }),
-        (C, Request { operation: Operation::GetRecord, ..get("k") }),
+        (C, Request { operation: Operation::GetRecord { optimistic: false }, ..get("k") }),
     ] {
         let mut rig = Rig::at(me);
         rig.submit([request]);

@@ -9,6 +9,7 @@ use super::{Dead, Engine, Entry, Merged, Sender, SlotStats};
 use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, Record, Version};
 use crate::replica::digest::{Digest, Held};
 use crate::replica::engine::{StorageError, codec};
+use crate::request::question::{Direction, Stretch};
 use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -38,6 +39,7 @@ macro_rules! engine_suite {
             pages_keep_to_their_limit_whatever_the_records_hold,
             an_outline_has_all_records_without_their_values,
             an_outline_goes_backward_from_any_key,
+            a_page_ends_with_its_prefix,
             drop_slot_removes_only_its_slot,
             forget_removes_exactly_the_given_versions,
             later_entries_of_a_batch_see_earlier_ones,
@@ -363,6 +365,42 @@ pub fn an_outline_goes_backward_from_any_key(engine: &dyn Engine) {
         let range = (Bound::Unbounded, first.map(Bytes::from));
         let expected = forward.iter().rev().filter(|(key, _)| std::ops::RangeBounds::contains(&range, key));
         assert!(found.iter().eq(expected), "{first:?} {max_bytes}: {found:?}");
+    }
+}
+
+pub fn a_page_ends_with_its_prefix(engine: &dyn Engine) {
+    let keys = ["a", "b", "b1", "b2", "b3", "b4", "c", "c1"];
+    merge(engine, &keys.map(|key| entry(1, key, 1, Some(key).filter(|key| *key != "b2"))));
+    merge(engine, &[entry(2, "c2", 1, Some("of another slot"))]);
+    engine.forget(&[dead(1, "b4", 1)]).unwrap();
+    let places = ["", "a", "aa", "b", "b2", "c", "d"].map(Bytes::from);
+    for (prefix, after) in
+        places.iter().flat_map(|prefix| places.clone().map(|after| (prefix.clone(), after)))
+    {
+        for (direction, keys_only) in
+            [(Direction::Forward, false), (Direction::Forward, true), (Direction::Backward, true)]
+        {
+            for max_bytes in [0, 200, 10_000] {
+                let stretch = Stretch {
+                    segment: slot(1).segment,
+                    prefix: prefix.clone(),
+                    after: after.clone(),
+                    direction,
+                    keys_only,
+                    max_bytes,
+                };
+                let page = engine.page(slot(1), &stretch).unwrap();
+                let mut expected = match keys_only {
+                    true => engine.outline(slot(1), Bound::Unbounded, 10_000).unwrap(),
+                    false => all(engine, slot(1), 10_000),
+                };
+                expected
+                    .retain(|(key, _)| key.starts_with(&prefix) && direction.compare(key, &after).is_gt());
+                expected.sort_by(|a, b| direction.compare(&a.0, &b.0));
+                assert!(page.is_of(&stretch) && expected.starts_with(&page.records), "{stretch:?}: {page:?}");
+                assert_eq!(page.last, page.records.len() == expected.len(), "{stretch:?}");
+            }
+        }
     }
 }
 

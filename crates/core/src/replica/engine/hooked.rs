@@ -9,6 +9,7 @@ use crate::record::Record;
 use crate::record::clock::Stamp;
 use crate::replica::digest::Parts;
 use crate::replica::healing::Lost;
+use crate::request::question::{ScanPage, Stretch};
 use crate::ring::token::{Segment, Slot};
 use bytes::Bytes;
 use std::ops::Bound;
@@ -51,6 +52,10 @@ impl<E, H> Hooked<E, H> {
 
 #[deny(clippy::missing_trait_methods)]
 impl<E: Engine, H: Hook> Engine for Hooked<E, H> {
+    fn page(&self, slot: Slot, stretch: &Stretch) -> Done<ScanPage> {
+        super::page_by_scans(self, slot, stretch)
+    }
+
     forward! {
         inner:
         get(slot: Slot, key: &[u8]) -> Done<Option<Record>> => Call::Get;

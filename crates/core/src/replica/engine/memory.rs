@@ -22,7 +22,7 @@ use crate::record::clock::Stamp;
 use crate::replica::engine::table::{Table, WARMED};
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, Snapshot, check, decide};
 use crate::replica::engine::{StorageError, codec};
-use crate::request::question::{Direction, ScanPage};
+use crate::request::question::{Direction, ScanPage, Stretch};
 use crate::ring::token::{Slot, Token};
 use bytes::Bytes;
 use snapshot::{Changed, MemorySnapshot};
@@ -276,6 +276,19 @@ impl Engine for MemoryEngine {
     ) -> Result<Vec<(Bytes, Record)>, StorageError> {
         self.look(slot, |records| records.scan(Direction::Backward, from, max_bytes, false))
             .unwrap_or(Ok(Vec::new()))
+    }
+
+    fn page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
+        let start = stretch.start();
+        self.look(slot, |records| {
+            let sorted = records.table.sorted(stretch.direction, start.as_ref().map(|key| &key[..]));
+            page_of(
+                sorted.take_while(|(key, _)| key.starts_with(&stretch.prefix)),
+                stretch.max_bytes,
+                !stretch.keys_only,
+            )
+        })
+        .unwrap_or(Ok(ScanPage { records: Vec::new(), last: true }))
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {
