@@ -125,6 +125,10 @@ fuzz-keep target:
 bench:
     cargo bench --bench core
 
+# Build the programs with profile-guided optimisation, in target/tuned.
+tuned:
+    packaging/tune.sh
+
 # Build and test all files of a release, in target/release-files.
 release:
     packaging/release.sh

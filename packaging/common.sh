@@ -28,6 +28,8 @@ use_conda() {
   PATH=$folder/bin:$PATH
 }
 
+use_pinned_rust() { use_conda rust "rust=$rust_version" "rust-src=$rust_version"; }
+
 # Installs Helm and the tools of requirements.txt in target/tools, and adds them to the PATH.
 use_tools() {
   use_conda helm kubernetes-helm=4.2.0

@@ -13,7 +13,10 @@ cargo package --package thrifty-core --package thrifty --locked --quiet
 built=()
 for processor in "${!architectures[@]}"; do
   step "the program for $processor"
-  program=$(packaging/build.sh "$processor")
+  # Training has to run the program.
+  builder=packaging/build.sh
+  [ "$processor $(uname -m)" != "x86_64 x86_64" ] || builder=packaging/tune.sh
+  program=$($builder "$processor")
   if readelf --dynamic "$program" | grep NEEDED; then fail "$program is not static"; fi
   built+=("$processor=$program")
 done

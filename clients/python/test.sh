@@ -36,7 +36,7 @@ make_venv "$venv" "${pytest[@]}" grpcio==1.86.1 protobuf==7.37.1 pytest-xdist==3
 # The sdist has the generated modules, which mypy needs.
 tar -xzf "$work"/dist/*.tar.gz -C "$work/dist" --strip-components 1
 "$venv/bin/mypy" --cache-dir "$work/mypy-cache" "$work/dist/src" tests hatch_build.py ../../.ci/*.py
-(cd ../../benches && "$venv/bin/mypy" --strict --cache-dir "$work/mypy-cache" cluster killed overload sizing)
+(cd ../../benches && "$venv/bin/mypy" --strict --cache-dir "$work/mypy-cache" cluster killed overload sizing training)
 
 # pip also installs the package from a fresh checkout, and from the sdist.
 rm -rf "$work/checkout"
