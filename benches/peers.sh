@@ -3,7 +3,8 @@
 # this machine. Prints the figures for docs/reference/performance.md, and says which rows it has left out for lack
 # of a program.
 #
-#   [PROGRAMS=FOLDER] [AGE=SECONDS] [EARLIER=STORESERVER] bash benches/peers.sh [SECONDS] [ROUNDS] [ROW...]
+#   [PROGRAMS=FOLDER] [AGE=SECONDS] [EARLIER=STORESERVER] [TUNED=STORESERVER] \
+#     bash benches/peers.sh [SECONDS] [ROUNDS] [ROW...]
 #
 # Without names of rows, it measures all. For PROGRAMS, see servers.sh. Servers run only from the first row that needs
 # them to the last, because dozens of idle ones would take a part of the processor.
@@ -45,6 +46,26 @@ row put-unary '≥ 2.5' 'unary disk put' 'etcd_bench etcd put 100000 64' \
 row replace-hot '' 'etcd_bench disk replace 1 64' 'etcd_bench etcd replace 1 64' 'conditional puts on one key / etcd'
 row replace '' 'etcd_bench disk replace 100000 64' 'etcd_bench etcd replace 100000 64' \
   'conditional puts on 100,000 keys / etcd'
+declare -A of_prefix=([get]='a get of one of ten keys under a prefix' [list]='a repeated listing of these ten'
+  [first]='their first listing' [watch]='starting their watch' [put]='a put that 100 such watches see')
+for what in get list first watch put; do
+  row "prefix-$what" '' "prefix listed $what" "prefix etcd $what" \
+    "CPU time of three nodes on disk with 50,000 keys, in µs: ${of_prefix[$what]} / etcd"
+done
+for what in list watch; do
+  row "$what-in-gets" '≤ 10' "prefix listed $what" 'prefix listed get' "${of_prefix[$what]} / a get"
+  row "$what-in-gets-huge" '≤ 10' "prefix huge $what" 'prefix huge get' 'the same among 5,000,000 keys'
+done
+for what in first put; do
+  row "earlier-prefix-$what" '' "prefix listed $what" "prefix earlier_listed $what" \
+    "${of_prefix[$what]} / the earlier build"
+done
+row bitmaps '≤ 1.03' 'beside_bitmaps bitmaps' 'resp_cost plain set' \
+  'CPU time of three nodes on disk for a `SET`, in ns: beside the bitmaps of 1,000 prefixes / without'
+for load in set get; do
+  row "tuned-$load" '≤ 0.85' "resp_cost tuned $load" "resp_cost plain $load" \
+    "CPU time of three nodes on disk for a \`${load^^}\`, in ns: the tuned build / this one"
+done
 row copied '≤ 1' 'copied counted set' 'constant limit 15000' \
   'bytes that three nodes copy for a `SET` on disk / the limit'
 row ranking '≤ 15' 'ranking one 20000' 'ranking one 2000' 'a `MULTI` of 20,000 `ZADD`s, in memory, in µs / of 2,000'
@@ -94,9 +115,17 @@ rustc --edition 2024 -O -o "$work/pipelines" benches/pipelines.rs
 
 declare -A port=([null]=9800 [one]=9801 [million]=9802 [quiet_one]=9803 [earlier_one]=9804 [memory]=9810 [disk]=9820
   [etcd]=9830 [redis]=9850 [replicas]=9851 [large_replicas]=9854 [large]=9860 [quiet]=9870 [earlier]=9880
-  [aged]=9883 [new]=9886 [expiring]=9889 [counted]=9892)
+  [aged]=9883 [new]=9886 [expiring]=9889 [counted]=9892 [listed]=9813 [earlier_listed]=9816 [huge]=9823
+  [bitmaps]=9826 [plain]=9863 [tuned]=9866)
 keys() { # SERVERS
-  case $1 in large*) echo 2000000 ;; million) echo 1000000 ;; quiet* | earlier*) echo 1000 ;; *) echo 100000 ;; esac
+  case $1 in
+    huge) echo 5000000 ;;
+    large*) echo 2000000 ;;
+    million) echo 1000000 ;;
+    *listed | etcd) echo 50000 ;;
+    quiet* | earlier*) echo 1000 ;;
+    *) echo 100000 ;;
+  esac
 }
 versions="thrifty $("$bin/storeserver" --version | cut -d' ' -f2)"
 
@@ -106,16 +135,18 @@ lacks() { # FUNCTION SERVERS
     etcd) command -v etcd >/dev/null || echo 'etcd is not installed' ;;
     redis | *replicas) command -v redis-server >/dev/null || echo 'redis-server is not installed' ;;
     earlier*) [ -x "${EARLIER:-}" ] || echo 'set EARLIER to the storeserver of an earlier build' ;;
+    tuned) [ -x "${TUNED:-}" ] || echo 'run `just tuned`, and set TUNED=target/tuned/storeserver' ;;
   esac
   case $1 in
-    etcd_bench) [ -n "$etcd_bench" ] || echo "$deps lacks the program of benches/etcd, see benches/servers.sh" ;;
+    etcd_bench | prefix) [ -n "$etcd_bench" ] || echo "$deps lacks the program of benches/etcd, see benches/servers.sh" ;;
     redis_benchmark) command -v redis-benchmark >/dev/null || echo 'redis-benchmark is not installed' ;;
   esac
 }
 
 start() { # SERVERS
   local name=$1 at=${port[$1]} storeserver='' redis=(redis-server --bind 127.0.0.1 --save '') i
-  [[ $name != earlier* ]] || storeserver=$(realpath "$EARLIER")
+  [[ $name != earlier* ]] || storeserver=$(realpath --no-symlinks "$EARLIER")
+  [ "$name" != tuned ] || storeserver=$(realpath --no-symlinks "$TUNED")
   case $name in
     null)
       launch null-1 "$bin/storebench" null --listen "127.0.0.1:$at"
@@ -124,7 +155,7 @@ start() { # SERVERS
       serve "$name-1" "$at" --ring "$name" --bootstrap --memory
       await "$name" logged "$name" 1 'started ring' ;;
     memory) ring "$name" "$at" --memory ;;
-    disk | large | quiet | earlier | aged | new | expiring) ring "$name" "$at" ;;
+    disk | large | quiet | earlier | aged | new | expiring | *listed | huge | bitmaps | plain | tuned) ring "$name" "$at" ;;
     counted)
       cc -O2 -fno-builtin -shared -fPIC -o "$work/copies.so" benches/copies.c
       preload=$work/copies.so ring "$name" "$at" ;;
@@ -152,7 +183,7 @@ prepare() { # FUNCTION SERVERS
   [ "$1" != constant ] || return 0
   [ -e "$work/$name.pids" ] || start "$name"
   case $1 in
-    resp | redis_benchmark | alone_resp | copied) kind=fill ;;
+    resp | redis_benchmark | alone_resp | copied | prefix | resp_cost | beside_bitmaps) kind=fill ;;
     hashes) kind=fill-hashes ;;
     hot | etcd_bench | ranking) return ;;
   esac
@@ -160,13 +191,17 @@ prepare() { # FUNCTION SERVERS
   [ "$name" != null ] && [ -z "${prepared[$name $kind]:-}" ] || return 0
   prepared[$name $kind]=yes
   echo "storing $(keys "$name") keys in $name" >&2
-  if [ $kind != rust ]; then
+  if [ "$name" = etcd ]; then
+    etcd_bench etcd fill "$(keys etcd)" 0
+  elif [ $kind != rust ]; then
     "$work/pipelines" $kind "127.0.0.1:${port[$name]}" 1800 "$(keys "$name")" 64 16 >/dev/null
   else
     seconds=1 storebench "$name" get --preload --warmup 0 >/dev/null
   fi
+  [[ $name != *listed && $name != huge ]] || scrub "$name"
   settle "$name"
 }
+scrub() { "$bin/storectl" scrub --peer "127.0.0.1:${port[$1]}" >/dev/null; }
 
 # Lets these rings serve writes and reads, as far as rows need them, and scrubs those on disk.
 age() { # SERVERS...
@@ -181,7 +216,7 @@ age() { # SERVERS...
   done
   for load in "${loads[@]}"; do wait "$load"; done
   for name in "${started[@]}"; do
-    [ "$name" = one ] || "$bin/storectl" scrub --peer "127.0.0.1:${port[$name]}" >/dev/null
+    [ "$name" = one ] || scrub "$name"
     settle "$name"
   done
 }
@@ -237,6 +272,8 @@ etcd_bench() { # SERVERS OPERATION KEYS CALLERS
   [ "$1" != etcd ] || store=etcd
   "$etcd_bench" "$2" $store "127.0.0.1:${port[$1]}" "$seconds" "$3" "$4" | cut -d' ' -f1
 }
+# The CPU time of all servers for a request of benches/etcd/prefix.rs, in microseconds.
+prefix() { PIDS=$(cat "$work/$1.pids") etcd_bench "$1" "prefix-$2" 0 0; }
 
 # Prints the rate and the median time. Failed requests don't count, and are reported below the table.
 pipelines() { # SERVERS LOAD KEYS CLIENTS PIPELINE [WAIT]
@@ -247,6 +284,18 @@ pipelines() { # SERVERS LOAD KEYS CLIENTS PIPELINE [WAIT]
   echo "${results% *}"
 }
 resp() { pipelines "$1" "$2" "$(keys "$1")" "${@:3}" | cut -d' ' -f1; }
+# The CPU time of all servers for each request, in nanoseconds.
+resp_cost() { # SERVERS LOAD
+  local before rate
+  before=$(ticks "$1")
+  rate=$(resp "$1" "$2" 64 16)
+  echo $((($(ticks "$1") - before) * 10000000 / seconds / rate))
+}
+# The same for a `SET`, after listings of 1,000 prefixes. Each written key has one of them.
+beside_bitmaps() { # SERVERS
+  curl --silent --fail "http://127.0.0.1:${port[$1]}/v1/kv?consistency=all&limit=1&prefix=key:0000000[000-999]" >/dev/null
+  resp_cost "$1" set
+}
 # The median time of a transaction, in microseconds.
 ranking() { pipelines "$1" ranking 1000000000 1 "$2" | cut -d' ' -f2; }
 # The bytes that all servers copy for each request.

@@ -6,6 +6,8 @@
 //! cargo bench --bench etcd -- replace thrifty HOST:PORT SECONDS KEYS CALLERS
 //! cargo bench --bench etcd -- transfer|transfer-at-once etcd HOST:PORT SECONDS KEYS CALLERS
 //! cargo bench --bench etcd -- watch-keys|watch-prefix|watch-nothing etcd|thrifty HOST:PORT SECONDS KEYS RATE
+//! cargo bench --bench etcd -- fill etcd|thrifty HOST:PORT 0 KEYS 0
+//! PIDS=SERVERS cargo bench --bench etcd -- prefix-WHAT etcd|thrifty HOST:PORT SECONDS 0 0    see prefix.rs
 //! ```
 //!
 //! `replace` puts a value only if the key still has the version that the caller knows. It prints how many puts
@@ -13,6 +15,7 @@
 //! be shipped.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark that is run by hand")]
 
+mod prefix;
 mod transfer;
 mod watch;
 
@@ -36,6 +39,14 @@ struct Put {
     key: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
     value: Vec<u8>,
+}
+
+impl Put {
+    /// The range of a key, or of a prefix that ends in `/`. Its two ends have the numbers of the fields of a put.
+    fn range(key: String) -> Self {
+        let end = key.strip_suffix('/').map(|name| format!("{name}0")).unwrap_or_default();
+        Put { key: key.into(), value: end.into() }
+    }
 }
 
 /// The fields of the reply are ignored.
@@ -200,6 +211,12 @@ async fn main() {
     let (keys, callers): (u64, usize) = (keys.parse().unwrap(), callers.parse().unwrap());
     let (seconds, replaces): (u64, _) = (seconds.parse().unwrap(), operation == "replace");
     let store = Arc::new(Store::connect(name, address).await);
+    if operation == "fill" {
+        return store.fill((0..keys).map(|key| format!("{key:016}"))).await;
+    }
+    if let Some(what) = operation.strip_prefix("prefix-") {
+        return prefix::measure(&store, what, seconds).await;
+    }
     if let Some(what) = operation.strip_prefix("watch-") {
         return watch::measure(store, what, seconds as usize, keys as usize, callers).await;
     }

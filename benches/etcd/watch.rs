@@ -17,7 +17,6 @@ const MISSING_AFTER: Duration = Duration::from_secs(15);
 
 #[derive(Clone, PartialEq, Message)]
 struct WatchRequest {
-    /// The first key and the end of the range have the numbers of the fields of a put.
     #[prost(message, optional, tag = "1")]
     create: Option<Put>,
 }
@@ -42,11 +41,10 @@ struct Value {
 
 impl Store {
     /// The new values of a key, or of a prefix that ends in `/`.
-    async fn watch(&self, caller: usize, key: String) -> BoxStream<'static, Vec<u8>> {
+    pub(super) async fn watch(&self, caller: usize, key: String) -> BoxStream<'static, Vec<u8>> {
         match self {
             Store::Etcd(channels) => {
-                let end = key.strip_suffix('/').map(|name| format!("{name}0")).unwrap_or_default();
-                let request = WatchRequest { create: Some(Put { key: key.into(), value: end.into() }) };
+                let request = WatchRequest { create: Some(Put::range(key)) };
                 let requests = tonic::Request::new(stream::iter([request]).chain(stream::pending()));
                 let mut client = Grpc::new(channels[caller % CONNECTIONS].clone());
                 client.ready().await.unwrap();
