@@ -11,7 +11,7 @@
 //!   record finds the bitmap, or a seek finds the record.
 //! - All bitmaps are dropped before a layout with other slots is installed.
 //!
-//! No segment ever returns to a bitmap. Instead, bitmaps expire, and the next listing builds them anew.
+//! No segment ever returns to a bitmap. Instead, bitmaps expire, and the next listing builds them again.
 
 use super::engine::{Engine, Entry, Sender};
 use super::{Refusal, Replica};

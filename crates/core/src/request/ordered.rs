@@ -173,8 +173,8 @@ impl Merge {
         }
     }
 
-    /// Says that the caller wants up to so many values. If few segments are left, small values then come with their keys.
-    /// The caller has to read those that are empty.
+    /// Says that the caller wants up to so many values. If few segments are left, small values then come with their
+    /// keys. The caller has to read those that are empty.
     pub fn want_values(&mut self, count: u64) {
         let left = self.sources.iter().filter(|source| !source.has_ended).count();
         self.keys_only = left > FEW_SEGMENTS

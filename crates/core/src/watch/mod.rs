@@ -107,8 +107,8 @@ pub enum WatchAction {
         number: u64,
         /// The keys.
         keys: Vec<Bytes>,
-        /// Listed keys are seldom being written, so any owner can read them. A changed key goes to its coordinator, where
-        /// the read waits until the write has ended that caused the hint.
+        /// Listed keys are seldom being written, so any owner can read them. A changed key goes to its coordinator,
+        /// where the read waits until the write has ended that caused the hint.
         optimistic: bool,
     },
 }
@@ -366,7 +366,7 @@ impl Watch {
         self.keys.next_read().is_some()
     }
 
-    /// Whether a subscriber has lacked the memory for a value for so long that it should try another node.
+    /// Whether a subscriber has lacked the memory for a value for too long. Its client should then try another node.
     pub fn is_starved(&self, subscriber: SubscriberId) -> bool {
         self.subscribers[&subscriber].is_starved
     }
