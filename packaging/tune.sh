@@ -26,10 +26,12 @@ install_programs() { # FILE FOLDER
 # The compiler finds a function in the profile by its symbol, and says nothing if it is missing. Symbols change with
 # features, versions and options of Cargo. A few may be missing anyway, because the optimiser makes functions, too.
 check_symbols() { # FILE PROFILE
-  local crate built missing
+  local crate library built missing
   for crate in thrifty thrifty_core; do
     symbols() { grep -oE "_(ZN|R[[:alnum:]_]*_)${#crate}${crate}[0-9][^ :;]*" | sed 's/\.[.0-9]*$//' | sort -u; }
-    built=$(llvm-nm "$1" | grep -i ' t ' | symbols) || fail "$1 has no symbols of $crate, so its profile can't be checked"
+    # The static program itself has no symbols.
+    library=$(ls -t "${1%/*}/deps/lib$crate"-*.rlib | sed -n 1p)
+    built=$(llvm-nm --quiet "$library" | grep -i ' t ' | symbols) || fail "$library has no symbols, so its profile can't be checked"
     missing=$(comm -23 - <(llvm-profdata show --all-functions "$2" | symbols) <<<"$built" | wc -l)
     built=$(wc -l <<<"$built")
     step "the profile lacks $missing of $built functions of $crate" >&2
