@@ -13,6 +13,8 @@
 //! majority of that set. Both sets of a transition may qualify. If the write has outlasted a whole one, neither does.
 //! The quorum of a certain record has a majority of *every* set since the write's epoch, because it may have been
 //! written at any of these epochs. Otherwise the repeats of two writes in it could look at different sets, and disagree.
+//! An owner that has changed its slot since then is in no such quorum. It has lost its locks, so it may have accepted a
+//! record that an earlier repeat has ruled out.
 
 use super::label::Labelled;
 use super::notes::Excerpt;
@@ -91,6 +93,12 @@ impl History {
         }
         (all, lasting)
     }
+
+    /// Whether a node has had at most one slot for a segment since the layout at a position.
+    fn kept_its_slot(&self, since: usize, node: NodeId, segment: Segment) -> bool {
+        let mut slots = self.0.range(since..).filter_map(|layout| layout.slot(node, segment));
+        slots.next().is_none_or(|first| slots.all(|slot| slot == first))
+    }
 }
 
 /// What the notes say about one record.
@@ -151,6 +159,7 @@ impl Evidence {
                     base,
                     since.map(|since| history.sets(since, segment)).unwrap_or_default(),
                     witnesses,
+                    |id| since.is_some_and(|since| history.kept_its_slot(since, id, segment)),
                 )
             });
             self.fate(window, findings)
@@ -162,6 +171,7 @@ impl Evidence {
         base: Version,
         (all, lasting): (OwnerSets, OwnerSets),
         witnesses: &[NodeId],
+        kept_its_slot: impl Fn(NodeId) -> bool,
     ) -> Findings {
         let is_majority = |is_such: &dyn Fn(NodeId) -> bool| {
             lasting.iter().any(|set| set.meets(Consistency::Quorum, is_such))
@@ -171,7 +181,7 @@ impl Evidence {
         };
 
         let mut certain = such(&|_, known| {
-            let has_accepted = |id| known.accepted.contains(&id);
+            let has_accepted = |id| known.accepted.contains(&id) && kept_its_slot(id);
             let is_quorum =
                 all_meet(&all, Consistency::Quorum, has_accepted) || planted(Mutant::OneSetMakesCertain);
             (is_quorum && is_majority(&has_accepted)) || planted(Mutant::AnyReceiptCounts)

@@ -294,6 +294,7 @@ fn schedules_that_failed_once_pass() {
         include_str!("kept/older_write_in_one_record.txt"),
         include_str!("kept/recalled_by_the_new_ring.txt"),
         include_str!("kept/full_while_down.txt"),
+        include_str!("kept/accepted_in_another_slot.txt"),
         include_str!("kept/read_after_it_was_freed.txt"),
         include_str!("kept/reported_after_its_expiry.txt"),
     ] {

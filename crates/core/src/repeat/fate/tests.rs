@@ -93,3 +93,11 @@ fn only_owner_sets_count_that_the_key_has_had_since_the_write_began() {
         plant(None);
     }
 }
+
+#[test]
+fn an_owner_that_has_changed_its_slot_makes_no_record_certain() {
+    let dual = ring_of(3, 3, 1).dual(&[member(4)], &[NodeId(1)].into()).unwrap();
+    let notes = [attempt(), note(12, 0, 1)];
+    let accepted = |next| fate_in(&[dual.clone(), next], 12, &[1, 2, 4].map(|id| (id, 0, &notes[..])));
+    assert_eq!([dual.read_new(), dual.with_slots(NodeId(4), 1)].map(accepted), [done(), Fate::Unknown]);
+}
