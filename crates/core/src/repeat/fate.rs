@@ -5,9 +5,11 @@
 //!
 //! - A record is *certain* if it is the base of the repeat, if a quorum has accepted it from its coordinator, or if it
 //!   is the base of a certain one. If such a record has the write's receipt, the write is done.
-//! - A *witness* is an owner whose notes reach down to the write's floor. A record is *possible* unless a majority of
-//!   witnesses has never stored it, or it lies between a certain record and its base. So are the bases of possible ones.
-//! - If a majority are witnesses, and each possible record has a label without the receipt, the write was never done.
+//! - A *witness* for a stamp is an owner whose notes reach down to it. A record is *possible* unless a majority are
+//!   witnesses for it and have never stored it, or it lies between a certain record and its base. So are the bases of
+//!   possible ones.
+//! - If a majority are witnesses for the write's floor, and each possible record has a label without the receipt, the
+//!   write was never done.
 //!
 //! A majority is one of an owner set that the key has had since the write's epoch. Each quorum since then includes a
 //! majority of that set. Both sets of a transition may qualify. If the write has outlasted a whole one, neither does.
@@ -189,7 +191,6 @@ impl Evidence {
         certain.push(base);
         let certain = self.with_bases(certain);
 
-        let is_witness = |id| witnesses.contains(&id);
         let is_skipped = |version: Version| {
             let next = certain.range(version.just_after()..).next();
             next.and_then(|next| self.base_of(next)).is_some_and(|base| base < version)
@@ -197,7 +198,8 @@ impl Evidence {
         };
         let mut possible = such(&|version, known| {
             let lacks_it = |id| {
-                (is_witness(id) || planted(Mutant::SilentOwnersHoldNothing)) && !known.stored.contains(&id)
+                let would_know = self.has_notes_at(id, version) || planted(Mutant::SilentOwnersHoldNothing);
+                would_know && !known.stored.contains(&id)
             };
             !is_majority(&lacks_it) && !is_skipped(version)
         });
@@ -209,6 +211,7 @@ impl Evidence {
                 && !planted(Mutant::UnlabelledIsHarmless)
         };
         let newest_unlabelled = possible.iter().rfind(is_unlabelled).map_or(0, |version| version.hlc);
+        let is_witness = |id| witnesses.contains(&id);
         Findings { certain, possible, clear_above: is_majority(&is_witness).then_some(newest_unlabelled) }
     }
 
@@ -223,6 +226,11 @@ impl Evidence {
             (_, None) if findings.clear_above.is_some_and(|stamp| stamp <= window.floor) => Fate::Never,
             _ => Fate::Unknown,
         }
+    }
+
+    /// Whether an owner is a witness for a record. One that has just started is, if the record is newer than its start.
+    fn has_notes_at(&self, owner: NodeId, version: Version) -> bool {
+        self.horizons.iter().any(|(id, horizon)| *id == owner && *horizon < version.hlc)
     }
 
     fn base_of(&self, version: &Version) -> Option<Version> {

@@ -68,8 +68,19 @@ fn its_fate_is_unknown_if_a_silent_owner_may_have_it_or_a_record_has_no_label() 
 }
 
 #[test]
-fn an_owner_whose_notes_end_above_the_floor_proves_nothing() {
+fn an_owner_whose_notes_end_above_the_floor_may_have_an_attempt() {
     assert_eq!(fate_in(&[ring_of(3, 3, 1)], 5, &[(1, FLOOR, &[]), (2, FLOOR + 1, &[])]), Fate::Unknown);
+}
+
+/// The first owner has restarted, and its plain write has overtaken the last attempt of the second.
+#[test]
+fn an_owner_that_has_started_since_the_floor_shows_that_it_lacks_a_later_record() {
+    let notes = [note(15, 5, ID), note(16, 0, 1)];
+    let started_at = |horizon| {
+        let owners = [(1, horizon, &notes[1..]), (2, FLOOR, &notes[..]), (3, FLOOR, &notes[1..])];
+        fate_in(&[ring_of(3, 3, 1)], 16, &owners)
+    };
+    assert_eq!([14, 15].map(started_at), [Fate::Never, Fate::Unknown]);
 }
 
 #[test]
