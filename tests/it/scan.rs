@@ -1,19 +1,14 @@
 //! Scans and batches, in a quiet ring and during changes.
 
 use crate::rig::http::ask;
-use crate::rig::{LONGEST, Node, Rig, Signal, addresses, keys_of, until};
+use crate::rig::{LONGEST, Node, Rig, addresses, until};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::time::Duration;
 use thrifty::client::{Client, ClientConfig, Done, Item, Order, PutOptions, ScanOptions, Scanned};
 use thrifty::core::record::MAX_VALUE_BYTES;
-use thrifty::core::request::quorum::Consistency;
 use thrifty::core::ring::token::Token;
-use thrifty::wire::convert;
-use thrifty::wire::store::{
-    BatchItem, BatchRequest, BatchResult, Options, PutRequest, ScanRequest, batch_item, batch_result,
-};
+use thrifty::wire::store::{BatchItem, BatchRequest, ScanRequest};
 use tonic::Code;
 
 fn name(number: usize) -> String {
@@ -299,35 +294,6 @@ fn batch_items_succeed_or_fail_independently() {
         }
         assert_eq!(node.batch(BatchRequest::default()).await.unwrap().into_inner().results, []);
     });
-}
-
-#[test]
-fn batch_reports_the_outcome_of_each_item_within_its_deadline() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(3);
-    let client = rig.client(&addresses(&nodes));
-    let of = |node: &Node<'_>| Bytes::from(keys_of(&client, node, 1).remove(0));
-    let (here, there) = (of(&nodes[0]), of(&nodes[1]));
-    nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
-    let put = |key: &Bytes, consistency: Consistency| {
-        let options =
-            Some(Options { consistency: convert::consistency_to(consistency), ..Options::default() });
-        let put = PutRequest { key: key.clone(), options, ..PutRequest::default() };
-        BatchItem { item: Some(batch_item::Item::Put(put)) }
-    };
-    let one = put(&here, Consistency::One);
-    let all = std::iter::once(one).chain((0..5).map(|_| put(&there, Consistency::Quorum)));
-    let mut request = tonic::Request::new(BatchRequest { items: all.collect() });
-    request.set_timeout(Duration::from_secs(1));
-    let address = nodes[0].address().parse().unwrap();
-    let answer = rig.wait(async { client.store_at(&address).batch(request).await });
-    nodes[1..].iter().for_each(|node| node.signal(Signal::CONT));
-    let results = answer.unwrap().into_inner().results;
-    assert!(matches!(results[0].result, Some(batch_result::Result::Put(_))), "{:?}", results[0]);
-    let failed = |result: &BatchResult| matches!(result.result, Some(batch_result::Result::Failure(_)));
-    assert!(results[1..].iter().all(failed), "{results:?}");
-    let Some(batch_result::Result::Failure(last)) = &results[5].result else { unreachable!() };
-    assert!(!last.outcome_unknown && last.code == i32::from(Code::Unavailable), "never begun: {last:?}");
 }
 
 #[test]

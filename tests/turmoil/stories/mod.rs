@@ -1,5 +1,6 @@
 //! Stories that depend on time, on contention or on a broken network. Each runs whole nodes in the [rig](crate::rig).
 
+mod batch;
 mod changes;
 mod client;
 mod contention;
