@@ -8,11 +8,12 @@
 
 use super::limit;
 use crate::core::coordinator::MemoryLimits;
+use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::redis::contents::MAX_GROWTH_BYTES;
 use crate::core::transaction::MAX_USED_BYTES;
 use std::sync::LazyLock;
 
-/// From this limit on, all shares have their full size.
+/// From this limit on, all shares in bytes have their full size.
 const AMPLE: u64 = 2 << 30;
 
 /// With less, the largest transactions can take a node beyond its limit. A machine with 1 GiB has about this much left
@@ -27,6 +28,9 @@ pub(crate) const LEAST_FOR_REQUESTS: usize = 96 << 20;
 
 /// The old and the new values of the largest transaction, and a little for others.
 const LEAST_FOR_TRANSACTIONS: usize = 2 * MAX_USED_BYTES + MAX_GROWTH_BYTES + (24 << 20);
+
+/// The memory for each value that a class of requests may read at once. So the largest values take a quarter of it.
+const PER_READ: u64 = 4 * MAX_VALUE_BYTES as u64;
 
 /// The most bytes for each use.
 #[derive(PartialEq, Eq, Debug)]
@@ -49,13 +53,13 @@ pub(crate) struct Shares {
     pub(crate) polls: usize,
     /// The change log: in full, 400,000 changes of short keys.
     pub(crate) change_log: usize,
-    /// The values of transactions. They count among the rest.
-    pub(crate) transactions: MemoryLimits,
+    /// The values of transactions, and those that are being read. They count among the rest.
+    pub(crate) coordinator: MemoryLimits,
 }
 
 /// The shares of this process.
 pub(crate) fn shares() -> &'static Shares {
-    static SHARES: LazyLock<Shares> = LazyLock::new(|| Shares::of(limit().unwrap_or(AMPLE)));
+    static SHARES: LazyLock<Shares> = LazyLock::new(|| Shares::of(limit().unwrap_or(u64::MAX)));
     &SHARES
 }
 
@@ -82,9 +86,10 @@ impl Shares {
             missed_keys: share(64) as usize,
             polls: share(128) as usize,
             change_log: share(32) as usize,
-            transactions: MemoryLimits {
+            coordinator: MemoryLimits {
                 budget: share(64) as usize,
                 total: (share(1024) as usize).max(LEAST_FOR_TRANSACTIONS),
+                reads: usize::try_from(limit.max(SMALLEST) / PER_READ).unwrap_or(usize::MAX),
             },
         }
     }

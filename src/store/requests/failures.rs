@@ -33,7 +33,7 @@ fn too_large(excess: Excess) -> StoreError {
             return StoreError::Exhausted(format!(
                 "all transactions together use values of at most {} MiB on a node: try again later, or with fewer \
                  keys; nothing was done",
-                shares().transactions.total >> 20
+                shares().coordinator.total >> 20
             ));
         }
     };

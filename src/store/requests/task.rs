@@ -91,7 +91,7 @@ impl Requests {
         let (Ok(layout), Ok(committer)) = (self.ring.layout(), self.owner.committer()) else { return };
         let coordinator =
             Coordinator::new(self.ring.me, layout.clone(), self.ring.location().sources().random())
-                .with_memory(shares().transactions);
+                .with_memory(shares().coordinator);
         let task = Task {
             requests: self.clone(),
             replica: committer.replica().clone(),

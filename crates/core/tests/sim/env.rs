@@ -293,7 +293,7 @@ impl Env {
         let fate = Rng::new(rng.next());
         if schedule.transacts && schedule.seed % 8 == 6 {
             // About one value fits into the budget, and a dozen into a node.
-            plan.memory = MemoryLimits { budget: 8, total: 100 };
+            plan.memory = MemoryLimits { budget: 8, total: 100, reads: 16 };
         }
         plan.calm(&schedule.calm);
         plan.duration = schedule.until.unwrap_or(plan.duration);

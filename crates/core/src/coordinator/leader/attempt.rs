@@ -120,7 +120,13 @@ fn needs_decision(transaction: &Transaction, changes: usize) -> bool {
 }
 
 impl Attempt {
-    pub(super) fn start(id: AttemptId, age: Version, transaction: Arc<Transaction>, now: Moment) -> Self {
+    pub(super) fn start(
+        id: AttemptId,
+        age: Version,
+        transaction: Arc<Transaction>,
+        most_in_flight: usize,
+        now: Moment,
+    ) -> Self {
         let keys = transaction.keys().len();
         let mut locks = keys + usize::from(needs_decision(&transaction, transaction.written().count()));
         if planted(Mutant::DecisionUnlocked) {
@@ -133,7 +139,7 @@ impl Attempt {
             transaction,
             decision: id.decision(),
             stage: Stage::Lock,
-            requests: InFlight::of(0..locks),
+            requests: InFlight::of(0..locks, most_in_flight),
             locks: vec![None; locks],
             found: Found::new(keys, most_bytes),
             draft: None,
@@ -223,7 +229,8 @@ impl Attempt {
     }
 
     fn begin(&mut self, stage: Stage, numbers: impl IntoIterator<Item = usize>) {
-        (self.stage, self.requests) = (stage, InFlight::of(numbers));
+        self.stage = stage;
+        self.requests.restart(numbers);
     }
 
     /// Begins the next stage after all requests of this one have ended. Returns whether there is one.

@@ -11,12 +11,14 @@
 //! | `sweep` | finishes a transaction whose leader has died after its commit |
 //! | `page` | keeps intents and decisions out of scans |
 //! | `pools` | limits how many transactions run at once |
+//! | `drain` | waits for the requests that a transaction with large values has left running |
 //!
 //! An attempt that has lost a lock has done nothing. So the transaction begins again with a new attempt, until its
 //! deadline.
 
 mod attempt;
 mod draft;
+mod drain;
 mod page;
 mod plan;
 mod pools;
@@ -33,6 +35,7 @@ use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Token;
 use crate::transaction::{MAX_KEYS, Ran, STEP_TIMEOUT};
 use attempt::Attempt;
+use drain::Drain;
 use page::Page;
 use plan::{FIRST_IN_FLIGHT, MOST_IN_FLIGHT, Next, Part, Plan, Times};
 use pools::{Pools, Weight};
@@ -121,7 +124,7 @@ struct Lead {
     bytes: usize,
     /// Whether it is in the queue of what is due.
     is_due: bool,
-    /// What shows its requests that it has not ended.
+    /// What shows its requests that its plan has not ended. Each of them has one weak reference.
     alive: Arc<()>,
 }
 
@@ -194,7 +197,8 @@ impl Leader {
         pending.place = Place::Leader(LeaderPlace::Queue);
         let tries = pending.leader.tries.as_deref();
         let is_oversized = tries.is_some_and(|tries| tries.is_oversized);
-        let weight = if is_oversized { Weight::OVERSIZED } else { Weight::of_transaction(transaction) };
+        let weight =
+            if is_oversized { Weight::OVERSIZED } else { Weight::of_transaction(transaction, &cx.memory) };
         let client = if let ReplyTo::Waiter(waiter) = &pending.reply_to { waiter.client() } else { None };
         self.pools.push(id, weight, client.map_or(0, |it| it.id), tries.is_some_and(|tries| tries.count > 0));
     }
@@ -222,10 +226,12 @@ impl Leader {
             pending.deadline = now.moment + timeout;
         }
         tries.count += 1;
-        let age = tries.age;
+        let (age, most) = (tries.age, pools::most_in_flight(&cx.memory));
         let plan: Box<dyn Plan> = match tries.count == 1 && pending.request.reads() {
-            true => Box::new(Snapshot::start(transaction, now.time)),
-            false => Box::new(Attempt::start(self.choose_attempt_id(cx, now), age, transaction, now.moment)),
+            true => Box::new(Snapshot::start(transaction, most, now.time)),
+            false => {
+                Box::new(Attempt::start(self.choose_attempt_id(cx, now), age, transaction, most, now.moment))
+            }
         };
         self.begin(id, plan, weight, cx);
         true
@@ -326,9 +332,22 @@ impl Leader {
                 Next::End => has_ended = true,
             }
         }
-        if has_ended && let Some(Lead { weight, bytes, .. }) = self.leads.remove(id) {
-            self.pools.release(weight);
-            cx.led_bytes -= bytes;
+        if has_ended {
+            self.end(id, cx, now.moment);
+        }
+    }
+
+    /// Removes a lead whose plan has ended, or lets it [drain] first.
+    fn end<W>(&mut self, id: LeadId, cx: &mut Context<W>, now: Moment) {
+        let lead = &mut self.leads[id];
+        let (bytes, running) = (std::mem::take(&mut lead.bytes), Arc::weak_count(&lead.alive));
+        cx.led_bytes -= bytes;
+        if running == 0 || cx.memory.are_few(bytes) {
+            self.pools.release(lead.weight);
+            self.leads.remove(id);
+        } else {
+            self.pools.release_bytes(&mut lead.weight);
+            (lead.plan, lead.alive) = (Box::new(Drain::start(running, now)), Arc::new(()));
         }
     }
 

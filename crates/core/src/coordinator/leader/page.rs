@@ -5,7 +5,7 @@
 //! one, the intent shows its new content, and the scan doesn't wait for a large transaction to clean up. A missing
 //! decision may have been deleted, so the key is then read again.
 
-use super::plan::{InFlight, Next, Part, Plan, Times};
+use super::plan::{InFlight, MOST_IN_FLIGHT, Next, Part, Plan, Times};
 use crate::coordinator::{Failure, Operation, Reply, Scanning};
 use crate::mutants::{Mutant, planted};
 use crate::record::intent::AttemptId;
@@ -51,7 +51,7 @@ pub(super) struct Page {
 
 impl Page {
     pub(super) fn start(reply: Reply, intents: Intents, needs_values: bool) -> Self {
-        let requests = InFlight::of(0..intents.len());
+        let requests = InFlight::of(0..intents.len(), MOST_IN_FLIGHT);
         Page { result: Ok(reply), attempts: intents.into_iter().collect(), requests, needs_values }
     }
 }

@@ -119,6 +119,7 @@ pub(super) struct InFlight {
     /// The requests that run before the others that wait.
     urgent: Vec<usize>,
     running: usize,
+    most: usize,
     /// The size that the next values are expected to have.
     expected: usize,
     /// When the present interval of [`PACE`] began.
@@ -128,9 +129,15 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    pub(super) fn of(numbers: impl IntoIterator<Item = usize>) -> Self {
-        let (waiting, expected) = (numbers.into_iter().collect(), FIRST_EXPECTED);
-        InFlight { waiting, urgent: Vec::new(), running: 0, expected, since: Moment::ZERO, ended: [0; 2] }
+    /// At most `most` of them run at a time.
+    pub(super) fn of(numbers: impl IntoIterator<Item = usize>, most: usize) -> Self {
+        let (waiting, urgent, expected) = (numbers.into_iter().collect(), Vec::new(), FIRST_EXPECTED);
+        InFlight { waiting, urgent, running: 0, most, expected, since: Moment::ZERO, ended: [0; 2] }
+    }
+
+    /// Begins again with other requests.
+    pub(super) fn restart(&mut self, numbers: impl IntoIterator<Item = usize>) {
+        *self = InFlight::of(numbers, self.most);
     }
 
     /// Adds a request, which runs before the others that wait.
@@ -148,7 +155,7 @@ impl InFlight {
         if now >= self.since + PACE {
             (self.since, self.ended) = (now, [self.ended[1], 0]);
         }
-        let most = MOST_IN_FLIGHT.min(FIRST_IN_FLIGHT + self.ended[0].max(self.ended[1]));
+        let most = self.most.min(FIRST_IN_FLIGHT + self.ended[0].max(self.ended[1]));
         let has_room = self.running < most && self.running * self.expected < BYTES_IN_FLIGHT;
         let number = has_room.then(|| self.urgent.pop().or_else(|| self.waiting.pop_first()))??;
         self.running += 1;

@@ -2,7 +2,8 @@
 //!
 //! Each [`Class`] has a pool of its own, so quick transactions don't queue behind slow ones. A transaction asks for its
 //! first keys before it knows their sizes. So a pool lets only so many run that values like its recent ones would fit
-//! into the budget. The others wait, and begin round-robin by client.
+//! into the budget, and even the largest ones into [memory](MemoryLimits::reads). The others wait, and begin
+//! round-robin by client.
 
 use super::plan::{FIRST_EXPECTED, FIRST_IN_FLIGHT, MOST_IN_FLIGHT};
 use crate::coordinator::context::MOST_REQUESTS;
@@ -66,14 +67,19 @@ struct Pool {
     average_until: Moment,
 }
 
+/// The most requests of one transaction that run at a time. Two of the largest fit into a pool.
+pub(super) fn most_in_flight(limits: &MemoryLimits) -> usize {
+    (limits.reads / 2).clamp(FIRST_IN_FLIGHT, MOST_IN_FLIGHT)
+}
+
 impl Pool {
-    fn pop(&mut self, budget: usize, now: Moment) -> Option<(RequestId, Weight)> {
+    fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(RequestId, Weight)> {
         self.age_average(now);
         let (&client, queue) = self.queues.range(self.next_client..).chain(&self.queues).next()?;
         // A client keeps its turn while it waits for room.
         self.next_client = client;
         let requests = self.taken + queue.front()?.1.requests;
-        if self.taken > 0 && (requests > POOL || requests * self.average > budget) {
+        if self.taken > 0 && (requests > POOL.min(limits.reads) || requests * self.average > limits.budget) {
             return None;
         }
         self.next_client = client.wrapping_add(1);
@@ -98,14 +104,14 @@ impl Weight {
     pub(super) const OVERSIZED: Weight = Weight { class: Class::Oversized, requests: POOL, bytes: 0 };
 
     /// A transaction has a request for each key, and one for its decision.
-    pub(super) fn of_transaction(transaction: &Transaction) -> Self {
+    pub(super) fn of_transaction(transaction: &Transaction, limits: &MemoryLimits) -> Self {
         let keys = transaction.keys().len();
         let class = match (keys > FIRST_IN_FLIGHT, transaction.is_internal()) {
             (true, _) => Class::Large,
             (false, true) => Class::Internal,
             (false, false) => Class::Small,
         };
-        Weight { class, requests: MOST_IN_FLIGHT.min(keys + 1), bytes: 0 }
+        Weight { class, requests: most_in_flight(limits).min(keys + 1), bytes: 0 }
     }
 }
 
@@ -118,10 +124,7 @@ impl Pools {
 
     /// Takes the next transaction of a pool that has room for it.
     pub(super) fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(RequestId, Weight)> {
-        self.by_class
-            .iter_mut()
-            .filter(|pool| !pool.queues.is_empty())
-            .find_map(|pool| pool.pop(limits.budget, now))
+        self.by_class.iter_mut().filter(|pool| !pool.queues.is_empty()).find_map(|pool| pool.pop(limits, now))
     }
 
     /// Notes that a request of a lead has read or written values of this size.
@@ -138,6 +141,11 @@ impl Pools {
     pub(super) fn release(&mut self, weight: Weight) {
         self.pool(weight).taken -= weight.requests;
         self.bytes -= weight.bytes;
+    }
+
+    /// Notes that a lead has dropped its values. Its requests still count.
+    pub(super) fn release_bytes(&mut self, weight: &mut Weight) {
+        self.bytes -= std::mem::take(&mut weight.bytes);
     }
 
     /// Notes that a lead has so many bytes. Returns whether there is room for them, if only as the oversized one.

@@ -47,11 +47,11 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn start(transaction: Arc<Transaction>, time: Time) -> Self {
+    pub(super) fn start(transaction: Arc<Transaction>, most_in_flight: usize, time: Time) -> Self {
         let keys = transaction.keys().len();
         Snapshot {
             transaction,
-            requests: InFlight::of(0..keys),
+            requests: InFlight::of(0..keys, most_in_flight),
             pass: 1,
             time,
             states: vec![State::Unread; keys],
@@ -78,8 +78,8 @@ impl Plan for Snapshot {
             } else if self.pass == PASSES {
                 return out.extend([Next::Again(Failure::KeyBusy), Next::End]);
             } else {
-                (self.requests, self.pass) = (InFlight::of(0..self.states.len()), self.pass + 1);
-                (self.time, self.has_changed) = (time, false);
+                self.requests.restart(0..self.states.len());
+                (self.pass, self.time, self.has_changed) = (self.pass + 1, time, false);
             }
         }
         while let Some(at) = self.requests.next(now) {

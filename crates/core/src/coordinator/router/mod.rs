@@ -150,7 +150,9 @@ impl<W: Waiter> Router<W> {
 
     /// Begins or refuses the next request of the queue, if its time has come. Returns whether there was one.
     pub(crate) fn admit_next(&mut self, local: &mut Local<'_, W>, now: &Now<'_>) -> bool {
-        let next = (local.cx.requests.len() < MOST_REQUESTS).then(|| self.admission.pop(now)).flatten();
+        let next = (local.cx.requests.len() < MOST_REQUESTS)
+            .then(|| self.admission.pop(&local.cx.memory, now))
+            .flatten();
         let Some((Waiting { submitted, arrived, .. }, permit)) = next else { return false };
         // A request under backpressure is meant to wait, so that doesn't make it slow.
         let waits = matches!(submitted.limit, Limit::Deadline(_)).then(|| Waits::queued(arrived, now.moment));

@@ -5,7 +5,7 @@
 //! result was lost, a read is sent elsewhere, and a write is [repeated](super::repeats).
 //!
 //! A read does no harm. So if it gets no result soon, and that node answers nothing else either, the next owner gets
-//! it as well. The first result counts.
+//! it as well. The first result counts. If memory is short, that happens only once the node is silent.
 
 use super::ending::Decided;
 use super::{Local, Router, RouterPlace};

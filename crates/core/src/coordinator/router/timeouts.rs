@@ -61,7 +61,9 @@ impl RouterPlace {
 fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W>, now: &Now<'_>) -> bool {
     let Pending { request, reply_to, router, window, .. } = pending;
     if request.reads() && window.is_none() {
+        let has_memory = cx.memory.may_hedge(cx.requests.len());
         return now.moment >= router.route.sent_at() + HEDGE
+            && (has_memory || cx.detector.is_silent(node))
             && router.route.has_untried()
             && !cx.detector.has_heard(node, HEDGE, now.moment);
     }

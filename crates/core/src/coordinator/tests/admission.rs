@@ -173,3 +173,18 @@ fn writes_that_carry_their_large_values_count_for_the_estimate() {
     assert_eq!(rig.rounds.len(), 1);
     rig.settle();
 }
+
+#[test]
+fn with_little_memory_few_requests_read_values_at_once_but_another_client_gets_its_share() {
+    for (request, first, both) in [(get("k"), 4, 6), (add(1), 4, 6), (put("x"), 10, 20)] {
+        let mut rig = Rig::hanging();
+        rig.coordinator.context.memory.reads = 8;
+        let mut requests = many(20, request);
+        rig.submit_as(requests.by_ref().take(10), from(1, 0));
+        assert_eq!(rig.rounds.len(), first);
+        rig.submit_as(requests, from(2, 0));
+        assert_eq!(rig.rounds.len(), both);
+        rig.recover();
+        assert!(rig.results.iter().all(Option::is_some));
+    }
+}

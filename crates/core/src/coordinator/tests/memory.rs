@@ -85,7 +85,7 @@ fn a_transaction_with_few_bytes_does_not_wait_for_memory() {
 #[test]
 fn a_coordinator_counts_what_it_leads_and_holds_but_refuses_no_few_bytes() {
     let result = |total, request| {
-        let mut rig = Rig::with_values(1, VALUE_BYTES, MemoryLimits { budget: BYTES, total });
+        let mut rig = Rig::with_values(1, VALUE_BYTES, MemoryLimits { total, ..with_budget(BYTES) });
         rig.submit([transfer(), request]);
         rig.pass(500);
         rig.results[1].clone().unwrap().map(drop)
@@ -129,6 +129,36 @@ fn fewer_transactions_ask_for_their_keys_at_once_if_values_are_large() {
     };
     assert_eq!(peak(256 << 10), 4 * 7);
     assert!(peak(10) > 40 * 7);
+}
+
+/// Any of these values could have been a large one.
+#[test]
+fn small_values_do_not_let_more_be_read_at_once_than_fit_into_memory() {
+    for (transactions, each) in [(200, 7), (10, KEYS), (1, 10 * KEYS)] {
+        let peak = |reads| {
+            let mut rig = Rig::with_values(10, 1, MemoryLimits { reads, ..MemoryLimits::default() });
+            let read = || transaction((0..10).flat_map(keys).take(each).map(|key| (key, Item::Get)));
+            rig.submit((0..transactions).map(|_| read()));
+            let peak = rig.peak(|rig| rig.on_their_way(Kind::Version));
+            (0..transactions).for_each(|number| _ = rig.ok(number));
+            peak
+        };
+        assert!((32..=64).contains(&peak(64)), "{each}");
+        assert!(peak(usize::MAX) > 128, "{each}");
+    }
+}
+
+#[test]
+fn a_cancelled_transaction_keeps_its_room_while_its_requests_run() {
+    let mut rig = Rig::with_values(3, VALUE_BYTES, with_budget(VALUE_BYTES));
+    for key in ["0/0", "1/0"] {
+        rig.tell_owners(&[A, B, C], key, Ask::Prepare(version(2)));
+    }
+    rig.submit((0..3).map(|number| transaction(keys(number).take(5).map(|key| (key, Item::Get)))));
+    rig.settle();
+    assert_eq!(rig.rounds.len(), 2 * 5, "the first is oversized, and the second is cancelled");
+    rig.pass(500);
+    (0..3).for_each(|number| _ = rig.ok(number));
 }
 
 #[test]

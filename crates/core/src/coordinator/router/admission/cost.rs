@@ -3,7 +3,7 @@
 //! For a read, an `APPEND` or a script, those bytes are known only at the end. Until then, the request counts with an
 //! [`Estimate`] from the recent requests of its flow.
 
-use crate::coordinator::{Operation, Reply, Request};
+use crate::coordinator::{MemoryLimits, Operation, Reply, Request};
 use crate::mutants::{Mutant, planted};
 use std::ops::{Index, IndexMut};
 
@@ -51,6 +51,16 @@ impl<T> IndexMut<Class> for [T; CLASSES] {
     fn index_mut(&mut self, class: Class) -> &mut T {
         &mut self[class as usize]
     }
+}
+
+/// How many requests of each class fit into memory even if their estimates are wrong. Each counts twice: a read may go
+/// to a second coordinator, and a conditional write has an old and a new value. A plain write reads no value, and the
+/// leader limits the reads of transactions.
+pub(super) fn most_running(memory: &MemoryLimits) -> [usize; CLASSES] {
+    let mut most = [usize::MAX; CLASSES];
+    most[Class::Read] = memory.reads.div_ceil(2);
+    most[Class::ConditionalWrite] = memory.reads.div_ceil(2);
+    most
 }
 
 pub(super) fn bounded(bytes: usize) -> u32 {

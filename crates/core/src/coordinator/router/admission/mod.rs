@@ -2,7 +2,8 @@
 //!
 //! An overloaded node that runs all its requests at once answers all of them too late. So a request begins only while
 //! the [cost](cost) in progress is below a [limit](throttle), which follows the speed of the ring. Each [`Class`] of
-//! requests has a limit of its own.
+//! requests has a limit of its own. A node with little memory also limits the [number](MemoryLimits::reads) of those
+//! that read values.
 //!
 //! Only the node that has the client admits a request. If its coordinator did so too, two nodes that forward to each
 //! other could block each other. Each node sees the load of the others in the latency of its own requests.
@@ -26,7 +27,7 @@ mod throttle;
 
 use crate::coordinator::context::MOST_REQUESTS;
 use crate::coordinator::waits::FIRST_LOOK;
-use crate::coordinator::{Client, Failure, Limit, Now, Operation, Reply, Request, Submitted};
+use crate::coordinator::{Client, Failure, Limit, MemoryLimits, Now, Operation, Reply, Request, Submitted};
 use crate::mutants::{Mutant, planted};
 use crate::record::database::is_internal;
 use crate::request::change::{Change, Edit};
@@ -129,8 +130,9 @@ struct Flow<W> {
     head: Option<Head>,
     /// None of them is refused before this moment.
     refuse_at: Moment,
-    /// For each class: how many requests wait or are in progress, and the cost in progress.
+    /// For each class: how many requests wait or are in progress, and the number and the cost of the latter.
     requests: [u32; CLASSES],
+    running: [u32; CLASSES],
     cost: [u64; CLASSES],
     estimates: [Estimate; CLASSES],
     /// Whether a request has arrived since the last [interval](FORGET_EVERY) began.
@@ -225,13 +227,18 @@ impl<W> Admission<W> {
     }
 
     /// Takes the next request that may begin. One that has waited for too long comes without a permit.
-    pub(super) fn pop(&mut self, now: &Now<'_>) -> Option<(Waiting<W>, Option<Permit>)> {
+    pub(super) fn pop(
+        &mut self,
+        memory: &MemoryLimits,
+        now: &Now<'_>,
+    ) -> Option<(Waiting<W>, Option<Permit>)> {
         if self.waiting == 0 {
             self.unchecked.clear();
             return None;
         }
-        let id =
-            self.schedulers.iter_mut().find_map(|it| it.next(now)).or_else(|| self.next_within_share())?;
+        let most = cost::most_running(memory);
+        let in_turn = self.schedulers.iter_mut().zip(most).find_map(|(it, most)| it.next(most, now));
+        let id = in_turn.or_else(|| self.next_within_share(most))?;
         let waiting = &mut self.flows[id].waiting;
         if planted(Mutant::QueueReorders) {
             waiting.rotate_right(1);
@@ -259,6 +266,7 @@ impl<W> Admission<W> {
         let (scheduler, flow) = (&mut self.schedulers[class], &mut self.flows[id]);
         scheduler.running -= 1;
         scheduler.cost -= u64::from(charged);
+        flow.running[class] -= 1;
         flow.cost[class] -= u64::from(charged);
         let mut is_answered =
             matches!(result, Ok(_) | Err(Failure::NotFound | Failure::Unmet(..) | Failure::UnmetAt(..)));
@@ -312,6 +320,7 @@ impl<W> Admission<W> {
                 head: None,
                 refuse_at: Moment::MAX,
                 requests: [0; CLASSES],
+                running: [0; CLASSES],
                 cost: [0; CLASSES],
                 estimates: account.estimates,
                 is_recent: true,
@@ -394,7 +403,7 @@ impl<W> Admission<W> {
     }
 
     /// A flow that stays within its share if its first request begins.
-    fn next_within_share(&mut self) -> Option<FlowId> {
+    fn next_within_share(&mut self, most: [usize; CLASSES]) -> Option<FlowId> {
         if planted(Mutant::SharesIgnored) {
             self.unchecked.clear();
         }
@@ -402,9 +411,11 @@ impl<W> Admission<W> {
             let Some(flow) = self.flows.get(id) else { continue };
             let Some(first @ Waiting { class, .. }) = flow.waiting.front() else { continue };
             let scheduler = &self.schedulers[*class];
-            let share = scheduler.throttle.limit() / self.parts(id, *class);
-            if flow.cost[*class] + u64::from(flow.cost_of(first)) <= share && scheduler.running < MOST_RUNNING
-            {
+            let parts = self.parts(id, *class);
+            let fits = flow.cost[*class] + u64::from(flow.cost_of(first))
+                <= scheduler.throttle.limit() / parts
+                && u64::from(flow.running[*class]) < most[*class] as u64 / parts;
+            if fits && scheduler.running < MOST_RUNNING {
                 return Some(id);
             }
         }
@@ -429,6 +440,7 @@ impl<W> Admission<W> {
         let charged = flow.cost_of(request);
         scheduler.running += 1;
         scheduler.cost += u64::from(charged);
+        flow.running[class] += 1;
         flow.cost[class] += u64::from(charged);
         let has_waited = now >= request.arrived + FIRST_LOOK;
         Permit { flow: id, class, began_us: now.as_micros() as u64, known, charged, stepped: 0, has_waited }
@@ -493,6 +505,8 @@ impl<W> Admission<W> {
         ensure(sum(|it| it.running as u64) == count && sum(|it| it.cost) == cost, "each permit counts once")?;
         let requests: u32 = self.flows.values().flat_map(|flow| flow.requests).sum();
         ensure(u64::from(requests) == count + self.waiting as u64, "each request counts for its flow")?;
+        let running: u32 = self.flows.values().flat_map(|flow| flow.running).sum();
+        ensure(u64::from(running) == count, "each permit counts for its flow")?;
         let is_listed = |(id, flow): (FlowId, &Flow<W>)| match (flow.waiting.front(), flow.head) {
             (Some(first), Some(Head { class, finish })) => {
                 first.class == class && self.schedulers[class].heads.contains(&(finish, id))
@@ -504,11 +518,11 @@ impl<W> Admission<W> {
 }
 
 impl Scheduler {
-    /// The flow whose turn it is, if the limit lets a request begin.
-    fn next(&mut self, now: &Now<'_>) -> Option<FlowId> {
+    /// The flow whose turn it is, if the limit lets a request begin, and fewer than `most` run.
+    fn next(&mut self, most: usize, now: &Now<'_>) -> Option<FlowId> {
         let (finish, id) = *self.heads.first()?;
         self.throttle.advance(now);
-        let has_room = self.cost < self.throttle.limit() && self.running < MOST_RUNNING;
+        let has_room = self.cost < self.throttle.limit() && self.running < most.min(MOST_RUNNING);
         has_room.then(|| {
             self.virtual_time = self.virtual_time.max(finish);
             id
