@@ -50,7 +50,7 @@ sizing *flags:
     THRIFTY_LARGE_RING=1000 cargo test --quiet --package thrifty --lib large_ring -- --nocapture
 
 # Replace the nodes of a ring under load, from each released version or from other commits: `just upgrade HEAD~10`.
-upgrade +commits="987de49 c5df7a2 cf34405 a1455200":
+upgrade +commits="987de49 c5df7a2 cf34405 a1455200 db21fbdf":
     #!/usr/bin/env bash
     set -euxo pipefail
     for commit in {{commits}}; do
@@ -65,7 +65,7 @@ upgrade +commits="987de49 c5df7a2 cf34405 a1455200":
     done
 
 # Compare the Rust API with that of each released version. Changes in `store` and `gateway` are allowed.
-api +commits="987de49 c5df7a2 cf34405 a1455200":
+api +commits="987de49 c5df7a2 cf34405 a1455200 db21fbdf":
     #!/usr/bin/env bash
     set -euo pipefail
     command -v cargo-semver-checks >/dev/null || cargo install cargo-semver-checks --locked
