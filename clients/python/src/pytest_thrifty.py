@@ -2,6 +2,8 @@
 
 pytest loads this module before any conftest.py, in every project. So it is outside the package, and imports that only
 when a test needs it. Otherwise `ssl` would be imported before a conftest.py could patch it for gevent.
+
+PYTEST_DONT_REWRITE: without this word, pytest warns if a program imports this module before it calls `pytest.main`.
 """
 
 from __future__ import annotations

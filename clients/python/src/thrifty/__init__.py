@@ -4,6 +4,8 @@
 >>> written = client.put("a", "apple")
 >>> client.get("a").value
 b'apple'
+
+PYTEST_DONT_REWRITE: without this word, pytest warns if a program imports this package before it calls `pytest.main`.
 """
 
 from ._async import AsyncClient, AsyncGroup, AsyncLock, AsyncRouter, AsyncShard, AsyncStream, AsyncTransaction
