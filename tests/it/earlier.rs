@@ -115,8 +115,17 @@ fn ring_of_version_0_3_0_comes_back() {
 
 #[test]
 fn ring_of_version_0_4_0_comes_back_and_takes_its_backup() {
+    comes_back_and_takes_its_backup("../released/0.4.0/ring.tgz");
+}
+
+#[test]
+fn ring_of_version_0_5_0_comes_back_and_takes_its_backup() {
+    comes_back_and_takes_its_backup("../released/0.5.0/ring.tgz");
+}
+
+fn comes_back_and_takes_its_backup(archive: &str) {
     let rig = Rig::new();
-    let (ports, nodes) = recorded_ring(&rig, "../released/0.4.0/ring.tgz");
+    let (ports, nodes) = recorded_ring(&rig, archive);
     has_recorded_keys(&rig, &ports);
     has_recorded_structures(&nodes[0]);
     let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat()).ok();

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.4.0`.
+"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.5.0`.
 
 PROGRAMS is a folder with the programs of that version. `tests/thorough/released.rs` runs the same with the present ones, and
 `tests/it/earlier.rs` opens the data.
@@ -135,6 +135,9 @@ redis SLOWLOG RESET
 * redis CLIENT LIST
 redis EVAL return(redis.call('get','a')) 0
 * storebench put --seconds 0.5 --warmup 0 --callers 2 --json
+* redis CLIENT INFO
+* storectl tls status
+* storectl tls status --back
 * storectl tls init certs
 storectl put one
 storectl nonsense

@@ -9,6 +9,8 @@ mod library_0_2_0;
 mod library_0_3_0;
 #[path = "../released/0.4.0/library.rs"]
 mod library_0_4_0;
+#[path = "../released/0.5.0/library.rs"]
+mod library_0_5_0;
 
 use crate::rig::Rig;
 use crate::rig::http::{ask, connect};
@@ -18,7 +20,7 @@ use std::io::{Read, Write};
 use std::path::PathBuf;
 
 /// The released versions.
-const VERSIONS: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
+const VERSIONS: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 
 fn recorded(version: &str, name: &str) -> String {
     fs::read_to_string(PathBuf::from_iter([env!("CARGO_MANIFEST_DIR"), "tests/released", version, name]))
@@ -98,4 +100,9 @@ fn program_for_the_library_of_version_0_3_0_still_runs() {
 #[test]
 fn program_for_the_library_of_version_0_4_0_still_runs() {
     Rig::new().wait(library_0_4_0::run()).unwrap();
+}
+
+#[test]
+fn program_for_the_library_of_version_0_5_0_still_runs() {
+    Rig::new().wait(library_0_5_0::run()).unwrap();
 }
