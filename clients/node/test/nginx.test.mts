@@ -41,6 +41,12 @@ describe("behind nginx, which limits the size of each stream", { concurrency: 3 
     ]);
   });
 
+  test("a header with spaces around its value does no harm", async (t) => {
+    const { client } = await behindNginx(t, 'add_header X-Frame-Options "DENY "; add_trailer Note " a ";');
+    await client.put("a", "apple");
+    assert.equal((await client.get("a"))?.text, "apple");
+  });
+
   test("a worker keeps its shards when its stream is cut", async (t) => {
     const { client, cuts } = await behindNginx(t, "client_max_body_size 700;");
     const signals: AbortSignal[] = [];

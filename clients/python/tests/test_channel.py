@@ -119,6 +119,8 @@ WRONG_ANSWERS = [
     (headers({":status": "200", "content-type": "text/html"}), "not gRPC"),
     (headers({"content-type": "application/grpc"}), "rules of HTTP/2"),
     (headers({":status": "200", "long": "a" * 100_000}), "rules of HTTP/2"),
+    (head() + headers({f"many-{n}": "a" * 1000 for n in range(100)}, "END_STREAM"), "rules of HTTP/2"),
+    (headers({"grpc-status": "0"}, "END_STREAM"), "rules of HTTP/2"),
     (data(BODY, stream=9), "rules of HTTP/2"),
     (head() + data(bytes(channels.MAX_FRAME_BYTES)) * 17, "exactly one"),
     (frames.GoAwayFrame(0, 0, 0, b"too busy").serialize(), "too busy"),
@@ -133,6 +135,20 @@ async def test_wrong_answer_fails_the_call_with_its_cause(sent, expected):
     asking = await server.asked()
     server.send(sent)
     assert expected in await failure(asking)
+
+
+@pytest.mark.parametrize(
+    "added",
+    [{"connection": "keep-alive"}, {"keep-alive": "timeout=5"}, {"te": "gzip"}, {"note": "a "}, {"Note": "\ta"}],
+    ids=str,
+)
+@in_loop
+async def test_header_that_a_proxy_adds_against_the_rules_is_ignored(added):
+    server = Server()
+    asking = await server.asked()
+    server.send(headers({":status": "200", "content-type": " application/grpc", **added}) + data(BODY))
+    server.send(headers({"grpc-status": "0 ", **added}, "END_STREAM"))
+    assert await asking == APPLE
 
 
 @in_loop

@@ -44,6 +44,15 @@ def test_writes_go_on_beyond_the_limit_of_a_stream(ring: Ring, tmp_path: Path) -
         assert [result for result in results if not isinstance(result, Written)] == []
 
 
+@pytest.mark.parametrize(
+    "added", ["add_header Connection keep-alive", 'add_header X-Frame-Options "DENY "', 'add_trailer Note " a "']
+)
+def test_header_that_nginx_adds_against_the_rules_of_http2_is_ignored(ring: Ring, tmp_path: Path, added: str) -> None:
+    with behind_nginx(ring, tmp_path, f"{added} always;") as client:
+        client.put("a", "apple")
+        assert [found.text for found in client.scan()] == ["apple"]
+
+
 def test_reloads_leave_no_outcome_unknown(ring: Ring, tmp_path: Path) -> None:
     with behind_nginx(ring, tmp_path) as client, ThreadPoolExecutor(16) as pool:
 

@@ -94,7 +94,9 @@ class Call(Generic[T]):
         return message
 
     def got_headers(self, headers: dict[str, str]) -> None:
-        if "grpc-status" in headers:
+        if ":status" not in headers:
+            self.end(StatusCode.UNAVAILABLE, "the answer breaks the rules of HTTP/2: it has no status")
+        elif "grpc-status" in headers:
             self.got_trailers(headers)
         elif (status := headers[":status"]) != "200":
             self.end(HTTP_CODES.get(status, StatusCode.UNAVAILABLE), f"the answer has the HTTP status {status}")

@@ -196,7 +196,9 @@ class Channel(asyncio.Protocol):
 
 
 def _new_connection() -> H2Connection:
-    h2 = H2Connection(H2Configuration(validate_outbound_headers=False))
+    # nginx sends whatever `add_header` says, even `Connection: keep-alive`, which HTTP/2 forbids. That is harmless
+    # here, because the client passes no header on. h2 limits the size of the headers without this validation, too.
+    h2 = H2Connection(H2Configuration(validate_outbound_headers=False, validate_inbound_headers=False))
     h2.local_settings = Settings(
         initial_values={
             SettingCodes.ENABLE_PUSH: 0,
@@ -211,4 +213,4 @@ def _new_connection() -> H2Connection:
 
 
 def _decoded(headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
-    return {name.decode("latin-1"): value.decode("latin-1") for name, value in headers}
+    return {name.decode("latin-1"): value.decode("latin-1").strip(" \t") for name, value in headers}
