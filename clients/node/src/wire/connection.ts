@@ -6,7 +6,7 @@
 import * as grpc from "@grpc/grpc-js";
 import { setMaxListeners } from "node:events";
 import { type ThriftyError, UnavailableError } from "../errors";
-import { clearInterval, clearTimeout, setInterval, setTimeout } from "../timers";
+import { clearInterval, clearTimeout, setImmediate, setInterval, setTimeout } from "../timers";
 import { probe } from "./probe";
 import * as pb from "./protocol";
 import { CallError, type CallStatus, refusal } from "./status";
@@ -103,7 +103,7 @@ export class Connection {
     if (this.closed.aborted) return;
     this.settings.closed.removeEventListener("abort", this.#closeWithClient);
     this.#closing.abort(new UnavailableError(why));
-    if (this.#calls === 0) this.#grpc.close();
+    if (this.#calls === 0) this.#disconnect();
   }
 
   /** The node's view of its ring. It has a layout only if that is newer than `haveEpoch`. */
@@ -206,8 +206,13 @@ export class Connection {
       for (const signal of signals) signal.removeEventListener("abort", cancel);
       if (--this.#calls > 0) return;
       clearInterval(this.#ticker);
-      if (this.closed.aborted) this.#grpc.close();
+      if (this.closed.aborted) this.#disconnect();
     });
+  }
+
+  /** Lets the cancellations leave first. Node 20.8 would drop the last one, and HAProxy would keep the connection. */
+  #disconnect(): void {
+    setImmediate(() => this.#grpc.close());
   }
 
   #tick(): void {
