@@ -16,6 +16,20 @@ make_venv "$project/venv" pytest==9.2.0 pytest-timeout==2.4.0 pytest-xdist==3.9.
     fastapi==0.170.4 uvicorn==0.58.0 uvicorn-worker==0.4.0 gunicorn==27.0.1 httpx==0.29.0 gevent==26.9.0 \
     freezegun==1.5.5 ruff==0.17.8
 PATH=$PROGRAMS_DIR:$project/venv/bin:$project/node_modules/.bin:$PATH
+
+# The tests need HAProxy. Its packages are only unpacked, because an installation would start a server.
+PATH=$PATH:/usr/sbin:$project/haproxy/wrapper
+if ! command -v haproxy >/dev/null; then
+    mkdir -p "$project/haproxy/wrapper"
+    cd "$project/haproxy"
+    apt-get -qq update || true # Without root, the present lists have to do.
+    apt-get --simulate --no-install-recommends install haproxy | awk '/^Inst/ { print $2 }' | xargs apt-get -qq download
+    for package in *.deb; do dpkg -x "$package" .; done
+    libraries=$(find "$PWD" -name 'lib*.so*' -printf '%h\n' | sort -u | paste -sd :)
+    printf '#!/bin/bash\nLD_LIBRARY_PATH=%q exec %q "$@"\n' "$libraries" "$PWD/usr/sbin/haproxy" >wrapper/haproxy
+    chmod +x wrapper/haproxy
+fi
+
 cd "$project"
 pip install --quiet --no-compile --no-deps --force-reinstall packages/*.whl
 cp "$root/clients/node/.npmrc" .

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import random
+import socket
 from contextlib import closing, suppress
 
 import pytest
@@ -52,7 +53,9 @@ class Server(asyncio.Transport):
     """Stands for the socket, so a test knows that the channel has seen all that it has sent."""
 
     def __init__(self, **values):
+        super().__init__({"socket": self})
         self.is_aborted, self.unread = False, bytearray()
+        self.takes_all = self.ends_with_reset = False
         self.channel = channels.Channel("server:1", None)
         self.send = self.channel.data_received
         self.channel.connection_made(self)
@@ -60,7 +63,12 @@ class Server(asyncio.Transport):
         self.unread.clear()
 
     def write(self, data):
+        assert not self.is_aborted
         self.unread += data
+
+    def setsockopt(self, level, option, value):
+        assert (level, option) == (socket.SOL_SOCKET, socket.SO_LINGER)
+        self.ends_with_reset = channels.LINGER.unpack(value) == (1, 0)
 
     def abort(self):
         self.is_aborted = True
@@ -69,7 +77,7 @@ class Server(asyncio.Transport):
         return self.is_aborted
 
     def get_write_buffer_size(self):
-        return len(self.unread)
+        return 0 if self.takes_all else len(self.unread)
 
     def read(self, kind):
         """Takes all frames, and returns those of one kind."""
@@ -198,6 +206,35 @@ async def test_goaway_ends_only_the_calls_that_the_server_has_not_taken():
         assert "UNAVAILABLE" in await failure(other)
     server.send(answer())
     assert await taken == APPLE
+
+
+@pytest.mark.parametrize("takes_all", [True, False])
+@in_loop
+async def test_close_cancels_the_open_streams_or_else_resets_the_socket(takes_all):
+    server = Server(MAX_CONCURRENT_STREAMS=2)
+    server.takes_all = takes_all
+    answered, *others = [await server.asked() for _ in range(4)]
+    server.send(answer())
+    assert await answered == APPLE
+    server.channel.close()
+    assert [frame.stream_id for frame in server.read(frames.RstStreamFrame)] == [3, 5]
+    assert (server.is_aborted, server.ends_with_reset) == (True, not takes_all)
+    for other in others:
+        assert "was closed" in await failure(other)
+
+
+@in_loop
+async def test_transport_that_has_lost_its_socket_is_only_aborted():
+    """Python 3.10 leaves a TLS transport in that state. It raises errors if it is used, and warns if it stays open."""
+    server = Server()
+    asking = [await server.asked()]
+    server.unread.clear()
+    server._extra.clear()
+    asking.append(await server.asked())
+    server.channel.connection_lost(None)
+    assert (server.unread, server.is_aborted) == (b"", True)
+    for each in asking:
+        assert "has ended" in await failure(each)
 
 
 @in_loop

@@ -1,7 +1,14 @@
-"""One HTTP/2 connection. It never connects again, so all its calls reach the same server."""
+"""One HTTP/2 connection. It never connects again, so all its calls reach the same server.
+
+If a socket ends normally while a stream is open, HAProxy keeps the connection until its timeout. So `close` cancels the
+streams first. Where that can't happen, as when the process exits, the socket ends with a TCP reset.
+"""
 
 import asyncio
 import math
+import socket
+import struct
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, TypeVar, cast
@@ -29,6 +36,9 @@ MAX_BUFFERED_BYTES = 64 << 20
 # A frame begins with three bytes for its length, and one for its type.
 FRAME_HEADER_BYTES = 9
 GOAWAY = 7
+
+# The value of SO_LINGER: whether it is on, and its seconds.
+LINGER = struct.Struct("HH" if sys.platform == "win32" else "ii")
 
 T = TypeVar("T", bound=Message)
 
@@ -87,15 +97,18 @@ class Channel(asyncio.Protocol):
     def close(self, why: str = "the connection was closed") -> None:
         if transport := self._transport:
             self._transport = None
+            self._cancel_streams(transport)
             transport.abort()  # `close` would wait for a node that hangs.
         self._end_calls_after(0, self._why_ended or why)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        _end_with_reset(transport, True)
         self._flush()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._transport = None
+        if self._transport and self._transport.is_closing():
+            self._transport = None  # asyncio may end it a second time if it is aborted now.
         self.close(f"the connection has ended: {error}" if error else "the connection has ended")
 
     def data_received(self, data: bytes) -> None:
@@ -141,6 +154,17 @@ class Channel(asyncio.Protocol):
                 self._handshake_ended.set()
                 self._flush(*(call for call in self._calls.values() if call.unsent))
 
+    def _cancel_streams(self, transport: asyncio.Transport) -> None:
+        if not _is_open(transport):
+            return
+        with suppress(H2Error):  # After a protocol error, h2 sends no more frames.
+            for stream in self._calls:
+                with suppress(StreamClosedError):
+                    self._h2.reset_stream(stream, ErrorCodes.CANCEL)
+            transport.write(self._h2.data_to_send())
+            if _is_open(transport) and not transport.get_write_buffer_size():
+                _end_with_reset(transport, False)
+
     def _end_calls_after(self, stream_id: int, why: str) -> None:
         self._why_ended = why
         self._handshake_ended.set()
@@ -149,7 +173,7 @@ class Channel(asyncio.Protocol):
 
     def _flush(self, *calls: Call[Any]) -> None:
         """Sends what these calls have for the server, and begins queued calls, as far as the server allows."""
-        if not self._transport or self._transport.is_closing():
+        if not self._transport or not _is_open(self._transport):
             return
         for call in calls:
             if call.stream_id in self._calls:
@@ -210,6 +234,16 @@ def _new_connection() -> H2Connection:
     h2.initiate_connection()
     h2.increment_flow_control_window(CONNECTION_WINDOW)
     return h2
+
+
+def _is_open(transport: asyncio.BaseTransport) -> bool:
+    """In Python 3.10, a TLS transport that has lost its socket does not count as closing."""
+    return not transport.is_closing() and transport.get_extra_info("socket") is not None
+
+
+def _end_with_reset(transport: asyncio.BaseTransport, is_on: bool) -> None:
+    with suppress(OSError):  # Some systems refuse options once the server has disconnected.
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER.pack(is_on, 0))
 
 
 def _decoded(headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
