@@ -4,9 +4,9 @@
 use super::state::{NodeState, save_expired};
 use super::{Location, Sources, resume};
 use crate::core::record::clock::{self, Stamp};
-use crate::core::record::wall::{Time, WallClock};
+use crate::core::record::wall::{Sent, Time, WallClock};
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::NodeId;
+use crate::core::ring::node::{Moment, NodeId};
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
 use crate::wire::channel;
@@ -132,34 +132,46 @@ impl Location {
         &self.shared.clocks
     }
 
-    /// Takes in the wall clock of another node and its [bound](Location::time_bound_ms), if it is a member.
-    pub(super) fn hear_clock(&self, layout: &Layout, node: NodeId, clock_ms: u64, bound_ms: Option<u64>) {
+    /// Takes in what another node has sent of the time, if it is a member.
+    pub(super) fn hear_clock(&self, layout: &Layout, node: NodeId, sent: Sent) {
         if node != self.me() && layout.is_member(node) {
-            let mut wall = self.clocks().wall();
-            wall.heard(node, clock_ms, self.sources().steady());
-            if let Some(bound_ms) = bound_ms {
-                wall.heard_bound(bound_ms, self.sources().steady());
-            }
+            self.clocks().wall().heard(node, sent, self.sources().wall_ms(), self.sources().steady());
         }
     }
 
-    /// Takes in the clocks of the members that answered a probe.
+    /// Takes in the clocks of the members that answered a probe, which was sent after `asked` by the steady clock.
     pub(super) fn hear_clocks<'a>(
         &self,
         layout: &Layout,
         answers: impl IntoIterator<Item = &'a ProbeResponse>,
+        asked: Moment,
     ) {
         for answer in answers {
-            if let (Ok(id), Some(clock_ms)) = (convert::node_id(&answer.node_id), answer.clock_ms) {
-                self.hear_clock(layout, id, clock_ms, answer.time_bound_ms);
+            if let (Ok(id), Some(wall_ms)) = (convert::node_id(&answer.node_id), answer.clock_ms) {
+                self.hear_clock(
+                    layout,
+                    id,
+                    Sent { wall_ms, bound_ms: answer.time_bound_ms, asked: Some(asked) },
+                );
             }
         }
     }
 
     /// The ring's time, as far as this node knows it.
     pub(crate) fn ring_time(&self) -> Time {
-        let alone = self.is_only_member();
-        self.clocks().wall().time(self.sources().wall_ms(), self.sources().steady(), alone)
+        self.read_time().0
+    }
+
+    /// The same, and whether it is [known](WallClock::knows_time).
+    pub(crate) fn read_time(&self) -> (Time, bool) {
+        let (alone, mut wall) = (self.is_only_member(), self.clocks().wall());
+        (wall.time(self.sources().wall_ms(), self.sources().steady(), alone), wall.knows_time())
+    }
+
+    /// The ring's time, if it is known.
+    pub(crate) fn known_time(&self) -> Option<Time> {
+        let (time, is_known) = self.read_time();
+        is_known.then_some(time)
     }
 
     /// The lower bound of the ring's time that this node sends with its wall clock.
@@ -172,23 +184,17 @@ impl Location {
         self.layout().is_some_and(|layout| layout.ids().all(|id| id == self.me()))
     }
 
-    /// Whether the ring's time is known here.
-    pub(crate) fn knows_time(&self) -> bool {
-        self.clocks().wall().knows_time()
-    }
-
-    /// The ring's time. A new member, or one that has restarted while it was cut off, may know no other clock yet. Then
-    /// it asks all members, and waits for the first answer.
+    /// The ring's time. A new member doesn't know it yet. Nor does one that has restarted while it was cut off, or that
+    /// may have been suspended. These ask all members first.
     pub(crate) async fn learn_time(&self) -> Time {
-        let time = self.ring_time();
-        if self.knows_time() {
+        if let Some(time) = self.known_time() {
             return time;
         }
         self.ask_time().await;
         self.ring_time()
     }
 
-    /// Asks the other members for their clocks, until the first one answers.
+    /// Asks the other members for their clocks, until this node knows the time.
     fn ask_time(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let arrived = Instant::now();
@@ -198,17 +204,18 @@ impl Location {
                 return;
             }
             let Some(layout) = self.layout() else { return };
-            let begun = Instant::now();
+            let (begun, moment) = (Instant::now(), self.sources().steady());
             let others = layout.ids().filter(|id| *id != self.me()).filter_map(|id| self.address_of(id));
             let ask = |address| async move {
                 channel::probe(&address, self.shared.config.tls.as_ref(), resume::question(self)).await
             };
             let mut answers: FuturesUnordered<_> = others.map(ask).collect();
-            while !self.clocks().wall().knows_time()
+            while self.known_time().is_none()
                 && let Ok(Some(answer)) = timeout_at(begun + ASK_FOR, answers.next()).await
             {
-                self.hear_clocks(&layout, &answer);
+                self.hear_clocks(&layout, &answer, moment);
             }
+            self.clocks().wall().stopped_asking(moment);
             // Not before, because this request may be cancelled.
             *asked = Some(begun);
         })

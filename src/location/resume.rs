@@ -52,8 +52,7 @@ pub(super) async fn resume(
     loop {
         let saved = layout.members.iter().map(|m| state.addresses.get(&m.id).unwrap_or(&m.address).clone());
         let Heard { answers, unclear, hangs, silent } =
-            look(location, &mut surroundings, saved.collect()).await?;
-        location.hear_clocks(&layout, &answers);
+            look(location, &layout, &mut surroundings, saved.collect()).await?;
         let skipped_step = location.skipped_step(&layout, &answers, &silent);
         let answers = probed(&answers);
         let (me, generation) = (state.id, state.generation);
@@ -170,13 +169,14 @@ pub(super) fn question(location: &Location) -> ProbeRequest {
     }
 }
 
-/// Probes all addresses at which a member may be.
+/// Probes all addresses at which a member may be, and takes in the clocks of those that answer.
 async fn look(
     location: &Location,
+    layout: &Layout,
     surroundings: &mut Surroundings<'_>,
     saved: Vec<Address>,
 ) -> Result<Heard, LocationError> {
-    let (config, request) = (&location.shared.config, question(location));
+    let (config, request, asked) = (&location.shared.config, question(location), location.sources().steady());
     let members: BTreeSet<Address> = saved.iter().cloned().collect();
     let (mut addresses, unheard) = surroundings.nearby()?;
     let told = futures_util::future::join_all(config.peers.iter().map(channel::resolve)).await;
@@ -190,6 +190,7 @@ async fn look(
     let (more, still_silent) = discovery::ask(&further, config.tls.as_ref(), &request).await;
     answers.extend(more);
     silent.extend(still_silent);
+    location.hear_clocks(layout, &answers, asked);
     let mut hangs = None;
     for Silent { address, .. } in silent.iter().filter(|silent| known.contains(&silent.address)) {
         if channel::accepts(address).await {
@@ -247,7 +248,7 @@ pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infa
             };
             // This includes this node's own former address, where another member may be now.
             let saved = layout.members.iter().map(|m| m.address.clone());
-            look(location, around, saved.chain(members.addresses.values().cloned()).collect()).await
+            look(location, &layout, around, saved.chain(members.addresses.values().cloned()).collect()).await
         };
         let answers = match looked.await {
             Ok(heard) => {
@@ -276,7 +277,6 @@ pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infa
                 continue;
             }
         };
-        location.hear_clocks(&layout, &answers);
         for (id, address) in whereabouts(&layout, me, &probed(&answers)) {
             if location.address_of(id).as_ref() != Some(&address) {
                 news!("found node {id:.8} at {address}");

@@ -99,12 +99,12 @@ impl Backups {
     /// When the last complete backup of this ring began, as far as this node has heard.
     pub(super) fn last_ms(&self) -> Option<u64> {
         let (layout, location) = (self.ring.layout().ok()?, self.ring.location());
-        let (time_ms, now) = (location.ring_time().latest_ms, self.ring.now());
+        let ((time, knows_time), now) = (location.read_time(), self.ring.now());
         let mut known = self.last.known.lock();
         let (_, last) = known.as_mut().filter(|(ring, _)| layout.continues(*ring))?;
         let before = last.saved();
-        if location.knows_time() {
-            last.review(time_ms, now);
+        if knows_time {
+            last.review(time.latest_ms, now);
         }
         if last.saved() != before {
             let (last, owner) = (self.last.clone(), self.owner.clone());

@@ -2,7 +2,7 @@
 
 use crate::rig::http::ask;
 use crate::rig::redis::connect;
-use crate::rig::{Node, Rig, addresses, not_tested, until};
+use crate::rig::{Node, Rig, Signal, addresses, not_tested, until};
 use crate::ties::keep;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -219,6 +219,32 @@ fn lock_has_one_holder_and_lasts_no_longer_when_one_clock_jumps() {
         assert!(off < 30_000, "{ahead}: it is {off} ms off");
         rig.wait(client.delete(key.clone())).unwrap();
         clocks.set("1", 0);
+    }
+}
+
+#[test]
+fn first_locks_after_a_suspension_of_the_ring_last_for_their_time_to_live() {
+    let rig = Rig::new();
+    let Some(clocks) = Clocks::new(&rig) else { return };
+    let ahead = [0, -300, 0];
+    let nodes = clocks.ring(&ahead);
+    let mut redis = connect(&nodes[0]);
+    let mut slept = 0;
+    for night in [1_800, 8 * 3_600, 8 * 3_600] {
+        slept += night;
+        nodes.iter().for_each(|node| node.signal(Signal::STOP));
+        ["1", "2", "3"].into_iter().zip(ahead).for_each(|(name, ahead)| clocks.set(name, ahead + slept));
+        nodes.iter().for_each(|node| node.signal(Signal::CONT));
+        let (woke_ms, keys) =
+            (now_ms() + slept as u64 * 1_000, (0..12).map(|number| format!("{slept} {number}")));
+        let mut locks = redis::pipe();
+        keys.clone().for_each(|key| _ = locks.cmd("SET").arg(key).arg(&["mine", "NX", "EX", "600"]));
+        locks.exec(&mut redis).unwrap();
+        for key in keys {
+            let at_ms: i64 = redis::cmd("PEXPIRETIME").arg(&key).query(&mut redis).unwrap();
+            let lives_ms = at_ms - woke_ms as i64;
+            assert!((599_000..660_000).contains(&lives_ms), "{key} lives for {lives_ms} ms");
+        }
     }
 }
 

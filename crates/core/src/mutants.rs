@@ -412,6 +412,14 @@ mutants! {
         UpperBoundSent,
     }
 
+    /// The bugs that show when the machines of a ring wake from a suspension.
+    SUSPENSIONS {
+        /// A node whose wall clock has jumped ahead still trusts what it remembers of the other clocks.
+        SuspensionUnnoticed,
+        /// It takes a message from before the jump for news.
+        LateClocksAfterSuspension,
+    }
+
     /// The bugs that show when the disk engine is compared with the one in memory.
     COMPARED_ENGINES {
         /// The disk engine defers the read of a record that may be newer than the write.

@@ -1,6 +1,7 @@
 //! The service for the nodes of the ring.
 
 use super::Service;
+use crate::core::record::wall::Sent;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::membership::Message;
 use crate::core::ring::node::{Address, Liveness, NodeId};
@@ -106,8 +107,12 @@ impl LocationPeerService for Service {
         if shared.members.load().outlived(from, request.generation) {
             return Err(Status::already_exists(format!("a later generation of node {from:.8} is known")));
         }
-        if let Some(clock_ms) = request.clock_ms {
-            self.location.hear_clock(&layout, from, clock_ms, request.time_bound_ms);
+        if let Some(wall_ms) = request.clock_ms {
+            self.location.hear_clock(
+                &layout,
+                from,
+                Sent { wall_ms, bound_ms: request.time_bound_ms, asked: None },
+            );
         }
         self.location.hear_vitals(&layout, from, convert::vitals(request.vitals.as_ref(), request.full));
         // A member that has just restarted sends 0 until it knows how much of its data is durable.

@@ -39,7 +39,7 @@ impl Links {
             // The coordinator has found that the value has not expired, and that counts.
             let last_ms =
                 base.as_ref().and_then(|base| base.expires_at_ms).map_or(u64::MAX, |at| at.saturating_sub(1));
-            let time = self.ring.location().ring_time();
+            let time = self.ring.location().learn_time().await;
             let time = Time { now_ms: time.now_ms.min(last_ms), ..time };
             let (key, mutations) = (run.key.clone(), vec![run.mutation(false)]);
             let judging = Judging { key, mutations, base, version: Version::ABSENT, time };

@@ -20,8 +20,7 @@ impl Owner {
     /// The time for a read that begins now; `None` if this node doesn't know the ring's time yet. The read doesn't wait
     /// for it, because most records never expire.
     pub(in crate::store) fn time_of_read(&self) -> Option<u64> {
-        let now_ms = self.ring.location().ring_time().now_ms;
-        self.ring.location().knows_time().then_some(now_ms)
+        self.ring.location().known_time().map(|time| time.now_ms)
     }
 
     /// The time that tells which of these records have expired. It is `now_ms`, if their request has a time. It is
@@ -45,9 +44,7 @@ impl Owner {
 
     /// The same for records that this node doesn't see. It learns the ring's time first, if it has to.
     pub(in crate::store) async fn time_for_all(self: &Arc<Self>) -> Result<u64, StoreError> {
-        if !self.ring.location().knows_time() {
-            self.ring.location().learn_time().await;
-        }
+        self.ring.location().learn_time().await;
         self.saved_time().await
     }
 

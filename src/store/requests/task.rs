@@ -223,11 +223,11 @@ impl Task {
             });
             seen[at].1
         };
-        let partition = location.partition();
+        let (partition, (time, knows_time)) = (location.partition(), location.read_time());
         let now = Now {
             layout,
-            knows_time: location.knows_time(),
-            time: location.ring_time(),
+            knows_time,
+            time,
             node_ms: location.clocks().now_ms(),
             wall_ms: location.sources().wall_ms(),
             moment: self.requests.ring.now(),

@@ -8,10 +8,13 @@
 //!
 //! And the time by which values have expired never goes back, not even when the node restarts. Nor does it fall
 //! behind while the node is down, as long as another node keeps running.
+//!
+//! A second model suspends all machines. Values may then expire late, until the nodes have heard each other. But a time
+//! to live still starts at the right time, and the wrong clock doesn't prolong it.
 
 use std::collections::{HashSet, VecDeque};
 use thrifty_core::mutants::{Mutant, planted};
-use thrifty_core::record::wall::WallClock;
+use thrifty_core::record::wall::{Sent, WallClock};
 use thrifty_core::ring::node::{Moment, NodeId};
 
 const MINUTE_MS: i64 = 60_000;
@@ -41,10 +44,17 @@ enum Event {
     Restart(usize),
     /// One of the first two members restarts after a while, just when the third one dies.
     Return(usize),
+    /// All machines wake from a suspension of so many milliseconds, which their steady clocks have missed. The wall
+    /// clock of the first member is then ahead by the second number.
+    Wake(u64, i64),
 }
 
-/// What a member sends: its wall clock, and its bound of the ring's time.
-type Sent = (u64, Option<u64>);
+/// Which events happen, besides messages.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Model {
+    Restarts,
+    Suspensions,
+}
 
 #[derive(Clone, Debug)]
 struct Node {
@@ -55,7 +65,10 @@ struct Node {
 
 #[derive(Clone, Debug)]
 struct Ring {
+    model: Model,
     now: Moment,
+    /// The time that the steady clocks have missed.
+    missed_ms: u64,
     /// How far the first member's clock is ahead.
     off_ms: i64,
     members: usize,
@@ -70,16 +83,23 @@ fn id(node: usize) -> NodeId {
 }
 
 impl Ring {
-    fn new(count: usize) -> Self {
+    fn new(model: Model, count: usize) -> Self {
         let node = Node { clock: WallClock::new(START_MS, Moment::ZERO, 0, 0), expired_ms: 0 };
-        let mut ring =
-            Ring { now: Moment::ZERO, off_ms: 0, members: count, nodes: vec![node; count], late: None };
+        let mut ring = Ring {
+            model,
+            now: Moment::ZERO,
+            missed_ms: 0,
+            off_ms: 0,
+            members: count,
+            nodes: vec![node; count],
+            late: None,
+        };
         (0..count).for_each(|node| ring.exchange(node));
         ring
     }
 
     fn right_ms(&self) -> u64 {
-        START_MS + self.now.as_millis() as u64
+        START_MS + self.missed_ms + self.now.as_millis() as u64
     }
 
     fn wall_ms(&self, node: usize) -> u64 {
@@ -104,24 +124,49 @@ impl Ring {
 
     fn send(&mut self, from: usize) -> Sent {
         let wall_ms = self.wall_ms(from);
-        (wall_ms, self.nodes[from].clock.bound_ms(wall_ms, self.now, false))
+        Sent { wall_ms, bound_ms: self.nodes[from].clock.bound_ms(wall_ms, self.now, false), asked: None }
     }
 
-    fn hear(&mut self, from: usize, to: usize, (wall_ms, bound_ms): Sent) {
+    fn hear(&mut self, from: usize, to: usize, sent: Sent) {
+        let wall_ms = self.wall_ms(to);
         let Some(Node { clock, .. }) = self.nodes.get_mut(to) else { return };
-        clock.heard(id(from), wall_ms, self.now);
-        if let Some(bound_ms) = bound_ms {
-            clock.heard_bound(bound_ms, self.now);
+        clock.heard(id(from), sent, wall_ms, self.now);
+    }
+
+    /// Where a node starts a time to live. If it doesn't know the time, it asks first, and these members answer.
+    fn start_ms(&self, node: usize, answering: impl Iterator<Item = usize>) -> u64 {
+        let mut ring = self.clone();
+        for other in answering {
+            if !ring.nodes[node].clock.knows_time() {
+                let sent = ring.send(other);
+                ring.hear(other, node, Sent { asked: Some(self.now), ..sent });
+            }
         }
+        let clock = &mut ring.nodes[node].clock;
+        clock.stopped_asking(self.now);
+        clock.time(self.wall_ms(node), self.now, false).latest_ms
     }
 
     fn events(&self) -> Vec<Event> {
         let mut events = [1, 11].map(|seconds| Event::Pass(Moment::from_secs(seconds))).to_vec();
-        events.extend([-2 * 1_440 * MINUTE_MS, -5 * MINUTE_MS, 0, 5 * MINUTE_MS].map(Event::Set));
+        let offs_ms = [-2 * 1_440 * MINUTE_MS, -5 * MINUTE_MS, 0, 5 * MINUTE_MS];
+        events.extend(offs_ms.map(Event::Set));
         events.extend(self.late.map(|_| Event::Arrive));
-        events.extend([0, 1].map(Event::Return));
+        match self.model {
+            Model::Restarts => {
+                events.extend([0, 1].map(Event::Return));
+                events.extend((0..self.nodes.len()).map(Event::Restart));
+            }
+            Model::Suspensions if self.missed_ms > 0 => {}
+            Model::Suspensions => {
+                for length_ms in [10 * MINUTE_MS, 480 * MINUTE_MS] {
+                    // The last clock has missed the suspension.
+                    let offs_ms = [self.off_ms, self.off_ms - 5 * MINUTE_MS, self.off_ms - length_ms];
+                    events.extend(offs_ms.map(|off_ms| Event::Wake(length_ms.unsigned_abs(), off_ms)));
+                }
+            }
+        }
         for node in 0..self.nodes.len() {
-            events.push(Event::Restart(node));
             for other in self.others(node) {
                 events.push(Event::Tell(node, other));
                 events.extend(self.late.is_none().then_some(Event::Send(node, other)));
@@ -155,6 +200,14 @@ impl Ring {
                 self.nodes.truncate(2);
                 self.happens(Event::Restart(node));
             }
+            Event::Wake(length_ms, off_ms) => {
+                let before_ms = self.wall_ms(0);
+                (self.missed_ms, self.off_ms) = (length_ms, off_ms);
+                // A node whose clocks both have missed the suspension can learn of it only from the others.
+                if self.wall_ms(0) <= before_ms {
+                    self.others(0).into_iter().for_each(|other| self.tell(other, 0));
+                }
+            }
         }
     }
 
@@ -170,19 +223,27 @@ impl Ring {
             if time.now_ms > right_ms + TOLERANCE_MS {
                 return Some(format!("values expire {} ms early at {node}", time.now_ms - right_ms));
             }
-            if time.now_ms + TOLERANCE_MS < right_ms {
+            if time.now_ms + TOLERANCE_MS + self.missed_ms < right_ms {
                 return Some(format!("values expire {} ms late at {node}", right_ms - time.now_ms));
-            }
-            if time.latest_ms < right_ms {
-                return Some(format!(
-                    "a time to live starts {} ms early at {node}",
-                    right_ms - time.latest_ms
-                ));
             }
             if time.now_ms < *expired_ms {
                 return Some(format!("what has expired returns at {node}"));
             }
             *expired_ms = time.now_ms;
+            let others = || self.others(node).into_iter();
+            let starts_ms = match self.model {
+                // Without a suspension, the time is right even before the node has asked.
+                Model::Restarts => [time.latest_ms, self.start_ms(node, others())],
+                Model::Suspensions => [self.start_ms(node, others()), self.start_ms(node, others().rev())],
+            };
+            for start_ms in starts_ms {
+                if start_ms < right_ms {
+                    return Some(format!("a time to live starts {} ms early at {node}", right_ms - start_ms));
+                }
+                if self.model == Model::Suspensions && start_ms > right_ms + TOLERANCE_MS {
+                    return Some(format!("a time to live starts {} ms late at {node}", start_ms - right_ms));
+                }
+            }
         }
         None
     }
@@ -190,8 +251,8 @@ impl Ring {
 
 /// Goes through all orders of events in a ring of so many members. Returns the number of states, and the shortest order
 /// that breaks a rule.
-fn explore(count: usize) -> (usize, Option<String>) {
-    let (mut open, mut seen) = (VecDeque::from([(Ring::new(count), Vec::new())]), HashSet::new());
+fn explore(model: Model, count: usize) -> (usize, Option<String>) {
+    let (mut open, mut seen) = (VecDeque::from([(Ring::new(model, count), Vec::new())]), HashSet::new());
     while let Some((mut ring, events)) = open.pop_front() {
         if let Some(why) = ring.judge() {
             return (seen.len(), Some(format!("{why} after {events:?}")));
@@ -211,18 +272,27 @@ fn explore(count: usize) -> (usize, Option<String>) {
 #[test]
 fn one_clock_neither_ends_a_lock_early_nor_brings_back_what_has_expired() {
     for count in [2, 3] {
-        let (states, failure) = explore(count);
+        let (states, failure) = explore(Model::Restarts, count);
         eprintln!("{count} clocks: {states} states");
         assert_eq!(failure, None);
     }
 }
 
 #[test]
+fn time_to_live_starts_at_the_right_time_after_a_suspension() {
+    let (states, failure) = explore(Model::Suspensions, 3);
+    eprintln!("{states} states");
+    assert_eq!(failure, None);
+}
+
+#[test]
 fn mistakes_with_clocks_are_found() {
     use thrifty_core::mutants::plant;
-    for mutant in Mutant::CLOCKS {
+    let of_clocks = Mutant::CLOCKS.map(|mutant| (mutant, Model::Restarts));
+    for (mutant, model) in of_clocks.into_iter().chain(Mutant::SUSPENSIONS.map(|it| (it, Model::Suspensions)))
+    {
         plant(Some(mutant));
-        let (states, failure) = explore(3);
+        let (states, failure) = explore(model, 3);
         plant(None);
         eprintln!(
             "{mutant:?}, after {states} states: {}",

@@ -15,6 +15,7 @@ use crate::schedule::{Schedule, Strike};
 use crate::watches::{Served, Watcher};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use thrifty_core::coordinator::Need;
 use thrifty_core::ring::layout::{Kind as RingKind, Layout, Member, Replicas, Standing};
 use thrifty_core::ring::node::RingId;
 use thrifty_core::ring::protocol::Protocols;
@@ -343,11 +344,14 @@ impl Cluster {
                 }
             }
             Event::Wake { node, life, timer } => {
-                let seat = &mut self.seats[node];
+                let seat = &self.seats[node];
                 if life != seat.life || !seat.alive {
                     return;
                 }
-                match &mut seat.process {
+                if matches!(timer, Timer::Provide(Need::Time)) {
+                    self.ask_clocks(node);
+                }
+                match &mut self.seats[node].process {
                     Some(process) => {
                         process.wake(timer, &mut self.env);
                         self.handle_end(node);

@@ -288,10 +288,10 @@ impl Process {
         now_ms
     }
 
-    /// Provides what requests have waited for. Clocks are exchanged when a node starts, and by gossip.
+    /// Provides what requests have waited for. The cluster has just asked the other nodes for their clocks.
     pub(crate) fn provide(&mut self, need: Need, env: &mut Env) {
         match need {
-            Need::Time => {}
+            Need::Time => self.wall.stopped_asking(env.moment()),
             Need::SavedTime => _ = self.expired_ms(env),
             Need::Mark => self.keep_mark(),
         }

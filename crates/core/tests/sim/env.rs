@@ -22,6 +22,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use thrifty_core::backup::Refused;
 use thrifty_core::coordinator::{LeadId, MemoryLimits, Need, Request, RoundId};
+use thrifty_core::record::wall::Sent;
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::SnapshotPage;
 use thrifty_core::replica::collection::DeadKeys;
@@ -68,7 +69,7 @@ pub(crate) enum Packet {
     /// An operator's order: this is the layout of the survivors, without a majority.
     Forced(Arc<Layout>),
     /// Gossip: the sender's epoch, what its wall clock shows, and its bound of the ring's time.
-    Epoch(Epoch, (u64, Option<u64>)),
+    Epoch(Epoch, Sent),
     /// Asks for the layout.
     GetLayout,
     /// The reply to `GetLayout`.
@@ -238,6 +239,8 @@ impl Trace {
 /// See the module's documentation.
 pub(crate) struct Env {
     pub(crate) now: Micros,
+    /// How long all machines were suspended. Their wall clocks show that time, and their steady clocks have missed it.
+    pub(crate) suspended_ms: u64,
     /// The random numbers of the network, the disks and the nodes.
     pub(crate) rng: Rng,
     /// The random numbers that decide when which fault strikes. They are separate, so that the rest of a run stays the
@@ -303,6 +306,7 @@ impl Env {
         }
         Env {
             now: 0,
+            suspended_ms: 0,
             gossip: Gossip::new(plan.detect, plan.suspicion),
             checker: Checker::new(plan.keys.len(), plan.lasting),
             results: Results::default(),
@@ -338,7 +342,7 @@ impl Env {
 
     /// What a wall clock shows that is off by `skew_ms`.
     pub(crate) fn wall_ms(&self, skew_ms: i64) -> u64 {
-        (WALL_START_MS + self.now / MS).saturating_add_signed(skew_ms)
+        (WALL_START_MS + self.suspended_ms + self.now / MS).saturating_add_signed(skew_ms)
     }
 
     /// A number that is never given twice.

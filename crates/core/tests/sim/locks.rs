@@ -3,6 +3,8 @@
 //! A client that takes a lock holds it from the reply until its time to live has passed since the request. No other
 //! client may get it in that time, whatever else goes wrong.
 //!
+//! The same holds for the locks that are taken after all machines were suspended.
+//!
 //! In the other runs several clocks are wrong at the same time, so a lock may have two holders there.
 
 use crate::client::{Command, Reply, Wish, choose};
@@ -14,7 +16,9 @@ use crate::setting;
 use check::rng::Rng;
 use std::collections::BTreeMap;
 use thrifty_core::record::ttl::Ttl;
+use thrifty_core::record::wall::Sent;
 use thrifty_core::request::quorum::Consistency;
+use thrifty_core::ring::node::Moment;
 
 /// How many clients want locks.
 const TAKERS: usize = 4;
@@ -34,6 +38,18 @@ const FAULTS: &[Fault] = &[
     Fault::Doubt,
     Fault::Join,
 ];
+
+/// How long the machines are suspended. A node doubts its clock only after a jump of more than an hour.
+const SUSPENSIONS_MS: [u64; 3] = [5_000, 1_800_000, 8 * 3_600_000];
+
+/// What happens while clients take locks.
+#[derive(Clone, Copy, PartialEq)]
+enum Trouble {
+    /// The wrong clock is set again and again, and [`FAULTS`] strike.
+    Faults,
+    /// The wrong clock is set once, and all machines are suspended again and again.
+    Suspensions,
+}
 
 /// A request for a lock.
 #[derive(Clone, Copy)]
@@ -57,21 +73,36 @@ fn off_ms(luck: &mut Rng) -> i64 {
 impl Cluster {
     /// A member that starts asks the others for their clocks, and greets them with its own.
     pub(crate) fn exchange_clocks(&mut self, index: Index) {
-        for other in self.running() {
-            let hears = |from, to| self.env.gossip.cut_between(from, to).is_none();
-            let awake = self.seats[other].paused_until <= self.env.now;
-            if other != index && awake && hears(index, other) && hears(other, index) {
-                self.tell_clock(index, other);
-                self.tell_clock(other, index);
+        for other in self.answering(index) {
+            self.tell_clock(index, other, None);
+            self.tell_clock(other, index, Some(self.env.moment()));
+        }
+    }
+
+    /// A node asks the others for their clocks, until it knows the time.
+    pub(crate) fn ask_clocks(&mut self, index: Index) {
+        for other in self.answering(index) {
+            if self.seats[index].process.as_ref().is_some_and(|process| !process.wall.knows_time()) {
+                self.tell_clock(other, index, Some(self.env.moment()));
             }
         }
     }
 
-    fn tell_clock(&mut self, from: Index, to: Index) {
+    /// The other nodes that would answer this one now.
+    fn answering(&self, index: Index) -> Vec<Index> {
+        let hears = |from, to| self.env.gossip.cut_between(from, to).is_none();
+        let is_awake = |other: Index| self.seats[other].paused_until <= self.env.now;
+        let answers = |other: &Index| {
+            *other != index && is_awake(*other) && hears(index, *other) && hears(*other, index)
+        };
+        self.running().into_iter().filter(answers).collect()
+    }
+
+    fn tell_clock(&mut self, from: Index, to: Index, asked: Option<Moment>) {
         let sender = self.seats[from].member.id;
         let clock = self.seats[from].process.as_mut().map(|process| process.clock(&self.env));
         if let (Some(clock), Some(process)) = (clock, &mut self.seats[to].process) {
-            process.hear_clock(sender, clock, &self.env);
+            process.hear_clock(sender, Sent { asked, ..clock }, &self.env);
         }
     }
 
@@ -101,16 +132,28 @@ impl Cluster {
     }
 
     /// Clients take locks until the time is up. Fails if two hold the same one. Returns how many locks were taken.
-    fn take_locks(&mut self, luck: &mut Rng) -> Result<usize, String> {
+    fn take_locks(&mut self, trouble: Trouble, luck: &mut Rng) -> Result<usize, String> {
         let locks: Vec<usize> = (self.env.plan.lasting..self.env.plan.keys.len()).collect();
         let (mut takers, mut held) = ([None::<Wanted>; TAKERS], BTreeMap::new());
         let (mut taken, mut next_fault) = (0, SECOND);
         let wrong = luck.below(self.env.plan.nodes as u64) as Index;
+        if trouble == Trouble::Suspensions {
+            self.pass(SECOND / 2)?;
+            // A clock before 1970 stands still here. Its node could not notice a suspension.
+            self.set_clock(wrong, off_ms(luck).max(-50 * 366 * 86_400_000));
+        }
         while self.env.now < self.env.plan.duration {
             self.pass(5 * MS)?;
             if self.env.now >= next_fault {
                 next_fault += luck.range(MS, 800 * MS);
-                self.trouble(wrong, luck);
+                match trouble {
+                    Trouble::Faults => self.trouble(wrong, luck),
+                    Trouble::Suspensions => {
+                        self.env.suspended_ms += luck.pick(&SUSPENSIONS_MS);
+                        // The locks from before it have expired.
+                        (takers, held, next_fault) = ([None; TAKERS], BTreeMap::new(), next_fault + SECOND);
+                    }
+                }
             }
             for taker in &mut takers {
                 if let Some(wanted) = taker {
@@ -160,7 +203,7 @@ impl Cluster {
 
 /// Runs these seeds, as far as their keys have a time to live. Returns how many locks were taken, and the first seed
 /// that fails.
-fn run(first: u64, many: u64) -> (usize, Option<(u64, String)>) {
+fn run(trouble: Trouble, first: u64, many: u64) -> (usize, Option<(u64, String)>) {
     let mut taken = 0;
     for seed in first..first + many {
         let schedule =
@@ -169,8 +212,11 @@ fn run(first: u64, many: u64) -> (usize, Option<(u64, String)>) {
         if cluster.env.plan.keys.len() == cluster.env.plan.lasting || cluster.env.plan.nodes == 1 {
             continue;
         }
-        let returned = Cluster::new(&schedule, false).return_to_one_node(&mut Rng::new(seed));
-        match returned.and_then(|()| cluster.take_locks(&mut Rng::new(seed))) {
+        let returned = match trouble {
+            Trouble::Faults => Cluster::new(&schedule, false).return_to_one_node(&mut Rng::new(seed)),
+            Trouble::Suspensions => Ok(()),
+        };
+        match returned.and_then(|()| cluster.take_locks(trouble, &mut Rng::new(seed))) {
             Ok(locks) => taken += locks,
             Err(why) => return (taken, Some((seed, why))),
         }
@@ -178,22 +224,34 @@ fn run(first: u64, many: u64) -> (usize, Option<(u64, String)>) {
     (taken, None)
 }
 
-#[test]
-fn a_lock_has_one_holder_whatever_one_clock_shows() {
+#[track_caller]
+fn check(trouble: Trouble) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 200));
-    let (taken, failure) = run(first, many);
+    let (taken, failure) = run(trouble, first, many);
     eprintln!("{taken} locks taken");
     assert_eq!(failure, None);
     assert!(taken > 0);
 }
 
 #[test]
+fn a_lock_has_one_holder_whatever_one_clock_shows() {
+    check(Trouble::Faults);
+}
+
+#[test]
+fn a_lock_has_one_holder_after_a_suspension_of_the_ring() {
+    check(Trouble::Suspensions);
+}
+
+#[test]
 fn every_mutant_of_clocks_is_caught() {
     use thrifty_core::mutants::{Mutant, plant};
-    // Here a late message is soon followed by newer ones, so only the model finds this one.
-    for mutant in Mutant::CLOCKS.into_iter().filter(|mutant| *mutant != Mutant::LateClocksBelieved) {
+    // Here a late message is soon followed by newer ones, so only the model finds the bugs with those.
+    let of_clocks = Mutant::CLOCKS.into_iter().filter(|mutant| *mutant != Mutant::LateClocksBelieved);
+    let all = of_clocks.map(|mutant| (mutant, Trouble::Faults));
+    for (mutant, trouble) in all.chain([(Mutant::SuspensionUnnoticed, Trouble::Suspensions)]) {
         plant(Some(mutant));
-        let (_, failure) = run(0, setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000));
+        let (_, failure) = run(trouble, 0, setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000));
         plant(None);
         let (seed, why) = failure.unwrap_or_else(|| panic!("{mutant:?} was not caught"));
         eprintln!("{:<28} {:>6} seeds  {why}", format!("{mutant:?}"), seed + 1);

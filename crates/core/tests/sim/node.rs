@@ -18,7 +18,7 @@ use std::sync::Arc;
 use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::record::Version;
 use thrifty_core::record::clock::{Clock, wall_ms};
-use thrifty_core::record::wall::{Time, WallClock};
+use thrifty_core::record::wall::{Sent, Time, WallClock};
 use thrifty_core::replica::digest::Digest;
 use thrifty_core::replica::engine::StorageError;
 use thrifty_core::replica::handoff::Wanted;
@@ -176,17 +176,14 @@ impl Process {
     }
 
     /// What this node sends to others: its wall clock, and its bound of the ring's time.
-    pub(crate) fn clock(&mut self, env: &Env) -> (u64, Option<u64>) {
+    pub(crate) fn clock(&mut self, env: &Env) -> Sent {
         let wall_ms = env.wall_ms(self.skew_ms);
-        (wall_ms, self.wall.bound_ms(wall_ms, env.moment(), self.is_alone()))
+        Sent { wall_ms, bound_ms: self.wall.bound_ms(wall_ms, env.moment(), self.is_alone()), asked: None }
     }
 
     /// Takes in the [clock](Process::clock) of another node.
-    pub(crate) fn hear_clock(&mut self, sender: NodeId, (wall_ms, bound_ms): (u64, Option<u64>), env: &Env) {
-        self.wall.heard(sender, wall_ms, env.moment());
-        if let Some(bound_ms) = bound_ms {
-            self.wall.heard_bound(bound_ms, env.moment());
-        }
+    pub(crate) fn hear_clock(&mut self, sender: NodeId, sent: Sent, env: &Env) {
+        self.wall.heard(sender, sent, env.wall_ms(self.skew_ms), env.moment());
     }
 
     fn is_alone(&self) -> bool {

@@ -22,8 +22,17 @@
 //! send their *confirmed* bound: the part of the lower bound that comes from the median of two clocks or more. A node
 //! adopts a higher one, up to its upper median. A saved time, or that of a ring of one node, is never sent, because it
 //! may come from one fast clock.
+//!
+//! **After a suspension.** The steady clock of a virtual machine may miss the hours for which that was suspended. All
+//! that the node remembers of other clocks is then too early, and so are the messages that were under way. A time to
+//! live that started there would end as soon as the node hears the others again.
+//!
+//! The only sign of it is that the node's wall clock jumps ahead, as a wrong one may do, too. So the remembered clocks
+//! become *stale*: they still count for the lower bound, but not for the upper one. The node doesn't
+//! [know](RingClock::is_known) the time until it has asked again. If a second clock has jumped, the upper bound jumps
+//! with them. Otherwise the node's own clock is wrong, and changes nothing.
 
-use super::{APART_MS, Time, millis, steady_ms};
+use super::{APART_MS, JUMP_MS, Time, millis, steady_ms};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::{Moment, NodeId};
 use std::collections::BTreeMap;
@@ -47,8 +56,29 @@ const ROUNDING_MS: i64 = 1;
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     ahead_ms: i64,
-    /// The first of the latest readings that agree with each other.
-    latest: (Moment, i64),
+    /// The first of the latest readings that agree with each other; `None` if there was none since a suspension.
+    latest: Option<(Moment, i64)>,
+    /// Whether it may date from before a suspension.
+    is_stale: bool,
+}
+
+/// This node's wall clock has jumped ahead, and the other clocks have not yet shown why.
+#[derive(Clone, Copy, Debug)]
+struct Jump {
+    at: Moment,
+    /// Its length; `None` once the upper bound has followed.
+    length_ms: Option<i64>,
+    /// Whether the node has asked the others since then, and none has answered.
+    is_unanswered: bool,
+}
+
+/// This node's own clock, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Own {
+    /// The node's time.
+    pub(super) time_ms: i64,
+    /// The same, or its wall clock if that is later. A clock that the node doubts may still be right.
+    pub(super) latest_ms: i64,
 }
 
 /// See the module's documentation.
@@ -58,6 +88,9 @@ pub(super) struct RingClock {
     others: BTreeMap<NodeId, Reading>,
     /// The same clocks in order.
     sorted: Vec<i64>,
+    /// Those of them that are not stale.
+    fresh: Vec<i64>,
+    jump: Option<Jump>,
     /// How far the lower bound is ahead of the steady clock.
     lower_ms: i64,
     /// The same for the upper bound; `None` until another clock is known.
@@ -77,6 +110,8 @@ impl RingClock {
         RingClock {
             others: BTreeMap::new(),
             sorted: Vec::new(),
+            fresh: Vec::new(),
+            jump: None,
             lower_ms: reached_ms.saturating_sub(steady_ms(now)).saturating_sub(MESSAGE_MS),
             upper_ms: None,
             confirmed_ms: None,
@@ -85,19 +120,50 @@ impl RingClock {
         }
     }
 
-    /// The clock of another member shows `wall_ms`.
-    pub(super) fn heard(&mut self, member: NodeId, wall_ms: i64, now: Moment) {
+    /// The clock of another member shows `wall_ms`. `asked` is set if that is the answer to a question.
+    pub(super) fn heard(&mut self, member: NodeId, wall_ms: i64, asked: Option<Moment>, now: Moment) {
         let ahead_ms = wall_ms.saturating_sub(steady_ms(now));
-        let reading = self.others.entry(member).or_insert(Reading { ahead_ms, latest: (now, ahead_ms) });
-        if ahead_ms.abs_diff(reading.latest.1) > MESSAGE_MS.unsigned_abs() {
-            reading.latest = (now, ahead_ms);
-        }
-        let is_set_back = reading.ahead_ms.saturating_sub(ahead_ms) > MESSAGE_MS
-            && now.saturating_sub(reading.latest.0) >= SET_BACK_AFTER;
-        if ahead_ms > reading.ahead_ms || is_set_back || planted(Mutant::LateClocksBelieved) {
+        let reading =
+            self.others.entry(member).or_insert(Reading { ahead_ms, latest: None, is_stale: false });
+        reading.latest.take_if(|(_, latest_ms)| ahead_ms.abs_diff(*latest_ms) > MESSAGE_MS.unsigned_abs());
+        let (since, _) = *reading.latest.get_or_insert((now, ahead_ms));
+        let is_confirmed = now.saturating_sub(since) >= SET_BACK_AFTER;
+        let gained_ms = ahead_ms.saturating_sub(reading.ahead_ms);
+        if gained_ms > 0 || gained_ms < -MESSAGE_MS && is_confirmed || planted(Mutant::LateClocksBelieved) {
             reading.ahead_ms = ahead_ms;
         }
+        let is_answer = asked.is_some_and(|asked| self.jump.is_none_or(|jump| jump.at <= asked));
+        let is_news = is_answer || is_confirmed || planted(Mutant::LateClocksAfterSuspension);
+        // Had only this node's clock gone wrong, the other one would be where it was.
+        let has_moved = gained_ms > JUMP_MS || is_news && gained_ms < -JUMP_MS;
+        if reading.is_stale
+            && has_moved
+            && let Some(own_ms) = self.jump.as_mut().and_then(|jump| jump.length_ms.take())
+        {
+            // One of the two clocks may have gone wrong meanwhile.
+            self.upper_ms = self.upper_ms.map(|upper| upper.saturating_add(own_ms.max(gained_ms)));
+        }
+        reading.is_stale &= !is_news;
         self.sort();
+    }
+
+    /// This node's wall clock has jumped ahead of its steady clock, so the machine may have been suspended.
+    pub(super) fn jumped(&mut self, length_ms: i64, now: Moment) {
+        if planted(Mutant::SuspensionUnnoticed) {
+            return;
+        }
+        self.jump = Some(Jump { at: now, length_ms: Some(length_ms), is_unanswered: false });
+        self.others.values_mut().for_each(|reading| (reading.latest, reading.is_stale) = (None, true));
+        self.sort();
+    }
+
+    /// The node waits no longer for answers to its questions from `asked`.
+    pub(super) fn stopped_asking(&mut self, asked: Moment) {
+        match self.jump.as_mut().filter(|jump| jump.at <= asked) {
+            Some(jump) if self.fresh.is_empty() => jump.is_unanswered = true,
+            Some(_) => self.jump = None,
+            None => {}
+        }
     }
 
     /// Another member has this confirmed bound. A late message only makes it lower.
@@ -124,24 +190,38 @@ impl RingClock {
         self.sorted.clear();
         self.sorted.extend(self.others.values().map(|reading| reading.ahead_ms));
         self.sorted.sort_unstable();
+        self.fresh.clear();
+        self.fresh.extend(self.others.values().filter(|it| !it.is_stale).map(|reading| reading.ahead_ms));
+        self.fresh.sort_unstable();
+        // Three clocks have a median that is right.
+        if self.fresh.len() >= self.sorted.len().min(2) {
+            self.jump = None;
+        }
     }
 
-    /// The time for records, while this node's own time is `own_ms`. `alone` says that the ring has no other members.
-    pub(super) fn time(&mut self, own_ms: i64, now: Moment, alone: bool) -> Time {
-        let steady_ms = steady_ms(now);
-        let own = own_ms.saturating_sub(steady_ms);
-        let others = if alone { &[] } else { &self.sorted[..] };
-        let (least, most) = (nth(others, own, others.len() / 2), nth(others, own, others.len().div_ceil(2)));
+    /// The time for records. `alone` says that the ring has no other members.
+    pub(super) fn time(&mut self, clock: Own, now: Moment, alone: bool) -> Time {
+        let (steady_ms, own_ms) = (steady_ms(now), clock.time_ms);
+        let (own, own_latest) = (own_ms.saturating_sub(steady_ms), clock.latest_ms.saturating_sub(steady_ms));
+        let (others, fresh) = if alone { Default::default() } else { (&self.sorted[..], &self.fresh[..]) };
+        let (least, most) = medians(others, own);
         let by_clocks = (!others.is_empty()).then_some(least);
         self.confirmed_ms = self.confirmed_ms.max(by_clocks).map(|confirmed| confirmed.min(most));
         self.lower_ms = self.lower_ms.max(self.confirmed_ms.unwrap_or(i64::MIN));
         if alone || !others.is_empty() {
             self.lower_ms = self.lower_ms.clamp(least, most);
+            self.upper_ms.get_or_insert(most);
+        }
+        if alone || !fresh.is_empty() {
+            let (least, most) = medians(fresh, own_latest);
             self.upper_ms = Some(self.upper_ms.map_or(most, |upper| upper.clamp(least, most)));
         }
         let lower_ms = steady_ms.saturating_add(self.lower_ms);
         let lower_ms = own_ms.clamp(lower_ms, lower_ms.saturating_add(MESSAGE_MS));
-        let upper_ms = steady_ms.saturating_add(self.upper_ms.unwrap_or(own));
+        // Without an answer, a value should rather last too long than be lost.
+        let by_own_clock =
+            (fresh.is_empty() && self.jump.is_some_and(|jump| jump.is_unanswered)).then_some(own_latest);
+        let upper_ms = steady_ms.saturating_add(self.upper_ms.max(by_own_clock).unwrap_or(own_latest));
         // So late a time comes from clocks that were wrong and have been set right.
         if self.upper_ms.is_some() && self.reached_ms.saturating_sub(upper_ms) > APART_MS {
             (self.reached_ms, self.saved_ms) = (lower_ms, 0);
@@ -154,9 +234,10 @@ impl RingClock {
         Time { now_ms: ms(expired_ms), latest_ms: ms(start_ms) }
     }
 
-    /// Whether this node has learned the time from another clock, or was told that there is none.
+    /// Whether this node has learned the time from another clock, or was told that there is none. It has to do that
+    /// after its start, and after a jump of its wall clock.
     pub(super) fn is_known(&self) -> bool {
-        self.upper_ms.is_some() || !self.sorted.is_empty()
+        self.jump.is_none() && (self.upper_ms.is_some() || !self.sorted.is_empty())
     }
 
     /// Whether this time is later than the saved one.
@@ -168,6 +249,11 @@ impl RingClock {
     pub(super) fn saved(&mut self, time_ms: u64) {
         self.saved_ms = time_ms.max(self.saved_ms);
     }
+}
+
+/// The lower and the upper median of the sorted other clocks and this node's own.
+fn medians(others: &[i64], own: i64) -> (i64, i64) {
+    (nth(others, own, others.len() / 2), nth(others, own, others.len().div_ceil(2)))
 }
 
 /// The clock in this place among the sorted others and this node's own.
