@@ -27,7 +27,8 @@ use crate::core::ring::layout::{Layout, Replicas, Standing};
 use crate::core::ring::membership::{Membership, Message, Output};
 use crate::core::ring::node::{Address, Generation, Liveness, Moment, NodeId};
 use crate::core::ring::reachability::Reachability;
-use crate::core::ring::second_ring::OtherRing;
+use crate::core::ring::replacement::Step;
+use crate::core::ring::second_ring::{Founder, OtherRing};
 use crate::core::ring::token::Epoch;
 use crate::core::ring::users::Users;
 use crate::text::counted;
@@ -294,8 +295,8 @@ struct Agent {
     /// Set while a second ring exists after a forced removal and this node stays in the old one: since when, and
     /// whether the log says so already.
     rival: Option<(Instant, bool)>,
-    /// Whether this node has made the ring, and no other node was ever a member.
-    always_alone: bool,
+    /// Set if this node has made the ring, and no other node was ever a member.
+    founder: Option<Founder>,
     surveys: Surveys,
 }
 
@@ -310,10 +311,9 @@ impl Agent {
     ) -> Result<Agent, LocationError> {
         state::check_version(&layout)?;
         let (vault, saved) = (state.vault(), layout.clone());
-        let save = move || {
-            state::save_layout(&*vault, &saved).map(|()| state::founder::was_always_alone(&*vault, &saved))
-        };
-        let always_alone = location.at_disk(save).await?;
+        let save =
+            move || state::save_layout(&*vault, &saved).map(|()| state::founder::load(&*vault, &saved));
+        let founder = location.at_disk(save).await?;
         let identity = Identity::new(state.id, state.generation, location.address());
         let patience = location.shared.config.patience;
         let mut membership = Membership::new(state.id, layout.clone(), state.vote.clone(), patience);
@@ -338,7 +338,7 @@ impl Agent {
             reported: HashMap::new(),
             replaces: None,
             rival: None,
-            always_alone,
+            founder,
             surveys: Surveys::default(),
             location,
         };

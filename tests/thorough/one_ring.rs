@@ -121,6 +121,32 @@ fn reinstalled_first_node_stops_and_its_advice_works() {
 }
 
 #[test]
+fn ring_of_one_that_was_made_elsewhere_serves_at_the_address_of_a_member() {
+    let rig = Rig::new();
+    let mut lone = rig.node("lone", &rig.any_port(), &["--bootstrap"]);
+    lone.says("started ring");
+    rig.tool("storeput", &["--peer", &lone.address(), "a", "apple"]).ok();
+    lone.kill();
+    let mut nodes = rig.ring_of(3);
+    nodes[2].kill();
+    let mut lone = rig.node("lone", &nodes[2].address(), &[]);
+    lone.says("takes this node for a member");
+    assert!(!lone.stderr().contains("data directories"), "{}", lone.stderr());
+    assert_eq!(rig.tool("storeget", &["--peer", &lone.address(), "a"]).ok(), "apple");
+}
+
+#[test]
+fn node_that_has_given_way_serves_at_another_address() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    nodes[2].kill();
+    let mut lone = rig.node("lone", &nodes[2].address(), &["--bootstrap"]);
+    lone.says("start it at another address");
+    assert_eq!(lone.end(), Some(4));
+    rig.settled(&[rig.node("lone", &rig.at(7001), &[])]);
+}
+
+#[test]
 fn second_ring_warns_until_the_first_has_a_majority() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);

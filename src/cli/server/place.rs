@@ -316,7 +316,7 @@ fn replaced(directory: DataDir, of: Option<ShortId>, bootstrap: bool) -> anyhow:
     if let Err(error @ LocationError::OtherVersion(_)) = peeked {
         return Err(error.into());
     }
-    if let Some(GaveWay { member, ring }) = GaveWay::load(&vault)
+    if let Some(GaveWay { member, ring, .. }) = GaveWay::load(&vault)
         && of.is_some_and(|of| of.names(member))
     {
         return start_over(directory, Some(&ring), Some(member.into()));

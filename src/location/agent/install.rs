@@ -55,7 +55,9 @@ impl Agent {
         state::check_version(&layout)?;
         let (vault, saved) = (self.state.vault(), layout.clone());
         self.location.at_disk(move || state::save_layout(&*vault, &saved)).await?;
-        self.always_alone &= layout.members.len() == 1;
+        self.founder.take_if(|_| layout.members.len() > 1);
+        // With the new layout, this node forgets those of its former members that it has never heard.
+        let down = old.ids().filter(|id| self.members.liveness(*id) == Liveness::Down).collect();
         self.apply(layout.clone()).await?;
         let now = self.now();
         self.membership.installed(layout.clone(), now);

@@ -2,8 +2,9 @@
 //! what this node does about them.
 
 use super::{Agent, Input};
+use crate::core::ring::layout::Layout;
 use crate::core::ring::node::Address;
-use crate::core::ring::second_ring::{OtherRing, Reaction, Witness};
+use crate::core::ring::second_ring::{Founder, OtherRing, Reaction, Witness};
 use crate::location::peers::Peers;
 use crate::location::state::NodeState;
 use crate::location::state::founder::{self, GaveWay};
@@ -44,15 +45,14 @@ pub(super) struct Surveys {
     warned: Option<Instant>,
 }
 
+fn witness<'a>(location: &'a Location, layout: &'a Layout, founder: Option<&'a Founder>) -> Witness<'a> {
+    let stays = location.shared.options.allows_second_ring.load(Ordering::Relaxed);
+    Witness { me: location.me(), address: location.address(), layout, founder, stays }
+}
+
 impl Agent {
     fn witness(&self) -> Witness<'_> {
-        Witness {
-            me: self.state.id,
-            address: self.location.address(),
-            layout: self.membership.layout(),
-            always_alone: self.always_alone,
-            stays: self.location.shared.options.allows_second_ring.load(Ordering::Relaxed),
-        }
+        witness(&self.location, self.membership.layout(), self.founder.as_ref())
     }
 
     /// Begins to find out about the ring of a stranger, unless a survey is running or has just ended.
@@ -80,7 +80,8 @@ impl Agent {
             Some((Reaction::Ignore, _)) => {}
             Some((Reaction::Warn, _)) | None => self.warn_of(&stranger),
             Some((Reaction::GiveWay(member), ring)) => {
-                let (gave_way, vault) = (GaveWay { member, ring }, self.state.vault());
+                let gave_way = GaveWay { member, ring, at: self.location.address().clone() };
+                let vault = self.state.vault();
                 let refusal = refusal(&self.location, &gave_way);
                 self.location.at_disk(move || gave_way.save(&*vault)).await?;
                 return Err(refusal);
@@ -101,12 +102,18 @@ impl Agent {
             ),
             Stranger::Answers(at) => ("a node of another ring answers in place of a member".to_owned(), at),
         };
+        let is_made_elsewhere = matches!(stranger, Stranger::Calls(_)) && self.witness().is_made_elsewhere();
+        let advice = match is_made_elsewhere {
+            true => "Start",
+            false => {
+                "If the ring at that address was made by mistake, stop its nodes, move their data directories away, and \
+                 start them with --peer and without --bootstrap. Otherwise start"
+            }
+        };
         tracing::warn!(
             target: "thrifty::news",
-            "two rings use the address {shared}: {what}. Clients may get the keys and locks of the wrong ring. If the \
-             ring at that address was made by mistake, stop its nodes, move their data directories away, and start \
-             them with --peer and without --bootstrap. Otherwise start the missing member at another address, or \
-             remove it with `storectl remove`"
+            "two rings use the address {shared}: {what}. Clients may get the keys and locks of the wrong ring. {advice} \
+             the missing member at another address, or remove it with `storectl remove`"
         );
     }
 }
@@ -133,22 +140,24 @@ async fn ring_at(location: &Location, address: &Address, probes: bool) -> Option
     Some(OtherRing { layout, answers: answers.filter_map(ready).collect().await })
 }
 
-/// Fails if this node has given way to another ring before its restart.
+/// Fails if this node has given way to another ring before its restart, at the same address.
 pub(super) async fn may_resume(location: &Location, state: &NodeState) -> Result<(), LocationError> {
-    let stays = location.shared.options.allows_second_ring.load(Ordering::Relaxed);
-    let Some(layout) = state.layout.clone().filter(|_| !stays) else { return Ok(()) };
-    let vault = state.vault();
-    let load = move || Ok(GaveWay::load(&*vault).filter(|_| founder::was_always_alone(&*vault, &layout)));
-    location.at_disk(load).await?.map_or(Ok(()), |gave_way| Err(refusal(location, &gave_way)))
+    let Some(layout) = &state.layout else { return Ok(()) };
+    let (vault, saved) = (state.vault(), layout.clone());
+    let load = move || Ok((GaveWay::load(&*vault), founder::load(&*vault, &saved)));
+    let (gave_way, founder) = location.at_disk(load).await?;
+    let stops = gave_way.filter(|it| witness(location, layout, founder.as_ref()).stays_stopped(&it.at));
+    stops.map_or(Ok(()), |gave_way| Err(refusal(location, &gave_way)))
 }
 
 /// The error with which a node gives way.
-fn refusal(location: &Location, GaveWay { member, ring }: &GaveWay) -> LocationError {
+fn refusal(location: &Location, GaveWay { member, ring, .. }: &GaveWay) -> LocationError {
     let others = ring.members.iter().filter(|other| other.id != *member).take(3);
     let others = others.map(|other| other.address.as_str()).collect::<Vec<_>>().join(",");
     let advice = match location.shared.durable {
         true => format!(
-            "Its data is kept. To take that member's place, start it again and add --replace={member:.8}"
+            "Its data is kept. If it is meant to be a ring of its own, start it at another address. To take that \
+             member's place, start it again and add --replace={member:.8}"
         ),
         false => format!(
             "To take that member's place, start it with --peer {others} and without --bootstrap, and run `storectl \

@@ -5,7 +5,8 @@
 //! keeps a node from serving.
 
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::NodeId;
+use crate::core::ring::node::{Address, NodeId};
+use crate::core::ring::second_ring::Founder;
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
 use crate::wire::convert;
@@ -13,12 +14,29 @@ use crate::wire::convert;
 /// The id of the ring that this node has made.
 const FOUNDED: &str = "founded";
 
+/// See [`Founder::made_at`]. Like [`GAVE_WAY_AT`], it is an item of its own so that older programs can read the others.
+const FOUNDED_AT: &str = "founded-at";
+
 /// See [`GaveWay`].
 const GAVE_WAY: &str = "gave-way";
 
-/// Whether the node with this layout has made its ring, and no other node was ever a member.
-pub(crate) fn was_always_alone(vault: &dyn Vault, layout: &Layout) -> bool {
-    layout.members.len() == 1 && has_founded(vault, layout)
+/// See [`GaveWay::at`].
+const GAVE_WAY_AT: &str = "gave-way-at";
+
+/// The node with this layout, if it has made its ring and no other node was ever a member.
+pub(crate) fn load(vault: &dyn Vault, layout: &Layout) -> Option<Founder> {
+    let was_always_alone = layout.members.len() == 1 && has_founded(vault, layout);
+    was_always_alone
+        .then(|| Founder { made_at: first_address(layout).or_else(|| load_address(vault, FOUNDED_AT)) })
+}
+
+/// The address of the founder, if this is the first layout of a ring.
+fn first_address(layout: &Layout) -> Option<Address> {
+    layout.members.first().filter(|_| layout.epoch == 1).map(|founder| founder.address.clone())
+}
+
+fn load_address(vault: &dyn Vault, name: &str) -> Option<Address> {
+    String::from_utf8(vault.load(name).ok()??).ok()?.parse().ok()
 }
 
 fn has_founded(vault: &dyn Vault, layout: &Layout) -> bool {
@@ -27,9 +45,16 @@ fn has_founded(vault: &dyn Vault, layout: &Layout) -> bool {
 
 /// Keeps the items true for a layout that is about to be saved.
 pub(super) fn update(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageError> {
+    if let Some(address) =
+        first_address(layout).filter(|it| load_address(vault, FOUNDED_AT).as_ref() != Some(it))
+    {
+        vault.save(FOUNDED_AT, address.as_str().as_bytes())?;
+    }
     match has_founded(vault, layout) {
         false if layout.epoch == 1 => vault.save(FOUNDED, &layout.ring.0.to_be_bytes()),
-        true if layout.members.len() > 1 => vault.remove(GAVE_WAY).and_then(|()| vault.remove(FOUNDED)),
+        true if layout.members.len() > 1 => {
+            [GAVE_WAY, GAVE_WAY_AT, FOUNDED_AT, FOUNDED].into_iter().try_for_each(|name| vault.remove(name))
+        }
         _ => Ok(()),
     }
 }
@@ -41,19 +66,22 @@ pub(crate) struct GaveWay {
     pub(crate) member: NodeId,
     /// The layout of the other ring.
     pub(crate) ring: Layout,
+    /// Its own address at that time.
+    pub(crate) at: Address,
 }
 
 impl GaveWay {
     pub(crate) fn load(vault: &dyn Vault) -> Option<Self> {
         let bytes = vault.load(GAVE_WAY).ok()??;
         let (member, ring) = bytes.split_first_chunk()?;
-        Some(GaveWay {
-            member: NodeId(u128::from_be_bytes(*member)),
-            ring: convert::layout_from_bytes(ring).ok()?,
-        })
+        let (member, ring) = (NodeId(u128::from_be_bytes(*member)), convert::layout_from_bytes(ring).ok()?);
+        // Versions up to 0.5.0 don't save the address.
+        let at = load_address(vault, GAVE_WAY_AT).or_else(|| Some(ring.member(member)?.address.clone()))?;
+        Some(GaveWay { member, ring, at })
     }
 
     pub(crate) fn save(&self, vault: &dyn Vault) -> Result<(), StorageError> {
+        vault.save(GAVE_WAY_AT, self.at.as_str().as_bytes())?;
         vault.save(GAVE_WAY, &[&self.member.0.to_be_bytes()[..], &convert::layout_bytes(&self.ring)].concat())
     }
 }
@@ -61,7 +89,7 @@ impl GaveWay {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::testing::ring_of;
+    use crate::core::testing::{member, ring_of};
     use crate::location::state::save_layout;
     use crate::storage::vault::MemoryVault;
 
@@ -71,12 +99,24 @@ mod tests {
         let alone_at = |epoch, members| {
             let layout = Layout { epoch, ..ring_of(members, 3, 4) };
             save_layout(&vault, &layout).unwrap();
-            was_always_alone(&vault, &layout)
+            load(&vault, &layout).is_some()
         };
         assert!(alone_at(1, 1) && alone_at(2, 1));
-        GaveWay { member: NodeId(2), ring: ring_of(3, 3, 4) }.save(&vault).unwrap();
+        GaveWay { member: NodeId(2), ring: ring_of(3, 3, 4), at: member(7).address }.save(&vault).unwrap();
         assert_eq!(GaveWay::load(&vault).unwrap().member, NodeId(2));
         assert!(!alone_at(5, 2) && !alone_at(8, 1));
         assert!(GaveWay::load(&vault).is_none());
+    }
+
+    #[test]
+    fn the_addresses_are_kept_and_may_be_missing_in_older_directories() {
+        let (vault, first) = (MemoryVault::new(), Layout { epoch: 1, ..ring_of(1, 3, 4) });
+        let later = Layout { epoch: 2, ..first.clone() };
+        [&first, &later].into_iter().for_each(|layout| save_layout(&vault, layout).unwrap());
+        GaveWay { member: NodeId(2), ring: ring_of(3, 3, 4), at: member(7).address }.save(&vault).unwrap();
+        let addresses = || (load(&vault, &later).unwrap().made_at, GaveWay::load(&vault).unwrap().at);
+        assert_eq!(addresses(), (Some(member(1).address), member(7).address));
+        [FOUNDED_AT, GAVE_WAY_AT].into_iter().for_each(|name| vault.remove(name).unwrap());
+        assert_eq!(addresses(), (None, member(2).address));
     }
 }

@@ -7,6 +7,9 @@
 //! Rings never merge, and stopping the wrong one is an outage. So a node gives way only if nothing but itself is at
 //! stake, and the other ring works without it. A call alone proves neither: the node fetches that ring's layout, and
 //! asks its members itself. In all other cases both rings warn, and an operator decides.
+//!
+//! A ring that was made at another address is no such mistake. Its node has only inherited the member's address, as pods
+//! do. So a node gives way only at the address at which it has made its ring, and stays stopped only there.
 
 use crate::ring::discovery::{Probed, Stage};
 use crate::ring::layout::{Layout, Member};
@@ -22,10 +25,17 @@ pub struct Witness<'a> {
     pub address: &'a Address,
     /// Its installed layout.
     pub layout: &'a Layout,
-    /// Whether it has made its ring, and no other node was ever a member.
-    pub always_alone: bool,
+    /// Set if it has made its ring, and no other node was ever a member.
+    pub founder: Option<&'a Founder>,
     /// Whether its operator wants it to serve in any case.
     pub stays: bool,
+}
+
+/// A node that has made a ring, in which it was always alone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Founder {
+    /// Its address at that time. Versions up to 0.5.0 don't save it.
+    pub made_at: Option<Address>,
 }
 
 /// What a node has found out about another ring.
@@ -51,7 +61,17 @@ pub enum Reaction {
 impl Witness<'_> {
     /// Whether the [answers](OtherRing::answers) of another ring can make it give way.
     pub fn may_give_way(&self) -> bool {
-        self.always_alone && !self.stays
+        self.founder.is_some() && !self.is_made_elsewhere() && !self.stays
+    }
+
+    /// Whether it is known to have made its ring at another address.
+    pub fn is_made_elsewhere(&self) -> bool {
+        self.founder.and_then(|it| it.made_at.as_ref()).is_some_and(|made_at| made_at != self.address)
+    }
+
+    /// Whether it refuses to start, after it has given way at the address `met_at`.
+    pub fn stays_stopped(&self, met_at: &Address) -> bool {
+        self.may_give_way() && met_at == self.address
     }
 
     /// Decides what it does about another ring.
@@ -109,8 +129,14 @@ mod tests {
         let own =
             Layout { ring: OWN, former: vec![RingId(6)], members: vec![member(ME)], ..ring_of(1, 3, 4) };
         let address = member(1).address;
-        let mut node =
-            Witness { me: NodeId(ME), address: &address, layout: &own, always_alone: true, stays: false };
+        let founder = Founder { made_at: Some(address.clone()) };
+        let mut node = Witness {
+            me: NodeId(ME),
+            address: &address,
+            layout: &own,
+            founder: Some(&founder),
+            stays: false,
+        };
         let answers = [2, 3].map(|id| (NodeId(id), answer(id))).into();
         let mut other = OtherRing { layout: ring_of(3, 3, 4), answers };
         change(&mut node, &mut other);
@@ -120,8 +146,28 @@ mod tests {
     #[test]
     fn only_a_founder_that_was_always_alone_gives_way() {
         assert_eq!(reaction(|_, _| {}), GiveWay(NodeId(1)));
-        assert_eq!(reaction(|node, _| node.always_alone = false), Warn);
+        assert_eq!(reaction(|node, _| node.founder = None), Warn);
         assert_eq!(reaction(|node, _| node.stays = true), Warn);
+    }
+
+    #[test]
+    fn a_node_gives_way_only_where_it_has_made_its_ring_and_stays_stopped_only_where_it_gave_way() {
+        let (layout, here, there) = (ring_of(1, 3, 4), member(1).address, member(2).address);
+        let check = |made_at: Option<&Address>, expected| {
+            let founder = Founder { made_at: made_at.cloned() };
+            let node = Witness {
+                me: NodeId(1),
+                address: &here,
+                layout: &layout,
+                founder: Some(&founder),
+                stays: false,
+            };
+            assert_eq!([node.may_give_way(), node.stays_stopped(&here)], [expected; 2]);
+            assert!(!node.stays_stopped(&there));
+        };
+        check(Some(&here), true);
+        check(Some(&there), false);
+        check(None, true);
     }
 
     #[test]
