@@ -61,7 +61,7 @@ impl Agent {
         self.apply(layout.clone()).await?;
         let now = self.now();
         self.membership.installed(layout.clone(), now);
-        self.log_changes(&old, &layout);
+        self.log_changes(&old, &layout, &down);
         Ok(true)
     }
 
@@ -121,8 +121,8 @@ impl Agent {
         Ok(Some(if left { Departure::Left } else { Departure::Removed }))
     }
 
-    /// Logs how the members have changed.
-    fn log_changes(&self, old: &Layout, new: &Layout) {
+    /// Logs how the members have changed. `down` are the old members that were down.
+    fn log_changes(&self, old: &Layout, new: &Layout, down: &BTreeSet<NodeId>) {
         let me = self.state.id;
         for name in old.users.all.keys().chain(new.users.all.keys()).collect::<BTreeSet<_>>() {
             match (old.users.all.get(name), new.users.all.get(name)) {
@@ -171,10 +171,10 @@ impl Agent {
         for member in old.members.iter().filter(|m| !after.contains(&m.id) && m.standing != Standing::Joining)
         {
             if member.id != me {
-                let how = match self.members.liveness(member.id) {
+                let how = match down.contains(&member.id) {
                     _ if new.ring != old.ring => "was dropped",
-                    Liveness::Down => "was removed, as it is down",
-                    _ => "left",
+                    true => "was removed, as it is down",
+                    false => "left",
                 };
                 news!("node {:.8} at {} {how}: ring of {}", member.id, member.address, after.len());
             }
