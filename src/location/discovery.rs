@@ -17,6 +17,7 @@ use super::{Location, LocationConfig, LocationError, Shared, Stage};
 use crate::core::ring::discovery::{self, Decision, Doubt};
 use crate::core::ring::layout::{Kind, Layout};
 use crate::core::ring::node::{Address, RingId, ShortId};
+use crate::core::ring::obstacle::ADVISE_GIVING_UP_AFTER;
 use crate::wire::channel;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{self as pb, ProbeRequest, ProbeResponse};
@@ -126,8 +127,7 @@ fn awaited(seeker: &Seeker, known: Option<RingId>, unheard: Option<String>, doub
             let members = seeker.known.iter().flat_map(|ring| &ring.members);
             let last: Vec<&str> = members.take(3).map(Address::as_str).collect();
             format!(
-                "the members of ring {} (id {:.8}), last seen at {}: start one of them again. Only if that ring is \
-                 gone for good, make a new one with --bootstrap and another --data-dir",
+                "the members of ring {} (id {:.8}), last seen at {}: start one of them again",
                 seeker.ring_name,
                 known.unwrap_or(RingId(0)),
                 last.join(", ")
@@ -200,11 +200,10 @@ pub(super) async fn seek(
     let elects = known.is_none() && replaces.is_none();
     shared.search.lock().elects = elects;
     let of_replaced = replaces.map(|member| {
-        format!(
-            "the ring of node {member}, which this node replaces: name one of its members with --peer. Only if that \
-             ring is gone for good, make a new one with --bootstrap and without --replace"
-        )
+        format!("the ring of node {member}, which this node replaces: name one of its members with --peer")
     });
+    let new_ring = known.map(|_| "another --data-dir").or(replaces.map(|_| "without --replace"));
+    let begun = Instant::now();
     loop {
         let request = ProbeRequest {
             ring_name: config.ring_name.clone(),
@@ -257,7 +256,13 @@ pub(super) async fn seek(
                 let what = refused.unwrap_or(what);
                 if said.elapsed() >= SAY_EVERY {
                     said = Instant::now();
-                    news!("waiting for {what}");
+                    match new_ring.filter(|_| begun.elapsed() >= ADVISE_GIVING_UP_AFTER) {
+                        Some(how) => news!(
+                            "waiting for {what}. Only if that ring is gone for good, make a new one with --bootstrap \
+                             and {how}"
+                        ),
+                        None => news!("waiting for {what}"),
+                    }
                 }
             }
         }

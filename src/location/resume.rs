@@ -12,6 +12,7 @@ use crate::core::ring::ballot::Vote;
 use crate::core::ring::discovery::Probed;
 use crate::core::ring::layout::{Layout, Replicas};
 use crate::core::ring::node::{Address, Liveness, NodeId};
+use crate::core::ring::obstacle::ADVISE_GIVING_UP_AFTER;
 use crate::core::ring::resume::{Copied, Restarted, Resumption, follows, resumes, whereabouts};
 use crate::wire::channel;
 use crate::wire::convert::{self, id_bytes};
@@ -225,11 +226,23 @@ pub(super) fn older_copy(me: NodeId) -> LocationError {
     ))
 }
 
+/// What to do after a member has missed the majority for so long.
+fn advice(waited: Duration) -> Option<String> {
+    let mut advice =
+        "start the others again. If they have new addresses, and no --peer leads to them, start this node \
+                      again with --peer HOST:PORT of one of them"
+            .to_owned();
+    if waited >= ADVISE_GIVING_UP_AFTER {
+        advice += ". If they are gone for good, `storectl remove --force` goes on without them";
+    }
+    (waited >= HELP_AFTER).then_some(advice)
+}
+
 /// Looks for the other members as long as this one is not in contact with a majority of them.
 pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infallible {
     let (shared, me) = (&location.shared, location.me());
     let mut surroundings = None;
-    let (mut since, mut helped) = (Instant::now(), false);
+    let (mut since, mut advised) = (Instant::now(), None);
     loop {
         location.pause(LOOK_AGAIN).await;
         let Some(layout) = location.layout() else { continue };
@@ -238,7 +251,7 @@ pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infa
             |id: NodeId| id == me || members.seen.get(&id).is_some_and(|s| s.liveness != Liveness::Down);
         if layout.has_majority(met) {
             surroundings = None;
-            (since, helped) = (Instant::now(), false);
+            (since, advised) = (Instant::now(), None);
             continue;
         }
         let looked = async {
@@ -252,16 +265,11 @@ pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infa
         };
         let answers = match looked.await {
             Ok(heard) => {
-                if !helped && since.elapsed() >= HELP_AFTER {
-                    helped = true;
+                if let Some(advice) = advice(since.elapsed()).filter(|it| advised.as_ref() != Some(it)) {
+                    advised = Some(advice.clone());
                     let refused =
                         |it: &Silent| Some(format!("the node at {}: {}", it.address, it.why.as_ref()?));
-                    let why = heard.silent.iter().find_map(refused).unwrap_or_else(|| {
-                        "start the others again. If they have new addresses, start this node again with --peer \
-                         HOST:PORT of one of them. If they are gone for good, `storectl remove --force` goes on \
-                         without them"
-                            .into()
-                    });
+                    let why = heard.silent.iter().find_map(refused).unwrap_or(advice);
                     let count = layout.members.len();
                     tracing::warn!(
                         target: "thrifty::news",
@@ -283,5 +291,16 @@ pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infa
                 let _agent_gone = shared.events.send(Event::Found(id, address).into()).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forced_removal_is_advised_only_after_two_minutes() {
+        let forces = |seconds| advice(Duration::from_secs(seconds)).map(|it| it.contains("--force"));
+        assert_eq!([14, 15, 119, 120].map(forces), [None, Some(false), Some(false), Some(true)]);
     }
 }

@@ -6,6 +6,11 @@
 use super::layout::Layout;
 use super::node::NodeId;
 use crate::request::quorum::majority;
+use std::time::Duration;
+
+/// How long members have to be missing before a message says how to go on without them, which can lose data. After a
+/// restart of all nodes, caches of the DNS may hide them for a minute.
+pub const ADVISE_GIVING_UP_AFTER: Duration = Duration::from_secs(120);
 
 /// Why no member can join, leave or be removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
