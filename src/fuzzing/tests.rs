@@ -196,6 +196,7 @@ fn peer_seeds(ring: &Layout) -> Vec<Seed> {
         time_bound_ms: Some(1),
         announcement: None,
         tls_mode: 0,
+        ..Default::default()
     };
     let all = [
         ("gossip", told(0, &gossip)),

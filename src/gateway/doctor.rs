@@ -384,6 +384,19 @@ mod tests {
     }
 
     #[test]
+    fn a_forced_removal_is_advised_only_when_all_missing_nodes_were_silent_for_two_minutes() {
+        let forces = |seconds: [u64; 2]| {
+            let (mut status, layout) = ring();
+            for (node, seconds) in status.nodes.iter_mut().zip(seconds) {
+                (node.clock_ms, node.silent_ms) = (None, Some(seconds * 1_000));
+                node.set_state(NodeState::Down);
+            }
+            examine(&status, &layout, NOW_MS).iter().any(|finding| finding.text.contains("--force"))
+        };
+        assert_eq!([[15, 15], [119, 600], [120, 600]].map(forces), [false, false, true]);
+    }
+
+    #[test]
     fn each_problem_is_found_and_named() {
         let (well, layout) = ring();
         assert!(examine(&well, &layout, NOW_MS).iter().all(|finding| finding.ok));

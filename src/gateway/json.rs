@@ -22,7 +22,7 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
     let node = |n: &NodeStatus| {
         json!({
             "id": id(n).to_string(), "address": n.address, "state": state(n), "segments": n.segments,
-            "keys": n.keys, "bytes": n.bytes, "last_heard_ms": n.last_heard_ms, "zone": n.zone,
+            "keys": n.keys, "bytes": n.bytes, "last_heard_ms": n.last_heard_ms, "name": n.name, "zone": n.zone,
             "weight": n.weight, "durable": n.durable, "pulled": n.pulled, "to_pull": n.to_pull,
             "skew_ms": n.skew_ms, "clock_ignored": n.clock_ignored, "cache_hits": n.cache_hits,
             "cache_misses": n.cache_misses, "full": n.full, "watches": n.watches,

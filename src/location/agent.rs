@@ -25,6 +25,7 @@ use super::{
 };
 use crate::core::ring::layout::{Layout, Replicas, Standing};
 use crate::core::ring::membership::{Membership, Message, Output};
+use crate::core::ring::names::Names;
 use crate::core::ring::node::{Address, Generation, Liveness, Moment, NodeId};
 use crate::core::ring::reachability::Reachability;
 use crate::core::ring::replacement::Step;
@@ -154,6 +155,8 @@ pub(crate) fn start_with(
         members: Default::default(),
         announcement: Default::default(),
         announcements: Default::default(),
+        names: Names::new(state.names.clone()).into(),
+        replaces: Default::default(),
         ended: Default::default(),
         search: Search::new(state.layout.clone()).into(),
         options: Default::default(),
@@ -219,7 +222,7 @@ async fn take_part(
 ) -> Result<Departure, LocationError> {
     second_ring::may_resume(location, &state).await?;
     loop {
-        let replaces = replace::wanted(location, &state).await?;
+        let replaces = replace::wanted(location, &mut state).await?;
         let (layout, is_new_ring) = match state.layout.take() {
             Some(saved) => {
                 let layout = tokio::select! {
@@ -241,15 +244,16 @@ async fn take_part(
                 (layout, false)
             }
             None => match entry::enter_ring(location, lan, &state, replaces, &mut inbox).await? {
-                Some(entered) => entered,
+                Some((made, true)) => (made, true),
+                Some((joined, false)) => {
+                    replace::expect_namesake(location, &mut state).await?;
+                    (joined, false)
+                }
                 None => return Ok(Departure::Stopped),
             },
         };
         location.warn_if_users_do_not_count(&layout);
-        let mut agent = Agent::enter(location.clone(), state, host.clone(), layout, is_new_ring).await?;
-        if let Some(member) = replaces {
-            agent.begin_to_replace(member).await?;
-        }
+        let agent = Agent::enter(location.clone(), state, host.clone(), layout, is_new_ring).await?;
         let ended = tokio::select! {
             ended = agent.run(&mut inbox) => ended?,
             never = resume::find_members(location, lan) => match never {},
@@ -290,8 +294,8 @@ struct Agent {
     advised: Vec<String>,
     /// The last liveness of each member in the log.
     reported: HashMap<NodeId, Liveness>,
-    /// A member to remove as soon as it is down. [`Agent::replace`] clears it if that member is alive.
-    replaces: Option<NodeId>,
+    /// The last step of the replacement, for the log.
+    replacement: Option<Step>,
     /// Set while a second ring exists after a forced removal and this node stays in the old one: since when, and
     /// whether the log says so already.
     rival: Option<(Instant, bool)>,
@@ -336,7 +340,7 @@ impl Agent {
             waiting: None,
             advised: Vec::new(),
             reported: HashMap::new(),
-            replaces: None,
+            replacement: None,
             rival: None,
             founder,
             surveys: Surveys::default(),
@@ -546,6 +550,7 @@ impl Agent {
         self.report_liveness(&layout);
         self.publish_reachability(&layout);
         resume::remember(&self.location, &mut self.state, &self.members.addresses).await;
+        self.location.remember_names(&mut self.state, &layout).await;
         self.replace().await?;
         self.location.observe_room(&layout);
         let own = self.location.vitals();

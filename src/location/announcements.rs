@@ -1,4 +1,4 @@
-//! Asks the other members what they announce. The core's [`Announcements`] decides whom to ask, and when.
+//! Asks the other members what they announce, and for their names. The core's [`Announcements`] decides whom to ask, and when.
 
 use super::{Announcement, Location, NodeId};
 use crate::core::ring::announcement::{Announcements, Inquiry};
@@ -55,8 +55,11 @@ pub(super) async fn follow(location: &Location) -> Infallible {
 
 async fn ask(location: &Location, inquiry: Inquiry) {
     let Some(address) = location.address_of(inquiry.member) else { return };
-    match location.peers().announcement(inquiry.member, &address).await {
-        Ok(announcement) => location.announcements().hear(inquiry, announcement),
+    match location.peers().announcement(inquiry.member, &address, location.name()).await {
+        Ok((announcement, names)) => {
+            location.announcements().hear(inquiry, announcement);
+            location.names().hear(inquiry.member, names, location.name());
+        }
         Err(status) => tracing::debug!(%address, %status, "an announcement could not be fetched"),
     }
 }

@@ -15,6 +15,7 @@
 //!
 //! - `ownership`: the owner of a key, and the segments that this node gains and loses
 //! - `announcements`: asks the members for the addresses of their own services, and their labels
+//! - `names`: the names of the members, by which a new node finds the one that it replaces
 //! - [`agent`]: the event loop
 //! - [`discovery`]: finds a ring, or finds that there is none
 //! - [`lan`]: finds nodes by announcements on the local network (optional)
@@ -51,6 +52,7 @@ mod entry;
 mod fetches;
 pub mod gossip;
 pub mod lan;
+mod names;
 mod ownership;
 pub mod peers;
 pub mod pulse;
@@ -77,6 +79,7 @@ use crate::core::ring::announcement::Announcements;
 use crate::core::ring::census::{Census, Vitals};
 use crate::core::ring::layout::Kind;
 use crate::core::ring::leave::{self, Sent};
+use crate::core::ring::names::{Name, Names};
 use crate::core::ring::transition::{Patience, RingChange};
 use crate::storage::{Batches, StorageError};
 use crate::wire::convert::Malformed;
@@ -398,6 +401,8 @@ impl SegmentHost for NoSegments {
 /// Settings that came after [`LocationConfig`] was released.
 #[derive(Debug, Default)]
 struct Options {
+    /// The name that its operator has given this node.
+    name: OnceLock<Name>,
     /// Whether requests never use fewer owners than they ask for.
     strict: AtomicBool,
     /// Whether this node keeps serving at the address of another ring's member.
@@ -427,6 +432,9 @@ struct Shared {
     announcement: OnceLock<Arc<Announcement>>,
     /// What the other members announce.
     announcements: Mutex<Announcements>,
+    names: Mutex<Names>,
+    /// Whether this node replaces a member that is still in the ring, or doesn't know that yet.
+    replaces: AtomicBool,
     /// Whether the agent has ended. The node then owns nothing, whatever its last layout says.
     ended: watch::Sender<bool>,
     search: Mutex<Search>,

@@ -6,6 +6,7 @@ use crate::core::ring::announcement::Announcement;
 use crate::core::ring::census::Vitals;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::membership::Message;
+use crate::core::ring::names::{self, Name};
 use crate::core::ring::node::{Address, Generation, NodeId, RingId};
 use crate::core::ring::token::Epoch;
 use crate::wire::MAX_MESSAGE_BYTES;
@@ -240,12 +241,22 @@ impl Peers {
         Ok(answer.epoch)
     }
 
-    /// Asks a member what it announces. Older programs announce nothing.
-    pub(super) async fn announcement(&self, of: NodeId, address: &Address) -> Result<Announcement, Status> {
-        let probe = request(ProbeRequest::default(), CALL_TIMEOUT);
+    /// Asks a member what it announces, for its name, and which members have the name `own`. Older programs send none
+    /// of this.
+    pub(super) async fn announcement(
+        &self,
+        of: NodeId,
+        address: &Address,
+        own: Option<&Name>,
+    ) -> Result<(Announcement, names::Answer), Status> {
+        let name = own.map(Name::to_string).unwrap_or_default();
+        let probe = request(ProbeRequest { name, ..ProbeRequest::default() }, CALL_TIMEOUT);
         let answer = within(CALL_TIMEOUT, self.client(address).probe(probe)).await?.into_inner();
         expect_from(of, &answer.node_id)?;
-        convert::announcement(answer.announcement.unwrap_or_default()).map_err(malformed)
+        let namesakes = answer.namesakes.iter().map(|id| convert::node_id(id)).collect::<Result<_, _>>();
+        let names =
+            names::Answer { name: answer.name.parse().ok(), namesakes: namesakes.map_err(malformed)? };
+        Ok((convert::announcement(answer.announcement.unwrap_or_default()).map_err(malformed)?, names))
     }
 
     /// Fetches the layout that a node has installed.

@@ -5,7 +5,7 @@ use super::agent::Event;
 use super::{Location, Shared, Stage};
 use crate::core::ring::layout::Standing;
 use crate::core::ring::node::Liveness;
-use crate::core::ring::readiness::{NotReady, readiness};
+use crate::core::ring::readiness::{NotReady, Unfinished, readiness};
 use crate::storage::StorageError;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -61,16 +61,21 @@ impl Location {
         // `Members::liveness` would count new members as up before gossip has reached them.
         let in_contact = |id| members.seen.get(&id).is_some_and(|seen| seen.liveness != Liveness::Down);
         readiness(self.layout().as_deref(), self.me(), in_contact, |layout| self.census(layout).vitals)?;
-        if self.vitals().heals() { Err(NotReady::NoRing) } else { Ok(()) }
+        self.unfinished().map_or(Ok(()), |_| Err(NotReady::NoRing))
     }
 
-    /// Why this node is not ready, in words. [`NotReady`] is released, and has no variant of its own for healing.
+    /// What this member has to finish before another one may stop.
+    pub(crate) fn unfinished(&self) -> Option<Unfinished> {
+        let standing = self.layout()?.member(self.me())?.standing;
+        let replaces = self.shared.replaces.load(Ordering::Relaxed);
+        Unfinished::of(standing, &self.vitals(), self.name().is_some(), replaces)
+    }
+
+    /// Why this node is not ready, in words.
     #[cfg(feature = "store")]
     pub(crate) fn why_not_ready(&self) -> Option<String> {
-        Some(match (self.readiness().err()?, self.vitals().lost.len()) {
-            (NotReady::NoRing, left @ 1..) => {
-                format!("this node heals: it still has to copy {left} of its segments")
-            }
+        Some(match (self.readiness().err()?, self.unfinished()) {
+            (NotReady::NoRing, Some(work)) => work.to_string(),
             (why, _) => why.to_string(),
         })
     }

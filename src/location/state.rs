@@ -13,12 +13,16 @@ use super::LocationError;
 use crate::core::record::clock::Stamp;
 use crate::core::ring::ballot::Vote;
 use crate::core::ring::layout::{Kind, Layout};
-use crate::core::ring::node::{Address, Generation, NodeId, ShortId};
+use crate::core::ring::names::Name;
+use crate::core::ring::node::{Address, Generation, NodeId};
 use crate::core::ring::protocol::Protocols;
+use crate::core::ring::replacement::Predecessor;
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
 use crate::wire::convert::{self, Malformed};
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
 use std::sync::Arc;
 
 const IDENTITY: &str = "identity";
@@ -29,7 +33,11 @@ const EXPIRED: &str = "expired";
 const LEFT: &str = "left";
 const REMOVED: &str = "removed";
 const ADDRESSES: &str = "addresses";
+const NAMES: &str = "names";
 const REPLACES: &str = "replaces";
+
+/// What [`REPLACES`] has in place of an id. Versions up to 0.5.0 ignore it.
+const NAMESAKE: &str = "namesake";
 
 /// The names of the items that make up a [`NodeState`].
 #[cfg(any(feature = "fuzzing", all(test, feature = "store")))]
@@ -58,8 +66,10 @@ pub struct NodeState {
     pub expired_ms: u64,
     /// The last known addresses of the other members. They may differ from those in the layout.
     pub addresses: BTreeMap<NodeId, Address>,
+    /// The last known names of the other members.
+    pub(super) names: BTreeMap<NodeId, Name>,
     /// The member that this node still has to replace.
-    pub(super) replaces: Option<ShortId>,
+    pub(super) replaces: Option<Predecessor>,
 }
 
 impl std::fmt::Debug for NodeState {
@@ -179,10 +189,10 @@ impl NodeState {
             None => Ok(0),
         };
         let (clock_mark, expired_ms) = (time(CLOCK)?, time(EXPIRED)?);
-        // They are only hints, so a damaged list is left out.
-        let addresses = vault.load(ADDRESSES).ok().flatten().and_then(|bytes| parse_addresses(&bytes));
-        let (addresses, left) = (addresses.unwrap_or_default(), left.filter(|_| layout.is_none()));
-        let replaces = replaced(&*vault);
+        // The members send these again, so a damaged list is left out.
+        let addresses = load_list(&*vault, ADDRESSES).unwrap_or_default();
+        let names = load_list(&*vault, NAMES).unwrap_or_default();
+        let (left, replaces) = (left.filter(|_| layout.is_none()), predecessor(&*vault));
         Ok(NodeState {
             vault,
             id,
@@ -193,6 +203,7 @@ impl NodeState {
             clock_mark,
             expired_ms,
             addresses,
+            names,
             replaces,
         })
     }
@@ -223,30 +234,48 @@ fn parse_identity(bytes: &[u8]) -> Option<(NodeId, Generation)> {
     Some((id.parse().ok()?, generation))
 }
 
-fn parse_addresses(bytes: &[u8]) -> Option<BTreeMap<NodeId, Address>> {
+/// Loads an item that has a line for each member.
+fn load_list<T: FromStr>(vault: &dyn Vault, name: &str) -> Option<BTreeMap<NodeId, T>> {
     let member = |line: &str| {
-        let (id, address) = line.split_once(' ')?;
-        Some((id.parse().ok()?, address.parse().ok()?))
+        let (id, value) = line.split_once(' ')?;
+        Some((id.parse().ok()?, value.parse().ok()?))
     };
-    std::str::from_utf8(bytes).ok()?.lines().map(member).collect()
+    String::from_utf8(vault.load(name).ok()??).ok()?.lines().map(member).collect()
+}
+
+fn save_list(
+    vault: &dyn Vault,
+    name: &str,
+    all: &BTreeMap<NodeId, impl Display>,
+) -> Result<(), StorageError> {
+    let lines: String = all.iter().map(|(id, value)| format!("{id} {value}\n")).collect();
+    vault.save(name, lines.as_bytes())
 }
 
 /// Saves the addresses of the members.
 pub fn save_addresses(vault: &dyn Vault, all: &BTreeMap<NodeId, Address>) -> Result<(), StorageError> {
-    let lines: String = all.iter().map(|(id, address)| format!("{id} {address}\n")).collect();
-    vault.save(ADDRESSES, lines.as_bytes())
+    save_list(vault, ADDRESSES, all)
+}
+
+/// Saves the names of the members.
+pub(super) fn save_names(vault: &dyn Vault, all: &BTreeMap<NodeId, Name>) -> Result<(), StorageError> {
+    save_list(vault, NAMES, all)
 }
 
 /// The member that this node still has to replace. If the item is damaged, that member stays until an operator or the
 /// ring removes it.
-pub(crate) fn replaced(vault: &dyn Vault) -> Option<ShortId> {
-    String::from_utf8(vault.load(REPLACES).ok()??).ok()?.parse().ok()
+pub(crate) fn predecessor(vault: &dyn Vault) -> Option<Predecessor> {
+    match String::from_utf8(vault.load(REPLACES).ok()??).ok()?.as_str() {
+        NAMESAKE => Some(Predecessor::Namesake),
+        id => id.parse().ok().map(Predecessor::Id),
+    }
 }
 
 /// Saves which member this node has to replace, if any.
-pub(crate) fn save_replaced(vault: &dyn Vault, member: Option<ShortId>) -> Result<(), StorageError> {
+pub(crate) fn save_predecessor(vault: &dyn Vault, member: Option<Predecessor>) -> Result<(), StorageError> {
     match member {
-        Some(member) => vault.save(REPLACES, member.to_string().as_bytes()),
+        Some(Predecessor::Id(id)) => vault.save(REPLACES, id.to_string().as_bytes()),
+        Some(Predecessor::Namesake) => vault.save(REPLACES, NAMESAKE.as_bytes()),
         None => vault.remove(REPLACES),
     }
 }

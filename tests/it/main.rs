@@ -27,6 +27,7 @@ mod library;
 mod logs;
 mod metrics;
 mod multicall;
+mod names;
 mod pauses;
 mod pipeline;
 mod redis;

@@ -101,3 +101,8 @@ pub(crate) fn metrics(node: &Node<'_>) -> BTreeMap<String, f64> {
     }
     values
 }
+
+/// Whether a node says that it is ready.
+pub(crate) fn is_ready(node: &Node<'_>) -> bool {
+    ask(&node.address(), "GET /readyz", &["host: localhost"], b"").is_ok_and(|answer| answer.status == 200)
+}

@@ -3,7 +3,7 @@
 //! Each pod is a network namespace, and a file of host names stands for the cluster's DNS. The settings are those of
 //! `deploy/kubernetes.yaml`, without TLS.
 
-use crate::rig::http::ask;
+use crate::rig::http::is_ready;
 use crate::rig::{Network, Node, Rig, Signal, addresses, until};
 use crate::torture::history::History;
 use crate::torture::work::Work;
@@ -15,6 +15,7 @@ const SERVICE: &str = "thrifty";
 /// The settings of a node in the manifest, as options.
 fn settings() -> Vec<String> {
     let manifest = include_str!("../../deploy/kubernetes.yaml");
+    assert!(manifest.contains("THRIFTY_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } }"));
     assert!(manifest.contains("- configMapRef: { name: thrifty }"), "the pods don't read the config map");
     let variables = manifest.lines().filter_map(|line| {
         let (name, value) = match line.trim().strip_prefix("THRIFTY_") {
@@ -46,7 +47,13 @@ impl<'r> Cluster<'r> {
     fn start(&mut self, pod: usize) -> Node<'r> {
         (self.places[pod], self.next) = (self.next, self.next + 1);
         let (space, name) = (self.network.namespace(self.places[pod]), format!("pod-{pod}"));
-        let options = self.options.iter().map(String::as_str).chain(["--insecure", "--on-term", "stop"]);
+        let options = self.options.iter().map(String::as_str).chain([
+            "--insecure",
+            "--on-term",
+            "stop",
+            "--name",
+            &name,
+        ]);
         self.rig.node_in(Some(&space), &name, "0.0.0.0:9900", &options.collect::<Vec<_>>())
     }
 
@@ -59,7 +66,7 @@ impl<'r> Cluster<'r> {
 
 #[test]
 fn ring_survives_what_kubernetes_does() {
-    const PLACES: usize = 10;
+    const PLACES: usize = 11;
     let (Some(network), rig) = (Network::make(PLACES), Rig::new()) else { return };
     let mut cluster = Cluster { rig: &rig, network: &network, options: settings(), next: 0, places: [0; 3] };
     network.name("");
@@ -82,6 +89,15 @@ fn ring_survives_what_kubernetes_does() {
     cluster.publish();
     assert_eq!(rig.settled(&pods).ring_id, ring, "it is the same ring");
 
+    // A pod loses its volume. When it is ready, the update below may stop the next one.
+    pods[1].kill();
+    std::fs::remove_dir_all(rig.data("pod-1")).unwrap();
+    pods[1] = cluster.start(1);
+    cluster.publish();
+    until("the pod is ready", || is_ready(&pods[1]).then_some(()));
+    assert_eq!(rig.layout(&pods[1].address()).unwrap().members.len(), 3);
+    rig.settled(&pods);
+
     // A rolling update under load. Each pod has to be ready before the next one stops.
     let history = Arc::new(History::new("kubernetes", "kubernetes.jsonl"));
     let mut work = Work::start(&rig, &addresses(&pods), history);
@@ -92,10 +108,7 @@ fn ring_survives_what_kubernetes_does() {
         node.ends_well();
         *node = cluster.start(pod);
         cluster.publish();
-        let at = node.address();
-        until("the pod is ready", || {
-            ask(&at, "GET /readyz", &["host: localhost"], b"").ok().filter(|answer| answer.status == 200)
-        });
+        until("the pod is ready", || is_ready(node).then_some(()));
         work.reaches(work.acknowledged() + 50);
     }
     rig.settled(&pods);

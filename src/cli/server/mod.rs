@@ -276,6 +276,9 @@ async fn run_node(
         );
         location.accept_both(certificate);
     }
+    if let Some(name) = options.name.clone() {
+        location.set_name(name);
+    }
     if options.strict {
         location.always_strict();
     }

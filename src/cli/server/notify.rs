@@ -78,10 +78,14 @@ impl Manager {
                 _ if self.stopping.get() => {}
                 doing => {
                     let members = node.layout().map_or(0, |layout| layout.members.len());
-                    // A script that restarts one node after the other has to wait until this one has healed.
-                    let serves = matches!(doing, Doing::Serving(_)) && !node.vitals().heals();
+                    // A script that restarts one node after the other has to wait until the ring can spare the next.
+                    let (is_member, mut status) =
+                        (matches!(doing, Doing::Serving(_)), self.status(doing, members));
+                    let unfinished = node.unfinished().filter(|_| is_member);
+                    status.extend(unfinished.map(|work| format!("; {work}")));
+                    let serves = is_member && unfinished.is_none();
                     let ready = (serves && !self.ready.replace(true)).then_some(NotifyState::Ready);
-                    self.send(ready.into_iter().collect(), Some(self.status(doing, members))).await;
+                    self.send(ready.into_iter().collect(), Some(status)).await;
                 }
             }
         }

@@ -12,6 +12,7 @@ use crate::cli::{self, command_line, duration, hosts, listen};
 use crate::core::record::clock::{ACCEPT_AHEAD, MOST_ACCEPT_AHEAD};
 use crate::core::record::ttl::Ttl;
 use crate::core::ring::layout::{Kind, MAX_NAME_BYTES, MAX_WEIGHT, Replicas};
+use crate::core::ring::names::Name;
 use crate::core::ring::node::{Address, ShortId};
 use crate::core::ring::token::SegmentCount;
 use crate::core::ring::transition::Patience;
@@ -136,6 +137,12 @@ pub(crate) struct Options {
     /// [default: 1024]
     #[arg(long, value_name = "Q", env = "THRIFTY_SEGMENTS", value_parser = segments)]
     segments: Option<SegmentCount>,
+
+    /// A name that this node keeps if its data is lost, such as that of its pod. Give each node another one. A new node
+    /// replaces the member that has its name, if that is down. It is ready only when it has joined, and that member is
+    /// gone.
+    #[arg(long, value_name = "NAME", env = "THRIFTY_NAME")]
+    pub(crate) name: Option<Name>,
 
     /// The zone of this node, for example its rack. The copies of a key are spread over distinct zones while there are
     /// enough.
@@ -269,7 +276,7 @@ const HEADINGS: &Headings = &[
     ("Security", &["tls", "tls_mode", "insecure", "names"]),
     ("Finding the ring", &["peer", "discover", "bootstrap", "allow_second_ring", "expect", "ring"]),
     ("A new ring", &["replicas", "segments"]),
-    ("This node", &["zone", "weight", "service", "label", "threads"]),
+    ("This node", &["name", "zone", "weight", "service", "label", "threads"]),
     ("Data", &["data_dir", "memory", "replace", "salvage", "disk_reserve", "max_memory"]),
     ("Leaving", &["leave_timeout", "drain_for", "on_term"]),
     ("Upkeep", &["remove_after", "pull_timeout", "collect_every", "scrub_every", "accept_ahead"]),

@@ -13,10 +13,11 @@ use super::options::Parsed;
 use crate::cli::socket;
 use crate::core::ring::layout::{Kind, Layout};
 use crate::core::ring::node::{Address, NodeId, ShortId};
+use crate::core::ring::replacement::Predecessor;
 use crate::location::LocationError;
 use crate::location::state::founder::GaveWay;
 use crate::location::state::{
-    self, Memory, installed, peek, removed_from, save_departure, save_replaced, whose,
+    self, Memory, installed, peek, removed_from, save_departure, save_predecessor, whose,
 };
 use crate::node::open_engine;
 use crate::storage::StorageError;
@@ -265,13 +266,17 @@ fn place(options: &Parsed, listener: TcpListener, directory: Option<DataDir>) ->
         (None, _) => None,
     };
     // The first machine of a ring may still have --bootstrap in its command when --replace=ID is added.
-    let replaces =
-        options.replace.flatten().and(directory.as_ref()).and_then(|new| state::replaced(&new.vault()));
+    let replaces = options.replace.flatten().and(directory.as_ref()).and_then(replaced_id);
     let bootstrap = options.bootstrap && replaces.is_none();
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let reached = options.host.map_or(bound, |host| SocketAddr::from((host, bound.port())));
     let address = options.advertise.clone().unwrap_or_else(|| reached.into());
     Ok(Place { listener, address, directory: directory.map(Arc::new), bootstrap, known: None })
+}
+
+/// The id of the member that the node of a directory still has to replace.
+fn replaced_id(directory: &DataDir) -> Option<ShortId> {
+    state::predecessor(&directory.vault())?.id()
 }
 
 /// What a directory belongs to, and the name of its ring, even if it is damaged.
@@ -286,7 +291,7 @@ fn recall(directory: &DataDir) -> Result<(Memory, Option<String>), LocationError
 fn renewed(directory: DataDir) -> anyhow::Result<DataDir> {
     match removed_from(&directory.vault())? {
         Some(last) => {
-            let replaces = state::replaced(&directory.vault());
+            let replaces = replaced_id(&directory);
             start_over(directory, Some(&last), replaces)
         }
         None => Ok(directory),
@@ -301,7 +306,7 @@ fn start_over(
     replaces: Option<ShortId>,
 ) -> anyhow::Result<DataDir> {
     let aside = directory.start_over(|vault| {
-        save_replaced(vault, replaces)?;
+        save_predecessor(vault, replaces.map(Predecessor::Id))?;
         last.map_or(Ok(()), |last| save_departure(vault, last))
     })?;
     news!("the data of the former node is kept in {}", aside.display());
@@ -349,7 +354,7 @@ fn replaced(directory: DataDir, of: Option<ShortId>, bootstrap: bool) -> anyhow:
         (true, _) => start_over(directory, last.as_deref(), of.or(here.map(ShortId::from))),
         (false, Some(_)) => {
             let directory = renewed(directory)?;
-            save_replaced(&directory.vault(), of)?;
+            save_predecessor(&directory.vault(), of.map(Predecessor::Id))?;
             Ok(directory)
         }
         (false, None) => match here {

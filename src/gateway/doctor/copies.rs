@@ -3,6 +3,7 @@
 use crate::core::ring::census::{Census, Redundancy};
 use crate::core::ring::layout::{Kind, Layout, Phase};
 use crate::core::ring::node::NodeId;
+use crate::core::ring::obstacle::ADVISE_GIVING_UP_AFTER;
 use crate::core::ring::transition::Wishes;
 use crate::gateway::json::{disk_hangs, id, is_healing, redundancy};
 use crate::text::counted;
@@ -33,11 +34,14 @@ pub fn shortage(status: &StatusResponse, layout: &Layout) -> Option<String> {
     let network =
         cuts.first().map(|(a, b)| format!("repair the network between {} and {}", a.address, b.address));
     let is_away = away(status).any(|node| node.state() != NodeState::Joining);
+    let is_long_gone = |node: &NodeStatus| {
+        node.silent_ms.is_none_or(|ms| u128::from(ms) >= ADVISE_GIVING_UP_AFTER.as_millis())
+    };
     let healing = nodes.iter().filter(|node| is_healing(node)).count();
     let is_full = nodes.iter().any(|node| node.full);
     let remedy = match () {
         () if is_away && is_full => "bring all nodes back, and free some space on those that are full",
-        () if is_away && without_quorum > 0 && cuts.is_empty() => {
+        () if is_away && without_quorum > 0 && cuts.is_empty() && away(status).all(is_long_gone) => {
             "bring their nodes back, or, if their data is lost, run `storectl remove ID --force`"
         }
         () if is_away => "bring all nodes back",

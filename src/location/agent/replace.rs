@@ -1,59 +1,97 @@
-//! Has the member removed that this node replaces (`--replace`). The vault names that member until this is settled, so
-//! a restart doesn't end the replacement.
+//! Has the member removed that this node replaces, as the core's [`replacement`](crate::core::ring::replacement)
+//! decides. The vault names that member until this is settled, so a restart doesn't end the replacement.
 
 use super::Agent;
 use crate::core::ring::node::{Liveness, NodeId, ShortId};
+use crate::core::ring::replacement::{Contact, Predecessor, Step, Successor};
 use crate::location::state::{self, NodeState};
 use crate::location::{Location, LocationError};
+use std::sync::atomic::Ordering;
 
-/// The member that this node has to replace, by its configuration or since an earlier start.
-pub(super) async fn wanted(location: &Location, state: &NodeState) -> Result<Option<ShortId>, LocationError> {
-    let Some(given) = location.shared.config.replaces.map(ShortId::from) else { return Ok(state.replaces) };
-    let vault = state.vault();
-    location.at_disk(move || state::save_replaced(&*vault, Some(given))).await?;
-    Ok(Some(given))
+/// Sets and saves which member this node replaces.
+async fn set(
+    location: &Location,
+    state: &mut NodeState,
+    predecessor: Option<Predecessor>,
+) -> Result<(), LocationError> {
+    if std::mem::replace(&mut state.replaces, predecessor) != predecessor {
+        let vault = state.vault();
+        location.at_disk(move || state::save_predecessor(&*vault, predecessor)).await?;
+    }
+    location.shared.replaces.store(predecessor.is_some(), Ordering::Relaxed);
+    Ok(())
+}
+
+/// The id of the member that this node has to replace, by its configuration or since an earlier start.
+pub(super) async fn wanted(
+    location: &Location,
+    state: &mut NodeState,
+) -> Result<Option<ShortId>, LocationError> {
+    let given = location.shared.config.replaces.map(|id| Predecessor::Id(id.into()));
+    set(location, state, given.or(state.replaces)).await?;
+    Ok(state.replaces.and_then(Predecessor::id))
+}
+
+/// Lets a node with a name look for its predecessor in the ring that it joins. This has to be saved before the layout,
+/// because the node is not new after that.
+pub(super) async fn expect_namesake(location: &Location, state: &mut NodeState) -> Result<(), LocationError> {
+    set(location, state, state.replaces.or(location.name().map(|_| Predecessor::Namesake))).await
 }
 
 impl Agent {
-    /// Finds the member to replace in the ring that this node has just entered.
-    pub(super) async fn begin_to_replace(&mut self, wanted: ShortId) -> Result<(), LocationError> {
-        let others = self.membership.layout().ids().filter(|id| *id != self.state.id);
-        let named: Vec<NodeId> = others.filter(|id| wanted.names(*id)).collect();
-        let why = match named[..] {
-            [id] => {
-                self.replaces = Some(id);
-                return Ok(());
-            }
-            [] => "the ring has no such member. If it is replaced already, leave --replace out",
-            _ => {
-                "several members have such an id. Give `storectl remove` the whole one, from `storectl status --json`"
-            }
-        };
-        tracing::warn!(target: "thrifty::news", "this node can't replace node {wanted}: {why}");
-        self.end_replacement().await
-    }
-
-    /// Asks for the removal of the member that this node replaces, once that member is down.
-    ///
-    /// If the member is alive, the option was a mistake. It is then dropped for good, or the member would be removed
-    /// the next time that it is down for a moment. Only a message from the member itself proves that it is alive. What
-    /// other nodes say of it may date from before it went down.
+    /// Takes the next step of the replacement, if there is one.
     pub(super) async fn replace(&mut self) -> Result<(), LocationError> {
-        let Some(id) = self.replaces else { return Ok(()) };
-        if !self.membership.layout().is_member(id) {
-            self.end_replacement().await?;
-        } else if self.members.last_heard(id).is_some() {
-            self.end_replacement().await?;
-            news!("{} is alive, so it is not replaced: --replace is ignored from now on", self.name_of(id));
-        } else if self.members.liveness(id) == Liveness::Down {
-            self.membership.ask_removal(id);
+        let Some(predecessor) = self.state.replaces else { return Ok(()) };
+        let step = {
+            let (layout, names) = (self.membership.layout(), &self.location.names());
+            let successor = Successor { me: self.state.id, name: self.location.name(), layout, names };
+            successor.step(predecessor, |id| self.contact(id))
+        };
+        if self.replacement != Some(step) {
+            self.log_replacement(predecessor, step);
+            self.replacement = Some(step);
+        }
+        match step {
+            Step::Remove(id) => _ = self.membership.ask_removal(id),
+            Step::Gone | Step::Alive(_) => set(&self.location, &mut self.state, None).await?,
+            Step::Ask | Step::Await(_) | Step::Ambiguous(_) => {}
         }
         Ok(())
     }
 
-    async fn end_replacement(&mut self) -> Result<(), LocationError> {
-        (self.replaces, self.state.replaces) = (None, None);
-        let vault = self.state.vault();
-        Ok(self.location.at_disk(move || state::save_replaced(&*vault, None)).await?)
+    fn contact(&self, id: NodeId) -> Contact {
+        Contact {
+            was_heard: self.members.last_heard(id).is_some(),
+            is_down: self.members.liveness(id) == Liveness::Down,
+            is_unreachable: self.location.shared.unreachable.load().contains(&id),
+        }
+    }
+
+    fn log_replacement(&self, predecessor: Predecessor, step: Step) {
+        let warning = match (predecessor, step) {
+            (Predecessor::Namesake, Step::Remove(id)) => {
+                return news!("this node replaces {}, which has the same name and is down", self.name_of(id));
+            }
+            (Predecessor::Id(_), Step::Alive(id)) => {
+                return news!(
+                    "{} is alive, so it is not replaced: --replace is ignored from now on",
+                    self.name_of(id)
+                );
+            }
+            (Predecessor::Namesake, Step::Alive(id)) => format!(
+                "{} has the same name and is alive, so it is not replaced. Give each node a --name of its own",
+                self.name_of(id)
+            ),
+            (Predecessor::Id(id), Step::Gone) if self.replacement.is_none() => format!(
+                "this node can't replace node {id}: the ring has no such member. If it is replaced already, leave \
+                 --replace out"
+            ),
+            (_, Step::Ambiguous(count)) => format!(
+                "this node is not ready, because {count} members could be the one that it replaces. Start them again, \
+                 or give `storectl remove` their whole ids, from `storectl status --json`"
+            ),
+            _ => return,
+        };
+        tracing::warn!(target: "thrifty::news", "{warning}");
     }
 }

@@ -263,6 +263,7 @@ impl Service {
     fn node_status(&self, layout: &Layout, member: &Member, segments: usize) -> pb::NodeStatus {
         let shared = &self.location.shared;
         let members = shared.members.load();
+        let silent_since = members.last_heard(member.id).or(members.expected.get(&member.id).copied());
         let mut entry = pb::NodeStatus {
             id: id_bytes(member.id.0),
             address: self.location.address_of(member.id).unwrap_or(member.address.clone()).to_string(),
@@ -276,6 +277,8 @@ impl Service {
             .into(),
             segments: segments as u32,
             last_heard_ms: members.last_heard(member.id).map(|at| at.elapsed().as_millis() as u64),
+            silent_ms: silent_since.map(|at| at.elapsed().as_millis() as u64),
+            name: self.location.name_or_empty(member.id),
             zone: member.zone.clone(),
             weight: member.weight,
             durable: member.durable,
@@ -297,7 +300,7 @@ impl Service {
             entry.full = full;
             entry.cache_hits = cache_hits;
             entry.cache_misses = cache_misses;
-            entry.last_heard_ms = Some(0);
+            (entry.last_heard_ms, entry.silent_ms) = (Some(0), Some(0));
             entry.clock_ms = Some(self.location.sources().wall_ms());
             entry.skew_ms = Some(0);
             entry.clock_ignored = shared.clocks.is_wall_ignored();

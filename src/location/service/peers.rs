@@ -46,6 +46,9 @@ impl LocationPeerService for Service {
         };
         let asks = convert::node_id(&request.member_id).ok();
         let members = shared.members.load();
+        let namesakes = request.name.parse().map_or(Vec::new(), |name| {
+            self.location.names().members_named(&name).map(|id| id_bytes(id.0)).collect()
+        });
         Ok(Response::new(pb::ProbeResponse {
             ring_name: shared.config.ring_name.clone(),
             kind: convert::kind_to(shared.config.kind),
@@ -69,6 +72,8 @@ impl LocationPeerService for Service {
             time_bound_ms: self.location.time_bound_ms(),
             announcement: self.announced(shared.me),
             tls_mode: convert::tls_mode_to(self.location.tls_mode()),
+            name: self.location.name_or_empty(shared.me),
+            namesakes,
         }))
     }
 

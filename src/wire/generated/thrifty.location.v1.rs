@@ -380,6 +380,13 @@ pub struct NodeStatus {
     /// How far its handoff is; absent unless it is leaving.
     #[prost(message, optional, tag = "24")]
     pub sent: ::core::option::Option<Sent>,
+    /// The name that its operator has given it; empty if none is known.
+    #[prost(string, tag = "25")]
+    pub name: ::prost::alloc::string::String,
+    /// Like `last_heard_ms`, but if the called node has never heard from it, the time for which it has tried. Absent if the
+    /// called node runs version 0.5.0 or older.
+    #[prost(uint64, optional, tag = "26")]
+    pub silent_ms: ::core::option::Option<u64>,
 }
 /// What a node says about its own copies.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -631,6 +638,9 @@ pub struct ProbeRequest {
     /// The caller's id (16 bytes), if it is already a member and looks for the others.
     #[prost(bytes = "bytes", tag = "4")]
     pub member_id: ::prost::bytes::Bytes,
+    /// The caller's name, if it wants to know its namesakes.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
 }
 /// See LocationPeerService.Probe.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -692,6 +702,12 @@ pub struct ProbeResponse {
     /// How the node uses TLS.
     #[prost(enumeration = "TlsMode", tag = "18")]
     pub tls_mode: i32,
+    /// The name that its operator has given the node; empty if it has none, or runs version 0.5.0 or older.
+    #[prost(string, tag = "19")]
+    pub name: ::prost::alloc::string::String,
+    /// With ProbeRequest.name: the ids of the other members that last had that name, 16 bytes each.
+    #[prost(bytes = "bytes", repeated, tag = "20")]
+    pub namesakes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// See LocationPeerService.Join.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -4,6 +4,7 @@
 //! which tokens, and [`placement`] computes it. [`transition`] decides when it should change. The members agree on each
 //! layout by a [`ballot`], which [`membership`] drives. [`discovery`] decides how a new node gets in, and [`resume`]
 //! whether a member serves again after a restart. [`second_ring`] says what a node does when it meets another ring.
+//! A new node can be the [`replacement`] of a member, which it may find by the [`names`] of the nodes.
 //! [`protocol`] and [`users`] are in the layout, too.
 //! A [`census`] counts the good copies of each segment. [`readiness`], [`leave`] and [`obstacle`] say what the state of
 //! the ring means for health checks, for a node that leaves, and for people. [`room`] keeps the ring from repeating a
@@ -20,6 +21,7 @@ pub mod discovery;
 pub mod layout;
 pub mod leave;
 pub mod membership;
+pub mod names;
 pub mod node;
 pub mod obstacle;
 pub mod ownership;
@@ -27,6 +29,7 @@ pub mod placement;
 pub mod protocol;
 pub mod reachability;
 pub mod readiness;
+pub mod replacement;
 pub mod resume;
 pub mod room;
 pub mod second_ring;

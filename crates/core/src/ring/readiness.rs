@@ -5,8 +5,9 @@
 //! at a node on the other side of a partition. But a node of a store is also ready if it reaches a quorum of every
 //! segment, as the survivors of a large zone do.
 //!
-//! A node is also not ready while it [heals](super::census::Vitals::heals), so that a rolling restart waits for it. It
-//! is never unready for a copy that another member lacks: all nodes would be, and load balancers would use none.
+//! A node is also not ready while it has [work](Unfinished) to do for the ring's copies, so that rolling restarts and
+//! evictions wait for it. It is never unready for a copy that another member lacks: all nodes would be, and load
+//! balancers would use none.
 
 use super::census::{Census, Vitals};
 use super::layout::{Kind, Layout, Standing};
@@ -17,7 +18,7 @@ use std::collections::BTreeMap;
 /// Why a node is not ready.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotReady {
-    /// It has no layout, or is no member in it. Or it heals, and so has no part in some quorums yet.
+    /// It has no layout, or is no member in it. Or it has [work](Unfinished) to do before it has its part in all quorums.
     #[error("this node is not yet part of a ring")]
     NoRing,
     /// It is leaving the ring.
@@ -37,7 +38,32 @@ pub enum NotReady {
     },
 }
 
-/// Whether the node `me` is ready. `in_contact` says whether gossip knows another member and does not consider it down.
+/// What a member has to finish before another one may stop. [`NotReady`] is released, and can't get variants for this.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Unfinished {
+    /// It [heals](Vitals::heals) so many segments.
+    #[error("this node heals: it still has to copy {0} of its segments")]
+    Heals(usize),
+    /// It has a name, and joins. A node without one is ready meanwhile, because it may take over from the last member.
+    #[error("this node joins the ring: it still has to copy its segments")]
+    Joins,
+    /// It is a [replacement](super::replacement), or doesn't know yet whether it is.
+    #[error(
+        "this node is new, and the member that it replaces may still be in the ring: see `storectl status`"
+    )]
+    Replaces,
+}
+
+impl Unfinished {
+    /// What a member with this standing and these vitals has to finish.
+    pub fn of(standing: Standing, vitals: &Vitals, has_name: bool, replaces: bool) -> Option<Self> {
+        let heals = vitals.heals().then(|| Unfinished::Heals(vitals.lost.len()));
+        let joins = (has_name && standing == Standing::Joining).then_some(Unfinished::Joins);
+        heals.or(joins).or(replaces.then_some(Unfinished::Replaces))
+    }
+}
+
+/// Whether the node `me` is ready, unless it has [work](Unfinished) to do. `in_contact` says whether gossip knows another member and does not consider it down.
 pub fn readiness(
     layout: Option<&Layout>,
     me: NodeId,
@@ -96,6 +122,15 @@ mod tests {
         };
         assert!(is_ready(1, 2, false));
         assert!(!is_ready(1, 2, true) && !is_ready(1, 3, false) && !is_ready(3, 4, false));
+    }
+
+    #[test]
+    fn a_new_node_has_to_join_if_it_has_a_name_and_to_end_its_replacement() {
+        let of =
+            |standing, has_name, replaces| Unfinished::of(standing, &Vitals::default(), has_name, replaces);
+        assert_eq!([of(Standing::Joining, false, false), of(Standing::Staying, true, false)], [None; 2]);
+        assert_eq!(of(Standing::Joining, true, false), Some(Unfinished::Joins));
+        assert_eq!(of(Standing::Staying, false, true), Some(Unfinished::Replaces));
     }
 
     #[test]

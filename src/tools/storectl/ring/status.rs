@@ -184,6 +184,8 @@ fn table(status: &StatusResponse) -> Table {
     header.extend(scrubs.then_some("disk"));
     let has_zones = status.nodes.iter().any(|node| !node.zone.is_empty());
     header.extend(has_zones.then_some("zone"));
+    let has_names = status.nodes.iter().any(|node| !node.name.is_empty());
+    header.extend(has_names.then_some("name"));
     let mut table = fresh_table(&header);
     for node in &status.nodes {
         let mut row = vec![
@@ -201,6 +203,7 @@ fn table(status: &StatusResponse) -> Table {
         row.extend(watched.then(|| right(node.watches.to_string())));
         row.extend(scrubs.then(|| Cell::new(disk(node, status.segments).unwrap_or("-".into()))));
         row.extend(has_zones.then(|| Cell::new(text::one_line(&node.zone))));
+        row.extend(has_names.then(|| Cell::new(text::one_line(&node.name))));
         table.add_row(row);
     }
     table
