@@ -53,7 +53,7 @@ metadata:
   name: thrifty
   annotations:
     # By this, the chart knows whether an upgrade restarts the pods.
-    checksum/pod: "e71fdf0bdc3f2dcab8930173ccc382343889a7466a79899d6e42f4b5fd30d339"
+    checksum/pod: "1e650919c0c72052725047e3e4be530aa29f4b4283c1b3495d2ed5cd0581da3e"
 spec:
   replicas: 3
   serviceName: thrifty
@@ -92,6 +92,8 @@ spec:
             - configMapRef: { name: thrifty }
           env:
             - { name: THRIFTY_PEER, value: thrifty }
+            # By its name, a pod that has lost its volume finds the member that it was, and replaces it.
+            - { name: THRIFTY_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: THRIFTY_TLS, value: /certs }
             # A stopping node stays in service until its clients have noticed. It keeps its keys.
             - { name: THRIFTY_DRAIN_FOR, value: 5s }

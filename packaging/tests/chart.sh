@@ -26,7 +26,7 @@ if helm template thrifty --set zones.enabled=true --kube-version 1.34.9 "$chart"
   fail "the chart accepts zones where no pod gets one"
 fi
 for wrong in nodes=2 replicas=5 storage.size=10GB tls.enabled=no env.THRIFTY_DRAIN_FOR=1s backup.schedule=@daily \
-  tls.mode=off env.THRIFTY_TLS_MODE=accept zones.enabled=true,env.THRIFTY_ZONE=a; do
+  tls.mode=off env.THRIFTY_TLS_MODE=accept env.THRIFTY_NAME=a zones.enabled=true,env.THRIFTY_ZONE=a; do
   if helm template thrifty --set "$wrong" "$chart" >/dev/null 2>&1; then fail "the chart accepts $wrong"; fi
 done
 helm template thrifty "$chart" | diff deploy/kubernetes.yaml - ||

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks which upgrades the Helm chart refuses: `upgrades.py CHART`.
+"""Checks which installations and upgrades the Helm chart refuses: `upgrades.py CHART`.
 
 The chart decides by what it finds in the cluster. A small HTTP server stands for the API server of Kubernetes here.
 """
@@ -96,8 +96,19 @@ def cluster(
                 "spec": stateful_set(len(pods), old_tls if state == "o" else tls)["spec"]["template"]["spec"],
                 "status": {"conditions": [{"type": "Ready", "status": str(state != "n")}]},
             }
-    for number in range(volumes or len(pods)):
-        objects[f"{CORE}/persistentvolumeclaims/data-thrifty-{number}"] = {"kind": "PersistentVolumeClaim"}
+    return objects | claims(*range(volumes or len(pods)))
+
+
+def claims(*numbers: int, deleted: bool = False) -> dict[str, dict]:
+    """The volumes of the pods with these numbers."""
+    claim = {"kind": "PersistentVolumeClaim", "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z" * deleted}}
+    return {f"{CORE}/persistentvolumeclaims/data-thrifty-{number}": claim for number in numbers}
+
+
+def scaled_to_zero(volumes: int) -> dict[str, dict]:
+    """An installed chart after `kubectl scale --replicas 0`."""
+    objects = cluster("-" * volumes)
+    objects[f"{APPS}/statefulsets/thrifty"]["spec"]["replicas"] = 0
     return objects
 
 
@@ -132,6 +143,15 @@ def main() -> None:
     threading.Thread(target=server.serve_forever, daemon=True).start()
     address = f"--kube-apiserver=http://127.0.0.1:{server.server_port}"
     for what, objects, values, refusal in [
+        ("a first installation", {}, "nodes=3", None),
+        ("an installation over its volumes", claims(0, 1, 2), "nodes=3", None),
+        ("an installation over fewer volumes", claims(0, 1, 2), "nodes=5", None),
+        ("an installation over more volumes", claims(0, 1, 2, 3, 4), "nodes=3", "set nodes=5"),
+        ("one node over two volumes", claims(0, 1), "nodes=1", "set nodes=3"),
+        ("five volumes of six", claims(0, 1, 2, 4, 5), "nodes=3", "set nodes=6"),
+        ("an installation beside a deleted volume", claims(0, 1, 2) | claims(3, deleted=True), "nodes=3", None),
+        ("starting all stopped pods", scaled_to_zero(5), "nodes=5", None),
+        ("starting some of them", scaled_to_zero(5), "nodes=3", "set nodes=5"),
         ("growth with an update", cluster("RRR"), "nodes=5,image.tag=new", None),
         ("growth of one node", cluster("R"), "nodes=3", None),
         ("growth while a pod is down", cluster("nRR"), "nodes=4", None),

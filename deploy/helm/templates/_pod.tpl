@@ -61,6 +61,8 @@ spec:
         - configMapRef: { name: {{ $name }} }
       env:
         - { name: THRIFTY_PEER, value: {{ $name }} }
+        # By its name, a pod that has lost its volume finds the member that it was, and replaces it.
+        - { name: THRIFTY_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
         {{- if .Values.tls.enabled }}
         - { name: THRIFTY_TLS, value: /certs }
         {{- end }}

@@ -16,6 +16,9 @@
     {{- fail (cat "env has" $variable "but the chart sets it: use the value" $value) }}
   {{- end }}
 {{- end }}
+{{- if hasKey .Values.env "THRIFTY_NAME" }}
+  {{- fail "env has THRIFTY_NAME, but each node has the name of its pod: leave it out" }}
+{{- end }}
 {{- $nodes := int .Values.nodes }}
 {{- if eq $nodes 2 }}
   {{- fail "nodes is 2, but a ring of two stops when either node fails: use at least 3" }}
