@@ -62,6 +62,39 @@ fn a_script_is_limited_to_its_commands_and_its_time() {
 }
 
 #[test]
+fn reading_an_unknown_global_fails_and_changes_nothing() {
+    // No run knows what another one has set.
+    run("limt = nil", &[], None).0.unwrap();
+    for read in ["limt", "_G.limt", "type(limt)", "limt or 0"] {
+        let (reply, value) = run(&format!("redis.call('incr', KEYS[1])\nreturn {read}"), &[], Some("5"));
+        let words =
+            "ERR user_script:2: Script attempted to access nonexistent global variable 'limt' script: ";
+        assert!(reply.as_ref().is_err_and(|why| why.starts_with(words)), "{read}: {reply:?}");
+        assert_eq!(value, Some("5".into()));
+    }
+}
+
+#[test]
+fn scripts_may_test_for_globals_that_they_or_redis_have() {
+    for source in [
+        "return not (cmsgpack or struct or coroutine or collectgarbage or load or loadstring or os)",
+        "return rawget(_G, 'unknown') == nil and redis.setresp == nil and table.unpack == nil",
+        "return not pcall(function() return unknown end)",
+        "count = tonumber('none') return count == nil",
+        "count = 1 count = nil return count == nil",
+        "function one() return 1 end return one()",
+    ] {
+        assert_eq!(run(source, &[], None).0, Ok(Reply::Integer(1)), "{source}");
+    }
+}
+
+#[test]
+fn server_is_another_name_for_redis() {
+    let source = "return server == redis and server.call('incr', KEYS[1])";
+    assert_eq!(run(source, &[], Some("5")), (Ok(Reply::Integer(6)), Some("6".into())));
+}
+
+#[test]
 fn scripts_reach_only_the_listed_functions() {
     let names = |table: &str| {
         let list = "local all = {} for name in pairs(TABLE) do all[#all + 1] = name end \
@@ -69,7 +102,8 @@ fn scripts_reach_only_the_listed_functions() {
         run(&list.replace("TABLE", table), &[], None).0
     };
     let globals = "ARGV KEYS _G _VERSION assert bit cjson error gcinfo getmetatable ipairs math next pairs pcall \
-                   rawequal rawget rawset redis select setmetatable string table tonumber tostring type unpack xpcall";
+                   rawequal rawget rawset redis select server setmetatable string table tonumber tostring type \
+                   unpack xpcall";
     assert_eq!(names("_G"), Ok(Reply::text(globals)));
     assert_eq!(names("table"), Ok(Reply::text("concat foreach foreachi getn insert maxn remove setn sort")));
     for strings in ["string", "getmetatable('').__index"] {
@@ -82,10 +116,11 @@ fn scripts_reach_only_the_listed_functions() {
 
 #[test]
 fn a_reused_interpreter_keeps_nothing_of_earlier_runs() {
-    let spoil = "local tables = {_G, string, table, math, bit, cjson, redis, KEYS, ARGV, getmetatable('')} \
+    let spoil = "local tables = {_G, getmetatable(_G), string, table, math, bit, cjson, redis, KEYS, ARGV, \
+                 getmetatable('')} \
                  local pairs, setmetatable, seen = pairs, setmetatable, 0 \
                  for _, t in pairs(tables) do \
-                   if t.mark or getmetatable(t) then seen = seen + 1 end \
+                   if rawget(t, 'mark') or t ~= _G and getmetatable(t) then seen = seen + 1 end \
                  end \
                  seen = seen + #('x'):upper() + redis.call('exists', KEYS[1]) + #ARGV \
                  redis.call('set', KEYS[1], 1) \

@@ -174,6 +174,26 @@ end
 
 local copied = copier(allowed)
 
+-- Redis or Valkey has these global variables. They are nil here, so that a script can test for them and do without.
+local lacking = {cmsgpack = true, collectgarbage = true, coroutine = true, load = true, loadstring = true, os = true,
+    struct = true}
+
+-- The metatable of a run's global variables. As in Redis, it is an error to read one that doesn't exist, because its
+-- name is most likely misspelt. One that the script has set exists, even if its value is nil.
+local function strict()
+    local assigned = {}
+    return {
+        __index = function(_, name)
+            if assigned[name] or lacking[name] then return nil end
+            error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+        end,
+        __newindex = function(globals, name, value)
+            rawset(globals, name, value)
+            assigned[name] = true
+        end,
+    }
+end
+
 -- Takes a compiled script with its source, and returns a function that begins a run. That returns the script, its new
 -- global variables, and the metatable of its strings.
 return function(script, source)
@@ -186,8 +206,9 @@ return function(script, source)
     return function()
         local globals = copied(allowed)
         for name, new in next, needed do globals[name] = new() end
-        globals._G = globals
-        setfenv(script, globals)
+        -- `server` is Valkey's name.
+        globals._G, globals.server = globals, globals.redis
+        setfenv(script, setmetatable(globals, strict()))
         return first_result, globals, { __index = globals.string }
     end
 end
