@@ -9,6 +9,14 @@ pub(crate) use shares::{LEAST_FOR_REQUESTS, shares, too_low};
 use std::path::Path;
 use std::sync::LazyLock;
 
+/// The files with the limits of a control group, each with the text before the number. Above `memory.high` the kernel
+/// doesn't kill a process, but slows it down until it is of no use.
+const LIMITS_OF_V2: [(&str, &str); 2] = [("memory.max", ""), ("memory.high", "")];
+
+/// The same for version 1. `memory.stat` includes the limits of parent groups that a container can't see.
+const LIMITS_OF_V1: [(&str, &str); 2] =
+    [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")];
+
 /// How many bytes of memory this process may use; `None` if the system doesn't say. It is read once.
 pub(crate) fn limit() -> Option<u64> {
     static LIMIT: LazyLock<Option<u64>> =
@@ -23,18 +31,20 @@ fn available(read: &dyn Fn(&str) -> Option<String>) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next()?, parts.next()?);
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
+        let (root, files) = match controllers {
+            "" => ("/sys/fs/cgroup", &LIMITS_OF_V2),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("/sys/fs/cgroup/memory", &LIMITS_OF_V1)
             }
             _ => return None,
         };
         // The limits of all parent groups apply as well. In a container the path may be the host's, and only the root
         // exists.
-        let around = Path::new(path).ancestors().filter_map(|group| {
-            let group = group.to_str()?.trim_end_matches('/');
-            read(&format!("{root}{group}/{file}"))?.trim().parse::<u64>().ok()
+        let around = Path::new(path).ancestors().filter_map(Path::to_str).flat_map(|group| {
+            files.iter().filter_map(move |(file, label)| {
+                let text = read(&format!("{root}{}/{file}", group.trim_end_matches('/')))?;
+                text.lines().find_map(|line| line.strip_prefix(label))?.trim().parse::<u64>().ok()
+            })
         });
         around.min()
     });
@@ -73,5 +83,21 @@ mod tests {
         );
         let none = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n");
         assert_eq!(found(&[machine, old, none]), Some(2 << 20));
+    }
+
+    #[test]
+    fn a_limit_that_only_throttles_counts() {
+        let (group, max) = (("/proc/self/cgroup", "0::/a/b\n"), ("/sys/fs/cgroup/a/b/memory.max", "8192\n"));
+        for (high, expected) in [("4096\n", 4096), ("16384\n", 8192), ("max\n", 8192), ("", 8192)] {
+            assert_eq!(found(&[group, max, ("/sys/fs/cgroup/a/memory.high", high)]), Some(expected));
+        }
+    }
+
+    #[test]
+    fn the_limit_of_a_hidden_parent_group_counts() {
+        let group = ("/proc/self/cgroup", "4:memory:/task/container\n");
+        let own = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n");
+        let stat = "cache 0\nhierarchical_memory_limit 4096\nhierarchical_memsw_limit 8192\n";
+        assert_eq!(found(&[group, own, ("/sys/fs/cgroup/memory/memory.stat", stat)]), Some(4096));
     }
 }

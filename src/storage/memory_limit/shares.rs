@@ -67,7 +67,8 @@ pub(crate) fn shares() -> &'static Shares {
 pub(crate) fn too_low(limit: u64) -> Option<String> {
     (limit < ENOUGH).then(|| {
         format!(
-            "it may use only {} MiB of memory, so the system may kill it under load: give it at least 1 GiB",
+            "it may use only {} MiB of memory, so the system may kill or throttle it under load: give it at least \
+             1 GiB",
             limit >> 20
         )
     })
