@@ -21,6 +21,8 @@ use tonic::Status;
 const SILENCE: Duration = Duration::from_millis(100);
 
 /// Finds the nodes of a ring on this machine. Without a name, there must be only one ring.
+///
+/// Returns the addresses at which they have answered. Those that they advertise may not work here, or not any more.
 pub async fn find_on_loopback(
     kind: Kind,
     ring_name: Option<&str>,
@@ -71,7 +73,7 @@ async fn scan(kind: Kind, ring_name: &str, tls: Option<&Tls>) -> (Vec<ProbeRespo
             Ok(Some((address, answer))) => {
                 silent.remove(&address);
                 match answer {
-                    Ok(answer) => found.push(answer),
+                    Ok(answer) => found.push(ProbeResponse { address: address.to_string(), ..answer }),
                     Err(status) => trouble = trouble.or_else(|| unusable(&address, &status)),
                 }
             }

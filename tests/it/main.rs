@@ -28,6 +28,7 @@ mod logs;
 mod metrics;
 mod multicall;
 mod names;
+mod new_address;
 mod pauses;
 mod pipeline;
 mod redis;

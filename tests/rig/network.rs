@@ -112,6 +112,13 @@ impl Network {
         self.filter(to, &rule).unwrap();
     }
 
+    /// Gives the machine of a node the address of the place `new`, instead of that of `old`.
+    pub(crate) fn renumber(&self, place: usize, old: usize, new: usize) {
+        let space = self.namespace(place);
+        ip(&format!("-n {space} addr del {}/28 dev eth0", self.ip(old))).unwrap();
+        ip(&format!("-n {space} addr add {}/28 dev eth0", self.ip(new))).unwrap();
+    }
+
     /// Removes all cuts.
     pub(crate) fn heal(&self) {
         for place in 0..self.places {

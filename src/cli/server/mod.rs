@@ -1,6 +1,7 @@
 //! The server programs `storeserver` and `location`: options, the choice of directory and port, signals, and messages
 //! on stderr.
 
+mod address;
 mod config;
 mod damage;
 mod exit;
@@ -264,6 +265,7 @@ async fn run_node(
         )
         .context("a gate could not be opened")?;
     let config = LocationConfig { bootstrap, known, ..options.location_config() };
+    let mut checking = std::pin::pin!(address::follow(address.clone(), options));
     let node = Node { address, state, durable: directory.is_some(), config, role, allow_hosts };
     // Each node gets its own channel, since `inbox` has to last for the next node.
     let (commands, own) = mpsc::channel(4);
@@ -294,6 +296,7 @@ async fn run_node(
             ended = &mut running => break ended,
             never = &mut following => match never {},
             never = &mut advising => match never {},
+            never = &mut checking => match never {},
             Some(command) = inbox.recv() => {
                 told_to_end = true;
                 manager.report_end(if command == Command::Leave { "leaving" } else { STOPPING }).await;

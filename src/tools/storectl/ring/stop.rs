@@ -8,8 +8,9 @@ use crate::core::ring::node::Address;
 use crate::tools::storectl::TOOL;
 use crate::tools::storectl::shared::node_name::{self, NodeName};
 use crate::tools::storectl::shared::target::Target;
+use crate::wire::channel::probe;
 use crate::wire::convert;
-use crate::wire::location::{LeaveRequest, ShutdownRequest, StatusRequest};
+use crate::wire::location::{LeaveRequest, ProbeRequest, ShutdownRequest, StatusRequest};
 use bytes::Bytes;
 use clap::Args;
 use rustix::process::getpid;
@@ -130,7 +131,25 @@ async fn node_meant(
     let address = node.address.parse().map_err(|error| {
         Failure::new(Exit::Conflict, format!("the address of node {name} is unknown: {error}"))
     })?;
+    let address = reachable(target, &client, address, &node.id).await?;
     Ok((client, address, node.id.clone()))
+}
+
+/// Where the node with this id answers. That is its `own` address, unless its machine has lost that one and the tool
+/// has found the node at another.
+async fn reachable(target: &Target, client: &Client, own: Address, id: &Bytes) -> Result<Address, Failure> {
+    let (layout, mut others) = (client.layout(), client.addresses());
+    others.retain(|address| layout.members.iter().all(|member| member.address != *address));
+    if others.is_empty() {
+        return Ok(own);
+    }
+    let tls = target.connect.tls()?;
+    for address in std::iter::once(own.clone()).chain(others) {
+        if probe(&address, tls.as_ref(), ProbeRequest::default()).await.is_ok_and(|it| it.node_id == *id) {
+            return Ok(address);
+        }
+    }
+    Ok(own)
 }
 
 fn timed<T>(target: &Target, message: T) -> Request<T> {
