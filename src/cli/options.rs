@@ -1,7 +1,7 @@
 //! The options that the client tools share.
 
 use super::setting::{List, name, path, yes};
-use super::{Exit, Failure, duration, hosts, notice};
+use super::{Exit, Failure, duration, hosts, logging, notice};
 use crate::client::{Client, ClientConfig, ClientError, find_on_loopback};
 use crate::core::request::change::Condition;
 use crate::core::request::quorum::Consistency;
@@ -87,6 +87,9 @@ impl Connect {
     /// A client of the ring of these nodes. Fails if `--ring` gives another name.
     pub async fn client_of(&self, seeds: Vec<Address>, config: ClientConfig) -> Result<Client, ClientError> {
         let config = ClientConfig { tls: self.tls()?, ..config };
+        if let Some(warning) = config.tls.as_ref().and_then(Tls::expiry_warning) {
+            notice(&logging::program(), &warning);
+        }
         let client = Client::connect(seeds, config).await?;
         if !self.outlasts_ring {
             client.stay_with_ring();

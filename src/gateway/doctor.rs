@@ -16,6 +16,7 @@ use crate::core::ring::layout::{Kind, Layout};
 use crate::storage::memory_limit;
 use crate::text::{counted, mebibytes, one_line, utc};
 use crate::wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
+use crate::wire::tls::{AUTHORITY, expiry};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -33,9 +34,6 @@ const LITTLE_SPACE: u64 = 2 << 30;
 
 /// A scrub is overdue after twice its interval, but not before this.
 const LATE_SCRUB_MS: u64 = 3_600_000;
-
-/// A certificate that expires earlier should be renewed now.
-const RENEW: Duration = Duration::from_secs(30 * 86_400);
 
 /// What `status` and `doctor` say until the upgrade is finished.
 pub const UNFINISHED: &str = "transactions are off, and MULTI, MSET and other commands for several keys are not \
@@ -190,7 +188,8 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     }
     all.each("the certificates are valid for another month, or the ring doesn't use TLS", |_, health| {
         let expires = health.certificate_expires_ms.map(Duration::from_millis);
-        Ok(expires.and_then(|expires| expires_soon(expires, now_ms)))
+        let when = expires.and_then(|expires| expiry::soon(expires, Duration::from_millis(now_ms)));
+        Ok(when.map(|when| format!("its certificate or its {AUTHORITY} {when}: {}", expiry::renewal(None))))
     });
     all.found
 }
@@ -247,13 +246,6 @@ fn damage(disk: &Disk, now_ms: u64) -> Option<String> {
     } else {
         return None;
     })
-}
-
-/// The problem with a certificate that expires at this time since 1970, if there is one.
-pub fn expires_soon(expires: Duration, now_ms: u64) -> Option<String> {
-    let left = expires.saturating_sub(Duration::from_millis(now_ms));
-    let days = left.as_secs() / 86_400;
-    (left < RENEW).then(|| format!("its certificate expires in {days} days: run `storectl tls init` again"))
 }
 
 /// The machine of a node, if it is known.

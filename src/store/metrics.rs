@@ -178,7 +178,7 @@ impl Metrics {
 
         self.gauge(
             "certificate_expires_soon",
-            "Whether this node's certificate expires within 30 days. Only with TLS.",
+            "Whether this node's certificate or its ca.crt expires within 30 days. Only with TLS.",
             location.certificate().map(|tls| flag(tls.expires_soon())),
         );
         self.gauges(

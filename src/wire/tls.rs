@@ -11,16 +11,19 @@
 //!
 //! New connections use renewed files, without a restart. If those are wrong, the old ones stay in use.
 
+pub(crate) mod expiry;
 mod files;
 mod reasons;
 
 use super::bearer::BearerToken;
 use arc_swap::ArcSwap;
-pub use files::{AUTHORITY, BadTls, CERTIFICATE, KEY, TOKEN};
+use expiry::Expiry;
+pub use files::{AUTHORITY, AUTHORITY_KEY, BadTls, CERTIFICATE, KEY, TOKEN};
 use files::{Files, Own, bad, read};
 use parking_lot::{Mutex, MutexGuard};
 use reasons::{FAILED, cause, explained, over_http1, over_http2};
 pub use reasons::{mode_of_refusal, why_failed};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -44,11 +47,11 @@ const DOMAIN: &str = ".ring.internal";
 /// How often the files are checked for changes, at most.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
-/// The log says when the certificate expires within this time.
-const EXPIRES_SOON: Duration = Duration::from_secs(30 * 86_400);
+/// How often the log says that a certificate expires soon.
+const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
-/// No certificate is valid for longer: a century.
-const LONGEST_VALIDITY: Duration = Duration::from_secs(100 * 366 * 86_400);
+/// In that time it names at most so many certificates of clients. Short-lived ones would fill it otherwise.
+const MOST_WARNINGS: usize = 16;
 
 /// How often the log mentions refused connections.
 const SAY_EVERY: Duration = Duration::from_secs(10);
@@ -158,6 +161,7 @@ struct Loaded {
     /// The name that every node of the ring has.
     node: ServerName<'static>,
     proof: Proof,
+    expiry: Expiry,
 }
 
 /// What proves who the program is.
@@ -171,8 +175,6 @@ enum Proof {
 struct Certificate {
     holder: Holder,
     acceptor: TlsAcceptor,
-    /// When it expires, since 1970.
-    expires: Duration,
     chain: Vec<CertificateDer<'static>>,
 }
 
@@ -181,9 +183,10 @@ impl Loaded {
         let wrong = |error| bad(folder, AUTHORITY, explained("this certificate", &error));
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(&files.authority) {
-            let certificate = certificate.map_err(|_error| bad(folder, AUTHORITY, INCOMPLETE))?;
-            roots.add(certificate).map_err(wrong)?;
+        let authorities = CertificateDer::pem_slice_iter(&files.authority).collect::<Result<Vec<_>, _>>();
+        let authorities = authorities.map_err(|_error| bad(folder, AUTHORITY, INCOMPLETE))?;
+        for certificate in &authorities {
+            roots.add(certificate.clone()).map_err(wrong)?;
         }
         if roots.is_empty() {
             return Err(bad(folder, AUTHORITY, "there is no certificate in it"));
@@ -192,12 +195,15 @@ impl Loaded {
         let connects =
             ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
         let connects = connects.map_err(wrong)?.with_root_certificates(roots.clone());
-        let (proof, ring, mut connects) = match &files.own {
+        let expiry_of =
+            |chain: &[CertificateDer<'_>]| Expiry::of(chain, &authorities, &provider, clock.now());
+        let (expiry, proof, ring, mut connects) = match &files.own {
             Own::Certificate { certificate, key } => {
-                let (own, ring, key) = Certificate::new(folder, certificate, key, roots, provider, clock)?;
+                let (own, ring, key) =
+                    Certificate::new(folder, certificate, key, roots, provider.clone(), clock)?;
                 let connects = connects.with_client_auth_cert(own.chain.clone(), key);
                 let connects = connects.map_err(|error| bad(folder, KEY, explained("this key", &error)))?;
-                (Proof::Certificate(own), ring, connects)
+                (expiry_of(&own.chain), Proof::Certificate(own), ring, connects)
             }
             Own::Token(bearer) => {
                 let text = std::str::from_utf8(bearer).unwrap_or_default().trim();
@@ -210,7 +216,7 @@ impl Loaded {
                 let header = HeaderValue::try_from(format!("Bearer {}", bearer.text));
                 let mut header = header.map_err(|error| bad(folder, TOKEN, error))?;
                 header.set_sensitive(true);
-                (Proof::Token(header), bearer.ring.to_owned(), connects.with_no_client_auth())
+                (expiry_of(&[]), Proof::Token(header), bearer.ring.to_owned(), connects.with_no_client_auth())
             }
         };
         // A resumed session would not check the certificates again, even if they have expired.
@@ -219,7 +225,7 @@ impl Loaded {
         connects.time_provider = Arc::new(clock.clone());
         let node = ServerName::try_from(Holder::Node.host(&ring));
         let node = node.map_err(|error| bad(folder, AUTHORITY, error))?;
-        Ok(Loaded { files, ring, connector: Arc::new(connects).into(), node, proof })
+        Ok(Loaded { files, ring, connector: Arc::new(connects).into(), node, proof, expiry })
     }
 
     /// The program's certificate, if it has one.
@@ -228,11 +234,6 @@ impl Loaded {
             Proof::Certificate(certificate) => Some(certificate),
             Proof::Token(_) => None,
         }
-    }
-
-    /// When the program's certificate expires, since 1970.
-    fn expires(&self) -> Duration {
-        self.certificate().map_or(Duration::MAX, |own| own.expires)
     }
 }
 
@@ -261,15 +262,8 @@ impl Certificate {
         if Holder::of(own).is_none() && between.iter().any(|other| Holder::of(other).is_some()) {
             return Err(bad(folder, CERTIFICATE, "the program's own certificate has to come first in it"));
         }
-        let now = clock.now();
-        let valid = |at| verifier.verify_client_cert(own, between, UnixTime::since_unix_epoch(at));
-        valid(now).map_err(wrong(CERTIFICATE))?;
-        // The library does not say when a certificate expires.
-        let (mut expires, mut step) = (now, LONGEST_VALIDITY);
-        while step > Duration::from_secs(1) {
-            step /= 2;
-            expires += if valid(expires + step).is_ok() { step } else { Duration::ZERO };
-        }
+        let now = UnixTime::since_unix_epoch(clock.now());
+        verifier.verify_client_cert(own, between, now).map_err(wrong(CERTIFICATE))?;
         let Some((holder, ring)) = Holder::of(own) else {
             let host = Holder::Node.host("NAME");
             let why = format!("it doesn't say what its holder is, by a host name like {host}");
@@ -288,7 +282,7 @@ impl Certificate {
         (accepts.session_storage, accepts.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
         accepts.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         accepts.time_provider = Arc::new(clock.clone());
-        Ok((Certificate { holder, acceptor: Arc::new(accepts).into(), expires, chain }, ring, key))
+        Ok((Certificate { holder, acceptor: Arc::new(accepts).into(), chain }, ring, key))
     }
 }
 
@@ -309,6 +303,8 @@ struct LastTimes {
     read: Instant,
     /// The log said that the certificate expires soon.
     expiry: Option<Instant>,
+    /// It said the same of the clients' certificates that expire at these times.
+    of_clients: BTreeMap<Duration, Instant>,
     /// The log said that a connection was refused.
     refusal: Option<Instant>,
     /// Why the last renewed files were not used. The log says it once.
@@ -336,7 +332,13 @@ impl Tls {
         let folder = folder.as_ref().to_owned();
         let clock = Clock::default();
         let loaded = ArcSwap::from_pointee(Loaded::new(&folder, Files::read(&folder)?, &clock)?);
-        let last = Mutex::new(LastTimes { read: Instant::now(), expiry: None, refusal: None, refused: None });
+        let last = Mutex::new(LastTimes {
+            read: Instant::now(),
+            expiry: None,
+            of_clients: BTreeMap::new(),
+            refusal: None,
+            refused: None,
+        });
         Ok(Tls(Arc::new(Inner { folder, clock, loaded, last })))
     }
 
@@ -429,14 +431,14 @@ impl Tls {
         }
     }
 
-    /// When the certificate expires, since 1970.
+    /// When the certificate expires, since 1970, or that of its authority if that is earlier.
     pub fn expires_at(&self) -> Duration {
-        self.0.loaded.load().expires()
+        self.0.loaded.load().expiry.at
     }
 
-    /// Whether the certificate expires within 30 days.
+    /// Whether the certificate or that of its authority expires within 30 days.
     pub fn expires_soon(&self) -> bool {
-        self.expires_at() < self.0.clock.now() + EXPIRES_SOON
+        expiry::soon(self.expires_at(), self.0.clock.now()).is_some()
     }
 
     /// Takes in renewed files now, and logs if the certificate expires soon. New connections do this, too, but there
@@ -446,14 +448,33 @@ impl Tls {
         let _with_the_old_files = tokio::task::spawn_blocking(move || tls.renew()).await;
     }
 
-    /// Logs once a day that the certificate expires soon.
+    /// Says which file expires soon and how to renew it, if one does.
+    pub(crate) fn expiry_warning(&self) -> Option<String> {
+        let (Expiry { at, file }, folder) = (self.0.loaded.load().expiry, &self.0.folder);
+        let when = expiry::soon(at, self.0.clock.now())?;
+        // The reader of a log is in another directory.
+        let whole = std::path::absolute(folder).ok();
+        let home = whole.as_deref().and_then(Path::parent).filter(|it| it.join(AUTHORITY_KEY).exists());
+        Some(format!("{} {when}: {}", folder.join(file).display(), expiry::renewal(home)))
+    }
+
     fn warn_of_expiry(&self) {
-        if self.expires_soon() && take_turn(&mut self.last().expiry, Duration::from_secs(86_400)) {
-            let when = match self.expires_at() < self.0.clock.now() {
-                true => "has expired".into(),
-                false => format!("expires within {} days", EXPIRES_SOON.as_secs() / 86_400),
-            };
-            news!("{} {when}: run `storectl tls init` again", self.0.folder.join(CERTIFICATE).display());
+        if let Some(warning) = self.expiry_warning()
+            && take_turn(&mut self.last().expiry, WARN_EVERY)
+        {
+            news!("{warning}");
+        }
+    }
+
+    /// Logs that the certificate of a client expires soon, if it does. Most clients don't notice that themselves.
+    fn warn_of_client(&self, holder: Holder, expires: Duration, origin: Option<SocketAddr>) {
+        let Some(when) = expiry::soon(expires, self.0.clock.now()) else { return };
+        let warned = &mut self.last().of_clients;
+        warned.retain(|_, at| at.elapsed() < WARN_EVERY);
+        if warned.len() < MOST_WARNINGS && !warned.contains_key(&expires) {
+            warned.insert(expires, Instant::now());
+            let (holder, how) = (holder.name(), expiry::renewal(None));
+            news!("the {holder} certificate of a connection{} {when}: {how}", from(origin));
         }
     }
 
@@ -502,17 +523,25 @@ impl Tls {
                 return Err(error);
             }
         };
-        let certificates = accepted.get_ref().1.peer_certificates();
-        let holder = certificates.and_then(|chain| Holder::of(chain.first()?));
-        Ok((accepted, holder.filter(|(_, ring)| *ring == loaded.ring).map(|(holder, _)| holder)))
+        let certificate = accepted.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let holder = certificate.and_then(Holder::of).filter(|(_, ring)| *ring == loaded.ring);
+        let holder = holder.map(|(holder, _)| holder);
+        // Another node warns in its own log.
+        if let Some((certificate, holder)) = certificate.zip(holder.filter(|it| *it != Holder::Node)) {
+            self.warn_of_client(holder, expiry::not_after(certificate), origin);
+        }
+        Ok((accepted, holder))
     }
 
     fn say_refused(&self, origin: Option<SocketAddr>, why: &str) {
         if take_turn(&mut self.last().refusal, SAY_EVERY) {
-            let origin = origin.map_or_else(String::new, |origin| format!(" from {origin}"));
-            news!("a TLS connection{origin} failed: {why}");
+            news!("a TLS connection{} failed: {why}", from(origin));
         }
     }
+}
+
+fn from(origin: Option<SocketAddr>) -> String {
+    origin.map_or_else(String::new, |origin| format!(" from {origin}"))
 }
 
 /// Waits for the first bytes of a connection, which stay there for the next read. Also returns whether its client

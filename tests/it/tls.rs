@@ -2,6 +2,10 @@
 
 use crate::rig::http::ask;
 use crate::rig::{Node, Rig, until};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::time::{Duration, SystemTime};
 use thrifty::wire::channel;
 use thrifty::wire::location::GossipRequest;
 use thrifty::wire::location::location_peer_service_client::LocationPeerServiceClient;
@@ -13,6 +17,13 @@ use tonic::Code;
 /// Makes the certificates of this story's ring in a folder, or renews them.
 pub(crate) fn certify(rig: &Rig, folder: &str) {
     rig.tool("storectl", &["tls", "init", folder, "--ring", rig.ring()]).ok();
+}
+
+/// A ring of one node that uses the certificates in `certs`, which have to exist.
+pub(crate) fn lone_node(rig: &Rig) -> Node<'_> {
+    let mut node = rig.node("1", &rig.any_port(), &["--tls", "certs/node", "--bootstrap"]);
+    node.says("started ring");
+    node
 }
 
 /// A ring of three nodes that use the certificates in `certs`.
@@ -85,7 +96,7 @@ fn renewed_certificates_are_used_without_a_restart() {
     read();
     // A key without its certificate changes nothing.
     certify(&rig, "other");
-    std::fs::copy(rig.data("other/node/tls.key"), rig.data("certs/node/tls.key")).unwrap();
+    fs::copy(rig.data("other/node/tls.key"), rig.data("certs/node/tls.key")).unwrap();
     let says = |node: &Node<'_>, text: &str| {
         until(text, || {
             read();
@@ -110,7 +121,7 @@ fn renewed_certificates_are_used_without_a_restart() {
 fn certificates_are_only_renewed_with_the_key_of_their_authority() {
     let rig = Rig::new();
     let init = |folder: &str, more: &[&str]| rig.tool("storectl", &[&["tls", "init", folder], more].concat());
-    let authority = || std::fs::read(rig.data("certs/ca.crt")).unwrap();
+    let authority = || fs::read(rig.data("certs/ca.crt")).unwrap();
     init("certs", &["--ring", "fruit"]).ok();
     let first = authority();
     // The ring's name is known from then on.
@@ -118,29 +129,133 @@ fn certificates_are_only_renewed_with_the_key_of_their_authority() {
     let client = Tls::open(rig.data("certs/client").to_str().unwrap()).unwrap();
     assert_eq!(client.ring(), "fruit");
     init("certs", &["--ring", "nuts"]).fails(4, &["certificates of ring fruit"]);
-    std::fs::rename(rig.data("certs/ca.key"), rig.data("safe")).unwrap();
+    fs::rename(rig.data("certs/ca.key"), rig.data("safe")).unwrap();
     init("certs", &[]).fails(3, &["ca.key is missing"]);
     assert_eq!(authority(), first);
     // Without its certificate, the authority gets a new one. The old certificates of nodes and clients stay valid.
-    std::fs::rename(rig.data("safe"), rig.data("certs/ca.key")).unwrap();
-    std::fs::copy(rig.data("certs/client/tls.crt"), rig.data("old.crt")).unwrap();
-    std::fs::copy(rig.data("certs/client/tls.key"), rig.data("old.key")).unwrap();
-    std::fs::remove_file(rig.data("certs/ca.crt")).unwrap();
+    fs::rename(rig.data("safe"), rig.data("certs/ca.key")).unwrap();
+    fs::copy(rig.data("certs/client/tls.crt"), rig.data("old.crt")).unwrap();
+    fs::copy(rig.data("certs/client/tls.key"), rig.data("old.key")).unwrap();
+    fs::remove_file(rig.data("certs/ca.crt")).unwrap();
     init("certs", &["--host", "db.example"]).ok();
-    std::fs::rename(rig.data("old.crt"), rig.data("certs/client/tls.crt")).unwrap();
-    std::fs::rename(rig.data("old.key"), rig.data("certs/client/tls.key")).unwrap();
+    fs::rename(rig.data("old.crt"), rig.data("certs/client/tls.crt")).unwrap();
+    fs::rename(rig.data("old.key"), rig.data("certs/client/tls.key")).unwrap();
     Tls::open(rig.data("certs/client").to_str().unwrap()).unwrap();
     // A renewal keeps the hosts.
     init("certs", &[]).ok();
-    assert_eq!(std::fs::read_to_string(rig.data("certs/hosts")).unwrap(), "db.example\n");
+    assert_eq!(fs::read_to_string(rig.data("certs/hosts")).unwrap(), "db.example\n");
     // The key of another authority changes nothing.
-    let client = std::fs::read(rig.data("certs/client/tls.crt")).unwrap();
+    let client = fs::read(rig.data("certs/client/tls.crt")).unwrap();
     init("another", &["--ring", "fruit"]).ok();
-    std::fs::copy(rig.data("another/ca.key"), rig.data("certs/ca.key")).unwrap();
+    fs::copy(rig.data("another/ca.key"), rig.data("certs/ca.key")).unwrap();
     init("certs", &[]).fails(3, &["can't be used"]);
-    assert_eq!(std::fs::read(rig.data("certs/client/tls.crt")).unwrap(), client);
+    assert_eq!(fs::read(rig.data("certs/client/tls.crt")).unwrap(), client);
     for wrong in ["db.example:9900", "https://db.example", ""] {
         assert_eq!(init("certs", &["--host", wrong]).code, Some(2), "{wrong}");
     }
     init("other", &["--ring", "two words"]).fails(2, &["letters"]);
+}
+
+/// A certificate for the key in `certs/ca.key`, with this name. It is valid for five more days.
+fn old_authority(rig: &Rig, name: &str) -> String {
+    let key = KeyPair::from_pem(&fs::read_to_string(rig.data("certs/ca.key")).unwrap()).unwrap();
+    let mut wanted = CertificateParams::default();
+    wanted.distinguished_name.push(DnType::CommonName, name);
+    wanted.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    wanted.not_after = (SystemTime::now() + Duration::from_secs(5 * 86_400 + 3_600)).into();
+    wanted.self_signed(&key).unwrap().pem()
+}
+
+#[test]
+fn an_authority_that_expires_soon_is_noticed_and_renewed_as_advised() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let old = old_authority(&rig, &format!("authority of ring {}", rig.ring()));
+    for folder in ["certs", "certs/node", "certs/admin"] {
+        fs::write(rig.data(folder).join("ca.crt"), &old).unwrap();
+    }
+    let mut node = lone_node(&rig);
+    node.says("certs/node/ca.crt expires in 5 days");
+    let run = |user: &str, command: &str| {
+        let line = format!("--peer {} --tls certs/{user} {command}", node.address());
+        rig.tool("storectl", &Vec::from_iter(line.split(' ')))
+    };
+    let doctor = || String::from_utf8(run("client", "doctor").stdout).unwrap();
+    let metric = || {
+        let (tls, at) = (Tls::open(rig.data("certs/client")).unwrap(), node.address());
+        let metrics = rig.wait(async {
+            let mut stream = tls.connect(TcpStream::connect(at).await.unwrap()).await.unwrap();
+            let (request, mut answer) = (b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n", String::new());
+            stream.write_all(request).await.unwrap();
+            stream.read_to_string(&mut answer).await.unwrap();
+            answer
+        });
+        metrics
+            .lines()
+            .find_map(|it| it.strip_prefix("thrifty_certificate_expires_soon "))
+            .unwrap()
+            .to_owned()
+    };
+    assert!(doctor().contains("its ca.crt expires in 5 days"), "{}", doctor());
+    assert_eq!(metric(), "1");
+    run("admin", "user add web --right read --save certs/web").ok();
+    let warning = run("web", "ls").stderr;
+    assert!(warning.contains("certs/web/ca.crt expires in 5 days"), "{warning}");
+
+    let advice = Vec::from_iter(warning.split('`').nth(1).unwrap().split(' '));
+    let renewed = rig.tool(advice[0], &advice[1..]);
+    assert!(renewed.stderr.contains("ca.crt is renewed"), "{renewed:?}");
+    run("web", "ls").silent();
+    until("the node has the new authority", || (metric() == "0").then_some(()));
+    assert!(!doctor().contains("expires"), "{}", doctor());
+    // A program that still has the old one goes on working.
+    fs::write(rig.data("certs/web/ca.crt"), &old).unwrap();
+    run("web", "ls").ok();
+}
+
+#[test]
+fn an_authority_from_elsewhere_is_never_replaced() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let foreign = old_authority(&rig, "company");
+    fs::write(rig.data("certs/ca.crt"), &foreign).unwrap();
+    let ran = rig.tool("storectl", &["tls", "init", "certs"]);
+    assert!(ran.stderr.contains("get a new one from its issuer"), "{ran:?}");
+    ran.ok();
+    assert_eq!(fs::read_to_string(rig.data("certs/ca.crt")).unwrap(), foreign);
+}
+
+#[test]
+fn tools_and_nodes_warn_of_a_client_certificate_that_expires_soon() {
+    let rig = Rig::new();
+    rig.tool("storectl", &["tls", "init", "certs", "--ring", rig.ring(), "--days", "10"]).ok();
+    fs::rename(rig.data("certs/client"), rig.data("forgotten")).unwrap();
+    certify(&rig, "certs");
+    let mut node = lone_node(&rig);
+    for _ in 0..2 {
+        let put = rig.tool("storeput", &["--peer", &node.address(), "--tls", "forgotten", "a", "apple"]);
+        assert!(put.stderr.contains("forgotten/tls.crt expires in 9 days"), "{put:?}");
+        assert_eq!(put.ok(), "");
+    }
+    rig.tool("storectl", &["--peer", &node.address(), "--tls", "certs/admin", "shutdown"]).silent();
+    node.ends_well();
+    assert_eq!(node.stderr().matches("certificate of a connection").count(), 1, "{}", node.stderr());
+}
+
+#[test]
+fn renewed_files_keep_their_owner_and_mode() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let files = [("node/tls.key", 0o440), ("node/tls.crt", 0o640), ("client/tls.key", 0o644)];
+    let paths = files.map(|(name, mode)| {
+        let path = rig.data("certs").join(name);
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+        let _only_as_root = chown(&path, Some(1234), Some(5678));
+        path
+    });
+    let all = || paths.each_ref().map(|path| fs::metadata(path).unwrap());
+    let owners = all().map(|it| (it.uid(), it.gid()));
+    certify(&rig, "certs");
+    assert_eq!(all().map(|it| (it.uid(), it.gid())), owners);
+    assert_eq!(all().map(|it| it.mode() & 0o777), [0o440, 0o640, 0o640], "no key is for everybody");
 }

@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 /// The certificate of the authority.
 pub const AUTHORITY: &str = "ca.crt";
 
+/// The key of the authority. Whoever has it can make certificates for the ring.
+pub const AUTHORITY_KEY: &str = "ca.key";
+
 /// The certificate of the program.
 pub const CERTIFICATE: &str = "tls.crt";
 

@@ -3,11 +3,14 @@
 //! The folder has the authority's certificate and key, and one folder each for nodes, clients and administrators. All
 //! nodes can share one certificate, since it names the ring and not the node.
 
+use super::files::{write, write_like};
 use super::tls_status::TlsStatus;
 use crate::cli::setting::path;
 use crate::cli::{Exit, Failure, notice};
+use crate::text::utc;
 use crate::tools::storectl::TOOL;
-use crate::wire::tls::{self, AUTHORITY, CERTIFICATE, Holder, KEY};
+use crate::wire::tls::expiry::{EXPIRES_SOON, not_after};
+use crate::wire::tls::{self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, Holder, KEY, TOKEN};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use rcgen::{
@@ -15,15 +18,16 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use webpki::anchor_from_trusted_cert;
 
-/// The key of the authority. Whoever has it can make certificates for the ring.
-pub(crate) const AUTHORITY_KEY: &str = "ca.key";
-
-/// How long the authority's certificate is valid, in days. Replacing it needs a restart of the whole ring.
+/// How long the authority's certificate is valid, in days. A renewal keeps its key and its name, so the old and the
+/// new one vouch for the same certificates.
 const AUTHORITY_DAYS: u32 = 3650;
 
 /// Certificates are valid from a day ago, because clocks differ.
@@ -48,8 +52,8 @@ Then start each node with --tls certs/node, and each tool with --tls certs/clien
   admin/     for administrators, who may also stop and remove nodes, and compare and repair their data
   hosts      the names given with --host
 
-Run it again to renew the certificates in these three directories; this needs ca.key. Copy them to the nodes and
-clients, which use them without a restart.
+Run it again to renew the certificates in these three directories, and ca.crt if it would expire before them;
+this needs ca.key. Copy them to the nodes and clients, which use them without a restart.
 
 To encrypt a ring that runs already, follow `storectl tls status`.")]
     Init(Init),
@@ -116,7 +120,8 @@ impl Init {
 
     fn make(&self, ring: &str) -> anyhow::Result<()> {
         fs::create_dir_all(&self.folder).with_context(|| format!("can't make {}", self.folder.display()))?;
-        let authority = authority(&self.folder, ring)?;
+        let now = SystemTime::now();
+        let authority = authority(&self.folder, ring, now, (DAY * self.days).max(EXPIRES_SOON))?;
         // Keeps the keys out of a repository.
         let ignore = self.folder.join(".gitignore");
         if !ignore.exists() {
@@ -143,7 +148,7 @@ impl Init {
                 Holder::Client | Holder::Admin => vec![ExtendedKeyUsagePurpose::ClientAuth],
             };
             wanted.use_authority_key_identifier_extension = true;
-            valid(&mut wanted, self.days);
+            valid(&mut wanted, now, self.days);
             let key = KeyPair::generate()?;
             let certificate = wanted.signed_by(&key, &authority)?;
             // The new files replace the old ones only if they can be used.
@@ -152,9 +157,14 @@ impl Init {
             for folder in [&folder, &new] {
                 fs::create_dir_all(folder).with_context(|| format!("can't make {}", folder.display()))?;
             }
-            write(&new.join(AUTHORITY), &fs::read(self.folder.join(AUTHORITY))?, false)?;
-            write(&new.join(KEY), key.serialize_pem().as_bytes(), true)?;
-            write(&new.join(CERTIFICATE), certificate.pem().as_bytes(), false)?;
+            let files = [
+                (AUTHORITY, fs::read(self.folder.join(AUTHORITY))?),
+                (KEY, key.serialize_pem().into_bytes()),
+                (CERTIFICATE, certificate.pem().into_bytes()),
+            ];
+            for (name, bytes) in files {
+                write_like(&folder.join(name), &new.join(name), &bytes, name == KEY)?;
+            }
             tls::Tls::open(&new).context("the new certificate can't be used")?;
             // A program that reads the files meanwhile keeps the old ones, because the new key doesn't belong to the
             // old certificate.
@@ -183,8 +193,13 @@ fn listed(text: &str) -> anyhow::Result<BTreeSet<&str>> {
     Ok(names)
 }
 
-/// The ring's authority. It is made if the folder is new.
-fn authority(folder: &Path, ring: &str) -> anyhow::Result<Issuer<'static, KeyPair>> {
+/// The ring's authority. It is made if the folder is new, and renewed if it expires within the time that is `needed`.
+fn authority(
+    folder: &Path,
+    ring: &str,
+    now: SystemTime,
+    needed: Duration,
+) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let (certificate, path) = (folder.join(AUTHORITY), folder.join(AUTHORITY_KEY));
     let key = match fs::read_to_string(&path) {
         Ok(pem) => KeyPair::from_pem(&pem).with_context(|| format!("{} is damaged", path.display()))?,
@@ -202,52 +217,64 @@ fn authority(folder: &Path, ring: &str) -> anyhow::Result<Issuer<'static, KeyPai
             new
         }
     };
-    match fs::read_to_string(&certificate) {
-        Ok(pem) => Issuer::from_ca_cert_pem(&pem, key)
-            .with_context(|| format!("{} is damaged", certificate.display())),
+    let mut wanted = CertificateParams::default();
+    wanted.distinguished_name.push(DnType::CommonName, format!("authority of ring {ring}"));
+    wanted.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    // By default it follows from the key, and browsers refuse a second certificate with the same number.
+    wanted.serial_number = Some(rand::random::<u64>().into());
+    valid(&mut wanted, now, AUTHORITY_DAYS);
+    let new = wanted.self_signed(&key)?;
+    let pem = match fs::read_to_string(&certificate) {
+        Ok(pem) => pem,
         // An earlier run was interrupted, or the file was lost. With the same key and name, a new one is as good.
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let mut wanted = CertificateParams::default();
-            wanted.distinguished_name.push(DnType::CommonName, format!("authority of ring {ring}"));
-            wanted.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-            wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-            valid(&mut wanted, AUTHORITY_DAYS);
-            write(&certificate, wanted.self_signed(&key)?.pem().as_bytes(), false)?;
-            Ok(Issuer::new(wanted, key))
+            write(&certificate, new.pem().as_bytes(), false)?;
+            return Ok(Issuer::new(wanted, key));
         }
-        Err(error) => Err(error).with_context(|| format!("{} can't be read", certificate.display())),
+        Err(error) => return Err(error).with_context(|| format!("{} can't be read", certificate.display())),
+    };
+    let damaged = || format!("{} is damaged", certificate.display());
+    let issuer = Issuer::from_ca_cert_pem(&pem, key).with_context(damaged)?;
+    let expires = not_after(&CertificateDer::from_pem_slice(pem.as_bytes()).with_context(damaged)?);
+    if expires.as_secs() >= (now.duration_since(UNIX_EPOCH)? + needed).as_secs() {
+        return Ok(issuer);
     }
+    let told = if is_replaced_by(pem.as_bytes(), new.der()) {
+        // The original comes last, so that the next run completes one that was interrupted.
+        for copy in copies_of_users(folder, new.der()).chain([certificate.clone()]) {
+            write(&copy, new.pem().as_bytes(), false)?;
+        }
+        "is renewed, too, and vouches for the same certificates: copy it to all who have the old one, also to users \
+         and browsers"
+            .into()
+    } else {
+        format!(
+            "expires at {}, and the new certificates end with it. This command has not made it, so it can't renew it: \
+             get a new one from its issuer, put it there, and run this again",
+            utc(expires.as_millis() as u64)
+        )
+    };
+    notice(TOOL, &format!("{} {told}", certificate.display()));
+    Ok(issuer)
 }
 
-fn valid(wanted: &mut CertificateParams, days: u32) {
-    let now = std::time::SystemTime::now();
+/// Whether a file has only one certificate, and that has the same name and key as the `new` one.
+fn is_replaced_by(pem: &[u8], new: &CertificateDer<'_>) -> bool {
+    let all = Vec::from_iter(CertificateDer::pem_slice_iter(pem));
+    matches!(&all[..], [Ok(old)] if anchor_from_trusted_cert(old) == anchor_from_trusted_cert(new))
+}
+
+/// The copies of this authority's certificate that `storectl user` has saved in the directories in a folder.
+fn copies_of_users(folder: &Path, new: &CertificateDer<'_>) -> impl Iterator<Item = PathBuf> {
+    let all = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let copies = all.filter(|it| it.join(TOKEN).exists()).map(|it| it.join(AUTHORITY));
+    copies.filter(|copy| fs::read(copy).is_ok_and(|pem| is_replaced_by(&pem, new)))
+}
+
+fn valid(wanted: &mut CertificateParams, now: SystemTime, days: u32) {
     wanted.not_before = (now - EARLIER).into();
     wanted.not_after = (now + DAY * days).into();
-}
-
-/// Writes a file under another name and renames it, so that other programs never read a part of it. Only this user may
-/// read a `secret` file.
-pub(crate) fn write(path: &Path, bytes: &[u8], secret: bool) -> anyhow::Result<()> {
-    let unfinished = path.with_extension("new");
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::OpenOptionsExt;
-        options.mode(if secret { 0o600 } else { 0o644 });
-    }
-    let written = (|| -> io::Result<()> {
-        // An interrupted run may have left one, with other permissions.
-        match fs::remove_file(&unfinished) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut file = options.open(&unfinished)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&unfinished, path)
-    })();
-    written.with_context(|| format!("can't write {}", path.display()))
 }
 
 #[cfg(test)]

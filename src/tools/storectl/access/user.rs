@@ -1,6 +1,6 @@
 //! `storectl user`: the users of a ring, their rights and their tokens.
 
-use super::tls::{AUTHORITY_KEY, write};
+use super::files::write;
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, ClientError};
@@ -16,7 +16,7 @@ use crate::tools::storectl::shared::target::Target;
 use crate::wire::bearer::BearerToken;
 use crate::wire::convert;
 use crate::wire::location::{GetUsersRequest, SetUsersRequest};
-use crate::wire::tls::{AUTHORITY, CERTIFICATE, TOKEN};
+use crate::wire::tls::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, TOKEN};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;

@@ -3,7 +3,7 @@
 use super::traffic;
 use crate::cli::{self, Exit, Failure};
 use crate::core::ring::layout::Kind;
-use crate::gateway::doctor::{Finding, examine, expires_soon, hints, traffic_hints};
+use crate::gateway::doctor::{Finding, examine, hints, traffic_hints};
 use crate::gateway::json::from_median;
 use crate::store::traffic::MOST_SLOW;
 use crate::text::now_ms;
@@ -35,7 +35,7 @@ impl Doctor {
         from_median(&mut status.nodes);
         let mut found = examine(&status, &client.layout(), now_ms());
         // The nodes don't know the certificate that this program uses.
-        let own = target.connect.tls()?.and_then(|own| expires_soon(own.expires_at(), now_ms()));
+        let own = target.connect.tls()?.and_then(|own| own.expiry_warning());
         found.extend(own.map(|why| Finding { ok: false, text: format!("this program: {why}") }));
         let layout = client.layout();
         let stranger = target.rings_of_peers().await.into_iter().find(|(_, ring)| !layout.continues(*ring));
