@@ -1,7 +1,7 @@
 //! Users that have the right to only some of the keys.
 
 use crate::rig::{Rig, until};
-use crate::tls::{certify, ring};
+use crate::tls::{certify, lone_node, ring};
 use std::sync::Arc;
 use thrifty::client::{ClientConfig, ClientError, GroupOptions, Item};
 use thrifty::wire::tls::Tls;
@@ -70,11 +70,38 @@ fn user_may_use_only_its_keys_until_it_is_removed() {
 }
 
 #[test]
+fn adding_a_user_again_prints_no_token_and_fails_only_if_none_is_saved() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let node = lone_node(&rig);
+    let run = |command: &str| {
+        let line = format!("--peer {} --tls certs/admin {command}", node.address());
+        rig.tool("storectl", &Vec::from_iter(line.split(' ')))
+    };
+    let token = || std::fs::read_to_string(rig.data("web/token")).unwrap();
+    run("user add web --right read --save web").ok();
+    let first = token();
+    for again in ["web --right read", "web --right write --save web", "client --right read"] {
+        let ran = run(&format!("user add {again}"));
+        assert!(ran.stderr.contains("now has this permission"), "{ran:?}");
+        assert_eq!(ran.ok(), "");
+    }
+    assert_eq!((token(), &run("user ls --json").json()[1]["tokens"]), (first, &1.into()));
+
+    let advice = "user token web --save other";
+    run("user add web --right read --save other").fails(4, &["other/token can't be read", advice]);
+    run(advice).ok();
+    run("user add web --right read --save other").ok();
+    // The third token makes the first one invalid.
+    run(advice).ok();
+    run("user add web --right read --save web").fails(4, &["web/token is not a valid token"]);
+}
+
+#[test]
 fn metrics_name_only_the_groups_that_the_user_may_read() {
     let rig = Rig::new();
     certify(&rig, "certs");
-    let mut node = rig.node("1", &rig.any_port(), &["--tls", "certs/node", "--bootstrap"]);
-    node.says("started ring");
+    let node = lone_node(&rig);
     let at = node.address();
     let add = ["user", "add", "jobs", "--right", "read", "--prefix", "jobs/", "--save", "certs/jobs"];
     rig.tool("storectl", &[&["--peer", &at, "--tls", "certs/admin"], &add[..]].concat()).ok();

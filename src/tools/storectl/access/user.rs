@@ -5,7 +5,7 @@ use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::client::{Client, ClientError};
 use crate::core::record::database::Database;
-use crate::core::ring::users::{self, CERTIFIED, MAX_RIGHTS, MAX_TOKENS, User, Users};
+use crate::core::ring::users::{self, CERTIFIED, MAX_RIGHTS, MAX_TOKENS, TokenHash, User, Users};
 use crate::location::access::hash;
 use crate::text;
 use crate::tools::storectl::TOOL;
@@ -16,13 +16,14 @@ use crate::tools::storectl::shared::target::Target;
 use crate::wire::bearer::BearerToken;
 use crate::wire::convert;
 use crate::wire::location::{GetUsersRequest, SetUsersRequest};
+use crate::wire::tls::expiry::shell_word;
 use crate::wire::tls::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, TOKEN};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
-use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 use tonic::Code;
 
 /// How often a change is tried while others change the users, too.
@@ -149,17 +150,17 @@ impl UserCommand {
                 save.check(target, name)?;
                 let ring = client.layout().name.clone();
                 let token = (name != CERTIFIED).then(|| BearerToken::generate(&ring, name));
-                let mut is_new = false;
-                change(&client, |users| add(users, name, right, token.as_deref()).map(|new| is_new = new))
+                let mut tokens = Vec::new();
+                change(&client, |users| add(users, name, right, token.as_deref()).map(|all| tokens = all))
                     .await?;
-                match token.filter(|_| is_new) {
+                match token.filter(|token| tokens.contains(&hash(token))) {
                     Some(token) => save.hand_out(target, name, &token),
                     None => {
-                        if save.folder.is_some() {
-                            let how = format!("storectl user token {name} --save DIR");
-                            notice(TOOL, &format!("its token stays the same; `{how}` makes a new one"));
-                        }
-                        cli::print(format!("user {name} now has this permission"))
+                        save.must_have_one_of(&tokens, name)?;
+                        // Scripts take all that is on stdout for the token.
+                        let keeps = if tokens.is_empty() { "" } else { ", and its token stays the same" };
+                        notice(TOOL, &format!("user {name} now has this permission{keeps}"));
+                        Ok(())
                     }
                 }
             }
@@ -210,8 +211,7 @@ impl Save {
         if target.connect.tls_folder().is_none() {
             return refuse("users need a ring with TLS: give your certificate with --tls".into());
         }
-        let there = fs::read_to_string(folder.join(TOKEN)).unwrap_or_default();
-        match BearerToken::parse(there.trim()) {
+        match BearerToken::parse(&saved_token(folder).unwrap_or_default()) {
             Some(other) if other.user != user => refuse(format!(
                 "{} has the token of user {}: choose another directory",
                 folder.display(),
@@ -222,6 +222,26 @@ impl Save {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Fails if a directory is given, and it lacks a valid token of this user. The ring keeps only these hashes, so it
+    /// can't hand a token out again.
+    fn must_have_one_of(&self, tokens: &[TokenHash], user: &str) -> Result<(), Failure> {
+        let Some(folder) = &self.folder else { return Ok(()) };
+        let why = match saved_token(folder) {
+            Ok(token) if tokens.contains(&hash(&token)) => return Ok(()),
+            Ok(_) => "is not a valid token of it".into(),
+            Err(error) => format!("can't be read ({error})"),
+        };
+        Err(Failure::new(
+            Exit::Conflict,
+            format!(
+                "user {user} exists already and now has this permission, but {} {why}: copy its token there, or make \
+                 a new one with `storectl user token {user} --save {}`",
+                folder.join(TOKEN).display(),
+                shell_word(folder)
+            ),
+        ))
     }
 
     /// Saves or prints the token of a user.
@@ -246,6 +266,10 @@ impl Save {
     }
 }
 
+fn saved_token(folder: &Path) -> io::Result<String> {
+    Ok(fs::read_to_string(folder.join(TOKEN))?.trim_start_matches('\u{feff}').trim().to_owned())
+}
+
 fn must_have_tokens(name: &str) -> Result<(), Failure> {
     let why = "user client stands for all programs with the directory `client`, so it has no token";
     if name == CERTIFIED { Err(Failure::new(Exit::Usage, why)) } else { Ok(()) }
@@ -263,12 +287,16 @@ fn right_of(level: Level, database: Option<Database>, prefix: &str) -> users::Ri
     }
 }
 
-/// Adds rights to a user. Makes the user with this token if there is none. Returns whether the user has this token.
-fn add(users: &mut Users, name: &str, right: &RightArgs, token: Option<&str>) -> Result<bool, Failure> {
-    let tokens: Vec<_> = token.map(hash).into_iter().collect();
+/// Adds rights to a user. Makes the user with this token if there is none. Returns the user's valid tokens.
+fn add(
+    users: &mut Users,
+    name: &str,
+    right: &RightArgs,
+    token: Option<&str>,
+) -> Result<Vec<TokenHash>, Failure> {
     let user = users.all.entry(name.to_owned());
-    let user = user.or_insert_with(|| User { tokens: tokens.clone(), ..User::default() });
-    let is_new = user.tokens == tokens;
+    let user = user.or_insert_with(|| User { tokens: Vec::from_iter(token.map(hash)), ..User::default() });
+    let tokens = user.tokens.clone();
     if right.prefix.is_empty() {
         user.rights.insert(right_of(right.right, right.database, ""));
     }
@@ -282,7 +310,7 @@ fn add(users: &mut Users, name: &str, right: &RightArgs, token: Option<&str>) ->
         }
         () if user.rights.len() > MAX_RIGHTS => refuse("a user can have at most 16 permissions"),
         () if !users.is_valid() => refuse("a prefix is longer than 256 bytes, or there are too many users"),
-        () => Ok(is_new),
+        () => Ok(tokens),
     }
 }
 
@@ -379,9 +407,15 @@ mod tests {
             database: None,
             prefix: prefix.iter().map(|p| (*p).into()).collect(),
         };
-        let exit = |result: Result<bool, Failure>| result.map_err(|failure| failure.exit);
-        assert_eq!(exit(add(&mut users, "jobs", &args(Level::Write, &["a/", "b/"]), Some(&token))), Ok(true));
-        assert_eq!(exit(add(&mut users, "jobs", &args(Level::Read, &[]), Some("other"))), Ok(false));
+        let exit = |result: Result<Vec<TokenHash>, Failure>| result.map_err(|failure| failure.exit);
+        assert_eq!(
+            exit(add(&mut users, "jobs", &args(Level::Write, &["a/", "b/"]), Some(&token))),
+            Ok(vec![hash(&token)])
+        );
+        assert_eq!(
+            exit(add(&mut users, "jobs", &args(Level::Read, &[]), Some("other"))),
+            Ok(vec![hash(&token)])
+        );
         assert_eq!((users.all["jobs"].rights.len(), &users.all["jobs"].tokens[..]), (3, &[hash(&token)][..]));
         assert_eq!(exit(add(&mut users.clone(), "x", &args(Level::Admin, &["a"]), None)), Err(Exit::Usage));
         let mut removed = |name: &str, right: Option<&users::Right>| {
