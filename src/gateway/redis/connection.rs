@@ -58,15 +58,16 @@ const TOO_LARGE: &str = "ERR a command has at most 4 MiB and 131072 arguments; n
 /// Serves a connection until the client or the node ends it.
 pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
     let (mut stage, Ok(held)) = (client.store.stage.subscribe(), client.budget.hold(0)) else { return };
+    let mut session = Session::new(client.clone());
     let connection = Box::new(Connection {
-        pipeline: Pipeline::new(client.clone(), held.another_beyond(0)),
+        pipeline: Pipeline::new(client.clone(), session.new_access.take(), held.another_beyond(0)),
         output: Output::new(held),
         received: BytesMut::new(),
         parser: Parser::default(),
         arguments: Vec::new(),
         arriving: None,
         discarding: None,
-        session: Session::new(client.clone()),
+        session,
         lacks_memory: None,
         taken: 0,
         reads: true,
@@ -271,9 +272,6 @@ impl Connection {
             }
             let Some((step, bytes)) = self.next_step(reserved) else { break };
             (has_taken, self.arriving) = (true, None);
-            if let Some(access) = self.session.new_access.take() {
-                self.pipeline.log_in(access);
-            }
             self.pipeline.queued_bytes = self.session.queued_bytes();
             self.taken += bytes + if let Step::One(Task::Done(reply)) = &step { reply.bytes() } else { 0 };
             let (name, version) = (self.session.last_command, self.session.version);
@@ -284,6 +282,10 @@ impl Connection {
                     self.pipeline.add(Task::Done(reply), name, bytes, version);
                     self.reads = false;
                 }
+            }
+            // This comes last, so that a `MULTI` with a login in it belongs to the user who has begun it.
+            if let Some(access) = self.session.new_access.take() {
+                self.pipeline.log_in(access);
             }
         }
         self.arguments.clear();

@@ -6,8 +6,8 @@
 //!
 //! A command for several keys is one request too, a transaction. So are the commands between `MULTI` and `EXEC`.
 //!
-//! Requests wait here only for the limits of the connection, for commands that concern all keys, and for scripts whose
-//! keys are not known (see `reruns`).
+//! Requests wait here only for the limits of the connection, for a login, for commands that concern all keys, and for
+//! scripts whose keys are not known (see `reruns`).
 
 mod reruns;
 
@@ -116,7 +116,8 @@ enum Job {
     Request(u64),
     /// It runs alone, so it sees all commands before it and none after it.
     List(u64, Listing),
-    /// The client has logged in.
+    /// The client has logged in. The earlier requests end first, because each user has a queue of its own in the core,
+    /// and because a script that runs again must keep its user.
     Access(Access),
 }
 
@@ -169,13 +170,13 @@ pub(super) struct Pipeline {
 
 impl Pipeline {
     /// `held` belongs to the memory of the connection.
-    pub(super) fn new(client: Client, held: Held) -> Self {
+    pub(super) fn new(client: Client, access: Option<Access>, held: Held) -> Self {
         let (sender, results) = mpsc::unbounded_channel();
         Pipeline {
             sequence: client.store.requests.new_sequence(),
             id: client.store.ring.location().sources().random(),
             client,
-            access: None,
+            access,
             slots: VecDeque::new(),
             first: 0,
             filled: 0,
@@ -422,17 +423,16 @@ impl Pipeline {
                     });
                     (self.running, self.lists) = (1, true);
                 }
-                Job::Access(access) => {
-                    self.send(take(&mut calls));
-                    self.access = Some(access);
-                }
+                Job::Access(access) if self.running == 0 => self.access = Some(access),
                 job => {
                     self.jobs.push_front(job);
                     break;
                 }
             }
         }
-        self.send(calls);
+        if !calls.is_empty() {
+            self.client.store.requests.submit(calls, self.access(), &self.recipient);
+        }
     }
 
     /// The reply to a listing may need half of the connection's memory.
@@ -442,12 +442,6 @@ impl Pipeline {
 
     fn access(&self) -> &Access {
         self.access.as_ref().unwrap_or_else(|| unreachable!("the session refuses keys to strangers"))
-    }
-
-    fn send(&self, calls: Vec<Call>) {
-        if !calls.is_empty() {
-            self.client.store.requests.submit(calls, self.access(), &self.recipient);
-        }
     }
 
     /// Counts a request as running, if it can begin now.

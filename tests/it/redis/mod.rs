@@ -2,6 +2,7 @@
 
 mod connections;
 mod keyspace;
+mod logins;
 mod moving;
 mod transactions;
 mod undeclared;
