@@ -169,5 +169,5 @@ groups:
         expr: thrifty_certificate_expires_soon == 1
         labels: { severity: warning }
         annotations:
-          summary: The certificate of {{ $labels.instance }} expires within 30 days
-          description: Run `storectl tls init` again, and copy the new files to the nodes.
+          summary: The certificate or the ca.crt of {{ $labels.instance }} expires within 30 days
+          description: Run `storectl tls init DIR` again where the certificates were made, and copy the new files to the nodes.

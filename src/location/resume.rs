@@ -226,7 +226,7 @@ pub(super) fn older_copy(me: NodeId) -> LocationError {
     ))
 }
 
-/// What to do after a member has missed the majority for so long.
+/// The advice of a member that has `waited` for a majority.
 fn advice(waited: Duration) -> Option<String> {
     let mut advice =
         "start the others again. If they have new addresses, and no --peer leads to them, start this node \

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// How often the server reads the addresses of the machine. The log should have the cause when somebody looks for it.
+/// How often the server reads the addresses of the machine. The log should have the cause when an operator looks for it.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// Whether the machine has the address.

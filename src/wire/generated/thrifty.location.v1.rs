@@ -467,7 +467,7 @@ pub struct Health {
     /// The free space for data, on the disk or in memory; absent if the node stores nothing.
     #[prost(uint64, optional, tag = "5")]
     pub free_bytes: ::core::option::Option<u64>,
-    /// When its certificate expires, in milliseconds since 1970; absent without TLS.
+    /// When its certificate or its CA expires, in milliseconds since 1970; absent without TLS.
     #[prost(uint64, optional, tag = "6")]
     pub certificate_expires_ms: ::core::option::Option<u64>,
     /// Damage on its disk; absent if it keeps no keys on a disk.

@@ -44,8 +44,8 @@ enum Event {
     Restart(usize),
     /// One of the first two members restarts after a while, just when the third one dies.
     Return(usize),
-    /// All machines wake from a suspension of so many milliseconds, which their steady clocks have missed. The wall
-    /// clock of the first member is then ahead by the second number.
+    /// All machines wake from a suspension, which their steady clocks have missed. The numbers are its length, and how
+    /// far the wall clock of the first member is then ahead, in milliseconds.
     Wake(u64, i64),
 }
 
