@@ -138,7 +138,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "Q", env = "THRIFTY_SEGMENTS", value_parser = segments)]
     segments: Option<SegmentCount>,
 
-    /// A name that this node keeps if its data is lost, such as that of its pod. Give each node another one. A new node
+    /// A name that outlasts the data directory, such as that of this node's pod. Give each node another one. A new node
     /// replaces the member that has its name, if that is down. It is ready only when it has joined, and that member is
     /// gone.
     #[arg(long, value_name = "NAME", env = "THRIFTY_NAME")]
