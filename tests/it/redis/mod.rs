@@ -249,7 +249,7 @@ fn the_commands_of_a_transaction_and_their_replies_may_exceed_a_message_between_
 fn a_script_sees_nothing_of_the_scripts_before_it() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
-    let script = "local seen = secret or string.secret or getmetatable('').secret \
+    let script = "local seen = rawget(_G, 'secret') or string.secret or getmetatable('').secret \
                   secret, string.secret, getmetatable('').secret = ARGV[1], ARGV[1], ARGV[1] return seen";
     let replies =
         at_once(&nodes, 50, |client| pipe().cmd("EVAL").arg(&[script, "1", "k"]).arg(client).clone());
