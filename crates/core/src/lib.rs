@@ -11,6 +11,7 @@
 //! | --- | --- |
 //! | [`record`] | what is stored under a key, which of two records wins, and when a value has expired |
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
+//! | [`round_trips`] | how long an answer of another machine takes |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
 //! | [`repeat`] | how a write is sent again without taking effect twice |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
@@ -40,6 +41,7 @@ pub mod repeat;
 pub mod replica;
 pub mod request;
 pub mod ring;
+pub mod round_trips;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod transaction;
