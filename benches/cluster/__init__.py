@@ -1,1 +1,1 @@
-"""The servers and clients that the benchmarks `killed` and `overload` share."""
+"""The servers, clients and networks that the benchmarks share."""

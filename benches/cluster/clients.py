@@ -6,6 +6,8 @@ import json
 from abc import ABC, abstractmethod
 from typing import Any, Self
 
+LOOPBACK = "127.0.0.1"
+
 VALUE = "x" * 100
 
 TIMEOUT = 15.0
@@ -26,12 +28,12 @@ class Client(ABC):
     Each running request has a connection of its own, so that a slow one delays no other.
     """
 
-    def __init__(self, port: int) -> None:
-        self.port = port
+    def __init__(self, port: int, host: str = LOOPBACK) -> None:
+        self.port, self.host = port, host
         self.idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
 
     @abstractmethod
-    async def put(self, key: str) -> None: ...
+    async def put(self, key: str, value: str = VALUE) -> None: ...
 
     @abstractmethod
     async def increment(self, key: str) -> None: ...
@@ -46,7 +48,7 @@ class Client(ABC):
         writer, reply = None, None
         try:
             async with asyncio.timeout(TIMEOUT):
-                reader, writer = self.idle.pop() if self.idle else await asyncio.open_connection("127.0.0.1", self.port)
+                reader, writer = self.idle.pop() if self.idle else await asyncio.open_connection(self.host, self.port)
                 writer.write(request)
                 reply = await self.read_reply(reader)
         except (OSError, EOFError) as error:
@@ -70,8 +72,8 @@ class Client(ABC):
 class Redis(Client):
     """Speaks the protocol of Redis to a node of thrifty."""
 
-    async def put(self, key: str) -> None:
-        await self.call("SET", key, VALUE)
+    async def put(self, key: str, value: str = VALUE) -> None:
+        await self.call("SET", key, value)
 
     async def increment(self, key: str) -> None:
         await self.call("INCR", key)
@@ -98,8 +100,8 @@ class Http(Client):
     etcd has no increment. A put stands in for it, because a key's `version` counts its puts.
     """
 
-    async def put(self, key: str) -> None:
-        await self.call("/v3/kv/put", key=key, value=VALUE)
+    async def put(self, key: str, value: str = VALUE) -> None:
+        await self.call("/v3/kv/put", key=key, value=value)
 
     async def increment(self, key: str) -> None:
         await self.call("/v3/kv/put", key=key, value="1")
@@ -108,7 +110,10 @@ class Http(Client):
         return sum(int(found["version"]) for found in (await self.call("/v3/kv/range", key=key)).get("kvs", []))
 
     async def get(self, path: str) -> Any:
-        return json.loads(await self.send(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()))
+        return json.loads(await self.get_text(path))
+
+    async def get_text(self, path: str) -> str:
+        return (await self.send(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())).decode()
 
     async def call(self, path: str, **fields: str) -> Any:
         return await self.post(path, {name: base64.b64encode(text.encode()).decode() for name, text in fields.items()})

@@ -1,4 +1,4 @@
-"""A ring of thrifty and a cluster of etcd, on loopback. They end only processes that they started."""
+"""A ring of thrifty and a cluster of etcd, by default on loopback. They end only processes that they started."""
 
 import asyncio
 import itertools
@@ -8,9 +8,10 @@ import subprocess
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-from .clients import Client, Http, Redis, RequestError
+from .clients import LOOPBACK, Client, Http, Redis, RequestError
 
 GIVE_UP_AFTER = 90.0
 """Seconds that a condition may take. A ring settles in a few."""
@@ -57,11 +58,22 @@ def environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith(("THRIFTY_", "ETCD_"))}
 
 
+@dataclass(frozen=True)
+class Machine:
+    """Where a server runs."""
+
+    host: str = LOOPBACK
+    launcher: Sequence[str] = ()
+    """The words that start a program there."""
+    zone: str | None = None
+
+
 class Server:
     """A process with a folder of its own."""
 
-    def __init__(self, work: Path, port: int, words: list[str], group: int | None = None) -> None:
-        self.port, self.words, self.group = port, words, group
+    def __init__(self, work: Path, machine: Machine, port: int, words: list[str], group: int | None = None) -> None:
+        self.host, self.port, self.group = machine.host, port, group
+        self.words = [*machine.launcher, *words]
         self.folder = work / str(port)
         self.folder.mkdir()
         self.process: subprocess.Popen[bytes] | None = None
@@ -91,6 +103,8 @@ class Cluster(ABC):
     def __init__(self, work: Path) -> None:
         self.work = work
         self.members: list[Server] = []
+        self.machines: list[Machine] = []
+        """The machine of each member. Without any, all members run on this one."""
 
     @abstractmethod
     async def start(self, size: int) -> None: ...
@@ -105,6 +119,9 @@ class Cluster(ABC):
     @abstractmethod
     async def victim(self, run: int) -> Server:
         """The member that has the fault in this run."""
+
+    def machine(self, number: int) -> Machine:
+        return self.machines[number] if self.machines else Machine()
 
     async def settled(self) -> None:
         await until(f"all members of {self.name} are up and stable", self.is_settled)
@@ -142,24 +159,26 @@ class Ring(Cluster):
         await self.settled()
 
     async def add(self) -> None:
-        port = next(PORTS)
-        words = [*self.launcher, str(self.programs / "storeserver"), "--port", str(port), *self.storage]
-        place = ["--peer", f"127.0.0.1:{self.members[0].port}"] if self.members else ["--bootstrap"]
-        self.members.append(Server(self.work, port, words, port if self.groups else None))
+        machine, port = self.machine(len(self.members)), next(PORTS)
+        words = [*self.launcher, str(self.programs / "storeserver"), *self.storage]
+        words += ["--listen", f"{machine.host}:{port}", "--insecure"] if self.machines else ["--port", str(port)]
+        words += ["--zone", machine.zone] if machine.zone else []
+        place = ["--peer", f"{self.members[0].host}:{self.members[0].port}"] if self.members else ["--bootstrap"]
+        self.members.append(Server(self.work, machine, port, words, port if self.groups else None))
         await self.members[-1].start(*place)
 
     async def end(self, node: Server, how: str) -> None:
         """Ends a node with `storectl shutdown` or `storectl leave`."""
-        await command(self.programs / "storectl", "--peer", f"127.0.0.1:{node.port}", how)
+        await command(self.programs / "storectl", "--peer", f"{node.host}:{node.port}", how)
         await node.ended()
 
     def client(self, member: Server) -> Client:
-        return Redis(member.port)
+        return Redis(member.port, member.host)
 
     async def is_settled(self) -> bool:
         epochs = set()
         for member in self.members:
-            with Http(member.port) as client:
+            with Http(member.port, member.host) as client:
                 status = await client.get("/v1/status")
             # A node's keys are missing if it hasn't answered.
             well = [it["state"] == "up" and it["keys"] is not None for it in status["nodes"]]
@@ -183,25 +202,26 @@ class Etcd(Cluster):
         self.launcher = launcher
 
     async def start(self, size: int) -> None:
-        ports = {next(PORTS): f"http://127.0.0.1:{next(PORTS)}" for _ in range(size)}
+        machines = [self.machine(number) for number in range(size)]
+        ports = {next(PORTS): f"http://{machine.host}:{next(PORTS)}" for machine in machines}
         everyone = ",".join(f"{port}={peer}" for port, peer in ports.items())
-        for port, peer in ports.items():
-            url = f"http://127.0.0.1:{port}"
+        for machine, (port, peer) in zip(machines, ports.items(), strict=True):
+            url = f"http://{machine.host}:{port}"
             words = [*self.launcher, "etcd", "--name", str(port), "--data-dir", "data", "--initial-cluster", everyone]
             words += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             words += ["--listen-client-urls", url, "--advertise-client-urls", url]
-            self.members.append(Server(self.work, port, words))
+            self.members.append(Server(self.work, machine, port, words))
             await self.members[-1].start()
         await self.settled()
 
     def client(self, member: Server) -> Client:
-        return Http(member.port)
+        return Http(member.port, member.host)
 
     async def leaders(self) -> list[Server | None]:
         """The leader that each member follows."""
         by_id, followed = {}, []
         for member in self.members:
-            with Http(member.port) as client:
+            with Http(member.port, member.host) as client:
                 status = await client.call("/v3/maintenance/status")
             by_id[status["header"]["member_id"]] = member
             followed.append(status.get("leader"))

@@ -29,7 +29,6 @@ import resource
 import shutil
 import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -39,6 +38,7 @@ from functools import partial
 from pathlib import Path
 
 from cluster.clients import Client
+from cluster.network import enter_own_network
 from cluster.servers import BenchmarkError, Cluster, Etcd, Ring, Server, command, preload, until
 
 from .load import Run
@@ -64,9 +64,6 @@ ETCD = 3.0
 WARM_CONNECTIONS = 16
 """The connections that each client opens before a run."""
 
-OUTER_NETWORK = "KILLED_OUTER_NETWORK"
-"""This variable has the network namespace that the benchmark was started in, once it has left that."""
-
 Results = dict[tuple[str, str, int], list[Run]]
 """The runs by store, fault and size."""
 
@@ -86,7 +83,7 @@ def main() -> int:
             parser.error(f"{options.programs} has no {program}")
 
     faults, notes = list(options.faults), []
-    if "link" in faults and not enter_own_network():
+    if "link" in faults and not enter_own_network("nft"):
         faults.remove("link")
         notes.append("left out link: it needs root, unshare, ip and nft")
     if "disk" in faults and not shutil.which("cc"):
@@ -110,20 +107,6 @@ def main() -> int:
     report(results, notes + failures)
     is_wrong = any(run.wrong_counters for key, runs in results.items() if key[0] == Ring.name for run in runs)
     return int(is_wrong or bool(failures))
-
-
-def enter_own_network() -> bool:
-    """Starts this program again in a new network namespace, so that its firewall rules can't affect anything else."""
-    network = os.readlink("/proc/self/ns/net")
-    if os.environ.get(OUTER_NETWORK, network) != network:
-        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-        return True
-    if os.geteuid() != 0 or not all(map(shutil.which, ["unshare", "ip", "nft"])):
-        return False
-    if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode == 0:
-        words = ["unshare", "--net", sys.executable, *sys.orig_argv[1:]]
-        os.execvpe("unshare", words, os.environ | {OUTER_NETWORK: network})
-    return False
 
 
 async def measure_all(work: Path, options: argparse.Namespace, faults: list[str], results: Results) -> list[str]:
