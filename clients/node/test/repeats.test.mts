@@ -8,16 +8,20 @@ import { createRequire } from "node:module";
 import { describe, test, type TestContext } from "node:test";
 import { promisify } from "node:util";
 import { Client, ConditionNotMetError, ExhaustedError, OutcomeUnknownError } from "thrifty-kv";
-import { range, TIMEOUT_MS, until } from "./support.mjs";
+import { collect, range, Relay, TIMEOUT_MS, until } from "./support.mjs";
 
 // The package doesn't export these modules.
 const require = createRequire(import.meta.url);
 const requests = require("./node_modules/thrifty-kv/dist/requests.js");
 const pb = require("./node_modules/thrifty-kv/dist/wire/protocol.js");
 const rules = require("./node_modules/thrifty-kv/dist/wire/repeats.js");
+const clock = require("./node_modules/thrifty-kv/dist/wire/clock.js");
+const timers = require("./node_modules/thrifty-kv/dist/timers.js");
 const { Attempts, isRepeatable, Liveness, outcomeOf, Windows } = rules;
 
 const HLC = (1_800_000_000_000n << 16n) + 0x8007n;
+const LAYOUT = { kind: "KIND_STORE", ringId: Buffer.from("ring"), epoch: 5, segments: 1 };
+const LARGE = Buffer.alloc(1 << 20);
 
 const REFUSED = { code: grpc.status.UNAVAILABLE, reason: "REASON_WINDOW_REFUSED" };
 const STOPPING = { code: grpc.status.UNAVAILABLE, nodeStops: true };
@@ -136,6 +140,29 @@ describe("the rules", () => {
     check(100, 200);
     check(5000, 1000);
   });
+
+  test("a large request raises the limit once the node has sent something", () => {
+    const check = (requestBytes: number, limitMs: number) => {
+      const liveness = new Liveness();
+      liveness.sent(requestBytes);
+      assert.equal(liveness.limitMs(0), 150);
+      liveness.heard(0);
+      assert.equal(liveness.limitMs(0), limitMs);
+      liveness.ended(requestBytes);
+      assert.equal(liveness.limitMs(0), 150);
+    };
+    check(32 << 10, 150);
+    check(1 << 20, 1000);
+  });
+
+  test("a download may stall for a second", () => {
+    const liveness = new Liveness();
+    const states = range(21, (at) => {
+      liveness.tick(at * 50, { isDownloading: true });
+      return liveness.isSilent;
+    });
+    assert.equal(states.indexOf(true), 20);
+  });
 });
 
 /** A node. It treats each request by the next step of `script`, and succeeds when that is empty. */
@@ -144,6 +171,8 @@ class Mock {
   takesWindows = true;
   script: (object | "cut" | "hang")[] = [];
   readonly requests: any[] = [];
+  /** The value of all keys. */
+  value = Buffer.alloc(0);
   /** Ends a hang. The request that began it gets this failure, or succeeds. */
   resume: (failure?: object) => void = () => {};
   #hang: Promise<object | undefined> | undefined;
@@ -156,7 +185,11 @@ class Mock {
         answer(null, { layout, epoch: 5 });
       },
     });
-    server.addService(pb.store, { Pipeline: this.#pipeline.bind(this) });
+    server.addService(pb.store, {
+      Pipeline: this.#pipeline.bind(this),
+      Scan: (call: grpc.ServerWritableStream<unknown, object>) =>
+        call.write({ items: [{ value: this.value, version: {} }] }),
+    });
     const bind = promisify(server.bindAsync.bind(server));
     this.address = `127.0.0.1:${await bind("127.0.0.1:0", grpc.ServerCredentials.createInsecure())}`;
     t.after(() => server.forceShutdown());
@@ -171,6 +204,7 @@ class Mock {
     if (this.takesWindows) headers.set("thrifty-windows", "1");
     call.sendMetadata(headers);
     call.on("data", async ({ requests }) => {
+      call.write({ ageUs: 1 }); // As during a slow upload.
       for (const request of requests) {
         this.requests.push(request);
         const step = this.script.shift();
@@ -179,7 +213,9 @@ class Mock {
         const late = await this.#hang;
         const failure = step === "hang" ? late : step;
         const kind = ["get", "put", "increment"].find((kind) => request[kind])!;
-        const answer = failure ? { failure } : { [kind]: { version: { hlc: String(HLC) } } };
+        const answer = failure
+          ? { failure }
+          : { [kind]: { version: { hlc: String(HLC) }, ...(request.get && { value: this.value }) } };
         call.write({ responses: [{ number: request.number, ...answer }] });
       }
     });
@@ -190,7 +226,7 @@ class Mock {
 async function mockRing(t: TestContext, { old = -1 } = {}) {
   const members: object[] = [];
   const current = { stride: 3, owners: [0, 1, 2] };
-  const layout = { kind: "KIND_STORE", ringId: Buffer.from("ring"), epoch: 5, segments: 1, members, current };
+  const layout = { ...LAYOUT, members, current };
   const nodes = range(3, () => new Mock());
   for (const [at, node] of nodes.entries()) {
     node.takesWindows = at !== old;
@@ -201,6 +237,16 @@ async function mockRing(t: TestContext, { old = -1 } = {}) {
   t.after(() => client.close());
   await client.increment("a");
   return { nodes, client };
+}
+
+/** The only node of a ring, and a client that needs more than two seconds for a value from it. */
+async function behindSlowLink(t: TestContext) {
+  const [node, relay] = [new Mock(), await Relay.to(t)];
+  await node.start(t, { ...LAYOUT, members: [{ address: relay.address }], current: { stride: 1, owners: [0] } });
+  [node.value, relay.target, relay.isSlow] = [LARGE, node.address, true];
+  const client = new Client({ peers: relay.address, timeoutMs: 60_000 });
+  t.after(() => client.close());
+  return { node, client };
 }
 
 function repeatOf({ window }: any): object {
@@ -307,5 +353,33 @@ describe("the client", () => {
     assert.ok(await client.get("a"));
     await client.put("a", "", { consistency: "one" });
     assert.equal(nodes[0].requests.length, 2);
+  });
+
+  test("sends a read only once while its answer arrives", async (t) => {
+    const { node, client } = await behindSlowLink(t);
+    const { mock }: any = t.mock.method(Liveness.prototype, "tick");
+    const reading = client.get("a");
+    await until(() => node.requests.length && mock.calls.at(-1)?.arguments[1].isDownloading);
+    // The read has now used more than the share of its time that is for one node.
+    const { now } = clock;
+    t.mock.method(clock, "now", () => now() + node.requests[0].timeoutMs);
+    assert.ok(LARGE.equals((await reading)!.value));
+    assert.equal(node.requests.length, 1);
+  });
+
+  test("goes on with a scan while a page arrives", async (t) => {
+    const { client } = await behindSlowLink(t);
+    const { setTimeout } = timers;
+    t.mock.method(timers, "setTimeout", (work: unknown, ms: number, ...rest: unknown[]) =>
+      setTimeout(work, ms === 15_000 ? 2000 : ms, ...rest),
+    );
+    assert.equal((await collect(client.scan())).length, 1);
+  });
+
+  test("reports a large request until it ends", async (t) => {
+    const { client } = await mockRing(t);
+    const mocks = ["sent", "ended"].map((name) => t.mock.method(Liveness.prototype, name).mock);
+    await client.put("a", LARGE);
+    for (const { calls } of mocks) assert.deepEqual(calls[0].arguments, [LARGE.length]);
   });
 });

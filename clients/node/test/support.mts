@@ -7,6 +7,7 @@ import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
 import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { createInterface } from "node:readline";
+import { Readable } from "node:stream";
 import type { TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
@@ -95,6 +96,8 @@ export class Relay {
   target: string | undefined;
   /** If set, the relay stops forwarding the answers on a connection once the client has sent this text. */
   muteAfter: string | undefined;
+  /** Whether new connections carry only 400 kB of answers a second. */
+  isSlow = false;
   readonly #sockets: Socket[] = [];
 
   static async to(scope: Scope, target?: string): Promise<Relay> {
@@ -128,7 +131,14 @@ export class Relay {
     const far = connect(Number(port), host).setNoDelay();
     this.#sockets.push(far.on("error", () => near.destroy()));
     near.on("data", (data) => this.muteAfter && data.includes(this.muteAfter) && far.unpipe(near));
-    near.pipe(far).pipe(near);
+    near.pipe(far);
+    (this.isSlow ? Readable.from(trickle(far)).on("error", () => {}) : far).pipe(near);
+  }
+}
+
+async function* trickle(source: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
+  for await (const data of source) {
+    for (let at = 0; at < data.length; at += 4000) yield await sleep(10, data.subarray(at, at + 4000));
   }
 }
 

@@ -2,6 +2,7 @@
 
 import socket
 import threading
+import time
 from contextlib import suppress
 
 
@@ -14,6 +15,7 @@ class Proxy:
         # While this is clear, the proxy holds all bytes back.
         self.delivers = threading.Event()
         self.delivers.set()
+        self.is_slow = False  # Whether it forwards only 400 kB a second.
         self._listener = socket.create_server((host, 0))
         self.address = f"{host}:{self._listener.getsockname()[1]}"
         self._sockets: list[socket.socket] = []
@@ -51,7 +53,9 @@ class Proxy:
     def _copy(self, source: socket.socket, sink: socket.socket) -> None:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while data := source.recv(1 << 16):
+            while data := source.recv(4000 if self.is_slow else 1 << 16):
+                if self.is_slow:
+                    time.sleep(0.01)
                 self.delivers.wait()
                 if (trigger := self.drop_answers_after) and trigger in data:
                     self._deaf.add(source)

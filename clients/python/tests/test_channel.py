@@ -170,6 +170,32 @@ async def test_answer_may_arrive_byte_by_byte():
 
 
 @in_loop
+async def test_part_of_an_answer_is_a_sign_of_life_but_frames_of_a_proxy_are_not():
+    server, heard = Server(), []
+    server.channel.on_heard = lambda: heard.append(server.channel.is_downloading)
+    asking = await server.asked()
+    server.send(frames.WindowUpdateFrame(1, 3).serialize() + frames.PingFrame(0).serialize())
+    assert heard == []
+    server.send(head() + data(BODY)[:-1])
+    assert heard == [True]
+    server.send(BODY[-1:] + status())
+    assert await asking == APPLE
+
+
+@in_loop
+async def test_only_a_probe_outlasts_its_timeout_while_bytes_arrive(monkeypatch):
+    server, now = Server(), 0
+    monkeypatch.setattr(channels, "monotonic", lambda: now)
+    server.channel.call("/call", Message, APPLE)
+    server.send(head() + data(BODY[:-1]))
+    probe = asyncio.create_task(server.channel.unary("/call", Message, APPLE, 0.01, is_probe=True))
+    assert "DEADLINE_EXCEEDED" in await failure(await server.asked(timeout=0.02))
+    assert not probe.done()
+    now = 1
+    assert "DEADLINE_EXCEEDED" in await failure(probe)
+
+
+@in_loop
 async def test_damaged_answers_raise_nothing_but_rpc_errors():
     choose, failed = random.Random(0), 0
     for _ in range(2000):

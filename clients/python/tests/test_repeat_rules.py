@@ -107,3 +107,23 @@ def test_slow_answer_raises_the_limit_for_a_while(took: float, limit: float) -> 
     liveness.answered(10.5 - took, 10.5)
     liveness.answered(10.6, 10.6)
     assert [liveness.limit(now) for now in (10.7, 11.5, 12.5)] == pytest.approx([limit, limit, 0.15])
+
+
+@pytest.mark.parametrize(("request_bytes", "limit"), [(32 << 10, 0.15), (1 << 20, 1)])
+def test_large_request_raises_the_limit_once_the_node_has_sent_something(request_bytes: int, limit: float) -> None:
+    liveness = Liveness()
+    liveness.sent(request_bytes)
+    assert liveness.limit(10) == 0.15
+    liveness.heard(10)
+    assert liveness.limit(10) == limit
+    liveness.ended(request_bytes)
+    assert liveness.limit(10) == 0.15
+
+
+@pytest.mark.parametrize(("ticks", "is_silent"), [(38, False), (42, True)])
+def test_download_may_stall_for_a_second(ticks: int, is_silent: bool) -> None:
+    liveness = Liveness()
+    liveness.begin(10)
+    for tick in range(ticks):
+        liveness.tick(10 + tick * TICK, is_downloading=True)
+    assert liveness.is_silent == is_silent

@@ -1,18 +1,22 @@
-"""What the client sends when a node fails. The nodes are mocks, so that each test decides their answers."""
+"""What the client sends when a node fails or is slow. The nodes are mocks, so that each test decides their answers."""
 
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any
 
 import grpc
 import pytest
-from rings import TIMEOUT, wait_until
+from proxy import Proxy
+from rings import TIMEOUT, value, wait_until
 from test_repeat_rules import HLC, NOT_MET, OVERLOADED, REFUSED, UNKNOWN
 
 from thrifty import Client, ConditionNotMetError, ExhaustedError, OutcomeUnknownError, Put
 from thrifty.location.v1 import location_pb2 as location
 from thrifty.store.v1 import store_pb2 as pb
+
+LARGE = bytes(1 << 20)
 
 
 class Mock:
@@ -22,14 +26,16 @@ class Mock:
         self.takes_windows = True
         self.script: list[Callable[[grpc.ServicerContext], pb.Failure | None]] = []
         self.requests: list[pb.PipelinedRequest] = []
+        self.value = b""  # Of all keys.
         self.runs = threading.Event()
         self.runs.set()
-        self._layout = layout
+        self.layout = layout
         get_layout: Any = grpc.unary_unary_rpc_method_handler(self._get_layout)
         pipeline: Any = grpc.stream_stream_rpc_method_handler(self._pipeline)
+        scan: Any = grpc.unary_stream_rpc_method_handler(self._scan)
         handlers = [
             grpc.method_handlers_generic_handler("thrifty.location.v1.LocationService", {"GetLayout": get_layout}),
-            grpc.method_handlers_generic_handler("thrifty.store.v1.StoreService", {"Pipeline": pipeline}),
+            grpc.method_handlers_generic_handler("thrifty.store.v1.StoreService", {"Pipeline": pipeline, "Scan": scan}),
         ]
         self.server = grpc.server(ThreadPoolExecutor(16), handlers)
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
@@ -41,11 +47,15 @@ class Mock:
 
     def _get_layout(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         self.runs.wait()
-        return location.GetLayoutResponse(layout=self._layout, epoch=self._layout.epoch).SerializeToString()
+        return location.GetLayoutResponse(layout=self.layout, epoch=self.layout.epoch).SerializeToString()
+
+    def _scan(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
+        yield pb.ScanResponse(items=[pb.ScanItem(key=b"a", value=self.value)]).SerializeToString()
 
     def _pipeline(self, frames: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         context.send_initial_metadata((("thrifty-windows" if self.takes_windows else "other", "1"),))
         for frame in frames:
+            yield pb.PipelineResponse(age_us=1).SerializeToString()  # As during a slow upload.
             for request in pb.PipelineRequest.FromString(frame).requests:
                 self.requests.append(request)
                 response = pb.PipelinedResponse(number=request.number)
@@ -53,6 +63,8 @@ class Mock:
                     response.failure.CopyFrom(failure)
                 else:
                     getattr(response, str(request.WhichOneof("request"))).version.hlc = HLC
+                    if request.HasField("get"):
+                        response.get.value = self.value
                 yield pb.PipelineResponse(responses=[response]).SerializeToString()
 
 
@@ -79,6 +91,14 @@ def client(nodes: list[Mock], monkeypatch: pytest.MonkeyPatch) -> Iterator[Clien
     monkeypatch.setattr("thrifty._core.ring.HEAD_START", TIMEOUT)
     monkeypatch.setattr("thrifty._core.repeats.MIN_SILENCE", 1.0)
     with Client(nodes[0].address, timeout=TIMEOUT) as client:
+        yield client
+
+
+@pytest.fixture
+def behind_slow_link(nodes: list[Mock], client: Client) -> Iterator[Client]:
+    """A client that needs more than two seconds for a value from the first owner. The others have empty values."""
+    with closing(Proxy("127.0.0.1", nodes[0].address)) as proxy:
+        proxy.is_slow, nodes[0].value, nodes[0].layout.members[0].address = True, LARGE, proxy.address
         yield client
 
 
@@ -199,3 +219,28 @@ def test_read_and_later_requests_leave_a_silent_node(client: Client, nodes: list
     assert client.get("a")
     client.put("a", "", consistency="one")
     assert sum(len(node.requests) for node in nodes[1:]) == 2
+
+
+def test_read_stays_with_its_node_while_the_answer_arrives(
+    behind_slow_link: Client, nodes: list[Mock], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("thrifty._core.exchange.READ_SHARE", 2 / TIMEOUT)
+    assert value(behind_slow_link, "a") == LARGE
+    assert [len(node.requests) for node in nodes] == [1, 0, 0]
+    assert behind_slow_link._ring._nodes[nodes[0].layout.members[0].address].pipeline.is_open
+
+
+def test_scan_stays_with_its_node_while_a_page_arrives(
+    behind_slow_link: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("thrifty._core.streams.STALLED", 1.0)
+    behind_slow_link.put("a", "")  # That brings the layout.
+    assert [found.value for found in behind_slow_link.scan()] == [LARGE]
+
+
+def test_pipeline_reports_a_large_request_until_it_ends(client: Client, nodes: list[Mock]) -> None:
+    client.put("a", "")
+    liveness, states = client._ring._nodes[nodes[0].address].pipeline._liveness, []
+    nodes[0].script = [lambda _: states.append(wait_until(lambda: liveness._is_uploading))]
+    client.put("a", LARGE)
+    assert (states, liveness._is_uploading) == ([True], False)

@@ -5,8 +5,10 @@
 
 import * as grpc from "@grpc/grpc-js";
 import { setMaxListeners } from "node:events";
+import type { Socket } from "node:net";
 import { type ThriftyError, UnavailableError } from "../errors";
 import { clearInterval, clearTimeout, setImmediate, setInterval, setTimeout } from "../timers";
+import * as clock from "./clock";
 import { probe } from "./probe";
 import * as pb from "./protocol";
 import { CallError, type CallStatus, refusal } from "./status";
@@ -22,7 +24,13 @@ const HANG_TICKS = 4;
 /** After this many silent ticks, the client pings the node. */
 const PING_TICKS = 2;
 
-/** A scan or watch has failed after this time without a message. Three heartbeats are missing then. */
+/**
+ * The least bytes between two checks that count as a part of an answer. That is less than a full packet, and more than
+ * the window updates that a proxy sends by itself, also while its node hangs.
+ */
+const MIN_DOWNLOAD_BYTES = 512;
+
+/** A scan or watch has failed after this time without a message or a part of one. Three heartbeats are missing then. */
 const STREAM_TIMEOUT_MS = 15_000;
 
 /** A node sends no layout to a client that claims this epoch. */
@@ -51,6 +59,11 @@ export class Connection {
   readonly #grpc: grpc.Client;
   readonly #metadata = new grpc.Metadata();
   readonly #token: string | undefined;
+  readonly #listeners: (() => void)[] = [];
+  #socket: Socket | undefined;
+  #checkedBytes = 0;
+  #isDownloading = false;
+  #downloadedAt = -Infinity;
   #ringId = "";
   #calls = 0;
   #silentTicks = 0;
@@ -87,7 +100,8 @@ export class Connection {
   ) {
     const { createFromSecureContext, createInsecure } = grpc.credentials;
     const credentials = identity ? createFromSecureContext(identity.secureContext) : createInsecure();
-    this.#grpc = new grpc.Client(target, credentials, {
+    const observed = observeSocket(credentials, (socket) => (this.#socket = socket));
+    this.#grpc = new grpc.Client(target, observed, {
       ...CHANNEL_OPTIONS,
       "grpc.default_authority": address,
       "grpc.ssl_target_name_override": identity?.servername,
@@ -96,6 +110,26 @@ export class Connection {
     if (this.#token) this.#metadata.set("authorization", `Bearer ${this.#token}`);
     setMaxListeners(0, this.closed);
     settings.closed.addEventListener("abort", this.#closeWithClient);
+  }
+
+  /** Whether a message has arrived only in part, as of the last `checkDownload`. */
+  get isDownloading(): boolean {
+    return this.#isDownloading;
+  }
+
+  /** Calls `listener` at each sign that the node is alive. */
+  onHeard(listener: () => void): void {
+    this.#listeners.push(listener);
+  }
+
+  /** Looks for a part of an answer. grpc-js reports only whole messages, and the socket has no event for its bytes. */
+  checkDownload(): void {
+    const checkedBytes = this.#checkedBytes;
+    this.#checkedBytes = this.#socket?.bytesRead ?? 0;
+    if (this.#checkedBytes - checkedBytes < MIN_DOWNLOAD_BYTES) return;
+    this.#heard();
+    this.#isDownloading = true;
+    this.#downloadedAt = clock.now();
   }
 
   /** Cancels all calls except the pipeline, whose writes may still get their answers. */
@@ -122,7 +156,8 @@ export class Connection {
 
   /** Resolves when the node has answered, even with an error, or when the connection has closed. */
   ping(): Promise<void> {
-    return this.view(LAST_EPOCH).then(this.#heard, this.#heard);
+    const ended = () => (this.closed.aborted ? undefined : this.#heard());
+    return this.view(LAST_EPOCH).then(ended, ended);
   }
 
   /** Starts a pipeline. The caller has to end it after the connection has closed. */
@@ -164,7 +199,7 @@ export class Connection {
     return refusal(code, details) ?? new CallError(this.address, { code, details });
   }
 
-  /** Starts a call, and reads it. It fails after `timeoutMs` without a message, or with the reason of the signal. */
+  /** Starts a call, and reads it. It fails after `timeoutMs` without progress, or with the reason of the signal. */
   async *#messages<A>(
     start: () => grpc.ClientReadableStream<A>,
     signal: AbortSignal | undefined,
@@ -174,7 +209,8 @@ export class Connection {
     for (const each of signals) each.throwIfAborted();
     const call = start();
     this.#track(call, signals);
-    const startTimer = () => (timeoutMs ? setTimeout(() => call.cancel(), timeoutMs) : undefined);
+    const expire = () => (clock.now() - this.#downloadedAt < hangMs(this.settings) ? timer?.refresh() : call.cancel());
+    const startTimer = (): NodeJS.Timeout | undefined => (timeoutMs ? setTimeout(expire, timeoutMs) : undefined);
     let timer = startTimer();
     try {
       for await (const message of call) {
@@ -217,11 +253,18 @@ export class Connection {
 
   #tick(): void {
     this.#silentTicks++;
+    this.checkDownload();
     if (this.#silentTicks === PING_TICKS) void this.ping();
     if (this.#silentTicks === HANG_TICKS) this.close(`${this.address} does not answer`);
   }
 
-  readonly #heard = () => void (this.#silentTicks = 0);
+  readonly #heard = () => {
+    this.#silentTicks = 0;
+    this.#checkedBytes = this.#socket?.bytesRead ?? 0;
+    this.#isDownloading = false;
+    for (const listener of this.#listeners) listener();
+  };
+
   readonly #closeWithClient = () => this.close();
 }
 
@@ -229,6 +272,24 @@ export class Connection {
 export type Opened<Q> = (send: (request: Q) => void) => void;
 
 export type StreamMethod<Q, A> = Pick<grpc.MethodDefinition<Q, A>, "path" | "requestSerialize" | "responseDeserialize">;
+
+/** The same credentials, which also pass each TCP socket to `opened`. grpc-js offers no other access to it. */
+function observeSocket(
+  credentials: grpc.ChannelCredentials,
+  opened: (socket: Socket) => void,
+): grpc.ChannelCredentials {
+  const observed: grpc.ChannelCredentials = Object.create(credentials);
+  observed._createSecureConnector = (...args) => {
+    const connector = credentials._createSecureConnector(...args);
+    const connect = connector.connect.bind(connector);
+    connector.connect = (socket) => {
+      opened(socket);
+      return connect(socket);
+    };
+    return connector;
+  };
+  return observed;
+}
 
 function hangMs({ timeoutMs }: Settings): number {
   return Math.min(Math.max(timeoutMs / 2, MIN_HANG_MS), MAX_HANG_MS);

@@ -5,6 +5,7 @@
 // shows that it is alive, and until they fit into the memory that the node grants to a connection.
 //
 // While requests wait, one timer checks whether the node is silent. The pipeline only reports that to their callers.
+// Any bytes of an answer show that it is alive. During a slow upload, a node sends empty messages for that purpose.
 //
 // nginx counts a whole stream as one request body, and cuts it at its limit. So behind nginx, the pipeline goes on with
 // a new stream before that limit. The old stream stays open until its requests have ended.
@@ -161,6 +162,7 @@ export class Pipeline {
 
   constructor(readonly connection: Connection) {
     connection.closed.addEventListener("abort", () => this.#drain(connection.closed.reason));
+    connection.onHeard(() => this.#liveness.heard(clock.now()));
   }
 
   get isSilent(): boolean {
@@ -198,14 +200,12 @@ export class Pipeline {
     stream.call.on("metadata", (metadata) => {
       stream.age = { us: 0, heardAt: performance.now() };
       stream.takesWindows = metadata.get(WINDOWS_HEADER).length > 0;
-      this.#liveness.heard(clock.now());
       if (NGINX.test(String(metadata.get("server")))) stream.writtenBytes = 0;
       this.#flushSoon();
     });
     stream.call.on("data", ({ responses, ageUs }: pb.PipelineResponse) => {
       stream.age = { us: Number(ageUs), heardAt: performance.now() };
       const now = clock.now();
-      this.#liveness.heard(now);
       responses.forEach((response) => this.#receive(response, now));
     });
     stream.call.on("status", (ended: StatusObject) => {
@@ -263,6 +263,7 @@ export class Pipeline {
       this.#sent.set(number, { attempt, stream, bytes, sentAt: now, expiresAt: now + timeoutMs });
       stream.waiting++;
       this.#sentBytes += bytes;
+      this.#liveness.sent(uploadBytes(request));
       const time = performance.now();
       const deadlineUs = age.us + Math.floor((time - age.heardAt + timeoutMs) * CLOCK_RATE * 1000);
       // nginx would cut the stream of each repeat of a request that is too large for it.
@@ -276,10 +277,9 @@ export class Pipeline {
   }
 
   #valueBytes(request: pb.Request): number {
-    if (request.kind === "put") return request.value?.length ?? 0;
     const readBytes = Math.max(this.#readBytes, MIN_READ_BYTES);
     if (request.kind === "transact") return Math.min(request.bytes + request.gets * readBytes, pb.MAX_MESSAGE_BYTES);
-    return request.kind === "get" ? readBytes : 0;
+    return request.kind === "get" ? readBytes : uploadBytes(request);
   }
 
   /** Time in the queue doesn't count while the node makes progress. So a burst of requests doesn't time out. */
@@ -320,6 +320,7 @@ export class Pipeline {
     const sent = this.#sent.get(number);
     this.#sent.delete(number);
     this.#sentBytes -= sent?.bytes ?? 0;
+    if (sent) this.#liveness.ended(uploadBytes(sent.attempt.request));
     if (sent && --sent.stream.waiting === 0 && sent.stream !== this.#stream) sent.stream.call.cancel();
     this.#flushSoon();
     return sent;
@@ -333,8 +334,10 @@ export class Pipeline {
 
   #sweep(): void {
     const now = clock.now();
+    // While a large answer arrives, a read may take all its time. Another node would have to begin again.
+    const hasDownloaded = this.#liveness.hasDownloadedLately(now);
     for (const [number, { attempt, expiresAt }] of this.#sent) {
-      if (now < expiresAt) continue;
+      if (now < (hasDownloaded ? attempt.schedule.deadline : expiresAt)) continue;
       this.#cancel(number);
       attempt.reject(unanswered(attempt.request, `${this.connection.address} did not answer in time`));
     }
@@ -345,7 +348,8 @@ export class Pipeline {
   #tick(): void {
     if (this.#isIdle) return;
     const wasSilent = this.isSilent;
-    this.#liveness.tick(clock.now());
+    this.connection.checkDownload();
+    this.#liveness.tick(clock.now(), { isDownloading: this.connection.isDownloading });
     if (this.#liveness.needsPing && !this.#isPinging) void this.#ping();
     if (wasSilent || !this.isSilent) return;
     const attempts = [...this.#queued, ...Array.from(this.#sent.values(), ({ attempt }) => attempt)];
@@ -355,9 +359,7 @@ export class Pipeline {
   async #ping(): Promise<void> {
     this.#isPinging = true;
     await this.connection.ping();
-    if (this.connection.closed.aborted) return;
-    this.#isPinging = false;
-    this.#liveness.heard(clock.now());
+    if (!this.connection.closed.aborted) this.#isPinging = false;
   }
 
   /** Fails the requests that may go to another node. Writes that were sent keep waiting for their answers. */
@@ -386,6 +388,11 @@ export class Pipeline {
 /** An idle stream ends soon, unless the process is suspended. A NAT may forget the connection meanwhile. */
 function isStale({ age }: Stream): boolean {
   return age !== undefined && performance.now() - age.heardAt > TRUSTED_MS;
+}
+
+function uploadBytes(request: pb.Request): number {
+  if (request.kind === "put") return request.value?.length ?? 0;
+  return request.kind === "transact" ? request.bytes : 0;
 }
 
 function bodyOf({ request, coordinateHere, window }: Attempt): pb.Request {

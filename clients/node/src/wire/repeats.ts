@@ -26,6 +26,12 @@ const SILENCE_FACTOR = 2;
 const MIN_SILENCE_MS = 150;
 const MAX_SILENCE_MS = 1000;
 
+/**
+ * While a larger request or a part of an answer is under way, the upper bound applies. Such transfers fill the queue of
+ * a slow link, and TCP stalls for a moment when that queue drops a packet.
+ */
+const LARGE_REQUEST_BYTES = 32 << 10;
+
 /** An answer counts as recent for one to two such periods. */
 const PERIOD_MS = 1000;
 
@@ -166,11 +172,20 @@ export class Liveness {
   #period = 0;
   #slowestMs = 0;
   #slowestBeforeMs = 0;
+  #largeRequests = 0;
+  /** Whether the node has sent anything while a large request waits. */
+  #isUploading = false;
+  #downloadedAt = -Infinity;
 
   limitMs(now: number): number {
     this.#advance(now);
+    if (this.#isUploading) return MAX_SILENCE_MS;
     const slowestMs = Math.max(this.#slowestMs, this.#slowestBeforeMs);
     return Math.min(Math.max(MIN_SILENCE_MS, SILENCE_FACTOR * slowestMs), MAX_SILENCE_MS);
+  }
+
+  hasDownloadedLately(now: number): boolean {
+    return now - this.#downloadedAt < MAX_SILENCE_MS;
   }
 
   /** A request begins to wait, and no other one does. */
@@ -179,8 +194,18 @@ export class Liveness {
     this.#countedAt = now;
   }
 
+  sent(requestBytes: number): void {
+    if (requestBytes > LARGE_REQUEST_BYTES) this.#largeRequests++;
+  }
+
+  /** A request that was sent no longer waits. */
+  ended(requestBytes: number): void {
+    if (requestBytes > LARGE_REQUEST_BYTES && --this.#largeRequests === 0) this.#isUploading = false;
+  }
+
   heard(now: number): void {
     this.isSilent = this.needsPing = false;
+    this.#isUploading = this.#largeRequests > 0;
     this.begin(now);
   }
 
@@ -189,11 +214,12 @@ export class Liveness {
     this.#slowestMs = Math.max(this.#slowestMs, now - sentAt);
   }
 
-  tick(now: number): void {
+  tick(now: number, { isDownloading = false } = {}): void {
+    if (isDownloading) this.#downloadedAt = now;
     // A late tick means that the client itself was blocked, so it could not have heard the node.
     this.#quietMs += Math.min(now - this.#countedAt, 2 * TICK_MS);
     this.#countedAt = now;
-    const limitMs = this.limitMs(now);
+    const limitMs = isDownloading ? MAX_SILENCE_MS : this.limitMs(now);
     this.needsPing ||= this.#quietMs >= limitMs / 2;
     this.isSilent ||= this.#quietMs >= limitMs;
   }

@@ -1,6 +1,7 @@
 """One gRPC call: it turns messages into bytes and back. Its channel carries the bytes."""
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Generic, TypeVar
 from urllib.parse import unquote
@@ -33,6 +34,7 @@ class Call(Generic[T]):
         self.ends_after_unsent = False
         self.was_sent = asyncio.Event()
         self.unacknowledged = 0  # The received bytes that still count against the windows.
+        self.heard_at = -math.inf  # When the last bytes of its answer arrived.
         self._flush = flush
         self._response = response
         self._headers: dict[str, str] | None = None
@@ -78,6 +80,10 @@ class Call(Generic[T]):
     def wants_data(self) -> bool:
         """Otherwise the reader is behind, and the node has to wait for it."""
         return not self._readable.is_set()
+
+    @property
+    def has_unread_bytes(self) -> bool:
+        return bool(self._received)
 
     def __aiter__(self) -> "Call[T]":
         return self

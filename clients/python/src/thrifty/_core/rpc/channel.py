@@ -22,6 +22,7 @@ from h2.exceptions import H2Error, StreamClosedError
 from h2.settings import SettingCodes, Settings
 
 from ..._settings import Tls
+from ..clock import monotonic
 from .call import Call, encoded
 from .status import RpcError, StatusCode
 
@@ -33,8 +34,9 @@ MAX_FRAME_BYTES = 256 << 10
 # The most bytes that wait for a server which doesn't read. That is well above what a pipeline has in progress.
 MAX_BUFFERED_BYTES = 64 << 20
 
-# A frame begins with three bytes for its length, and one for its type.
+# A frame begins with three bytes for its length, one for its type, one for flags, and four for its stream.
 FRAME_HEADER_BYTES = 9
+DATA = 0
 GOAWAY = 7
 
 # The value of SO_LINGER: whether it is on, and its seconds.
@@ -46,6 +48,7 @@ T = TypeVar("T", bound=Message)
 class Channel(asyncio.Protocol):
     def __init__(self, address: str, tls: Tls | None) -> None:
         self.on_goaway: Callable[[], None] = lambda: None  # The calls go on, but there can be no new ones.
+        self.on_heard: Callable[[], None] = lambda: None  # Bytes of an answer have arrived.
         self._headers = [
             (":method", "POST"),
             (":scheme", "https" if tls else "http"),
@@ -58,9 +61,15 @@ class Channel(asyncio.Protocol):
         self._calls: dict[int, Call[Any]] = {}
         self._queued: dict[Call[Any], None] = {}  # The calls beyond the server's limit of streams, in their order.
         self._received = bytearray()
+        self._heard_at = -math.inf
         self._transport: asyncio.Transport | None = None
         self._handshake_ended = asyncio.Event()
         self._why_ended = ""  # Why there can be no new calls.
+
+    @property
+    def is_downloading(self) -> bool:
+        """Whether a message has arrived only in part, provided that the readers have taken all whole ones."""
+        return bool(self._received) or any(call.has_unread_bytes for call in self._calls.values())
 
     async def handshake(self) -> None:
         """Waits for the server's settings. A process that hangs accepts connections, but doesn't send these."""
@@ -82,9 +91,21 @@ class Channel(asyncio.Protocol):
             self._flush()
         return call
 
-    async def unary(self, path: str, response: type[T], request: Message, timeout: float) -> T:
+    async def unary(
+        self, path: str, response: type[T], request: Message, timeout: float, *, is_probe: bool = False
+    ) -> T:
+        """A probe tests whether the node hangs. So its timeout starts again whenever bytes of any answer arrive."""
+        timer: asyncio.TimerHandle
+
+        def expire() -> None:
+            nonlocal timer
+            if is_probe and (left := self._heard_at + timeout - monotonic()) > 0:
+                timer = asyncio.get_running_loop().call_later(left, expire)
+            else:
+                call.end(StatusCode.DEADLINE_EXCEEDED, "no answer")
+
         call = self.call(path, response, request, [("grpc-timeout", f"{max(1, math.ceil(timeout * 1000))}m")])
-        timer = asyncio.get_running_loop().call_later(timeout, call.end, StatusCode.DEADLINE_EXCEEDED, "no answer")
+        timer = asyncio.get_running_loop().call_later(timeout, expire)
         try:
             answer = await anext(call, None)
             if answer is None or await anext(call, None) is not None:
@@ -116,6 +137,9 @@ class Channel(asyncio.Protocol):
         received += data
         while self._transport and len(received) >= FRAME_HEADER_BYTES:
             end = FRAME_HEADER_BYTES + int.from_bytes(received[:3], "big")
+            # A proxy sends frames of other types by itself, also while its node hangs.
+            if received[3] == DATA:
+                self._heard(int.from_bytes(received[5:FRAME_HEADER_BYTES], "big"))
             if end > FRAME_HEADER_BYTES + MAX_FRAME_BYTES:
                 self.close("the answer is not HTTP/2: check the port, and whether it needs TLS")
             elif len(received) < end:
@@ -124,6 +148,12 @@ class Channel(asyncio.Protocol):
                 self._receive(bytes(memoryview(received)[:end]))
                 del received[:end]
         self._flush()
+
+    def _heard(self, stream_id: int) -> None:
+        self._heard_at = monotonic()
+        if call := self._calls.get(stream_id):
+            call.heard_at = self._heard_at
+        self.on_heard()
 
     def _receive(self, frame: bytes) -> None:
         # At a GOAWAY, h2 would end all streams at once. But a node that stops still answers on them.
