@@ -16,6 +16,7 @@ from thrifty._core.clock import monotonic
 from thrifty._core.rpc import channel as channels
 from thrifty._core.rpc.call import encoded
 from thrifty._core.rpc.dial import dial
+from thrifty._core.rpc.names import resolve
 from thrifty._core.rpc.status import RpcError, StatusCode
 from thrifty.store.v1.store_pb2 import GetResponse as Message
 
@@ -318,4 +319,4 @@ async def test_dial_says_why_another_kind_of_server_is_useless(greeting, expecte
 
     async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        assert expected in await failure(dial(address, None, monotonic() + TIMEOUT))
+        assert expected in await failure(dial(address, await resolve(address), None, monotonic() + TIMEOUT))

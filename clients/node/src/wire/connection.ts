@@ -9,6 +9,7 @@ import type { Socket } from "node:net";
 import { type ThriftyError, UnavailableError } from "../errors";
 import { clearInterval, clearTimeout, setImmediate, setInterval, setTimeout } from "../timers";
 import * as clock from "./clock";
+import * as names from "./names";
 import { probe } from "./probe";
 import * as pb from "./protocol";
 import { CallError, type CallStatus, refusal } from "./status";
@@ -147,8 +148,9 @@ export class Connection {
       const { path, requestSerialize: encode, responseDeserialize: decode } = pb.location.GetLayout;
       const request = { haveEpoch: String(haveEpoch) };
       const call = this.#grpc.makeUnaryRequest(path, encode, decode, request, this.#metadata, (error, view) => {
-        if (error) reject(this.errorOf(error));
-        else resolve(view!);
+        if (error) return reject(this.errorOf(error));
+        names.confirm(this.address);
+        resolve(view!);
       });
       this.#track(call, [this.closed]);
     });

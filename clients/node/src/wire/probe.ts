@@ -1,10 +1,9 @@
-import { ADDRCONFIG } from "node:dns";
-import { lookup } from "node:dns/promises";
 import { once, setMaxListeners } from "node:events";
 import * as net from "node:net";
 import * as tls from "node:tls";
 import { UnavailableError } from "../errors";
 import { clearTimeout, setTimeout, sleep } from "../timers";
+import { resolve } from "./names";
 import type { Identity } from "./tls";
 
 /** How a client begins HTTP/2: a fixed text, and an empty SETTINGS frame. */
@@ -20,6 +19,8 @@ const NEXT_AFTER_MS = 200;
  * node, would keep the process alive for minutes. So it only gets addresses that have just answered.
  *
  * Of the addresses of a name, it takes the first one that answers. A node that hangs still accepts connections.
+ *
+ * The timeout begins when the name is resolved.
  */
 export async function probe(
   address: string,
@@ -27,18 +28,18 @@ export async function probe(
   timeoutMs: number,
   signal: AbortSignal,
 ): Promise<string> {
-  const colon = address.lastIndexOf(":");
-  const host = address.slice(0, colon).replace(/^\[|\]$/g, "");
-  const port = Number(address.slice(colon + 1));
+  const port = Number(address.slice(address.lastIndexOf(":") + 1));
   const ending = new AbortController();
   const end = () => ending.abort(new Error("it does not answer"));
-  const timer = setTimeout(end, timeoutMs);
+  let timer: NodeJS.Timeout | undefined;
   signal.addEventListener("abort", end);
   setMaxListeners(0, ending.signal);
   try {
     signal.throwIfAborted();
     const timedOut = once(ending.signal, "abort").then(() => Promise.reject(ending.signal.reason));
-    const ip = await Promise.race([firstAnswering(host, port, identity, ending.signal), timedOut]);
+    const ips = await Promise.race([resolve(address), timedOut]);
+    timer = setTimeout(end, timeoutMs);
+    const ip = await Promise.race([firstAnswering(ips, port, identity, ending.signal), timedOut]);
     return net.isIPv6(ip) ? `ipv6:[${ip}]:${port}` : `ipv4:${ip}:${port}`;
   } catch (cause) {
     throw new UnavailableError(`can't connect to ${address}: ${explain(cause as NodeJS.ErrnoException)}`, { cause });
@@ -50,13 +51,13 @@ export async function probe(
 }
 
 async function firstAnswering(
-  host: string,
+  ips: string[],
   port: number,
   identity: Identity | undefined,
   signal: AbortSignal,
 ): Promise<string> {
   let turn: Promise<unknown> = Promise.resolve();
-  const attempts = (await lookup(host, { all: true, hints: ADDRCONFIG })).map(({ address }) => {
+  const attempts = ips.map((address) => {
     const attempt = turn.then(() => greet(address, port, identity, signal)).then(() => address);
     const headStart = () => sleep(NEXT_AFTER_MS, undefined, { signal });
     turn = turn.then(() => Promise.race([attempt, headStart()])).catch(() => {});

@@ -6,5 +6,6 @@ proxy that reloads would leave writes with an unknown outcome.
 - status: how a call has ended
 - call: the messages of one call
 - channel: the HTTP/2 connection that carries the calls
-- dial: from an address to a channel
+- names: from a host name to its addresses
+- dial: from these addresses to a channel
 """

@@ -1,16 +1,13 @@
 """Opens a channel. Of the addresses of a host name, it takes the first one that answers."""
 
 import asyncio
-import socket
 import ssl
-from concurrent.futures import Future
-from contextlib import suppress
-from typing import Any, TypeAlias
 
 from ..._settings import Tls
 from ..clock import monotonic
 from ..loop import running_loop
 from .channel import Channel
+from .names import Target
 from .status import RpcError, StatusCode
 
 # If one address of a name takes longer than this, the next one is tried as well.
@@ -18,13 +15,10 @@ NEXT_AFTER = 0.2
 
 REFUSED = "the connection was refused"
 
-# A family of sockets, and an address in its form.
-Target: TypeAlias = tuple[int, tuple[Any, ...]]
 
-
-async def dial(address: str, tls: Tls | None, deadline: float) -> Channel:
+async def dial(address: str, targets: list[Target], tls: Tls | None, deadline: float) -> Channel:
     """Raises `RpcError`."""
-    targets = await _resolve(address, deadline)
+    targets = list(targets)
     attempts: dict[asyncio.Task[RpcError | None], Channel] = {}
     try:
         while (left := deadline - monotonic()) > 0:
@@ -68,30 +62,3 @@ def _explained(error: Exception) -> str:
         case ssl.SSLError(reason="WRONG_VERSION_NUMBER"):
             return "it doesn't use TLS, so leave out tls and THRIFTY_TLS"
     return str(error) or "the connection has ended"
-
-
-async def _resolve(address: str, deadline: float) -> list[Target]:
-    """asyncio's own resolver would refuse to work in `atexit`, and delay the exit while a name server hangs."""
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
-    for family in socket.AF_INET, socket.AF_INET6:
-        with suppress(OSError):
-            socket.inet_pton(family, host)
-            return [(family, (host, int(port)))]
-    found: Future[list[Target] | str] = Future()
-
-    def look_up() -> None:
-        try:
-            found.set_result([(it[0], it[4]) for it in socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)])
-        except Exception as error:
-            found.set_result(str(error))
-
-    try:
-        running_loop().start_thread("thrifty-dns", look_up)
-    except RuntimeError:  # The interpreter exits, or the system allows no more threads.
-        look_up()
-    await asyncio.wait([asyncio.wrap_future(found)], timeout=deadline - monotonic())
-    targets = found.result() if found.done() else "the name server does not answer"
-    if isinstance(targets, str):
-        raise RpcError(StatusCode.UNAVAILABLE, f"the host name can't be resolved: {targets}")
-    return targets
