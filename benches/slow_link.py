@@ -100,7 +100,9 @@ class Load:
         begun = time.monotonic()
         for number in itertools.count():
             due = begun + number / RATE
-            await asyncio.sleep(due - time.monotonic())
+            # On a busy machine, even a sleep of no time would let the schedule fall behind.
+            if due > time.monotonic():
+                await asyncio.sleep(due - time.monotonic())
             tasks.create_task(self.write(number, due, self.measured or Writes()))
 
     async def write(self, number: int, due: float, results: Writes) -> None:
