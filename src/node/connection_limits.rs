@@ -16,6 +16,7 @@ use crate::location;
 use crate::wire::tls::Holder;
 use bytes::Bytes;
 use futures_util::Stream;
+use socket2::{SockRef, TcpKeepalive};
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::SocketAddr;
@@ -67,11 +68,15 @@ pub trait Listener: Send + 'static {
     }
 }
 
+/// After this time of silence, TCP probes a connection. That keeps it open in a NAT or a load balancer, which often
+/// forget one after a few minutes. If the client has vanished, the connection ends.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+
 impl Listener for TcpListener {
     type Stream = TcpStream;
 
     async fn accept(&self) -> io::Result<TcpStream> {
-        Ok(without_delay(TcpListener::accept(self).await?.0))
+        Ok(configured(TcpListener::accept(self).await?.0))
     }
 
     fn origin(stream: &TcpStream) -> Option<SocketAddr> {
@@ -79,9 +84,10 @@ impl Listener for TcpListener {
     }
 }
 
-/// Otherwise small answers would be delayed.
-fn without_delay(stream: TcpStream) -> TcpStream {
-    let _broken_already = stream.set_nodelay(true);
+/// Sends small answers without delay, and keepalives while the connection is silent.
+pub(super) fn configured(stream: TcpStream) -> TcpStream {
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 4);
+    let _broken_already = stream.set_nodelay(true).and(SockRef::from(&stream).set_tcp_keepalive(&keepalive));
     stream
 }
 
@@ -484,6 +490,13 @@ mod tests {
 
     fn block_on<T>(work: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+    }
+
+    #[tokio::test]
+    async fn an_accepted_connection_sends_keepalives() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        assert!(SockRef::from(&Listener::accept(&listener).await.unwrap()).keepalive().unwrap());
     }
 
     async fn acceptor(most: usize, greeting: Duration) -> (Acceptor<TcpListener>, SocketAddr) {

@@ -155,8 +155,7 @@ impl Listener for Closing {
             return std::future::pending().await;
         };
         stream.set_nonblocking(true)?;
-        stream.set_nodelay(true)?;
-        TcpStream::from_std(stream)
+        TcpStream::from_std(stream).map(super::connection_limits::configured)
     }
 }
 
