@@ -132,6 +132,19 @@ tests:
             exp_annotations:
               summary: The ring a has certificates, but still serves clients without TLS
               description: Its permissions protect no keys. `storectl tls status` names the next step.
+  - name: records don't reach one node
+    interval: 1m
+    input_series:
+      - { series: 'thrifty_links_broken{job="a", instance="1"}', values: 2x5 }
+      - { series: 'thrifty_links_broken{job="a", instance="2"}', values: 0x5 }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ThriftyLinkBroken
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, instance: "1" }
+            exp_annotations:
+              summary: Gossip reaches the node 1, but records don't
+              description: Its copies miss new values, so the next failure can make keys unavailable. Check the MTU and the bandwidth of its link.
   - name: the zone with most members is cut off, and the minority serves every key
     interval: 1m
     input_series:

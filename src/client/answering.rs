@@ -6,9 +6,9 @@
 
 use super::Client;
 use super::calls::{is_denied, made_here, unsent};
-use super::race::first_good;
 use super::routes::Node;
 use crate::core::ring::node::Address;
+use crate::wire::race::first_good;
 use crate::wire::status;
 use parking_lot::Mutex;
 use std::sync::Arc;

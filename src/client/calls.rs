@@ -3,11 +3,12 @@
 use super::Client;
 use super::connection::{Attempt, Connection, wrong_answer};
 use super::find::unusable;
-use super::routes::Node;
+use super::repeat::rules::after_upload;
+use super::routes::{Node, SLOW_MS};
 use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::core::ring::node::Address;
 use crate::core::ring::protocol::CONDITIONAL_WRITES;
-use crate::wire::pipe::FRAME_BYTES;
+use crate::wire::pipe::{FRAME_BYTES, SMALL};
 use crate::wire::status::never_sent;
 use crate::wire::store::{
     BatchRequest, BatchResponse, Consistency, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
@@ -454,6 +455,9 @@ impl Client {
             true => self.ring.windows.open(self.ring.epoch(), self.ring.ms(ready.now)),
             false => None,
         };
+        let (bytes, left_ms) =
+            (call.message.size().saturating_sub(SMALL), (ready.end - ready.now).as_millis() as u64);
+        let window = window.map(|it| Window { ceiling: after_upload(it.ceiling, bytes, left_ms), ..it });
         let is_silent = AtomicBool::new(false);
         let found_silent = || is_silent.store(true, Ordering::Relaxed);
         let mut first = std::pin::pin!(self.send(call, ready, window, bypasses, found_silent));
@@ -521,10 +525,11 @@ impl Client {
         found_silent: impl Fn() + Sync,
     ) -> Result<Q::Answer, Failure> {
         let (node, op, sent_ms) = (ready.node, call.op, self.ring.ms(ready.now));
-        let is_quick = call.message.is_quick();
+        let (is_quick, is_large) = (call.message.is_quick(), call.message.size() > SMALL);
         let can_be_repeated = window.is_some() || (op == Op::Read && is_quick);
         let check = |now| {
-            let again = can_be_repeated.then(|| self.ring.silent_at(node, sent_ms, now))?;
+            let again = can_be_repeated
+                .then(|| self.ring.silent_at((node, ready.connection), (sent_ms, is_large), now))?;
             if again.is_none() {
                 found_silent();
             }
@@ -538,6 +543,9 @@ impl Client {
         if !answer.as_ref().is_err_and(made_here) {
             if is_quick {
                 node.took(now_ms - sent_ms, now_ms);
+            }
+            if now_ms - sent_ms > SLOW_MS {
+                self.refresher.look_again(&self.ring);
             }
             if op == Op::Read {
                 node.brought(answer.as_ref().map_or(0, Message::encoded_len));

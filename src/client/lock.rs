@@ -33,7 +33,8 @@ const TRY_AGAIN: Duration = Duration::from_millis(100);
 /// full ring, every attempt ends like that.
 const RETRIES: usize = 4;
 
-/// How long the watch of a lock may take to begin. It never does while most nodes are of version 0.1.0.
+/// How long the watch of a lock may take to begin, beyond four times the slowest recent request for its key. It never
+/// does while most nodes are of version 0.1.0.
 const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The length of a holder's id.
@@ -103,10 +104,11 @@ impl Client {
 
     /// Waits until a key is no lock any more. Returns `None` if it can't be watched.
     async fn released(&self, key: Bytes) -> Option<()> {
+        let begins_within = WATCH_TIMEOUT + 4 * self.ring.coordinator(&key).slowest();
         let (mut watch, mut is_held) = (self.watch(key), false);
         loop {
             let event =
-                if is_held { watch.next().await } else { timeout(WATCH_TIMEOUT, watch.next()).await.ok()? };
+                if is_held { watch.next().await } else { timeout(begins_within, watch.next()).await.ok()? };
             match event.ok()? {
                 Event::Put(_, found) if found.expires_at_ms.is_some() => is_held = true,
                 Event::Reset => is_held = false,

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-/// While the client avoids members that the ring reports, it asks this often whether they are back.
+/// While the client avoids members or gets slow answers, it asks the ring this often which members to avoid.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Fetches the layout in the background. There is at most one fetch at a time, and it ends when the client is dropped.

@@ -3,16 +3,17 @@
 use super::calls::{made_here, timed_out_here};
 use super::connection::Connection;
 use super::contended::Contended;
-use super::race::first_good;
 use super::repeat::Windows;
-use super::repeat::rules::Slowest;
+use super::repeat::rules::silence_ms;
 use super::shun::Shun;
 use super::{ClientConfig, location, replacement};
 use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::ring::layout::{Layout, Phase};
 use crate::core::ring::node::{Address, NodeId, RingId};
+use crate::core::round_trips::RoundTrips;
 use crate::wire::channel::Channel;
 use crate::wire::location::GetLayoutRequest;
+use crate::wire::race::first_good;
 use crate::wire::tls::Tls;
 use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, PIPELINED_BYTES, channel, convert, status};
 use arc_swap::ArcSwap;
@@ -27,13 +28,17 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-/// The timeout for fetching the layout from one node.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for fetching the layout from one node. On a new connection, a large one takes up to seven round trips.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An answer is slow if it takes longer than this, in milliseconds. The ring may then pass over its node.
+pub(super) const SLOW_MS: u64 = 20;
 
 /// If a node has answered within this time, in milliseconds, the client assumes that it is alive.
 const TRUSTED_MS: u64 = 1_000;
 
-/// The timeout of the check whether a node is alive: more than a busy machine needs, and short for a user.
+/// The timeout of the check whether a node is alive, beyond its slowest recent answer: more than a busy machine needs,
+/// and short for a user. The check goes on afterwards, and serves the next attempt.
 const SIGN_OF_LIFE: Duration = Duration::from_millis(400);
 
 /// The memory that one permit stands for, in bytes. It is enough for a small request. When all permits are taken, the
@@ -65,8 +70,9 @@ pub(super) struct Node {
     shun: AtomicU64,
     /// When the node answered last, in milliseconds since [`Ring::started`]; 0 = never, or it was silent since.
     answered_ms: AtomicU64,
-    /// The bits of its [`Slowest`] recent answer.
-    slowest: AtomicU64,
+    answers: Mutex<RoundTrips>,
+    /// The longest of these, in milliseconds. So quick answers need no lock.
+    slowest_ms: AtomicU64,
     /// The check whether the node is alive, while one is in progress. All requests share it.
     greeting: Mutex<Option<Greeting>>,
     /// The connections for watches. A node closes one whose messages are not read, and that must not break requests.
@@ -89,7 +95,8 @@ impl Node {
             shun: AtomicU64::new(0),
             for_watches: Mutex::default(),
             answered_ms: AtomicU64::new(0),
-            slowest: AtomicU64::new(0),
+            answers: Mutex::default(),
+            slowest_ms: AtomicU64::new(0),
             greeting: Mutex::default(),
         }
     }
@@ -143,15 +150,23 @@ impl Node {
         }
     }
 
-    /// After this time without any answer, the node is silent.
-    fn silence_ms(&self, now_ms: u64) -> u64 {
-        Slowest(self.slowest.load(Ordering::Relaxed)).silence_ms(now_ms)
+    /// How long its slowest recent answer has taken.
+    pub(super) fn slowest(&self) -> Duration {
+        Duration::from_millis(self.slowest_ms.load(Ordering::Relaxed))
+    }
+
+    /// After this time without any bytes, the node is silent.
+    fn silence_ms(&self, is_large: bool) -> u64 {
+        silence_ms(self.slowest_ms.load(Ordering::Relaxed), is_large)
     }
 
     /// Records how long an answer took.
     pub(super) fn took(&self, took_ms: u64, now_ms: u64) {
-        let change = |bits| Slowest(bits).answered(took_ms, now_ms).map(|slowest| slowest.0);
-        let _changed = self.slowest.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change);
+        if took_ms.max(self.slowest_ms.load(Ordering::Relaxed)) > SLOW_MS {
+            let mut answers = self.answers.lock();
+            answers.measured(Duration::from_millis(took_ms), Duration::from_millis(now_ms));
+            self.slowest_ms.store(answers.longest().as_millis() as u64, Ordering::Relaxed);
+        }
     }
 
     /// Records that the node has answered, and forgets its failures.
@@ -356,10 +371,12 @@ impl Ring {
         others.map(|address| self.node(&address)).collect()
     }
 
-    /// The next node to try for a key after those in `tried`. Prefers a node that the client doesn't avoid.
+    /// The next node to try for a key after those in `tried`. Prefers a node that the client doesn't avoid, and then
+    /// one that only the ring advises against.
     pub(super) fn another(&self, key: &[u8], tried: &[Address]) -> Option<Arc<Node>> {
         let others = self.untried(key, tried);
-        others.iter().find(|node| self.may_ask(node)).or(others.first()).cloned()
+        let has_not_failed = || others.iter().find(|node| !node.is_shunned());
+        others.iter().find(|node| self.may_ask(node)).or_else(has_not_failed).or(others.first()).cloned()
     }
 
     /// A time on the client's clock, in milliseconds.
@@ -376,13 +393,24 @@ impl Ring {
         node.answered(self.elapsed_ms());
     }
 
-    /// When a node will be silent, unless it answers any request before. It has owed an answer since `sent_ms`.
+    /// When a node will be silent, unless it answers any request before, or sends a part of an answer here. It has
+    /// owed an answer since `sent_ms`.
     ///
     /// Returns `None` if it is silent now. It then gets no request until it has shown that it is alive. The first
     /// check comes soon, because the node may only have waited for a lock.
-    pub(super) fn silent_at(&self, node: &Node, sent_ms: u64, now: Instant) -> Option<Instant> {
-        let now_ms = self.ms(now);
-        let silent_ms = sent_ms.max(node.answered_ms.load(Ordering::Relaxed)) + node.silence_ms(now_ms);
+    pub(super) fn silent_at(
+        &self,
+        (node, connection): (&Node, &Connection),
+        (sent_ms, is_large): (u64, bool),
+        now: Instant,
+    ) -> Option<Instant> {
+        let (now_ms, silence_ms) = (self.ms(now), node.silence_ms(is_large));
+        let mut silent_ms = sent_ms.max(node.answered_ms.load(Ordering::Relaxed)) + silence_ms;
+        if now_ms >= silent_ms
+            && let Some(part) = connection.channel.received().last()
+        {
+            silent_ms = self.ms(part.at) + node.silence_ms(is_large || part.is_full);
+        }
         if now_ms < silent_ms {
             return Some(now + Duration::from_millis(silent_ms - now_ms));
         }
@@ -438,7 +466,7 @@ impl Ring {
         }
         let time = end - Instant::now();
         let another_answers = || async {
-            tokio::time::sleep(Duration::from_millis(node.silence_ms(self.elapsed_ms()))).await;
+            tokio::time::sleep(Duration::from_millis(node.silence_ms(false))).await;
             let other = self.another(key, std::slice::from_ref(&node.address))?;
             self.greet(&other, time).await.ok()
         };
@@ -476,7 +504,7 @@ impl Ring {
             greeting.take_if(|it| it.peek().is_some());
             greeting.get_or_insert_with(begin).clone()
         };
-        let greeted = channel::within(SIGN_OF_LIFE.min(time / 4), greeting).await;
+        let greeted = channel::within((SIGN_OF_LIFE + node.slowest()).min(time / 4), greeting).await;
         greeted.inspect_err(|status| self.failed(node, status))
     }
 

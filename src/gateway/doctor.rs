@@ -2,6 +2,7 @@
 
 mod copies;
 mod encryption;
+mod links;
 mod traffic;
 mod zones;
 
@@ -108,7 +109,10 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     let cuts = copies::cuts(status).into_iter().map(|(from, to)| {
         format!("{} can't reach {}, which is up: check the network between them", name(from), name(to))
     });
-    all.one(away.chain(cuts).collect(), &format!("all nodes answer: {}", nodes.len()));
+    all.one(
+        away.chain(cuts).chain(links::broken(status)).collect(),
+        &format!("all nodes answer: {}", nodes.len()),
+    );
     let mut weak = Vec::from_iter(shortage(status, layout));
     if status.may_lose == 0 && redundancy(status, layout).without_quorum == 0 {
         let why = "the next failure of a node makes some keys unavailable";
@@ -215,6 +219,7 @@ pub fn hints(status: &StatusResponse, layout: &Layout) -> Vec<String> {
     unfinished
         .into_iter()
         .chain(encryption::ignored_users(status))
+        .chain(links::slow(status, layout))
         .chain(status.nodes.iter().filter_map(refused))
         .collect()
 }

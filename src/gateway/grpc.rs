@@ -213,8 +213,7 @@ impl StoreService for Service {
         request: Request<Streaming<pb::PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let (held, access) = (held(&request), Access::of(request.extensions())?);
-        let mut accepted =
-            Response::new(pipeline::serve(self.store.clone(), request.into_inner(), held, access));
+        let mut accepted = Response::new(pipeline::serve(self.store.clone(), request, held, access));
         accepted.metadata_mut().insert(TAKES_WINDOWS, 1.into());
         Ok(accepted)
     }

@@ -27,6 +27,7 @@ use crate::core::ring::layout::{Layout, Replicas, Standing};
 use crate::core::ring::membership::{Membership, Message, Output};
 use crate::core::ring::names::Names;
 use crate::core::ring::node::{Address, Generation, Liveness, Moment, NodeId};
+use crate::core::ring::probes::LinkReport;
 use crate::core::ring::reachability::Reachability;
 use crate::core::ring::replacement::Step;
 use crate::core::ring::second_ring::{Founder, OtherRing};
@@ -37,7 +38,7 @@ use bytes::Bytes;
 use foca::Timer;
 pub(super) use second_ring::Stranger;
 use second_ring::Surveys;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -165,7 +166,9 @@ pub(crate) fn start_with(
         fetches: Default::default(),
         vitals: Default::default(),
         unreachable: Default::default(),
-        partition: Default::default(),
+        links: Default::default(),
+        topology: Default::default(),
+        reroutings: Default::default(),
         room: Default::default(),
         written: Default::default(),
         events,
@@ -282,6 +285,10 @@ struct Agent {
     gossip: Gossip,
     members: Members,
     reachability: Reachability,
+    /// The members whose last call has failed, also those that are down.
+    unanswered: BTreeSet<NodeId>,
+    /// What this node has last told the others about its links.
+    links: Arc<LinkReport>,
     started: Instant,
     greeted: Instant,
     pulling: Option<AbortHandle>,
@@ -330,6 +337,8 @@ impl Agent {
             membership,
             members: Members { addresses: state.addresses.clone(), ..Members::default() },
             reachability: Reachability::default(),
+            unanswered: BTreeSet::new(),
+            links: Arc::default(),
             host,
             state,
             started: Instant::now(),
@@ -442,7 +451,7 @@ impl Agent {
             }
             Event::Met(from, epoch) => {
                 self.heard(from);
-                self.reachability.answered(from);
+                self.answered(from);
                 let mut outputs = Vec::new();
                 self.membership.meet(from, epoch, &mut outputs);
                 return self.carry_out(outputs, None).await;
@@ -510,7 +519,8 @@ impl Agent {
     fn hear_gossip(&mut self, from: NodeId, packets: &[Bytes], suspected: Option<u16>) {
         let layout = self.membership.layout().clone();
         let is_member = |id| layout.is_member(id);
-        packets.iter().for_each(|packet| self.gossip.receive(from, packet, is_member));
+        let verdicts = self.believed(from);
+        packets.iter().for_each(|packet| self.gossip.hear(from, packet, is_member, verdicts));
         let suspected = suspected.filter(|_| is_member(from));
         suspected.into_iter().for_each(|incarnation| self.gossip.refute(incarnation));
         self.follow_gossip();
@@ -556,7 +566,9 @@ impl Agent {
         let own = self.location.vitals();
         self.location
             .each_vitals(&layout, &own, |id, vitals| self.membership.hear_vitals(id, vitals.cloned()));
+        let links = own.links.clone().unwrap_or_default();
         self.location.peers().set_vitals(own);
+        self.publish_links(&layout, links);
         if let Some(why) = self.gives_up_leaving() {
             tracing::warn!(target: "thrifty::news", "stopping: {why}");
             return Ok(Some(Departure::Stopped));
@@ -630,6 +642,8 @@ impl Agent {
     fn follow_gossip(&mut self) {
         if !self.gossip.has_seen(&self.members.seen) {
             self.publish_members();
+            // Otherwise a slow member that is up again would coordinate until the next tick.
+            self.location.look_at_links(self.membership.layout());
         }
     }
 

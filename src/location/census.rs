@@ -1,10 +1,22 @@
 //! Keeps what the members say about their copies, and takes the core's [`Census`] from it.
 
 use super::{Layout, Location, NodeId};
-use crate::core::ring::census::{Census, Vitals};
+use crate::core::ring::census::{Census, Topology, Vitals};
+use crate::core::ring::token::Epoch;
 use parking_lot::MutexGuard;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// A topology, with what follows from it for the layout of an epoch.
+#[derive(Debug)]
+pub(crate) struct KnownTopology {
+    pub(crate) topology: Topology,
+    epoch: Epoch,
+    pub(crate) passed_over: BTreeMap<NodeId, usize>,
+    distant: BTreeSet<NodeId>,
+}
 
 impl Location {
     /// The state of this node's copies.
@@ -14,6 +26,7 @@ impl Location {
         let gathered = self.progress().map_or(0, |progress| progress.steps.load(Ordering::Relaxed));
         vitals.steps = vitals.steps.saturating_add(gathered);
         vitals.unreachable = self.shared.unreachable.load_full();
+        vitals.links = self.shared.links.load_full();
         self.gauged(vitals)
     }
 
@@ -36,18 +49,62 @@ impl Location {
         census
     }
 
-    /// The census, while it shows a partial partition.
+    /// What gossip knows of a member. One that it has not reached yet counts as down.
     #[cfg(feature = "store")]
-    pub(crate) fn partition(&self) -> Option<std::sync::Arc<Census>> {
-        self.shared.partition.load_full()
+    pub(crate) fn confirmed_liveness(&self, id: NodeId) -> super::Liveness {
+        self.shared.members.load().seen.get(&id).map_or(super::Liveness::Down, |seen| seen.liveness)
     }
 
-    /// Takes that census again.
-    pub(super) fn look_for_partition(&self, layout: &Layout) {
+    /// Sets what this node says about its links.
+    #[cfg(feature = "store")]
+    pub(crate) fn report_links(&self, links: crate::core::ring::probes::LinkReport) {
+        self.shared.links.store(Some(links.into()));
+    }
+
+    /// The ring's topology, while some link is slow or broken.
+    pub(crate) fn topology(&self) -> Option<Arc<KnownTopology>> {
+        self.shared.topology.load_full()
+    }
+
+    /// The round trip for which timeouts have to allow.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.topology().map_or(Duration::ZERO, |known| known.topology.round_trip())
+    }
+
+    /// The members that clients and scans ask last because of their links.
+    pub(crate) fn distant(&self) -> BTreeSet<NodeId> {
+        self.topology().map(|known| known.distant.clone()).unwrap_or_default()
+    }
+
+    /// How often the owners that are passed over have changed.
+    #[cfg(feature = "store")]
+    pub(crate) fn reroutings(&self) -> u64 {
+        self.shared.reroutings.load(Ordering::Relaxed)
+    }
+
+    /// Takes the topology again.
+    pub(super) fn look_at_links(&self, layout: &Layout) {
         let is_reported = !self.shared.unreachable.load().is_empty()
-            || self.heard_vitals().values().any(|it| !it.unreachable.is_empty());
-        let census = is_reported.then(|| self.census(layout)).filter(Census::has_partial_partition);
-        self.shared.partition.store(census.map(Into::into));
+            || self.shared.links.load().as_deref().is_some_and(|own| *own != Default::default())
+            || self.heard_vitals().values().any(Vitals::reports_links);
+        let (topology, before) =
+            (is_reported.then(|| self.census(layout)).and_then(Topology::of), self.topology());
+        if before.as_ref().map(|it| (&it.topology, it.epoch))
+            == topology.as_ref().map(|it| (it, layout.epoch))
+        {
+            return;
+        }
+        let known = topology.map(|topology| {
+            let (passed_over, distant) = (topology.passed_over(layout), topology.distant(layout));
+            Arc::new(KnownTopology { topology, epoch: layout.epoch, passed_over, distant })
+        });
+        let passed_over = |it: &Option<Arc<KnownTopology>>| {
+            it.as_ref().map(|it| it.passed_over.clone()).unwrap_or_default()
+        };
+        self.shared
+            .reroutings
+            .fetch_add((passed_over(&before) != passed_over(&known)).into(), Ordering::Relaxed);
+        self.shared.topology.store(known);
     }
 
     /// Shows what each member has last said about its copies. `own` is that of this node.
@@ -64,7 +121,7 @@ impl Location {
     /// The census by the answers that the members give now. Those that went down within `lately` count as silent,
     /// because they may be restarting.
     #[cfg(feature = "store")]
-    pub(crate) async fn ask_census(&self, layout: &Layout, lately: std::time::Duration) -> Census {
+    pub(crate) async fn ask_census(&self, layout: &Layout, lately: Duration) -> Census {
         let nodes = super::service::Service::new(self.clone()).ask_all(layout).await;
         let (mut census, members) = (crate::wire::convert::census(&nodes), self.shared.members.load());
         let was_heard = |id: &NodeId| members.last_heard(*id).is_some_and(|at| at.elapsed() < lately);

@@ -9,7 +9,6 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Moment, NodeId};
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
-use crate::wire::channel;
 use crate::wire::convert;
 use crate::wire::location::ProbeResponse;
 use futures_util::StreamExt;
@@ -21,7 +20,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// How long this node waits for the clocks of others. A request may have to wait for the end of one such time and then
-/// for another one, and this must fit into its timeout.
+/// for another one, and this must fit into its timeout. The connections of gossip are open, so one round trip is enough.
 const ASK_FOR: Duration = Duration::from_millis(500);
 
 /// See the module's documentation.
@@ -206,9 +205,7 @@ impl Location {
             let Some(layout) = self.layout() else { return };
             let (begun, moment) = (Instant::now(), self.sources().steady());
             let others = layout.ids().filter(|id| *id != self.me()).filter_map(|id| self.address_of(id));
-            let ask = |address| async move {
-                channel::probe(&address, self.shared.config.tls.as_ref(), resume::question(self)).await
-            };
+            let ask = |address| async move { self.peers().probe(&address, resume::question(self)).await };
             let mut answers: FuturesUnordered<_> = others.map(ask).collect();
             while self.known_time().is_none()
                 && let Ok(Some(answer)) = timeout_at(begun + ASK_FOR, answers.next()).await

@@ -62,9 +62,9 @@ impl FocaIdentity for Identity {
 /// How often each node probes another one. A dead node is suspected after one or two such periods.
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
 
-/// How long a node waits for the answer to a probe before it asks others to probe as well. A network needs far less,
-/// but a process on an overloaded machine may need about this long.
-const PROBE_RTT: Duration = Duration::from_millis(400);
+/// How long a node waits for the answer to a probe before it asks others to probe as well. That is twice the longest
+/// round trip that a ring should have, and about what a process on an overloaded machine needs.
+pub(super) const PROBE_RTT: Duration = Duration::from_millis(400);
 
 /// How long a suspect has time to refute the suspicion before it counts as down.
 const SUSPECT_TO_DOWN: Duration = Duration::from_secs(3);
@@ -133,6 +133,16 @@ pub(super) fn sender_of(packet: &[u8]) -> Option<Address> {
     header.src.address.parse().ok()
 }
 
+/// When a member is believed that a node is suspect or down. One behind a slow link misses the answers of all. Its
+/// verdicts would take the quorum from those that reach each other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Believed {
+    Always,
+    /// Only if it is this node, which has to take a new generation before that member listens to it again.
+    AboutMe,
+    Never,
+}
+
 /// The failure detector of one node.
 pub struct Gossip {
     foca: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,
@@ -155,7 +165,18 @@ impl Gossip {
     /// Handles a packet from a call of `from`. Updates about nodes that aren't members, or with an impossible
     /// generation, are ignored. So is the whole packet if it is malformed or its source isn't the member `from`.
     pub fn receive(&mut self, from: NodeId, packet: &[u8], is_member: impl Fn(NodeId) -> bool) {
-        let Some(packet) = self.sifted(from, packet, is_member) else {
+        self.hear(from, packet, is_member, Believed::Always);
+    }
+
+    /// The same for a sender whose verdicts may be wrong.
+    pub(super) fn hear(
+        &mut self,
+        from: NodeId,
+        packet: &[u8],
+        is_member: impl Fn(NodeId) -> bool,
+        verdicts: Believed,
+    ) {
+        let Some(packet) = self.sifted(from, packet, is_member, verdicts) else {
             return tracing::debug!(%from, "ignored a gossip packet that is malformed or not from a member");
         };
         if let Err(error) = self.foca.handle_data(&packet, &mut self.runtime) {
@@ -165,7 +186,13 @@ impl Gossip {
 
     /// The packet without the updates to ignore; `None` if all of it is to be ignored. A packet is a header, the number
     /// of updates in two bytes, and the updates.
-    fn sifted(&self, from: NodeId, packet: &[u8], is_member: impl Fn(NodeId) -> bool) -> Option<Vec<u8>> {
+    fn sifted(
+        &self,
+        from: NodeId,
+        packet: &[u8],
+        is_member: impl Fn(NodeId) -> bool,
+        verdicts: Believed,
+    ) -> Option<Vec<u8>> {
         let believed = |identity: &Identity| is_member(NodeId(identity.id)) && self.is_possible(identity);
         let mut rest = packet;
         let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).ok()?;
@@ -177,6 +204,9 @@ impl Gossip {
         if header.src.id != from.0 || !believed(&header.src) || !third.is_none_or(believed) {
             return None;
         }
+        if header.message == Message::TurnUndead && verdicts == Believed::Never {
+            return None;
+        }
         let mut sifted = packet[..packet.len() - rest.len()].to_vec();
         if rest.len() < 2 {
             sifted.extend_from_slice(rest);
@@ -186,7 +216,16 @@ impl Gossip {
         for _ in 0..rest.get_u16() {
             let before = rest;
             let update: Member<Identity> = PostcardCodec.decode_member(&mut rest).ok()?;
-            if believed(update.id()) {
+            let is_about_me = update.id().id == self.foca.identity().id;
+            let counts = match update.state() {
+                _ if update.id().id == from.0 => true,
+                State::Alive => true,
+                // A suspicion is refuted at no cost.
+                State::Suspect if is_about_me => true,
+                State::Down if is_about_me => verdicts != Believed::Never,
+                State::Suspect | State::Down => verdicts == Believed::Always,
+            };
+            if believed(update.id()) && counts {
                 kept += 1;
                 updates.extend_from_slice(&before[..before.len() - rest.len()]);
             }
@@ -454,7 +493,10 @@ mod tests {
         }
         // The first packet that `two` gets after a while says that it is down.
         two.errands();
-        two.receive(NodeId(1), &errands.packets.last().unwrap().bytes, ANYBODY);
+        let verdict = &errands.packets.last().unwrap().bytes;
+        two.hear(NodeId(1), verdict, ANYBODY, Believed::Never);
+        assert_eq!(two.errands().renewed, None, "while its calls to that node fail");
+        two.receive(NodeId(1), verdict, ANYBODY);
         let errands = two.errands();
         assert_eq!(errands.renewed, Some(2));
         assert!(errands.timers.iter().any(|(_, timer)| matches!(timer, Timer::ProbeRandomMember(_))));
@@ -504,6 +546,22 @@ mod tests {
         assert!(one.seen().is_empty());
         let errands = one.errands();
         assert!(time_out(&mut one, errands).packets.is_empty(), "no node is left to probe");
+    }
+
+    #[test]
+    fn a_distant_node_is_not_believed_that_a_third_one_is_down() {
+        for (verdicts, expected) in [(Believed::Always, Liveness::Down), (Believed::AboutMe, Liveness::Up)] {
+            let (mut one, mut far) = (Gossip::new(identity(1), 1), Gossip::new(identity(2), 2));
+            one.greet(NodeId(2), &"127.0.0.1:2".parse().unwrap());
+            far.receive(NodeId(1), &one.errands().packets[0].bytes, ANYBODY);
+            one.receive(NodeId(3), &greeting(3, 1, 1), ANYBODY);
+            far.errands();
+            let third = Identity::new(NodeId(3), 1, &"127.0.0.1:9".parse().unwrap());
+            far.foca.apply_many(std::iter::once(Member::down(third)), true, &mut far.runtime).unwrap();
+            far.foca.gossip(&mut far.runtime).unwrap();
+            one.hear(NodeId(2), &far.errands().packets[0].bytes, ANYBODY, verdicts);
+            assert_eq!(liveness(&one, 3), expected);
+        }
     }
 
     #[test]

@@ -76,10 +76,11 @@ pub(crate) use room::FormerData;
 use crate::core::record::clock::ACCEPT_AHEAD;
 use crate::core::replica::collection::Found;
 use crate::core::ring::announcement::Announcements;
-use crate::core::ring::census::{Census, Vitals};
+use crate::core::ring::census::Vitals;
 use crate::core::ring::layout::Kind;
 use crate::core::ring::leave::{self, Sent};
 use crate::core::ring::names::{Name, Names};
+use crate::core::ring::probes::LinkReport;
 use crate::core::ring::transition::{Patience, RingChange};
 use crate::storage::{Batches, StorageError};
 use crate::wire::convert::Malformed;
@@ -98,7 +99,7 @@ pub(crate) use sources::Sources;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -449,8 +450,11 @@ struct Shared {
     vitals: Mutex<BTreeMap<NodeId, Vitals>>,
     /// The members that this node can't reach, although they are not down.
     unreachable: ArcSwap<BTreeSet<NodeId>>,
-    /// The census, while it shows a partial partition.
-    partition: ArcSwapOption<Census>,
+    /// What the probes of this node's links have found; `None` if it sends none.
+    links: ArcSwapOption<LinkReport>,
+    topology: ArcSwapOption<census::KnownTopology>,
+    /// How often the owners that are passed over have changed.
+    reroutings: AtomicU64,
     room: Mutex<room::Room>,
     /// Whether the agent waits for the disk.
     at_disk: AtomicBool,
@@ -497,9 +501,8 @@ impl Location {
     }
 
     /// A new connection to another node.
-    #[cfg(feature = "store")]
     pub(crate) fn connect(&self, address: &Address) -> crate::wire::channel::Channel {
-        crate::wire::channel::lazy_for_nodes(address, self.tls())
+        crate::wire::channel::lazy_for_nodes(address, self.tls(), Default::default())
     }
 
     /// The installed layout; `None` until this node is a member of a ring.

@@ -16,7 +16,7 @@ use crate::wire::location::location_peer_service_client::LocationPeerServiceClie
 use crate::wire::location::location_service_client::LocationServiceClient;
 use crate::wire::location::{
     AcceptRequest, GetLayoutRequest, GossipRequest, InstallRequest, JoinRequest, JoinResponse,
-    PrepareRequest, ProbeRequest, PullLayoutRequest, WatchRequest, WatchResponse,
+    PrepareRequest, ProbeRequest, ProbeResponse, PullLayoutRequest, WatchRequest, WatchResponse,
 };
 use crate::wire::status;
 use crate::wire::tls::Tls;
@@ -28,6 +28,9 @@ use tonic::{Request, Status};
 
 /// Timeout of calls about membership. The agent repeats what it has to say more often than this.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Timeout of calls whose answer has a layout. On a new connection, a large one takes up to seven round trips.
+const LAYOUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout of calls that the other node answers after a disk write: votes and layouts.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,7 +109,7 @@ impl Peers {
         if channels.len() >= MAX_CONNECTIONS {
             channels.clear();
         }
-        let channel = channel::lazy_for_nodes(address, self.tls.as_ref());
+        let channel = channel::lazy_for_nodes(address, self.tls.as_ref(), Default::default());
         channels.insert(address.clone(), channel.clone());
         channel
     }
@@ -241,6 +244,15 @@ impl Peers {
         Ok(answer.epoch)
     }
 
+    /// Probes a member.
+    pub(super) async fn probe(
+        &self,
+        address: &Address,
+        probe: ProbeRequest,
+    ) -> Result<ProbeResponse, Status> {
+        Ok(within(CALL_TIMEOUT, self.client(address).probe(request(probe, CALL_TIMEOUT))).await?.into_inner())
+    }
+
     /// Asks a member what it announces, for its name, and which members have the name `own`. Older programs send none
     /// of this.
     pub(super) async fn announcement(
@@ -250,8 +262,7 @@ impl Peers {
         own: Option<&Name>,
     ) -> Result<(Announcement, names::Answer), Status> {
         let name = own.map(Name::to_string).unwrap_or_default();
-        let probe = request(ProbeRequest { name, ..ProbeRequest::default() }, CALL_TIMEOUT);
-        let answer = within(CALL_TIMEOUT, self.client(address).probe(probe)).await?.into_inner();
+        let answer = self.probe(address, ProbeRequest { name, ..ProbeRequest::default() }).await?;
         expect_from(of, &answer.node_id)?;
         let namesakes = answer.namesakes.iter().map(|id| convert::node_id(id)).collect::<Result<_, _>>();
         let names =
@@ -262,7 +273,7 @@ impl Peers {
     /// Fetches the layout that a node has installed.
     pub async fn pull_layout(&self, address: &Address, ring: RingId) -> Result<Layout, Status> {
         let pull = PullLayoutRequest { ring_id: id_bytes(ring.0) };
-        let layout = within(CALL_TIMEOUT, self.client(address).pull_layout(request(pull, CALL_TIMEOUT)))
+        let layout = within(LAYOUT_TIMEOUT, self.client(address).pull_layout(request(pull, LAYOUT_TIMEOUT)))
             .await?
             .into_inner()
             .layout;
@@ -274,7 +285,7 @@ impl Peers {
         let mut client =
             LocationServiceClient::new(self.channel(address)).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let answer =
-            within(CALL_TIMEOUT, client.get_layout(request(GetLayoutRequest::default(), CALL_TIMEOUT)));
+            within(LAYOUT_TIMEOUT, client.get_layout(request(GetLayoutRequest::default(), LAYOUT_TIMEOUT)));
         convert::layout(answer.await?.into_inner().layout.ok_or_else(|| malformed("no layout"))?)
             .map_err(malformed)
     }
@@ -297,7 +308,7 @@ impl Peers {
     /// Asks to join the ring. Returns its current layout, and what prevents the change, if anything is known.
     pub async fn join(&self, address: &Address, join: JoinRequest) -> Result<(Layout, String), Status> {
         let mut client = self.client(address);
-        let answer = within(CALL_TIMEOUT, client.join(request(join, CALL_TIMEOUT))).await?;
+        let answer = within(LAYOUT_TIMEOUT, client.join(request(join, LAYOUT_TIMEOUT))).await?;
         let JoinResponse { layout, obstacle } = answer.into_inner();
         let layout = convert::layout(layout.ok_or_else(|| malformed("no layout"))?).map_err(malformed)?;
         Ok((layout, obstacle))

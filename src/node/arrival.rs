@@ -3,6 +3,8 @@
 
 use super::protocols::is_grpc;
 use crate::wire::budget::Held;
+use crate::wire::progress::Observed;
+use crate::wire::upload::Upload;
 use crate::wire::{MAX_MESSAGE_BYTES, status};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::pin::Pin;
@@ -68,6 +70,14 @@ impl Arriving {
         let sends_first =
             request.version() < Version::HTTP_2 && !request.headers().contains_key(header::EXPECT);
         Arriving { body: std::mem::take(request.body_mut()), arrival: None, sends_first }
+    }
+
+    /// Follows how the messages of a pipe arrive.
+    pub(super) fn upload(&mut self) -> Upload {
+        let upload = Upload::default();
+        let observer = upload.clone();
+        self.body = Body::new(Observed::new(std::mem::take(&mut self.body), move |_| observer.grew()));
+        upload
     }
 
     /// The number of bytes that the client has announced, but no more than the largest message. The service refuses

@@ -131,7 +131,7 @@ async fn accept_any(gates: &[Arc<TcpListener>]) -> io::Result<TcpStream> {
         gates.iter().map(|gate| gate.poll_accept(context)).find(Poll::is_ready).unwrap_or(Poll::Pending)
     })
     .await?;
-    Ok(without_delay(stream))
+    Ok(configured(stream))
 }
 
 struct Acceptor<L> {

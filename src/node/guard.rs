@@ -261,6 +261,9 @@ where
             }
         };
         access.map(|access| request.extensions_mut().insert(access));
+        if is_link || pipeline.is_some() {
+            request.extensions_mut().insert(arriving.upload());
+        }
         *request.body_mut() = Body::new(arriving);
         request.extensions_mut().insert(own.clone());
         // Calls that need no certificate must not fill the log.

@@ -4,7 +4,7 @@
 //! except for the counters that it reads. Names and units follow the conventions of Prometheus.
 
 use crate::core::request::latency::{BUCKETS, upper_bound};
-use crate::core::ring::census::Redundancy;
+use crate::core::ring::census::{Census, Redundancy};
 use crate::core::ring::layout::{Layout, Phase};
 use crate::location::access::Access;
 use crate::location::{Holdings, Location, Progress, SegmentHost};
@@ -211,6 +211,7 @@ impl Metrics {
             "Members that this node can't reach, although they are not down.",
             location.vitals().unreachable.len() as f64,
         );
+        self.of_links(location, &census);
         self.gauge(
             "nodes_may_fail",
             "How many more nodes may fail, in the worst case, before some keys have no quorum.",
@@ -252,6 +253,38 @@ impl Metrics {
             "ring_changing",
             "Whether segments are moving to other nodes.",
             flag(layout.phase != Phase::Stable),
+        );
+    }
+
+    /// The slow and broken links, as this node sees them.
+    fn of_links(&mut self, location: &Location, census: &Census) {
+        let links = location.vitals().links.unwrap_or_default();
+        let slowest = links.slow.iter().filter(|(to, _)| !census.down.contains(to)).map(|(_, it)| *it).max();
+        self.gauge(
+            "link_round_trip_seconds",
+            "The round trip of this node's slowest link, up to 1. It is 0 below 10 ms, and follows only large changes.",
+            slowest.unwrap_or_default().as_secs_f64(),
+        );
+        self.gauge(
+            "links_broken",
+            "Links that carry gossip but no records, and for which this node is at fault: it has more of them than the other end.",
+            census.broken_links().get(&location.me()).map_or(0, Vec::len) as f64,
+        );
+        let passed_over = location.topology().map(|known| known.passed_over.clone()).unwrap_or_default();
+        self.gauge(
+            "segments_rerouted",
+            "Segments whose first owner doesn't coordinate, because its links are slow or broken.",
+            passed_over.values().sum::<usize>() as f64,
+        );
+        self.gauge(
+            "segments_ceded",
+            "Those of thrifty_segments_rerouted whose first owner is this node. So its own links are at fault.",
+            passed_over.get(&location.me()).copied().unwrap_or(0) as f64,
+        );
+        self.counter(
+            "reroutings_total",
+            "Changes of the coordinators because of slow or broken links.",
+            Some(location.reroutings()),
         );
     }
 

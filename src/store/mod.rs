@@ -156,6 +156,8 @@ impl Store {
 
     /// Connects the store to the location service. Called once, before the store serves requests.
     pub fn attach(&self, location: Location) {
+        // A member that says nothing about its links would make the others follow the table for a moment.
+        location.report_links(Default::default());
         self.ring.attach(location);
     }
 

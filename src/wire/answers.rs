@@ -3,6 +3,8 @@
 //! Each frame carries the answers that became ready while the previous one was being written, in any order. Frames of
 //! small and of large answers alternate, so that a small answer waits for at most one frame of large ones.
 //!
+//! While a large question arrives, empty frames show its [progress](crate::wire::progress).
+//!
 //! If the asking end does not read its answers, this node stops taking its questions. That limits the memory for unread
 //! answers that no memory budget counts.
 
@@ -11,6 +13,7 @@ use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::budget::Held;
 use crate::wire::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
 use crate::wire::store::{Answer, LinkResponse};
+use crate::wire::upload::Upload;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -24,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_stream::Stream;
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 /// A buffer for [flat answers](Answering::send_flat) begins with this capacity, which is enough for most frames.
 const USUAL_FLAT_BYTES: usize = 4 << 10;
@@ -58,6 +61,7 @@ impl Frame for LinkResponse {
 struct Shared<F: Frame> {
     queue: Mutex<Queue<F>>,
     opened: Instant,
+    upload: Upload,
     /// Whether the stream was dropped.
     is_closed: AtomicBool,
     /// Signals that, or that the unread answers have fallen below [`Frame::MAX_UNREAD`].
@@ -165,6 +169,13 @@ impl<F: Frame> Answering<F> {
         self.0.shared.queue.lock().failed = Some(status);
     }
 
+    /// The next frame of questions, once more may be taken; `None` at the end of the pipe.
+    pub async fn next<Q>(&self, frames: &mut Streaming<Q>) -> Result<Option<Q>, Status> {
+        let frame = if self.wait_for_capacity().await { frames.message().await } else { Ok(None) };
+        self.0.shared.upload.completed();
+        frame
+    }
+
     /// Waits until more questions may be taken. Returns `false` if the pipe is closed. Only one task may call it.
     pub async fn wait_for_capacity(&self) -> bool {
         while self.0.shared.queue.lock().unread > F::MAX_UNREAD {
@@ -198,10 +209,10 @@ pub struct Answers<F: Frame> {
 }
 
 impl<F: Frame> Answers<F> {
-    /// Creates the queue and its stream.
-    pub fn channel() -> (Answering<F>, Self) {
+    /// Creates the queue and its stream for the pipe with this upload.
+    pub fn channel(upload: Upload) -> (Answering<F>, Self) {
         let (queue, is_closed, has_capacity) = Default::default();
-        let shared = Arc::new(Shared { queue, opened: Instant::now(), is_closed, has_capacity });
+        let shared = Arc::new(Shared { queue, opened: Instant::now(), upload, is_closed, has_capacity });
         (Answering(Arc::new(Sender { shared: shared.clone() })), Answers { shared, large_next: false })
     }
 }
@@ -225,8 +236,10 @@ impl<F: Frame> Stream for Answers<F> {
             if queue.has_ended {
                 return Poll::Ready(queue.failed.take().map(Err));
             }
-            queue.waker = Some(context.waker().clone());
-            return Poll::Pending;
+            if !shared.upload.takes_sign(context) {
+                queue.waker = Some(context.waker().clone());
+                return Poll::Pending;
+            }
         }
         let large = !has_small || (*large_next && !queue.large.is_empty());
         *large_next = !large;
@@ -273,7 +286,7 @@ mod tests {
 
     #[test]
     fn an_answer_that_fills_a_message_goes_alone() {
-        let (sender, mut answers) = Answers::channel();
+        let (sender, mut answers) = Answers::channel(Upload::default());
         sender.send(sized(0, FRAME_BYTES - 1000));
         sender.send(sized(1, MAX_MESSAGE_BYTES - 1000));
         assert_eq!([next(&mut answers), next(&mut answers)], [[0], [1]]);
@@ -281,7 +294,7 @@ mod tests {
 
     #[test]
     fn small_answers_wait_for_one_large_one_at_most() {
-        let (sender, mut answers) = Answers::channel();
+        let (sender, mut answers) = Answers::channel(Upload::default());
         for number in 0..3 {
             sender.send(sized(number, 1 << 20));
         }
@@ -298,7 +311,7 @@ mod tests {
 
     #[test]
     fn flat_answers_share_frames_of_a_limited_size_and_count_as_unread() {
-        let (sender, mut answers) = Answers::channel();
+        let (sender, mut answers) = Answers::channel(Upload::default());
         let mut sent = 0;
         while sender.wait_for_capacity().now_or_never().is_some() {
             sender.send_flat(|flat| flat.extend([7; 1000]));
@@ -315,7 +328,7 @@ mod tests {
 
     #[test]
     fn a_stream_that_is_dropped_ends_the_wait_for_capacity() {
-        let (sender, answers) = Answers::<LinkResponse>::channel();
+        let (sender, answers) = Answers::<LinkResponse>::channel(Upload::default());
         sender.send(sized(0, LinkResponse::MAX_UNREAD));
         let mut waiting = Box::pin(sender.wait_for_capacity());
         assert!(waiting.as_mut().now_or_never().is_none());
@@ -325,7 +338,7 @@ mod tests {
 
     #[test]
     fn questions_wait_while_too_many_answers_are_unread() {
-        let (sender, mut answers) = Answers::channel();
+        let (sender, mut answers) = Answers::channel(Upload::default());
         while sender.wait_for_capacity().now_or_never().is_some() {
             sender.send(sized(0, 1 << 20));
         }

@@ -2,8 +2,10 @@
 
 use super::location::location_peer_service_client::LocationPeerServiceClient;
 use super::location::{ProbeRequest, ProbeResponse};
+use super::progress::Received;
+use super::race::first_good;
 use super::tls::Tls;
-use super::{MAX_MESSAGE_BYTES, MAX_STREAMS, ring_header};
+use super::{MAX_MESSAGE_BYTES, MAX_STREAMS, names, ring_header};
 use crate::core::ring::node::{Address, RingId};
 use hyper_util::rt::TokioIo;
 use std::io;
@@ -20,8 +22,8 @@ use tonic::codegen::http::{HeaderValue, Request, Response, Uri};
 use tonic::transport::{self, Endpoint};
 use tower::Service;
 
-/// Timeout for opening a connection. That is plenty in a data centre, and short enough that a request to a dead host
-/// still has time to try another owner.
+/// Timeout for opening a connection, and again for its TLS handshake. Each is one round trip. It is short enough that a
+/// request to a dead host still has time to try another owner.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection is pinged when it has had no traffic for `idle`, and closed if the reply takes longer than `timeout`.
@@ -58,7 +60,7 @@ const LARGE_WINDOWS: Windows = (1 << 20, 4 << 20);
 /// The default ports. A node without a given port takes the first free one, and other programs scan them on 127.0.0.1.
 pub const LOOPBACK_PORTS: std::ops::RangeInclusive<u16> = 9900..=9925;
 
-/// Timeout of a probe. On loopback an answer takes a millisecond, and a hundred on a busy machine.
+/// Timeout of a probe. With a new connection and TLS, it takes three round trips.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A byte stream in both directions.
@@ -81,33 +83,32 @@ pub fn connect_by(connect: Connect) {
     let _only_once = CONNECT.set(connect);
 }
 
-/// Opens connections for gRPC that the library can't open itself.
+/// Opens the connections of a channel.
 struct Connector {
-    connect: Option<Connect>,
     tls: Option<Tls>,
 }
 
+/// Connects to the first address of a host that accepts. The time for that begins when the name is resolved.
 fn system_tcp(to: &Uri) -> Connecting {
-    let (host, port) = (to.host().unwrap_or_default().to_owned(), to.port_u16().unwrap_or_default());
+    let name = to.authority().map(ToString::to_string).unwrap_or_default();
+    let connect = |address| async move {
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+        stream.set_nodelay(true)?;
+        Ok(Box::new(stream) as Box<dyn Stream>)
+    };
     Box::pin(async move {
-        // An IPv6 address has brackets in a URI.
-        let host = host.trim_matches(['[', ']']);
-        let addresses: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
-        let mut last = io::ErrorKind::NotFound.into();
-        for address in &addresses {
-            // The first hosts may be dead.
-            let time = CONNECT_TIMEOUT / addresses.len() as u32;
-            match tokio::time::timeout(time, TcpStream::connect(address)).await {
-                Ok(Ok(stream)) => {
-                    stream.set_nodelay(true)?;
-                    return Ok(Box::new(stream) as Box<dyn Stream>);
-                }
-                Ok(Err(error)) => last = error,
-                Err(elapsed) => last = elapsed.into(),
-            }
-        }
-        Err(last)
+        let addresses = names::SYSTEM.resolve(&name).await?;
+        first_good(addresses, connect).await.unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))
     })
+}
+
+/// Opens a stream. The time is limited here, because the library reports its own timeout like that of a request that
+/// was sent.
+async fn open(to: &Uri) -> io::Result<Box<dyn Stream>> {
+    match CONNECT.get() {
+        Some(simulated) => tokio::time::timeout(CONNECT_TIMEOUT, simulated(to)).await?,
+        None => system_tcp(to).await,
+    }
 }
 
 impl Service<Uri> for Connector {
@@ -120,10 +121,9 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {
-        let (connecting, tls) = (self.connect.unwrap_or(system_tcp)(&to), self.tls.clone());
-        // The time is limited here, because the library reports its own timeout like that of a request that was sent.
+        let tls = self.tls.clone();
         Box::pin(async move {
-            let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await??;
+            let stream = open(&to).await?;
             Ok(TokioIo::new(match tls {
                 Some(tls) => Box::new(tokio::time::timeout(CONNECT_TIMEOUT, tls.connect(stream)).await??),
                 None => stream,
@@ -138,9 +138,15 @@ pub struct Channel {
     inner: transport::Channel,
     tls: Option<Tls>,
     ring: Option<HeaderValue>,
+    received: Received,
 }
 
 impl Channel {
+    /// What its calls have received.
+    pub fn received(&self) -> &Received {
+        &self.received
+    }
+
     /// The same connection, for calls that a node of another ring has to refuse.
     pub fn for_ring(&self, ring: RingId) -> Channel {
         Channel { ring: ring.to_string().parse().ok(), ..self.clone() }
@@ -150,7 +156,7 @@ impl Channel {
 impl Service<Request<Body>> for Channel {
     type Response = Response<Body>;
     type Error = transport::Error;
-    type Future = transport::channel::ResponseFuture;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, transport::Error>> + Send>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), transport::Error>> {
         self.inner.poll_ready(context)
@@ -163,20 +169,22 @@ impl Service<Request<Body>> for Channel {
         if let Some(ring) = &self.ring {
             request.headers_mut().insert(ring_header::NAME, ring.clone());
         }
-        self.inner.call(request)
+        let (response, received) = (self.inner.call(request), self.received.clone());
+        Box::pin(async move { Ok(response.await?.map(|body| received.of(body))) })
     }
 }
 
 /// A channel that connects on first use, and again when the connection is lost.
 pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_to(endpoint(LARGE_WINDOWS, OF_REQUESTS, address), tls)
+    lazy_to(endpoint(LARGE_WINDOWS, OF_REQUESTS, address), tls, Received::default())
 }
 
-/// The same from one node to another. It notices that its connection is dead only during a call.
+/// The same from one node to another. It notices that its connection is dead only during a call. Its answers count
+/// in `received`.
 #[cfg(feature = "location")]
-pub(crate) fn lazy_for_nodes(address: &Address, tls: Option<&Tls>) -> Channel {
+pub(crate) fn lazy_for_nodes(address: &Address, tls: Option<&Tls>, received: Received) -> Channel {
     let unnamed = endpoint(LARGE_WINDOWS, OF_NODES, address);
-    lazy_to(unnamed.clone().user_agent(NODE_AGENT).unwrap_or(unnamed), tls)
+    lazy_to(unnamed.clone().user_agent(NODE_AGENT).unwrap_or(unnamed), tls, received)
 }
 
 /// Whether a request says that it comes from a node. That is no proof.
@@ -187,13 +195,13 @@ pub(crate) fn is_of_node<B>(request: &Request<B>) -> bool {
 
 /// The same for calls that wait for changes. It notices sooner that its connection is dead.
 pub fn lazy_for_waiting(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_to(endpoint(LARGE_WINDOWS, OF_WAITING, address), tls)
+    lazy_to(endpoint(LARGE_WINDOWS, OF_WAITING, address), tls, Received::default())
 }
 
 /// The same for the watches of clients. Those that are not read don't hold up the others. Their windows are small,
 /// so that the node sees the progress of a slow reader.
 pub fn lazy_for_watches(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_to(endpoint((64 << 10, MAX_STREAMS * (64 << 10)), OF_WAITING, address), tls)
+    lazy_to(endpoint((64 << 10, MAX_STREAMS * (64 << 10)), OF_WAITING, address), tls, Received::default())
 }
 
 fn endpoint((of_stream, of_all): Windows, keepalive: Keepalive, address: &Address) -> Endpoint {
@@ -201,7 +209,6 @@ fn endpoint((of_stream, of_all): Windows, keepalive: Keepalive, address: &Addres
     // even with TLS, because the connector encrypts, and not the library.
     Endpoint::from_shared(format!("http://{address}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://127.0.0.1:0"))
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(keepalive.idle)
         .keep_alive_timeout(keepalive.timeout)
         .keep_alive_while_idle(keepalive.without_calls)
@@ -209,13 +216,10 @@ fn endpoint((of_stream, of_all): Windows, keepalive: Keepalive, address: &Addres
         .initial_connection_window_size(of_all)
 }
 
-fn lazy_to(endpoint: Endpoint, tls: Option<&Tls>) -> Channel {
+fn lazy_to(endpoint: Endpoint, tls: Option<&Tls>, received: Received) -> Channel {
     let tls = tls.cloned();
-    let inner = match (CONNECT.get().copied(), tls.clone()) {
-        (None, None) => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
-        (connect, tls) => endpoint.connect_with_connector_lazy(Connector { connect, tls }),
-    };
-    Channel { inner, tls, ring: None }
+    let inner = endpoint.connect_with_connector_lazy(Connector { tls: tls.clone() });
+    Channel { inner, tls, ring: None, received }
 }
 
 /// Cancels a call after `time`.
@@ -251,21 +255,17 @@ pub async fn probe(
 
 /// Whether a program accepts connections at an address. If the host is gone, this takes up to [`CONNECT_TIMEOUT`].
 pub async fn accepts(address: &Address) -> bool {
-    let connected = async {
-        let Ok(to) = Uri::try_from(format!("http://{address}")) else { return false };
-        CONNECT.get().copied().unwrap_or(system_tcp)(&to).await.is_ok()
-    };
-    tokio::time::timeout(CONNECT_TIMEOUT, connected).await.unwrap_or(false)
+    let Ok(to) = Uri::try_from(format!("http://{address}")) else { return false };
+    open(&to).await.is_ok()
 }
 
 /// Whether the program at an address accepts a connection and then says nothing, or closes it. So does a node that has
 /// too many connections.
 pub async fn hangs_up(address: &Address) -> bool {
     let Ok(to) = Uri::try_from(format!("http://{address}")) else { return false };
-    let connecting = CONNECT.get().copied().unwrap_or(system_tcp)(&to);
-    match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-        Ok(Ok(stream)) => says_nothing(stream).await,
-        _ => false,
+    match open(&to).await {
+        Ok(stream) => says_nothing(stream).await,
+        Err(_) => false,
     }
 }
 
@@ -278,13 +278,12 @@ async fn says_nothing(mut stream: impl Stream) -> bool {
     !matches!(tokio::time::timeout(PROBE_TIMEOUT, answered).await, Ok(Ok(1)))
 }
 
-/// Resolves a name to its current addresses. In a simulated network, each name is its own address.
+/// Resolves a name to its addresses, however long the resolver takes. In a simulated network, each name is its own address.
 pub async fn resolve(address: &Address) -> io::Result<Vec<Address>> {
     if CONNECT.get().is_some() || address.as_str().parse::<SocketAddr>().is_ok() {
         return Ok(vec![address.clone()]);
     }
-    let found = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(address.as_str())).await??;
-    Ok(found.map(Address::from).collect())
+    Ok(names::SYSTEM.resolve(address.as_str()).await?.into_iter().map(Address::from).collect())
 }
 
 /// The addresses of all [`LOOPBACK_PORTS`].

@@ -31,12 +31,17 @@ pub mod bounded;
 pub mod budget;
 pub mod channel;
 pub mod convert;
+mod names;
 pub mod pipe;
+pub mod progress;
+pub(crate) mod race;
 pub mod ring_header;
 pub mod status;
 pub mod texts;
 pub mod tls;
 pub mod trace;
+#[cfg(feature = "location")]
+pub mod upload;
 
 pub use generated::{group, location, store};
 

@@ -14,6 +14,8 @@ use thrifty::wire::store::store_service_client::StoreServiceClient;
 use thrifty::wire::store::{
     GetRequest, IncrementRequest, PipelineRequest, PipelineResponse, PipelinedRequest, PutRequest,
 };
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -29,7 +31,11 @@ struct Pipeline {
 
 impl Pipeline {
     async fn open(node: &Node<'_>) -> Self {
-        let mut client = StoreServiceClient::new(channel::lazy(&node.address().parse().unwrap(), None));
+        Pipeline::at(&node.address()).await
+    }
+
+    async fn at(address: &str) -> Self {
+        let mut client = StoreServiceClient::new(channel::lazy(&address.parse().unwrap(), None));
         let (requests, stream) = mpsc::unbounded_channel();
         let responses = client.pipeline(UnboundedReceiverStream::new(stream)).await.unwrap().into_inner();
         Pipeline { requests, responses }
@@ -100,6 +106,43 @@ fn write_that_arrives_after_its_deadline_does_nothing() {
         let (read, _) = ask(2, get("a"), 1).await;
         assert!(matches!(&read, Response::Failure(it) if it.code == Code::NotFound as i32), "{read:?}");
         assert!(matches!(ask(3, put("a", "apple"), age_us + 60_000_000).await.0, Response::Put(_)));
+    });
+}
+
+/// Passes one connection on to a node, with less than a megabyte a second towards it.
+async fn narrow_link(listener: TcpListener, node: &Node<'_>) {
+    let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
+    let (mut from_node, mut to_node) = TcpStream::connect(node.address()).await.unwrap().into_split();
+    let upload = async {
+        let (mut part, mut pace) = ([0; 8 << 10], tokio::time::interval(Duration::from_millis(10)));
+        pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        while let Ok(bytes @ 1..) = from_client.read(&mut part).await {
+            to_node.write_all(&part[..bytes]).await.unwrap();
+            pace.tick().await;
+        }
+    };
+    drop(future::join(upload, tokio::io::copy(&mut from_node, &mut to_client)).await);
+}
+
+#[test]
+fn a_node_sends_empty_frames_while_a_large_request_arrives() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    rig.wait(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let empty_frames = async {
+            let (mut pipeline, mut count) = (Pipeline::at(&address).await, 0);
+            pipeline.send_with_timeout([(1, put("a", &"x".repeat(1_000_000)))], 60_000);
+            while pipeline.responses.message().await.unwrap().unwrap().responses.is_empty() {
+                count += 1;
+            }
+            count
+        };
+        tokio::select! {
+            count = empty_frames => assert!(count > 0),
+            () = narrow_link(listener, &nodes[0]) => panic!("the connection has ended"),
+        }
     });
 }
 

@@ -498,6 +498,18 @@ mutants! {
         RefusedNotesForgone,
         /// A request goes to the first owner, although only another one reaches a quorum.
         PartialPartitionIgnored,
+        /// A request goes to the first owner, although another one reaches a quorum far sooner.
+        SlowOwnerCoordinates,
+        /// A read asks the owners in the order of the table, however far they are.
+        FarOwnerAskedFirst,
+        /// A node publishes its last round trip instead of the shortest recent one.
+        LoadCountsAsDistance,
+        /// A copy counts as good although no probe reaches it.
+        BrokenLinkIgnored,
+        /// A node counts as silent while its bytes arrive.
+        MovingBytesIgnored,
+        /// Timeouts don't follow the round trips of the ring.
+        TimesAreFixed,
         /// The ring removes a member by itself although no other one can take its copies.
         RemovedUnreplaced,
         /// A change that has filled a node is tried again without more space.

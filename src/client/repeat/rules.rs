@@ -1,11 +1,14 @@
 //! The rules of repeats, without a clock or I/O. Times are in milliseconds on the client's steady clock.
 //!
-//! Only [`Attempts`] protects data. A wrong [`Reading`] gets a window refused, and a wrong [`Slowest`] costs time or a
+//! Only [`Attempts`] protects data. A wrong [`Reading`] gets a window refused, and a wrong [`silence_ms`] costs time or a
 //! needless repeat. The Python and Node clients have the same [`Attempts`], and all three replay
 //! `testdata/repeat_cases.txt`.
 
 /// How far a window reaches on each side of the estimated stamp. It covers clocks that differ, and time in queues.
 const MARGIN_MS: u64 = 1_000;
+
+/// The ceiling also allows for the upload of a write at this rate, which is 1 Mbit/s.
+const BYTES_PER_MS: u64 = 125;
 
 /// The bits of a stamp below its milliseconds.
 const COUNTER_BITS: u32 = 16;
@@ -22,9 +25,6 @@ const MOST_SILENCE_MS: u64 = 1_000;
 /// A node is silent after this many times its slowest recent answer, so that repeats don't add to an overload. On a
 /// busy key, that answer has waited for two rounds, and the node answers something after each.
 const SLOWEST_TIMES: u64 = 2;
-
-/// A slow answer counts for this long.
-const RECENT_MS: u64 = 2_000;
 
 /// The attempts of a request whose first attempt has lost its connection, or waits for a silent node.
 #[derive(Clone, Debug, Default)]
@@ -140,28 +140,18 @@ impl Reading {
     }
 }
 
-/// The slowest recent answer of a node, packed into one word for atomic updates. The lower bits have the silence that
-/// follows from it, and the upper ones the time until which it counts.
-#[derive(Clone, Copy, Debug, Default)]
-pub(in crate::client) struct Slowest(pub(in crate::client) u64);
+/// The ceiling for a write of this size that has this much time left. It gets its stamp only when it has arrived.
+pub(in crate::client) fn after_upload(ceiling: u64, bytes: usize, left_ms: u64) -> u64 {
+    ceiling.saturating_add(left_ms.min(bytes as u64 / BYTES_PER_MS) << COUNTER_BITS)
+}
 
-impl Slowest {
-    const SILENCE_BITS: u32 = 16;
-
-    /// The state after an answer that took this long; `None` if it stays the same.
-    pub(in crate::client) fn answered(self, took_ms: u64, now_ms: u64) -> Option<Self> {
-        let silence = (SLOWEST_TIMES * took_ms).min(MOST_SILENCE_MS);
-        let counts = silence >= self.silence_ms(now_ms);
-        counts.then_some(Slowest((now_ms + RECENT_MS) << Self::SILENCE_BITS | silence))
-    }
-
-    /// After this time without any answer, the node is silent.
-    pub(in crate::client) fn silence_ms(self, now_ms: u64) -> u64 {
-        match now_ms < self.0 >> Self::SILENCE_BITS {
-            true => self.0 & ((1 << Self::SILENCE_BITS) - 1),
-            false => LEAST_SILENCE_MS,
-        }
-    }
+/// After this time without any bytes, a node is silent. `slowest_ms` is its slowest recent answer.
+///
+/// A large message has the longest time. A node shows that one is arriving, but only from its second part on. And TCP
+/// stands still for a while whenever a queue on the way drops packets.
+pub(in crate::client) fn silence_ms(slowest_ms: u64, is_large: bool) -> u64 {
+    let least = if is_large { MOST_SILENCE_MS } else { LEAST_SILENCE_MS };
+    (SLOWEST_TIMES * slowest_ms).clamp(least, MOST_SILENCE_MS)
 }
 
 #[cfg(test)]
@@ -219,16 +209,17 @@ mod tests {
     }
 
     #[test]
-    fn slow_answers_allow_a_longer_silence_for_a_while() {
-        let check = |answers: &[(u64, u64)], now, expected| {
-            let answered = |slowest: Slowest, &(took, at)| slowest.answered(took, at).unwrap_or(slowest);
-            assert_eq!(answers.iter().fold(Slowest::default(), answered).silence_ms(now), expected);
-        };
-        check(&[], 0, 150);
-        check(&[(20, 0)], 1, 150);
-        check(&[(100, 0), (60, 1)], 2, 200);
-        check(&[(5_000, 0), (1, 1_000)], 1_999, 1_000);
-        check(&[(5_000, 0), (1, 1_000)], 2_000, 150);
-        check(&[(5_000, 0), (90, 2_000)], 2_001, 180);
+    fn a_window_allows_for_the_upload_within_the_timeout() {
+        let later_ms = |(bytes, left_ms)| after_upload(0, bytes, left_ms) >> COUNTER_BITS;
+        assert_eq!([(100, 2_000), (1_000_000, 2_000), (1_000_000, 60_000)].map(later_ms), [0, 2_000, 8_000]);
+    }
+
+    #[test]
+    fn slow_answers_and_large_requests_allow_a_longer_silence() {
+        let cases = [(20, false), (100, false), (5_000, false), (0, true)];
+        assert_eq!(
+            cases.map(|(slowest_ms, is_large)| silence_ms(slowest_ms, is_large)),
+            [150, 200, 1_000, 1_000]
+        );
     }
 }

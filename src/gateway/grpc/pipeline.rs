@@ -128,11 +128,11 @@ fn size(request: &PipelinedRequest) -> Result<usize, StoreError> {
 /// Serves a pipeline. `held` is its share of the node's memory budget, if the server counts it.
 pub(super) fn serve(
     store: Store,
-    frames: Streaming<PipelineRequest>,
+    request: tonic::Request<Streaming<PipelineRequest>>,
     held: Option<Arc<Held>>,
     access: Access,
 ) -> Responses {
-    let (answering, answers) = Answers::channel();
+    let (answering, answers) = Answers::channel(request.extensions().get().cloned().unwrap_or_default());
     let serving = Arc::new(Serving { answering, running: Mutex::default() });
     let reading = tokio::spawn(async move {
         // The node waits until this is dropped.
@@ -143,7 +143,7 @@ pub(super) fn serve(
             drop(stage.wait_for(|stage| *stage == Stage::Ended).await);
         };
         let ended = tokio::select! {
-            ended = start_all(&store, frames, held.as_deref(), &access, &serving) => {
+            ended = start_all(&store, request.into_inner(), held.as_deref(), &access, &serving) => {
                 ended.map_err(Status::from)
             }
             () = stopped => {
@@ -168,9 +168,7 @@ async fn start_all(
     serving: &Arc<Serving>,
 ) -> Result<(), StoreError> {
     let (answering, recipient) = (&serving.answering, serving.clone() as Arc<dyn Recipient>);
-    while answering.wait_for_capacity().await
-        && let Some(frame) = frames.message().await?
-    {
+    while let Some(frame) = answering.next(&mut frames).await? {
         if frame.requests.len().max(frame.cancelled.len()) > MAX_ITEMS {
             let why = format!("a message may have at most {MAX_ITEMS} requests, and cancel as many");
             return Err(StoreError::Invalid(why));

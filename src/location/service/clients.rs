@@ -15,7 +15,7 @@ use crate::wire::location::location_service_server::LocationService;
 use crate::wire::status;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
-/// How long `Status` waits for the other nodes. Those that answer later are reported without details.
+/// How long `Status` waits for the other nodes, beyond two round trips. Those that answer later are reported without details.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a forced removal waits for the answers of members that are not down. It is shorter than the timeout of the
@@ -234,9 +234,14 @@ impl Service {
         layout
     }
 
-    /// The members that gossip reports as suspect or down.
-    fn unresponsive<'a>(&'a self, layout: &'a Layout) -> impl Iterator<Item = NodeId> + 'a {
-        layout.ids().filter(|id| self.location.liveness(*id) != Liveness::Up)
+    /// The members that clients should ask last: those that are suspect or down, and distant ones. Clients ignore a
+    /// list with more than half of all members, so distant ones must not make it that long.
+    fn unresponsive(&self, layout: &Layout) -> impl Iterator<Item = NodeId> {
+        let mut all =
+            BTreeSet::from_iter(layout.ids().filter(|id| self.location.liveness(*id) != Liveness::Up));
+        let room = (layout.members.len() / 2).saturating_sub(all.len());
+        all.extend((&self.location.distant() - &all).into_iter().take(room));
+        all.into_iter()
     }
 
     /// What this node knows of each member without asking it.
@@ -252,7 +257,10 @@ impl Service {
             if member.id == self.location.me() || known.state() == pb::NodeState::Down {
                 return known;
             }
-            let Some(answer) = self.ask_status(member, ASK_TIMEOUT).await else { return known };
+            let Some(answer) = self.ask_status(member, ASK_TIMEOUT + 2 * self.location.round_trip()).await
+            else {
+                return known;
+            };
             // The member may have another layout, and doesn't know whether others suspect it.
             let pb::NodeStatus { address, state, segments, zone, weight, .. } = known;
             pb::NodeStatus { address, state, segments, zone, weight, ..answer }

@@ -6,11 +6,12 @@
 //!
 //! The usual requests and answers travel in [`flat`] buffers. [`messages`] and `steps` convert the others from and to
 //! protobuf. [`older`] says what nodes of earlier versions know, and `programs` runs the programs that their
-//! coordinator can't.
+//! coordinator can't. `probes` measures the links.
 
 pub(crate) mod flat;
 pub(crate) mod messages;
 pub(crate) mod older;
+mod probes;
 mod programs;
 mod steps;
 
@@ -27,12 +28,14 @@ use crate::core::replica::count::Count;
 use crate::core::request::judge::MOST_SENT;
 use crate::core::request::question::{Answer, Question, ScanPage, Stretch};
 use crate::core::ring::node::{Address, Liveness, NodeId, RingId};
+use crate::core::ring::probes::Prober;
 use crate::core::ring::segment_set::SegmentSet;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::channel::{self, Channel};
 use crate::wire::convert::{self, Malformed, id_bytes};
 use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, Unanswered};
+use crate::wire::progress::Received;
 use crate::wire::store::question::Ask;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
 use crate::wire::store::{self as pb, LinkHello, LinkRequest, LinkResponse, answer};
@@ -187,6 +190,7 @@ pub(super) struct Links {
     inbox: Inbox,
     interpreter: Arc<dyn Interpreter>,
     peers: Mutex<HashMap<NodeId, Peer>>,
+    prober: Mutex<Prober>,
     /// The turns of the [programs] that run here, by the last byte of the key's token.
     turns: [tokio::sync::Mutex<()>; 256],
 }
@@ -196,6 +200,8 @@ struct Peer {
     address: Address,
     ring: RingId,
     pipes: PipePair<Link>,
+    /// What these pipes have received.
+    received: Received,
     /// For the polls of watches. A node of version 0.1.0 closes the link on which it gets one.
     polls: PipePair<Link>,
     /// A connection of its own, so that large pages delay neither small questions nor the ring's votes and gossip.
@@ -205,11 +211,21 @@ struct Peer {
 impl Links {
     pub(super) fn new(ring: Arc<Ring>, inbox: Inbox, interpreter: Arc<dyn Interpreter>) -> Self {
         let turns = std::array::from_fn(|_| tokio::sync::Mutex::default());
-        Links { ring, inbox, interpreter, peers: Mutex::default(), turns }
+        Links { ring, inbox, interpreter, peers: Mutex::default(), prober: Mutex::default(), turns }
     }
 
-    /// Closes the links to former members, for as long as the node runs.
-    pub(super) async fn run(&self) {
+    /// Keeps up the links for as long as the node runs.
+    pub(super) async fn run(self: &Arc<Self>) {
+        tokio::join!(self.probe_all(), self.close_former());
+    }
+
+    /// When the pipes to a node last brought any part of an answer.
+    pub(super) fn received_at(&self, from: NodeId) -> Option<Instant> {
+        self.peers.lock().get(&from)?.received.last().map(|part| part.at)
+    }
+
+    /// Closes the links to former members.
+    async fn close_former(&self) {
         loop {
             self.ring.location().pause(CLOSE_EVERY).await;
             if let Ok(layout) = self.ring.layout() {
@@ -261,6 +277,9 @@ impl Links {
     /// Gives the coordinator what came of the things that it has sent to a node.
     fn report(self: &Arc<Self>, from: NodeId, outcomes: Outcomes<Link>) {
         let latest = self.ring.location().clocks().latest_accepted();
+        if outcomes.iter().any(|(_, outcome)| matches!(outcome, Err(Unanswered::Lost))) {
+            self.prober.lock().failed(from, self.ring.location().confirmed_liveness(from), self.ring.now());
+        }
         let questions = outcomes.iter().filter(|(sent, _)| matches!(sent, Sent::Question(_))).count();
         let (mut answers, mut results) =
             (Vec::with_capacity(questions), Vec::with_capacity(outcomes.len() - questions));
@@ -430,15 +449,17 @@ impl Links {
         let location = self.ring.location();
         let (address, ring) = (location.address_of(to)?, location.layout()?.ring);
         let new = || {
-            let (pipes, polls) = Default::default();
-            Peer { address: address.clone(), ring, pipes, polls, pages: None }
+            let (pipes, received, polls) = Default::default();
+            Peer { address: address.clone(), ring, pipes, received, polls, pages: None }
         };
-        let open = || self.open(to, ring, location.connect(&address));
         let mut peers = self.peers.lock();
         let peer = peers.entry(to).or_insert_with(new);
         if peer.address != address || peer.ring != ring {
             *peer = new();
         }
+        let received = peer.received.clone();
+        let open =
+            || self.open(to, ring, channel::lazy_for_nodes(&address, location.tls(), received.clone()));
         Some(use_peer(peer, &open))
     }
 

@@ -30,7 +30,8 @@ impl Owner {
         no_snapshot: fn(String) -> StoreError,
     ) -> Result<SnapshotAnswer, StoreError> {
         let (committer, fresh) = (self.committer()?, SnapshotId(self.ring.location().sources().random()));
-        let answer = committer.replica().answer_backup(ask, fresh, committer.now());
+        let answer =
+            committer.replica().answer_backup(ask, fresh, self.ring.location().round_trip(), committer.now());
         answer.map_err(|refusal| match refusal {
             Refusal::Storage(StorageError::NoSnapshot { why }) => no_snapshot(why.into()),
             refusal => self.refused(&refusal),

@@ -85,7 +85,7 @@ impl Peers {
         queue: &Answering<pb::LinkResponse>,
     ) -> Result<(), StoreError> {
         let hello = async {
-            let first = tokio::time::timeout(HELLO, frames.message()).await;
+            let first = tokio::time::timeout(HELLO, queue.next(&mut frames)).await;
             let first = first
                 .map_err(|_elapsed| StoreError::unavailable("the link's hello did not come in time"))??;
             let hello = first.and_then(|frame| frame.hello).ok_or(Malformed::Missing("the link's hello"))?;
@@ -104,9 +104,7 @@ impl Peers {
         let answers = AnswerSender { queue: queue.clone(), peer: Features::of_hello(&hello) };
         let client = (!answers.peer.admits).then_some(Client { id: from.low(), connection: 0 });
         let questions = async {
-            while queue.wait_for_capacity().await
-                && let Some(frame) = frames.message().await?
-            {
+            while let Some(frame) = queue.next(&mut frames).await? {
                 self.answer_all(from, client, frame, &answers).await?;
             }
             Ok(())
@@ -269,7 +267,7 @@ mod tests {
     async fn a_stamp_too_far_ahead_is_refused_and_does_not_move_the_clock() {
         let layout = ring_of(1, 3, 4);
         let store = member_of(layout.clone()).await;
-        let (queue, mut answers) = Answers::channel();
+        let (queue, mut answers) = Answers::channel(Default::default());
         let record =
             pb::Record { version: Some(pb::Version { hlc: u64::MAX, node: 2 }), ..Default::default() };
         let (epoch, written) = (layout.epoch, Some(record.clone()));

@@ -33,7 +33,7 @@ impl StorePeerService for Peers {
         &self,
         request: Request<Streaming<pb::LinkRequest>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
-        let (sender, answers) = Answers::channel();
+        let (sender, answers) = Answers::channel(request.extensions().get().cloned().unwrap_or_default());
         let (peers, frames) = (self.clone(), request.into_inner());
         let stranger = self.inbound_links.take(None);
         tokio::spawn(async move {

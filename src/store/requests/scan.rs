@@ -54,7 +54,7 @@ pub(in crate::store) const GROUP: usize = 256;
 /// as large, up to [`GROUP`].
 const FIRST_GROUP: usize = 4;
 
-/// The timeout of a call about many segments. If an owner exceeds it, the rest of the scan asks it last.
+/// The timeout of a call about many segments, beyond the round trips that it needs. If an owner exceeds it, the rest of the scan asks it last.
 const GROUP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The most groups that all scans of a node read at the same time. More would make the owners exceed [`GROUP_TIMEOUT`],
@@ -186,7 +186,7 @@ impl Wanted {
             is_local: self.local,
             all_databases: self.all_databases,
             pages,
-            silent: asked_last.nodes().iter().copied().collect(),
+            silent: asked_last.nodes().union(&asked_last.distant).copied().collect(),
         }
     }
 }
@@ -198,6 +198,8 @@ struct AskedLast {
     silent: BTreeSet<NodeId>,
     /// The survey had enough without them. That counts only while none is silent.
     unneeded: BTreeSet<NodeId>,
+    /// Their links are slow.
+    distant: BTreeSet<NodeId>,
 }
 
 impl AskedLast {
@@ -559,6 +561,11 @@ impl Requests {
         Ok((page, now_ms))
     }
 
+    /// A new connection with TLS takes three round trips.
+    fn group_timeout(&self) -> Duration {
+        GROUP_TIMEOUT + 3 * self.ring.location().round_trip()
+    }
+
     /// Reads the first pages of a group of segments from their owners, one call to each. Adds the owners that time out
     /// to `asked_last`.
     async fn read_ahead(
@@ -570,7 +577,7 @@ impl Requests {
         let mut permit = self.scan_groups.acquire().await.ok();
         let (layout, now, liveness) =
             (self.ring.layout()?, self.ring.now(), |id| self.ring.location().liveness(id));
-        let terms = Terms::new(wanted.consistency, wanted.fallback_to_one, now, now + GROUP_TIMEOUT);
+        let terms = Terms::new(wanted.consistency, wanted.fallback_to_one, now, now + self.group_timeout());
         let mut questions: BTreeMap<NodeId, Vec<Stretch>> = BTreeMap::new();
         for stretch in group {
             let (step, mut asks) = (wanted.step(stretch.clone(), Vec::new(), asked_last), Vec::new());
@@ -587,7 +594,7 @@ impl Requests {
                 true => Either::Left(self.owner.pages(node, epoch, stretches)),
                 false => Either::Right(self.links.pages(node, epoch, stretches)),
             };
-            (node, tokio::time::timeout(GROUP_TIMEOUT, pages).await)
+            (node, tokio::time::timeout(self.group_timeout(), pages).await)
         });
         let mut read: HashMap<Segment, Vec<Given>> = HashMap::new();
         let mut asked: FuturesUnordered<_> = asked.collect();

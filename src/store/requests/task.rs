@@ -223,7 +223,7 @@ impl Task {
             });
             seen[at].1
         };
-        let (partition, (time, knows_time)) = (location.partition(), location.read_time());
+        let (known, (time, knows_time)) = (location.topology(), location.read_time());
         let now = Now {
             layout,
             knows_time,
@@ -233,7 +233,8 @@ impl Task {
             moment: self.requests.ring.now(),
             must_save: &|at_ms| location.clocks().must_save(at_ms),
             liveness: &liveness,
-            partition: partition.as_deref(),
+            topology: known.as_deref().map(|known| &known.topology),
+            received_at: &|id| self.requests.links.received_at(id).map(|at| self.requests.ring.moment(at)),
             clock: &|| self.replica.clock(),
         };
         self.now = now.moment;

@@ -31,7 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Request, Status};
 
-/// How long a call may take, which may include an fsync. For a stream, it is the time until the next page.
+/// How long a call may take, which may include an fsync. For a stream, it is the time until the next page. A large
+/// value may take longer, as long as its parts keep arriving.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a node looks whether there is something to do.
@@ -48,7 +49,7 @@ type Client = StorePeerServiceClient<Channel>;
 
 /// Connections for large messages, one to each node. Votes and gossip use others, so they never wait behind pages.
 #[derive(Debug, Default)]
-pub(super) struct Clients(Mutex<BTreeMap<NodeId, (Address, Client)>>);
+pub(super) struct Clients(Mutex<BTreeMap<NodeId, (Address, Channel)>>);
 
 impl Clients {
     /// Closes the connections to nodes that are down. Such a connection may keep waiting long after the node is back.
@@ -61,13 +62,13 @@ impl Clients {
 
     fn of(&self, location: &Location, node: NodeId) -> Result<Client, Setback> {
         let address = location.address_of(node).ok_or("no address")?;
-        let connect = |address: Address| (address.clone(), client(location.connect(&address)));
+        let connect = |address: Address| (address.clone(), location.connect(&address));
         let mut all = self.0.lock();
         let known = all.entry(node).or_insert_with(|| connect(address.clone()));
         if known.0 != address {
             *known = connect(address);
         }
-        Ok(known.1.clone())
+        Ok(client(known.1.clone()))
     }
 
     /// Waits for a reply. Unless a failure is the node's refusal, the connection may be its cause, so the next call opens
@@ -77,8 +78,17 @@ impl Clients {
         node: NodeId,
         reply: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Setback> {
-        let late = |_| Err(Status::deadline_exceeded("no answer came in time"));
-        tokio::time::timeout(CALL_TIMEOUT, reply).await.unwrap_or_else(late).map_err(|status| {
+        let last_part = || self.0.lock().get(&node)?.1.received().last();
+        let is_arriving = || last_part().is_some_and(|part| part.is_full && part.at.elapsed() < CALL_TIMEOUT);
+        let mut reply = std::pin::pin!(reply);
+        let ended = loop {
+            match tokio::time::timeout(CALL_TIMEOUT, &mut reply).await {
+                Ok(ended) => break ended,
+                Err(_elapsed) if is_arriving() => {}
+                Err(_elapsed) => break Err(Status::deadline_exceeded("no answer came in time")),
+            }
+        };
+        ended.map_err(|status| {
             if status.code() != Code::FailedPrecondition && !status::nothing_done(&status) {
                 self.0.lock().remove(&node);
             }

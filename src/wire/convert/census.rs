@@ -3,6 +3,7 @@
 use super::{id_bytes, node_id};
 use crate::core::ring::census::{Census, Vitals};
 use crate::core::ring::leave::Sent;
+use crate::core::ring::probes::{LinkReport, MOST_SLOW, PROBE_TIMEOUT};
 use crate::core::ring::reachability::MOST_UNREACHABLE;
 use crate::core::ring::room::Limit;
 use crate::core::ring::token::Segment;
@@ -39,8 +40,24 @@ pub fn vitals(vitals: Option<&pb::Vitals>, is_full: bool) -> Vitals {
         segment_size: segment_bytes,
         limit: limit.map(self::limit),
         unreachable: Arc::new(unreachable.collect()),
+        links: vitals.links.as_ref().map(|it| Arc::new(links(it))),
         is_older: false,
     }
+}
+
+fn links(pb::Links { slow, broken }: &pb::Links) -> LinkReport {
+    let time = |ms: u32| Duration::from_millis(ms.into()).min(PROBE_TIMEOUT);
+    let slow =
+        slow.iter().take(MOST_SLOW).filter_map(|it| Some((node_id(&it.to).ok()?, time(it.round_trip_ms))));
+    let broken = broken.iter().take(MOST_UNREACHABLE).filter_map(|id| node_id(id).ok());
+    LinkReport { slow: slow.collect(), broken: broken.collect() }
+}
+
+fn links_to(LinkReport { slow, broken }: &LinkReport) -> pb::Links {
+    let slow = slow
+        .iter()
+        .map(|(to, time)| pb::SlowLink { to: id_bytes(to.0), round_trip_ms: time.as_millis() as u32 });
+    pb::Links { slow: slow.collect(), broken: broken.iter().map(|id| id_bytes(id.0)).collect() }
 }
 
 /// The protobuf form.
@@ -59,6 +76,7 @@ pub fn vitals_to(vitals: &Vitals) -> pb::Vitals {
         segment_bytes: segment_size,
         limit: limit.map(limit_to),
         unreachable: vitals.unreachable.iter().map(|id| id_bytes(id.0)).collect(),
+        links: vitals.links.as_deref().map(links_to),
     }
 }
 

@@ -213,8 +213,8 @@ pub struct GetLayoutResponse {
     /// The epoch of the called node.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// The ids (16 bytes each) of members that the called node sees as suspect or down. Clients should try the other
-    /// members first. Always sent, with or without a layout.
+    /// The ids (16 bytes each) of members that the called node sees as suspect or down, or that don't coordinate because
+    /// of their links. Clients should try the other members first. Always sent, with or without a layout.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub unresponsive: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The members that have another address now than in the layout of this epoch. Always sent, because an address can
@@ -389,7 +389,7 @@ pub struct NodeStatus {
     pub silent_ms: ::core::option::Option<u64>,
 }
 /// What a node says about its own copies.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Vitals {
     /// The segments that it has to heal. Segment n is bit n mod 8 of byte n div 8, counted from the lowest bit.
     #[prost(bytes = "bytes", tag = "1")]
@@ -418,6 +418,29 @@ pub struct Vitals {
     /// The ids of the members that it can't reach, although they are not down. At most 256.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// What the probes of its links have found; absent if it sends none, as versions up to 0.5.0.
+    #[prost(message, optional, tag = "10")]
+    pub links: ::core::option::Option<Links>,
+}
+/// The slow and broken links of a node to the other owners of its segments.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Links {
+    /// Those with a round trip of 10 ms or more. At most 256.
+    #[prost(message, repeated, tag = "1")]
+    pub slow: ::prost::alloc::vec::Vec<SlowLink>,
+    /// The ids of the members that no probe of several packets reaches, although they are not down. At most 256.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub broken: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// A link with a long round trip.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowLink {
+    /// The id of the member at its other end: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub to: ::prost::bytes::Bytes,
+    /// Its shortest recent round trip, up to 1000. It changes only after a large change.
+    #[prost(uint32, tag = "2")]
+    pub round_trip_ms: u32,
 }
 /// How much a node can gather, after a change of the ring has filled it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -495,7 +495,7 @@ pub struct Window {
 /// See StoreService.Pipeline.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelineResponse {
-    /// The answers that are ready, in any order.
+    /// The answers that are ready, in any order. A response without any says that a large request is still arriving.
     #[prost(message, repeated, tag = "1")]
     pub responses: ::prost::alloc::vec::Vec<PipelinedResponse>,
     /// How many microseconds ago the node accepted the stream, by its steady clock. See PipelinedRequest.deadline_us.

@@ -87,7 +87,7 @@ impl Driver for Rig {
         }
         replica.drop_unused_snapshots(self.now());
         replica
-            .answer_backup(&ask, SnapshotId(1), self.now())
+            .answer_backup(&ask, SnapshotId(1), Duration::ZERO, self.now())
             .map_err(|why| Refused::ForGood(why.to_string()))
     }
 }

@@ -10,7 +10,7 @@ use crate::replica::batch::Questions;
 use crate::request::judge::{Judged, Judging};
 use crate::request::machine::Outcome;
 use crate::request::question::{Answer, TraceId};
-use crate::ring::census::Census;
+use crate::ring::census::Topology;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -65,10 +65,24 @@ pub struct Now<'a> {
     pub must_save: &'a dyn Fn(u64) -> bool,
     /// What gossip says about a node.
     pub liveness: &'a dyn Fn(NodeId) -> Liveness,
-    /// The census, while it [shows a partial partition](Census::has_partial_partition).
-    pub partition: Option<&'a Census>,
+    /// The ring's topology, while some link is slow or broken.
+    pub topology: Option<&'a Topology>,
+    /// When the links to a node last brought any bytes, be it only a part of an answer.
+    pub received_at: &'a dyn Fn(NodeId) -> Option<Moment>,
     /// The node's hybrid logical clock.
     pub clock: &'a dyn Fn() -> MutexGuard<'a, Clock>,
+}
+
+impl Now<'_> {
+    /// The round trip for which timeouts have to allow.
+    pub(super) fn round_trip(&self) -> Duration {
+        self.topology.map_or(Duration::ZERO, Topology::round_trip)
+    }
+
+    /// The round trip between two members, if it is slow; otherwise zero.
+    pub(super) fn distance(&self, one: NodeId, other: NodeId) -> Duration {
+        self.topology.map_or(Duration::ZERO, |it| it.distance(one, other))
+    }
 }
 
 /// Something that has happened.

@@ -95,6 +95,7 @@ impl<W: Waiter> Coordinator<W> {
     /// Takes in what has happened, and returns what the node has to do.
     pub fn step(&mut self, inputs: impl IntoIterator<Item = Input<W>>, now: &Now<'_>) -> &mut Outputs<W> {
         self.router.beat(now);
+        self.context.begin_step(now);
         if !Arc::ptr_eq(&self.context.layout, now.layout) {
             self.install(now);
         }

@@ -118,7 +118,8 @@ impl Rig {
             knows_time: self.knows_time,
             must_save: &|at_ms| at_ms > self.saved_ms,
             liveness: &|id| if self.down.contains(&node(id)) { Liveness::Down } else { Liveness::Up },
-            partition: None,
+            topology: None,
+            received_at: &|_| None,
             clock: &|| self.replicas[self.me].clock(),
         };
         let out = take(self.coordinator.step([input], &now));

@@ -18,7 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
-/// The longest time for which a barrier holds writes back. It is far below the timeouts of requests and locks.
+/// The longest time for which a barrier holds writes back, beyond two round trips of the ring. The request to lift it
+/// needs one. It is far below the timeouts of requests and locks.
 pub const BARRIER: Duration = Duration::from_millis(50);
 
 /// How much longer a barrier holds back the pages of handoff and repair. No client waits for these, and a node that
@@ -159,17 +160,20 @@ impl Shelf {
 }
 
 impl<E: Engine> Replica<E> {
-    /// Answers a backup. `fresh` is a random id for a new snapshot. May wait for the disk.
+    /// Answers a backup. `fresh` is a random id for a new snapshot, and `round_trip` is the
+    /// [ring's](crate::ring::census::Topology::round_trip). May wait for the disk.
     pub fn answer_backup(
         &self,
         ask: &SnapshotAsk,
         fresh: SnapshotId,
+        round_trip: Duration,
         now: Moment,
     ) -> Result<SnapshotAnswer, Refusal> {
         match ask {
             SnapshotAsk::Ping => Ok(SnapshotAnswer::Done),
             SnapshotAsk::Raise(ring, epoch) => {
-                self.raise((*ring, *epoch), fresh, now).map(|()| SnapshotAnswer::Raised(fresh))
+                let until = now + BARRIER + 2 * round_trip;
+                self.raise((*ring, *epoch), fresh, now, until).map(|()| SnapshotAnswer::Raised(fresh))
             }
             SnapshotAsk::Lift(id) => self.shelf.lift(*id, now).map(|()| SnapshotAnswer::Done),
             SnapshotAsk::Digests(id) => {
@@ -219,7 +223,7 @@ impl<E: Engine> Replica<E> {
         all.extract_if(.., |kept| kept.snapshot.takes_space()).count() > 0 || unlifted
     }
 
-    fn raise(&self, at: (RingId, Epoch), id: SnapshotId, now: Moment) -> Result<(), Refusal> {
+    fn raise(&self, at: (RingId, Epoch), id: SnapshotId, now: Moment, until: Moment) -> Result<(), Refusal> {
         let mut raised = self.shelf.raised()?;
         // One barrier must not prolong another, or writes could wait for ever.
         if self.barrier_until().is_some_and(|until| now < until) {
@@ -228,7 +232,7 @@ impl<E: Engine> Replica<E> {
         if self.is_exhausted() {
             return Err(no_snapshot("its disk is full"));
         }
-        self.shelf.barrier_until.store((now + BARRIER).as_micros() as u64, Ordering::SeqCst);
+        self.shelf.barrier_until.store(until.as_micros() as u64, Ordering::SeqCst);
         let taken = self.take_snapshot(at, id, now);
         *raised = Some(taken.inspect_err(|_| self.shelf.barrier_until.store(0, Ordering::SeqCst))?);
         Ok(())
@@ -292,7 +296,7 @@ mod tests {
     }
 
     fn does(replica: &Tested, ask: SnapshotAsk, now: Moment) -> bool {
-        replica.answer_backup(&ask, SnapshotId(now.as_millis() as u64), now).is_ok()
+        replica.answer_backup(&ask, SnapshotId(now.as_millis() as u64), Duration::ZERO, now).is_ok()
     }
 
     /// The id of its snapshot is the time in milliseconds.

@@ -8,6 +8,7 @@ use crate::record::Version;
 use crate::record::intent::AttemptId;
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, Owners};
+use crate::request::read::HEDGE;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -20,10 +21,10 @@ pub const RETRY: Duration = Duration::from_millis(50);
 /// Once an owner has refused a conditional write because of a newer version, the others have this long to answer.
 /// Without this, a dead owner would block the key until the deadline. Full disks are treated alike. A healthy owner
 /// answers much sooner.
-pub(crate) const LAST_ANSWERS: Duration = Duration::from_millis(100);
+pub(super) const LAST_ANSWERS: Duration = Duration::from_millis(100);
 
-/// How long a request waits for a lock to disappear. A conditional write holds it for two round trips. If it lasts
-/// longer, its coordinator has probably died.
+/// How long a request waits for a lock to disappear, beyond the two round trips for which a conditional write holds it.
+/// If it lasts longer, its coordinator has probably died.
 pub(crate) const LOCK_PATIENCE: Duration = Duration::from_millis(100);
 
 /// How long a request waits for locks that follow each other. Their coordinators are alive, and a write fails if
@@ -49,8 +50,9 @@ impl Locks {
     }
 
     /// Whether to wait until the key is free.
-    pub(crate) fn may_end(&self, now: Moment) -> bool {
-        now < self.newest_at + LOCK_PATIENCE && now < self.first_at + LOCKS_PATIENCE
+    pub(crate) fn may_end(&self, terms: &Terms, now: Moment) -> bool {
+        let held = 2 * terms.round_trip();
+        now < self.newest_at + LOCK_PATIENCE + held && now < self.first_at + LOCKS_PATIENCE + 2 * held
     }
 }
 
@@ -117,13 +119,30 @@ pub struct Terms {
     /// From this moment on one owner is enough, if `fallback_to_one`. A conditional write no longer waits for the locks
     /// of others, and no request waits for silent owners that may have a good copy of a lost value.
     pub patience: Moment,
+    /// See [`Terms::round_trip`]. A `Duration` would make each round larger.
+    pub round_trip_ms: u16,
 }
 
 impl Terms {
     /// The terms of a request that starts `now`. The fallback applies after half of the time until the deadline.
     pub fn new(consistency: Consistency, fallback_to_one: bool, now: Moment, deadline: Moment) -> Self {
         let patience = now + deadline.saturating_sub(now) / 2;
-        Terms { consistency, fallback_to_one, deadline, judge_by: deadline, patience }
+        Terms { consistency, fallback_to_one, deadline, judge_by: deadline, patience, round_trip_ms: 0 }
+    }
+
+    /// How long the coordinator needs to hear from a quorum; zero unless the links are slow.
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_millis(self.round_trip_ms.into())
+    }
+
+    /// When a read that begins `now` asks the owners that it has left out at first.
+    pub(crate) fn hedge_at(&self, now: Moment) -> Moment {
+        now + HEDGE + 2 * self.round_trip()
+    }
+
+    /// See [`LAST_ANSWERS`].
+    pub(crate) fn last_answers(&self) -> Duration {
+        LAST_ANSWERS + self.round_trip()
     }
 
     /// The consistency for which enough owners are up: the requested one, or `One` if these terms allow it.

@@ -36,7 +36,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a read waits for the owners that it asked first, which are just enough, before it asks all others too. This
-/// is a few times what a healthy replica takes on the same machine or in the same data centre.
+/// is a few times what a healthy replica takes on the same machine or in the same data centre. Slow links add two
+/// round trips.
 pub const HEDGE: Duration = Duration::from_millis(30);
 
 /// How many targets a read may have before it is aborted.
@@ -173,7 +174,7 @@ impl Read {
             trouble: None,
             outcome: None,
         });
-        read.answers.list(segment, read.whom(), now + HEDGE);
+        read.answers.list(segment, read.whom(), terms.hedge_at(now));
         read
     }
 
@@ -321,7 +322,8 @@ impl Read {
     /// Whether locks have prevented a quorum for too long. If the owners that answer are enough to unlock the key, the
     /// read doesn't wait for the others: one of those may be the coordinator that died.
     fn is_kept_out(&self, now: Moment) -> bool {
-        if self.consistency == Consistency::One || self.trouble().locks.is_none_or(|locks| locks.may_end(now))
+        if self.consistency == Consistency::One
+            || self.trouble().locks.is_none_or(|locks| locks.may_end(&self.terms, now))
         {
             return false;
         }
@@ -505,7 +507,7 @@ impl Machine for Read {
             return;
         }
         let keeps = |it: &_| planted(Mutant::ReadKnowledgeKept) && matches!(it, Holding::Version(_));
-        self.answers.begin_again(layout, (self.segment, self.whom()), now + HEDGE, keeps);
+        self.answers.begin_again(layout, (self.segment, self.whom()), self.terms.hedge_at(now), keeps);
         self.answers.observe(liveness);
         self.record = None;
         if let Some(trouble) = &mut self.trouble {

@@ -22,7 +22,6 @@ use crate::request::machine::{Action, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask, Direction, ScanPage, Stretch};
 use crate::request::quorum::Consistency;
 use crate::request::quorum::Owners;
-use crate::request::read::HEDGE;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -110,7 +109,7 @@ impl Scan {
             Consistency::Quorum | Consistency::All => Whom::Everyone,
         };
         let keeps = |_: &_| planted(Mutant::PagesOfTwoEpochs);
-        self.pages.begin_again(layout, (self.stretch.segment, whom), now + HEDGE, keeps);
+        self.pages.begin_again(layout, (self.stretch.segment, whom), self.terms.hedge_at(now), keeps);
         self.pages.observe(liveness);
         for id in self.pages.enough(self.consistency, Of::EachSet, self.me) {
             if self.pages.of(id).is_none() {

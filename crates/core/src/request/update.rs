@@ -42,7 +42,7 @@ use crate::record::clock::{Stamp, at_ms};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
 use crate::request::judge::{Effect, Judged, Judging, Mutation};
-use crate::request::machine::{Action, LAST_ANSWERS, Locks, Machine, Outcome, Terms};
+use crate::request::machine::{Action, Locks, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, Owners, Verdict, all_meet, everyone};
 use crate::request::read::Read;
@@ -377,7 +377,7 @@ impl Update {
         if let Some(locked_for) = locked_for.filter(|locked_for| is_at_work(locked_for.node)) {
             let locks = Locks::found(self.locks, locked_for, now);
             self.locks = Some(locks);
-            if locks.may_end(now) && now < self.terms.patience {
+            if locks.may_end(&self.terms, now) && now < self.terms.patience {
                 self.step = Step::Pause(now);
                 return;
             }
@@ -481,7 +481,7 @@ impl Update {
     /// Whether the fate of a repeat is unknown, and the notes of another owner may still show it.
     fn seeks_notes(&self, prepare: &Prepare, now: Moment) -> bool {
         self.windows.has_repeats()
-            && now < prepare.granted_at + LAST_ANSWERS
+            && now < prepare.granted_at + self.terms.last_answers()
             && self.awaits_more(prepare)
             && self.windows.is_in_doubt(prepare, self.segment)
     }
@@ -495,7 +495,7 @@ impl Update {
 
     /// Whether an owner has refused to lock the key, and the others had enough time to answer.
     fn is_refused(&self, prepare: &Prepare, now: Moment) -> bool {
-        self.refused_at.is_some_and(|at| now >= at + LAST_ANSWERS || !self.awaits_more(prepare))
+        self.refused_at.is_some_and(|at| now >= at + self.terms.last_answers() || !self.awaits_more(prepare))
     }
 
     /// Begins again after a pause of a length that differs from node to node.

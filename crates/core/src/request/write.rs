@@ -18,7 +18,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::repeat::label::Label;
 use crate::request::answers::{Consent, Of, Owner, OwnerAnswers, Whom};
-use crate::request::machine::{Action, LAST_ANSWERS, Machine, Outcome, Terms};
+use crate::request::machine::{Action, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, Owners, Verdict};
 use crate::ring::layout::Layout;
@@ -172,10 +172,9 @@ impl Write {
             })
         } else if now >= self.terms.deadline {
             Some(Outcome::TimedOut)
-        } else if self
-            .refused_at
-            .is_some_and(|at| now >= at + LAST_ANSWERS || !self.answers.missing().any(Owner::is_up))
-        {
+        } else if self.refused_at.is_some_and(|at| {
+            now >= at + self.terms.last_answers() || !self.answers.missing().any(Owner::is_up)
+        }) {
             Some(Outcome::Aborted)
         } else {
             None
@@ -188,7 +187,7 @@ impl Write {
         let lost_at = *self.lost_at.get_or_insert(now);
         let one = self.terms.fallback_to_one && self.answers.verdict(Consistency::One) != Verdict::Lost;
         let nothing_yet = self.lacks_space() && !self.maybe_stored && self.answers.awaits_any();
-        one || (nothing_yet && now < lost_at + LAST_ANSWERS)
+        one || (nothing_yet && now < lost_at + self.terms.last_answers())
     }
 }
 
@@ -300,6 +299,7 @@ impl Machine for Write {
 mod tests {
     use super::*;
     use crate::record::Version;
+    use crate::request::machine::LAST_ANSWERS;
     use crate::request::machine::RETRY;
     use crate::request::quorum::everyone;
     use crate::ring::node::RingId;

@@ -9,16 +9,22 @@
 //!
 //! In a [partial partition](super::reachability), the owners of a segment reach different copies. Requests go to the
 //! coordinator that reaches the best ones, so its view says whether the keys work. The worst view says what may fail.
+//! A link that [no probe passes](super::probes) counts like such a partition: the copy behind it can be read, but gets
+//! no new values.
 //!
 //! A node takes its census from gossip, which carries the [`Vitals`] of its sender. A status asks each member instead,
 //! because gossip is some seconds late.
 
+mod topology;
+
+pub use topology::Topology;
+
 use crate::request::quorum::majority;
 use crate::ring::layout::{Kind, Layout, Replicas};
 use crate::ring::node::{Liveness, NodeId};
+use crate::ring::probes::LinkReport;
 use crate::ring::room::Limit;
 use crate::ring::token::Segment;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -45,6 +51,8 @@ pub struct Vitals {
     pub limit: Option<Limit>,
     /// The members that it can't [reach](super::reachability), although they are not down.
     pub unreachable: Arc<BTreeSet<NodeId>>,
+    /// Its slow and broken links; `None` if it probes none, as versions up to 0.5.0.
+    pub links: Option<Arc<LinkReport>>,
     /// Whether its program is of version 0.3.0 or older, and so says only whether it is full.
     pub is_older: bool,
 }
@@ -53,6 +61,16 @@ impl Vitals {
     /// Whether the node heals, and will finish by itself.
     pub fn heals(&self) -> bool {
         !self.lost.is_empty() && !self.is_stuck
+    }
+
+    /// Whether the node names any link as slow, broken or cut.
+    pub fn reports_links(&self) -> bool {
+        self.missed().next().is_some() || self.links.as_ref().is_some_and(|links| !links.slow.is_empty())
+    }
+
+    /// The members that get no records from the node, although they are not down.
+    pub fn missed(&self) -> impl Iterator<Item = NodeId> {
+        self.unreachable.iter().chain(self.links.iter().flat_map(|links| &links.broken)).copied()
     }
 }
 
@@ -171,11 +189,18 @@ impl Census {
 
     /// The [view](Census::view) of a coordinator; `None` if it can't coordinate.
     fn view_of(&self, coordinator: NodeId, layout: &Layout, segment: Segment) -> Option<(Service, usize)> {
-        let works =
-            self.answers(coordinator) && self.vitals.get(&coordinator).is_none_or(|it| !it.disk_hangs);
-        // Both directions count, because a node hears no vitals from a member that it is cut off from.
-        let misses = |from, to| self.vitals.get(&from).is_some_and(|it| it.unreachable.contains(&to));
-        works.then(|| self.view(layout, segment, |id| !misses(coordinator, id) && !misses(id, coordinator)))
+        self.can_coordinate(coordinator).then(|| self.view(layout, segment, |id| self.joins(coordinator, id)))
+    }
+
+    fn can_coordinate(&self, id: NodeId) -> bool {
+        self.answers(id) && self.vitals.get(&id).is_none_or(|it| !it.disk_hangs)
+    }
+
+    /// Whether a working link joins two members. Both directions count, because a node hears no vitals from a member
+    /// that it is cut off from.
+    fn joins(&self, one: NodeId, other: NodeId) -> bool {
+        let misses = |from, to| self.vitals.get(&from).is_some_and(|it| it.missed().any(|id| id == to));
+        !misses(one, other) && !misses(other, one)
     }
 
     /// The service of a segment, and how many of its owners may fail.
@@ -197,7 +222,7 @@ impl Census {
 
     /// The members that answer, but not this one.
     fn missed_by(&self, member: NodeId) -> impl Iterator<Item = NodeId> {
-        let listed = self.vitals.get(&member).into_iter().flat_map(|it| it.unreachable.iter().copied());
+        let listed = self.vitals.get(&member).into_iter().flat_map(Vitals::missed);
         listed.filter(move |id| self.answers(member) && self.answers(*id))
     }
 
@@ -206,11 +231,22 @@ impl Census {
         self.vitals.keys().any(|id| self.missed_by(*id).next().is_some())
     }
 
-    /// Puts those coordinators of a segment first that can serve it best. Equal ones keep their order.
-    pub(crate) fn rank(&self, coordinators: &mut [NodeId], layout: &Layout, segment: Segment) {
-        if self.is_partitioned(layout, segment) {
-            coordinators.sort_by_cached_key(|id| Reverse(self.view_of(*id, layout, segment).map(|it| it.0)));
+    /// The links that only probes show to be broken, by the member at fault: the end that has more of them. A partial
+    /// partition is not among them.
+    pub fn broken_links(&self) -> BTreeMap<NodeId, Vec<NodeId>> {
+        let is_cut = |from, to| self.vitals.get(&from).is_some_and(|it| it.unreachable.contains(&to));
+        let mut links = BTreeSet::new();
+        for &from in self.vitals.keys() {
+            let broken = self.missed_by(from).filter(|to| !is_cut(from, *to) && !is_cut(*to, from));
+            links.extend(broken.map(|to| [from.min(to), from.max(to)]));
         }
+        let count = |id: &NodeId| links.iter().filter(|ends| ends.contains(id)).count();
+        let mut by_fault = BTreeMap::<_, Vec<_>>::new();
+        for [one, other] in &links {
+            let (at_fault, other) = if count(one) >= count(other) { (one, other) } else { (other, one) };
+            by_fault.entry(*at_fault).or_default().push(*other);
+        }
+        by_fault
     }
 
     /// Sums up all segments. During a transition, both owner sets need a quorum. But a new owner counts as a copy only
@@ -371,10 +407,27 @@ mod tests {
     }
 
     #[test]
+    fn a_copy_behind_a_broken_link_can_be_copied_from_but_is_not_good() {
+        let links = |ids: &[u128]| {
+            let broken = ids.iter().copied().map(NodeId).collect();
+            Vitals { links: Some(LinkReport { broken, ..LinkReport::default() }.into()), ..Vitals::default() }
+        };
+        let vitals = [(NodeId(1), links(&[3])), (NodeId(2), links(&[3])), (NodeId(3), links(&[1, 2]))].into();
+        let (ring, census) = (ring_of(3, 3, 8), Census { vitals, ..Census::default() });
+        assert_eq!([1, 2, 3].map(|id| census.needs(&ring, NodeId(id))), [true, true, false]);
+        assert!(census.clone().without([NodeId(2)]).has_all_writes(&ring));
+        assert_eq!(census.broken_links(), [(NodeId(3), vec![NodeId(1), NodeId(2)])].into());
+        assert_eq!(cut(down(&[])).broken_links(), [].into());
+        check(&ring, census, [0, 0, 0, 0]);
+    }
+
+    #[test]
     fn coordinators_that_reach_a_quorum_come_first() {
         let ranked = |census: Census| {
             let mut all = [1, 2, 3].map(NodeId);
-            census.rank(&mut all, &ring_of(3, 3, 8), Segment(0));
+            if let Some(topology) = Topology::of(census) {
+                topology.rank(&mut all, &ring_of(3, 3, 8), Segment(0), |_| true);
+            }
             all.map(|id| id.0)
         };
         assert_eq!([cut(down(&[])), full(&[1]), cut(healing(&[(1, &[5])]))].map(ranked), [[1, 2, 3]; 3]);

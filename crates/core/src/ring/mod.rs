@@ -9,7 +9,7 @@
 //! A [`census`] counts the good copies of each segment. [`readiness`], [`leave`] and [`obstacle`] say what the state of
 //! the ring means for health checks, for a node that leaves, and for people. [`room`] keeps the ring from repeating a
 //! change that has filled a node. [`tls_mode`] has the steps by which a running ring turns TLS on or off.
-//! [`reachability`] finds the partitions that gossip doesn't show.
+//! [`reachability`] finds the partitions that gossip doesn't show, and [`probes`] find slow and broken links.
 //!
 //! Programs that use the ring to divide work follow their [`ownership`], and find each other's services by their
 //! [`announcement`]s.
@@ -26,6 +26,7 @@ pub mod node;
 pub mod obstacle;
 pub mod ownership;
 pub mod placement;
+pub mod probes;
 pub mod protocol;
 pub mod reachability;
 pub mod readiness;

@@ -334,7 +334,8 @@ impl Running {
             knows_time: true,
             must_save: &|_| false,
             liveness: &|_| Liveness::Up,
-            partition: None,
+            topology: None,
+            received_at: &|_| None,
             clock: &lock,
         };
         let out = std::mem::take(self.coordinator.step(inputs, &now));

@@ -251,7 +251,7 @@ impl backup::Driver for Tool {
             return Ok(SnapshotAnswer::Done);
         }
         if node == self.stranger.id() {
-            let answer = self.stranger.answer_backup(&ask, SnapshotId(0), self.now());
+            let answer = self.stranger.answer_backup(&ask, SnapshotId(0), Default::default(), self.now());
             return answer.map_err(|why| Refused::ForNow(why.to_string()));
         }
         if matches!(ask, SnapshotAsk::Lift(_)) && self.awaits_moment.swap(false, Ordering::Relaxed) {
@@ -355,7 +355,8 @@ impl Process {
         if self.replica.is_full() {
             self.replica.drop_large_snapshots();
         }
-        let answer = self.replica.answer_backup(ask, SnapshotId(env.fresh()), env.moment());
+        let round_trip = self.topology.as_ref().map(|it| it.round_trip()).unwrap_or_default();
+        let answer = self.replica.answer_backup(ask, SnapshotId(env.fresh()), round_trip, env.moment());
         let is_read = matches!(ask, SnapshotAsk::Digests(_) | SnapshotAsk::Page(..));
         let answer = answer.map_err(|why| match why {
             Refusal::Storage(StorageError::NoSnapshot { .. }) if is_read => Refused::ForGood(why.to_string()),
@@ -363,7 +364,7 @@ impl Process {
         });
         env.note(|| format!("{} answers {from} #{ask_id}: {answer:?}", self.index));
         if let Ok(SnapshotAnswer::Raised(_)) = answer {
-            self.wake_after(BARRIER.as_micros() as u64, Timer::Barrier, env);
+            self.wake_after((BARRIER + 2 * round_trip).as_micros() as u64, Timer::Barrier, env);
         }
         env.send(self.index, from, Packet::OfSnapshot { ask_id, answer });
         self.serve_barred(env);

@@ -273,6 +273,7 @@ impl Cluster {
     /// Runs all phases. Returns the first violation.
     pub(crate) fn run(&mut self) -> Result<(), String> {
         self.start_clients();
+        self.env.change_links();
         if self.schedule.watched {
             self.start_watchers();
         }
@@ -411,6 +412,7 @@ impl Cluster {
             }
             Event::Force(at) => self.force(&at),
             Event::Operator => self.operate(),
+            Event::LinksChange => self.env.change_links(),
             Event::CutEnds(cut) => self.env.gossip.mend(cut),
             Event::Resume(index) => {
                 let seat = &self.seats[index];

@@ -323,7 +323,11 @@ impl Process {
             knows_time: self.wall.knows_time(),
             must_save: &|at_ms| self.wall.must_save(at_ms),
             liveness: &|id| view.of(id),
-            partition: self.partition.as_ref(),
+            topology: self.topology.as_ref(),
+            received_at: &|id| {
+                let links = env.links.as_ref().filter(|_| view.of(id) == Liveness::Up)?;
+                links.is_moving(self.index, index_of(id), env.now).then(|| env.moment())
+            },
             clock: &|| self.replica.clock(),
         };
         let Requests { coordinator, inputs, rounds, stepped_at, .. } = &mut self.requests;
@@ -394,7 +398,9 @@ impl Process {
             }
             question.ask.record().into_iter().for_each(|record| env.deals.sent(&question.key, record));
             let ask_id = env.fresh();
-            self.requests.asked.insert(ask_id, Awaited { id, to, until: env.now + env.plan.ask_timeout });
+            let on_link = env.links.as_ref().map_or(0, |links| links.round_trip(self.index, index_of(to)));
+            let until = env.now + env.plan.ask_timeout + on_link;
+            self.requests.asked.insert(ask_id, Awaited { id, to, until });
             env.note(|| format!("{} asks {} #{ask_id}: {question:?}", self.index, index_of(to)));
             if is_unsent {
                 self.requests.answered(ask_id, Answer::Unsent);
@@ -407,6 +413,7 @@ impl Process {
         for forwarded in forwards {
             let (id, request, timeout) = (forwarded.id, Arc::new(forwarded.arrived()), forwarded.left);
             let (ask_id, command) = (env.fresh(), self.requests.rounds.command(request.trace));
+            env.counts.add(Kind::RepeatForwarded, request.window.is_some_and(|it| it.is_repeat).into());
             // Some links break while they wait for the result.
             let breaks = !env.healed && env.rng.chance(env.plan.repeats.breaks);
             let patience = command.map_or(timeout.as_micros() as Micros, |command| command.patience);

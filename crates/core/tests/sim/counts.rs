@@ -50,6 +50,9 @@ kinds! {
     DiskHung = "disks hung",
     Stalled = "requests passed back by a node that waits for its disk or a layout",
     AboveCeiling = "writes passed back because their window was too narrow",
+    LostOnLink = "messages that a narrow or broken link dropped",
+    PassedOver = "ticks at which a node passed over a first owner",
+    RepeatForwarded = "repeats sent to another node",
     Repeated = "writes judged again, after their change was sent",
     Recalled = "writes whose repeat found that they were done",
     InDoubt = "writes whose repeat found no certain fate",
@@ -169,6 +172,9 @@ impl Kind {
 
     /// The events that need surveys, or clients that share watches.
     pub(crate) const OF_LISTINGS: [Kind; 3] = [Kind::SegmentSkipped, Kind::WatchShared, Kind::WatchMissed];
+
+    /// The events that need slow links.
+    pub(crate) const OF_LINKS: [Kind; 3] = [Kind::LostOnLink, Kind::PassedOver, Kind::RepeatForwarded];
 
     /// The events that need transactions.
     pub(crate) const OF_TRANSACTIONS: [Kind; 6] =

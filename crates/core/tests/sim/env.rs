@@ -11,6 +11,7 @@ use crate::coordinator::{Forward, Outcome};
 use crate::counts::{Counts, Kind};
 use crate::faults::Plan;
 use crate::gossip::Gossip;
+use crate::links::Links;
 use crate::results::Results;
 use crate::schedule::{Schedule, Strike};
 use crate::transactions::Deals;
@@ -104,6 +105,10 @@ pub(crate) enum Packet {
     Poll { ask_id: u64, poll: Poll },
     /// Its reply.
     Hints { ask_id: u64, hints: Hints },
+    /// Tests a link.
+    Probe { ask_id: u64, parts: usize },
+    /// Its reply.
+    Probed { ask_id: u64 },
     /// Asks the receiver to coordinate a request.
     Forward(Forward),
     /// The outcome of a forwarded request.
@@ -123,6 +128,8 @@ pub(crate) enum Timer {
     Deadlines,
     /// The round of a survey with this id times out.
     Survey(u64),
+    /// The probe with this id times out.
+    Probe(u64),
     /// A barrier runs out.
     Barrier,
     /// The node has got what requests wait for.
@@ -179,6 +186,8 @@ pub(crate) enum Event {
     Force(Vec<Index>),
     /// After the faults, an operator finishes what the ring can't do by itself.
     Operator,
+    /// Some links become slow, narrow, broken or well.
+    LinksChange,
     /// The partition of this number ends.
     CutEnds(u64),
     DiskEmptied(Index),
@@ -248,6 +257,8 @@ pub(crate) struct Env {
     pub(crate) fate: Rng,
     pub(crate) plan: Plan,
     pub(crate) gossip: Gossip,
+    /// `None` in a run whose links are all alike.
+    pub(crate) links: Option<Links>,
     pub(crate) checker: Checker,
     pub(crate) results: Results,
     pub(crate) deals: Deals,
@@ -304,7 +315,9 @@ impl Env {
         if schedule.salt > 0 {
             rng = Rng::new(rng.next() ^ schedule.salt);
         }
+        let links = schedule.slow_links.then(|| Links::for_values_of(rng.pick(&[10, 10, 3_000, 50_000])));
         Env {
+            links,
             now: 0,
             suspended_ms: 0,
             gossip: Gossip::new(plan.detect, plan.suspicion),
@@ -428,6 +441,12 @@ impl Env {
             delay += self.rng.below(self.plan.lateness);
         }
         delay += self.straggles(from, to, &packet);
+        if let Some(links) = &mut self.links {
+            let Some(on_link) = links.carry(from, to, &packet, self.now) else {
+                return self.count(Kind::LostOnLink);
+            };
+            delay += on_link;
+        }
         if !self.healed && self.plan.page_delay > 0 && matches!(packet, Packet::Page { .. }) {
             delay += self.rng.below(self.plan.page_delay);
         }

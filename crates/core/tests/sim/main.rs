@@ -33,6 +33,7 @@
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
 //! | `repeats`, `unnoticed` | writes that are sent again; one node fails, and no client of the others gets an error |
+//! | `links`, `slow_links` | links with a delay, a bandwidth or a wrong MTU; a slow node costs no more than a dead one |
 //! | `overload` | clients that send more than the disks can write, and modest ones beside them |
 //! | `backups` | backups of one moment, and what they must have |
 //! | `rounds`, `checker`, `results`, `counts` | what must hold, and what must have happened |
@@ -53,6 +54,7 @@ mod faults;
 mod forcing;
 mod gossip;
 mod last_copy;
+mod links;
 mod locks;
 mod long_lived;
 mod no_data;
@@ -71,6 +73,7 @@ mod scans;
 mod schedule;
 mod serial;
 mod shrink;
+mod slow_links;
 mod stragglers;
 mod strikes;
 mod transactions;
@@ -213,6 +216,11 @@ fn simulate_surveys_and_shared_watches() {
     check_seeds(Schedule::listing);
 }
 
+#[test]
+fn simulate_slow_links() {
+    check_seeds(Schedule::on_slow_links);
+}
+
 fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), seeds());
     let begun = Instant::now();
@@ -227,7 +235,11 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     let Schedule {
         watched, no_data, rotting, transacts, backs_up, repeating, resizes, surveys, shares, ..
     } = schedule_of(first);
+    let slow_links = (first..first + many).any(|seed| schedule_of(seed).slow_links);
     let fits = |kind: &&Kind| {
+        if slow_links || Kind::OF_LINKS.contains(kind) {
+            return slow_links && Kind::OF_LINKS.contains(kind);
+        }
         if surveys || shares || Kind::OF_LISTINGS.contains(kind) {
             return (surveys || shares) && Kind::OF_LISTINGS.contains(kind);
         }

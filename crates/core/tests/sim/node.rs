@@ -8,6 +8,7 @@ use crate::coordinator::Requests;
 use crate::counts::Kind;
 use crate::disk::{Disk, SharedEngine};
 use crate::env::{Env, Event, Index, MS, Micros, Packet, Timer, index_of};
+use crate::links::Probes;
 use crate::long_lived;
 use crate::no_data::{self, Host};
 use crate::scans::Surveying;
@@ -24,7 +25,7 @@ use thrifty_core::replica::engine::StorageError;
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::replica::{Handled, Refusal, Replica};
 use thrifty_core::request::question::{Answer, Question};
-use thrifty_core::ring::census::Census;
+use thrifty_core::ring::census::{Census, Topology, Vitals};
 use thrifty_core::ring::layout::{Layout, Member, Phase};
 use thrifty_core::ring::membership::{Membership, Message, Output};
 use thrifty_core::ring::node::{Liveness, NodeId, RingId};
@@ -69,8 +70,8 @@ pub(crate) struct Process {
     pub(crate) requests: Requests,
     pub(crate) upkeep: Upkeep,
     pub(crate) gauge: Gauge,
-    /// The census, while it shows a partial partition.
-    pub(crate) partition: Option<Census>,
+    pub(crate) probes: Probes,
+    pub(crate) topology: Option<Topology>,
     pub(crate) leaving: bool,
     /// If it leaves: what it had when the others took over.
     pub(crate) legacy: Vec<(Bytes, Version)>,
@@ -121,7 +122,8 @@ impl Process {
         let mut process = Process {
             index,
             id: member.id,
-            partition: None,
+            probes: Probes::default(),
+            topology: None,
             life,
             skew_ms,
             wall: WallClock::new(env.wall_ms(skew_ms), env.moment(), wall_ms(disk.mark), disk.expired_ms),
@@ -221,6 +223,7 @@ impl Process {
                 self.sync(env);
             }
             Timer::Survey(ask_id) => self.end_round_of_survey(ask_id, env),
+            Timer::Probe(ask_id) => self.probe_ended(ask_id, false, env),
             Timer::Barrier => self.serve_barred(env),
             Timer::Provide(need) => self.provide(need, env),
             Timer::Judged(round) => self.requests.judged(round),
@@ -258,12 +261,18 @@ impl Process {
         let mut vitals = self.measure(env);
         let is_unreachable = |id: &NodeId| env.gossip.is_unreachable(self.index, index_of(*id), env.now);
         vitals.unreachable = Arc::new(self.membership.layout().ids().filter(is_unreachable).collect());
+        vitals.links = self.probe(env).map(Arc::new);
         self.membership.full(vitals.is_full);
         self.membership.hear_vitals(self.id, Some(vitals.clone()));
         env.vitals.insert(self.id, vitals);
-        let is_reported = env.vitals.values().any(|it| !it.unreachable.is_empty());
+        let is_reported = env.vitals.values().any(Vitals::reports_links);
         let census = || Census::new(self.membership.layout(), |id| view.of(id), env.vitals.clone());
-        self.partition = is_reported.then(census).filter(Census::has_partial_partition);
+        self.topology = is_reported.then(census).and_then(Topology::of);
+        let is_rerouted = |it: &Topology| !it.passed_over(self.membership.layout()).is_empty();
+        env.counts.add(
+            Kind::PassedOver,
+            (env.links.is_some() && self.topology.as_ref().is_some_and(is_rerouted)).into(),
+        );
         let outputs = self.membership.tick(env.moment(), &|id| view.of(id));
         self.carry_out(outputs, env);
         // Gossip carries the epoch to any node, so that nodes that are behind find out.
@@ -359,6 +368,8 @@ impl Process {
             Packet::Empty { ask_id, empty } => self.surveyed(ask_id, sender, empty, env),
             Packet::Poll { ask_id, poll } => self.serve_poll(from, ask_id, poll, env),
             Packet::Hints { .. } => unreachable!("the cluster gives them to the watch"),
+            Packet::Probe { ask_id, .. } => env.send(self.index, from, Packet::Probed { ask_id }),
+            Packet::Probed { ask_id } => self.probe_ended(ask_id, true, env),
             Packet::Forward(forward) => self.forwarded(from, forward, env),
             Packet::Done { ask_id, result } => self.requests.forward_ended(ask_id, result),
         }

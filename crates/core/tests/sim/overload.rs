@@ -391,7 +391,8 @@ impl World {
             knows_time: true,
             must_save: &|_| false,
             liveness: &|_| Liveness::Up,
-            partition: None,
+            topology: None,
+            received_at: &|_| None,
             clock: &|| replica.clock(),
         };
         let out = std::mem::take(coordinator.step([input], &now));

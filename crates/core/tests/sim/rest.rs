@@ -113,6 +113,7 @@ impl Cluster {
         self.env.note(|| "the faults have ended".into());
         self.env.healed = true;
         self.env.gossip.heal();
+        self.env.links.iter_mut().for_each(|links| links.heal());
         for index in 0..self.seats.len() {
             if let Some(process) = &mut self.seats[index].process {
                 process.replica.set_full(false);

@@ -16,7 +16,7 @@
 //! needs several attempts. A strike is a time in microseconds, a fault, and the random seed that chooses its victims.
 //! Lines that start with `#` are comments.
 
-use crate::env::Micros;
+use crate::env::{Env, Micros, SECOND};
 use crate::faults::{CALMED, Fault};
 use std::fmt;
 
@@ -53,6 +53,8 @@ pub(crate) struct Schedule {
     pub(crate) repeating: bool,
     /// Whether operators change the number of replicas.
     pub(crate) resizes: bool,
+    /// Whether [links](crate::links) become slow, narrow or broken.
+    pub(crate) slow_links: bool,
     /// When the faults end; `None` to use the seed's time.
     pub(crate) until: Option<Micros>,
     /// The clients that send requests; `None` for all.
@@ -125,6 +127,13 @@ impl Schedule {
         }
     }
 
+    /// One of the other kinds, on links that change. Nodes of a ring that lives for days wake too seldom to probe them.
+    pub(crate) fn on_slow_links(seed: u64) -> Self {
+        let kinds = [Self::of, Self::watched, Self::transacting, Self::repeating, Self::backing_up];
+        let schedule = kinds[(seed / 48) as usize % kinds.len()](seed);
+        Schedule { slow_links: Env::new(&schedule, false, |plan| plan).plan.tick < SECOND, ..schedule }
+    }
+
     /// Parses the output of [`Display`](fmt::Display).
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut schedule = Schedule::default();
@@ -145,6 +154,7 @@ impl Schedule {
                 "backs-up" => schedule.backs_up = true,
                 "repeating" => schedule.repeating = true,
                 "resizes" => schedule.resizes = true,
+                "slow-links" => schedule.slow_links = true,
                 "until" => schedule.until = Some(number(1)?),
                 "clients" => {
                     let clients: Result<Vec<_>, _> = (1..words.len()).map(number).collect();
@@ -204,6 +214,9 @@ impl fmt::Display for Schedule {
         if self.resizes {
             writeln!(f, "resizes")?;
         }
+        if self.slow_links {
+            writeln!(f, "slow-links")?;
+        }
         if let Some(until) = self.until {
             writeln!(f, "until {until}")?;
         }
@@ -241,6 +254,7 @@ fn schedule_survives_formatting_and_parsing() {
         backs_up: true,
         repeating: true,
         resizes: true,
+        slow_links: true,
         until: Some(9),
         clients: Some(vec![0, 3]),
         calm: vec!["late"],

@@ -16,7 +16,7 @@ use thrifty_core::ring::layout::Replicas;
 const LASTS: Micros = 12 * SECOND;
 
 /// The node that fails. No client talks to it.
-const FAULTY: Index = 0;
+pub(crate) const FAULTY: Index = 0;
 
 #[derive(Clone, Copy, Debug)]
 enum Trouble {
@@ -30,9 +30,12 @@ enum Trouble {
 }
 
 impl Cluster {
-    fn without_other_faults(seed: u64, nodes: usize) -> Self {
-        let schedule =
-            Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..Schedule::repeating(8 * seed) };
+    pub(crate) fn without_other_faults(seed: u64, nodes: usize) -> Self {
+        Cluster::calm(Schedule::repeating(8 * seed), nodes)
+    }
+
+    pub(crate) fn calm(schedule: Schedule, nodes: usize) -> Self {
+        let schedule = Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..schedule };
         let mut cluster = Cluster::with_plan(&schedule, false, |plan| Plan {
             nodes,
             replicas: Replicas::Count(3),
@@ -79,12 +82,12 @@ impl Cluster {
         Ok(self.errors())
     }
 
-    fn run_for(&mut self, time: Micros) -> Result<(), String> {
+    pub(crate) fn run_for(&mut self, time: Micros) -> Result<(), String> {
         let end = self.env.now + time;
         self.run_until(|cluster| cluster.env.now >= end)
     }
 
-    fn errors(&self) -> usize {
+    pub(crate) fn errors(&self) -> usize {
         self.ended.values().filter(|reply| matches!(reply, Reply::Refused | Reply::Unknown)).count()
     }
 }

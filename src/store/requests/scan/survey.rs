@@ -1,8 +1,9 @@
 //! Carries the questions of a [`Survey`], with which each scan begins.
 
-use super::{AskedLast, GROUP_TIMEOUT, Message, Requests, Wanted};
+use super::{AskedLast, Message, Requests, Wanted};
 use crate::core::request::quorum::Consistency;
 use crate::core::request::survey::Survey;
+use crate::core::ring::node::Liveness;
 use crate::core::ring::segment_set::SegmentSet;
 use crate::store::error::StoreError;
 use futures_util::future::{Either, join_all};
@@ -24,9 +25,13 @@ impl Requests {
                 true => Either::Left(self.owner.empty_segments(epoch, wanted.prefix.clone())),
                 false => Either::Right(self.links.empty_segments(node, epoch, wanted.prefix.clone())),
             };
-            (node, tokio::time::timeout(GROUP_TIMEOUT, empty).await)
+            (node, tokio::time::timeout(self.group_timeout(), empty).await)
         };
-        let liveness = |id| self.ring.location().liveness(id);
+        let distant = self.ring.location().distant();
+        let liveness = |id| match self.ring.location().liveness(id) {
+            Liveness::Up if distant.contains(&id) => Liveness::Suspect,
+            liveness => liveness,
+        };
         while let Some(nodes) = survey.next_round(&liveness) {
             for (node, answer) in join_all(nodes.into_iter().map(ask)).await {
                 match answer {
@@ -44,6 +49,6 @@ impl Requests {
             message.epoch = epoch;
             message.achieve(consistency.unwrap_or(Consistency::One));
         }
-        Ok((empty, AskedLast { silent, unneeded: survey.unneeded().collect() }))
+        Ok((empty, AskedLast { silent, unneeded: survey.unneeded().collect(), distant }))
     }
 }

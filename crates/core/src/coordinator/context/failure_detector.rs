@@ -5,10 +5,15 @@
 //! disk. So a slow sync or a long queue is not taken for a hang. A node is *silent* while it answers neither, or while
 //! its link is broken. The time allowed grows with the node's recent delays, and only counts while this process runs.
 //!
+//! A ping may wait behind a large value on a narrow link. So any bytes from a node count as a sign of life. A node that
+//! receives a large question sends some meanwhile.
+//!
 //! Nodes that are silent or [stalled](super::stall) count as suspect. A wrong suspicion only costs time.
 
 use crate::coordinator::{Declined, Failure, Now};
+use crate::mutants::{Mutant, planted};
 use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::round_trips::RoundTrips;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -23,9 +28,6 @@ const DELAYS: u32 = 3;
 
 /// The most time that it has. A longer delay was a fault, and says nothing about the next answer.
 const LONGEST_SILENCE: Duration = Duration::from_secs(1);
-
-/// A delay counts until a later one is known, and at least for this long.
-const RECENT: Duration = Duration::from_secs(2);
 
 /// The most that the time between two ticks counts. If it is longer, this process may not have read its sockets.
 const LONGEST_TICK: Duration = Duration::from_millis(20);
@@ -51,9 +53,7 @@ struct Peer {
     ping: Option<Ping>,
     /// Whether its link is broken.
     is_cut: bool,
-    /// How much longer than [`SILENCE`] it may take. That doesn't become less before `grace_until`.
-    grace: Duration,
-    grace_until: Moment,
+    delays: RoundTrips,
     stalled_until: Moment,
 }
 
@@ -63,11 +63,15 @@ struct Ping {
     last_sent_at: Moment,
     /// How long the first one has had no answer.
     waited: Duration,
+    /// A delay that is to be expected, although the node had none lately.
+    expected: Duration,
 }
 
 impl Peer {
     fn is_silent(&self) -> bool {
-        self.is_cut || self.ping.is_some_and(|ping| PING_AFTER + ping.waited >= SILENCE + self.grace)
+        let allowed =
+            |ping: Ping| (DELAYS * ping.expected.max(self.delays.longest())).clamp(SILENCE, LONGEST_SILENCE);
+        self.is_cut || self.ping.is_some_and(|ping| PING_AFTER + ping.waited >= allowed(ping))
     }
 }
 
@@ -100,12 +104,7 @@ impl FailureDetector {
         let peer = self.peers.entry(node).or_default();
         let delay = peer.asked_at.take().map(|at| now.saturating_sub(at));
         if let Some(delay) = delay.filter(|delay| *delay < LONGEST_SILENCE && !peer.is_cut) {
-            let grace = (DELAYS * delay).min(LONGEST_SILENCE).saturating_sub(SILENCE);
-            if grace > peer.grace {
-                (peer.grace, peer.grace_until) = (grace, now + RECENT);
-            } else if now >= peer.grace_until {
-                peer.grace = grace;
-            }
+            peer.delays.measured(delay.min(LONGEST_SILENCE / DELAYS), now);
         }
         (peer.heard_at, peer.ping, peer.is_cut) = (Some(now), None, false);
         if self.avoided.contains(&node) {
@@ -142,14 +141,24 @@ impl FailureDetector {
     }
 
     /// Returns the nodes to ping.
-    pub(crate) fn tick(&mut self, now: &Now<'_>) -> Vec<NodeId> {
-        let passed = now.moment.saturating_sub(std::mem::replace(&mut self.ticked_at, now.moment));
+    pub(crate) fn tick(&mut self, me: NodeId, now: &Now<'_>) -> Vec<NodeId> {
+        let before = std::mem::replace(&mut self.ticked_at, now.moment);
+        let passed = now.moment.saturating_sub(before);
         let mut pinged = Vec::new();
         for (node, Peer { asked_at, ping, .. }) in &mut self.peers {
-            ping.iter_mut().for_each(|ping| ping.waited += passed.min(LONGEST_TICK));
+            if let Some(ping) = ping {
+                ping.waited += passed.min(LONGEST_TICK);
+                if (now.received_at)(*node).is_some_and(|at| at > before)
+                    && !planted(Mutant::MovingBytesIgnored)
+                {
+                    // A transfer stands still for a while whenever a queue drops packets.
+                    (ping.waited, ping.expected) = (Duration::ZERO, LONGEST_SILENCE);
+                }
+            }
             let due = ping.map(|ping| ping.last_sent_at + SILENCE).or(asked_at.map(|at| at + PING_AFTER));
             if due.is_some_and(|due| now.moment >= due) && (now.liveness)(*node) != Liveness::Down {
-                ping.get_or_insert_default().last_sent_at = now.moment;
+                let first = || Ping { expected: now.distance(me, *node), ..Ping::default() };
+                ping.get_or_insert_with(first).last_sent_at = now.moment;
                 pinged.push(*node);
             }
         }

@@ -3,6 +3,7 @@
 //! A silent node loses its leases and its locks after a fraction of a second. On an overloaded ring a living node is
 //! silent for that long, and a large transaction would lose them in each attempt. So these times grow with the time
 //! that the last writes of transactions have taken. A node that dies doesn't slow down writes, so it gets none.
+//! Between distant nodes, the grace period also covers the way of a renewal and of its answer.
 
 use crate::ring::node::Moment;
 use std::time::Duration;
@@ -21,6 +22,7 @@ const RECENT: Duration = Duration::from_secs(2);
 pub(crate) struct GracePeriod {
     slowest: Duration,
     until: Moment,
+    pub(super) round_trip: Duration,
 }
 
 impl GracePeriod {
@@ -32,6 +34,7 @@ impl GracePeriod {
     }
 
     pub(crate) fn at(&self, now: Moment) -> Duration {
-        if now < self.until { MOST.min(WRITES * self.slowest) } else { Duration::ZERO }
+        let slowest = if now < self.until { self.slowest } else { Duration::ZERO };
+        MOST.min(WRITES * slowest).max(2 * self.round_trip)
     }
 }

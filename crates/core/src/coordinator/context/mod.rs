@@ -26,9 +26,11 @@ use super::{Failure, Limit, Now, Outputs, Reply, Request, RequestId, RoundId, Wa
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::at_ms;
 use crate::repeat::{Window, WriteId};
+use crate::request::machine::Terms;
 use crate::request::quorum::Owners;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::ring::probes::is_far_longer;
 use crate::ring::protocol::CONDITIONAL_WRITES;
 use crate::ring::token::{Segment, Token};
 use failure_detector::FailureDetector;
@@ -106,6 +108,12 @@ impl<W> Context<W> {
         self.layout = layout;
     }
 
+    /// Lets the times that wait for another node follow the ring's round trip.
+    pub(crate) fn begin_step(&mut self, now: &Now<'_>) {
+        let round_trip = now.round_trip();
+        (self.grace.round_trip, self.stall.round_trip) = (round_trip, round_trip);
+    }
+
     /// Notes what this node waits for from now on, and returns the outputs of the step.
     pub(crate) fn end_step(&mut self, now: Moment) -> &mut Outputs<W> {
         for frame in self.out.frames.iter().filter(|frame| frame.to != self.me) {
@@ -176,10 +184,30 @@ impl<W> Context<W> {
         candidates
     }
 
-    /// In a partial partition, puts those candidates first that reach a quorum.
+    /// Puts those candidates first that reach a quorum, and do so soon.
     pub(crate) fn rank(&self, candidates: &mut [NodeId], token: Token, now: &Now<'_>) {
-        if let Some(census) = now.partition.filter(|_| !planted(Mutant::PartialPartitionIgnored)) {
-            census.rank(candidates, &self.layout, self.layout.segments.segment(token));
+        if let Some(topology) = now.topology.filter(|_| !planted(Mutant::PartialPartitionIgnored)) {
+            let (segment, liveness) = (self.layout.segments.segment(token), self.detector.liveness(now));
+            topology.rank(candidates, &self.layout, segment, |id| liveness(id) == Liveness::Up);
+        }
+    }
+
+    /// Adds to the terms of a round how long this node needs to hear from a quorum of the key's owners.
+    #[inline]
+    pub(crate) fn measure(&self, terms: Terms, token: Token, now: &Now<'_>) -> Terms {
+        let Some(topology) = now.topology.filter(|_| !planted(Mutant::TimesAreFixed)) else { return terms };
+        let time = topology.time_to_quorum(self.me, &self.layout, self.layout.segments.segment(token));
+        Terms { round_trip_ms: time.map_or(0, |it| it.as_millis() as u16), ..terms }
+    }
+
+    /// The liveness of the owners for a round with these terms. Those that are farther away than its quorum count as
+    /// suspect, so that the round asks them last and doesn't wait for them.
+    pub(crate) fn owners<'a>(&'a self, terms: Terms, now: &'a Now<'_>) -> impl Fn(NodeId) -> Liveness + 'a {
+        let (liveness, round_trip) = (self.detector.liveness(now), terms.round_trip());
+        move |id| match liveness(id) {
+            liveness if now.topology.is_none() || planted(Mutant::FarOwnerAskedFirst) => liveness,
+            Liveness::Up if is_far_longer(now.distance(self.me, id), round_trip) => Liveness::Suspect,
+            liveness => liveness,
         }
     }
 

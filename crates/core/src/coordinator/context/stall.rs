@@ -20,6 +20,7 @@ const BELIEVED: Duration = Duration::from_secs(2);
 pub(crate) struct Stall {
     needs: Vec<Awaited<Need>>,
     layout: Option<Awaited<Epoch>>,
+    pub(super) round_trip: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +50,12 @@ impl Stall {
     }
 
     pub(crate) fn is_stalled(&self, now: Moment) -> bool {
-        let mut all = self.needs.iter().map(|need| need.since).chain(self.layout.map(|layout| layout.since));
-        all.any(|since| now >= since + STALL)
+        self.needs.iter().any(|need| now >= need.since + STALL)
+            || self.layout.is_some_and(|layout| now >= layout.since + self.time_to_fetch())
+    }
+
+    /// How long a node may wait for a layout. A large one takes more than one round trip.
+    pub(crate) fn time_to_fetch(&self) -> Duration {
+        STALL + 2 * self.round_trip
     }
 }

@@ -3,14 +3,13 @@
 
 use super::latches::LatchMode;
 use super::{Executor, ExecutorPlace};
-use crate::coordinator::context::{Context, Due, Event, Pending, Place, STALL};
+use crate::coordinator::context::{Context, Due, Event, Pending, Place};
 use crate::coordinator::{Declined, Failure, Need, Now, Operation, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::request::change::Edit;
 use crate::request::machine::Terms;
 use crate::request::quorum::Consistency;
-use crate::ring::node::Moment;
 use crate::ring::token::Token;
 use smallvec::{SmallVec, smallvec};
 use std::collections::{BTreeSet, VecDeque};
@@ -49,8 +48,10 @@ impl<W> Pending<W> {
             || matches!(&self.request.operation, Operation::Change(change) if expires(&change.edit))
     }
 
-    pub(super) fn terms(&self, now: Moment) -> Terms {
-        Terms::new(self.request.consistency, self.request.fallback_to_one, now, self.deadline)
+    pub(super) fn terms(&self, cx: &Context<W>, now: &Now<'_>) -> Terms {
+        let terms =
+            Terms::new(self.request.consistency, self.request.fallback_to_one, now.moment, self.deadline);
+        cx.measure(terms, self.request.token, now)
     }
 }
 
@@ -179,7 +180,7 @@ impl Executor {
 pub(super) fn keeps<W>(id: RequestId, cx: &mut Context<W>, now: &Now<'_>) -> bool {
     let (pending, epoch) = (&cx.requests[id], cx.layout.epoch);
     if pending.is_early(epoch) {
-        match now.moment < (pending.since + STALL).min(pending.deadline) {
+        match now.moment < (pending.since + cx.stall.time_to_fetch()).min(pending.deadline) {
             true => cx.emit(Event::AwaitLayout(id)),
             false => cx.end(id, Err(Failure::Declined(Declined::Window))),
         }

@@ -463,7 +463,7 @@ impl Executor {
         }
         hold.writing = Some(writing);
         let deadline = request.map_or(now.moment + STEP_TIMEOUT, |id| cx.requests[id].deadline);
-        let terms = Terms::new(Consistency::Quorum, false, now.moment, deadline);
+        let terms = cx.measure(Terms::new(Consistency::Quorum, false, now.moment, deadline), token, now);
         // Owners accept a tombstone as a plain write even when they have no space for a write-back.
         let write_back = !adds_value && record.value.is_some();
         let label = match writing {
@@ -474,7 +474,7 @@ impl Executor {
         let mut write =
             Write::under_lock(cx.me, layout, segment, record, write_back, terms, &mut self.actions)
                 .labelled(label);
-        write.observe(&cx.detector.liveness(now));
+        write.observe(&cx.owners(terms, now));
         let mut round = Round::new(hold.key.clone(), token, Task::Held(write), terms, now.moment);
         round.requests.extend(request);
         self.run(round, cx, now);

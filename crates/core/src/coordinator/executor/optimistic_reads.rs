@@ -59,8 +59,11 @@ impl Executor {
             self.optimistic_reads.to_skip = fewer;
             return false;
         }
-        let deadline = now.moment + pending.deadline.saturating_sub(now.moment) / PART_OF_TIME;
-        let terms = Terms::new(Consistency::Quorum, false, now.moment, deadline);
+        let deadline =
+            now.moment + pending.deadline.saturating_sub(now.moment) / PART_OF_TIME + now.round_trip();
+        let deadline = deadline.min(pending.deadline.max(now.moment));
+        let terms =
+            cx.measure(Terms::new(Consistency::Quorum, false, now.moment, deadline), request.token, now);
         let mut read = self.start_read(request.token, terms, cx, now);
         read.make_optimistic();
         self.begin(smallvec![id], Task::OptimisticRead(read), None, terms, cx, now);

@@ -180,13 +180,13 @@ impl Executor {
         cx: &Context<W>,
         now: &Now<'_>,
     ) -> Box<Read> {
-        let (segment, liveness) = (cx.layout.segments.segment(token), cx.detector.liveness(now));
+        let (segment, liveness) = (cx.layout.segments.segment(token), cx.owners(terms, now));
         Read::start(cx.me, cx.layout.clone(), segment, terms, now.moment, &liveness, &mut self.actions)
     }
 
     pub(super) fn begin_read(&mut self, id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
         let pending = &cx.requests[id];
-        let terms = pending.terms(now.moment);
+        let terms = pending.terms(cx, now);
         let read = self.start_read(pending.request.token, terms, cx, now);
         let task = Task::Read { read, time_ms: time_of_read(id, cx, now) };
         self.begin(smallvec![id], task, Some(LatchMode::Read), terms, cx, now);
@@ -195,7 +195,7 @@ impl Executor {
     /// Begins a request that any node carries out itself: a scan, or a read of the own copy.
     pub(super) fn begin_local(&mut self, id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
         let pending = &cx.requests[id];
-        let (layout, terms) = (cx.layout.clone(), pending.terms(now.moment));
+        let (layout, terms) = (cx.layout.clone(), pending.terms(cx, now));
         let task = match &pending.request.operation {
             Operation::Scan(scanning) => {
                 let scan = scanning.start(cx.me, layout, terms, now.moment, now.liveness, &mut self.actions);
@@ -223,7 +223,7 @@ impl Executor {
                 writes,
                 Task::Unstamped,
                 Some(LatchMode::Write),
-                first.terms(now.moment),
+                first.terms(cx, now),
                 cx,
                 now,
             );
@@ -232,6 +232,7 @@ impl Executor {
         let (judge_by, deadline) = all()
             .fold((Moment::MAX, Moment::ZERO), |(min, max), it| (min.min(it.deadline), max.max(it.deadline)));
         let terms = Terms { judge_by, ..Terms::new(Consistency::Quorum, false, now.moment, deadline) };
+        let terms = cx.measure(terms, first.request.token, now);
         // Other keys wait for a decision, and its read has waited for its lock already.
         let terms =
             if is_decision(&first.request.key) { Terms { patience: now.moment, ..terms } } else { terms };
@@ -245,7 +246,7 @@ impl Executor {
             segment,
             mutations,
             terms,
-            &cx.detector.liveness(now),
+            &cx.owners(terms, now),
             &mut self.actions,
         );
         let task = Task::Update(Box::new(update.with_windows(windows, losses)));
@@ -461,7 +462,7 @@ impl Executor {
             earlier,
             now_ms,
         });
-        let (layout, liveness) = (cx.layout.clone(), cx.detector.liveness(now));
+        let (layout, liveness) = (cx.layout.clone(), cx.owners(round.terms, now));
         let write = Write::start(cx.me, layout, segment, record, round.terms, &liveness, &mut self.actions);
         let ids = pending.and_then(|pending| pending.window).map(|window| window.id).into_iter();
         let write = write.labelled(ids.fold(Label::after(Version::ABSENT), Label::with_change));

@@ -76,7 +76,8 @@ impl Rig {
             knows_time: true,
             must_save: &|_| false,
             liveness: &|_| Liveness::Up,
-            partition: None,
+            topology: None,
+            received_at: &|_| None,
             clock: &|| self.replicas[0].1.clock(),
         };
         let (executor, cx) = (&mut self.executor, &mut self.cx);

@@ -36,7 +36,7 @@ const KEEP_EVERY: Duration = LEASE.checked_div(4).unwrap();
 /// When it first does so, if it still waits for locks. Transactions that wait in a circle stand still until then.
 const FIRST_KEEP: Duration = Duration::from_millis(10);
 
-/// The timeout of a renewal. A small attempt aborts if that coordinator is silent. Otherwise a node that hangs would
+/// The timeout of a renewal, beyond two round trips. A small attempt aborts if that coordinator is silent. Otherwise a node that hangs would
 /// block the keys of other nodes until the deadline. A large one has too much to lose, and waits until a step times out.
 const KEEP_TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -331,7 +331,7 @@ impl Attempt {
         }
     }
 
-    fn keep(&mut self, now: Moment, out: &mut Vec<Next>) {
+    fn keep(&mut self, Times { now, round_trip, .. }: Times, out: &mut Vec<Next>) {
         let yields = self.stage == Stage::Lock;
         if now < self.keep_at || self.stage > Stage::Finish || (yields && self.requests.is_done()) {
             return;
@@ -344,7 +344,7 @@ impl Attempt {
                 number: KEEP,
                 request: request.clone(),
                 to: Some(*node),
-                deadline: now + KEEP_TIMEOUT,
+                deadline: now + KEEP_TIMEOUT + 2 * round_trip,
             });
         }
     }
@@ -402,7 +402,7 @@ impl Attempt {
 
 impl Plan for Attempt {
     fn advance(&mut self, times: Times, out: &mut Vec<Next>) {
-        let Times { now, ring: time, deadline } = times;
+        let Times { now, ring: time, deadline, .. } = times;
         if now >= deadline && !self.has_failed() {
             self.time_out(out);
         }
@@ -435,7 +435,7 @@ impl Plan for Attempt {
             out.push(self.request(at, times));
             self.asked(at);
         }
-        self.keep(now, out);
+        self.keep(times, out);
     }
 
     fn ended(&mut self, part: Part) {

@@ -305,7 +305,15 @@ impl Leader {
         if !self.pools.grow(&mut lead.weight, bytes, &cx.memory) && lead.plan.cancel(&mut all) {
             lead.request.take().into_iter().for_each(|id| queue_as_oversized(id, cx));
         } else {
-            lead.plan.advance(Times { now: now.moment, ring: now.time, deadline: lead.deadline }, &mut all);
+            lead.plan.advance(
+                Times {
+                    now: now.moment,
+                    ring: now.time,
+                    deadline: lead.deadline,
+                    round_trip: now.round_trip(),
+                },
+                &mut all,
+            );
         }
         for next in all {
             match next {
@@ -388,7 +396,7 @@ impl Leader {
             if all_meet(&cx.layout.owner_sets(segment), Consistency::Quorum, |id| {
                 liveness(id) == Liveness::Up
             }) {
-                if cx.layout.candidates(segment, &liveness).first() == Some(&cx.me) {
+                if cx.candidates(Token::of(&id.decision()), now).first() == Some(&cx.me) {
                     return id;
                 }
                 elsewhere = Some(id);

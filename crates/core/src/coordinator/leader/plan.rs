@@ -109,6 +109,8 @@ pub(super) struct Times {
     pub(super) ring: Time,
     /// When the client needs its reply.
     pub(super) deadline: Moment,
+    /// The round trip for which timeouts have to allow.
+    pub(super) round_trip: Duration,
 }
 
 /// The requests of a plan, by their numbers, and the limit of those in flight. Fewer run at a time if values are large,

@@ -64,7 +64,7 @@ impl Snapshot {
 }
 
 impl Plan for Snapshot {
-    fn advance(&mut self, Times { now, ring: time, deadline }: Times, out: &mut Vec<Next>) {
+    fn advance(&mut self, Times { now, ring: time, deadline, .. }: Times, out: &mut Vec<Next>) {
         if let Some(failure) = self.failure.take() {
             return out.extend([Next::reply(Err(failure)), Next::End]);
         }

@@ -1,7 +1,7 @@
 //! Timeouts: when a request has waited in the router for too long, and what happens to it then.
 
 use super::{Local, Router, RouterPlace};
-use crate::coordinator::context::{Context, PING_AFTER, Pending, ReplyTo, STALL};
+use crate::coordinator::context::{Context, PING_AFTER, Pending, ReplyTo};
 use crate::coordinator::leader::Leader;
 use crate::coordinator::{Declined, Failure, Now, Operation, RequestId, RoundId, Ticket, Waiter};
 use crate::request::question::Ask;
@@ -24,7 +24,7 @@ pub(super) fn watch_nodes<W>(cx: &mut Context<W>, now: &Now<'_>) {
     if cx.stall.is_stalled(now.moment) {
         cx.detector.stalled(cx.me, now.moment);
     }
-    for node in cx.detector.tick(now) {
+    for node in cx.detector.tick(cx.me, now) {
         let (ticket, key) = (Ticket { round: RoundId::default(), epoch: 0 }, (PING, Token::of(PING)));
         cx.out.frame(node).questions.push(ticket, 0, key, (&Ask::Version, &[]), None);
     }
@@ -43,7 +43,9 @@ impl RouterPlace {
         match self {
             _ if now.moment >= *deadline => true,
             RouterPlace::Paused(until) => now.moment >= until,
-            RouterPlace::Layout => pending.is_early(cx.layout.epoch) && now.moment >= *since + STALL,
+            RouterPlace::Layout => {
+                pending.is_early(cx.layout.epoch) && now.moment >= *since + cx.stall.time_to_fetch()
+            }
             RouterPlace::Away(node) => leaves(pending, node, leader, cx, now),
             RouterPlace::SavedTime(_) => {
                 let is_bound_here = matches!(
@@ -62,10 +64,11 @@ fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W
     let Pending { request, reply_to, router, window, .. } = pending;
     if request.reads() && window.is_none() {
         let has_memory = cx.memory.may_hedge(cx.requests.len());
-        return now.moment >= router.route.sent_at() + HEDGE
+        let hedge = HEDGE + 2 * now.distance(cx.me, node);
+        return now.moment >= router.route.sent_at() + hedge
             && (has_memory || cx.detector.is_silent(node))
             && router.route.has_untried()
-            && !cx.detector.has_heard(node, HEDGE, now.moment);
+            && !cx.detector.has_heard(node, hedge, now.moment);
     }
     if request.operation == Operation::Cancel {
         return false;

@@ -1,5 +1,6 @@
 use super::*;
 use crate::request::change::{Change, Condition, Edit, Unmet};
+use crate::request::machine::LAST_ANSWERS;
 use crate::testing::{member, ring_of};
 use std::collections::BTreeSet;
 

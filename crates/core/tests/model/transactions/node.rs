@@ -346,7 +346,8 @@ impl Running {
             knows_time: true,
             must_save: &|_| false,
             liveness: &|id| if is_down(id) { Liveness::Down } else { Liveness::Up },
-            partition: None,
+            topology: None,
+            received_at: &|_| None,
             clock: &|| self.replica.clock(),
         };
         std::mem::take(self.coordinator.step(inputs, &now))

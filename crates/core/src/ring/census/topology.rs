@@ -1,0 +1,185 @@
+//! The topology: what slow and broken links mean for requests.
+//!
+//! The owner that reaches a quorum soonest coordinates. The choice is a pure function of the [vitals](super::Vitals),
+//! so all nodes make the same one, and a busy key keeps one coordinator. Owners that are about equally quick keep the
+//! order of the table. A wrong choice only costs time, because any owner may coordinate.
+
+use super::Census;
+use crate::mutants::{Mutant, planted};
+use crate::request::quorum::majority;
+use crate::ring::layout::Layout;
+use crate::ring::node::NodeId;
+use crate::ring::token::Segment;
+use smallvec::SmallVec;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// An owner is passed over if its quorum takes more than twice as long as the best one's, plus this. It is
+/// small, because a write pays that time up to three times, and no link below 10 ms counts anyway.
+const MARGIN: Duration = Duration::from_millis(5);
+
+/// Timeouts allow for round trips up to this. Requests avoid a link that is slower, or fail anyway.
+const LONGEST_ALLOWED: Duration = Duration::from_millis(300);
+
+/// The census of a ring in which some link is slow or broken.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Topology {
+    census: Census,
+    /// Whether all members publish their times. Those of version 0.5.0 and older don't, and follow the table.
+    is_complete: bool,
+    round_trip: Duration,
+}
+
+impl Topology {
+    /// `None` if all links are quick and work.
+    pub fn of(mut census: Census) -> Option<Self> {
+        // These change all the time, and say nothing about routes.
+        census.vitals.values_mut().for_each(|it| (it.steps, it.room, it.segment_size) = (0, None, None));
+        let reports = census.vitals.iter().filter(|(id, _)| census.answers(**id));
+        let slow = reports.filter_map(|(_, vitals)| vitals.links.as_deref()).flat_map(|links| &links.slow);
+        let longest = slow.filter(|(to, _)| !census.down.contains(to)).map(|(_, took)| *took).max();
+        let is_complete = census.vitals.values().all(|vitals| vitals.links.is_some());
+        let mut round_trip = LONGEST_ALLOWED.min(longest.unwrap_or_default());
+        if planted(Mutant::TimesAreFixed) {
+            round_trip = Duration::ZERO;
+        }
+        let matters = longest.is_some() || census.has_partial_partition();
+        matters.then_some(Topology { census, is_complete, round_trip })
+    }
+
+    /// The round trip for which timeouts have to allow: that of the slowest link, up to a limit.
+    pub fn round_trip(&self) -> Duration {
+        self.round_trip
+    }
+
+    /// The round trip between two members; zero unless one of them calls the link slow.
+    pub fn distance(&self, one: NodeId, other: NodeId) -> Duration {
+        let measured = |from, to| self.census.vitals.get(&from)?.links.as_ref()?.slow.get(&to).copied();
+        measured(one, other).max(measured(other, one)).unwrap_or_default()
+    }
+
+    /// How long a node needs to hear from a quorum of the good copies of a segment; `None` if it reaches none.
+    pub(crate) fn time_to_quorum(&self, from: NodeId, layout: &Layout, segment: Segment) -> Option<Duration> {
+        let counts =
+            |id: &&NodeId| self.census.copies(segment, [**id]).good > 0 && self.census.joins(from, **id);
+        layout.owner_sets(segment).iter().try_fold(Duration::ZERO, |longest, set| {
+            let mut times: SmallVec<[Duration; 5]> =
+                set.owners().iter().filter(counts).map(|id| self.distance(from, *id)).collect();
+            times.sort_unstable();
+            Some(longest.max(*times.get(majority(set.owners().len()) - 1)?))
+        })
+    }
+
+    /// Whether an owner is far slower to reach a quorum of a segment than the best one.
+    fn is_slow_for<'a>(&'a self, layout: &'a Layout, segment: Segment) -> impl Fn(NodeId) -> bool + 'a {
+        let time = move |id| self.time_to_quorum(id, layout, segment);
+        let able = layout.coordinators(segment).into_iter().filter(|id| self.census.can_coordinate(*id));
+        let mut best = able.filter(|_| self.is_complete).filter_map(time).min();
+        if planted(Mutant::SlowOwnerCoordinates) {
+            best = None;
+        }
+        move |id| best.is_some_and(|best| time(id).is_none_or(|time| time > 2 * best + MARGIN))
+    }
+
+    /// Orders the coordinators of a segment: first by how well they can serve it in a partial partition, then by
+    /// liveness, then by speed. Equal ones keep their order.
+    pub(crate) fn rank(
+        &self,
+        coordinators: &mut [NodeId],
+        layout: &Layout,
+        segment: Segment,
+        is_up: impl Fn(NodeId) -> bool,
+    ) {
+        let (census, is_slow) = (&self.census, self.is_slow_for(layout, segment));
+        let is_partitioned = census.is_partitioned(layout, segment);
+        let service = |id| is_partitioned.then(|| census.view_of(id, layout, segment).map(|it| it.0));
+        coordinators.sort_by_cached_key(|id| (Reverse(service(*id)), !is_up(*id), is_slow(*id)));
+    }
+
+    /// The members that are passed over for most of the segments of which they are the first owner. Clients and scans
+    /// ask them last.
+    pub fn distant(&self, layout: &Layout) -> BTreeSet<NodeId> {
+        let first =
+            |id| layout.segments.all().filter(|at| layout.coordinators(*at).first() == Some(&id)).count();
+        self.passed_over(layout)
+            .into_iter()
+            .filter(|(id, count)| 2 * count > first(*id))
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    /// The first owners that don't coordinate because of their links, each with the number of such segments.
+    pub fn passed_over(&self, layout: &Layout) -> BTreeMap<NodeId, usize> {
+        let mut passed_over = BTreeMap::new();
+        for segment in layout.segments.all() {
+            let mut owners = layout.coordinators(segment);
+            let Some(first) = owners.first().copied().filter(|id| self.census.answers(*id)) else { continue };
+            self.rank(&mut owners, layout, segment, |id| self.census.answers(id));
+            if owners[0] != first {
+                *passed_over.entry(first).or_default() += 1;
+            }
+        }
+        passed_over
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ring::census::Vitals;
+    use crate::ring::probes::LinkReport;
+    use crate::testing::ring_of;
+
+    /// A ring of three. Each of `slow` is a node, another one, and the milliseconds that the first has measured.
+    fn census(slow: &[(u128, u128, u64)]) -> Census {
+        let vitals = |id| {
+            let own = slow.iter().filter(|it| it.0 == id);
+            let slow = own.map(|it| (NodeId(it.1), Duration::from_millis(it.2))).collect();
+            let links = Some(LinkReport { slow, ..LinkReport::default() }.into());
+            (NodeId(id), Vitals { links, ..Vitals::default() })
+        };
+        Census { vitals: [1, 2, 3].map(vitals).into(), ..Census::default() }
+    }
+
+    fn ranked(census: Census, silent: u128) -> [u128; 3] {
+        let (topology, mut all) = (Topology::of(census).unwrap(), [1, 2, 3].map(NodeId));
+        topology.rank(&mut all, &ring_of(3, 3, 8), Segment(0), |id| id.0 != silent);
+        all.map(|id| id.0)
+    }
+
+    #[test]
+    fn an_owner_comes_last_if_its_quorum_takes_far_longer() {
+        let check = |slow: &[_], expected| assert_eq!(ranked(census(slow), 0), expected, "{slow:?}");
+        check(&[(1, 2, 10), (3, 1, 100)], [2, 3, 1]);
+        check(&[(1, 2, 100)], [1, 2, 3]);
+        check(&[(1, 2, 200), (1, 3, 200), (2, 3, 98)], [1, 2, 3]);
+        check(&[(1, 2, 200), (1, 3, 200), (2, 3, 97)], [2, 3, 1]);
+    }
+
+    #[test]
+    fn speed_comes_after_liveness_and_needs_the_times_of_all() {
+        let far = || census(&[(2, 1, 100), (3, 1, 100)]);
+        assert_eq!(ranked(far(), 2), [3, 1, 2]);
+        assert_eq!(ranked(far().without([NodeId(2)]), 2), [1, 3, 2], "no quorum is quick without node 2");
+        let mut mixed = far();
+        mixed.vitals.insert(NodeId(1), Vitals::default());
+        assert_eq!(ranked(mixed, 0), [1, 2, 3]);
+    }
+
+    #[test]
+    fn a_slow_link_to_a_node_that_is_down_changes_nothing() {
+        let far = census(&[(2, 1, 1000), (3, 1, 1000), (1, 2, 1000)]);
+        assert_eq!(Topology::of(far.clone()).map(|it| it.round_trip()), Some(LONGEST_ALLOWED));
+        assert_eq!(Topology::of(far.without([NodeId(1)])), None);
+    }
+
+    #[test]
+    fn a_far_node_is_passed_over_for_all_segments_of_which_it_is_the_first_owner() {
+        let ring = ring_of(3, 3, 8);
+        let first = ring.segments.all().filter(|at| ring.coordinators(*at)[0] == NodeId(1)).count();
+        let topology = Topology::of(census(&[(2, 1, 100), (3, 1, 100)])).unwrap();
+        assert_eq!(topology.passed_over(&ring), [(NodeId(1), first)].into());
+        assert_eq!(topology.distant(&ring), [NodeId(1)].into());
+    }
+}

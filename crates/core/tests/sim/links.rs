@@ -1,0 +1,177 @@
+//! Links that are slow, narrow or half broken, and the probes with which nodes find that out.
+//!
+//! Each pair of nodes has a link of its own, which may change during a run. Like a real node, it has one lane for small
+//! messages and one for large ones. A small message waits behind large ones for as long as a router's buffer lasts.
+//! Gossip is not affected: it calls a node up whatever its links are like.
+
+use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, index_of};
+use crate::node::Process;
+use check::rng::Rng;
+use std::collections::BTreeMap;
+use thrifty_core::coordinator::Operation;
+use thrifty_core::request::question::Answer;
+use thrifty_core::ring::node::NodeId;
+use thrifty_core::ring::probes::{LinkReport, PROBE_BYTES, PROBE_TIMEOUT, Probe, Prober};
+use thrifty_core::ring::token::Epoch;
+
+/// The size of a message without a value.
+const SMALL_BYTES: u64 = 100;
+
+/// A larger message needs several packets.
+const PACKET_BYTES: u64 = 1_400;
+
+/// A larger message takes the other lane.
+const LARGE_BYTES: u64 = 32 << 10;
+
+/// How long a router's full buffer delays a small message.
+const BUFFER: Micros = 200 * MS;
+
+/// A message is dropped if it would wait longer than this to be sent.
+const LONGEST_QUEUE: Micros = 5 * SECOND;
+
+/// What a link adds to the usual delay.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Link {
+    pub(crate) round_trip: Micros,
+    /// Its bandwidth in Mbit/s, if it is narrow.
+    pub(crate) mbit: Option<u64>,
+    /// Whether it drops the messages of more than one packet.
+    pub(crate) drops_large: bool,
+}
+
+impl Link {
+    pub(crate) fn of_ms(round_trip_ms: u64) -> Self {
+        Link { round_trip: round_trip_ms * MS, ..Link::default() }
+    }
+
+    fn random(rng: &mut Rng) -> Self {
+        let round_trip_ms = rng.pick(&[0, 0, 0, 15, 30, 100, 200, 700, 3_000]);
+        Link {
+            mbit: rng.chance(250).then_some(1),
+            drops_large: rng.chance(150),
+            ..Link::of_ms(round_trip_ms)
+        }
+    }
+}
+
+/// All links of a run that has them.
+#[derive(Debug, Default)]
+pub(crate) struct Links {
+    /// By sender and receiver.
+    all: BTreeMap<(Index, Index), Link>,
+    /// Until when each lane is busy, by sender, receiver and whether it is the one for large messages.
+    busy_until: BTreeMap<(Index, Index, bool), Micros>,
+    /// The size that each value counts as.
+    value_bytes: u64,
+}
+
+impl Links {
+    pub(crate) fn for_values_of(value_bytes: u64) -> Self {
+        Links { value_bytes, ..Links::default() }
+    }
+
+    pub(crate) fn set(&mut self, one: Index, other: Index, link: Link) {
+        self.all.extend([((one, other), link), ((other, one), link)]);
+    }
+
+    /// Sets all links of a node.
+    pub(crate) fn surround(&mut self, node: Index, link: Link) {
+        (0..crate::cluster::MOST_NODES).filter(|it| *it != node).for_each(|it| self.set(node, it, link));
+    }
+
+    pub(crate) fn heal(&mut self) {
+        self.all.clear();
+    }
+
+    /// The time that the link adds to a packet; `None` if it drops it.
+    pub(crate) fn carry(&mut self, from: Index, to: Index, packet: &Packet, now: Micros) -> Option<Micros> {
+        let Some(&Link { round_trip, mbit, drops_large }) = self.all.get(&(from, to)) else { return Some(0) };
+        let bytes = self.size(packet);
+        if drops_large && bytes > PACKET_BYTES {
+            return None;
+        }
+        let Some(mbit) = mbit else { return Some(round_trip / 2) };
+        let is_large = bytes > LARGE_BYTES;
+        let buffered = if is_large { 0 } else { BUFFER.min(self.busy(from, to, true).saturating_sub(now)) };
+        let waits =
+            Some(self.busy(from, to, is_large).saturating_sub(now)).filter(|it| *it <= LONGEST_QUEUE)?;
+        let sent = waits + 8 * bytes / mbit;
+        self.busy_until.insert((from, to, is_large), now + sent);
+        Some(sent + buffered + round_trip / 2)
+    }
+
+    fn busy(&self, from: Index, to: Index, is_large: bool) -> Micros {
+        self.busy_until.get(&(from, to, is_large)).copied().unwrap_or(0)
+    }
+
+    fn size(&self, packet: &Packet) -> u64 {
+        let has_value = match packet {
+            Packet::Probe { parts, .. } => return (parts * PROBE_BYTES) as u64,
+            Packet::Ask { question, .. } => question.ask.record().is_some(),
+            Packet::Answer { answer, .. } => matches!(answer, Answer::Record(Some(_)) | Answer::Page(_)),
+            Packet::Forward(forward) => matches!(forward.request.operation, Operation::Change(_)),
+            packet => matches!(packet, Packet::Page { .. }),
+        };
+        SMALL_BYTES + if has_value { self.value_bytes } else { 0 }
+    }
+
+    /// Whether bytes of a large message move between two nodes. Its receiver sends signs of life meanwhile.
+    pub(crate) fn is_moving(&self, one: Index, other: Index, now: Micros) -> bool {
+        self.busy(one, other, true).max(self.busy(other, one, true)) > now
+    }
+
+    /// How much longer than usual a node waits for an answer on this link before it takes that for lost.
+    pub(crate) fn round_trip(&self, from: Index, to: Index) -> Micros {
+        self.all.get(&(from, to)).map_or(0, |link| link.round_trip + link.mbit.map_or(0, |_| LONGEST_QUEUE))
+    }
+}
+
+impl Env {
+    /// Changes one link or all those of a node by chance, until the faults end.
+    pub(crate) fn change_links(&mut self) {
+        let (Some(links), false) = (&mut self.links, self.healed) else { return };
+        let (link, nodes) = (Link::random(&mut self.rng), self.gossip.known() as u64);
+        let [one, other] = [(); 2].map(|()| self.rng.below(nodes) as Index);
+        match self.rng.below(4) {
+            0 => links.heal(),
+            1 if one != other => links.set(one, other, link),
+            _ => links.surround(one, link),
+        }
+        self.note(|| format!("the links of {one} change: {link:?}"));
+        let again = self.rng.range(SECOND, 6 * SECOND);
+        self.after(again, Event::LinksChange);
+    }
+}
+
+/// The probes of one node.
+#[derive(Default)]
+pub(crate) struct Probes {
+    prober: Prober,
+    /// The epoch of the layout that the prober has.
+    epoch: Option<Epoch>,
+    /// The probes that have not ended, by their ids.
+    open: BTreeMap<u64, NodeId>,
+}
+
+impl Process {
+    /// Sends the probes that are due, and returns what the node publishes. Only runs with links have probes.
+    pub(crate) fn probe(&mut self, env: &mut Env) -> Option<LinkReport> {
+        env.links.as_ref()?;
+        let (layout, view) = (self.layout(), env.gossip.view(self.index, env.now));
+        if self.probes.epoch.replace(layout.epoch) != Some(layout.epoch) {
+            self.probes.prober.install(&layout, self.id);
+        }
+        for Probe { to, parts } in self.probes.prober.tick(env.moment(), &|id| view.of(id)) {
+            let ask_id = env.fresh();
+            self.probes.open.insert(ask_id, to);
+            env.send(self.index, index_of(to), Packet::Probe { ask_id, parts });
+            self.wake_after(PROBE_TIMEOUT.as_micros() as Micros, Timer::Probe(ask_id), env);
+        }
+        Some(self.probes.prober.report())
+    }
+
+    pub(crate) fn probe_ended(&mut self, ask_id: u64, is_answered: bool, env: &Env) {
+        let Some(to) = self.probes.open.remove(&ask_id) else { return };
+        self.probes.prober.ended(to, is_answered, env.gossip.view(self.index, env.now).of(to), env.moment());
+    }
+}
