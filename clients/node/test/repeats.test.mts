@@ -108,7 +108,7 @@ describe("the rules", () => {
   });
 
   test("a quiet node is pinged, and then silent until it answers", () => {
-    const liveness = new Liveness();
+    const liveness = new Liveness(() => 0);
     const stateAt = (now: number) => {
       liveness.tick(now);
       return liveness.isSilent ? "silent" : liveness.needsPing ? "ping" : "well";
@@ -122,7 +122,7 @@ describe("the rules", () => {
   });
 
   test("a blocked client does not blame the node", () => {
-    const liveness = new Liveness();
+    const liveness = new Liveness(() => 0);
     liveness.begin(0);
     liveness.tick(10_000);
     assert.ok(!liveness.isSilent);
@@ -130,7 +130,7 @@ describe("the rules", () => {
 
   test("a slow answer raises the limit for a while", () => {
     const check = (tookMs: number, limitMs: number) => {
-      const liveness = new Liveness();
+      const liveness = new Liveness(() => 0);
       liveness.answered(10_500 - tookMs, 10_500);
       liveness.answered(10_600, 10_600);
       const limits = [10_700, 11_500, 12_500].map((now) => liveness.limitMs(now));
@@ -143,7 +143,7 @@ describe("the rules", () => {
 
   test("a large request raises the limit once the node has sent something", () => {
     const check = (requestBytes: number, limitMs: number) => {
-      const liveness = new Liveness();
+      const liveness = new Liveness(() => 0);
       liveness.sent(requestBytes);
       assert.equal(liveness.limitMs(0), 150);
       liveness.heard(0);
@@ -155,8 +155,12 @@ describe("the rules", () => {
     check(1 << 20, 1000);
   });
 
+  test("the limit has room for two round trips", () => {
+    assert.equal(new Liveness(() => 200).limitMs(0), 550);
+  });
+
   test("a download may stall for a second", () => {
-    const liveness = new Liveness();
+    const liveness = new Liveness(() => 0);
     const states = range(21, (at) => {
       liveness.tick(at * 50, { isDownloading: true });
       return liveness.isSilent;
@@ -171,6 +175,7 @@ class Mock {
   takesWindows = true;
   script: (object | "cut" | "hang")[] = [];
   readonly requests: any[] = [];
+  unresponsive: Buffer[] = [];
   /** The value of all keys. */
   value = Buffer.alloc(0);
   /** Ends a hang. The request that began it gets this failure, or succeeds. */
@@ -182,7 +187,7 @@ class Mock {
     server.addService(pb.location, {
       GetLayout: async (_: unknown, answer: grpc.sendUnaryData<object>) => {
         await this.#hang;
-        answer(null, { layout, epoch: 5 });
+        answer(null, { layout, epoch: 5, unresponsive: this.unresponsive });
       },
     });
     server.addService(pb.store, {
@@ -353,6 +358,19 @@ describe("the client", () => {
     assert.ok(await client.get("a"));
     await client.put("a", "", { consistency: "one" });
     assert.equal(nodes[0].requests.length, 2);
+  });
+
+  test("passes over an owner while the ring reports it", async (t) => {
+    const { nodes, client } = await mockRing(t);
+    const goesTo = async ({ requests }: Mock) => {
+      const before = requests.length;
+      await client.increment("a");
+      return requests.length > before;
+    };
+    for (const node of nodes) node.unresponsive = [Buffer.from([0])];
+    await until(() => goesTo(nodes[1]));
+    for (const node of nodes) node.unresponsive = [];
+    await until(() => goesTo(nodes[0]));
   });
 
   test("sends a read only once while its answer arrives", async (t) => {

@@ -81,7 +81,7 @@ def test_cases_of_all_clients(case: str) -> None:
 
 
 def test_quiet_node_is_pinged_and_then_silent_until_it_answers() -> None:
-    liveness, states = Liveness(), []
+    liveness, states = Liveness(0), []
     liveness.begin(10)
     for now in 10.04, 10.08, 10.12, 10.16:
         liveness.tick(now)
@@ -95,7 +95,7 @@ def test_quiet_node_is_pinged_and_then_silent_until_it_answers() -> None:
 
 
 def test_blocked_client_does_not_blame_the_node() -> None:
-    liveness = Liveness()
+    liveness = Liveness(0)
     liveness.begin(10)
     liveness.tick(20)
     assert not liveness.is_silent
@@ -103,7 +103,7 @@ def test_blocked_client_does_not_blame_the_node() -> None:
 
 @pytest.mark.parametrize(("took", "limit"), [(0.01, 0.15), (0.1, 0.2), (5, 1)])
 def test_slow_answer_raises_the_limit_for_a_while(took: float, limit: float) -> None:
-    liveness = Liveness()
+    liveness = Liveness(0)
     liveness.answered(10.5 - took, 10.5)
     liveness.answered(10.6, 10.6)
     assert [liveness.limit(now) for now in (10.7, 11.5, 12.5)] == pytest.approx([limit, limit, 0.15])
@@ -111,7 +111,7 @@ def test_slow_answer_raises_the_limit_for_a_while(took: float, limit: float) -> 
 
 @pytest.mark.parametrize(("request_bytes", "limit"), [(32 << 10, 0.15), (1 << 20, 1)])
 def test_large_request_raises_the_limit_once_the_node_has_sent_something(request_bytes: int, limit: float) -> None:
-    liveness = Liveness()
+    liveness = Liveness(0)
     liveness.sent(request_bytes)
     assert liveness.limit(10) == 0.15
     liveness.heard(10)
@@ -122,8 +122,16 @@ def test_large_request_raises_the_limit_once_the_node_has_sent_something(request
 
 @pytest.mark.parametrize(("ticks", "is_silent"), [(38, False), (42, True)])
 def test_download_may_stall_for_a_second(ticks: int, is_silent: bool) -> None:
-    liveness = Liveness()
+    liveness = Liveness(0)
     liveness.begin(10)
     for tick in range(ticks):
         liveness.tick(10 + tick * TICK, is_downloading=True)
     assert liveness.is_silent == is_silent
+
+
+def test_limit_has_room_for_two_of_the_shortest_round_trips() -> None:
+    liveness = Liveness(0.3)
+    assert liveness.limit(10) == pytest.approx(0.75)
+    liveness.answered(10, 10.2)
+    liveness.answered(10, 10.9)
+    assert liveness.limit(20) == pytest.approx(0.55)

@@ -13,6 +13,8 @@ from rings import TIMEOUT, value, wait_until
 from test_repeat_rules import HLC, NOT_MET, OVERLOADED, REFUSED, UNKNOWN
 
 from thrifty import Client, ConditionNotMetError, ExhaustedError, OutcomeUnknownError, Put
+from thrifty._core import thread
+from thrifty._core.clock import monotonic
 from thrifty.location.v1 import location_pb2 as location
 from thrifty.store.v1 import store_pb2 as pb
 
@@ -27,6 +29,7 @@ class Mock:
         self.script: list[Callable[[grpc.ServicerContext], pb.Failure | None]] = []
         self.requests: list[pb.PipelinedRequest] = []
         self.value = b""  # Of all keys.
+        self.unresponsive: list[bytes] = []
         self.runs = threading.Event()
         self.runs.set()
         self.layout = layout
@@ -47,7 +50,8 @@ class Mock:
 
     def _get_layout(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         self.runs.wait()
-        return location.GetLayoutResponse(layout=self.layout, epoch=self.layout.epoch).SerializeToString()
+        report = location.GetLayoutResponse(layout=self.layout, epoch=self.layout.epoch, unresponsive=self.unresponsive)
+        return report.SerializeToString()
 
     def _scan(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         yield pb.ScanResponse(items=[pb.ScanItem(key=b"a", value=self.value)]).SerializeToString()
@@ -244,3 +248,26 @@ def test_pipeline_reports_a_large_request_until_it_ends(client: Client, nodes: l
     nodes[0].script = [lambda _: states.append(wait_until(lambda: liveness._is_uploading))]
     client.put("a", LARGE)
     assert (states, liveness._is_uploading) == ([True], False)
+
+
+def test_requests_pass_over_an_owner_while_the_ring_reports_it(client: Client, nodes: list[Mock]) -> None:
+    for node in nodes:
+        node.unresponsive = [nodes[0].address.encode()]
+    client.increment("a")
+    assert [len(node.requests) for node in nodes] == [0, 1, 0]
+    for node in nodes:
+        node.unresponsive = []
+    wait_until(lambda: client.increment("a") is not None and nodes[0].requests)
+
+
+def test_request_waits_a_round_trip_for_the_ping_of_the_first_owner(
+    client: Client, nodes: list[Mock], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.increment("a")
+    first, second = (client._ring._node(node.address) for node in nodes[:2])
+    thread.run(client._ring.choose([second.address], (), monotonic() + TIMEOUT))
+    monkeypatch.setattr("thrifty._core.ring.HEAD_START", 0)
+    first.pipeline._liveness.round_trip = TIMEOUT
+    first.pipeline.answered_at = 0  # As after an idle time.
+    client.increment("a")
+    assert len(nodes[0].requests) == 2

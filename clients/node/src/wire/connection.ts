@@ -65,6 +65,7 @@ export class Connection {
   #checkedBytes = 0;
   #isDownloading = false;
   #downloadedAt = -Infinity;
+  #roundTripMs = Infinity;
   #ringId = "";
   #calls = 0;
   #silentTicks = 0;
@@ -116,6 +117,11 @@ export class Connection {
   /** Whether a message has arrived only in part, as of the last `checkDownload`. */
   get isDownloading(): boolean {
     return this.#isDownloading;
+  }
+
+  /** The shortest time in which the node has accepted a call, so that load doesn't count. */
+  get roundTripMs(): number {
+    return this.#roundTripMs;
   }
 
   /** Calls `listener` at each sign that the node is alive. */
@@ -238,7 +244,11 @@ export class Connection {
       this.#silentTicks = 0;
       this.#ticker = setInterval(() => this.#tick(), hangMs(this.settings) / HANG_TICKS);
     }
-    call.on("metadata", this.#heard);
+    const beganAt = clock.now();
+    call.on("metadata", () => {
+      this.#roundTripMs = Math.min(this.#roundTripMs, clock.now() - beganAt);
+      this.#heard();
+    });
     call.on("error", () => {}); // The status has the same information.
     call.on("status", () => {
       for (const signal of signals) signal.removeEventListener("abort", cancel);

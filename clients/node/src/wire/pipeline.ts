@@ -157,7 +157,7 @@ export class Pipeline {
   #flushing: NodeJS.Immediate | undefined;
   #sweeper: NodeJS.Timeout | undefined;
   #ticker: NodeJS.Timeout | undefined;
-  readonly #liveness = new Liveness();
+  readonly #liveness = new Liveness(() => this.connection.roundTripMs);
   #isPinging = false;
 
   constructor(readonly connection: Connection) {

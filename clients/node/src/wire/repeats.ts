@@ -21,7 +21,10 @@ const COUNTER_BITS = 16n;
 /** How long writes get no window after one was refused. Otherwise a ring with an old node would get many twice. */
 const REFUSED_PAUSE_MS = 1000;
 
-/** A node counts as silent after this multiple of its slowest recent answer, within these bounds. */
+/**
+ * A node counts as silent after this multiple of its slowest recent answer, within these bounds. The lower one grows by
+ * two round trips, because a ping begins halfway and needs one.
+ */
 const SILENCE_FACTOR = 2;
 const MIN_SILENCE_MS = 150;
 const MAX_SILENCE_MS = 1000;
@@ -176,12 +179,18 @@ export class Liveness {
   /** Whether the node has sent anything while a large request waits. */
   #isUploading = false;
   #downloadedAt = -Infinity;
+  readonly #roundTripMs: () => number;
+
+  constructor(roundTripMs: () => number) {
+    this.#roundTripMs = roundTripMs;
+  }
 
   limitMs(now: number): number {
     this.#advance(now);
     if (this.#isUploading) return MAX_SILENCE_MS;
     const slowestMs = Math.max(this.#slowestMs, this.#slowestBeforeMs);
-    return Math.min(Math.max(MIN_SILENCE_MS, SILENCE_FACTOR * slowestMs), MAX_SILENCE_MS);
+    const leastMs = MIN_SILENCE_MS + 2 * this.#roundTripMs();
+    return Math.min(Math.max(leastMs, SILENCE_FACTOR * slowestMs), MAX_SILENCE_MS);
   }
 
   hasDownloadedLately(now: number): boolean {
