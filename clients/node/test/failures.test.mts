@@ -1,7 +1,9 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { type AddressInfo, createServer, type Socket } from "node:net";
 import { describe, test } from "node:test";
-import { ExhaustedError, OutcomeUnknownError, UnavailableError } from "thrifty-kv";
-import { behindRelay, collect, range, readTo, Ring, stop, until } from "./support.mjs";
+import { Client, ExhaustedError, OutcomeUnknownError, UnavailableError } from "thrifty-kv";
+import { behindRelay, collect, range, readTo, Ring, stop, TIMEOUT_MS, until } from "./support.mjs";
 
 /** For tests that wait for a timeout. */
 const SHORT_TIMEOUT_MS = 5000;
@@ -142,6 +144,19 @@ describe("when nodes and connections fail", { concurrency: 4 }, () => {
     assert.equal((await client.watch("a").next()).value?.type, "interrupted");
     const results = await client.batch(range(2000, () => ({ type: "delete", key: "a" }) as const));
     assert.ok(results.every((result) => result.status === "rejected" && result.reason instanceof UnavailableError));
+  });
+
+  test("a client connects while its probe waits, and leaves no socket open if that fails", async (t) => {
+    const sockets: Socket[] = [];
+    const server = createServer((socket) => sockets.push(socket.on("error", () => {}).resume())).listen(0, "127.0.0.1");
+    t.after(() => server.close());
+    await once(server, "listening");
+    const client = new Client({ peers: `127.0.0.1:${(server.address() as AddressInfo).port}`, timeoutMs: TIMEOUT_MS });
+    t.after(() => client.close());
+    void client.get("a").catch(() => {});
+    await until(() => sockets.filter((socket) => socket.bytesRead > 0 && !socket.closed).length >= 2);
+    const waiting = [...sockets];
+    await until(() => waiting.every((socket) => socket.closed));
   });
 
   test("a full node refuses values", async (t) => {

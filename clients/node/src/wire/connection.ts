@@ -73,11 +73,9 @@ export class Connection {
 
   /** Connects, and passes the node's view of its ring to `accept`, which throws to reject the node. */
   static async open(address: string, settings: Settings, accept: (view: pb.View) => void): Promise<Connection> {
-    const identity = settings.tls?.reload();
-    const target = await probe(address, identity, hangMs(settings), settings.closed);
-    settings.closed.throwIfAborted();
-    const connection = new Connection(address, settings, target, identity);
+    const connection = await Connection.#connect(address, settings);
     try {
+      settings.closed.throwIfAborted();
       const view = await connection.view(0n);
       accept(view);
       connection.#ringId = view.layout!.ringId.toString("hex");
@@ -94,6 +92,20 @@ export class Connection {
     }
   }
 
+  /** Begins a connection to each IP address that the probe reaches, and keeps the one that it chooses. */
+  static async #connect(address: string, settings: Settings): Promise<Connection> {
+    const identity = settings.tls?.reload();
+    const begun: [target: string, Connection][] = [];
+    const begin = (target: string) => begun.push([target, new Connection(address, settings, target, identity)]);
+    let chosen: Connection | undefined;
+    try {
+      const answering = await probe(address, identity, hangMs(settings), settings.closed, begin);
+      return (chosen = begun.find(([target]) => target === answering)![1]);
+    } finally {
+      for (const [, connection] of begun) if (connection !== chosen) connection.close();
+    }
+  }
+
   private constructor(
     readonly address: string,
     readonly settings: Settings,
@@ -102,12 +114,16 @@ export class Connection {
   ) {
     const { createFromSecureContext, createInsecure } = grpc.credentials;
     const credentials = identity ? createFromSecureContext(identity.secureContext) : createInsecure();
-    const observed = observeSocket(credentials, (socket) => (this.#socket = socket));
+    const observed = observeSocket(credentials, (socket) => {
+      this.closed.throwIfAborted(); // Then grpc-js destroys the socket.
+      this.#socket = socket;
+    });
     this.#grpc = new grpc.Client(target, observed, {
       ...CHANNEL_OPTIONS,
       "grpc.default_authority": address,
       "grpc.ssl_target_name_override": identity?.servername,
     });
+    this.#grpc.getChannel().getConnectivityState(true); // Begins to connect.
     this.#token = identity?.token;
     if (this.#token) this.#metadata.set("authorization", `Bearer ${this.#token}`);
     setMaxListeners(0, this.closed);
@@ -260,7 +276,11 @@ export class Connection {
 
   /** Lets the cancellations leave first. Node 20.8 would drop the last one, and HAProxy would keep the connection. */
   #disconnect(): void {
-    setImmediate(() => this.#grpc.close());
+    setImmediate(() => {
+      this.#grpc.close();
+      // grpc-js would go on with its handshake, which never ends if the node is paused.
+      if (!this.#ringId) this.#socket?.destroy();
+    });
   }
 
   #tick(): void {

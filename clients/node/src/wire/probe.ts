@@ -15,18 +15,20 @@ const NEXT_AFTER_MS = 200;
 /**
  * Checks that a server answers at an address, and returns its IP address and port as a gRPC target.
  *
- * grpc-js can neither limit nor cancel an attempt to connect. Its socket to a host that drops packets, or to a paused
- * node, would keep the process alive for minutes. So it only gets addresses that have just answered.
+ * grpc-js can neither limit nor cancel an attempt to connect. Its socket to a host that drops packets would keep the
+ * process alive for minutes. So it only gets targets that have just accepted a connection. `reached` reports those at
+ * once, so that the handshakes of grpc-js overlap with this one.
  *
  * Of the addresses of a name, it takes the first one that answers. A node that hangs still accepts connections.
  *
- * The timeout begins when the name is resolved.
+ * The timeout begins when the name is resolved, and again when a connection is accepted.
  */
 export async function probe(
   address: string,
   identity: Identity | undefined,
   timeoutMs: number,
   signal: AbortSignal,
+  reached: (target: string) => void,
 ): Promise<string> {
   const port = Number(address.slice(address.lastIndexOf(":") + 1));
   const ending = new AbortController();
@@ -39,8 +41,15 @@ export async function probe(
     const timedOut = once(ending.signal, "abort").then(() => Promise.reject(ending.signal.reason));
     const ips = await Promise.race([resolve(address), timedOut]);
     timer = setTimeout(end, timeoutMs);
-    const ip = await Promise.race([firstAnswering(ips, port, identity, ending.signal), timedOut]);
-    return net.isIPv6(ip) ? `ipv6:[${ip}]:${port}` : `ipv4:${ip}:${port}`;
+    const attempt = async (ip: string) => {
+      const target = net.isIPv6(ip) ? `ipv6:[${ip}]:${port}` : `ipv4:${ip}:${port}`;
+      await greet(ip, port, identity, ending.signal, () => {
+        timer?.refresh();
+        reached(target);
+      });
+      return target;
+    };
+    return await Promise.race([firstAnswering(ips, attempt, ending.signal), timedOut]);
   } catch (cause) {
     throw new UnavailableError(`can't connect to ${address}: ${explain(cause as NodeJS.ErrnoException)}`, { cause });
   } finally {
@@ -52,13 +61,12 @@ export async function probe(
 
 async function firstAnswering(
   ips: string[],
-  port: number,
-  identity: Identity | undefined,
+  ask: (ip: string) => Promise<string>,
   signal: AbortSignal,
 ): Promise<string> {
   let turn: Promise<unknown> = Promise.resolve();
-  const attempts = ips.map((address) => {
-    const attempt = turn.then(() => greet(address, port, identity, signal)).then(() => address);
+  const attempts = ips.map((ip) => {
+    const attempt = turn.then(() => ask(ip));
     const headStart = () => sleep(NEXT_AFTER_MS, undefined, { signal });
     turn = turn.then(() => Promise.race([attempt, headStart()])).catch(() => {});
     return attempt;
@@ -69,11 +77,18 @@ async function firstAnswering(
   });
 }
 
-async function greet(host: string, port: number, identity: Identity | undefined, signal: AbortSignal): Promise<void> {
+async function greet(
+  host: string,
+  port: number,
+  identity: Identity | undefined,
+  signal: AbortSignal,
+  connected: () => void,
+): Promise<void> {
   signal.throwIfAborted();
   const socket = identity ? tls.connect({ host, port, ...identity, ALPNProtocols: ["h2"] }) : net.connect(port, host);
   socket.on("end", () => socket.destroy(new Error("it closed the connection")));
   socket.on("error", () => {}); // `once` reports the errors that matter.
+  socket.on("connect", connected);
   socket.on(identity ? "secureConnect" : "connect", () => socket.write(PREFACE));
   try {
     const [answer] = await once(socket, "data", { signal });
