@@ -21,6 +21,7 @@ const { Attempts, isRepeatable, Liveness, outcomeOf, Windows } = rules;
 
 const HLC = (1_800_000_000_000n << 16n) + 0x8007n;
 const LAYOUT = { kind: "KIND_STORE", ringId: Buffer.from("ring"), epoch: 5, segments: 1 };
+const WINDOW_UPDATE = Buffer.from("00000408000000000000000001", "hex");
 const LARGE = Buffer.alloc(1 << 20);
 
 const REFUSED = { code: grpc.status.UNAVAILABLE, reason: "REASON_WINDOW_REFUSED" };
@@ -251,7 +252,7 @@ async function behindSlowLink(t: TestContext) {
   [node.value, relay.target, relay.isSlow] = [LARGE, node.address, true];
   const client = new Client({ peers: relay.address, timeoutMs: 60_000 });
   t.after(() => client.close());
-  return { node, client };
+  return { node, relay, client };
 }
 
 function repeatOf({ window }: any): object {
@@ -383,6 +384,20 @@ describe("the client", () => {
     t.mock.method(clock, "now", () => now() + node.requests[0].timeoutMs);
     assert.ok(LARGE.equals((await reading)!.value));
     assert.equal(node.requests.length, 1);
+  });
+
+  test("does not take the window updates of a proxy for signs of life", async (t) => {
+    const { node, relay, client } = await behindSlowLink(t);
+    const { mock }: any = t.mock.method(Liveness.prototype, "tick");
+    node.script = ["hang"];
+    const put = client.put("a", "");
+    await until(() => node.requests.length);
+    await until(() => {
+      relay.send(WINDOW_UPDATE);
+      return mock.calls.at(-1)?.this.isSilent;
+    });
+    node.resume();
+    await put;
   });
 
   test("goes on with a scan while a page arrives", async (t) => {

@@ -117,6 +117,11 @@ export class Relay {
     for (const socket of this.#sockets.splice(0)) socket.destroy();
   }
 
+  /** Sends bytes to each client, as a proxy does by itself. */
+  send(bytes: Buffer): void {
+    for (const socket of this.#sockets) if (this.address.endsWith(`:${socket.localPort}`)) socket.write(bytes);
+  }
+
   /** Holds all bytes of the present connections back, until the returned function is called. */
   hold(): () => void {
     const sockets = [...this.#sockets];
