@@ -450,6 +450,20 @@ test("an error keeps the reason of a node after later calls have failed without 
   }
 });
 
+test("a join outlasts the timeout and a silent call", async (t) => {
+  const client = (await Ring.of(t, 1)).client({ timeoutMs: 2000 });
+  await client.get("connected");
+  const { mock } = t.mock.method(Connection.prototype, "duplex");
+  mock.mockImplementationOnce(async function* (_method: unknown, opened: any, signal: AbortSignal) {
+    opened(() => {});
+    await once(signal, "abort");
+    throw signal.reason;
+  });
+  await using group = await client.election("late", { name: "a" });
+  assert.ok(await firstShard(group));
+  assert.equal(mock.callCount(), 2);
+});
+
 // This moves the clock of all workers in the process, so it runs last.
 test("a lease ends while the machine is suspended", { skip: process.platform !== "linux" }, async (t) => {
   const group = await (await Ring.of(t, 1)).client().election("suspended", { name: "a", leaseMs });

@@ -21,7 +21,8 @@ from rings import TIMEOUT, Ring, value, wait_until
 from thrifty import Client, InvalidError, NoNodeError, OutcomeUnknownError, UnavailableError
 from thrifty._core import calls
 from thrifty._core.clock import now_ms
-from thrifty._core.group.working import Working
+from thrifty._core.group.worker import Send
+from thrifty._core.group.working import Working, _Call
 from thrifty._core.group.writer import Writer
 from thrifty._requests import DEFAULT_LEASE
 
@@ -271,6 +272,21 @@ def test_error_keeps_the_reason_of_a_node(client: Client, monkeypatch: pytest.Mo
     monkeypatch.setattr(Working, "_call_node", fail)
     with pytest.raises(UnavailableError, match=r"db1: no quorum"), client.group("jobs", name="a"):
         pass
+
+
+def test_join_outlasts_the_timeout_and_a_silent_call(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    send, calls = _Call.send, list[_Call]()
+
+    def send_unless_first(call: _Call, renewal: Send) -> None:
+        calls.append(call)
+        if call is not calls[0]:
+            send(call, renewal)
+
+    client.get("connected")
+    client._ring.timeout = 2
+    monkeypatch.setattr(_Call, "send", send_unless_first)
+    with client.election("late", name="a") as group:
+        assert wait_until(lambda: group.shards)
 
 
 def test_unavailable_ring_is_reported_after_the_timeout(ring: Ring, silent: str) -> None:

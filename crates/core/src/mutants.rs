@@ -396,6 +396,30 @@ mutants! {
         RemovalKeepsNumbers,
     }
 
+    /// The bugs that the stories of groups between distant nodes have to find.
+    DISTANT_GROUPS {
+        /// A step shrinks for the time of its round trips, which a smaller one takes, too.
+        StepShrunkInVain,
+        /// A step keeps its size although its claims make it slow.
+        StepNeverShrunk,
+        /// One step revokes all claims that have to move.
+        RevokedAtOnce,
+        /// Claims move in the order of their shards, so those of one holder may wait for all others.
+        MovedInOrder,
+        /// A worker without a lease waits for its answer only as long as one that has a lease.
+        JoinCutShort,
+        /// A manager on a slow ring is silent until it has stored a renewal.
+        RenewalNotAcknowledged,
+        /// A manager keeps its workers although it is too slow for their leases.
+        AcknowledgedAtAnyPace,
+        /// A manager keeps its workers although most workers use another one.
+        MinorityAcknowledged,
+        /// A manager pauses for other managers as briefly as between near nodes.
+        PauseIgnoresDistance,
+        /// A manager without workers takes a step while the next one of a distant manager is under way.
+        YieldIgnoresDistance,
+    }
+
     /// The bugs that show when one clock is wrong.
     CLOCKS {
         /// A value has expired if the coordinator's own clock says so.

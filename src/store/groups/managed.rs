@@ -5,7 +5,7 @@ use crate::core::coordinator::Reply;
 use crate::core::group::{Action, Assignment, Ending, GroupName, Manager, Outcome, StreamId, Table};
 use crate::core::ring::node::Moment;
 use crate::core::transaction::Item;
-use crate::store::calls::{DEFAULT_TIMEOUT, Stage};
+use crate::store::calls::Stage;
 use crate::store::error::StoreError;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Fuse};
@@ -129,8 +129,8 @@ impl Managed {
         while !self.remove_if_unused(groups, group) {
             let (due, items) = self.advance(groups, group, ended.take())?;
             if let Some(items) = items {
-                let requests = groups.requests.clone();
-                transaction = async move { requests.transact(items, DEFAULT_TIMEOUT).await }.boxed().fuse();
+                let (requests, timeout) = (groups.requests.clone(), self.state.lock().manager.timeout());
+                transaction = async move { requests.transact(items, timeout).await }.boxed().fuse();
             }
             tokio::select! {
                 result = &mut transaction => ended = Some(result),
@@ -230,7 +230,7 @@ impl Client {
         let before = manager.next_step();
         input(manager, self.stream);
         // Most renewals only join a step that is planned already.
-        if manager.next_step() < before {
+        if manager.next_step() < before || manager.has_unacknowledged() {
             self.managed.wake.notify_one();
         }
     }

@@ -4,12 +4,15 @@
 
 /**
  * The renewals in one lease. If one has no answer when the next is due, the worker tries another node. So it can try
- * three more nodes before its lease ends.
+ * three more nodes before its lease ends. It waits for half of its lease at a node that has sent anything meanwhile.
  */
 const RENEWALS = 5;
 
-/** How long a worker without a lease waits for an answer. It has nothing to lose, and a node may be slow at first. */
-const JOIN_TIMEOUT_MS = 2000;
+/**
+ * How long a worker without a lease waits for an answer. It has nothing to lose. A join may need a read and two steps,
+ * which take four seconds with 200 ms between nodes.
+ */
+const JOIN_TIMEOUT_MS = 5000;
 
 /** The most characters of an error that a node keeps. Half a character at the end has to become valid UTF-8. */
 const MAX_ERROR_LENGTH = 500;
@@ -57,6 +60,14 @@ enum Stage {
   Abandoned,
 }
 
+/** What a worker has heard from its node since a renewal. */
+enum Heard {
+  Nothing,
+  /** An assignment that answers an earlier renewal, or none. */
+  Acknowledgement,
+  Answer,
+}
+
 export class Worker {
   readonly #leaseMs: number;
   #until = 0;
@@ -70,7 +81,7 @@ export class Worker {
   /** Whether it has something to tell before the next renewal is due. */
   #hasNews = false;
   /** The last regular renewal; `undefined` while there is no stream. */
-  #asked: { at: number; isAnswered: boolean } | undefined;
+  #asked: { at: number; heard: Heard } | undefined;
 
   constructor(leaseMs: number) {
     this.#leaseMs = leaseMs;
@@ -92,7 +103,7 @@ export class Worker {
 
   /** A stream was opened. */
   connected(now: number): void {
-    this.#asked = { at: now, isAnswered: false };
+    this.#asked = { at: now, heard: Heard.Nothing };
     this.#hasNews = true;
   }
 
@@ -105,7 +116,9 @@ export class Worker {
   assigned(assignment: Assignment, now: number, out: Order[]): void {
     this.#checkLease(now, out);
     if (this.#isStuck(now) || assignment.revision < this.#revision) return;
-    if (this.#asked) this.#asked.isAnswered ||= assignment.answersMs >= this.#asked.at;
+    if (this.#asked && this.#asked.heard !== Heard.Answer) {
+      this.#asked.heard = assignment.answersMs >= this.#asked.at ? Heard.Answer : Heard.Acknowledgement;
+    }
     if (assignment.renewed) this.#until = Math.max(this.#until, assignment.answersMs + this.#leaseMs);
     if (now >= this.#until) return;
     const grants = new Map(assignment.grants.map((grant) => [grant.shard, grant]));
@@ -152,15 +165,13 @@ export class Worker {
     this.#checkLease(now, out);
     const leaseEnds = now < this.#until ? this.#until : Infinity;
     if (!this.#asked || this.#isStuck(now)) return leaseEnds;
-    const hasLease = now < this.#until;
-    const wait = (isAnswered: boolean) => (isAnswered || hasLease ? this.#leaseMs / RENEWALS : JOIN_TIMEOUT_MS);
-    if (now >= this.#asked.at + wait(this.#asked.isAnswered)) {
-      if (!this.#asked.isAnswered) {
+    if (now >= this.#asked.at + this.#wait(this.#asked.heard, now)) {
+      if (this.#asked.heard !== Heard.Answer) {
         this.disconnected();
         out.push({ type: "reconnect" });
         return leaseEnds;
       }
-      this.#asked = { at: now, isAnswered: false };
+      this.#asked = { at: now, heard: Heard.Nothing };
       this.#hasNews = true;
     }
     if (this.#hasNews) {
@@ -170,7 +181,13 @@ export class Worker {
       const renewal = { sentMs: now, revision: this.#revision, holding, leaving: this.#isLeaving, returning, error };
       out.push({ type: "send", renewal });
     }
-    return Math.min(leaseEnds, this.#asked.at + wait(this.#asked.isAnswered));
+    return Math.min(leaseEnds, this.#asked.at + this.#wait(this.#asked.heard, now));
+  }
+
+  /** The time from a regular renewal until the next one, or until the worker tries another node. */
+  #wait(heard: Heard, now: number): number {
+    if (heard !== Heard.Answer && now >= this.#until) return JOIN_TIMEOUT_MS;
+    return this.#leaseMs / (heard === Heard.Acknowledgement ? 2 : RENEWALS);
   }
 
   /** Whether work has outlasted the lease. A new lease would keep its shards from others for as long as it hangs. */

@@ -3,6 +3,7 @@
 //! A manager has one transaction in progress at a time. It answers a renewal only after a write that began later has
 //! succeeded, so each answer rests on the current state. If a write fails, it reads the state and takes the step again.
 
+use super::pace::{Pace, ROUND_TRIPS_OF_STEP, SLOW, Stepped};
 use super::step::{Connected, Step};
 use super::table::Leases;
 use super::timers::Timers;
@@ -16,8 +17,8 @@ use crate::ring::node::Moment;
 use crate::ring::token::SegmentCount;
 use crate::transaction::Item;
 use bytes::Bytes;
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,16 +31,21 @@ const READS_PER_LEASE: u32 = 20;
 /// It reads them at least this often, and so notices that it is cut off.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
-/// A manager without workers waits this long after another one has changed the table. That one has renewals to store.
-const YIELD: Duration = Duration::from_millis(100);
+/// A manager without workers waits after another one has changed the table. That one has renewals to store. The wait
+/// lasts for so many small steps, and at least for [`LEAST_YIELD`].
+const YIELDED_STEPS: u32 = 3;
+const LEAST_YIELD: Duration = Duration::from_millis(100);
 
-/// How many claims may change hands in one step. The limit begins low. It is halved after a slow step, and doubled
-/// after a quick one that has reached it.
-const MOVES: RangeInclusive<usize> = 8..=256;
-const FIRST_MOVES: usize = 64;
+/// A manager is too slow for a worker if a small step takes this part of its lease. Another node may be quicker.
+const TOO_SLOW: u32 = 4;
 
-/// A step is slow if it takes this part of the shortest lease. A renewal may have to wait for two steps.
-const SLOW: u32 = 25;
+/// Another manager counts as active for this part of the shortest lease after a write. Its workers renew more often.
+const CONTENDED: u32 = 3;
+
+/// The timeout of a transaction, and that of a step that changes the table. With 200 ms between nodes, a small step
+/// takes up to 1.6 s, and a slow one a second more.
+const TIMEOUT: Duration = Duration::from_secs(2);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause after a transaction has failed.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -53,7 +59,7 @@ pub type StreamId = u64;
 /// What the driver has to do for a manager.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Carry out this transaction, and pass its outcome to [`Manager::done`].
+    /// Carry out this transaction within [`Manager::timeout`], and pass its outcome to [`Manager::done`].
     Transact(Vec<(Bytes, Item)>),
     /// Send this to a worker. It replaces any that was not sent yet.
     Assign(StreamId, Assignment),
@@ -105,17 +111,24 @@ pub struct Manager {
     workers: BTreeMap<StreamId, Stream>,
     /// The names of workers that operators want to drain, or to be active again.
     drains: BTreeMap<StreamId, (String, bool)>,
+    /// The streams whose last renewal may need an [acknowledgement](Manager::acknowledge).
+    unacknowledged: BTreeSet<StreamId>,
     in_progress: Option<InProgress>,
+    /// When the transaction in progress has begun.
+    began: Moment,
     /// The keys to read before the next step.
     stale: Option<Read>,
     next_step: Moment,
     next_read: Moment,
     /// No transaction begins before this.
     paused_until: Moment,
+    /// Without clients, no step begins before this.
+    yields_until: Moment,
+    /// Until then it counts on further writes of another manager.
+    contended_until: Moment,
     last_write: Moment,
     failures: u32,
-    /// See [`MOVES`].
-    most_moved: usize,
+    pace: Pace,
 }
 
 #[derive(Debug)]
@@ -152,9 +165,9 @@ struct Write {
     /// `None` if the table stays as it is.
     table: Option<Table>,
     leases: Leases,
-    /// The shards that change hands.
+    /// The shards that change hands, and the limit for their number.
     moved: Vec<Shard>,
-    began: Moment,
+    most: usize,
     answers: Vec<(StreamId, (Moment, bool))>,
     endings: Vec<(StreamId, Ending)>,
 }
@@ -171,14 +184,18 @@ impl Manager {
             grants: BTreeMap::new(),
             workers: BTreeMap::new(),
             drains: BTreeMap::new(),
+            unacknowledged: BTreeSet::new(),
             in_progress: None,
+            began: Moment::ZERO,
             stale: Some(Read::All),
             next_step: Moment::ZERO,
             next_read: Moment::ZERO,
             paused_until: Moment::ZERO,
+            yields_until: Moment::ZERO,
+            contended_until: Moment::ZERO,
             last_write: Moment::ZERO,
             failures: 0,
-            most_moved: FIRST_MOVES,
+            pace: Pace::default(),
         }
     }
 
@@ -192,6 +209,7 @@ impl Manager {
     ) {
         let worker = Connected { profile, shards, since: now, last: first };
         self.workers.insert(stream, Stream { worker, is_asking: true, answer: None });
+        self.unacknowledged.insert(stream);
         self.next_step = now;
     }
 
@@ -203,6 +221,9 @@ impl Manager {
         let due = if is_urgent { now } else { self.last_write + worker.profile.lease / BATCH };
         self.next_step = self.next_step.min(due);
         (worker.last, *is_asking) = (renewal, true);
+        if needs_acknowledgement(&self.pace, &worker.profile) {
+            self.unacknowledged.insert(stream);
+        }
     }
 
     /// An operator wants a worker to give all its shards away, or to take shards again. The stream ends with the
@@ -216,6 +237,7 @@ impl Manager {
     pub fn disconnect(&mut self, stream: StreamId) {
         self.workers.remove(&stream);
         self.drains.remove(&stream);
+        self.unacknowledged.remove(&stream);
     }
 
     /// Another node may have changed the table. Without this hint, the manager notices that within a second.
@@ -223,9 +245,23 @@ impl Manager {
         self.stale = self.stale.max(Some(Read::Leases));
     }
 
-    /// When the next step is due. If an input of a stream leaves this as it is, [`Manager::advance`] need not be called.
+    /// When the next step is due. If an input of a stream leaves this as it is, [`Manager::advance`] need not be
+    /// called, unless the manager [has something to acknowledge](Manager::has_unacknowledged).
     pub fn next_step(&self) -> Moment {
         self.next_step
+    }
+
+    /// Whether a worker may have to hear that its renewal has arrived.
+    pub fn has_unacknowledged(&self) -> bool {
+        !self.unacknowledged.is_empty()
+    }
+
+    /// The timeout of the transaction in progress.
+    pub fn timeout(&self) -> Duration {
+        match &self.in_progress {
+            Some(InProgress::Write(write)) if write.table.is_some() => STEP_TIMEOUT,
+            _ => TIMEOUT,
+        }
     }
 
     /// Whether this node can't read or write the group now.
@@ -242,12 +278,17 @@ impl Manager {
     /// Begins the transaction that is due. To be called after anything has happened, and at the returned moment.
     /// `now_ms` is the ring's time.
     pub fn advance(&mut self, now: Moment, now_ms: u64, out: &mut Vec<Action>) -> Option<Moment> {
+        self.acknowledge(now, out);
         if self.in_progress.is_some() {
             return None;
         }
         if now < self.paused_until {
             return Some(self.paused_until);
         }
+        if self.workers.is_empty() && self.drains.is_empty() {
+            self.next_step = self.next_step.max(self.yields_until);
+        }
+        self.began = now;
         if self.stale.is_none() && now >= self.next_step {
             self.step(now, now_ms, out);
         }
@@ -263,8 +304,8 @@ impl Manager {
 
     /// The transaction has ended.
     pub fn done(&mut self, outcome: Outcome, now: Moment, out: &mut Vec<Action>) -> Result<(), Unreadable> {
-        self.adapt_moves(now);
         let Some(in_progress) = self.in_progress.take() else { return Ok(()) };
+        self.measure(&in_progress, &outcome, now);
         if outcome == Outcome::Failed {
             (self.failures, self.paused_until) = (self.failures + 1, now + BACKOFF);
         }
@@ -283,15 +324,65 @@ impl Manager {
         Ok(())
     }
 
-    /// Learns from the time that the step in progress has taken.
-    fn adapt_moves(&mut self, now: Moment) {
-        let Some(InProgress::Write(write)) = &self.in_progress else { return };
-        let Write { table: Some(table), moved, began, .. } = &**write else { return };
-        if table.workers.values().any(|entry| now - *began >= entry.profile.lease / SLOW) {
-            self.most_moved = (self.most_moved / 2).max(*MOVES.start());
-        } else if moved.len() == self.most_moved {
-            self.most_moved = (self.most_moved * 2).min(*MOVES.end());
+    /// Learns from the time that a transaction has taken. A conflict has mostly waited for another manager.
+    fn measure(&mut self, transaction: &InProgress, outcome: &Outcome, now: Moment) {
+        let (took, is_stored) = (now.saturating_sub(self.began), matches!(outcome, Outcome::Done(_)));
+        let round_trips = match transaction {
+            InProgress::Read(Read::Leases) => 1,
+            InProgress::Write(write) if write.table.is_some() => ROUND_TRIPS_OF_STEP,
+            InProgress::Read(Read::All) | InProgress::Write(_) => 2,
+        };
+        if is_stored {
+            self.pace.measured(took, round_trips, now);
         }
+        if let InProgress::Write(write) = transaction
+            && let Some(table) = write.table.as_ref().filter(|_| *outcome != Outcome::Conflict)
+        {
+            let step = Stepped { moved: write.moved.len(), most: write.most, took, is_stored };
+            self.pace.stepped(step, table.shortest_lease(), now);
+        }
+    }
+
+    /// On a slow ring, sends each worker that has asked its last answer again. The worker then waits longer for the new
+    /// one. At another node it would wait as long, and the steps of the two managers would conflict.
+    fn acknowledge(&mut self, now: Moment, out: &mut Vec<Action>) {
+        if self.unacknowledged.is_empty() || self.table.shards().is_none() {
+            return;
+        }
+        let is_outnumbered = LazyCell::new(|| self.is_outnumbered(now));
+        for id in self.unacknowledged.iter().copied() {
+            let Some(Stream { worker: Connected { profile, .. }, answer, .. }) = self.workers.get(&id) else {
+                continue;
+            };
+            // A worker without a lease may yet be refused, so it must not adopt the number of shards.
+            let has_lease = self.leases.renewed.contains_key(&profile.id);
+            if has_lease
+                && self.failures == 0
+                && needs_acknowledgement(&self.pace, profile)
+                && !*is_outnumbered
+            {
+                out.extend(self.assignment_with(id, answer.unwrap_or_default()));
+            }
+        }
+        self.unacknowledged.clear();
+    }
+
+    /// Whether other managers write, too, and have most workers. The worker with the lowest id breaks a tie.
+    ///
+    /// On a slow ring, managers that take turns are too slow for a handover. So only one acknowledges renewals, and the
+    /// workers of the others come to it when their answers are late.
+    fn is_outnumbered(&self, now: Moment) -> bool {
+        if now >= self.contended_until || planted(Mutant::MinorityAcknowledged) {
+            return false;
+        }
+        let (here, all) = (self.connected(), &self.leases.renewed);
+        let has_first = all.keys().next().is_some_and(|id| here.contains(id));
+        2 * all.keys().filter(|id| here.contains(id)).count() + usize::from(has_first) <= all.len()
+    }
+
+    /// The workers that are connected here.
+    fn connected(&self) -> BTreeSet<WorkerId> {
+        self.workers.values().map(|stream| stream.worker.profile.id).collect()
     }
 
     /// Computes the next state, and writes it unless nothing would change and no client waits for an answer.
@@ -308,7 +399,9 @@ impl Manager {
         step.place(&self.table);
         let renewals = self.workers.values().map(|it| (it.worker.profile.id, &it.worker.last)).collect();
         step.count_failures(&renewals);
-        let moved = step.move_claims(&renewals, &step.resting(&self.timers, now), self.most_moved);
+        let most = self.pace.most_moved(step.table.shortest_lease());
+        let (moved, waiting) = step.move_claims(&renewals, &step.resting(&self.timers, now), most);
+        step.revoke_claims(&renewals, most.saturating_sub(waiting));
         step.dismiss();
 
         let mut answers = Vec::new();
@@ -329,7 +422,7 @@ impl Manager {
         }
         let table = is_changed.then_some(table);
         leases.revision = table.as_ref().map_or(leases.revision, |table| table.revision);
-        let write = Box::new(Write { table, leases, moved, began: now, answers, endings });
+        let write = Box::new(Write { table, leases, moved, most, answers, endings });
         out.push(Action::Transact(self.items(&write)));
         self.set_asking(&write, false);
         (self.in_progress, self.next_step) = (Some(InProgress::Write(write)), Moment::MAX);
@@ -376,6 +469,9 @@ impl Manager {
     ) -> Result<(), Unreadable> {
         let value = |at: usize| found.get(at).and_then(Option::as_ref).map(|(_, value)| &value[..]);
         let leases = value(0).map(Leases::decode).transpose()?.unwrap_or_default();
+        if leases.write != self.leases.write {
+            self.contended_until = now + self.table.shortest_lease() / CONTENDED;
+        }
         let table = match read {
             Read::All => Some(match value(1) {
                 Some(table) => Table::with_history(table, value(2))?,
@@ -392,9 +488,12 @@ impl Manager {
             }
         };
         self.unchanged = unchanged(found.first());
-        let yields = table.is_some() && self.workers.is_empty() && self.drains.is_empty();
+        if table.is_some() {
+            let steps = if planted(Mutant::YieldIgnoresDistance) { 0 } else { YIELDED_STEPS };
+            self.yields_until = now + LEAST_YIELD.max(self.pace.step_time() * steps);
+        }
         self.stored(table, leases, now, out);
-        self.next_step = if yields { now + YIELD } else { now };
+        self.next_step = now;
         Ok(())
     }
 
@@ -418,15 +517,23 @@ impl Manager {
         // After a change, more claims may have to move.
         self.next_step = self.next_step.min(if has_changed { now } else { self.first_lease_ends() });
         (self.last_write, self.failures) = (now, 0);
+        // A hint from before now is most likely about an own step, so the next step need not wait for a read.
+        if self.stale.take().is_some() {
+            self.next_read = now;
+        }
         // Other managers have to read before they write. Without a pause here, they would always be too late.
         if let Some(lease) = self.shortest_lease_elsewhere() {
-            self.paused_until = now + (now - write.began).min(lease / SLOW);
+            let mut longest = self.pace.step_time().max(lease / SLOW).min(lease / TOO_SLOW);
+            if planted(Mutant::PauseIgnoresDistance) {
+                longest = lease / SLOW;
+            }
+            self.paused_until = now + (now - self.began).min(longest);
         }
     }
 
     /// The shortest lease of the workers that are not connected here.
     fn shortest_lease_elsewhere(&self) -> Option<Duration> {
-        let here: BTreeSet<_> = self.workers.values().map(|stream| stream.worker.profile.id).collect();
+        let here = self.connected();
         let others =
             self.table.workers.iter().filter(|(id, it)| it.state != State::Away && !here.contains(id));
         others.map(|(_, entry)| entry.profile.lease).min()
@@ -450,14 +557,24 @@ impl Manager {
 
     /// The assignment for a stream; `None` before its first answer, and while the group has no shards.
     fn assignment(&self, id: StreamId) -> Option<Action> {
-        let stream = self.workers.get(&id)?;
-        let ((answers, is_renewed), shards) = (stream.answer?, self.table.shards()?);
+        self.assignment_with(id, self.workers.get(&id)?.answer?)
+    }
+
+    fn assignment_with(&self, id: StreamId, (answers, is_renewed): (Moment, bool)) -> Option<Action> {
+        let (stream, shards) = (self.workers.get(&id)?, self.table.shards()?);
         let grants = self.grants.get(&stream.worker.profile.id).cloned().unwrap_or_default();
         Some(Action::Assign(
             id,
             Assignment { answers, is_renewed, revision: self.table.revision, shards, grants },
         ))
     }
+}
+
+/// Whether the ring is so slow that a worker may give up on its node, but not too slow for its lease.
+fn needs_acknowledgement(pace: &Pace, worker: &Profile) -> bool {
+    let too_slow =
+        if planted(Mutant::AcknowledgedAtAnyPace) { Duration::MAX } else { worker.lease / TOO_SLOW };
+    (worker.lease / SLOW..too_slow).contains(&pace.step_time()) && !planted(Mutant::RenewalNotAcknowledged)
 }
 
 /// The item that stores a value.

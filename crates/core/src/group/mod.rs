@@ -33,6 +33,7 @@
 //! | `messages` | what workers and managers tell each other |
 //! | `table`, `history`, `codec` | the stored state, and its bytes |
 //! | `timers` | for how long a manager has seen parts of that state unchanged |
+//! | `pace` | how fast the ring is, and how many claims a step may move |
 //! | `step` | the rules for the next state |
 //! | `manager` | when to read and write, and whom to tell what |
 //! | `removal` | the end of a group |
@@ -42,6 +43,7 @@ mod codec;
 mod history;
 mod manager;
 mod messages;
+mod pace;
 mod removal;
 mod step;
 mod table;

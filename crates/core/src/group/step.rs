@@ -217,34 +217,58 @@ impl Step {
         resting.map(|(shard, _)| *shard).collect()
     }
 
-    /// Revokes, frees and grants claims. Returns the shards that change hands, at most `most`.
+    /// Frees and grants claims. Returns the shards that change hands, at most `most`, and how many more are ready to.
+    ///
+    /// Each holder gets an equal part of the limit. Otherwise its handover could time out behind those of others.
     pub(super) fn move_claims(
         &mut self,
         renewals: &BTreeMap<WorkerId, &Renewal>,
         resting: &BTreeSet<Shard>,
         most: usize,
-    ) -> Vec<Shard> {
-        let Table { revision, workers, targets, claims, .. } = &mut self.table;
-        let is_active = |id: &WorkerId| workers.get(id).is_some_and(|entry| entry.state == State::Active);
-        let mut moved = Vec::new();
-        for ((shard, claim), target) in (0..).map(Segment).zip(claims).zip(targets) {
-            let target = target.filter(is_active);
-            let next = target.filter(|_| !resting.contains(&shard));
-            let is_over = |claim: &Claim| {
-                !self.leases.renewed.contains_key(&claim.holder)
-                    || renewals.get(&claim.holder).is_some_and(|it| it.releases(shard, claim.fence))
-                    || (claim.is_revoked && planted(Mutant::ReleaseNotAwaited))
-            };
-            if moved.len() < most && claim.as_ref().map_or(next.is_some(), is_over) {
-                *claim = next.map(|holder| Claim { holder, fence: *revision, is_revoked: false });
-                moved.push(shard);
-            } else if let Some(claim) = claim {
-                let is_returned =
-                    renewals.get(&claim.holder).is_some_and(|it| it.returns(shard, claim.fence));
-                claim.is_revoked |= is_returned || target != Some(claim.holder);
+    ) -> (Vec<Shard>, usize) {
+        let (mut ready, mut counts) = (Vec::new(), BTreeMap::<_, usize>::new());
+        for (shard, claim) in (0..).map(Segment).zip(&self.table.claims) {
+            let next = || self.table.active_target(shard).filter(|_| !resting.contains(&shard));
+            if claim.map_or_else(|| next().is_some(), |claim| self.is_over(shard, claim, renewals)) {
+                let rank = counts.entry(claim.map(|claim| claim.holder)).or_default();
+                *rank += usize::from(!planted(Mutant::MovedInOrder));
+                ready.push((*rank, shard, next()));
             }
         }
-        moved
+        ready.sort_unstable();
+        let waiting = ready.split_off(most.min(ready.len())).len();
+        for (_, shard, next) in &ready {
+            self.table.claims[shard.index()] =
+                next.map(|holder| Claim { holder, fence: self.table.revision, is_revoked: false });
+        }
+        (ready.into_iter().map(|(_, shard, _)| shard).collect(), waiting)
+    }
+
+    /// Whether the holder of a claim has released it, or has no lease.
+    fn is_over(&self, shard: Shard, claim: Claim, renewals: &BTreeMap<WorkerId, &Renewal>) -> bool {
+        !self.leases.renewed.contains_key(&claim.holder)
+            || renewals.get(&claim.holder).is_some_and(|it| it.releases(shard, claim.fence))
+            || (claim.is_revoked && planted(Mutant::ReleaseNotAwaited))
+    }
+
+    /// Revokes the claims that have to move. A shard doesn't run from then until its next grant, so this stops at most
+    /// `most` that could go on running. Later steps revoke the others.
+    pub(super) fn revoke_claims(&mut self, renewals: &BTreeMap<WorkerId, &Renewal>, mut most: usize) {
+        if planted(Mutant::RevokedAtOnce) {
+            most = usize::MAX;
+        }
+        for (shard, claim) in Vec::from_iter(self.table.held().filter(|(_, claim)| !claim.is_revoked)) {
+            let is_returned = renewals.get(&claim.holder).is_some_and(|it| it.returns(shard, claim.fence));
+            if !is_returned && self.table.active_target(shard) == Some(claim.holder) {
+                continue;
+            }
+            let state = self.table.workers.get(&claim.holder).map(|entry| entry.state);
+            if !is_returned && matches!(state, Some(State::Active | State::Drained)) {
+                let Some(rest) = most.checked_sub(1) else { continue };
+                most = rest;
+            }
+            self.table.claims[shard.index()] = Some(Claim { is_revoked: true, ..claim });
+        }
     }
 
     /// Ends the leases of workers that have released everything and don't stay. Forgets those that are not awaited.

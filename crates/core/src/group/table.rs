@@ -1,9 +1,10 @@
 //! The stored state of a group.
 
-use super::{Grant, History, Profile, Shard, WorkerId};
+use super::{DEFAULT_LEASE, Grant, History, Profile, Shard, WorkerId};
 use crate::ring::token::{Segment, SegmentCount, Token};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The workers of a group, and the holder of each shard. The default is a group that no worker has joined yet.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -122,6 +123,17 @@ impl Table {
     /// The workers that take their share.
     pub(super) fn active(&self) -> Vec<WorkerId> {
         self.workers.iter().filter(|(_, it)| it.state == State::Active).map(|(id, _)| *id).collect()
+    }
+
+    /// The worker that should have a shard, if it is active.
+    pub(super) fn active_target(&self, shard: Shard) -> Option<WorkerId> {
+        let is_active = |id: &WorkerId| self.workers.get(id).is_some_and(|it| it.state == State::Active);
+        self.targets[shard.index()].filter(is_active)
+    }
+
+    /// The shortest lease of its workers.
+    pub(super) fn shortest_lease(&self) -> Duration {
+        self.workers.values().map(|entry| entry.profile.lease).min().unwrap_or(DEFAULT_LEASE)
     }
 
     /// The shards that are claimed.

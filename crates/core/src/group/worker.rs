@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The renewals in one lease. If one has no answer when the next is due, the worker tries another node. So it can try
-/// three more nodes before its lease ends.
+/// three more nodes before its lease ends. It waits for half of its lease at a node that has sent anything meanwhile.
 const RENEWALS: u32 = 5;
 
-/// How long a worker without a lease waits for an answer. It has nothing to lose, and a new node may be slow at first.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a worker without a lease waits for an answer. It has nothing to lose. A join may need a read and two steps,
+/// which take four seconds with 200 ms between nodes.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the driver has to do for a worker.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,8 +46,17 @@ pub struct Worker {
     is_leaving: bool,
     /// Whether it has something to tell before the next renewal is due.
     has_news: bool,
-    /// When the last regular renewal was sent, and whether it was answered; `None` while there is no stream.
-    asked: Option<(Moment, bool)>,
+    /// When the last regular renewal was sent, and what came of it; `None` while there is no stream.
+    asked: Option<(Moment, Heard)>,
+}
+
+/// What a worker has heard from its node since a renewal.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Heard {
+    Nothing,
+    /// An assignment that answers an earlier renewal, or none.
+    Acknowledgement,
+    Answer,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -85,7 +95,7 @@ impl Worker {
 
     /// A stream was opened.
     pub fn connected(&mut self, now: Moment) {
-        (self.asked, self.has_news) = (Some((now, false)), true);
+        (self.asked, self.has_news) = (Some((now, Heard::Nothing)), true);
     }
 
     /// The node has sent an assignment.
@@ -94,7 +104,10 @@ impl Worker {
         if self.is_stuck(now) || assignment.revision < self.revision {
             return;
         }
-        self.asked = self.asked.map(|(at, is_answered)| (at, is_answered || assignment.answers >= at));
+        if let Some((at, heard)) = &mut self.asked {
+            *heard =
+                (*heard).max(if assignment.answers >= *at { Heard::Answer } else { Heard::Acknowledgement });
+        }
         if assignment.is_renewed || planted(Mutant::RefusalTakenAsRenewal) {
             let begins = if planted(Mutant::LeaseFromAnswer) { now } else { assignment.answers };
             self.until = self.until.max(begins + self.lease);
@@ -147,19 +160,18 @@ impl Worker {
     pub fn advance(&mut self, now: Moment, out: &mut Vec<Order>) -> Moment {
         self.check_lease(now, out);
         let lease_ends = if now < self.until { self.until } else { Moment::MAX };
-        let Some((asked, is_answered)) = self.asked.filter(|_| !self.is_stuck(now)) else {
+        let Some((asked, heard)) = self.asked.filter(|_| !self.is_stuck(now)) else {
             return lease_ends;
         };
-        let has_lease = now < self.until;
-        let wait = |is_answered| if is_answered || has_lease { self.lease / RENEWALS } else { JOIN_TIMEOUT };
-        let mut due = asked + wait(is_answered);
+        let mut due = asked + self.wait(heard, now);
         if now >= due {
-            if !is_answered {
+            if heard != Heard::Answer {
                 self.asked = None;
                 out.push(Order::Reconnect);
                 return lease_ends;
             }
-            (due, self.asked, self.has_news) = (now + wait(false), Some((now, false)), true);
+            (due, self.asked, self.has_news) =
+                (now + self.wait(Heard::Nothing, now), Some((now, Heard::Nothing)), true);
         }
         if std::mem::take(&mut self.has_news) {
             out.push(Order::Send(Renewal {
@@ -172,6 +184,16 @@ impl Worker {
             }));
         }
         lease_ends.min(due)
+    }
+
+    /// The time from a regular renewal until the next one, or until the worker tries another node.
+    fn wait(&self, heard: Heard, now: Moment) -> Duration {
+        match heard {
+            Heard::Answer => self.lease / RENEWALS,
+            _ if now >= self.until && !planted(Mutant::JoinCutShort) => JOIN_TIMEOUT,
+            Heard::Acknowledgement => self.lease / 2,
+            Heard::Nothing => self.lease / RENEWALS,
+        }
     }
 
     /// Whether work has outlasted the lease. A new lease would keep its shards from others for as long as it hangs.

@@ -1,6 +1,7 @@
 //! A run with random faults. After them, each shard must soon run, although some workers may stay broken. When these
 //! are mended, too, the shares must follow the weights.
 
+use crate::network::Link;
 use crate::stories::profile;
 use crate::world::{MS, NODES, Process, SECOND, Time, World};
 use std::time::Duration;
@@ -38,6 +39,7 @@ pub(crate) fn run_in(world: &mut World) -> Result<(), String> {
     }
     world.run_for(SECOND)?;
     world.trouble = 0;
+    world.network.set_all(Link::default());
     start(world, "last");
     // Workers that always take longer than their handover would evict each other for ever. Work that hangs stays so.
     world
@@ -77,7 +79,7 @@ fn strike(world: &mut World, start: impl Fn(&mut World, &str)) -> Result<(), Str
         return Ok(());
     }
     let process = rng.pick(&alive);
-    match rng.below(17) {
+    match rng.below(19) {
         // Its name may be in use.
         0..3 => start(world, name),
         3 => world.leave(process),
@@ -112,6 +114,18 @@ fn strike(world: &mut World, start: impl Fn(&mut World, &str)) -> Result<(), Str
                 world.run_for(3 * SECOND)?;
             }
             world.remove();
+        }
+        16 | 17 => {
+            let link = Link {
+                round_trip: rng.pick(&[0, 30 * MS, 200 * MS, 700 * MS]),
+                bytes_per_second: rng.pick(&[None, None, Some(2_000), Some(125_000)]),
+                largest: rng.pick(&[None, None, None, Some(140), Some(1_400)]),
+            };
+            match rng.below(3) {
+                0 => world.network.set(node, rng.below(NODES as u64 + 1) as usize, link),
+                1 => world.network.set_machine(node, link),
+                _ => world.network.set_all(link),
+            }
         }
         _ => {
             let all = rng.chance(400);

@@ -1,24 +1,29 @@
 //! The simulator of groups: real managers and workers in one thread, determined by one seed.
 //!
 //! Workers and nodes crash, pause and have drifting clocks. Work hangs or fails, and streams are slow or die silently.
-//! The store is one map with atomic transactions, which may be late, fail, or take effect after they have failed. The
-//! simulator in `tests/sim` checks that a ring behaves like that.
+//! Links may be long or narrow, or drop large messages. The store is one map with atomic transactions, which cost round
+//! trips. They may be late, fail, or take effect after they have failed. The simulator in `tests/sim` checks that a
+//! ring behaves like that.
 //!
 //! More seeds: `THRIFTY_GROUPS_SEEDS=100000 cargo test --release --package thrifty-core --test groups`.
 //!
 //! | file | contents |
 //! | --- | --- |
 //! | `world` | the nodes, the workers, and the messages between them |
+//! | `network` | the links, and the time that a transaction takes on them |
 //! | `store` | the keys, and what must hold after each write |
 //! | `writes` | the writes through a shard, and what must hold for them |
 //! | `faults` | a run with random faults, and what must hold after them |
 //! | `stories` | runs without faults: how many shards move, and how fast |
+//! | `distant` | the same between distant nodes |
 //! | `calls`, `traces` | what a worker does, for the tests of the other clients |
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod calls;
+mod distant;
 mod faults;
+mod network;
 mod store;
 mod stories;
 mod traces;

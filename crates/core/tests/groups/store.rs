@@ -51,21 +51,35 @@ impl Store {
         }
     }
 
+    /// Whether the conditions of a transaction hold.
+    pub(crate) fn meets(&self, items: &[(Bytes, Item)]) -> bool {
+        items.iter().all(|(key, item)| {
+            let found =
+                self.keys.get(key).map_or(Condition::Absent, |(version, _)| Condition::Version(*version));
+            !matches!(item, Item::Require(condition) if *condition != found)
+        })
+    }
+
+    /// The bytes that a transaction reads or writes.
+    pub(crate) fn bytes(&self, items: &[(Bytes, Item)]) -> usize {
+        let value = |key, item: &Item| match item {
+            Item::Get => self.keys.get(key).map_or(0, |(_, value)| value.len()),
+            Item::Change(Change { edit: Edit::Put { value, .. }, .. }) => value.len(),
+            _ => 0,
+        };
+        items.iter().map(|(key, item)| key.len() + value(key, item)).sum()
+    }
+
     pub(crate) fn transact(&mut self, items: Vec<(Bytes, Item)>) -> Result<Outcome, String> {
         let (mut results, mut has_table) = (Vec::new(), false);
         self.writes += 1;
+        if !self.meets(&items) {
+            return Ok(Outcome::Conflict);
+        }
         for (key, item) in items {
-            let found = self.keys.get(&key).cloned();
             match item {
-                Item::Get => results.push(found),
-                Item::Require(condition) => {
-                    assert!(results.is_empty(), "conditions come first");
-                    if condition
-                        != found.map_or(Condition::Absent, |(version, _)| Condition::Version(version))
-                    {
-                        return Ok(Outcome::Conflict);
-                    }
-                }
+                Item::Get => results.push(self.keys.get(&key).cloned()),
+                Item::Require(_) => assert!(results.is_empty(), "conditions come first"),
                 Item::Change(Change { condition: None, edit: Edit::Put { value, .. } }) => {
                     let version = Version { hlc: self.writes, node: 1 };
                     has_table |= key == self.group.table();

@@ -32,7 +32,7 @@ fn five() -> World {
 }
 
 /// How many shards each live worker has.
-fn shares(world: &World) -> Vec<usize> {
+pub(crate) fn shares(world: &World) -> Vec<usize> {
     world.processes.iter().filter(|it| it.is_alive).map(|it| it.work.len()).collect()
 }
 

@@ -103,7 +103,7 @@ fn random(seed: u64) -> Trace {
         (Worker::new(lease), Vec::new(), Vec::new(), BTreeSet::new());
     let (mut now, mut answers, mut revision, mut has_stream) = (Moment::ZERO, Moment::ZERO, 1, false);
     for step in 0..CALLS {
-        let ms = if rng.chance(60) { rng.pick(&[800, 1_000, 2_000]) } else { rng.pick(&[0, 10, 50, 100]) };
+        let ms = if rng.chance(60) { rng.pick(&[400, 1_000, 5_000]) } else { rng.pick(&[0, 10, 50, 100]) };
         now += Duration::from_millis(ms);
         let any_running = running.iter().nth(rng.below(running.len().max(1) as u64) as usize).copied();
         let call = match (rng.below(20), any_running) {

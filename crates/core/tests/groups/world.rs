@@ -1,6 +1,7 @@
 //! The nodes, the workers, and the messages between them. It checks the invariant after each write and each start.
 
 use crate::calls::Call;
+use crate::network::{Network, WORKERS};
 use crate::store::Store;
 use crate::writes::{self, Writes};
 use bytes::Bytes;
@@ -29,6 +30,10 @@ const OPERATOR: StreamId = StreamId::MAX;
 /// How long a client lets a shard rest before it reports that its work has failed.
 const RESTART_AFTER: Time = SECOND;
 
+/// About the bytes of a message of a stream, and those for each shard in it.
+const MESSAGE_BYTES: usize = 100;
+const SHARD_BYTES: usize = 12;
+
 /// A steady clock that shows so many thousandths of the true time.
 #[derive(Clone, Copy)]
 struct Clock(u64);
@@ -44,7 +49,7 @@ impl Clock {
     }
 
     fn when(self, moment: Moment) -> Time {
-        u64::try_from((moment.as_micros() * 1000).div_ceil(self.0.into())).unwrap_or(Time::MAX)
+        u64::try_from((moment.as_nanos().div_ceil(1000) * 1000).div_ceil(self.0.into())).unwrap_or(Time::MAX)
     }
 }
 
@@ -71,6 +76,8 @@ pub(crate) struct Process {
     clock: Clock,
     due: Time,
     stream: StreamId,
+    /// The nodes that it has given up on since its last assignment.
+    tried: BTreeSet<usize>,
     pub(crate) work: BTreeMap<Shard, Work>,
     pub(crate) is_alive: bool,
     pub(crate) is_leaving: bool,
@@ -102,9 +109,31 @@ struct Stream {
     arrivals: [Time; 2],
 }
 
+/// The node that waits for a transaction.
+#[derive(Clone, Copy)]
+struct Leader {
+    node: usize,
+    life: u64,
+    /// When the transaction times out.
+    deadline: Time,
+}
+
+/// What the workers of a run have suffered.
+#[derive(Default, Debug)]
+pub(crate) struct Harm {
+    /// How often one has stopped a shard without a handover.
+    pub(crate) abandoned: u64,
+    /// How often one has given up on its node.
+    pub(crate) reconnects: u64,
+    /// The longest time between the start of a shard's handover and its next start.
+    pub(crate) longest_gap: Time,
+}
+
 enum Event {
-    /// The store carries out a transaction. The node in this life gets its outcome, if it still waits.
-    Transact(Vec<(Bytes, Item)>, Option<(usize, u64)>),
+    /// A transaction reaches the key of the leases, which all of them use.
+    Arrive(Vec<(Bytes, Item)>, Leader),
+    /// The store carries out a transaction. Its leader gets the outcome after this time, if it still waits.
+    Transact(Vec<(Bytes, Item)>, Option<(Leader, Time)>),
     Node(usize, u64, AtNode),
     Process(usize, AtProcess),
     Write(writes::Event),
@@ -136,6 +165,14 @@ pub(crate) struct World {
     pub(crate) trouble: u64,
     /// The time that a transaction takes for each of its items.
     pub(crate) item_time: Time,
+    pub(crate) network: Network,
+    /// The node that a new worker calls first. After that it prefers low numbers. Without one, it chooses at random.
+    pub(crate) first_node: Option<usize>,
+    pub(crate) harm: Harm,
+    /// When the handover of each shard has begun, until it runs again.
+    stopped: BTreeMap<Shard, Time>,
+    /// Until then a transaction holds the key of the leases, and others wait.
+    held_until: Time,
     pub(crate) store: Store,
     writes: Writes,
     pub(crate) nodes: Vec<Node>,
@@ -156,6 +193,11 @@ impl World {
             now: 0,
             trouble: 0,
             item_time: 0,
+            network: Network::default(),
+            first_node: None,
+            harm: Harm::default(),
+            stopped: BTreeMap::new(),
+            held_until: 0,
             store,
             writes: Writes::new(seed),
             nodes,
@@ -187,6 +229,7 @@ impl World {
             clock: Clock(self.rng.pick(&[986, 1000, 1020])),
             due: Time::MAX,
             stream: OPERATOR,
+            tried: BTreeSet::new(),
             work: BTreeMap::new(),
             is_alive: true,
             is_leaving: false,
@@ -196,7 +239,7 @@ impl World {
             cleanup: Some(0),
             is_broken: false,
         });
-        self.open_stream(process);
+        self.open_stream(process, self.first_node);
         self.after(0, Event::Process(process, AtProcess::Connect));
         process
     }
@@ -266,30 +309,33 @@ impl World {
     }
 
     /// The time until a message of a stream arrives at this end; `None` if it is lost.
-    fn carry(&mut self, stream: StreamId, end: usize) -> Option<Time> {
+    fn carry(&mut self, stream: StreamId, end: usize, shards: usize) -> Option<Time> {
         let (arrival, dies) = (self.now + self.delay(), self.rng.chance(self.trouble / 4));
         let stream = &mut self.streams[stream as usize];
-        stream.is_dead |= dies || self.now < self.processes[stream.process].cut_until;
-        stream.arrivals[end] = arrival.max(stream.arrivals[end]);
+        let time = self.network.carry(WORKERS, stream.node, MESSAGE_BYTES + shards * SHARD_BYTES);
+        stream.is_dead |= dies || time.is_none() || self.now < self.processes[stream.process].cut_until;
+        stream.arrivals[end] = (arrival + time.unwrap_or(0)).max(stream.arrivals[end]);
         (!stream.is_dead).then(|| stream.arrivals[end] - self.now)
     }
 
     fn send_to_node(&mut self, stream: StreamId, message: AtNode) {
         let Stream { node, life, .. } = self.streams[stream as usize];
-        if let Some(time) = self.carry(stream, 0) {
+        let shards = if let AtNode::Renewal(_, it) = &message { it.holding.len() } else { 0 };
+        if let Some(time) = self.carry(stream, 0, shards) {
             self.after(time, Event::Node(node, life, message));
         }
     }
 
     fn send_to_worker(&mut self, stream: StreamId, message: AtProcess) {
         let process = self.streams[stream as usize].process;
-        if let Some(time) = self.carry(stream, 1) {
+        let shards = if let AtProcess::Assignment(_, it) = &message { it.grants.len() } else { 0 };
+        if let Some(time) = self.carry(stream, 1, shards) {
             self.after(time, Event::Process(process, message));
         }
     }
 
-    fn open_stream(&mut self, process: usize) {
-        let node = self.rng.below(NODES as u64) as usize;
+    fn open_stream(&mut self, process: usize, node: Option<usize>) {
+        let node = node.unwrap_or_else(|| self.rng.below(NODES as u64) as usize);
         let life = self.nodes[node].life;
         self.processes[process].stream = self.streams.len() as StreamId;
         self.streams.push(Stream {
@@ -303,7 +349,13 @@ impl World {
     }
 
     fn connect(&mut self, process: usize) -> Result<(), String> {
-        self.open_stream(process);
+        let Process { stream, tried, .. } = &mut self.processes[process];
+        if tried.len() == NODES - 1 {
+            tried.clear();
+        }
+        tried.insert(self.streams[*stream as usize].node);
+        let next = self.first_node.and((0..NODES).find(|node| !tried.contains(node)));
+        self.open_stream(process, next);
         self.call(process, Call::Connected)
     }
 
@@ -324,12 +376,13 @@ impl World {
 
     fn handle(&mut self, event: Event) -> Result<(), String> {
         let paused_until = match event {
-            Event::Transact(..) | Event::Write(_) => 0,
+            Event::Arrive(..) | Event::Transact(..) | Event::Write(_) => 0,
             Event::Node(node, ..) => self.nodes[node].paused_until,
             Event::Process(process, _) => self.processes[process].paused_until,
         };
         match event {
             _ if self.now < paused_until => self.after(paused_until - self.now, event),
+            Event::Arrive(items, leader) => self.arrive(items, leader)?,
             Event::Transact(items, waiting) => self.transact(items, waiting)?,
             Event::Write(event) => self.write(event)?,
             Event::Node(node, life, event) if life == self.nodes[node].life => self.at_node(node, event),
@@ -341,18 +394,57 @@ impl World {
         Ok(())
     }
 
-    fn transact(&mut self, items: Vec<(Bytes, Item)>, waiting: Option<(usize, u64)>) -> Result<(), String> {
+    fn arrive(&mut self, items: Vec<(Bytes, Item)>, leader: Leader) -> Result<(), String> {
+        if self.now < self.held_until && self.held_until < leader.deadline {
+            self.after(self.held_until - self.now, Event::Arrive(items, leader));
+            return Ok(());
+        }
+        if self.now < self.held_until {
+            self.reply(leader, self.held_until - self.now, Outcome::Failed);
+            return Ok(());
+        }
+        let bytes = self.store.bytes(&items);
+        let written = items.iter().filter(|(_, item)| matches!(item, Item::Change(_))).count();
+        if written == 0 {
+            let time = self.network.read(leader.node, items.len(), bytes);
+            return self.transact(items, Some((leader, time)));
+        }
+        let (cost, back) =
+            (self.network.write(leader.node, written, bytes), self.network.forward(leader.node));
+        if !self.store.meets(&items) {
+            self.reply(leader, cost.first_round + back, Outcome::Conflict);
+        } else if cost.all_rounds > leader.deadline.saturating_sub(self.now) + back {
+            self.held_until = leader.deadline + back;
+            self.reply(leader, cost.all_rounds, Outcome::Failed);
+        } else if cost.all_rounds == 0 {
+            self.transact(items, Some((leader, back)))?;
+        } else {
+            self.after(cost.all_rounds, Event::Transact(items, Some((leader, back))));
+            self.held_until = self.now + cost.all_rounds + cost.finish;
+        }
+        Ok(())
+    }
+
+    /// The leader gets this outcome after a time, unless its transaction times out before.
+    fn reply(&mut self, Leader { node, life, deadline }: Leader, time: Time, outcome: Outcome) {
+        let left = deadline.saturating_sub(self.now);
+        let (time, outcome) = if time > left { (left, Outcome::Failed) } else { (time, outcome) };
+        let delay = self.delay();
+        self.after(time + delay, Event::Node(node, life, AtNode::Done(outcome)));
+    }
+
+    fn transact(&mut self, items: Vec<(Bytes, Item)>, waiting: Option<(Leader, Time)>) -> Result<(), String> {
         let revision = self.store.table.revision;
         let outcome = self.store.transact(items)?;
-        if let Some((node, life)) = waiting {
-            let delay = self.delay();
-            self.after(delay, Event::Node(node, life, AtNode::Done(outcome)));
+        if let Some((leader, time)) = waiting {
+            self.reply(leader, time, outcome);
         }
         if self.store.table.revision == revision {
             return Ok(());
         }
         for node in 0..NODES {
-            let delay = self.delay();
+            // A watch reads the key after an owner has told it of the change.
+            let delay = self.delay() + self.network.read(node, 2, 0);
             self.after(delay, Event::Node(node, self.nodes[node].life, AtNode::Hint));
         }
         self.processes.iter().try_for_each(|process| self.check(process))
@@ -429,8 +521,11 @@ impl World {
         let (Node { life, cut_until, .. }, delay) = (&self.nodes[node], self.rng.below(SECOND));
         let (life, is_cut) = (*life, self.now < *cut_until);
         if !is_cut && !self.rng.chance(self.trouble) {
-            let delay = self.delay() + self.item_time * items.len() as Time;
-            return self.after(delay, Event::Transact(items, Some((node, life))));
+            let sent = self.delay() + self.item_time * items.len() as Time;
+            let deadline = self.now + sent + self.nodes[node].manager.timeout().as_micros() as Time;
+            let is_read = items.iter().all(|(_, item)| *item == Item::Get);
+            let forward = if is_read { 0 } else { self.network.forward(node) };
+            return self.after(sent + forward, Event::Arrive(items, Leader { node, life, deadline }));
         }
         self.after(delay, Event::Node(node, life, AtNode::Done(Outcome::Failed)));
         if !is_cut && self.rng.chance(500) {
@@ -451,7 +546,10 @@ impl World {
             AtProcess::Assignment(stream, _) | AtProcess::Ended(stream, _) if stream != it.stream => {
                 return Ok(());
             }
-            AtProcess::Assignment(_, assignment) => Call::Assigned(assignment),
+            AtProcess::Assignment(_, assignment) => {
+                it.tried.clear();
+                Call::Assigned(assignment)
+            }
             AtProcess::Ended(_, ending) => {
                 // A worker that has had a lease keeps trying, as that of the Rust client does.
                 let stays = !it.is_leaving && it.worker.until() > Moment::ZERO;
@@ -503,6 +601,7 @@ impl World {
         match order {
             Order::Send(renewal) => self.send_to_node(stream, AtNode::Renewal(stream, renewal)),
             Order::Reconnect => {
+                self.harm.reconnects += 1;
                 self.close(process);
                 self.connect(process)?;
             }
@@ -512,6 +611,8 @@ impl World {
                 if self.store.fence(shard) != Some(fence) || !self.begun.insert((shard, fence)) {
                     return Err(format!("{} begins shard {shard} with an old token", it.profile.name));
                 }
+                let gap = self.stopped.remove(&shard).map_or(0, |since| self.now - since);
+                self.harm.longest_gap = self.harm.longest_gap.max(gap);
                 if shard == writes::SHARD {
                     self.after(0, Event::Write(writes::Event::Begin(fence)));
                 }
@@ -522,6 +623,8 @@ impl World {
             Order::HandOver(shard) | Order::Abandon(shard) => {
                 let work = it.work.get_mut(&shard).unwrap();
                 work.is_abandoned = order == Order::Abandon(shard);
+                self.harm.abandoned += u64::from(work.is_abandoned);
+                self.stopped.entry(shard).or_insert(self.now);
                 if let (false, Some(cleanup)) = (std::mem::replace(&mut work.is_stopping, true), it.cleanup) {
                     let (fence, time) = (work.fence, self.rng.below(cleanup));
                     self.after(time, Event::Process(process, AtProcess::Finished(shard, fence)));

@@ -23,6 +23,7 @@ T = TypeVar("T")
 class Nodes:
     def __init__(self, ring: Ring, group: str) -> None:
         self.has_answered = False  # The current call sets this when it works.
+        self.is_silent = False  # A worker sets this when it gives up on the current call.
         self.reason = ""  # The last one that a node has given since a call worked. It says more than a timeout.
         self._ring = ring
         self._key = group.encode()
@@ -50,13 +51,19 @@ class Nodes:
 
     async def _call_with_retries(self, call: Callable[[Node], Awaitable[T]]) -> T:
         self._retries.restart()
+        may_restart = True
         while True:
-            node, self.has_answered = await self._choose(), False
+            node, self.has_answered, self.is_silent = await self._choose(), False, False
             try:
                 return await call(node)
             except ThriftyError as error:
                 if self.has_answered:
                     self._retries, self.reason = Retries(self._ring.timeout), ""
+                elif (
+                    self.is_silent and may_restart
+                ):  # That wait may have taken all the time, so one more node gets some.
+                    may_restart = False
+                    self._retries.restart()
                 if str(error).endswith(NOTHING_DONE):
                     self.reason = str(error).removesuffix(NOTHING_DONE)
                 self._retries.failed_at(node.address)

@@ -12,10 +12,11 @@ from typing import TypeAlias
 from ...group.v1 import group_pb2 as pb
 
 # The renewals in one lease. If one has no answer when the next is due, the worker tries another node. So it can try
-# three more nodes before its lease ends.
+# three more nodes before its lease ends. It waits for half of its lease at a node that has sent anything meanwhile.
 RENEWALS = 5
-# How long a worker without a lease waits for an answer. It has nothing to lose, and a new node may be slow at first.
-JOIN_TIMEOUT_MS = 2000
+# How long a worker without a lease waits for an answer. It has nothing to lose. A join may need a read and two steps,
+# which take four seconds with 200 ms between nodes.
+JOIN_TIMEOUT_MS = 5000
 # The most characters of an error that a node keeps.
 MAX_ERROR_LENGTH = 500
 
@@ -68,6 +69,14 @@ class _Stage(IntEnum):
     ABANDONED = 2
 
 
+class _Heard(IntEnum):
+    """What a worker has heard from its node since a renewal."""
+
+    NOTHING = 0
+    ACKNOWLEDGEMENT = 1  # A response that answers an earlier renewal, or none.
+    ANSWER = 2
+
+
 class Rules:
     """A worker that has no lease and no stream at first. Its methods return what the driver has to do."""
 
@@ -82,15 +91,15 @@ class Rules:
         ] = {}  # The tokens of the shards whose work has failed, until their claims are gone.
         self._last_error: tuple[int, str] | None = None
         self._has_news = False  # Whether it has something to tell before the next renewal is due.
-        # When the last regular renewal was sent, and whether it was answered; None while there is no stream.
-        self._asked: tuple[int, bool] | None = None
+        # When the last regular renewal was sent, and what came of it; None while there is no stream.
+        self._asked: tuple[int, _Heard] | None = None
 
     @property
     def is_idle(self) -> bool:
         return not self._shards
 
     def connected(self, now: int) -> None:
-        self._asked, self._has_news = (now, False), True
+        self._asked, self._has_news = (now, _Heard.NOTHING), True
 
     def disconnected(self) -> None:
         self._asked = None
@@ -100,8 +109,8 @@ class Rules:
         if self._is_stuck(now) or response.revision < self._revision:
             return orders
         if self._asked:
-            at, is_answered = self._asked
-            self._asked = at, is_answered or response.answers_ms >= at
+            at, heard = self._asked
+            self._asked = at, max(heard, _Heard.ANSWER if response.answers_ms >= at else _Heard.ACKNOWLEDGEMENT)
         if response.renewed:
             self.until = max(self.until, response.answers_ms + self._lease)
         if now >= self.until:
@@ -141,20 +150,24 @@ class Rules:
         lease_ends = self.until if now < self.until else math.inf
         if not self._asked or self._is_stuck(now):
             return orders, lease_ends
-        asked, is_answered = self._asked
-        interval = self._lease // RENEWALS
-        timeout = interval if now < self.until else JOIN_TIMEOUT_MS
-        due = asked + (interval if is_answered else timeout)
+        asked, heard = self._asked
+        due = asked + self._wait(heard, now)
         if now >= due:
-            if not is_answered:
+            if heard != _Heard.ANSWER:
                 self.disconnected()
                 return [*orders, Reconnect()], lease_ends
-            due, self._asked, self._has_news = now + timeout, (now, False), True
+            due, self._asked, self._has_news = now + self._wait(_Heard.NOTHING, now), (now, _Heard.NOTHING), True
         if self._has_news:
             self._has_news = False
             error = self._last_error if self._failed else None
             orders.append(Send(now, self._revision, tuple(self._shards), self.is_leaving, tuple(self._failed), error))
         return orders, min(lease_ends, due)
+
+    def _wait(self, heard: _Heard, now: int) -> int:
+        """The time from a regular renewal until the next one, or until the worker tries another node."""
+        if heard != _Heard.ANSWER and now >= self.until:
+            return JOIN_TIMEOUT_MS
+        return self._lease // (2 if heard == _Heard.ACKNOWLEDGEMENT else RENEWALS)
 
     def _is_stuck(self, now: int) -> bool:
         """Whether work has outlasted the lease. A new lease would keep its shards from others while it hangs."""

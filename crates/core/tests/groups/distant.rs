@@ -1,0 +1,175 @@
+//! Runs between distant nodes, with the default settings of a worker. Each story also has to fail with the planted bugs
+//! that break its rule.
+
+use crate::network::{Link, WORKERS};
+use crate::stories::{profile, shares};
+use crate::world::{MS, NODES, SECOND, Time, World};
+use thrifty_core::group::{Profile, State};
+use thrifty_core::mutants::{Mutant, plant};
+
+/// The longest round trip that the manual allows.
+const FAR: Time = 200 * MS;
+
+type Checked = Result<(), String>;
+
+#[track_caller]
+fn story(mutants: &[Mutant], run: impl Fn() -> Checked) {
+    assert_eq!(run(), Ok(()));
+    for mutant in mutants {
+        plant(Some(*mutant));
+        let result = run();
+        plant(None);
+        eprintln!("{mutant:?}: {}", result.err().unwrap_or_else(|| panic!("{mutant:?} was not caught")));
+    }
+}
+
+fn at_most(what: &str, found: u64, most: u64) -> Checked {
+    if found <= most { Ok(()) } else { Err(format!("{what}: {found}, and not at most {most}")) }
+}
+
+/// All machines are so far apart, and workers call the first node.
+fn distant(seed: u64, round_trip: Time) -> World {
+    let mut world = World::new(seed);
+    world.network.set_all(Link::of(round_trip));
+    (world.network.coordinator, world.first_node) = (seed as usize % NODES, Some(0));
+    world
+}
+
+/// Runs until the live workers have equal shares, for at most so many seconds. None may lose its lease.
+fn settle(world: &mut World, shards: usize, seconds: u64) -> Checked {
+    for _ in 0..10 * seconds {
+        world.run_for(100 * MS)?;
+        at_most("shards that were lost", world.harm.abandoned, 0)?;
+        if world.store.table.workers.values().any(|entry| entry.state == State::Evicted) {
+            return Err("a worker is evicted".into());
+        }
+        let shares = shares(world);
+        if shares.iter().sum::<usize>() == shards && shares.iter().all(|it| *it >= shards / shares.len()) {
+            return Ok(());
+        }
+    }
+    Err(format!("the shares are {:?} after {seconds} s", shares(world)))
+}
+
+/// Starts a worker, and waits until it has its share.
+fn join(world: &mut World, shards: usize, seconds: u64) -> Checked {
+    world.start(&profile(&world.processes.len().to_string()), shards as u64);
+    settle(world, shards, seconds)
+}
+
+#[test]
+fn a_step_shrinks_only_while_that_makes_it_quicker() {
+    story(&[Mutant::StepShrunkInVain], || {
+        join(&mut distant(1, 100 * MS), 256, 7)?;
+        join(&mut distant(1, FAR), 256, 16)
+    });
+}
+
+#[test]
+fn a_step_shrinks_when_the_links_get_longer() {
+    story(&[Mutant::StepNeverShrunk], || {
+        let mut world = distant(1, 0);
+        join(&mut world, 1024, 1)?;
+        world.network.set_all(Link::of(FAR));
+        world.run_for(10 * SECOND)?;
+        join(&mut world, 1024, 40)
+    });
+}
+
+#[test]
+fn workers_join_and_hand_over_at_their_first_node() {
+    story(&[Mutant::JoinCutShort, Mutant::RenewalNotAcknowledged], || {
+        let mut world = distant(1, FAR);
+        (0..3).try_for_each(|_| join(&mut world, 256, 16))?;
+        world.leave(0);
+        settle(&mut world, 256, 8)?;
+        at_most("reconnects", world.harm.reconnects, 0)
+    });
+}
+
+#[test]
+fn a_shard_runs_until_it_can_be_granted_soon() {
+    story(&[Mutant::RevokedAtOnce], || {
+        let mut world = distant(1, FAR);
+        join(&mut world, 1024, 50)?;
+        join(&mut world, 1024, 30)?;
+        at_most("the longest gap", world.harm.longest_gap, 7 * SECOND)
+    });
+}
+
+#[test]
+fn a_handover_does_not_time_out_behind_those_of_other_workers() {
+    story(&[Mutant::MovedInOrder], || {
+        let mut world = distant(1, 0);
+        for (name, weight) in [("a", 1000), ("b", 1), ("c", 1), ("d", 1)] {
+            world.start(&Profile { weight, ..profile(name) }, 1024);
+        }
+        world.run_for(SECOND)?;
+        world.network.set_all(Link::of(FAR));
+        world.run_for(10 * SECOND)?;
+        (0..3).for_each(|process| world.leave(process));
+        settle(&mut world, 1024, 80)
+    });
+}
+
+#[test]
+fn a_worker_moves_away_from_a_node_that_is_too_slow() {
+    story(&[Mutant::AcknowledgedAtAnyPace], || {
+        let mut world = distant(1, 0);
+        join(&mut world, 256, 1)?;
+        for round_trip in [FAR, 800 * MS] {
+            world.network.set_machine(0, Link::of(round_trip));
+            world.run_for(30 * SECOND)?;
+        }
+        settle(&mut world, 256, 1)?;
+        if world.harm.reconnects == 1 { Ok(()) } else { Err("it has not moved once".into()) }
+    });
+}
+
+#[test]
+fn a_worker_moves_away_from_a_node_that_gets_no_large_messages() {
+    story(&[], || {
+        let mut world = distant(1, 0);
+        world.network.set(0, WORKERS, Link { largest: Some(1_400), ..Link::default() });
+        join(&mut world, 256, 6)
+    });
+}
+
+#[test]
+fn workers_keep_their_shards_when_their_node_hangs() {
+    for seed in 0..20 {
+        story(&[], || {
+            let mut world = distant(seed, FAR);
+            (0..2).try_for_each(|_| join(&mut world, 16, 8))?;
+            world.run_for(seed * 100 * MS)?;
+            world.nodes[0].paused_until = world.now + 60 * SECOND;
+            world.run_for(30 * SECOND)?;
+            settle(&mut world, 16, 1)
+        });
+    }
+}
+
+/// Workers come and go, and each one begins at the first or the second node, as after a restart of the first.
+fn scattered(seed: u64) -> Checked {
+    let round_trip = [100 * MS, FAR][seed as usize % 2];
+    let mut world = distant(seed, round_trip);
+    for workers in 0..5 {
+        world.first_node = Some(world.rng.below(2) as usize);
+        join(&mut world, 256, 40)?;
+        let quiet = world.rng.below(10 * SECOND);
+        world.run_for(quiet)?;
+        if workers >= 3 {
+            world.leave(workers - 3);
+            settle(&mut world, 256, 40)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn workers_at_different_nodes_keep_their_leases() {
+    story(
+        &[Mutant::MinorityAcknowledged, Mutant::YieldIgnoresDistance, Mutant::PauseIgnoresDistance],
+        || (0..20).try_for_each(|seed| scattered(seed).map_err(|why| format!("seed {seed}: {why}"))),
+    );
+}
