@@ -62,6 +62,13 @@ describe("the rules", () => {
     check(60_500, 59_500n, 61_500n);
   });
 
+  test("a window has room for a slow upload", () => {
+    const windows = new Windows();
+    windows.sawWrite(HLC, 0);
+    const ceilings = [2000, 60_000].map((timeoutMs) => windows.create(9n, 0, 1_000_000, timeoutMs).ceiling);
+    assert.deepEqual(ceilings, [HLC + (3000n << 16n), HLC + (9000n << 16n)]);
+  });
+
   test("all 64 bits of a window reach the node", () => {
     const { requestSerialize, requestDeserialize } = pb.store.Pipeline;
     for (const id of [0n, 2n ** 31n, HLC, 2n ** 64n - 1n]) {
@@ -410,9 +417,10 @@ describe("the client", () => {
   });
 
   test("reports a large request until it ends", async (t) => {
-    const { client } = await mockRing(t);
+    const { nodes, client } = await mockRing(t);
     const mocks = ["sent", "ended"].map((name) => t.mock.method(Liveness.prototype, name).mock);
     await client.put("a", LARGE);
     for (const { calls } of mocks) assert.deepEqual(calls[0].arguments, [LARGE.length]);
+    assert.ok(BigInt(nodes[0].requests[1].window.ceiling) > HLC + (9000n << 16n));
   });
 });

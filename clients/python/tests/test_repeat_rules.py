@@ -45,6 +45,13 @@ def test_window_follows_the_last_write(elapsed: float, floor_ms: int, ceiling_ms
     assert windows.new(9, 10 + elapsed) == expected
 
 
+@pytest.mark.parametrize(("timeout_ms", "ceiling_ms"), [(2000, 3000), (60_000, 9000)])
+def test_window_has_room_for_a_slow_upload(timeout_ms: int, ceiling_ms: int) -> None:
+    windows = Windows()
+    windows.saw_write(HLC, 10)
+    assert windows.new(9, 10, 1_000_000, timeout_ms) == pb.Window(id=9, floor=HLC, ceiling=HLC + (ceiling_ms << 16))
+
+
 def test_after_a_refusal_windows_need_a_second_and_a_new_reading() -> None:
     windows = Windows()
     windows.saw_write(HLC, 10)

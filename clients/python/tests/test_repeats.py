@@ -248,6 +248,7 @@ def test_pipeline_reports_a_large_request_until_it_ends(client: Client, nodes: l
     nodes[0].script = [lambda _: states.append(wait_until(lambda: liveness._is_uploading))]
     client.put("a", LARGE)
     assert (states, liveness._is_uploading) == ([True], False)
+    assert nodes[0].requests[1].window.ceiling > HLC + (9000 << 16)
 
 
 def test_requests_pass_over_an_owner_while_the_ring_reports_it(client: Client, nodes: list[Mock]) -> None:

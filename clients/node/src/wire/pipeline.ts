@@ -268,7 +268,8 @@ export class Pipeline {
       const deadlineUs = age.us + Math.floor((time - age.heardAt + timeoutMs) * CLOCK_RATE * 1000);
       // nginx would cut the stream of each repeat of a request that is too large for it.
       const mayGetWindow = stream.takesWindows && (stream.writtenBytes ?? 0) <= NGINX_STREAM_BYTES;
-      attempt.window = attempt.repeats ?? (mayGetWindow ? attempt.windows?.create(randomId(), time) : undefined);
+      const windows = mayGetWindow ? attempt.windows : undefined;
+      attempt.window = attempt.repeats ?? windows?.create(randomId(), time, uploadBytes(request), timeoutMs);
       requests.push({ number, timeoutMs, deadlineUs, window: windowOf(attempt), [request.kind]: bodyOf(attempt) });
     }
     this.#queued.splice(0, taken);

@@ -15,6 +15,12 @@ export const WINDOWS_HEADER = "thrifty-windows";
 /** How far a window reaches to each side of the estimated time of the ring. */
 const MARGIN_MS = 1000;
 
+/**
+ * A write gets its stamp after its upload. So its ceiling is later by the time that this takes at 1 Mbit/s, within the
+ * timeout. That is not for all writes, because a repeat moves the ring's clock to the ceiling.
+ */
+const UPLOAD_BYTES_PER_MS = 125;
+
 /** The bits of a stamp below its milliseconds. */
 const COUNTER_BITS = 16n;
 
@@ -62,11 +68,12 @@ export class Windows {
   #pausedUntil = -Infinity;
 
   /** The window for a first attempt that is sent now. */
-  create(id: bigint, now: number): Window | undefined {
+  create(id: bigint, now: number, requestBytes = 0, timeoutMs = 0): Window | undefined {
     if (this.#hlc === undefined || now < this.#pausedUntil) return undefined;
     const elapsedMs = Math.floor(now - this.#readAt);
     const floor = this.#hlc + (BigInt(Math.max(0, elapsedMs - MARGIN_MS)) << COUNTER_BITS);
-    const ceiling = this.#hlc + (BigInt(elapsedMs + MARGIN_MS) << COUNTER_BITS);
+    const uploadMs = Math.min(Math.floor(requestBytes / UPLOAD_BYTES_PER_MS), timeoutMs);
+    const ceiling = this.#hlc + (BigInt(elapsedMs + uploadMs + MARGIN_MS) << COUNTER_BITS);
     return { id, epoch: this.#epoch, floor, ceiling };
   }
 
