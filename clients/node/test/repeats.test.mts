@@ -22,6 +22,8 @@ const { Attempts, isRepeatable, Liveness, outcomeOf, Windows } = rules;
 const HLC = (1_800_000_000_000n << 16n) + 0x8007n;
 const LAYOUT = { kind: "KIND_STORE", ringId: Buffer.from("ring"), epoch: 5, segments: 1 };
 const WINDOW_UPDATE = Buffer.from("00000408000000000000000001", "hex");
+/** The frames of HTTP/2 that let a client send 16 MiB on each stream, and on the connection. */
+const WIDE_WINDOWS = Buffer.from("000006040000000000000401000000" + "00000408000000000001000000", "hex");
 const LARGE = Buffer.alloc(1 << 20);
 
 const REFUSED = { code: grpc.status.UNAVAILABLE, reason: "REASON_WINDOW_REFUSED" };
@@ -170,7 +172,7 @@ describe("the rules", () => {
   test("a download may stall for a second", () => {
     const liveness = new Liveness(() => 0);
     const states = range(21, (at) => {
-      liveness.tick(at * 50, { isDownloading: true });
+      liveness.tick(at * 50, { isTransferring: true });
       return liveness.isSilent;
     });
     assert.equal(states.indexOf(true), 20);
@@ -385,7 +387,7 @@ describe("the client", () => {
     const { node, client } = await behindSlowLink(t);
     const { mock }: any = t.mock.method(Liveness.prototype, "tick");
     const reading = client.get("a");
-    await until(() => node.requests.length && mock.calls.at(-1)?.arguments[1].isDownloading);
+    await until(() => node.requests.length && mock.calls.at(-1)?.arguments[1].isTransferring);
     // The read has now used more than the share of its time that is for one node.
     const { now } = clock;
     t.mock.method(clock, "now", () => now() + node.requests[0].timeoutMs);
@@ -405,6 +407,22 @@ describe("the client", () => {
     });
     node.resume();
     await put;
+  });
+
+  test("counts the progress of a write that waits for the kernel, during which Node reads nothing", async (t) => {
+    const { node, relay, client } = await behindSlowLink(t);
+    node.script = ["hang"]; // This keeps the stream open.
+    const put = (key: string, value: Buffer | string) => client.put(key, value).catch(() => {});
+    const puts = [put("first", "")];
+    await until(() => node.requests.length);
+    const { mock }: any = t.mock.method(Liveness.prototype, "tick");
+    relay.stopReading();
+    relay.send(WIDE_WINDOWS);
+    puts.push(...range(7, (at) => put(`${at}`, LARGE)));
+    await until(() => mock.calls.at(-1)?.arguments[1].isTransferring);
+    await until(() => mock.calls.at(-1).this.isSilent);
+    relay.cut();
+    await Promise.all(puts);
   });
 
   test("goes on with a scan while a page arrives", async (t) => {

@@ -122,6 +122,11 @@ export class Relay {
     for (const socket of this.#sockets) if (this.address.endsWith(`:${socket.localPort}`)) socket.write(bytes);
   }
 
+  /** Leaves all bytes of the present connections in the kernel. */
+  stopReading(): void {
+    for (const socket of this.#sockets) socket.unpipe().pause();
+  }
+
   /** Holds all bytes of the present connections back, until the returned function is called. */
   hold(): () => void {
     const sockets = [...this.#sockets];

@@ -53,6 +53,9 @@ export interface Settings {
   readonly closed: AbortSignal;
 }
 
+/** Only the handle counts the writes of HTTP/2, which bypass the socket's stream. */
+type SocketWithHandle = Socket & { _handle?: { bytesWritten?: number; writeQueueSize?: number } | null };
+
 export class Connection {
   readonly #closing = new AbortController();
   /** Aborts when the connection takes no more calls. Its reason is an `UnavailableError`. */
@@ -63,8 +66,9 @@ export class Connection {
   readonly #listeners: (() => void)[] = [];
   #socket: Socket | undefined;
   #checkedBytes = 0;
-  #isDownloading = false;
-  #downloadedAt = -Infinity;
+  #flushedBytes = 0;
+  #isTransferring = false;
+  #transferredAt = -Infinity;
   #roundTripMs = Infinity;
   #ringId = "";
   #calls = 0;
@@ -130,9 +134,9 @@ export class Connection {
     settings.closed.addEventListener("abort", this.#closeWithClient);
   }
 
-  /** Whether a message has arrived only in part, as of the last `checkDownload`. */
-  get isDownloading(): boolean {
-    return this.#isDownloading;
+  /** Whether a message has arrived or left only in part, as of the last `checkTransfer`. */
+  get isTransferring(): boolean {
+    return this.#isTransferring;
   }
 
   /** The shortest time in which the node has accepted a call, so that load doesn't count. */
@@ -145,14 +149,13 @@ export class Connection {
     this.#listeners.push(listener);
   }
 
-  /** Looks for a part of an answer. grpc-js reports only whole messages, and the socket has no event for its bytes. */
-  checkDownload(): void {
-    const checkedBytes = this.#checkedBytes;
-    this.#checkedBytes = this.#socket?.bytesRead ?? 0;
-    if (this.#checkedBytes - checkedBytes < MIN_DOWNLOAD_BYTES) return;
+  /** Looks for progress within a message. grpc-js reports only whole ones, and the socket has no event for its bytes. */
+  checkTransfer(): void {
+    const [hasDownloaded, hasUploaded] = [this.#checkDownload(), this.#checkUpload()];
+    if (!hasDownloaded && !hasUploaded) return;
     this.#heard();
-    this.#isDownloading = true;
-    this.#downloadedAt = clock.now();
+    this.#isTransferring = true;
+    this.#transferredAt = clock.now();
   }
 
   /** Cancels all calls except the pipeline, whose writes may still get their answers. */
@@ -233,7 +236,7 @@ export class Connection {
     for (const each of signals) each.throwIfAborted();
     const call = start();
     this.#track(call, signals);
-    const expire = () => (clock.now() - this.#downloadedAt < hangMs(this.settings) ? timer?.refresh() : call.cancel());
+    const expire = () => (clock.now() - this.#transferredAt < hangMs(this.settings) ? timer?.refresh() : call.cancel());
     const startTimer = (): NodeJS.Timeout | undefined => (timeoutMs ? setTimeout(expire, timeoutMs) : undefined);
     let timer = startTimer();
     try {
@@ -283,9 +286,26 @@ export class Connection {
     });
   }
 
+  #checkDownload(): boolean {
+    const before = this.#checkedBytes;
+    this.#checkedBytes = this.#socket?.bytesRead ?? 0;
+    return this.#checkedBytes - before >= MIN_DOWNLOAD_BYTES;
+  }
+
+  /**
+   * Node's HTTP/2 reads nothing while a write waits for the kernel, so the node's empty messages can't arrive then. But
+   * the kernel takes more of that write only after the other side has acknowledged earlier bytes.
+   */
+  #checkUpload(): boolean {
+    const { bytesWritten = 0, writeQueueSize = 0 } = (this.#socket as SocketWithHandle | undefined)?._handle ?? {};
+    const before = this.#flushedBytes;
+    this.#flushedBytes = bytesWritten - writeQueueSize;
+    return writeQueueSize > 0 && this.#flushedBytes > before;
+  }
+
   #tick(): void {
     this.#silentTicks++;
-    this.checkDownload();
+    this.checkTransfer();
     if (this.#silentTicks === PING_TICKS) void this.ping();
     if (this.#silentTicks === HANG_TICKS) this.close(`${this.address} does not answer`);
   }
@@ -293,7 +313,7 @@ export class Connection {
   readonly #heard = () => {
     this.#silentTicks = 0;
     this.#checkedBytes = this.#socket?.bytesRead ?? 0;
-    this.#isDownloading = false;
+    this.#isTransferring = false;
     for (const listener of this.#listeners) listener();
   };
 

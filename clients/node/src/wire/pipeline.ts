@@ -336,9 +336,9 @@ export class Pipeline {
   #sweep(): void {
     const now = clock.now();
     // While a large answer arrives, a read may take all its time. Another node would have to begin again.
-    const hasDownloaded = this.#liveness.hasDownloadedLately(now);
+    const hasTransferred = this.#liveness.hasTransferredLately(now);
     for (const [number, { attempt, expiresAt }] of this.#sent) {
-      if (now < (hasDownloaded ? attempt.schedule.deadline : expiresAt)) continue;
+      if (now < (hasTransferred ? attempt.schedule.deadline : expiresAt)) continue;
       this.#cancel(number);
       attempt.reject(unanswered(attempt.request, `${this.connection.address} did not answer in time`));
     }
@@ -349,8 +349,8 @@ export class Pipeline {
   #tick(): void {
     if (this.#isIdle) return;
     const wasSilent = this.isSilent;
-    this.connection.checkDownload();
-    this.#liveness.tick(clock.now(), { isDownloading: this.connection.isDownloading });
+    this.connection.checkTransfer();
+    this.#liveness.tick(clock.now(), { isTransferring: this.connection.isTransferring });
     if (this.#liveness.needsPing && !this.#isPinging) void this.#ping();
     if (wasSilent || !this.isSilent) return;
     const attempts = [...this.#queued, ...Array.from(this.#sent.values(), ({ attempt }) => attempt)];

@@ -185,7 +185,7 @@ export class Liveness {
   #largeRequests = 0;
   /** Whether the node has sent anything while a large request waits. */
   #isUploading = false;
-  #downloadedAt = -Infinity;
+  #transferredAt = -Infinity;
   readonly #roundTripMs: () => number;
 
   constructor(roundTripMs: () => number) {
@@ -200,8 +200,8 @@ export class Liveness {
     return Math.min(Math.max(leastMs, SILENCE_FACTOR * slowestMs), MAX_SILENCE_MS);
   }
 
-  hasDownloadedLately(now: number): boolean {
-    return now - this.#downloadedAt < MAX_SILENCE_MS;
+  hasTransferredLately(now: number): boolean {
+    return now - this.#transferredAt < MAX_SILENCE_MS;
   }
 
   /** A request begins to wait, and no other one does. */
@@ -230,12 +230,12 @@ export class Liveness {
     this.#slowestMs = Math.max(this.#slowestMs, now - sentAt);
   }
 
-  tick(now: number, { isDownloading = false } = {}): void {
-    if (isDownloading) this.#downloadedAt = now;
+  tick(now: number, { isTransferring = false } = {}): void {
+    if (isTransferring) this.#transferredAt = now;
     // A late tick means that the client itself was blocked, so it could not have heard the node.
     this.#quietMs += Math.min(now - this.#countedAt, 2 * TICK_MS);
     this.#countedAt = now;
-    const limitMs = isDownloading ? MAX_SILENCE_MS : this.limitMs(now);
+    const limitMs = isTransferring ? MAX_SILENCE_MS : this.limitMs(now);
     this.needsPing ||= this.#quietMs >= limitMs / 2;
     this.isSilent ||= this.#quietMs >= limitMs;
   }
