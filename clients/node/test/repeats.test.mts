@@ -151,12 +151,10 @@ describe("the rules", () => {
     check(5000, 1000);
   });
 
-  test("a large request raises the limit once the node has sent something", () => {
+  test("a large request raises the limit while it waits", () => {
     const check = (requestBytes: number, limitMs: number) => {
       const liveness = new Liveness(() => 0);
       liveness.sent(requestBytes);
-      assert.equal(liveness.limitMs(0), 150);
-      liveness.heard(0);
       assert.equal(liveness.limitMs(0), limitMs);
       liveness.ended(requestBytes);
       assert.equal(liveness.limitMs(0), 150);

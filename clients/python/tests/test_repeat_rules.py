@@ -117,11 +117,9 @@ def test_slow_answer_raises_the_limit_for_a_while(took: float, limit: float) -> 
 
 
 @pytest.mark.parametrize(("request_bytes", "limit"), [(32 << 10, 0.15), (1 << 20, 1)])
-def test_large_request_raises_the_limit_once_the_node_has_sent_something(request_bytes: int, limit: float) -> None:
+def test_large_request_raises_the_limit_while_it_waits(request_bytes: int, limit: float) -> None:
     liveness = Liveness(0)
     liveness.sent(request_bytes)
-    assert liveness.limit(10) == 0.15
-    liveness.heard(10)
     assert liveness.limit(10) == limit
     liveness.ended(request_bytes)
     assert liveness.limit(10) == 0.15

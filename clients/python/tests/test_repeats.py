@@ -244,10 +244,10 @@ def test_scan_stays_with_its_node_while_a_page_arrives(
 
 def test_pipeline_reports_a_large_request_until_it_ends(client: Client, nodes: list[Mock]) -> None:
     client.put("a", "")
-    liveness, states = client._ring._nodes[nodes[0].address].pipeline._liveness, []
-    nodes[0].script = [lambda _: states.append(wait_until(lambda: liveness._is_uploading))]
+    liveness, counts = client._ring._nodes[nodes[0].address].pipeline._liveness, []
+    nodes[0].script = [lambda _: counts.append(liveness._large_requests)]
     client.put("a", LARGE)
-    assert (states, liveness._is_uploading) == ([True], False)
+    assert (counts, liveness._large_requests) == ([1], 0)
     assert nodes[0].requests[1].window.ceiling > HLC + (9000 << 16)
 
 

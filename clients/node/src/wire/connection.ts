@@ -149,7 +149,7 @@ export class Connection {
     this.#listeners.push(listener);
   }
 
-  /** Looks for progress within a message. grpc-js reports only whole ones, and the socket has no event for its bytes. */
+  /** Looks for progress within a message. grpc-js reports only whole ones, and the socket has no event for that. */
   checkTransfer(): void {
     const [hasDownloaded, hasUploaded] = [this.#checkDownload(), this.#checkUpload()];
     if (!hasDownloaded && !hasUploaded) return;

@@ -183,8 +183,6 @@ export class Liveness {
   #slowestMs = 0;
   #slowestBeforeMs = 0;
   #largeRequests = 0;
-  /** Whether the node has sent anything while a large request waits. */
-  #isUploading = false;
   #transferredAt = -Infinity;
   readonly #roundTripMs: () => number;
 
@@ -194,7 +192,7 @@ export class Liveness {
 
   limitMs(now: number): number {
     this.#advance(now);
-    if (this.#isUploading) return MAX_SILENCE_MS;
+    if (this.#largeRequests > 0) return MAX_SILENCE_MS;
     const slowestMs = Math.max(this.#slowestMs, this.#slowestBeforeMs);
     const leastMs = MIN_SILENCE_MS + 2 * this.#roundTripMs();
     return Math.min(Math.max(leastMs, SILENCE_FACTOR * slowestMs), MAX_SILENCE_MS);
@@ -216,12 +214,11 @@ export class Liveness {
 
   /** A request that was sent no longer waits. */
   ended(requestBytes: number): void {
-    if (requestBytes > LARGE_REQUEST_BYTES && --this.#largeRequests === 0) this.#isUploading = false;
+    if (requestBytes > LARGE_REQUEST_BYTES) this.#largeRequests--;
   }
 
   heard(now: number): void {
     this.isSilent = this.needsPing = false;
-    this.#isUploading = this.#largeRequests > 0;
     this.begin(now);
   }
 
