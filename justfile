@@ -43,7 +43,7 @@ killed *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-release}" --bin storeserver --bin storectl
     PYTHONPATH=benches python3 -B -m killed --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-release}}" {{flags}}
 
-# Measure what one node's slow link costs the clients of the others, beside etcd: `just slow-link --rows 700ms`. Needs root.
+# Measure what one node's slow link costs the others' clients, beside etcd: `just slow-link --rows 700ms`. Needs root.
 slow-link *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-release}" --bin storeserver
     PYTHONPATH=benches python3 -B -m slow_link --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-release}}" {{flags}}

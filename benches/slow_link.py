@@ -38,9 +38,6 @@ from cluster.network import enter_own_network, machines, slowed
 from cluster.router import Link
 from cluster.servers import BenchmarkError, Cluster, Etcd, Ring, Server
 
-RATE = 200
-"""Writes per second."""
-
 KEYS = 1000
 """The number of values, and of counters. Each node coordinates many, and writes rarely compete for one."""
 
@@ -67,8 +64,8 @@ LOOK_AGAIN = 5.0
 
 CHANGES = "thrifty_reroutings_total"
 REROUTED = "thrifty_segments_rerouted"
-SLOW_LINKS = "thrifty_link_round_trip_seconds"
-BROKEN_LINKS = "thrifty_link_broken"
+SLOWEST_LINK = "thrifty_link_round_trip_seconds"
+BROKEN_LINKS = "thrifty_links_broken"
 
 
 @dataclass
@@ -91,15 +88,15 @@ class Writes:
 class Load:
     """Writes that start on a fixed schedule, whether or not replies arrive."""
 
-    def __init__(self, clients: Sequence[Client], value_bytes: int) -> None:
-        self.clients, self.value = clients, "x" * value_bytes
+    def __init__(self, clients: Sequence[Client], rate: int, value_bytes: int) -> None:
+        self.clients, self.rate, self.value = clients, rate, "x" * value_bytes
         self.measured: Writes | None = None
         """Where the writes that start now put their results."""
 
     async def run(self, tasks: asyncio.TaskGroup) -> None:
         begun = time.monotonic()
         for number in itertools.count():
-            due = begun + number / RATE
+            due = begun + number / self.rate
             # On a busy machine, even a sleep of no time would let the schedule fall behind.
             if due > time.monotonic():
                 await asyncio.sleep(due - time.monotonic())
@@ -126,7 +123,8 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
 
     busy = f", {options.busy} busy loops" if options.busy else ""
-    print(f"{time.strftime('%F')}, {os.cpu_count()} cores{busy}, values of {options.value_bytes} bytes\n", flush=True)
+    load = f"{options.rate} writes a second, values of {options.value_bytes} bytes"
+    print(f"{time.strftime('%F')}, {os.cpu_count()} cores{busy}, {load}\n", flush=True)
     has_held = False
     try:
         with busy_loops(options.busy):
@@ -146,14 +144,15 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, metavar="ROW", help=f"of {' '.join(ROWS)}")
     parser.add_argument("--stores", nargs="+", choices=stores, default=stores, help="of the table; default: both")
     parser.add_argument("--seconds", type=int, help="of a measurement; default: 6 for a row, 600 for zones")
+    parser.add_argument("--rate", type=int, default=200, metavar="WRITES", help="per second; default: 200")
     parser.add_argument("--value-bytes", type=int, default=100, metavar="BYTES", help="default: 100")
     parser.add_argument("--busy", type=int, default=0, metavar="LOOPS", help="processes that only use a processor")
     parser.add_argument("--logs", type=Path, metavar="FOLDER", help="keep the logs of the servers there")
     options = parser.parse_args()
     if options.seconds is None:
         options.seconds = 600 if options.mode == "zones" else 6
-    if options.seconds < 1:
-        parser.error("--seconds must be at least 1")
+    if min(options.seconds, options.rate) < 1:
+        parser.error("--seconds and --rate must be at least 1")
     if options.mode == "zones":
         options.stores = [Ring.name]
     if Ring.name in options.stores and not os.access(options.programs / "storeserver", os.X_OK):
@@ -229,13 +228,12 @@ async def zones(options: argparse.Namespace) -> bool:
     is_counted = all(CHANGES in it for it in first)
     changes = [now.get(CHANGES, 0) - then.get(CHANGES, 0) for then, now in zip(first, last, strict=True)]
     if is_counted:
-        print("| node | zone | changes of coordinators | segments rerouted | slow links in ms | broken links |")
+        print("| node | zone | changes of coordinators | segments rerouted | slowest link in ms | broken links |")
         print("| --- " * 6 + "|")
         for machine, changed, now in zip(ring.machines, changes, last, strict=True):
-            slow = ", ".join(f"{it * 1000:.0f}" for it in sorted(series(now, SLOW_LINKS)))
             print(
-                f"| {machine.host} | {machine.zone} | {changed:.0f} | {now[REROUTED]:.0f} | {slow} "
-                f"| {sum(series(now, BROKEN_LINKS)):.0f} |"
+                f"| {machine.host} | {machine.zone} | {changed:.0f} | {now[REROUTED]:.0f} "
+                f"| {now[SLOWEST_LINK] * 1000:.0f} | {now[BROKEN_LINKS]:.0f} |"
             )
     else:
         print(f"The changes of coordinators are unknown, because these programs don't have {CHANGES}.")
@@ -259,10 +257,6 @@ async def metrics(node: Server) -> dict[str, float]:
         raise BenchmarkError(f"could not read the metrics of {node.host}: {error}") from error
     samples = (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))
     return {name: float(value) for name, value in samples}
-
-
-def series(samples: dict[str, float], name: str) -> list[float]:
-    return [value for labelled, value in samples.items() if labelled.startswith(name + "{")]
 
 
 @asynccontextmanager
@@ -291,7 +285,8 @@ async def started(
 async def loaded(cluster: Cluster, members: Sequence[Server], options: argparse.Namespace) -> AsyncIterator[Load]:
     """Sends writes to these members. In the end, waits for all of them."""
     with ExitStack() as stack:
-        load = Load([stack.enter_context(cluster.client(member)) for member in members], options.value_bytes)
+        clients = [stack.enter_context(cluster.client(member)) for member in members]
+        load = Load(clients, options.rate, options.value_bytes)
         async with asyncio.TaskGroup() as tasks:
             schedule = tasks.create_task(load.run(tasks))
             yield load
