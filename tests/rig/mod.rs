@@ -12,7 +12,7 @@ pub(crate) mod redis;
 mod tools;
 mod wait;
 
-pub(crate) use network::Network;
+pub(crate) use network::{LinkFault, Network, Router};
 pub(crate) use node::{Node, keys_of};
 pub(crate) use rustix::process::Signal;
 use rustix::process::{Resource, Rlimit};

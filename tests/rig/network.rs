@@ -4,17 +4,21 @@
 //! packet filter in the receiver's namespace. To the nodes it looks like a broken cable: packets vanish without an
 //! error.
 //!
+//! A link can also be slow, or drop large packets. Its packets then take a detour through one more namespace, where the
+//! router of the benchmarks runs (`benches/cluster/router.py`). The test's own connections are never slow.
+//!
 //! All names start with the process id of the test, so that tests don't collide. If a test was killed, the next one
 //! finds its leftovers by that id and removes them.
 
 use super::not_tested;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
 #[cfg(target_os = "linux")]
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The prefix of namespace names, before the process id.
@@ -32,6 +36,25 @@ const PER_PROCESS: u32 = 4;
 
 /// The test's own position in its network, behind all nodes.
 const TESTER: usize = 13;
+
+/// The position of the router, and its program.
+const ROUTER: usize = 12;
+const ROUTER_PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/cluster/router.py");
+
+/// What is wrong with a link, in both directions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LinkFault {
+    Delayed {
+        round_trip_ms: u32,
+    },
+    Narrow {
+        kbit_per_second: u32,
+    },
+    /// Packets of more than so many bytes vanish, as with a wrong MTU.
+    DropsLarge {
+        above: u32,
+    },
+}
 
 /// The bridge and the namespaces. They are removed when this is dropped.
 pub(crate) struct Network {
@@ -66,13 +89,7 @@ impl Network {
         ip(&format!("addr add {}/28 dev {bridge}", self.ip(TESTER)))?;
         ip(&format!("link set {bridge} up"))?;
         for place in 0..self.places {
-            let (space, link) = (self.namespace(place), self.link(place));
-            ip(&format!("netns add {space}"))?;
-            ip(&format!("link add {link} type veth peer name eth0 netns {space}"))?;
-            ip(&format!("link set {link} master {bridge} up"))?;
-            ip(&format!("-n {space} addr add {}/28 dev eth0", self.ip(place)))?;
-            ip(&format!("-n {space} link set eth0 up"))?;
-            ip(&format!("-n {space} link set lo up"))?;
+            self.connect(place)?;
             self.filter(place, "add table inet torture")?;
             self.filter(place, "add chain inet torture heard { type filter hook input priority 0; }")?;
             self.filter(place, "add chain inet torture counted { type filter hook input priority 1; }")?;
@@ -80,6 +97,18 @@ impl Network {
             let count = format!("add rule inet torture counted ip saddr {first}-{last} counter");
             self.filter(place, &count)?;
         }
+        self.connect(ROUTER)
+    }
+
+    /// Creates a namespace with a cable to the bridge.
+    fn connect(&self, place: usize) -> Result<(), String> {
+        let (space, link) = (self.namespace(place), self.link(place));
+        ip(&format!("netns add {space}"))?;
+        ip(&format!("link add {link} type veth peer name eth0 netns {space}"))?;
+        ip(&format!("link set {link} master {} up", self.bridge()))?;
+        ip(&format!("-n {space} addr add {}/28 dev eth0", self.ip(place)))?;
+        ip(&format!("-n {space} link set eth0 up"))?;
+        ip(&format!("-n {space} link set lo up"))?;
         Ok(())
     }
 
@@ -110,6 +139,36 @@ impl Network {
     pub(crate) fn cut(&self, from: usize, to: usize) {
         let rule = format!("add rule inet torture heard ip saddr {} drop", self.ip(from));
         self.filter(to, &rule).unwrap();
+    }
+
+    /// Whether [`Network::impair`] works on this machine. Prints a note if it doesn't.
+    pub(crate) fn can_impair(&self) -> bool {
+        let device = fs::File::options().read(true).write(true).open("/dev/net/tun");
+        let found = device.map_err(|why| why.to_string()).and_then(|_| run("python3", &["--version"]));
+        found.inspect_err(|why| not_tested(&format!("bad links, which need TUN and Python: {why}"))).is_ok()
+    }
+
+    /// Gives the links between a node and these others a fault, until the result is dropped. The links share one
+    /// bandwidth. A network has only one such fault at a time.
+    pub(crate) fn impair(&self, place: usize, others: &[usize], fault: LinkFault) -> Router<'_> {
+        let (field, value) = match fault {
+            LinkFault::Delayed { round_trip_ms } => ("round_trip_ms", round_trip_ms),
+            LinkFault::Narrow { kbit_per_second } => ("kbit_per_second", kbit_per_second),
+            LinkFault::DropsLarge { above } => ("largest_packet", above),
+        };
+        let side = |places: &[usize]| Vec::from_iter(places.iter().map(|it| self.ip(*it).to_string()));
+        let mut link = serde_json::json!({ "one_side": side(&[place]), "other_side": side(others) });
+        link[field] = value.into();
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.namespace(ROUTER)]);
+        command.args(["python3", ROUTER_PROGRAM, &format!("[{link}]")]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let detours = others.iter().flat_map(|other| [(place, *other), (*other, place)]).collect();
+        let mut router = Router { network: self, process: command.spawn().unwrap(), detours };
+        let ready = BufReader::new(router.process.stdout.take().unwrap()).lines().next();
+        assert!(ready.is_some(), "{command:?} has failed");
+        router.change_routes("add").unwrap();
+        router
     }
 
     /// Gives the machine of a node the address of the place `new`, instead of that of `old`.
@@ -173,12 +232,40 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        for place in 0..self.places {
+        for place in (0..self.places).chain([ROUTER]) {
             // Deleting the namespace deletes its end of the cable, and with it the other end.
             let _never_made = ip(&format!("netns del {}", self.namespace(place)));
             let _never_named = fs::remove_dir_all(self.names(place));
         }
         let _never_made = ip(&format!("link del {}", self.bridge()));
+    }
+}
+
+/// The process that gives some links a fault. They are well again when this is dropped.
+pub(crate) struct Router<'n> {
+    network: &'n Network,
+    process: Child,
+    /// The places of each sender and receiver whose packets pass the router.
+    detours: Vec<(usize, usize)>,
+}
+
+impl Router<'_> {
+    fn change_routes(&self, verb: &str) -> Result<(), String> {
+        let (network, router) = (self.network, self.network.ip(ROUTER));
+        self.detours.iter().try_for_each(|(from, to)| {
+            let (space, to) = (network.namespace(*from), network.ip(*to));
+            ip(&format!("-n {space} route {verb} {to} via {router}")).map(drop)
+        })
+    }
+}
+
+impl Drop for Router<'_> {
+    fn drop(&mut self) {
+        let removed = self.change_routes("del");
+        // This closes its input, which ends it.
+        let ended = self.process.wait();
+        let is_clean = removed.is_ok() && ended.as_ref().is_ok_and(|status| status.success());
+        assert!(is_clean || std::thread::panicking(), "the router has failed: {removed:?}, {ended:?}");
     }
 }
 

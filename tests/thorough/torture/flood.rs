@@ -1,4 +1,4 @@
-//! A program that sends more writes than the ring can serve.
+//! A program that sends more writes than the ring can serve, or a few large ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +8,25 @@ use tokio::runtime::Runtime;
 /// The pause of a caller after a failure.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Starts the callers on a runtime of their own, so that they delay no other client of the test. They end with it.
+/// The size of a value that needs several packets.
+pub(super) const SEVERAL_PACKETS: usize = 4_000;
+
+/// The callers of a trickle, and their pause after a success. Their keys are enough to have some on every link.
+const TRICKLE_CALLERS: usize = 100;
+const TRICKLE_PAUSE: Duration = Duration::from_secs(2);
+
+/// Starts callers that write as fast as they can.
 pub(super) fn start(addresses: &[String], callers: usize, bytes: usize) -> Runtime {
+    write(addresses, callers, bytes, None)
+}
+
+/// Starts a light load of large values. The other clients write small ones, which may never fill a packet.
+pub(super) fn trickle(addresses: &[String]) -> Runtime {
+    write(addresses, TRICKLE_CALLERS, SEVERAL_PACKETS, Some(TRICKLE_PAUSE))
+}
+
+/// Starts the callers on a runtime of their own, so that they delay no other client of the test. They end with it.
+fn write(addresses: &[String], callers: usize, bytes: usize, pause: Option<Duration>) -> Runtime {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let seeds: Vec<_> = addresses.iter().map(|address| address.parse().unwrap()).collect();
     runtime.spawn(async move {
@@ -26,6 +43,8 @@ pub(super) fn start(addresses: &[String], callers: usize, bytes: usize) -> Runti
                 loop {
                     if client.put(format!("f/{caller}"), value.clone()).await.is_err() {
                         tokio::time::sleep(PAUSE).await;
+                    } else if let Some(pause) = pause {
+                        tokio::time::sleep(pause).await;
                     }
                 }
             });

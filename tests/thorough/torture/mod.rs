@@ -7,6 +7,7 @@
 //! - Each key is linearizable, and no acknowledged write is lost (`judge.rs`). No shard has two holders.
 //! - No node ends unless the test stops it.
 //! - "May lose N" is true: without N more nodes, all keys can be written and read.
+//! - Ten seconds after a link has become slow or broken, the other nodes fail no write, unless more is wrong.
 //! - `/readyz`, the metrics, `doctor` and the page (`signals.rs`) agree with what the test has done (`truth.rs`), and
 //!   with what clients can do.
 //! - A backup that exits with 0 restores to the truth, and one that fails keeps the last (`backups.rs`).
@@ -79,7 +80,10 @@ fn torture(seeds: impl IntoIterator<Item = u64>) {
     let network = Network::make(PLACES);
     let (mut passed, mut failures) = (0, Vec::new());
     for seed in seeds {
-        let (schedule, begun) = (Schedule::of(seed), Instant::now());
+        let (mut schedule, begun) = (Schedule::of(seed), Instant::now());
+        if schedule.has_bad_links() && !network.as_ref().is_some_and(Network::can_impair) {
+            schedule.remove_bad_links();
+        }
         let name = format!("torture/seed-{seed}-{}-{}", std::process::id(), passed + failures.len());
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(&name);
         let history = Arc::new(History::new(&name, "history.jsonl"));

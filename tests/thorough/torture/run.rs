@@ -6,12 +6,13 @@ use super::group::{GROUP, Workers};
 use super::history::History;
 use super::machine::{Machine, Told};
 use super::ring::{Command, Ring};
-use super::schedule::{Act, Condition, Disaster, HANGS_MS, Handover, Round, Schedule};
+use super::schedule::{Act, BadLink, Condition, Disaster, HANGS_MS, Handover, Round, Schedule};
 use super::signals::{self, Witness};
 use super::truth::Truth;
 use super::work::Work;
 use super::{cold, flood};
-use crate::rig::{Network, Rig, Signal, until};
+use crate::rig::redis::connect_to;
+use crate::rig::{Network, Rig, Router, Signal, until};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -49,6 +50,9 @@ const UNIQUE_KEYS_PER_SECOND: u64 = 50;
 /// The number of keys with which a claim is tried: enough to have some for every set of owners.
 const PROBES: usize = 100;
 
+/// The number of keys that a client of each node writes beside a bad link: enough to have some for every coordinator.
+const WRITES_BESIDE: usize = 30;
+
 /// Carries out a schedule, and panics if a check fails. Returns the longest time that the ring took to become whole.
 pub(super) fn run(
     rig: &Rig,
@@ -76,7 +80,8 @@ pub(super) fn run(
         backups: Backups::new(rig, history.clone()),
         commands: Vec::new(),
         is_restored: false,
-        flood: None,
+        floods: Vec::new(),
+        router: None,
         ring,
     };
     run.becomes_whole(Some(&work));
@@ -122,7 +127,8 @@ struct Run<'r> {
     /// The other commands that have not succeeded yet.
     commands: Vec<Command<'r>>,
     is_restored: bool,
-    flood: Option<Runtime>,
+    floods: Vec<Runtime>,
+    router: Option<Router<'r>>,
     ring: Ring<'r>,
 }
 
@@ -143,6 +149,11 @@ impl<'r> Run<'r> {
             self.remove(&self.id(&before, *place));
         }
         self.pass(Duration::from_millis(round.lasts_ms));
+        if let Some(link) = BadLink::among(&round.conditions)
+            && link.is_alone(&round.conditions, &round.acts)
+        {
+            self.write_beside(link, &probe_value(&round.conditions));
+        }
         if let Some(order) = &round.trial {
             self.try_may_lose(&round.conditions, order);
         }
@@ -229,7 +240,14 @@ impl<'r> Run<'r> {
             }
             Condition::Paused { .. } => self.each(condition, |it| it.signal(Signal::STOP)),
             Condition::Overloaded { callers, bytes } => {
-                self.flood = Some(flood::start(&self.ring.addresses(), callers, bytes));
+                self.floods.push(flood::start(&self.ring.addresses(), callers, bytes));
+            }
+            Condition::BadLink(link) => {
+                let others = link.across_from(link.place);
+                self.router = self.network.map(|network| network.impair(link.place, &others, link.fault));
+                if link.drops_large() {
+                    self.floods.push(flood::trickle(&self.ring.addresses()));
+                }
             }
             Condition::CutOff { ref places, ref others, outward, inward } => {
                 let Some(network) = self.network else { return };
@@ -258,7 +276,8 @@ impl<'r> Run<'r> {
     /// Ends all conditions.
     fn relieve(&mut self) {
         self.note("the conditions end");
-        self.flood = None;
+        self.floods.clear();
+        self.router = None;
         for machine in &mut self.ring.machines {
             machine.leave_free(None);
             machine.set_sync_time(0);
@@ -288,6 +307,26 @@ impl<'r> Run<'r> {
 
 /// The checks.
 impl Run<'_> {
+    /// Checks that a bad link fails no write of the other nodes' clients. These clients never retry.
+    fn write_beside(&mut self, link: BadLink, value: &str) {
+        let machines = &self.ring.machines;
+        let others =
+            Vec::from_iter((0..machines.len()).filter(|at| machines[*at].runs() && !link.blames(*at)));
+        let begun = Instant::now();
+        for place in &others {
+            let mut connection = connect_to(&self.ring.machines[*place].address);
+            for number in 0..WRITES_BESIDE {
+                let set = redis::cmd("SET").arg(format!("p/{number}")).arg(value).exec(&mut connection);
+                let increment = redis::cmd("INCR").arg(format!("p/n/{number}")).exec(&mut connection);
+                if let Err(why) = set.and(increment) {
+                    panic!("a write through node {place} has failed beside {link:?}: {why}");
+                }
+                self.pass(Duration::ZERO);
+            }
+        }
+        self.note(&format!("the nodes {others:?} have served all writes in {:.1?}", begun.elapsed()));
+    }
+
     /// Kills as many nodes as the status says that the ring may lose, and checks that all keys stay usable. It takes
     /// nodes that are well, because that is the worst case.
     fn try_may_lose(&mut self, conditions: &[Condition], order: &[usize]) {
@@ -316,7 +355,8 @@ impl Run<'_> {
         let claim = format!("the status said \"may lose {}\"", status.may_lose);
         self.note(&format!("{claim}: the nodes {stopped:?} are killed"));
         stopped.iter().for_each(|place| self.ring.machines[*place].kill());
-        self.use_all_keys(&format!("{claim}, so all keys are usable without {stopped:?}"), |_| true);
+        let claim = format!("{claim}, so all keys are usable without {stopped:?}");
+        self.use_all_keys(&claim, &probe_value(conditions), |_| true);
     }
 
     /// Waits until the signals of the nodes are true, and checks that clients can do what they say.
@@ -332,10 +372,13 @@ impl Run<'_> {
             agree(place, &|it| it.headline());
             agree(place, &|it| it.outage_is_real());
         }
-        if let Some(place) = witnesses.first() {
+        // `doctor` may ask any node. The views of the two sides differ if a link looks like a cut.
+        let looks_cut = BadLink::among(conditions).is_some_and(|link| link.may_look_cut(conditions));
+        if let Some(place) = witnesses.first().filter(|_| !looks_cut) {
             agree(*place, &|it| it.doctor());
         }
-        self.use_all_keys("the metrics show no outage, so all keys are usable", |run| {
+        let claim = "the metrics show no outage, so all keys are usable";
+        self.use_all_keys(claim, &probe_value(conditions), |run| {
             let truth = Truth { ring: &run.ring, conditions, acts };
             let promise = |place| signals::look(run.rig, &truth, place, |it| it.promises_all_keys());
             witnesses.iter().any(|place| promise(*place) != Ok(false))
@@ -344,14 +387,14 @@ impl Run<'_> {
     }
 
     /// Writes and reads keys of every set of owners, unless the ring withdraws its claim.
-    fn use_all_keys(&mut self, claim: &str, is_claimed: impl Fn(&Self) -> bool) {
+    fn use_all_keys(&mut self, claim: &str, value: &str, is_claimed: impl Fn(&Self) -> bool) {
         let mut keys: Vec<_> = (0..PROBES).map(|number| format!("p/{number}")).collect();
         self.within(USABLE_WITHIN, claim, |run| {
             if !is_claimed(run) {
                 return Ok(());
             }
             let probe = |key: String| async move {
-                run.client.put(key.clone(), "probe").await?;
+                run.client.put(key.clone(), value.to_owned()).await?;
                 run.client.get(key).await.map(drop)
             };
             let results: Vec<Result<(), ClientError>> =
@@ -414,6 +457,14 @@ impl Run<'_> {
                 false => Err(format!("the nodes hold {held:?} keys and bytes, not {:?}", [keys, bytes])),
             }
         });
+    }
+}
+
+/// The value with which a claim is tried. If a link drops large packets, it needs those.
+fn probe_value(conditions: &[Condition]) -> String {
+    match BadLink::among(conditions).is_some_and(BadLink::drops_large) {
+        true => "p".repeat(flood::SEVERAL_PACKETS),
+        false => "probe".to_owned(),
     }
 }
 

@@ -4,6 +4,7 @@
 //! has at most one wrong clock. Machines are named by their *place* in the network.
 
 use super::group::WORKERS;
+use crate::rig::LinkFault;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
@@ -18,6 +19,15 @@ const ROUNDS: usize = 4;
 
 /// The time of a sync on a disk that hangs.
 pub(super) const HANGS_MS: i64 = 3_600_000;
+
+/// The seeds that are multiples of this have bad links. The others have none, because such a round takes long.
+const BAD_LINKS_EVERY: u64 = 5;
+
+/// The time that the ring has to adapt to a bad link. Its round lasts so much longer.
+const ADAPTS_MS: u64 = 10_000;
+
+/// Up to this round trip, gossip keeps a node up. Above it, the node may go down and up again.
+const STAYS_UP_MS: u32 = 1_000;
 
 /// What a machine suffers during a round.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -68,6 +78,15 @@ pub(super) enum Condition {
         callers: usize,
         bytes: usize,
     },
+    BadLink(BadLink),
+}
+
+/// A fault of all links of a node, or of only one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct BadLink {
+    pub(super) place: usize,
+    pub(super) only_to: Option<usize>,
+    pub(super) fault: LinkFault,
 }
 
 /// What the ring is asked to do during a round.
@@ -157,9 +176,23 @@ impl Schedule {
         let disasters = [None, None, Some(Disaster::SecondRing), Some(Disaster::FastClocks)];
         let disaster = *disasters.choose(&mut rng).unwrap();
         let mut draw = Draw { rng, members: (0..shape.nodes).collect(), replicas: FEWEST, free: Vec::new() };
-        let mut rounds: Vec<_> = (0..ROUNDS).map(|_| draw.round()).collect();
+        let (members, mut rounds): (Vec<_>, Vec<_>) =
+            (0..ROUNDS).map(|_| (draw.members.clone(), draw.round())).unzip();
         rounds.iter_mut().for_each(|round| round.conditions.extend(draw.overload()));
+        if seed.is_multiple_of(BAD_LINKS_EVERY) {
+            rounds.iter_mut().zip(members).for_each(|(round, members)| draw.add_bad_link(round, members));
+        }
         Schedule { shape, rounds, disaster }
+    }
+
+    pub(super) fn has_bad_links(&self) -> bool {
+        self.rounds.iter().any(|round| BadLink::among(&round.conditions).is_some())
+    }
+
+    pub(super) fn remove_bad_links(&mut self) {
+        for round in &mut self.rounds {
+            round.conditions.retain(|it| !matches!(it, Condition::BadLink(_)));
+        }
     }
 
     pub(super) fn has(&self, is_meant: impl Fn(&Act) -> bool) -> bool {
@@ -302,6 +335,33 @@ impl Draw {
         self.rng.random_ratio(1, 6).then_some(Condition::Overloaded { callers, bytes })
     }
 
+    /// In half of the rounds, a link between these members is bad. It replaces the other conditions in half of those,
+    /// because the checks are strictest for a link alone.
+    fn add_bad_link(&mut self, round: &mut Round, mut members: Vec<usize>) {
+        if self.rng.random() {
+            return;
+        }
+        members.shuffle(&mut self.rng);
+        let fault = match self.rng.random_range(0..4) {
+            0 | 1 => LinkFault::Delayed { round_trip_ms: self.any(&[30, 100, 300, 700, 2_000, 10_000]) },
+            2 => LinkFault::Narrow { kbit_per_second: self.any(&[1_000, 10_000]) },
+            _ => LinkFault::DropsLarge { above: 1_400 },
+        };
+        let only_to = self.rng.random_ratio(1, 3).then_some(members[1]);
+        let link = BadLink { place: members[0], only_to, fault };
+        // The truth about a cut assumes that all other links are good.
+        if self.rng.random() || round.conditions.iter().any(|it| matches!(it, Condition::CutOff { .. })) {
+            round.conditions.clear();
+        }
+        round.conditions.push(Condition::BadLink(link));
+        round.lasts_ms += ADAPTS_MS;
+        if link.may_look_cut(&round.conditions)
+            || link.drops_large() && !link.is_alone(&round.conditions, &round.acts)
+        {
+            round.trial = None;
+        }
+    }
+
     fn take_one(&mut self) -> Option<usize> {
         Some(self.take(1, None)?[0])
     }
@@ -338,6 +398,50 @@ impl Act {
     }
 }
 
+impl BadLink {
+    /// A round has at most one.
+    pub(super) fn among(conditions: &[Condition]) -> Option<Self> {
+        conditions.iter().find_map(|condition| match condition {
+            Condition::BadLink(link) => Some(*link),
+            _ => None,
+        })
+    }
+
+    /// Whether the link between these machines has the fault.
+    pub(super) fn is_between(self, one: usize, other: usize) -> bool {
+        let leads = |from: usize, to: usize| from == self.place && self.only_to.is_none_or(|it| it == to);
+        one != other && (leads(one, other) || leads(other, one))
+    }
+
+    /// The machines that this one reaches only over a bad link.
+    pub(super) fn across_from(self, place: usize) -> Vec<usize> {
+        (0..PLACES).filter(|other| self.is_between(place, *other)).collect()
+    }
+
+    /// Whether a machine is at fault. With only one bad link, nobody can tell which of its ends that is.
+    pub(super) fn blames(self, place: usize) -> bool {
+        place == self.place || Some(place) == self.only_to
+    }
+
+    pub(super) fn drops_large(self) -> bool {
+        matches!(self.fault, LinkFault::DropsLarge { .. })
+    }
+
+    /// Whether gossip may fail on this link: because of its delay, or because a flood fills it.
+    pub(super) fn may_look_cut(self, conditions: &[Condition]) -> bool {
+        matches!(self.fault, LinkFault::Delayed { round_trip_ms } if round_trip_ms > STAYS_UP_MS)
+            || conditions.iter().any(|it| matches!(it, Condition::Overloaded { .. }))
+    }
+
+    /// Whether nothing else is wrong in its round, and no node stops or gets other segments.
+    pub(super) fn is_alone(self, conditions: &[Condition], acts: &[Act]) -> bool {
+        let changes_nodes = |act: &Act| {
+            matches!(act, Act::Join { .. } | Act::Leave { .. } | Act::Replicas { .. } | Act::Restart { .. })
+        };
+        conditions == [Condition::BadLink(self)] && !acts.iter().any(changes_nodes)
+    }
+}
+
 impl Condition {
     /// The machines that suffer it.
     pub(super) fn places(&self) -> &[usize] {
@@ -350,6 +454,7 @@ impl Condition {
             | WrongClock { place, .. } => std::slice::from_ref(place),
             Full { places, .. } | Killed { places, .. } | Paused { places } | CutOff { places, .. } => places,
             Overloaded { .. } => &[],
+            Condition::BadLink(link) => std::slice::from_ref(&link.place),
         }
     }
 
@@ -364,6 +469,7 @@ impl Condition {
             Condition::Paused { .. } => 5,
             Condition::CutOff { .. } => 6,
             Condition::Overloaded { .. } => 7,
+            Condition::BadLink(_) => 8,
         }
     }
 

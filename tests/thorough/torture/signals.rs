@@ -18,6 +18,8 @@ pub(super) struct Witness<'a> {
     cases: [Case<'a>; 2],
     may_any_be_full: bool,
     partly_cut_off: usize,
+    may_have_broken_links: bool,
+    has_bad_link: bool,
 }
 
 /// Looks at the node at a place. The error says what is false.
@@ -31,7 +33,9 @@ pub(super) fn look<T>(
     let layout = rig.layout(&machine.address).ok_or("it tells no layout")?;
     let may_any_be_full = truth.ring.machines.iter().any(Machine::may_be_full);
     let (cases, partly_cut_off) = (truth.cases(place, &layout), truth.partly_cut_off(place));
-    let witness = Witness { rig, machine, cases, may_any_be_full, partly_cut_off };
+    let (may_have_broken_links, has_bad_link) = (truth.may_have_broken_links(), truth.bad_link().is_some());
+    let witness =
+        Witness { rig, machine, cases, may_any_be_full, partly_cut_off, may_have_broken_links, has_bad_link };
     check(&witness).map_err(|why| {
         let members: Vec<_> = layout.members.iter().map(|member| member.address.to_string()).collect();
         let [worst, best] = witness.cases.map(|case| case.states);
@@ -57,6 +61,9 @@ impl<'a> Witness<'a> {
             "members_unknown",
             self.both(|it| if it.reaches_majority() { cut_off } else { it.unreachable() }),
         )?;
+        // The programs of 0.5.0 don't have this metric.
+        let has_broken_links = value("links_broken").is_ok_and(|links| links > 0);
+        between("a broken link", has_broken_links, [false, self.may_have_broken_links])?;
         gauge("segments", self.both(|it| it.layout.segments.get()))?;
         gauge("nodes_may_fail", self.both(Case::may_fail))?;
         gauge("segments_without_all_owners", self.both(Case::lacking))?;
@@ -91,10 +98,12 @@ impl<'a> Witness<'a> {
             .map_err(|why| format!("{why}, in the headline {headline}"))
     }
 
-    /// `doctor` may ask any node, so it runs on this one's side of a cut.
+    /// `doctor` may ask any node, so it runs on this one's side of a cut. A bad link is only between nodes, so
+    /// then it runs on the test's machine.
     pub(super) fn doctor(&self) -> Result<(), String> {
         let Machine { namespace, address, .. } = self.machine;
-        let ran = self.rig.tool_in(namespace.as_deref(), "storectl", &["--peer", address, "doctor"], b"");
+        let namespace = namespace.as_deref().filter(|_| !self.has_bad_link);
+        let ran = self.rig.tool_in(namespace, "storectl", &["--peer", address, "doctor"], b"");
         let said = String::from_utf8_lossy(&ran.stdout);
         if !matches!(ran.code, Some(0 | 4)) {
             return Err(format!("doctor has failed: {}", ran.stderr));

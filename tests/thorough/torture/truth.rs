@@ -4,7 +4,7 @@
 //! state: one whose data it has damaged may have healed or not. So each fact has a worst and a best case.
 
 use super::ring::Ring;
-use super::schedule::{Act, Condition, HANGS_MS};
+use super::schedule::{Act, BadLink, Condition, HANGS_MS};
 use std::collections::BTreeSet;
 use thrifty::core::ring::layout::{Layout, Member, Replicas};
 use thrifty::core::ring::node::NodeId;
@@ -15,6 +15,7 @@ use thrifty::core::ring::token::Segment;
 pub(super) enum State {
     Unreachable,
     Hangs,
+    /// Its copies are readable, but miss new values: its disk is full, or large packets don't reach it.
     Full,
     Good,
 }
@@ -37,21 +38,47 @@ impl Truth<'_, '_> {
 
     /// The worst and the best case for the node at a place, which has this layout.
     pub(super) fn cases<'l>(&self, witness: usize, layout: &'l Layout) -> [Case<'l>; 2] {
-        let states = |member: &Member| {
-            let place = self.ring.machines.iter().position(|it| it.address == member.address.to_string());
-            self.states(witness, place.unwrap())
+        let place = |member: &Member| {
+            self.ring.machines.iter().position(|it| it.address == member.address.to_string()).unwrap()
         };
-        [0, 1].map(|case| Case { layout, states: layout.members.iter().map(|it| states(it)[case]).collect() })
+        let places: Vec<_> = layout.members.iter().map(place).collect();
+        // Only a large write shows that a link is broken, and something else may keep all of those away.
+        let worst = self.bad_link().filter(|link| link.drops_large());
+        let is_used = |link: &BadLink| {
+            let mut ends = self.ring.machines.iter().enumerate().filter(|(place, _)| link.blames(*place));
+            link.is_alone(self.conditions, self.acts) && ends.all(|(_, machine)| machine.runs())
+        };
+        let broken = [worst, worst.filter(is_used)];
+        [0, 1].map(|case| {
+            let states = places.iter().map(|place| self.states(witness, *place)[case]).collect();
+            Case { layout, states, places: places.clone(), broken: broken[case] }
+        })
     }
 
-    /// How many nodes a witness is cut off from, while a third node reaches both.
+    pub(super) fn bad_link(&self) -> Option<BadLink> {
+        BadLink::among(self.conditions)
+    }
+
+    /// Whether a node may call a link broken. A link that is only slow must not count as that.
+    pub(super) fn may_have_broken_links(&self) -> bool {
+        let is_only_slow = |link: BadLink| {
+            link.is_alone(self.conditions, self.acts)
+                && !link.drops_large()
+                && !link.may_look_cut(self.conditions)
+        };
+        !self.conditions.is_empty() && !self.bad_link().is_some_and(is_only_slow)
+    }
+
+    /// How many nodes a witness may be cut off from, although they are not down.
     pub(super) fn partly_cut_off(&self, witness: usize) -> usize {
         let across = |condition: &Condition| match condition {
             Condition::CutOff { places, others, .. } if places.contains(&witness) => others.len(),
             Condition::CutOff { places, others, .. } if others.contains(&witness) => places.len(),
             _ => 0,
         };
-        self.conditions.iter().filter(|it| self.is_bridged(it)).map(across).sum()
+        let too_slow = self.bad_link().filter(|link| link.may_look_cut(self.conditions));
+        self.conditions.iter().filter(|it| self.is_bridged(it)).map(across).sum::<usize>()
+            + too_slow.map_or(0, |link| link.across_from(witness).len())
     }
 
     /// Whether this is a cut, and some node reaches both of its sides.
@@ -78,6 +105,11 @@ impl Truth<'_, '_> {
                     () => [Unreachable; 2],
                 }
             }
+            Condition::BadLink(link) if link.may_look_cut(self.conditions) => {
+                let is_affected = link.blames(place) || link.is_between(witness, place);
+                if is_affected && place != witness { UNKNOWN } else { [Good; 2] }
+            }
+            Condition::BadLink(link) if link.drops_large() && link.place == place => [Full, Good],
             _ if !condition.places().contains(&place) => [Good; 2],
             Condition::Paused { .. } => [Unreachable; 2],
             Condition::Damaged { .. } | Condition::Reinstalled { .. } => UNKNOWN,
@@ -100,10 +132,14 @@ impl Truth<'_, '_> {
     }
 }
 
-/// A layout with a state for each member.
+/// A layout with a state and a place for each member.
+#[derive(Clone)]
 pub(super) struct Case<'l> {
     pub(super) layout: &'l Layout,
     pub(super) states: Vec<State>,
+    places: Vec<usize>,
+    /// The links that the nodes know to drop large packets.
+    broken: Option<BadLink>,
 }
 
 impl Case<'_> {
@@ -125,8 +161,15 @@ impl Case<'_> {
         self.layout.segments.all().filter(|segment| good(*segment) < replicas.into()).count()
     }
 
+    /// Any owner may coordinate, so the one that reaches the fewest good copies counts.
     pub(super) fn may_fail(&self) -> usize {
-        let spare = self.layout.segments.all().map(|segment| self.spare(segment, State::Good));
+        let of_member = |(id, place): (NodeId, &usize)| {
+            let view =
+                self.without(|at| self.broken.is_some_and(|it| it.is_between(*place, self.places[at])));
+            let is_owner = |segment: &Segment| self.layout.slot(id, *segment).is_some();
+            self.layout.segments.all().filter(is_owner).map(|segment| view.spare(segment, State::Good)).min()
+        };
+        let spare = self.layout.ids().zip(&self.places).filter_map(of_member);
         spare.min().unwrap().try_into().unwrap_or(0)
     }
 
@@ -134,10 +177,7 @@ impl Case<'_> {
     pub(super) fn may_lose_zone(&self) -> bool {
         let zones: BTreeSet<_> = self.layout.members.iter().map(|member| &member.zone).collect();
         zones.into_iter().all(|zone| {
-            let members = self.layout.members.iter().zip(&self.states);
-            let states =
-                members.map(|(it, state)| if it.zone == *zone { State::Unreachable } else { *state });
-            Case { layout: self.layout, states: states.collect() }.without_quorum(State::Good) == 0
+            self.without(|at| self.layout.members[at].zone == *zone).without_quorum(State::Good) == 0
         })
     }
 
@@ -147,6 +187,13 @@ impl Case<'_> {
 
     pub(super) fn unreachable(&self) -> usize {
         self.states.iter().filter(|state| **state == State::Unreachable).count()
+    }
+
+    /// The same case, in which the members with some indexes are unreachable.
+    fn without(&self, is_lost: impl Fn(usize) -> bool) -> Self {
+        let mut case = self.clone();
+        (0..self.states.len()).filter(|at| is_lost(*at)).for_each(|at| case.states[at] = State::Unreachable);
+        case
     }
 
     fn beyond_majority(&self, nodes: &[NodeId], least: State) -> isize {
