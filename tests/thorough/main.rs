@@ -34,6 +34,7 @@ mod partition;
 mod redis;
 mod released;
 mod removal;
+mod slow_links;
 mod stories_crash;
 mod ties;
 mod torture;

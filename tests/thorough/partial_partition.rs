@@ -3,7 +3,7 @@
 use crate::rig::http::{ask, metrics};
 use crate::rig::{Network, Node, Rig, until};
 
-fn all_say(nodes: &[Node<'_>], metric: &str, is_right: impl Fn(f64) -> bool) {
+pub(crate) fn all_say(nodes: &[Node<'_>], metric: &str, is_right: impl Fn(f64) -> bool) {
     for node in nodes {
         until(format!("{metric} of node {} is right", node.name()), || {
             let value = metrics(node)[&format!("thrifty_{metric}")];
