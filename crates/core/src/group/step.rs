@@ -157,8 +157,9 @@ impl Step {
         let has_recovered = before.history.failing().next().is_some()
             && history.failing().next().is_none()
             && !planted(Mutant::NotBalancedAfterFailures);
+        let all_are_placed = targets.iter().all(|target| target.is_some_and(|id| workers.contains_key(&id)));
         // A part of a balanced table may round differently. So restarts that overlap would move shards.
-        let is_partial = workers.values().any(Entry::is_awaited) && !targets.contains(&None);
+        let is_partial = workers.values().any(Entry::is_awaited) && all_are_placed;
         if (*workers == before.workers && !has_recovered)
             || (is_partial && weights(workers) == weights(&before.workers))
         {
