@@ -101,6 +101,21 @@ fn a_worker_that_is_restarted_at_once_waits_for_its_old_lease() {
 }
 
 #[test]
+fn a_worker_that_returns_in_the_step_that_ends_its_grace_time_gets_shards() {
+    let worker = |name, grace| Profile { grace: Duration::from_secs(grace), ..profile(name) };
+    let mut world = group_of(&[worker("a", 5), worker("b", 600)]);
+    (0..2).for_each(|process| world.leave(process));
+    world.run_for(SECOND).unwrap();
+    world.nodes[1..].iter_mut().for_each(|node| node.paused_until = world.now + 60 * SECOND);
+    // The next read of the first node takes so long that the grace time ends meanwhile.
+    (world.item_time, world.first_node) = (6 * SECOND, Some(0));
+    world.run_for(5 * SECOND).unwrap();
+    world.item_time = 0;
+    world.start(&worker("a", 5), 256);
+    assert_eq!(starts(&mut world, 10 * SECOND), 128);
+}
+
+#[test]
 fn workers_keep_their_shards_while_nodes_restart_or_pause() {
     let mut world = five();
     for node in [0, 1, 2, 0] {
