@@ -454,6 +454,7 @@ test("a join outlasts the timeout and a silent call", async (t) => {
   const client = (await Ring.of(t, 1)).client({ timeoutMs: 2000 });
   await client.get("connected");
   const { mock } = t.mock.method(Connection.prototype, "duplex");
+  // oxlint-disable-next-line require-yield -- This call never answers.
   mock.mockImplementationOnce(async function* (_method: unknown, opened: any, signal: AbortSignal) {
     opened(() => {});
     await once(signal, "abort");

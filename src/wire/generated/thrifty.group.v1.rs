@@ -77,10 +77,11 @@ pub struct Join {
     #[prost(uint32, optional, tag = "10")]
     pub handover_ms: ::core::option::Option<u32>,
 }
-/// See GroupService.Work. It answers a request, or says that the worker's grants have changed.
+/// See GroupService.Work. It answers a request, says that the worker's grants have changed, or shows that a slow node
+/// is working on a request.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkResponse {
-    /// The `sent_ms` of the last request that was answered.
+    /// The `sent_ms` of the last request that was answered; 0 if none was in this call.
     #[prost(uint64, tag = "1")]
     pub answers_ms: u64,
     /// Whether that request has renewed the lease.
@@ -405,7 +406,7 @@ pub mod group_service_client {
         ///
         /// 1. It sends a request at the start of each call, every fifth of its lease, and whenever it has finished a shard. If
         ///   a regular request has no answer when the next one is due, or if the call fails, it calls another node.
-        ///   While it has no lease, it waits two seconds for that answer instead.
+        ///   After any other response, it waits half a lease for that answer. While it has no lease, it waits five seconds.
         /// 1. When its lease ends, it stops all work at once. Until that work has ended, it sends nothing, and it ignores
         ///   all responses.
         /// 1. When a response arrives, it first applies rule 2. It ignores the response if the `revision` is lower than its
@@ -596,7 +597,7 @@ pub mod group_service_server {
         ///
         /// 1. It sends a request at the start of each call, every fifth of its lease, and whenever it has finished a shard. If
         ///   a regular request has no answer when the next one is due, or if the call fails, it calls another node.
-        ///   While it has no lease, it waits two seconds for that answer instead.
+        ///   After any other response, it waits half a lease for that answer. While it has no lease, it waits five seconds.
         /// 1. When its lease ends, it stops all work at once. Until that work has ended, it sends nothing, and it ignores
         ///   all responses.
         /// 1. When a response arrives, it first applies rule 2. It ignores the response if the `revision` is lower than its

@@ -42,12 +42,13 @@ impl Step {
 
     /// Renews the lease of a worker, if it has one and may keep it.
     pub(super) fn renew(&mut self, worker: &Connected) {
-        let Some(entry) = self.table.workers.get_mut(&worker.profile.id) else { return };
+        let Some(entry) = self.table.workers.get(&worker.profile.id) else { return };
         if matches!(entry.state, State::Evicted | State::Away) {
             return;
         }
         if worker.last.is_leaving {
-            entry.state = State::Leaving;
+            // A late request of the worker may make it join again.
+            self.set_aside(worker.profile.id, State::Leaving);
         }
         self.leases.renewed.insert(worker.profile.id, self.leases.write);
     }
