@@ -10,6 +10,7 @@ unless() { "${@:2}" >/dev/null 2>&1 || expected+=("$1"); }
 unless "partitions" unshare --net --mount ip link add probe type veth
 unless "a full (disk|ext4)|a memory limit" unshare --mount mount -t tmpfs probe /tmp
 unless "a full ext4" losetup --find
+unless "bad links" test -w /dev/net/tun
 unless "power cuts" test -w /dev/fuse
 unless "power cuts|host names" unshare --mount true
 unless "[0-9]+ connections" ulimit -n 10000
