@@ -1,8 +1,10 @@
 //! Keeps what the members say about their copies, and takes the core's [`Census`] from it.
 
-use super::{Layout, Location, NodeId};
+use super::{Address, Layout, Location, NodeId};
 use crate::core::ring::census::{Census, Topology, Vitals};
+use crate::core::ring::probes::LinkReport;
 use crate::core::ring::token::Epoch;
+use crate::wire::channel::Channel;
 use parking_lot::MutexGuard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,7 +59,7 @@ impl Location {
 
     /// Sets what this node says about its links.
     #[cfg(feature = "store")]
-    pub(crate) fn report_links(&self, links: crate::core::ring::probes::LinkReport) {
+    pub(crate) fn report_links(&self, links: LinkReport) {
         self.shared.links.store(Some(links.into()));
     }
 
@@ -80,6 +82,15 @@ impl Location {
     #[cfg(feature = "store")]
     pub(crate) fn reroutings(&self) -> u64 {
         self.shared.reroutings.load(Ordering::Relaxed)
+    }
+
+    /// The connection to a member for a call with a large answer. On a broken link that answer would block the connection
+    /// of gossip, so it gets one of its own.
+    pub(crate) fn channel_for_answers(&self, id: NodeId, address: &Address) -> Channel {
+        let lists = |links: Option<&LinkReport>, other| links.is_some_and(|it| it.broken.contains(&other));
+        let is_broken = lists(self.shared.links.load().as_deref(), id)
+            || self.heard_vitals().get(&id).is_some_and(|it| lists(it.links.as_deref(), self.me()));
+        if is_broken { self.connect(address) } else { self.peers().channel(address) }
     }
 
     /// Takes the topology again.

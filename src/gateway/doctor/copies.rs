@@ -1,5 +1,6 @@
 //! Says in words which copies are missing, and what the ring and its operator do about it.
 
+use super::links::broken_ends;
 use crate::core::ring::census::{Census, Redundancy};
 use crate::core::ring::layout::{Kind, Layout, Phase};
 use crate::core::ring::node::NodeId;
@@ -30,7 +31,7 @@ pub fn shortage(status: &StatusResponse, layout: &Layout) -> Option<String> {
     if unknown > 0 {
         what += &format!(" as seen from here, and the state of {} is unknown", counted(unknown, "node"));
     }
-    let cuts = cuts(status);
+    let cuts = [cuts(status), broken_ends(status)].concat();
     let network =
         cuts.first().map(|(a, b)| format!("repair the network between {} and {}", a.address, b.address));
     let is_away = away(status).any(|node| node.state() != NodeState::Joining);
@@ -66,9 +67,10 @@ pub fn shortage(status: &StatusResponse, layout: &Layout) -> Option<String> {
     Some(format!("{what}: {}{remedy}", network.map(|it| it + "; ").unwrap_or_default()))
 }
 
-/// The nodes that did not answer, unless one of the [`cuts`] explains that.
+/// The nodes that did not answer, unless one of the [`cuts`] or a broken link explains that.
 pub(super) fn away(status: &StatusResponse) -> impl Iterator<Item = &NodeStatus> {
-    let cuts = cuts(status);
+    let broken = broken_ends(status).into_iter().flat_map(|(one, other)| [(one, other), (other, one)]);
+    let cuts = Vec::from_iter(cuts(status).into_iter().chain(broken));
     status
         .nodes
         .iter()

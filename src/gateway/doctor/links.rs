@@ -1,14 +1,14 @@
 //! Names the links that are slow or broken, by the node that is at fault.
 
 use super::name;
-use crate::core::ring::census::Topology;
+use crate::core::ring::census::{Census, Topology};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
 use crate::gateway::json::id;
 use crate::text::counted;
 use crate::wire::convert;
 use crate::wire::location::{NodeStatus, StatusResponse};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One problem for each node whose links are broken. Those of a partial partition have their own.
 pub(super) fn broken(status: &StatusResponse) -> Vec<String> {
@@ -21,13 +21,25 @@ pub(super) fn broken(status: &StatusResponse) -> Vec<String> {
             others.join(" and ")
         ))
     };
-    convert::census(&status.nodes).broken_links().into_iter().filter_map(problem).collect()
+    by_fault(status).into_iter().filter_map(problem).collect()
+}
+
+/// The two ends of each broken link.
+pub(super) fn broken_ends(status: &StatusResponse) -> Vec<(&NodeStatus, &NodeStatus)> {
+    let ends =
+        by_fault(status).into_iter().flat_map(|(one, others)| others.into_iter().map(move |it| (one, it)));
+    ends.filter_map(|(one, other)| node(status, one).zip(node(status, other))).collect()
+}
+
+/// A node's answer to a status is too large for a broken link, so that it is silent says nothing here.
+fn by_fault(status: &StatusResponse) -> BTreeMap<NodeId, Vec<NodeId>> {
+    Census { silent: BTreeSet::new(), ..convert::census(&status.nodes) }.broken_links()
 }
 
 /// One hint for each node that doesn't coordinate because of its links. A distant zone may be on purpose.
 pub(super) fn slow(status: &StatusResponse, layout: &Layout) -> Vec<String> {
     let census = convert::census(&status.nodes);
-    let (broken, Some(topology)) = (census.broken_links(), Topology::of(census)) else { return Vec::new() };
+    let (broken, Some(topology)) = (by_fault(status), Topology::of(census)) else { return Vec::new() };
     let hint = |(slow, segments): (NodeId, usize)| {
         let times = layout
             .ids()
