@@ -334,6 +334,8 @@ export class Pipeline {
   }
 
   #sweep(): void {
+    // After a pause of this process, the last look at a transfer is old.
+    this.#tick();
     const now = clock.now();
     // While a large answer arrives, a read may take all its time. Another node would have to begin again.
     const hasTransferred = this.#liveness.hasTransferredLately(now);
