@@ -41,7 +41,7 @@ const TESTER: usize = 13;
 const ROUTER: usize = 12;
 const ROUTER_PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/cluster/router.py");
 
-/// What is wrong with a link, in both directions.
+/// The fault of a link. It affects both directions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LinkFault {
     Delayed {

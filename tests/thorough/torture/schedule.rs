@@ -418,7 +418,7 @@ impl BadLink {
         (0..PLACES).filter(|other| self.is_between(place, *other)).collect()
     }
 
-    /// Whether a machine is at fault. With only one bad link, nobody can tell which of its ends that is.
+    /// Whether a machine is at fault. With only one bad link, no node can tell which end that is.
     pub(super) fn blames(self, place: usize) -> bool {
         place == self.place || Some(place) == self.only_to
     }

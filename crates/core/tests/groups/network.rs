@@ -81,7 +81,7 @@ impl Network {
         self.quorum(node, bytes) * keys.min(2) as Time
     }
 
-    /// The cost of a write of so many keys and bytes, which this node leads.
+    /// The cost of a write that this node leads, by its keys and bytes.
     pub(crate) fn write(&self, node: usize, keys: usize, bytes: usize) -> Cost {
         let round = |at: usize, bytes| self.exchange(node, at, bytes) + self.quorum(at, bytes);
         let first_round = self.quorum(self.coordinator, 0);
