@@ -8,10 +8,10 @@ use crate::world::{NODES, SECOND, Time};
 /// The machine of all workers. The nodes have the numbers below it.
 pub(crate) const WORKERS: usize = NODES;
 
-/// A leader begins each round of a transaction with so many keys, and adds about so many in each further round trip.
-/// The second number fits the times of real transactions with 200 ms between nodes.
-const FIRST_KEYS: usize = 32;
-const FURTHER_KEYS: usize = 28;
+/// A round of a transaction has so many keys in flight, and about so many more in each further round trip. With 200 ms
+/// between nodes, real transactions of 66, 130 and 258 keys take 0.1, 0.3 and 0.6 s longer than small ones.
+const FIRST_KEYS: usize = 64;
+const FURTHER_KEYS: usize = 100;
 
 /// The link between two machines. The default has no delay and no limits.
 #[derive(Clone, Copy, Default)]

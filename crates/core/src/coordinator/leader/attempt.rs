@@ -431,7 +431,7 @@ impl Plan for Attempt {
                 return out.push(Next::End);
             }
         }
-        while let Some(at) = self.requests.next(now) {
+        while let Some(at) = self.requests.next(times) {
             out.push(self.request(at, times));
             self.asked(at);
         }

@@ -57,16 +57,16 @@ impl Page {
 }
 
 impl Plan for Page {
-    fn advance(&mut self, Times { now, deadline, .. }: Times, out: &mut Vec<Next>) {
+    fn advance(&mut self, times: Times, out: &mut Vec<Next>) {
         let (Ok(reply), false) = (&mut self.result, self.requests.is_done()) else {
             return out.extend([Next::reply(self.result.clone()), Next::End]);
         };
-        while let Some(number) = self.requests.next(now) {
+        while let Some(number) = self.requests.next(times) {
             let (key, operation) = match number.checked_sub(self.attempts.len()) {
                 None => (self.attempts[number].0.decision(), Operation::Get),
                 Some(at) => (records(reply)[at].0.clone(), Operation::Look(self.needs_values)),
             };
-            out.push(Next::ask(number, key, operation, deadline));
+            out.push(Next::ask(number, key, operation, times.deadline));
         }
     }
 

@@ -24,7 +24,7 @@ pub(super) const FIRST_IN_FLIGHT: usize = 32;
 pub(super) const FIRST_EXPECTED: usize = BYTES_IN_FLIGHT / FIRST_IN_FLIGHT;
 
 /// Beyond the first requests, about as many run at a time as have ended within this time. So on a slow ring each still
-/// takes only a small part of its timeout.
+/// takes only a small part of its timeout. Between distant nodes, more run in proportion to the time that they travel.
 const PACE: Duration = Duration::from_millis(100);
 
 /// The state machine of a lead.
@@ -137,9 +137,9 @@ impl InFlight {
         InFlight { waiting, urgent, running: 0, most, expected, since: Moment::ZERO, ended: [0; 2] }
     }
 
-    /// Begins again with other requests.
+    /// Begins again with other requests for the same keys.
     pub(super) fn restart(&mut self, numbers: impl IntoIterator<Item = usize>) {
-        *self = InFlight::of(numbers, self.most);
+        *self = InFlight { expected: self.expected, ..InFlight::of(numbers, self.most) };
     }
 
     /// Adds a request, which runs before the others that wait.
@@ -153,11 +153,13 @@ impl InFlight {
     }
 
     /// The next request to make.
-    pub(super) fn next(&mut self, now: Moment) -> Option<usize> {
+    pub(super) fn next(&mut self, Times { now, round_trip, .. }: Times) -> Option<usize> {
         if now >= self.since + PACE {
             (self.since, self.ended) = (now, [self.ended[1], 0]);
         }
-        let most = self.most.min(FIRST_IN_FLIGHT + self.ended[0].max(self.ended[1]));
+        // A request travels to its coordinator, and from there to a quorum.
+        let intervals = 1 + (2 * round_trip.as_millis() / PACE.as_millis()) as usize;
+        let most = self.most.min(intervals * (FIRST_IN_FLIGHT + self.ended[0].max(self.ended[1])));
         let has_room = self.running < most && self.running * self.expected < BYTES_IN_FLIGHT;
         let number = has_room.then(|| self.urgent.pop().or_else(|| self.waiting.pop_first()))??;
         self.running += 1;

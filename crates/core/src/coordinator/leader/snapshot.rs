@@ -64,7 +64,8 @@ impl Snapshot {
 }
 
 impl Plan for Snapshot {
-    fn advance(&mut self, Times { now, ring: time, deadline, .. }: Times, out: &mut Vec<Next>) {
+    fn advance(&mut self, times: Times, out: &mut Vec<Next>) {
+        let Times { ring: time, deadline, .. } = times;
         if let Some(failure) = self.failure.take() {
             return out.extend([Next::reply(Err(failure)), Next::End]);
         }
@@ -82,7 +83,7 @@ impl Plan for Snapshot {
                 (self.pass, self.time, self.has_changed) = (self.pass + 1, time, false);
             }
         }
-        while let Some(at) = self.requests.next(now) {
+        while let Some(at) = self.requests.next(times) {
             let key = &self.transaction.keys()[at];
             out.push(Next::ask(at, key.key.clone(), Operation::Look(key.usage.needs_value), deadline));
         }
