@@ -3,9 +3,9 @@
 use super::Client;
 use super::connection::{Attempt, Connection, wrong_answer};
 use super::find::unusable;
-use super::repeat::rules::after_upload;
 use super::routes::{Node, SLOW_MS};
 use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::core::repeat::after_upload;
 use crate::core::ring::node::Address;
 use crate::core::ring::protocol::CONDITIONAL_WRITES;
 use crate::wire::pipe::{FRAME_BYTES, SMALL};
@@ -455,9 +455,8 @@ impl Client {
             true => self.ring.windows.open(self.ring.epoch(), self.ring.ms(ready.now)),
             false => None,
         };
-        let (bytes, left_ms) =
-            (call.message.size().saturating_sub(SMALL), (ready.end - ready.now).as_millis() as u64);
-        let window = window.map(|it| Window { ceiling: after_upload(it.ceiling, bytes, left_ms), ..it });
+        let (bytes, left) = (call.message.size(), ready.end - ready.now);
+        let window = window.map(|it| Window { ceiling: after_upload(it.ceiling, bytes, left), ..it });
         let is_silent = AtomicBool::new(false);
         let found_silent = || is_silent.store(true, Ordering::Relaxed);
         let mut first = std::pin::pin!(self.send(call, ready, window, bypasses, found_silent));

@@ -7,9 +7,6 @@
 /// How far a window reaches on each side of the estimated stamp. It covers clocks that differ, and time in queues.
 const MARGIN_MS: u64 = 1_000;
 
-/// The ceiling also allows for the upload of a write at this rate, which is 1 Mbit/s.
-const BYTES_PER_MS: u64 = 125;
-
 /// The bits of a stamp below its milliseconds.
 const COUNTER_BITS: u32 = 16;
 
@@ -140,11 +137,6 @@ impl Reading {
     }
 }
 
-/// The ceiling for a write of this size that has this much time left. It gets its stamp only when it has arrived.
-pub(in crate::client) fn after_upload(ceiling: u64, bytes: usize, left_ms: u64) -> u64 {
-    ceiling.saturating_add(left_ms.min(bytes as u64 / BYTES_PER_MS) << COUNTER_BITS)
-}
-
 /// After this time without any bytes, a node is silent. `slowest_ms` is its slowest recent answer.
 ///
 /// A large message has the longest time. A node shows that one is arriving, but only from its second part on. And TCP
@@ -206,12 +198,6 @@ mod tests {
         }
         let by_another_thread = Reading::new(stamp(50_000), 10);
         assert_eq!(by_another_thread.window(9), (stamp(50_000), stamp(51_000)));
-    }
-
-    #[test]
-    fn a_window_allows_for_the_upload_within_the_timeout() {
-        let later_ms = |(bytes, left_ms)| after_upload(0, bytes, left_ms) >> COUNTER_BITS;
-        assert_eq!([(100, 2_000), (1_000_000, 2_000), (1_000_000, 60_000)].map(later_ms), [0, 2_000, 8_000]);
     }
 
     #[test]

@@ -485,7 +485,7 @@ pub struct Window {
     #[prost(fixed64, tag = "3")]
     pub floor: u64,
     /// The first attempt gets no stamp above this one, or fails with REASON_WINDOW_REFUSED. Clients take the last
-    /// version's, plus the time since then, plus a second.
+    /// version's, plus the time since then, plus a second, plus the time that a large write may need to arrive.
     #[prost(fixed64, tag = "4")]
     pub ceiling: u64,
     /// Whether an earlier attempt may have been carried out.

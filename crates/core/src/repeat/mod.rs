@@ -21,11 +21,24 @@ pub mod label;
 pub mod notes;
 
 use crate::mutants::{Mutant, planted};
-use crate::record::clock::Stamp;
+use crate::record::clock::{Stamp, at_ms};
 use crate::ring::token::Epoch;
+use std::time::Duration;
+
+/// A window's margin covers the upload of so many bytes.
+const QUICK_BYTES: usize = 32 << 10;
+
+/// The rate for which it allows beyond those: 1 Mbit/s.
+const BYTES_PER_MS: usize = 125;
 
 /// Names a write in all its attempts. It is random, and has to differ only from those of the key's recent writes.
 pub type WriteId = u64;
+
+/// The ceiling for a write of this size that has this much time left. It gets its stamp only when it has arrived.
+pub fn after_upload(ceiling: Stamp, bytes: usize, left: Duration) -> Stamp {
+    let upload = Duration::from_millis((bytes.saturating_sub(QUICK_BYTES) / BYTES_PER_MS) as u64);
+    ceiling.saturating_add(at_ms(upload.min(left).as_millis() as u64))
+}
 
 /// Where the attempts of a write can be found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,5 +68,16 @@ impl Window {
     /// The highest stamp that this attempt may get.
     pub fn at_most(&self) -> Stamp {
         if self.is_repeat || planted(Mutant::CeilingIgnored) { Stamp::MAX } else { self.ceiling }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_allows_for_the_upload_within_the_timeout() {
+        let later = |(bytes, left)| after_upload(0, QUICK_BYTES + bytes, Duration::from_secs(left));
+        assert_eq!([(100, 2), (1_000_000, 2), (1_000_000, 60)].map(later), [0, 2_000, 8_000].map(at_ms));
     }
 }

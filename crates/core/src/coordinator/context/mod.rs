@@ -25,7 +25,7 @@ pub(crate) use stall::STALL;
 use super::{Failure, Limit, Now, Outputs, Reply, Request, RequestId, RoundId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::at_ms;
-use crate::repeat::{Window, WriteId};
+use crate::repeat::{Window, WriteId, after_upload};
 use crate::request::machine::Terms;
 use crate::request::quorum::Owners;
 use crate::ring::layout::Layout;
@@ -235,12 +235,14 @@ impl<W> Context<W> {
         }
         let stamp = (now.clock)().last().max(at_ms(now.node_ms).saturating_sub(1));
         let width = at_ms(WIDTH_MS << widenings.min(MOST_WIDENINGS));
+        let ceiling = stamp.saturating_add(width).max(at_ms(now.node_ms.saturating_add(REACH_MS)));
+        let left = pending.deadline.saturating_sub(now.moment);
         self.last_write_id = self.last_write_id.wrapping_add(1);
         pending.window = Some(Window {
             id: self.last_write_id,
             epoch: self.layout.epoch,
             floor: pending.window.map_or(stamp, |earlier| earlier.floor),
-            ceiling: stamp.saturating_add(width).max(at_ms(now.node_ms.saturating_add(REACH_MS))),
+            ceiling: after_upload(ceiling, pending.request.bytes(), left),
             is_repeat: false,
         });
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 const CLIENTS_AHEAD_MS: u64 = 60_000;
 
 /// If the clock is further ahead, clients may move it by so many milliseconds once in [`CLIENTS_STEP_EVERY`]. Their
-/// windows need two seconds, and without a limit a client could use up all stamps.
+/// usual windows need two seconds, and without a limit a client could use up all stamps.
 const CLIENTS_STEP_MS: u64 = 3_000;
 
 /// See [`CLIENTS_STEP_MS`].

@@ -144,6 +144,26 @@ fn a_window_that_is_too_narrow_moves_and_an_older_coordinator_gets_none() {
 }
 
 #[test]
+fn the_window_of_a_large_write_has_room_for_its_upload() {
+    let ceiling = |bytes| {
+        let mut rig = Rig::at(OUTSIDER);
+        rig.submit([put("x".repeat(bytes).leak())]);
+        rig.window().ceiling
+    };
+    assert_eq!(ceiling(10_000), ceiling(1));
+    assert!(ceiling(100_000) > ceiling(1) + at_ms(500));
+}
+
+#[test]
+fn a_write_that_is_passed_back_after_its_deadline_fails() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.submit([put("x")]);
+    rig.ms += 60_000;
+    rig.reply(A, Err(Failure::Declined(Declined::AboveCeiling(at_ms(START_MS + 60_000)))));
+    assert!(!rig.failure(0).is_unknown() && rig.away().is_empty());
+}
+
+#[test]
 fn the_window_of_a_client_can_not_put_the_clock_far_ahead() {
     let mut rig = Rig::at(A);
     let far = at_ms(START_MS + 61_000);
