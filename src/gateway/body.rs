@@ -1,18 +1,14 @@
-//! Reads the body of a request, with limits for its size and time.
+//! Reads the body of a request, with a limit for its size. The node limits [its time](crate::wire::arrival).
 
 use super::failed::Failed;
 use crate::core::record::MAX_VALUE_BYTES;
+use crate::wire::arrival::Late;
 use crate::wire::status;
 use axum::body::{Bytes, HttpBody};
 use axum::extract::{DefaultBodyLimit, FromRequest, Request};
 use axum::http::StatusCode;
 use std::error::Error;
-use std::time::Duration;
 use tonic::Status;
-
-/// How long a body may take to arrive: enough for the largest value at less than a megabit a second. Nothing is done
-/// before the body is complete.
-pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The refusal of a body that is compressed.
 pub(super) const ENCODED: &str =
@@ -22,16 +18,13 @@ pub(super) const ENCODED: &str =
 pub(super) const IS_FORM: &str =
     "send the value itself and not a form, as `curl --data-binary @FILE` does; nothing was done";
 
-/// The complete body of a request. Fails if it has more than `most` bytes or takes longer than `limit`.
-pub(super) async fn body(mut request: Request, most: usize, limit: Duration) -> Result<Bytes, Failed> {
+/// The complete body of a request. Fails if it has more than `most` bytes.
+pub(super) async fn body(mut request: Request, most: usize) -> Result<Bytes, Failed> {
     if request.body().size_hint().lower() > most as u64 {
         return Err(too_large(most));
     }
     DefaultBodyLimit::max(most).apply(&mut request);
-    let Ok(arrived) = tokio::time::timeout(limit, Bytes::from_request(request, &())).await else {
-        let late = "the body did not arrive in time; nothing was done";
-        return Err(Failed::new(StatusCode::REQUEST_TIMEOUT, late));
-    };
+    let arrived = Bytes::from_request(request, &()).await;
     arrived.map_err(|rejection| match rejection.status() {
         StatusCode::PAYLOAD_TOO_LARGE => too_large(most),
         code => broken_off(&rejection).unwrap_or_else(|| Failed::new(code, rejection.body_text())),
@@ -40,8 +33,11 @@ pub(super) async fn body(mut request: Request, most: usize, limit: Duration) -> 
 
 /// The reason why this node stopped reading a body; `None` if the client broke it off.
 fn broken_off(error: &(dyn Error + 'static)) -> Option<Failed> {
-    let status =
-        std::iter::successors(Some(error), |&error| error.source()).find_map(|e| e.downcast_ref::<Status>());
+    let causes = || std::iter::successors(Some(error), |&error| error.source());
+    if causes().any(|cause| cause.is::<Late>()) {
+        return Some(Failed::new(StatusCode::REQUEST_TIMEOUT, Late.to_string()));
+    }
+    let status = causes().find_map(|cause| cause.downcast_ref::<Status>());
     status.filter(|status| status::nothing_done(status)).cloned().map(Failed::from)
 }
 
@@ -60,22 +56,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_that_does_not_arrive_times_out() {
-        let never = futures_util::stream::pending::<Result<Bytes, std::io::Error>>();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let late = runtime.block_on(async {
-            let request = Request::new(axum::body::Body::from_stream(never));
-            body(request, 5, Duration::from_millis(10)).await.unwrap_err()
-        });
-        assert_eq!(late.code, StatusCode::REQUEST_TIMEOUT);
-    }
-
-    #[test]
     fn a_body_that_is_refused_for_lack_of_memory_may_be_retried() {
         let full = futures_util::stream::iter([Err::<Bytes, _>(status::exhausted("full"))]);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let request = Request::new(axum::body::Body::from_stream(full));
-        let refused = runtime.block_on(body(request, 5, Duration::from_secs(5))).unwrap_err();
+        let refused = runtime.block_on(body(request, 5)).unwrap_err();
         assert_eq!((refused.code, refused.again), (StatusCode::TOO_MANY_REQUESTS, true));
     }
 
@@ -83,9 +68,9 @@ mod tests {
     fn a_body_whose_announced_length_is_too_large_is_refused_at_once() {
         let arriving = |bytes: &'static str| Request::new(axum::body::Body::from(bytes));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let large = runtime.block_on(body(arriving("apples"), 5, Duration::ZERO)).unwrap_err();
+        let large = runtime.block_on(body(arriving("apples"), 5)).unwrap_err();
         assert_eq!(large.code, StatusCode::PAYLOAD_TOO_LARGE);
-        let whole = runtime.block_on(body(arriving("apple"), 5, Duration::from_secs(5))).unwrap();
+        let whole = runtime.block_on(body(arriving("apple"), 5)).unwrap();
         assert_eq!(whole, "apple");
     }
 }

@@ -2,6 +2,7 @@
 //! is complete. In a pipeline, both apply to each message.
 
 use super::protocols::is_grpc;
+use crate::wire::arrival::{ARRIVAL, Late, renews_timeout};
 use crate::wire::budget::Held;
 use crate::wire::progress::Observed;
 use crate::wire::upload::Upload;
@@ -17,10 +18,6 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
 use tonic::codegen::http::{Request, Version, header};
-
-/// How long a request may take to arrive completely. The plain HTTP routes have a slightly shorter timeout of their
-/// own.
-const ARRIVAL: Duration = Duration::from_secs(12);
 
 /// While an incomplete message of a pipeline has to wait for memory, the node looks this often whether there is some.
 const MEMORY_CHECK: Duration = Duration::from_millis(10);
@@ -89,7 +86,8 @@ impl Arriving {
     /// Counts the body of this request in `held`, which already has the announced bytes, and sets its deadline.
     pub(super) fn limit_request<B>(&mut self, request: &Request<B>, held: Arc<Held>) {
         let gathering = is_grpc(request).then(Vec::new);
-        let whole = PartialRequest { held, announced: self.announced(), gathering, late: None };
+        let whole =
+            PartialRequest { held, announced: self.announced(), gathering, late: Deadline::default() };
         self.arrival = Some(Arrival::Request(whole));
     }
 
@@ -117,18 +115,28 @@ fn is_whole(message: &[u8]) -> bool {
     first_message(message).is_some()
 }
 
-/// The deadline of something that has to arrive. It starts when the node first has to wait for the client.
-type Deadline = Option<Pin<Box<Sleep>>>;
+/// The [deadline](crate::wire::arrival) of something that has to arrive.
+#[derive(Default)]
+struct Deadline {
+    /// It starts when the node first has to wait for the client.
+    timer: Option<Pin<Box<Sleep>>>,
+    received: usize,
+}
 
-/// Returns an error if the deadline has passed. Otherwise the task wakes up at the deadline.
-fn check_deadline(
-    late: &mut Deadline,
-    context: &mut Context<'_>,
-) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-    let late = late.get_or_insert_with(|| Box::pin(tokio::time::sleep(ARRIVAL)));
-    late.as_mut()
-        .poll(context)
-        .map(|()| Some(Err(status::unavailable("the request did not arrive in time; nothing was done"))))
+impl Deadline {
+    fn receive(&mut self, bytes: usize) {
+        self.timer.take_if(|_| renews_timeout(self.received, self.received + bytes));
+        self.received += bytes;
+    }
+
+    /// Returns an error if the deadline has passed. Otherwise the task wakes up at the deadline.
+    fn check(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(ARRIVAL)));
+        std::task::ready!(timer.as_mut().poll(context));
+        let mut refusal = status::unavailable(Late.to_string());
+        refusal.set_source(Arc::new(Late));
+        Poll::Ready(Some(Err(refusal)))
+    }
 }
 
 /// The messages of a pipeline.
@@ -152,7 +160,14 @@ struct PipelineMessages {
 impl PipelineMessages {
     fn new(held: Arc<Held>) -> Self {
         let counted = held.another_beyond(0);
-        PipelineMessages { held, partial: Vec::new(), counted, uncounted: 0, look_again: None, late: None }
+        PipelineMessages {
+            held,
+            partial: Vec::new(),
+            counted,
+            uncounted: 0,
+            look_again: None,
+            late: Deadline::default(),
+        }
     }
 
     /// Takes in received bytes. Returns all messages that are complete now, if any.
@@ -161,11 +176,12 @@ impl PipelineMessages {
             self.partial.extend_from_slice(&data);
             if !is_whole(&self.partial) {
                 self.uncounted += data.len();
+                self.late.receive(data.len());
                 return None;
             }
             data = std::mem::take(&mut self.partial).into();
             self.counted = self.held.another_beyond(0);
-            self.late = None;
+            self.late = Deadline::default();
         }
         let mut whole = 0;
         while let Some(length) = first_message(&data[whole..]) {
@@ -187,7 +203,7 @@ impl PipelineMessages {
         self.uncounted = 0;
         if self.look_again.take().is_some() {
             // The client could not send while the message waited.
-            self.late = None;
+            self.late = Deadline::default();
         }
         Poll::Ready(())
     }
@@ -199,10 +215,10 @@ impl PipelineMessages {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             if self.poll_counted(context).is_pending() {
-                return check_deadline(&mut self.late, context);
+                return self.late.check(context);
             }
             let frame = match Pin::new(&mut *body).poll_frame(context) {
-                Poll::Pending if !self.partial.is_empty() => return check_deadline(&mut self.late, context),
+                Poll::Pending if !self.partial.is_empty() => return self.late.check(context),
                 Poll::Ready(Some(Ok(frame))) => frame,
                 ended_or_pending => return ended_or_pending,
             };
@@ -217,6 +233,7 @@ impl PipelineMessages {
 
 impl PartialRequest {
     fn count(&mut self, bytes: usize) -> Result<(), Status> {
+        self.late.receive(bytes);
         let known = bytes.min(self.announced);
         self.announced -= known;
         self.held.grow(bytes - known)
@@ -264,7 +281,7 @@ impl PartialRequest {
                     let rest = self.gathering.take().filter(|rest| !rest.is_empty());
                     return Poll::Ready(rest.map(|rest| Ok(Frame::data(rest.into()))));
                 }
-                Poll::Pending => return check_deadline(&mut self.late, context),
+                Poll::Pending => return self.late.check(context),
             }
         }
     }
@@ -332,11 +349,11 @@ async fn discard(mut body: Body, most: u64) {
 mod tests {
     use super::*;
     use crate::wire::budget::Budget;
-    use futures_util::FutureExt;
+    use futures_util::{FutureExt, StreamExt};
 
     fn arrival(budget: usize, announced: usize) -> PartialRequest {
         let held = Arc::new(Budget::new(budget).hold(announced).unwrap());
-        PartialRequest { held, announced, gathering: Some(Vec::new()), late: None }
+        PartialRequest { held, announced, gathering: Some(Vec::new()), late: Deadline::default() }
     }
 
     #[test]
@@ -456,6 +473,20 @@ mod tests {
         }
 
         Body::new(Endless(Some(Bytes::from_static(bytes))))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_has_time_while_large_parts_of_it_arrive() {
+        for (bytes_per_second, arrives) in [(6_000, true), (5_000, false)] {
+            let parts = futures_util::stream::iter(0..100).then(move |_| async move {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                Ok::<_, Status>(vec![0; bytes_per_second])
+            });
+            let body = Body::new(axum::body::Body::from_stream(parts));
+            let arrival = Some(Arrival::Request(PartialRequest { gathering: None, ..arrival(1 << 20, 0) }));
+            let arriving = axum::body::Body::new(Arriving { body, arrival, sends_first: false });
+            assert_eq!(axum::body::to_bytes(arriving, usize::MAX).await.is_ok(), arrives);
+        }
     }
 
     #[tokio::test(start_paused = true)]

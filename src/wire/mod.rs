@@ -26,6 +26,8 @@ mod generated {
 
 #[cfg(feature = "store")]
 pub mod answers;
+#[cfg(feature = "location")]
+pub(crate) mod arrival;
 pub mod bearer;
 pub mod bounded;
 pub mod budget;

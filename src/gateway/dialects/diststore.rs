@@ -18,7 +18,7 @@
 //! If a form has a field twice, the last one counts. Other fields are ignored. A key that begins with `get/`,
 //! `getlocal/` or `local/` must have that slash written as `%2F`.
 
-use super::super::body::{BODY_TIMEOUT, body};
+use super::super::body::body;
 use super::super::failed::Failed;
 use super::super::gate::Gate;
 use super::text::{self, Pair, pairs, path_key};
@@ -89,7 +89,7 @@ async fn put(
     consistency: Option<Consistency>,
 ) -> Result<StatusCode, Failed> {
     let key = path_key(request.uri(), before)?;
-    let value = body(request, MAX_VALUE_BYTES, BODY_TIMEOUT).await?;
+    let value = body(request, MAX_VALUE_BYTES).await?;
     gate.put(key, value, consistency).await?;
     Ok(StatusCode::OK)
 }
@@ -106,7 +106,7 @@ async fn form(State(gate): State<Arc<Gate>>, request: Request) -> Result<StatusC
         let why = "send a form with key and value, url-encoded, or the value itself to /KEY";
         return Err(Failed::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
     }
-    let fields = pairs(&body(request, FORM_BYTES, BODY_TIMEOUT).await?)?;
+    let fields = pairs(&body(request, FORM_BYTES).await?)?;
     let (key, value) = key_and_value(fields)?;
     gate.put(key, value, None).await?;
     Ok(StatusCode::OK)

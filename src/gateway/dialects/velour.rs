@@ -6,7 +6,7 @@
 //! VALUE
 //! ```
 
-use super::super::body::{BODY_TIMEOUT, body};
+use super::super::body::body;
 use super::super::failed::Failed;
 use super::super::gate::Gate;
 use super::text::path_key;
@@ -31,7 +31,7 @@ async fn read(State(gate): State<Arc<Gate>>, uri: Uri) -> Result<Response, Faile
 
 async fn write(State(gate): State<Arc<Gate>>, request: Request) -> Result<StatusCode, Failed> {
     let key = path_key(request.uri(), "/")?;
-    let value = body(request, MAX_VALUE_BYTES, BODY_TIMEOUT).await?;
+    let value = body(request, MAX_VALUE_BYTES).await?;
     gate.put(key, value, None).await?;
     Ok(StatusCode::OK)
 }

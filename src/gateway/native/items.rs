@@ -1,6 +1,6 @@
 //! The JSON that batches and transactions have in common: lists of puts, gets and deletes, and their results.
 
-use super::super::body::{BODY_TIMEOUT, body};
+use super::super::body::body;
 use super::super::failed::Failed;
 use super::conditions::{of_item, of_write};
 use super::text::{told_value, work};
@@ -34,7 +34,7 @@ pub(super) async fn text_of(what: &str, request: Request, holds: &Holds) -> Resu
             "each item of a {what} has its own condition, in if_match or if_none_match; nothing was done"
         )));
     }
-    let text = body(request, MAX_BYTES, BODY_TIMEOUT).await?;
+    let text = body(request, MAX_BYTES).await?;
     // Parsing copies the keys and values, so this reserves the same memory again.
     hold(holds, text.len())?;
     Ok(text)

@@ -1,6 +1,6 @@
 //! Requests for a single key: `/v1/kv/KEY`.
 
-use super::super::body::{BODY_TIMEOUT, ENCODED, IS_FORM, body};
+use super::super::body::{ENCODED, IS_FORM, body};
 use super::super::failed::Failed;
 use super::query::{Query, has, key};
 use super::{CONSISTENCY, Holds, TIMEOUT, achieved, conditions, held, hold, text, watch};
@@ -137,7 +137,7 @@ pub(super) async fn write(State(store): State<Store>, request: Request) -> Resul
         (None, None) if query.flag("hash")? => {
             let _ignored_if_valid = content_type(request.headers())?;
             let content_type = Kind::Hash.content_type();
-            let json = body(request, MAX_HASH_JSON_BYTES, BODY_TIMEOUT).await?;
+            let json = body(request, MAX_HASH_JSON_BYTES).await?;
             let value = offload::run(text::work(Some(&json), content_type), move || structures::hash(&json));
             let invalid = |why| Failed::bad(format!("the hash is invalid: {why}; nothing was done"));
             Edit::Put { value: value.await.map_err(invalid)?, content_type: content_type.into(), ttl }
@@ -164,7 +164,7 @@ pub(super) async fn write(State(store): State<Store>, request: Request) -> Resul
         }
         (None, None) => {
             let content_type = content_type(request.headers())?;
-            Edit::Put { value: body(request, MAX_VALUE_BYTES, BODY_TIMEOUT).await?, content_type, ttl }
+            Edit::Put { value: body(request, MAX_VALUE_BYTES).await?, content_type, ttl }
         }
     };
     let write = asked(key, Operation::Change(Change { condition, edit }), options)?;

@@ -12,6 +12,7 @@ use super::session::{Session, Step, Task};
 use crate::core::redis::reply::Reply;
 use crate::gateway::offload;
 use crate::store::calls::Stage;
+use crate::wire::arrival::{ARRIVAL, renews_timeout};
 use crate::wire::budget::Held;
 use bytes::{Bytes, BytesMut};
 use std::future::poll_fn;
@@ -40,9 +41,6 @@ const TAKEN_AT_ONCE: usize = 1 << 20;
 
 /// After a command of this size, the buffers that it needed are freed. Otherwise idle connections would keep them.
 const LARGE: usize = 16 << 10;
-
-/// How long a command may take to arrive completely.
-const ARRIVAL: Duration = Duration::from_secs(12);
 
 /// How long the rest of what a client sends is read after its last reply.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -113,6 +111,7 @@ struct Connection {
 
 /// A command that has arrived in part.
 struct Arriving {
+    /// When its timeout has begun.
     since: Instant,
     held: Held,
     /// The bytes in `held`.
@@ -162,7 +161,14 @@ impl Connection {
                     arriving.make_room(self.received.len()).await;
                 }
                 self.received.reserve(READ_BYTES);
-                reader.read_buf(&mut self.received).await
+                let before = self.received.len();
+                let read = reader.read_buf(&mut self.received).await;
+                if let Some(arriving) = &mut self.arriving
+                    && renews_timeout(before, self.received.len())
+                {
+                    arriving.since = Instant::now();
+                }
+                read
             };
             tokio::select! {
                 biased;
