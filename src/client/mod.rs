@@ -314,10 +314,12 @@ impl Client {
     /// Connects to a ring by any of its nodes, and learns its layout.
     pub async fn connect(seeds: Vec<Address>, config: ClientConfig) -> Result<Self, ClientError> {
         let tls = config.tls.as_ref();
-        let end = Instant::now() + config.timeout;
         let ask = |seed: &Address| {
             let (seed, channel) = (seed.clone(), channel::lazy(seed, tls));
             async move {
+                // A slow resolver doesn't count against the timeout. The call reports if it has failed.
+                drop(channel::resolve(&seed).await);
+                let end = Instant::now() + config.timeout;
                 let mut view = fetch_view(&channel, 0).await;
                 // The machine may be busy.
                 while matches!(&view, Err(status) if status::is_late(status)) && Instant::now() < end {

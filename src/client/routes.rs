@@ -484,9 +484,12 @@ impl Ring {
         .await
     }
 
+    /// Whether a node has just answered, or a transfer makes progress. A greeting would wait behind that.
     fn trusts(&self, node: &Node) -> bool {
-        let answered = node.answered_ms.load(Ordering::Relaxed);
-        answered != 0 && self.elapsed_ms().saturating_sub(answered) <= TRUSTED_MS
+        let (answered, now_ms) = (node.answered_ms.load(Ordering::Relaxed), self.elapsed_ms());
+        let mut parts = node.connections.iter().filter_map(|it| it.channel.received().last());
+        answered != 0 && now_ms.saturating_sub(answered) <= TRUSTED_MS
+            || parts.any(|part| now_ms < self.ms(part.at) + node.silence_ms(part.is_full))
     }
 
     /// Waits for a node to answer a short request. That has a task of its own, so it goes on when a caller gives up.

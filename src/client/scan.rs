@@ -8,6 +8,7 @@ use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::Address;
 use crate::wire::channel::{self, within};
 use crate::wire::convert::{self, Cursor};
+use crate::wire::progress::Received;
 use crate::wire::store::{ScanItem, ScanRequest, ScanResponse};
 use crate::wire::texts::NOT_ORDERED;
 use bytes::Bytes;
@@ -73,7 +74,7 @@ impl Scanned {
 pub struct Scan<'a> {
     client: &'a Client,
     options: ScanOptions,
-    stream: Option<(Arc<Node>, Streaming<ScanResponse>)>,
+    stream: Option<Open>,
     items: VecDeque<Scanned>,
     /// The page token after [`Scan::items`]; empty at the end.
     after_items: Bytes,
@@ -211,11 +212,12 @@ impl Scan<'_> {
 
     /// Waits for the next message. Opens a new stream if there is none.
     async fn receive(&mut self, deadline: Instant) -> Result<(), Status> {
-        let (node, mut stream) = match self.stream.take() {
+        let mut open = match self.stream.take() {
             Some(open) => open,
             None => self.open(deadline).await?,
         };
-        let response = match self.message(&node, &mut stream, deadline).await {
+        let node = open.node.clone();
+        let response = match self.message(&mut open, deadline).await {
             Ok(Some(response)) => response,
             Ok(None) => return Err(crate::wire::status::unavailable("the node ended the scan early")),
             Err(status) => {
@@ -239,23 +241,24 @@ impl Scan<'_> {
         let enough = self.options.limit > 0 && self.received >= self.options.limit;
         self.ended = enough || response.page_token.is_empty();
         self.after_items = response.page_token;
-        self.stream = Some((node, stream)).filter(|_| !self.ended);
+        self.stream = Some(open).filter(|_| !self.ended);
         Ok(())
     }
 
-    /// Waits for the next message of a node as long as that node is alive, until the deadline.
-    async fn message(
-        &self,
-        node: &Arc<Node>,
-        stream: &mut Streaming<ScanResponse>,
-        deadline: Instant,
-    ) -> Result<Option<ScanResponse>, Status> {
+    /// Waits for the next message of a node as long as that node is alive, until the deadline. Each part of a large
+    /// message renews that.
+    async fn message(&self, open: &mut Open, mut deadline: Instant) -> Result<Option<ScanResponse>, Status> {
+        let Open { node, messages, received } = open;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match tokio::time::timeout(left.min(QUIET), stream.message()).await {
-                Ok(message) => return message,
-                Err(_elapsed) if left > QUIET => self.client.ring.must_answer(node, left).await?,
-                Err(_elapsed) => {
+            let since = Instant::now();
+            let left = deadline.saturating_duration_since(since);
+            let waited = tokio::time::timeout(left.min(QUIET), messages.message()).await;
+            let part = received.last().filter(|part| part.at > since);
+            match (waited, part) {
+                (Ok(message), _) => return message,
+                (_, Some(part)) => deadline = part.at + self.client.config.timeout,
+                _ if left > QUIET => self.client.ring.must_answer(node, left).await?,
+                _ => {
                     let text = format!("{} did not continue the scan in time", node.address);
                     return Err(crate::wire::status::unavailable(text));
                 }
@@ -263,7 +266,7 @@ impl Scan<'_> {
         }
     }
 
-    async fn open(&self, deadline: Instant) -> Result<(Arc<Node>, Streaming<ScanResponse>), Status> {
+    async fn open(&self, deadline: Instant) -> Result<Open, Status> {
         let ring = &self.client.ring;
         let node = match &self.options.local {
             Some(address) => ring.node(address),
@@ -296,10 +299,11 @@ impl Scan<'_> {
         // A scan gets its own connection. If the caller reads slowly, the node may close the connection, and that must
         // not break other requests.
         let connection = channel::lazy(&node.address, self.client.config.tls.as_ref()).for_ring(node.ring);
+        let received = connection.received().clone();
         match within(left(), store(connection).scan(request)).await {
             Ok(opened) => {
                 ring.answered(&node);
-                Ok((node, opened.into_inner()))
+                Ok(Open { node, messages: opened.into_inner(), received })
             }
             Err(status) => {
                 ring.failed(&node, &status);
@@ -307,6 +311,13 @@ impl Scan<'_> {
             }
         }
     }
+}
+
+/// The call of a scan.
+struct Open {
+    node: Arc<Node>,
+    messages: Streaming<ScanResponse>,
+    received: Received,
 }
 
 fn scanned(item: ScanItem) -> Scanned {

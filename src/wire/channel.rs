@@ -253,7 +253,8 @@ pub async fn probe(
     within(PROBE_TIMEOUT, client.probe(request)).await.map(tonic::Response::into_inner)
 }
 
-/// Whether a program accepts connections at an address. If the host is gone, this takes up to [`CONNECT_TIMEOUT`].
+/// Whether a program accepts connections at an address. If the host is gone, this takes a lookup and up to
+/// [`CONNECT_TIMEOUT`].
 pub async fn accepts(address: &Address) -> bool {
     let Ok(to) = Uri::try_from(format!("http://{address}")) else { return false };
     open(&to).await.is_ok()

@@ -11,14 +11,10 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 /// How long a caller waits for a new lookup before it takes the result of the last one. A name that has moved should
 /// not lead to its old address, and a resolver that works is quicker than this.
 const FRESH_WITHIN: Duration = Duration::from_millis(100);
-
-/// How long the addresses of a name are kept for that.
-const KEPT_FOR: Duration = Duration::from_secs(60);
 
 /// The most names that are looked up or kept. Other nodes can name any address.
 const MOST_NAMES: usize = 4096;
@@ -35,8 +31,7 @@ pub(super) struct Resolver {
 struct Name {
     /// Has the result of the newest lookup, once that has ended.
     newest: watch::Receiver<Option<Found>>,
-    began: Instant,
-    /// What the lookup before it has found, if that was recent.
+    /// What the lookup before it has found.
     last: Option<Vec<SocketAddr>>,
 }
 
@@ -68,7 +63,9 @@ impl Resolver {
     /// Begins a lookup, unless one is under way.
     fn begin(&self, name: &str) -> io::Result<Name> {
         let mut names = self.names.lock();
-        names.retain(|_, it| it.newest.borrow().is_none() || it.began.elapsed() < KEPT_FOR);
+        if names.len() >= MOST_NAMES {
+            names.retain(|_, it| it.newest.borrow().is_none());
+        }
         let last = match names.get(name).map(|it| (it, it.newest.borrow().clone())) {
             Some((under_way, None)) => return Ok(under_way.clone()),
             Some((_, Some(found))) => found.ok(),
@@ -78,7 +75,7 @@ impl Resolver {
         let ((result, newest), look_up, asked) = (watch::channel(None), self.look_up, name.to_owned());
         let run = move || _ = result.send_replace(Some(look_up(&asked).map_err(Arc::new)));
         std::thread::Builder::new().name("lookup".into()).spawn(run)?;
-        let begun = Name { newest, began: Instant::now(), last };
+        let begun = Name { newest, last };
         names.insert(name.into(), begun.clone());
         Ok(begun)
     }

@@ -54,3 +54,17 @@ fn a_node_that_gets_no_large_packets_is_up_but_has_no_good_copies() {
     drop(router);
     all_say(&nodes, "nodes_may_fail", |it| it == 1.0);
 }
+
+#[test]
+fn a_scan_goes_on_while_a_large_value_arrives() {
+    let Some(network) = Network::make(2).filter(Network::can_impair) else { return };
+    let (rig, address) = (Rig::new(), network.address(0));
+    let nodes = [rig.node_in(Some(&network.namespace(0)), "0", &address, &["--insecure", "--bootstrap"])];
+    rig.settled(&nodes);
+    let value = "x".repeat(1_000_000);
+    rig.tool_fed("storeput", &["--peer", &address, "a", "-"], value.as_bytes()).ok();
+    // The value takes eight seconds, and the timeout is five.
+    let _router = network.impair(1, &[0], LinkFault::Narrow { kbit_per_second: 1_000 });
+    let exported = rig.tool_in(Some(&network.namespace(1)), "storectl", &["--peer", &address, "export"], b"");
+    assert!(String::from_utf8_lossy(&exported.stdout).contains(&value), "{}", exported.stderr);
+}

@@ -49,7 +49,7 @@ struct Open {
     node: Arc<Node>,
     messages: Streaming<WatchResponse>,
     since: Instant,
-    _channel: Arc<Channel>,
+    channel: Arc<Channel>,
 }
 
 impl Call {
@@ -134,13 +134,14 @@ impl Call {
             Some(open) => open,
             None => {
                 is_alive().await?;
-                let _channel = ring.watch_channel(node);
-                let opened = within(time, store(Channel::clone(&_channel)).watch(self.request.clone())).await;
+                let channel = ring.watch_channel(node);
+                let opened = within(time, store(Channel::clone(&channel)).watch(self.request.clone())).await;
                 let messages = opened.inspect_err(|status| ring.failed(node, status))?.into_inner();
-                Open { node: node.clone(), messages, since: Instant::now(), _channel }
+                Open { node: node.clone(), messages, since: Instant::now(), channel }
             }
         };
-        for _ in 0..MOST_QUIET {
+        let mut quiet = 0;
+        while quiet < MOST_QUIET {
             match timeout(QUIET, open.messages.message()).await {
                 Ok(Ok(Some(message))) => {
                     self.open = Some(open);
@@ -148,7 +149,16 @@ impl Call {
                 }
                 Ok(Ok(None)) => break,
                 Ok(Err(status)) => return Err(status),
-                Err(_quiet) => is_alive().await?,
+                Err(_quiet) => {
+                    match open.channel.received().last().filter(|part| part.at.elapsed() < QUIET) {
+                        // Heartbeats wait behind a large message.
+                        Some(part) => quiet += usize::from(!part.is_full),
+                        None => {
+                            is_alive().await?;
+                            quiet += 1;
+                        }
+                    }
+                }
             }
         }
         Err(status::unavailable(format!("{} did not continue the watch", node.address)))
