@@ -33,6 +33,13 @@ const AFTER_FAILURE: usize = 3;
 /// Shorter round trips are not published. A busy machine can take this long.
 const SLOW: Duration = Duration::from_millis(10);
 
+/// A busy machine can also add up to this much to all probes of a few seconds. So a smaller increase is published only
+/// when it has lasted for [`LASTING`].
+const LOAD: Duration = Duration::from_millis(100);
+
+/// With the two seconds until the first probe, a ring of three still adapts within ten.
+const LASTING: Duration = Duration::from_secs(7);
+
 /// The most slow links that a node lists. Each of its gossip messages has the list.
 pub const MOST_SLOW: usize = 256;
 
@@ -69,6 +76,8 @@ struct Link {
     published: Duration,
     /// Whether the last probe has agreed with that.
     is_confirmed: bool,
+    /// Since when all probes have taken far longer than that.
+    longer_since: Option<Moment>,
     sent_at: Moment,
     is_probed: bool,
 }
@@ -142,7 +151,12 @@ impl Link {
         if planted(Mutant::LoadCountsAsDistance) {
             shortest = Some(took);
         }
-        if let Some(shortest) = shortest.filter(|it| self.differs_from(*it)) {
+        let is_longer = took > self.published && self.differs_from(took);
+        self.longer_since = is_longer.then(|| self.longer_since.unwrap_or(now));
+        let has_lasted = self.longer_since.is_some_and(|since| now >= since + LASTING);
+        let may_be_load = |it: &_| !has_lasted && (self.published..self.published + LOAD).contains(it);
+        if let Some(shortest) = shortest.filter(|it| self.differs_from(*it) && !may_be_load(it)) {
+            self.longer_since = None;
             let in_ms = Duration::from_millis(shortest.as_millis() as u64);
             self.published = if shortest < SLOW { Duration::ZERO } else { in_ms };
         }
@@ -205,9 +219,17 @@ mod tests {
     #[test]
     fn a_time_is_published_after_a_large_change_that_lasts() {
         let mut it = Probing::new();
-        let steps = [(9, 9), (1, 500), (3, 0), (7, 100), (9, 140), (9, 70), (7, 160), (3, 100), (3, 1)];
+        let steps = [(9, 9), (1, 500), (3, 0), (7, 100), (9, 140), (9, 70), (10, 160), (3, 100), (3, 1)];
         let published = steps.map(|(seconds, ms)| it.run(seconds, ms, Liveness::Up).unwrap_or(0));
         assert_eq!(published, [0, 0, 0, 100, 100, 100, 160, 100, 0]);
+    }
+
+    #[test]
+    fn a_small_increase_has_to_last_longer() {
+        let mut it = Probing::new();
+        let published =
+            [(6, 30), (1, 1), (6, 30), (4, 30)].map(|(seconds, ms)| it.run(seconds, ms, Liveness::Up));
+        assert_eq!(published, [None, None, None, Some(30)]);
     }
 
     #[test]
