@@ -412,8 +412,8 @@ mutants! {
         RenewalNotAcknowledged,
         /// A manager keeps its workers although it is too slow for their leases.
         AcknowledgedAtAnyPace,
-        /// A manager keeps its workers although most workers use another one.
-        MinorityAcknowledged,
+        /// A manager keeps its workers although the node that they prefer has workers, too.
+        AllManagersAcknowledge,
         /// A manager pauses for other managers as briefly as between near nodes.
         PauseIgnoresDistance,
         /// A manager without workers takes a step while the next one of a distant manager is under way.

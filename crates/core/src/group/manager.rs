@@ -17,7 +17,6 @@ use crate::ring::node::Moment;
 use crate::ring::token::SegmentCount;
 use crate::transaction::Item;
 use bytes::Bytes;
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,6 +125,8 @@ pub struct Manager {
     yields_until: Moment,
     /// Until then it counts on further writes of another manager.
     contended_until: Moment,
+    /// See [`Manager::set_preferred`].
+    is_preferred: bool,
     last_write: Moment,
     failures: u32,
     pace: Pace,
@@ -193,6 +194,7 @@ impl Manager {
             paused_until: Moment::ZERO,
             yields_until: Moment::ZERO,
             contended_until: Moment::ZERO,
+            is_preferred: false,
             last_write: Moment::ZERO,
             failures: 0,
             pace: Pace::default(),
@@ -243,6 +245,11 @@ impl Manager {
     /// Another node may have changed the table. Without this hint, the manager notices that within a second.
     pub fn look_again(&mut self) {
         self.stale = self.stale.max(Some(Read::Leases));
+    }
+
+    /// Says whether clients call this node first for the group.
+    pub fn set_preferred(&mut self, is_preferred: bool) {
+        self.is_preferred = is_preferred;
     }
 
     /// When the next step is due. If an input of a stream leaves this as it is, [`Manager::advance`] need not be
@@ -318,7 +325,9 @@ impl Manager {
             }
             (InProgress::Write(write), _) => {
                 self.set_asking(&write, true);
-                self.look_again();
+                // On a slow ring, a second read would let the other manager win again.
+                let is_slow = self.pace.step_time() >= self.table.shortest_lease() / SLOW;
+                self.stale = self.stale.max(Some(if is_slow { Read::All } else { Read::Leases }));
             }
         }
         Ok(())
@@ -349,7 +358,6 @@ impl Manager {
         if self.unacknowledged.is_empty() || self.table.shards().is_none() {
             return;
         }
-        let is_outnumbered = LazyCell::new(|| self.is_outnumbered(now));
         for id in self.unacknowledged.iter().copied() {
             let Some(Stream { worker: Connected { profile, .. }, answer, .. }) = self.workers.get(&id) else {
                 continue;
@@ -359,7 +367,7 @@ impl Manager {
             if has_lease
                 && self.failures == 0
                 && needs_acknowledgement(&self.pace, profile)
-                && !*is_outnumbered
+                && !self.gives_way(now)
             {
                 out.extend(self.assignment_with(id, answer.unwrap_or_default()));
             }
@@ -367,17 +375,12 @@ impl Manager {
         self.unacknowledged.clear();
     }
 
-    /// Whether other managers write, too, and have most workers. The worker with the lowest id breaks a tie.
+    /// Whether its workers should move to the node that they prefer.
     ///
-    /// On a slow ring, managers that take turns are too slow for a handover. So only one acknowledges renewals, and the
-    /// workers of the others come to it when their answers are late.
-    fn is_outnumbered(&self, now: Moment) -> bool {
-        if now >= self.contended_until || planted(Mutant::MinorityAcknowledged) {
-            return false;
-        }
-        let (here, all) = (self.connected(), &self.leases.renewed);
-        let has_first = all.keys().next().is_some_and(|id| here.contains(id));
-        2 * all.keys().filter(|id| here.contains(id)).count() + usize::from(has_first) <= all.len()
+    /// On a slow ring, managers that take turns are too slow for a handover. So only that node acknowledges renewals, and
+    /// the workers of the others go there when their answers are late.
+    fn gives_way(&self, now: Moment) -> bool {
+        now < self.contended_until && !self.is_preferred && !planted(Mutant::AllManagersAcknowledge)
     }
 
     /// The workers that are connected here.

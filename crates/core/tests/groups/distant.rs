@@ -149,12 +149,12 @@ fn workers_keep_their_shards_when_their_node_hangs() {
     }
 }
 
-/// Workers come and go, and each one begins at the first or the second node, as after a restart of the first.
+/// Workers come and go, and each one begins at any node, as after restarts.
 fn scattered(seed: u64) -> Checked {
     let round_trip = [100 * MS, FAR][seed as usize % 2];
     let mut world = distant(seed, round_trip);
     for workers in 0..5 {
-        world.first_node = Some(world.rng.below(2) as usize);
+        world.first_node = Some(world.rng.below(NODES as u64) as usize);
         join(&mut world, 256, 40)?;
         let quiet = world.rng.below(10 * SECOND);
         world.run_for(quiet)?;
@@ -169,7 +169,7 @@ fn scattered(seed: u64) -> Checked {
 #[test]
 fn workers_at_different_nodes_keep_their_leases() {
     story(
-        &[Mutant::MinorityAcknowledged, Mutant::YieldIgnoresDistance, Mutant::PauseIgnoresDistance],
+        &[Mutant::AllManagersAcknowledge, Mutant::YieldIgnoresDistance, Mutant::PauseIgnoresDistance],
         || (0..20).try_for_each(|seed| scattered(seed).map_err(|why| format!("seed {seed}: {why}"))),
     );
 }

@@ -493,6 +493,7 @@ impl World {
                 }
             }
         }
+        manager.set_preferred(node == 0);
         let next = manager.advance(now, self.now / MS + *ahead_ms, &mut actions).map(|next| clock.when(next));
         assert_eq!(manager.check(), Ok(()));
         let has_stalled = has_failed && manager.has_stalled();

@@ -15,9 +15,10 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-/// The command starts when no further shard has come for this long. They come from several workers, one after another.
+/// The command starts when no further shard has come for this long, plus the time of a read. They come from several
+/// workers, one after another.
 const SETTLED: Duration = Duration::from_millis(50);
 
 const LOST: &str = "the lease is lost, so the command is killed: it took longer than --handover to end, `storectl` was \
@@ -128,9 +129,10 @@ impl Run {
     /// Waits while further shards are likely to come.
     async fn settle(&self, client: &Client, gained: &mut watch::Receiver<()>) {
         loop {
-            let table = timeout(LEAST_LEASE, client.group_table(&self.group)).await;
-            let is_granting = matches!(table, Ok(Ok(Some(table))) if is_granting(&table));
-            let has_gained = matches!(timeout(SETTLED, gained.changed()).await, Ok(Ok(())));
+            let asked = Instant::now();
+            let table = client.group_table(&self.group).await;
+            let is_granting = matches!(table, Ok(Some(table)) if is_granting(&table));
+            let has_gained = matches!(timeout(SETTLED + asked.elapsed(), gained.changed()).await, Ok(Ok(())));
             if !is_granting && !has_gained {
                 return;
             }
