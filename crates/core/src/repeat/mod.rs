@@ -25,8 +25,8 @@ use crate::record::clock::{Stamp, at_ms};
 use crate::ring::token::Epoch;
 use std::time::Duration;
 
-/// A window's margin covers the upload of so many bytes.
-const QUICK_BYTES: usize = 32 << 10;
+/// A write of more bytes is *large*. A window's margin covers the upload of the others.
+pub(crate) const QUICK_BYTES: usize = 32 << 10;
 
 /// The rate for which it allows beyond those: 1 Mbit/s.
 const BYTES_PER_MS: usize = 125;

@@ -27,7 +27,7 @@ const SILENCE: Duration = Duration::from_millis(100);
 const DELAYS: u32 = 3;
 
 /// The most time that it has. A longer delay was a fault, and says nothing about the next answer.
-const LONGEST_SILENCE: Duration = Duration::from_secs(1);
+pub(crate) const LONGEST_SILENCE: Duration = Duration::from_secs(1);
 
 /// The most that the time between two ticks counts. If it is longer, this process may not have read its sockets.
 const LONGEST_TICK: Duration = Duration::from_millis(20);

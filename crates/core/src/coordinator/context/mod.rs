@@ -17,7 +17,7 @@ mod pending;
 mod stall;
 
 pub(crate) use events::{Decision, Due, Event, Written};
-pub(crate) use failure_detector::PING_AFTER;
+pub(crate) use failure_detector::{LONGEST_SILENCE, PING_AFTER};
 pub use memory::MemoryLimits;
 pub(crate) use pending::{Pending, Place, ReplyTo};
 pub(crate) use stall::STALL;

@@ -1,9 +1,10 @@
 //! Timeouts: when a request has waited in the router for too long, and what happens to it then.
 
 use super::{Local, Router, RouterPlace};
-use crate::coordinator::context::{Context, PING_AFTER, Pending, ReplyTo};
+use crate::coordinator::context::{Context, LONGEST_SILENCE, PING_AFTER, Pending, ReplyTo};
 use crate::coordinator::leader::Leader;
 use crate::coordinator::{Declined, Failure, Now, Operation, RequestId, RoundId, Ticket, Waiter};
+use crate::repeat::QUICK_BYTES;
 use crate::request::question::Ask;
 use crate::request::read::HEDGE;
 use crate::ring::node::NodeId;
@@ -75,7 +76,16 @@ fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W
     }
     let may_leave =
         || window.is_some() || matches!(reply_to, ReplyTo::Lead { lead, .. } if leader.is_small(*lead));
-    cx.detector.is_silent(node) && may_leave() && cx.has_stand_in(node, request.token, now)
+    // The coordinator of a large write may fill its own link with the copies, so that its answers are late or dropped.
+    let may_be_sending = || {
+        request.bytes() > QUICK_BYTES
+            && (now.moment < router.route.sent_at() + LONGEST_SILENCE
+                || cx.detector.has_heard(node, LONGEST_SILENCE, now.moment))
+    };
+    cx.detector.is_silent(node)
+        && may_leave()
+        && !may_be_sending()
+        && cx.has_stand_in(node, request.token, now)
 }
 
 impl<W: Waiter> Router<W> {

@@ -34,6 +34,17 @@ fn a_write_is_repeated_at_the_next_owner_if_its_coordinator_answers_no_ping() {
 }
 
 #[test]
+fn the_coordinator_of_a_large_write_may_be_silent_for_a_second() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.slow = vec![A];
+    rig.submit([put("x".repeat(100_000).leak())]);
+    rig.pass(900);
+    assert_eq!(rig.away(), [A]);
+    rig.pass(150);
+    assert_eq!(rig.away(), [A, B]);
+}
+
+#[test]
 fn after_a_repeat_the_first_attempt_counts_only_with_a_receipt() {
     let result = || {
         let mut rig = Rig::at(OUTSIDER);
