@@ -96,6 +96,10 @@ impl Prober {
     /// Returns the probes that are due. To be called at least once in [`AGAIN`].
     pub fn tick(&mut self, now: Moment, liveness: &dyn Fn(NodeId) -> Liveness) -> Vec<Probe> {
         self.reachability.forget(|id| !self.links.contains_key(&id) || liveness(id) == Liveness::Down);
+        // The probes of a node that hangs time out, so its link seems slow. It gets a probe as soon as the node is back.
+        for (_, link) in self.links.iter_mut().filter(|(id, _)| liveness(**id) == Liveness::Down) {
+            link.is_confirmed = false;
+        }
         let failing = BTreeSet::from_iter(self.reachability.failing());
         let free =
             self.links.iter_mut().filter(|(id, link)| !link.is_probed && liveness(**id) != Liveness::Down);
@@ -230,6 +234,15 @@ mod tests {
         let published =
             [(6, 30), (1, 1), (6, 30), (4, 30)].map(|(seconds, ms)| it.run(seconds, ms, Liveness::Up));
         assert_eq!(published, [None, None, None, Some(30)]);
+    }
+
+    #[test]
+    fn a_node_that_is_back_gets_a_probe_out_of_turn() {
+        let mut it = Probing::new();
+        assert_eq!(it.run(8, u64::MAX, Liveness::Up), Some(1000));
+        it.run(2, u64::MAX, Liveness::Down);
+        it.prober.next_turn = Moment::MAX;
+        assert_eq!(it.run(1, 0, Liveness::Up), None);
     }
 
     #[test]
