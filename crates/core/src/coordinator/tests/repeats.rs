@@ -42,6 +42,8 @@ fn the_coordinator_of_a_large_write_may_be_silent_for_a_second() {
     assert_eq!(rig.away(), [A]);
     rig.pass(150);
     assert_eq!(rig.away(), [A, B]);
+    rig.reply(B, found(version(1)));
+    assert_eq!(rig.ok(0).version, version(1));
 }
 
 #[test]
@@ -159,7 +161,9 @@ fn the_window_of_a_large_write_has_room_for_its_upload() {
     let ceiling = |bytes| {
         let mut rig = Rig::at(OUTSIDER);
         rig.submit([put("x".repeat(bytes).leak())]);
-        rig.window().ceiling
+        let ceiling = rig.window().ceiling;
+        rig.reply(A, found(version(1)));
+        ceiling
     };
     assert_eq!(ceiling(10_000), ceiling(1));
     assert!(ceiling(100_000) > ceiling(1) + at_ms(500));
