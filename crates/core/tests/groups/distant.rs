@@ -35,6 +35,12 @@ fn distant(seed: u64, round_trip: Time) -> World {
     world
 }
 
+/// Moves the machines far apart, and makes them busy, so that large steps are slow.
+fn slow_down(world: &mut World) {
+    world.network.set_all(Link::of(FAR));
+    world.item_time = 10 * MS;
+}
+
 /// Runs until the live workers have equal shares, for at most so many seconds. None may lose its lease.
 fn settle(world: &mut World, shards: usize, seconds: u64) -> Checked {
     for _ in 0..10 * seconds {
@@ -70,7 +76,7 @@ fn a_step_shrinks_when_the_links_get_longer() {
     story(&[Mutant::StepNeverShrunk], || {
         let mut world = distant(1, 0);
         join(&mut world, 1024, 1)?;
-        world.network.set_all(Link::of(FAR));
+        slow_down(&mut world);
         world.run_for(10 * SECOND)?;
         join(&mut world, 1024, 40)
     });
@@ -90,7 +96,8 @@ fn workers_join_and_hand_over_at_their_first_node() {
 #[test]
 fn a_shard_runs_until_it_can_be_granted_soon() {
     story(&[Mutant::RevokedAtOnce], || {
-        let mut world = distant(1, FAR);
+        let mut world = distant(1, 0);
+        slow_down(&mut world);
         join(&mut world, 1024, 50)?;
         join(&mut world, 1024, 30)?;
         at_most("the longest gap", world.harm.longest_gap, 7 * SECOND)
@@ -105,7 +112,7 @@ fn a_handover_does_not_time_out_behind_those_of_other_workers() {
             world.start(&Profile { weight, ..profile(name) }, 1024);
         }
         world.run_for(SECOND)?;
-        world.network.set_all(Link::of(FAR));
+        slow_down(&mut world);
         world.run_for(10 * SECOND)?;
         (0..3).for_each(|process| world.leave(process));
         settle(&mut world, 1024, 80)
