@@ -31,7 +31,7 @@ const READS_PER_LEASE: u32 = 20;
 const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// A manager without workers waits after another one has changed the table. That one has renewals to store. The wait
-/// lasts for so many small steps, and at least for [`LEAST_YIELD`].
+/// lasts for this number of small steps, and at least for [`LEAST_YIELD`].
 const YIELDED_STEPS: u32 = 3;
 const LEAST_YIELD: Duration = Duration::from_millis(100);
 

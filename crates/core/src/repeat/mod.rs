@@ -28,7 +28,7 @@ use std::time::Duration;
 /// A write of more bytes is *large*. A window's margin covers the upload of the others.
 pub(crate) const QUICK_BYTES: usize = 32 << 10;
 
-/// The rate for which it allows beyond those: 1 Mbit/s.
+/// The upload rate that a window allows for the rest of a large write: 1 Mbit/s.
 const BYTES_PER_MS: usize = 125;
 
 /// Names a write in all its attempts. It is random, and has to differ only from those of the key's recent writes.
