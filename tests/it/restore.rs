@@ -2,7 +2,7 @@
 
 use crate::rig::http::ask;
 use crate::rig::redis::{Connection, connect};
-use crate::rig::{Node, Ran, Rig, addresses, not_tested, setting, until};
+use crate::rig::{Node, Ran, Rig, addresses, setting, until};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -12,7 +12,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig, ClientError, PutOptions, ScanOptions, Transaction};
 use thrifty::core::record::database::{Database, OTHER_DATABASES};
@@ -272,19 +272,14 @@ fn part_without_the_values_that_a_fast_clock_let_expire_is_read_again() {
 }
 
 /// A wall clock for programs, which the test can set.
-struct FakeClock<'r>(&'r Rig);
+struct FakeClock<'r>(&'r Rig, PathBuf);
 
 impl<'r> FakeClock<'r> {
-    /// A clock that is so many days ahead. Prints a note and returns `None` where there is no C compiler.
+    /// A clock that is so many days ahead. Prints a note and returns `None` where that is not possible.
     fn new(rig: &'r Rig, days: i64) -> Option<Self> {
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/thorough/fake_clock.c");
-        let made =
-            Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(rig.data("clock.so")).status();
-        let made =
-            made.inspect_err(|why| not_tested(&format!("wrong clocks, which need a C compiler: {why}")));
-        assert!(made.ok()?.success(), "{source} does not compile");
+        let library = rig.library("wrong clocks", &["tests/thorough/fake_clock.c"])?;
         fs::write(rig.data("clock"), []).unwrap();
-        let clock = FakeClock(rig);
+        let clock = FakeClock(rig, library);
         clock.set(days);
         Some(clock)
     }
@@ -296,7 +291,7 @@ impl<'r> FakeClock<'r> {
     }
 
     fn spawn(&self, name: &str, arguments: &[&str]) -> Node<'r> {
-        let (library, file) = (self.0.data("clock.so"), self.0.data("clock"));
+        let (library, file) = (&self.1, self.0.data("clock"));
         let variables = [("LD_PRELOAD", library.to_str().unwrap()), ("FAKE_CLOCK", file.to_str().unwrap())];
         self.0.spawn_with(&variables, name, arguments)
     }

@@ -315,6 +315,23 @@ impl Rig {
         node
     }
 
+    /// Compiles C files of the repository into a library for `LD_PRELOAD`. Where that can't work, it notes that these
+    /// faults are not tested.
+    pub(crate) fn library(&self, faults: &str, sources: &[&str]) -> Option<PathBuf> {
+        if !cfg!(all(target_os = "linux", target_env = "gnu")) {
+            not_tested(&format!("{faults}, which need Linux and glibc"));
+            return None;
+        }
+        let (library, mut cc) =
+            (self.data(&sources[0].replace('/', "-")).with_extension("so"), Command::new("cc"));
+        cc.current_dir(env!("CARGO_MANIFEST_DIR"))
+            .args(["-shared", "-fPIC", "-o"])
+            .arg(&library)
+            .args(sources);
+        assert!(cc.status().unwrap().success(), "{cc:?} has failed");
+        Some(library)
+    }
+
     /// The data folder of the node of this name.
     pub(crate) fn data(&self, name: &str) -> PathBuf {
         self.folder().join(name)

@@ -2,12 +2,11 @@
 
 use crate::rig::http::ask;
 use crate::rig::redis::connect;
-use crate::rig::{Node, Rig, Signal, addresses, not_tested, until};
+use crate::rig::{Node, Rig, Signal, addresses, until};
 use crate::ties::keep;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use thrifty::client::{Client, PutOptions};
@@ -23,18 +22,9 @@ struct Clocks<'r> {
 }
 
 impl<'r> Clocks<'r> {
-    /// Compiles the library. Prints a note and returns `None` where there is no C compiler.
+    /// Compiles the library. Prints a note and returns `None` where that is not possible.
     fn new(rig: &'r Rig) -> Option<Self> {
-        let library = rig.folder().join("fake_clock.so");
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/thorough/fake_clock.c");
-        let made = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).status();
-        match made {
-            Ok(status) => assert!(status.success(), "{source} does not compile"),
-            Err(why) => {
-                not_tested(&format!("wrong clocks, which need a C compiler: {why}"));
-                return None;
-            }
-        }
+        let library = rig.library("wrong clocks", &["tests/thorough/fake_clock.c"])?;
         Some(Clocks { rig, library })
     }
 

@@ -2,23 +2,16 @@
 
 use crate::rig::http::metrics;
 use crate::rig::redis::connect;
-use crate::rig::{Node, Rig, addresses, not_tested, until};
+use crate::rig::{Node, Rig, addresses, until};
 use bytes::Bytes;
 use redis::Commands;
 use std::collections::BTreeSet;
-use std::process::Command;
 use std::sync::Arc;
 use thrifty::core::record::ttl::Ttl;
 
 /// Three nodes whose disks write 5 MB a second.
 fn slow_ring(rig: &Rig) -> Option<Vec<Node<'_>>> {
-    if !cfg!(all(target_os = "linux", target_env = "gnu")) {
-        not_tested("disks of a limited speed, which need Linux and glibc");
-        return None;
-    }
-    let (library, mut cc) = (rig.data("slow_disk.so"), Command::new("cc"));
-    cc.args(["-shared", "-fPIC", concat!(env!("CARGO_MANIFEST_DIR"), "/benches/overload/slow_disk.c"), "-o"]);
-    assert!(cc.arg(&library).status().unwrap().success(), "{cc:?} has failed");
+    let library = rig.library("disks of a limited speed", &["benches/overload/slow_disk.c"])?;
     rig.give_servers([("LD_PRELOAD", library)]);
     Some(rig.ring_of(3))
 }

@@ -1,10 +1,8 @@
 //! Sectors that can't be read: for a moment, for good, or only once the kernel's cache has forgotten them.
 
 use super::*;
-use crate::rig::not_tested;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
-use std::process::Command;
 
 /// The bad sectors of a file system, see `sectors.c`.
 pub(crate) struct Sectors {
@@ -14,14 +12,8 @@ pub(crate) struct Sectors {
 impl Sectors {
     /// Applies to the servers that start from now on. Prints a note and returns `None` where that is not possible.
     fn new(rig: &Rig) -> Option<Self> {
-        if !cfg!(all(target_os = "linux", target_env = "gnu")) {
-            not_tested("bad sectors, which need Linux and glibc");
-            return None;
-        }
-        let (library, list) = (rig.folder().join("sectors.so"), rig.folder().join("sectors"));
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/thorough/damage/sectors.c");
-        let made = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).status();
-        assert!(made.unwrap().success(), "{source} does not compile");
+        let library = rig.library("bad sectors", &["tests/thorough/damage/sectors.c"])?;
+        let list = rig.folder().join("sectors");
         rig.give_servers([("LD_PRELOAD", library), ("BAD_SECTORS", list.clone())]);
         Some(Sectors { list })
     }

@@ -20,16 +20,12 @@ const RESERVE: u64 = 64 << 20;
 
 /// Compiles the library that gives nodes wrong clocks, slow disks and bad sectors.
 pub(super) fn library(rig: &Rig) -> Option<PathBuf> {
-    if !cfg!(all(target_os = "linux", target_env = "gnu")) {
-        not_tested("bad sectors, slow disks and wrong clocks, which need Linux and glibc");
-        return None;
-    }
-    let library = rig.data("faults.so");
-    let mut cc = Command::new("cc");
-    cc.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/thorough")).args(["-shared", "-fPIC", "-o"]);
-    cc.arg(&library).args(["fake_clock.c", "damage/sectors.c", "torture/slow_disk.c"]);
-    assert!(cc.status().unwrap().success(), "{cc:?} has failed");
-    Some(library)
+    let sources = [
+        "tests/thorough/fake_clock.c",
+        "tests/thorough/damage/sectors.c",
+        "tests/thorough/torture/slow_disk.c",
+    ];
+    rig.library("bad sectors, slow disks and wrong clocks", &sources)
 }
 
 /// Why a node may end.
