@@ -17,6 +17,7 @@ use crate::core::ring::resume::{Copied, Restarted, Resumption, follows, resumes,
 use crate::wire::channel;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{ProbeRequest, ProbeResponse};
+use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -48,12 +49,18 @@ pub(super) async fn resume(
     written: u64,
 ) -> Result<Arc<Layout>, LocationError> {
     let mut surroundings = Surroundings::new(&location.shared.config, lan)?;
+    let saved = |state: &NodeState| {
+        Vec::from_iter(
+            layout.members.iter().map(|m| state.addresses.get(&m.id).unwrap_or(&m.address).clone()),
+        )
+    };
+    // A slow resolver must not use up the time, because only the others know whether this disk is an old copy.
+    let _kept_for_the_probes = join_all(saved(state).iter().map(channel::resolve)).await;
     let end = Instant::now() + ASK_FOR;
     let mut said: Option<Instant> = None;
     loop {
-        let saved = layout.members.iter().map(|m| state.addresses.get(&m.id).unwrap_or(&m.address).clone());
         let Heard { answers, unclear, hangs, silent } =
-            look(location, &layout, &mut surroundings, saved.collect()).await?;
+            look(location, &layout, &mut surroundings, saved(state)).await?;
         let skipped_step = location.skipped_step(&layout, &answers, &silent);
         let answers = probed(&answers);
         let (me, generation) = (state.id, state.generation);
@@ -180,7 +187,7 @@ async fn look(
     let (config, request, asked) = (&location.shared.config, question(location), location.sources().steady());
     let members: BTreeSet<Address> = saved.iter().cloned().collect();
     let (mut addresses, unheard) = surroundings.nearby()?;
-    let told = futures_util::future::join_all(config.peers.iter().map(channel::resolve)).await;
+    let told = join_all(config.peers.iter().map(channel::resolve)).await;
     addresses.extend(told.into_iter().flatten().flatten().chain(saved));
     let (mut answers, mut silent) = discovery::ask(&addresses, config.tls.as_ref(), &request).await;
     // The addresses at which the others know this node. If it runs on a copy of a data directory, the original is

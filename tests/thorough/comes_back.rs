@@ -3,9 +3,12 @@
 use crate::rig::{Node, Rig, Signal, addresses, until};
 use futures_util::future::join_all;
 use std::fs;
+use std::net::SocketAddrV4;
 use std::path::Path;
 use std::time::Duration;
 use thrifty::client::ClientConfig;
+use thrifty::core::ring::layout::Phase;
+use thrifty::core::ring::node::NodeId;
 use thrifty::wire::channel;
 use thrifty::wire::location::ProbeRequest;
 
@@ -137,31 +140,56 @@ fn copy_of_a_running_nodes_directory_refuses_to_start() {
     rig.settled(&nodes);
 }
 
-#[test]
-fn outdated_backup_refuses_to_start_and_can_be_replaced() {
-    let rig = Rig::new();
-    let mut nodes = rig.ring_of(3);
-    let peer = nodes[0].address();
-    let client = rig.client(std::slice::from_ref(&peer));
-    let id = client.layout().ids().find(|id| format!("{id:.8}") == nodes[2].id()).unwrap();
+/// Kills a node, and sets its data back to before some writes that `peer` knows of. Returns its id.
+fn outdate(rig: &Rig, node: &mut Node<'_>, peer: &str) -> NodeId {
+    let (client, data) = (rig.client(&[peer.into()]), rig.data(node.name()));
+    let id = client.layout().ids().find(|id| format!("{id:.8}") == node.id()).unwrap();
     let written = || {
         let request =
             ProbeRequest { member_id: id.0.to_be_bytes().to_vec().into(), ..ProbeRequest::default() };
         rig.wait(channel::probe(&peer.parse().unwrap(), None, request)).unwrap().known_written
     };
-    copy(&rig.data("3"), &rig.data("backup"));
+    copy(&data, &rig.data("backup"));
     let before = written();
     for key in 0..50 {
         rig.wait(client.put(format!("key/{key}"), "new")).unwrap();
     }
     until("the others know that the node has written", || (written() >= before + 25).then_some(()));
-    let mut gone = nodes.pop().unwrap();
-    gone.kill();
-    fs::remove_dir_all(rig.data("3")).unwrap();
-    fs::rename(rig.data("backup"), rig.data("3")).unwrap();
+    node.kill();
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(rig.data("backup"), data).unwrap();
+    id
+}
+
+#[test]
+fn outdated_backup_refuses_to_start_and_can_be_replaced() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let (peer, mut gone) = (nodes[0].address(), nodes.pop().unwrap());
+    let id = outdate(&rig, &mut gone, &peer);
     let mut restored = gone.start_again();
     assert_eq!(restored.end(), Some(4), "{}", restored.stderr());
     assert!(restored.stderr().contains("older copy"), "{}", restored.stderr());
     nodes.push(rig.node("3", &rig.any_port(), &["--peer", &peer, &format!("--replace={id}")]));
     rig.settled(&nodes);
+}
+
+#[test]
+fn outdated_backup_refuses_to_start_although_the_resolver_is_slow() {
+    let rig = Rig::new();
+    let Some(library) = rig.library("slow resolvers", &["tests/thorough/slow_resolver.c"]) else { return };
+    let slow = rig.data("slow");
+    rig.give_servers([("LD_PRELOAD", library), ("SLOW_RESOLVER", slow.clone())]);
+    // The same address as one hexadecimal number. Only the system's resolver reads that, and it needs no name server.
+    let name = format!("{:#x}:7001", rig.at(7001).parse::<SocketAddrV4>().unwrap().ip().to_bits());
+    let _first = rig.node("1", &rig.at(7001), &["--bootstrap", "--advertise", &name]);
+    let mut second = at(&rig, "2", 7002, &[7001]);
+    until("the second node has joined", || {
+        rig.layout(&rig.at(7002)).filter(|layout| layout.phase == Phase::Stable && layout.members.len() == 2)
+    });
+    outdate(&rig, &mut second, &rig.at(7001));
+    fs::write(slow, "").unwrap();
+    let mut restored = at(&rig, "2", 7002, &[]);
+    assert_eq!(restored.end(), Some(4), "{}", restored.stderr());
+    assert!(restored.stderr().contains("older copy"), "{}", restored.stderr());
 }
