@@ -280,7 +280,7 @@ impl Census {
         let mut of_others = self.clone();
         of_others
             .silent
-            .retain(|other| self.vitals.get(&id).is_none_or(|it| !it.unreachable.contains(other)));
+            .retain(|other| self.vitals.get(&id).is_none_or(|it| it.missed().all(|id| id != *other)));
         layout.kind == Kind::Store && (suffers(self) || suffers(&of_others))
     }
 

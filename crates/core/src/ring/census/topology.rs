@@ -4,7 +4,7 @@
 //! so all nodes make the same one, and a busy key keeps one coordinator. Owners that are about equally quick keep the
 //! order of the table. A wrong choice only costs time, because any owner may coordinate.
 
-use super::Census;
+use super::{Census, Copies};
 use crate::mutants::{Mutant, planted};
 use crate::request::quorum::majority;
 use crate::ring::layout::Layout;
@@ -26,7 +26,7 @@ const LONGEST_ALLOWED: Duration = Duration::from_millis(300);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Topology {
     census: Census,
-    /// Whether all members publish their times. Those of version 0.5.0 and older don't, and follow the table.
+    /// Whether all members that answer publish their times. Those of 0.5.0 and older don't, and follow the table.
     is_complete: bool,
     round_trip: Duration,
 }
@@ -37,9 +37,9 @@ impl Topology {
         // These change all the time, and say nothing about routes.
         census.vitals.values_mut().for_each(|it| (it.steps, it.room, it.segment_size) = (0, None, None));
         let reports = census.vitals.iter().filter(|(id, _)| census.answers(**id));
+        let is_complete = reports.clone().all(|(_, vitals)| vitals.links.is_some());
         let slow = reports.filter_map(|(_, vitals)| vitals.links.as_deref()).flat_map(|links| &links.slow);
         let longest = slow.filter(|(to, _)| !census.down.contains(to)).map(|(_, took)| *took).max();
-        let is_complete = census.vitals.values().all(|vitals| vitals.links.is_some());
         let mut round_trip = LONGEST_ALLOWED.min(longest.unwrap_or_default());
         if planted(Mutant::TimesAreFixed) {
             round_trip = Duration::ZERO;
@@ -59,16 +59,21 @@ impl Topology {
         measured(one, other).max(measured(other, one)).unwrap_or_default()
     }
 
-    /// How long a node needs to hear from a quorum of the good copies of a segment; `None` if it reaches none.
+    /// How long a node needs to hear from a quorum of the good copies of a segment; `None` if it reaches none. Without
+    /// such a quorum, reads and deletes still work, so full owners count then.
     pub(crate) fn time_to_quorum(&self, from: NodeId, layout: &Layout, segment: Segment) -> Option<Duration> {
-        let counts =
-            |id: &&NodeId| self.census.copies(segment, [**id]).good > 0 && self.census.joins(from, **id);
-        layout.owner_sets(segment).iter().try_fold(Duration::ZERO, |longest, set| {
-            let mut times: SmallVec<[Duration; 5]> =
-                set.owners().iter().filter(counts).map(|id| self.distance(from, *id)).collect();
-            times.sort_unstable();
-            Some(longest.max(*times.get(majority(set.owners().len()) - 1)?))
-        })
+        let among = |count: fn(Copies) -> usize| {
+            let counts = |id: &&NodeId| {
+                count(self.census.copies(segment, [**id])) > 0 && self.census.joins(from, **id)
+            };
+            layout.owner_sets(segment).iter().try_fold(Duration::ZERO, |longest, set| {
+                let mut times: SmallVec<[Duration; 5]> =
+                    set.owners().iter().filter(counts).map(|id| self.distance(from, *id)).collect();
+                times.sort_unstable();
+                Some(longest.max(*times.get(majority(set.owners().len()) - 1)?))
+            })
+        };
+        among(|copies| copies.good).or_else(|| among(|copies| copies.readable))
     }
 
     /// Whether an owner is far slower to reach a quorum of a segment than the best one.
@@ -165,6 +170,20 @@ mod tests {
         let mut mixed = far();
         mixed.vitals.insert(NodeId(1), Vitals::default());
         assert_eq!(ranked(mixed, 0), [1, 2, 3]);
+    }
+
+    #[test]
+    fn a_member_that_is_down_need_not_publish_times() {
+        let mut far = census(&[(2, 1, 100), (3, 1, 100)]);
+        far.vitals.insert(NodeId(4), Vitals::default());
+        assert_eq!(ranked(far.without([NodeId(4)]), 0), [2, 3, 1]);
+    }
+
+    #[test]
+    fn a_full_ring_passes_over_a_far_node_too() {
+        let mut far = census(&[(2, 1, 100), (3, 1, 100)]);
+        far.vitals.values_mut().for_each(|it| it.is_full = true);
+        assert_eq!(ranked(far, 0), [2, 3, 1]);
     }
 
     #[test]
