@@ -26,7 +26,7 @@ use crate::ring::token::Epoch;
 use std::time::Duration;
 
 /// A write of more bytes is *large*. A window's margin covers the upload of the others.
-pub(crate) const QUICK_BYTES: usize = 32 << 10;
+pub const QUICK_BYTES: usize = 32 << 10;
 
 /// The upload rate that a window allows for the rest of a large write: 1 Mbit/s.
 const BYTES_PER_MS: usize = 125;
@@ -36,8 +36,12 @@ pub type WriteId = u64;
 
 /// The ceiling for a write of this size that has this much time left. It gets its stamp only when it has arrived.
 pub fn after_upload(ceiling: Stamp, bytes: usize, left: Duration) -> Stamp {
-    let upload = Duration::from_millis((bytes.saturating_sub(QUICK_BYTES) / BYTES_PER_MS) as u64);
-    ceiling.saturating_add(at_ms(upload.min(left).as_millis() as u64))
+    ceiling.saturating_add(at_ms(upload_time(bytes).min(left).as_millis() as u64))
+}
+
+/// How much longer than a small write one of this size may take on a narrow link.
+pub fn upload_time(bytes: usize) -> Duration {
+    Duration::from_millis((bytes.saturating_sub(QUICK_BYTES) / BYTES_PER_MS) as u64)
 }
 
 /// Where the attempts of a write can be found.

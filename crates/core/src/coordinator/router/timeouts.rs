@@ -4,7 +4,7 @@ use super::{Local, Router, RouterPlace};
 use crate::coordinator::context::{Context, LONGEST_SILENCE, PING_AFTER, Pending, ReplyTo};
 use crate::coordinator::leader::Leader;
 use crate::coordinator::{Declined, Failure, Now, Operation, RequestId, RoundId, Ticket, Waiter};
-use crate::repeat::QUICK_BYTES;
+use crate::repeat::upload_time;
 use crate::request::question::Ask;
 use crate::request::read::HEDGE;
 use crate::ring::node::NodeId;
@@ -78,9 +78,8 @@ fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W
         || window.is_some() || matches!(reply_to, ReplyTo::Lead { lead, .. } if leader.is_small(*lead));
     // The coordinator of a large write may fill its own link with the copies, so that its answers are late or dropped.
     let may_be_sending = || {
-        request.bytes() > QUICK_BYTES
-            && (now.moment < router.route.sent_at() + LONGEST_SILENCE
-                || cx.detector.has_heard(node, LONGEST_SILENCE, now.moment))
+        let time = upload_time(request.bytes()).min(LONGEST_SILENCE);
+        now.moment < router.route.sent_at() + time || cx.detector.has_heard(node, time, now.moment)
     };
     cx.detector.is_silent(node)
         && may_leave()
