@@ -2,6 +2,7 @@
 
 use super::{Upkeep, events, scrub};
 use crate::core::coordinator::Operation;
+use crate::core::repeat::upload_time;
 use crate::core::replica::collection::DeadKeys;
 use crate::core::replica::digest::{Digest, MAX_FINGERPRINTS, Parts};
 use crate::core::replica::handoff::Wanted;
@@ -252,7 +253,10 @@ impl Driver for Upkeep {
     }
 
     async fn ask(&self, owner: NodeId, question: Question) -> Answer {
-        self.links.ask_replica(owner, question, CALL_TIMEOUT).await
+        // A record may wait behind the rest of its page.
+        let value = question.ask.record().and_then(|record| record.value.as_ref());
+        let bytes = value.map_or(0, |value| READ_PAGE_BYTES + value.len());
+        self.links.ask_replica(owner, question, CALL_TIMEOUT + upload_time(bytes)).await
     }
 
     async fn compare(
