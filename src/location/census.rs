@@ -78,15 +78,6 @@ impl Location {
         self.topology().map(|known| known.distant.clone()).unwrap_or_default()
     }
 
-    /// Whether clients call this node first for a key.
-    #[cfg(feature = "store")]
-    pub(crate) fn is_preferred_for(&self, key: &[u8]) -> bool {
-        let (Some(layout), distant) = (self.layout(), self.distant()) else { return false };
-        let mut coordinators = layout.coordinators(layout.segment(key)).into_iter();
-        coordinators.find(|id| self.liveness(*id) == super::Liveness::Up && !distant.contains(id))
-            == Some(self.me())
-    }
-
     /// How often the owners that are passed over have changed.
     #[cfg(feature = "store")]
     pub(crate) fn reroutings(&self) -> u64 {

@@ -412,12 +412,12 @@ mutants! {
         RenewalNotAcknowledged,
         /// A manager keeps its workers although it is too slow for their leases.
         AcknowledgedAtAnyPace,
-        /// A manager keeps its workers although the node that they prefer has workers, too.
-        AllManagersAcknowledge,
-        /// A manager pauses for other managers as briefly as between near nodes.
-        PauseIgnoresDistance,
+        /// On a slow ring, a manager writes although a lease at another node ends sooner.
+        StepNeverDeferred,
+        /// A late renewal waits for a step that also changes the table.
+        ChangesNeverPostponed,
         /// A manager without workers takes a step while the next one of a distant manager is under way.
-        YieldIgnoresDistance,
+        IdleManagerCompetes,
     }
 
     /// The bugs that show when one clock is wrong.

@@ -153,7 +153,6 @@ impl Managed {
         if let Some(ended) = ended {
             state.manager.done(outcome(ended), now, &mut actions)?;
         }
-        state.manager.set_preferred(groups.ring.location().is_preferred_for(group.to_string().as_bytes()));
         let due = state.manager.advance(now, groups.ring.location().ring_time().now_ms, &mut actions);
         let (mut items, mut is_new) = (None, false);
         for action in actions {

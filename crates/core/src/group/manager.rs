@@ -3,6 +3,8 @@
 //! A manager has one transaction in progress at a time. It answers a renewal only after a write that began later has
 //! succeeded, so each answer rests on the current state. If a write fails, it reads the state and takes the step again.
 
+mod priority;
+
 use super::pace::{Pace, ROUND_TRIPS_OF_STEP, SLOW, Stepped};
 use super::step::{Connected, Step};
 use super::table::Leases;
@@ -30,16 +32,11 @@ const READS_PER_LEASE: u32 = 20;
 /// It reads them at least this often, and so notices that it is cut off.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
-/// A manager without workers waits after another one has changed the table. That one has renewals to store. The wait
-/// lasts for this number of small steps, and at least for [`LEAST_YIELD`].
-const YIELDED_STEPS: u32 = 3;
-const LEAST_YIELD: Duration = Duration::from_millis(100);
+/// A manager without workers waits this long after another one has changed the table. That one has renewals to store.
+const YIELD: Duration = Duration::from_millis(100);
 
 /// A manager is too slow for a worker if a small step takes this part of its lease. Another node may be quicker.
 const TOO_SLOW: u32 = 4;
-
-/// Another manager counts as active for this part of the shortest lease after a write. Its workers renew more often.
-const CONTENDED: u32 = 3;
 
 /// The timeout of a transaction, and that of a step that changes the table. With 200 ms between nodes, a small step
 /// takes up to 1.6 s, and a slow one a second more.
@@ -123,10 +120,8 @@ pub struct Manager {
     paused_until: Moment,
     /// Without clients, no step begins before this.
     yields_until: Moment,
-    /// Until then it counts on further writes of another manager.
-    contended_until: Moment,
-    /// See [`Manager::set_preferred`].
-    is_preferred: bool,
+    /// Since when its writes have [only renewed leases](Manager::postpones).
+    postpones_since: Option<Moment>,
     last_write: Moment,
     failures: u32,
     pace: Pace,
@@ -169,6 +164,8 @@ struct Write {
     /// The shards that change hands, and the limit for their number.
     moved: Vec<Shard>,
     most: usize,
+    /// See [`Manager::postpones`].
+    postpones: bool,
     answers: Vec<(StreamId, (Moment, bool))>,
     endings: Vec<(StreamId, Ending)>,
 }
@@ -193,8 +190,7 @@ impl Manager {
             next_read: Moment::ZERO,
             paused_until: Moment::ZERO,
             yields_until: Moment::ZERO,
-            contended_until: Moment::ZERO,
-            is_preferred: false,
+            postpones_since: None,
             last_write: Moment::ZERO,
             failures: 0,
             pace: Pace::default(),
@@ -247,11 +243,6 @@ impl Manager {
         self.stale = self.stale.max(Some(Read::Leases));
     }
 
-    /// Says whether clients call this node first for the group.
-    pub fn set_preferred(&mut self, is_preferred: bool) {
-        self.is_preferred = is_preferred;
-    }
-
     /// When the next step is due. If an input of a stream leaves this as it is, [`Manager::advance`] need not be
     /// called, unless the manager [has something to acknowledge](Manager::has_unacknowledged).
     pub fn next_step(&self) -> Moment {
@@ -285,7 +276,7 @@ impl Manager {
     /// Begins the transaction that is due. To be called after anything has happened, and at the returned moment.
     /// `now_ms` is the ring's time.
     pub fn advance(&mut self, now: Moment, now_ms: u64, out: &mut Vec<Action>) -> Option<Moment> {
-        self.acknowledge(now, out);
+        self.acknowledge(out);
         if self.in_progress.is_some() {
             return None;
         }
@@ -294,6 +285,9 @@ impl Manager {
         }
         if self.workers.is_empty() && self.drains.is_empty() {
             self.next_step = self.next_step.max(self.yields_until);
+        }
+        if now >= self.next_step {
+            self.next_step = self.defers_until(now).unwrap_or(now);
         }
         self.began = now;
         if self.stale.is_none() && now >= self.next_step {
@@ -326,8 +320,7 @@ impl Manager {
             (InProgress::Write(write), _) => {
                 self.set_asking(&write, true);
                 // On a slow ring, a second read would let the other manager win again.
-                let is_slow = self.pace.step_time() >= self.table.shortest_lease() / SLOW;
-                self.stale = self.stale.max(Some(if is_slow { Read::All } else { Read::Leases }));
+                self.stale = self.stale.max(Some(if self.is_slow() { Read::All } else { Read::Leases }));
             }
         }
         Ok(())
@@ -354,7 +347,7 @@ impl Manager {
 
     /// On a slow ring, sends each worker that has asked its last answer again. The worker then waits longer for the new
     /// one. At another node it would wait as long, and the steps of the two managers would conflict.
-    fn acknowledge(&mut self, now: Moment, out: &mut Vec<Action>) {
+    fn acknowledge(&mut self, out: &mut Vec<Action>) {
         if self.unacknowledged.is_empty() || self.table.shards().is_none() {
             return;
         }
@@ -364,54 +357,37 @@ impl Manager {
             };
             // A worker without a lease may yet be refused, so it must not adopt the number of shards.
             let has_lease = self.leases.renewed.contains_key(&profile.id);
-            if has_lease
-                && self.failures == 0
-                && needs_acknowledgement(&self.pace, profile)
-                && !self.gives_way(now)
-            {
+            if has_lease && self.failures == 0 && needs_acknowledgement(&self.pace, profile) {
                 out.extend(self.assignment_with(id, answer.unwrap_or_default()));
             }
         }
         self.unacknowledged.clear();
     }
 
-    /// Whether its workers should move to the node that they prefer.
-    ///
-    /// On a slow ring, managers that take turns are too slow for a handover. So only that node acknowledges renewals, and
-    /// the workers of the others go there when their answers are late.
-    fn gives_way(&self, now: Moment) -> bool {
-        now < self.contended_until && !self.is_preferred && !planted(Mutant::AllManagersAcknowledge)
-    }
-
-    /// The workers that are connected here.
-    fn connected(&self) -> BTreeSet<WorkerId> {
-        self.workers.values().map(|stream| stream.worker.profile.id).collect()
-    }
-
     /// Computes the next state, and writes it unless nothing would change and no client waits for an answer.
     fn step(&mut self, now: Moment, now_ms: u64, out: &mut Vec<Action>) {
         let mut step = Step::after(&self.table, &self.leases, now_ms);
         self.workers.values().filter(|it| it.is_asking).for_each(|it| step.renew(&it.worker));
-        step.time_out(&self.timers, now);
-        let mut endings: Vec<_> =
-            self.drains.iter().map(|(stream, (name, drains))| (*stream, step.drain(name, *drains))).collect();
-        for (id, stream) in self.workers.iter().filter(|(_, it)| it.wants_lease()) {
-            endings.extend(step.join(&stream.worker, &self.timers).err().map(|refusal| (*id, refusal)));
-        }
-        step.forget_failures(&self.timers, now);
-        step.place(&self.table);
-        let renewals = self.workers.values().map(|it| (it.worker.profile.id, &it.worker.last)).collect();
-        step.count_failures(&renewals);
-        let most = self.pace.most_moved(step.table.shortest_lease());
-        let (moved, waiting) = step.move_claims(&renewals, &step.resting(&self.timers, now), most);
-        step.revoke_claims(&renewals, most.saturating_sub(waiting));
-        step.dismiss();
+        // A worker that joins now may have the shortest lease.
+        let lease = self
+            .workers
+            .values()
+            .map(|it| it.worker.profile.lease)
+            .fold(self.table.shortest_lease(), Ord::min);
+        let (postpones, most) = (self.postpones(&step, now), self.pace.most_moved(lease));
+        let (moved, mut endings) = if postpones {
+            // A worker that has begun to leave is no target any more.
+            step.place(&self.table);
+            (Vec::new(), Vec::new())
+        } else {
+            self.change_table(&mut step, most, now)
+        };
 
         let mut answers = Vec::new();
         for (id, Stream { worker: Connected { profile, last, .. }, is_asking, .. }) in &self.workers {
             if last.is_leaving && !step.leases.renewed.contains_key(&profile.id) {
                 endings.push((*id, Ending::Done));
-            } else if *is_asking || step.renews(profile.id) {
+            } else if step.renews(profile.id) || *is_asking && !postpones {
                 answers.push((*id, (last.sent, step.renews(profile.id))));
             }
         }
@@ -425,10 +401,33 @@ impl Manager {
         }
         let table = is_changed.then_some(table);
         leases.revision = table.as_ref().map_or(leases.revision, |table| table.revision);
-        let write = Box::new(Write { table, leases, moved, most, answers, endings });
+        let write = Box::new(Write { table, leases, moved, most, postpones, answers, endings });
         out.push(Action::Transact(self.items(&write)));
         self.set_asking(&write, false);
         (self.in_progress, self.next_step) = (Some(InProgress::Write(write)), Moment::MAX);
+    }
+
+    /// All of a step but the renewals. Returns the shards that change hands, at most `most`, and the streams that end.
+    fn change_table(
+        &self,
+        step: &mut Step,
+        most: usize,
+        now: Moment,
+    ) -> (Vec<Shard>, Vec<(StreamId, Ending)>) {
+        step.time_out(&self.timers, now);
+        let mut endings: Vec<_> =
+            self.drains.iter().map(|(stream, (name, drains))| (*stream, step.drain(name, *drains))).collect();
+        for (id, stream) in self.workers.iter().filter(|(_, it)| it.wants_lease()) {
+            endings.extend(step.join(&stream.worker, &self.timers).err().map(|refusal| (*id, refusal)));
+        }
+        step.forget_failures(&self.timers, now);
+        step.place(&self.table);
+        let renewals = self.workers.values().map(|it| (it.worker.profile.id, &it.worker.last)).collect();
+        step.count_failures(&renewals);
+        let (moved, waiting) = step.move_claims(&renewals, &step.resting(&self.timers, now), most);
+        step.revoke_claims(&renewals, most.saturating_sub(waiting));
+        step.dismiss();
+        (moved, endings)
     }
 
     fn set_asking(&mut self, write: &Write, is_asking: bool) {
@@ -472,9 +471,6 @@ impl Manager {
     ) -> Result<(), Unreadable> {
         let value = |at: usize| found.get(at).and_then(Option::as_ref).map(|(_, value)| &value[..]);
         let leases = value(0).map(Leases::decode).transpose()?.unwrap_or_default();
-        if leases.write != self.leases.write {
-            self.contended_until = now + self.table.shortest_lease() / CONTENDED;
-        }
         let table = match read {
             Read::All => Some(match value(1) {
                 Some(table) => Table::with_history(table, value(2))?,
@@ -492,8 +488,7 @@ impl Manager {
         };
         self.unchanged = unchanged(found.first());
         if table.is_some() {
-            let steps = if planted(Mutant::YieldIgnoresDistance) { 0 } else { YIELDED_STEPS };
-            self.yields_until = now + LEAST_YIELD.max(self.pace.step_time() * steps);
+            self.yields_until = now + YIELD;
         }
         self.stored(table, leases, now, out);
         self.next_step = now;
@@ -511,14 +506,15 @@ impl Manager {
         for (stream, _) in &write.answers {
             self.workers.entry(*stream).and_modify(|stream| stream.answer = None);
         }
-        let has_changed = write.table.is_some();
+        self.postpones_since = write.postpones.then(|| self.postpones_since.unwrap_or(now));
+        // After a change, more claims may have to move.
+        let has_more = write.table.is_some() || write.postpones;
         self.stored(write.table, write.leases, now, out);
         for (id, answer) in write.answers {
             self.workers.entry(id).and_modify(|stream| stream.answer = Some(answer));
             out.extend(self.assignment(id));
         }
-        // After a change, more claims may have to move.
-        self.next_step = self.next_step.min(if has_changed { now } else { self.first_lease_ends() });
+        self.next_step = self.next_step.min(if has_more { now } else { self.first_lease_ends() });
         (self.last_write, self.failures) = (now, 0);
         // A hint from before now is most likely about an own step, so the next step need not wait for a read.
         if self.stale.take().is_some() {
@@ -526,20 +522,19 @@ impl Manager {
         }
         // Other managers have to read before they write. Without a pause here, they would always be too late.
         if let Some(lease) = self.shortest_lease_elsewhere() {
-            let mut longest = self.pace.step_time().max(lease / SLOW).min(lease / TOO_SLOW);
-            if planted(Mutant::PauseIgnoresDistance) {
-                longest = lease / SLOW;
-            }
-            self.paused_until = now + (now - self.began).min(longest);
+            self.paused_until = now + (now - self.began).min(lease / SLOW);
         }
     }
 
-    /// The shortest lease of the workers that are not connected here.
+    /// The workers that have a lease, and are not connected here.
+    fn workers_elsewhere(&self) -> impl Iterator<Item = &Profile> {
+        let here = BTreeSet::from_iter(self.workers.values().map(|stream| stream.worker.profile.id));
+        let with_lease = self.table.workers.values().filter(|entry| entry.state != State::Away);
+        with_lease.map(|entry| &*entry.profile).filter(move |worker| !here.contains(&worker.id))
+    }
+
     fn shortest_lease_elsewhere(&self) -> Option<Duration> {
-        let here = self.connected();
-        let others =
-            self.table.workers.iter().filter(|(id, it)| it.state != State::Away && !here.contains(id));
-        others.map(|(_, entry)| entry.profile.lease).min()
+        self.workers_elsewhere().map(|worker| worker.lease).min()
     }
 
     /// This state is stored. Tells the workers whose claims it changes.

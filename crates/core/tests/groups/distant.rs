@@ -57,9 +57,14 @@ fn settle(world: &mut World, shards: usize, seconds: u64) -> Checked {
     Err(format!("the shares are {:?} after {seconds} s", shares(world)))
 }
 
+/// Starts a worker with a new name, and returns its number.
+fn start(world: &mut World, shards: usize) -> usize {
+    world.start(&profile(&world.processes.len().to_string()), shards as u64)
+}
+
 /// Starts a worker, and waits until it has its share.
 fn join(world: &mut World, shards: usize, seconds: u64) -> Checked {
-    world.start(&profile(&world.processes.len().to_string()), shards as u64);
+    start(world, shards);
     settle(world, shards, seconds)
 }
 
@@ -78,7 +83,8 @@ fn a_step_shrinks_when_the_links_get_longer() {
         join(&mut world, 1024, 1)?;
         slow_down(&mut world);
         world.run_for(10 * SECOND)?;
-        join(&mut world, 1024, 40)
+        join(&mut world, 1024, 40)?;
+        at_most("reconnects", world.harm.reconnects, 0)
     });
 }
 
@@ -156,27 +162,51 @@ fn workers_keep_their_shards_when_their_node_hangs() {
     }
 }
 
-/// Workers come and go, and each one begins at any node, as after restarts.
-fn scattered(seed: u64) -> Checked {
-    let round_trip = [100 * MS, FAR][seed as usize % 2];
-    let mut world = distant(seed, round_trip);
-    for workers in 0..5 {
-        world.first_node = Some(world.rng.below(NODES as u64) as usize);
-        join(&mut world, 256, 40)?;
-        let quiet = world.rng.below(10 * SECOND);
-        world.run_for(quiet)?;
-        if workers >= 3 {
-            world.leave(workers - 3);
+/// Workers come and go. `start` starts one, and `stop` ends one.
+fn come_and_go(start: fn(&mut World), stop: fn(&mut World, usize)) -> Checked {
+    let run = |seed| {
+        let mut world = distant(seed, [100 * MS, FAR][seed as usize % 2]);
+        for workers in 0..5 {
+            start(&mut world);
             settle(&mut world, 256, 40)?;
+            let quiet = world.rng.below(10 * SECOND);
+            world.run_for(quiet)?;
+            if workers >= 3 {
+                stop(&mut world, workers - 3);
+                settle(&mut world, 256, 40)?;
+            }
         }
-    }
-    Ok(())
+        Ok(())
+    };
+    // A run is as long as fifty with random faults.
+    (0..crate::seeds().max(1_000) / 50)
+        .try_for_each(|seed| run(seed).map_err(|why: String| format!("seed {seed}: {why}")))
+}
+
+/// The worker begins at any node, as after restarts of nodes.
+fn start_anywhere(world: &mut World) {
+    world.first_node = Some(world.rng.below(NODES as u64) as usize);
+    start(world, 256);
 }
 
 #[test]
 fn workers_at_different_nodes_keep_their_leases() {
-    story(
-        &[Mutant::AllManagersAcknowledge, Mutant::YieldIgnoresDistance, Mutant::PauseIgnoresDistance],
-        || (0..20).try_for_each(|seed| scattered(seed).map_err(|why| format!("seed {seed}: {why}"))),
-    );
+    use Mutant::*;
+    story(&[StepNeverDeferred, ChangesNeverPostponed, IdleManagerCompetes], || {
+        come_and_go(start_anywhere, World::leave)
+    });
+}
+
+#[test]
+fn workers_keep_their_leases_when_one_at_another_node_dies() {
+    story(&[], || come_and_go(start_anywhere, World::kill));
+}
+
+#[test]
+fn workers_that_cannot_reach_the_first_node_keep_their_leases() {
+    let cut_off_every_second = |world: &mut World| {
+        let process = start(world, 256);
+        world.processes[process].cut_from = (process % 2 == 1).then_some(0);
+    };
+    story(&[], || come_and_go(cut_off_every_second, World::leave));
 }

@@ -36,6 +36,10 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
 }
 
+fn seeds() -> u64 {
+    setting("THRIFTY_GROUPS_SEEDS", 1_000)
+}
+
 /// The first of these seeds that fails, with the reason.
 fn first_failure(mut seeds: impl Iterator<Item = u64>) -> Option<(u64, String)> {
     seeds.find_map(|seed| Some((seed, faults::run(seed).err()?)))
@@ -43,7 +47,7 @@ fn first_failure(mut seeds: impl Iterator<Item = u64>) -> Option<(u64, String)> 
 
 #[test]
 fn no_shard_has_two_holders_and_all_run_in_the_end() {
-    let (first, many) = (setting("THRIFTY_GROUPS_FIRST_SEED", 0), setting("THRIFTY_GROUPS_SEEDS", 1_000));
+    let (first, many) = (setting("THRIFTY_GROUPS_FIRST_SEED", 0), seeds());
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     let failures: Vec<_> = std::thread::scope(|scope| {
         let part = |part| scope.spawn(move || first_failure((first + part..first + many).step_by(threads)));

@@ -85,6 +85,8 @@ pub(crate) struct Process {
     pub(crate) paused_until: Time,
     /// Until then all that it sends is lost.
     pub(crate) cut_until: Time,
+    /// A node that it can't reach, although the other nodes do.
+    pub(crate) cut_from: Option<usize>,
     /// How long its work takes to stop; `None` if it hangs for ever.
     pub(crate) cleanup: Option<Time>,
     /// Whether all work that it begins fails at once.
@@ -236,6 +238,7 @@ impl World {
             ending: None,
             paused_until: 0,
             cut_until: 0,
+            cut_from: None,
             cleanup: Some(0),
             is_broken: false,
         });
@@ -313,7 +316,8 @@ impl World {
         let (arrival, dies) = (self.now + self.delay(), self.rng.chance(self.trouble / 4));
         let stream = &mut self.streams[stream as usize];
         let time = self.network.carry(WORKERS, stream.node, MESSAGE_BYTES + shards * SHARD_BYTES);
-        stream.is_dead |= dies || time.is_none() || self.now < self.processes[stream.process].cut_until;
+        let Process { cut_until, cut_from, .. } = self.processes[stream.process];
+        stream.is_dead |= dies || time.is_none() || self.now < cut_until || cut_from == Some(stream.node);
         stream.arrivals[end] = (arrival + time.unwrap_or(0)).max(stream.arrivals[end]);
         (!stream.is_dead).then(|| stream.arrivals[end] - self.now)
     }
@@ -493,7 +497,6 @@ impl World {
                 }
             }
         }
-        manager.set_preferred(node == 0);
         let next = manager.advance(now, self.now / MS + *ahead_ms, &mut actions).map(|next| clock.when(next));
         assert_eq!(manager.check(), Ok(()));
         let has_stalled = has_failed && manager.has_stalled();
