@@ -177,7 +177,7 @@ impl Connection {
                     Err(Unanswered::PipeFull) => {
                         asked = self.ask(request.clone(), window, timeout.saturating_sub(began.elapsed()))
                     }
-                    Err(why @ Unanswered::NeverSent) => {
+                    Err(why @ (Unanswered::NeverSent | Unanswered::QueueFull)) => {
                         return Err(denied().unwrap_or_else(|| unanswered(why)));
                     }
                     answer => return answer.map_err(unanswered),

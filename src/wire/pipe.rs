@@ -45,7 +45,7 @@ pub const FRAME_ITEMS: usize = 512;
 
 /// Larger questions use a pipe of their own, and larger answers are sent in separate frames. So small ones never wait
 /// behind them.
-pub const SMALL: usize = 32 << 10;
+pub const SMALL: usize = crate::core::repeat::QUICK_BYTES;
 
 /// The most questions in the queue of one pipe. The others are not sent.
 const QUEUE: usize = 8192;
@@ -124,6 +124,9 @@ pub enum Unanswered {
     /// The question was never sent, so nothing was done.
     #[error("the request was not sent")]
     NeverSent,
+    /// The same, because the other end hangs, or the link is too narrow for the questions.
+    #[error("the request was not sent, because too many others were waiting")]
+    QueueFull,
     /// The same, but only because the pipe has reached a proxy's limit. A new pipe takes the question.
     #[error("the request was not sent, because its stream was full")]
     PipeFull,
@@ -326,7 +329,8 @@ impl<P: Protocol> State<P> {
             self.queue.push_back(Queued { numbers: first..self.next, ask, size, since });
             self.queued_bytes += size;
         } else {
-            self.never_sent(first..self.next);
+            let why = if self.sends { Unanswered::QueueFull } else { Unanswered::NeverSent };
+            (first..self.next).for_each(|number| self.tell(number, Err(why)));
         }
         first
     }
@@ -337,10 +341,6 @@ impl<P: Protocol> State<P> {
             Some(Asker::Tagged(tag)) => self.outcomes.push((tag, outcome)),
             None => {}
         }
-    }
-
-    fn never_sent(&mut self, numbers: Range<u64>) {
-        numbers.for_each(|number| self.tell(number, Err(Unanswered::NeverSent)));
     }
 
     fn is_queued(&self, number: u64) -> bool {
@@ -424,7 +424,7 @@ impl<P: Protocol> State<P> {
                 questions.push((numbers.start, ask));
                 (bytes, count) = (bytes + size, count + numbers.count());
             } else {
-                self.never_sent(numbers);
+                numbers.for_each(|number| self.tell(number, Err(Unanswered::NeverSent)));
             }
         }
         self.report();

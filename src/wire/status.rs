@@ -202,7 +202,8 @@ fn caused_by(status: &Status, is_it: impl Fn(&(dyn Error + 'static)) -> bool) ->
 /// Whether the request was never sent: there was no connection, or its pipe did not send it.
 pub fn never_sent(status: &Status) -> bool {
     caused_by(status, |error| {
-        error.is::<tonic::ConnectError>() || error.downcast_ref() == Some(&Unanswered::NeverSent)
+        error.is::<tonic::ConnectError>()
+            || matches!(error.downcast_ref(), Some(Unanswered::NeverSent | Unanswered::QueueFull))
     })
 }
 

@@ -530,6 +530,8 @@ mutants! {
         LoadCountsAsDistance,
         /// A copy counts as good although no probe reaches it.
         BrokenLinkIgnored,
+        /// A link whose queue of large records overflows counts as working while its probes pass.
+        OverflowIgnored,
         /// A node counts as silent while its bytes arrive.
         MovingBytesIgnored,
         /// Timeouts don't follow the round trips of the ring.

@@ -74,7 +74,9 @@ pub(super) fn answer_or_none(outcome: Result<Said, Unanswered>, latest: Stamp) -
         Ok(Said::Flat(item)) => item.answer(latest).unwrap_or(Answer::Silence),
         Ok(Said::Message(wire)) => answer(*wire, latest),
         Err(Unanswered::Lost) => Answer::Silence,
-        Err(Unanswered::NeverSent | Unanswered::PipeFull | Unanswered::NotUnderstood) => Answer::Unsent,
+        Err(
+            Unanswered::NeverSent | Unanswered::QueueFull | Unanswered::PipeFull | Unanswered::NotUnderstood,
+        ) => Answer::Unsent,
     }
 }
 
@@ -156,7 +158,9 @@ pub(super) fn result(
     kind: RequestKind,
 ) -> Result<Box<Reply>, Failure> {
     let reply = match outcome {
-        Err(Unanswered::NeverSent | Unanswered::PipeFull) => return Err(Failure::Unsent),
+        Err(Unanswered::NeverSent | Unanswered::QueueFull | Unanswered::PipeFull) => {
+            return Err(Failure::Unsent);
+        }
         Err(Unanswered::NotUnderstood) => return Err(Failure::Declined(Declined::Window)),
         Err(Unanswered::Lost) => return Err(Failure::CoordinatorLost(node)),
         Ok(Said::Flat(item)) => item.result().transpose()?,

@@ -277,9 +277,7 @@ impl Links {
     /// Gives the coordinator what came of the things that it has sent to a node.
     fn report(self: &Arc<Self>, from: NodeId, outcomes: Outcomes<Link>) {
         let latest = self.ring.location().clocks().latest_accepted();
-        if outcomes.iter().any(|(_, outcome)| matches!(outcome, Err(Unanswered::Lost))) {
-            self.prober.lock().failed(from, self.ring.location().confirmed_liveness(from), self.ring.now());
-        }
+        self.note_losses(from, &outcomes);
         let questions = outcomes.iter().filter(|(sent, _)| matches!(sent, Sent::Question(_))).count();
         let (mut answers, mut results) =
             (Vec::with_capacity(questions), Vec::with_capacity(outcomes.len() - questions));

@@ -1,10 +1,11 @@
 //! Sends the [probes](crate::core::ring::probes) of the links, and publishes what they find.
 
-use super::Links;
+use super::{Link, Links, Sent};
 use crate::core::record::MAX_KEY_BYTES;
 use crate::core::request::question::{Answer, Ask, Question};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::probes::{AGAIN, PROBE_BYTES, PROBE_TIMEOUT, Probe};
+use crate::wire::pipe::{Outcomes, Unanswered};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -38,6 +39,22 @@ impl Links {
                 }
             }
             location.report_links(self.prober.lock().report());
+        }
+    }
+
+    /// Tells the prober if the link to a node has lost or dropped any of these.
+    pub(super) fn note_losses(&self, to: NodeId, outcomes: &Outcomes<Link>) {
+        let loss = outcomes.iter().find_map(|outcome| match outcome {
+            (_, Err(why @ Unanswered::Lost)) | (Sent::Question(_), Err(why @ Unanswered::QueueFull)) => {
+                Some(*why)
+            }
+            _ => None,
+        });
+        let Some(loss) = loss else { return };
+        let (liveness, now) = (self.ring.location().confirmed_liveness(to), self.ring.now());
+        match loss {
+            Unanswered::QueueFull => self.prober.lock().overflowed(to, liveness, now),
+            _ => self.prober.lock().failed(to, liveness, now),
         }
     }
 

@@ -130,7 +130,7 @@ fn questions_beyond_the_limit_of_the_queue_are_never_sent() {
     let (pipe, _frames) = pipe();
     let mut queued: Vec<_> = (0..QUEUE_BYTES >> 20).map(|_| pipe.ask((1 << 20, LONG))).collect();
     assert!(queued.iter_mut().all(|asked| asked.now_or_never().is_none()));
-    assert_eq!(pipe.ask((1, LONG)).now_or_never(), Some(Err(Unanswered::NeverSent)));
+    assert_eq!(pipe.ask((1, LONG)).now_or_never(), Some(Err(Unanswered::QueueFull)));
     assert!(pipe.ask((0, LONG)).now_or_never().is_none());
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Gossip has small messages and a connection of its own, so it may work while no record arrives. Each node therefore
 //! sends *probes* through its links to the other owners of its segments. A probe has several packets, and waits in the
-//! same queue as the records. So it notices a distant node, a narrow link, and one that drops large packets.
+//! same queue as small records. So it notices a distant node, a narrow link, and one that drops large packets. Large
+//! records have a queue of their own, so a link also fails while a queue overflows.
 //!
 //! The node publishes what it finds in its [`Vitals`](super::census::Vitals). Routing follows that, so a time is
 //! published only after a large change. A longer time also has to last for some seconds.
@@ -39,6 +40,10 @@ const LOAD: Duration = Duration::from_millis(100);
 
 /// With the two seconds until the first probe, a ring of three still adapts within ten.
 const LASTING: Duration = Duration::from_secs(7);
+
+/// For this long after a queue has overflowed, a probe that passes doesn't show that the link works. A single burst is
+/// forgotten before its link can count as broken.
+const AFTER_OVERFLOW: Duration = Duration::from_secs(2);
 
 /// The most slow links that a node lists. Each of its gossip messages has the list.
 pub const MOST_SLOW: usize = 256;
@@ -78,6 +83,8 @@ struct Link {
     is_confirmed: bool,
     /// Since when all probes have taken far longer than that.
     longer_since: Option<Moment>,
+    /// See [`AFTER_OVERFLOW`].
+    overflows_until: Moment,
     sent_at: Moment,
     is_probed: bool,
 }
@@ -129,6 +136,7 @@ impl Prober {
             link.measured(took, now);
         }
         match is_answered {
+            true if now < link.overflows_until => {}
             true => self.reachability.answered(to),
             false => self.failed(to, liveness, now),
         }
@@ -139,6 +147,15 @@ impl Prober {
         if !planted(Mutant::BrokenLinkIgnored) {
             self.reachability.failed(to, liveness, now);
         }
+    }
+
+    /// A record for a node was not sent, because the queue of its link was full.
+    pub fn overflowed(&mut self, to: NodeId, liveness: Liveness, now: Moment) {
+        let Some(link) = self.links.get_mut(&to) else { return };
+        if !planted(Mutant::OverflowIgnored) {
+            link.overflows_until = now + AFTER_OVERFLOW;
+        }
+        self.failed(to, liveness, now);
     }
 
     /// What the node publishes.

@@ -7,7 +7,7 @@
 use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, index_of};
 use crate::node::Process;
 use check::rng::Rng;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use thrifty_core::coordinator::Operation;
 use thrifty_core::request::question::Answer;
 use thrifty_core::ring::node::NodeId;
@@ -63,6 +63,8 @@ pub(crate) struct Links {
     busy_until: BTreeMap<(Index, Index, bool), Micros>,
     /// The size that each value counts as.
     value_bytes: u64,
+    /// The links that have dropped a question because their queue was full, until the sender's prober knows.
+    overflows: BTreeSet<(Index, Index)>,
 }
 
 impl Links {
@@ -93,8 +95,11 @@ impl Links {
         let Some(mbit) = mbit else { return Some(round_trip / 2) };
         let is_large = bytes > LARGE_BYTES;
         let buffered = if is_large { 0 } else { BUFFER.min(self.busy(from, to, true).saturating_sub(now)) };
-        let waits =
-            Some(self.busy(from, to, is_large).saturating_sub(now)).filter(|it| *it <= LONGEST_QUEUE)?;
+        let waits = self.busy(from, to, is_large).saturating_sub(now);
+        if waits > LONGEST_QUEUE {
+            self.overflows.extend(matches!(packet, Packet::Ask { .. }).then_some((from, to)));
+            return None;
+        }
         let sent = waits + 8 * bytes / mbit;
         self.busy_until.insert((from, to, is_large), now + sent);
         Some(sent + buffered + round_trip / 2)
@@ -160,6 +165,11 @@ impl Process {
         let (layout, view) = (self.layout(), env.gossip.view(self.index, env.now));
         if self.probes.epoch.replace(layout.epoch) != Some(layout.epoch) {
             self.probes.prober.install(&layout, self.id);
+        }
+        for to in layout.ids() {
+            if env.links.as_mut()?.overflows.remove(&(self.index, index_of(to))) {
+                self.probes.prober.overflowed(to, view.of(to), env.moment());
+            }
         }
         for Probe { to, parts } in self.probes.prober.tick(env.moment(), &|id| view.of(id)) {
             let ask_id = env.fresh();

@@ -133,11 +133,11 @@ fn all_nodes_choose_the_same_coordinators_and_keep_them_under_load() {
     assert!(choices_under_load(0) > 1);
 }
 
-/// How many nodes may fail while large messages to one node vanish, and after that has ended.
-fn may_lose_without_large_packets() -> [usize; 2] {
-    let mut cluster = Cluster::under_load(0, 3, 3_000);
-    [true, false].map(|drops_large| {
-        cluster.links().surround(FAULTY, Link { drops_large, ..Link::default() });
+/// How many nodes may fail while one node has this link, and after that has ended.
+fn may_lose_with(link: Link, value_bytes: u64) -> [usize; 2] {
+    let mut cluster = Cluster::under_load(0, 3, value_bytes);
+    [link, Link::default()].map(|link| {
+        cluster.links().surround(FAULTY, link);
         assert_eq!(cluster.observe(&[1, 2], WRITES).errors, 0);
         let layout = cluster.env.checker.newest().expect("the first ring has a layout");
         Census::new(layout, |_| Liveness::Up, cluster.env.vitals.clone()).redundancy(layout).may_lose
@@ -146,9 +146,18 @@ fn may_lose_without_large_packets() -> [usize; 2] {
 
 #[test]
 fn a_copy_is_good_only_while_data_reaches_it() {
-    assert_eq!(may_lose_without_large_packets(), [0, 1]);
+    let wrong_mtu = Link { drops_large: true, ..Link::default() };
+    assert_eq!(may_lose_with(wrong_mtu, 3_000), [0, 1]);
     plant(Some(Mutant::BrokenLinkIgnored));
-    assert_eq!(may_lose_without_large_packets(), [1, 1]);
+    assert_eq!(may_lose_with(wrong_mtu, 3_000), [1, 1]);
+}
+
+#[test]
+fn a_copy_is_not_good_while_its_link_is_too_narrow_for_large_values() {
+    let narrow = Link { mbit: Some(10), ..Link::default() };
+    assert_eq!(may_lose_with(narrow, 300_000), [0, 1]);
+    plant(Some(Mutant::OverflowIgnored));
+    assert_eq!(may_lose_with(narrow, 300_000), [1, 1]);
 }
 
 /// Sends a value of 300 kB to each node, over links of 10 Mbit/s. Returns how many forwarded writes were repeats.
