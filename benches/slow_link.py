@@ -231,9 +231,10 @@ async def zones(options: argparse.Namespace) -> bool:
         print("| node | zone | changes of coordinators | segments rerouted | slowest link in ms | broken links |")
         print("| --- " * 6 + "|")
         for machine, changed, now in zip(ring.machines, changes, last, strict=True):
+            broken = sum(count for series, count in now.items() if series.startswith(BROKEN_LINKS))
             print(
                 f"| {machine.host} | {machine.zone} | {changed:.0f} | {now[REROUTED]:.0f} "
-                f"| {now[SLOWEST_LINK] * 1000:.0f} | {now[BROKEN_LINKS]:.0f} |"
+                f"| {now[SLOWEST_LINK] * 1000:.0f} | {broken:.0f} |"
             )
     else:
         print(f"The changes of coordinators are unknown, because these programs don't have {CHANGES}.")

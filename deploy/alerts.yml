@@ -54,11 +54,11 @@ groups:
           summary: The node {{ $labels.instance }} can't reach a member that other nodes reach
           description: The next failure can make keys unavailable. `storectl doctor` names both nodes. Check the network between them.
       - alert: ThriftyLinkBroken
-        expr: thrifty_links_broken > 0
+        expr: max by (job, member) (thrifty_links_broken) > 0
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: Gossip reaches the node {{ $labels.instance }}, but records don't
+          summary: Gossip reaches the node {{ $labels.member }}, but records don't
           description: Its copies miss new values, so the next failure can make keys unavailable. Check the MTU and the bandwidth of its link.
       - alert: ThriftyNoNodeMayFail
         expr: max by (job) (thrifty_nodes_may_fail) == 0 and min by (job) (thrifty_segments_without_all_owners) > 0

@@ -135,13 +135,13 @@ tests:
   - name: records don't reach one node
     interval: 1m
     input_series:
-      - { series: 'thrifty_links_broken{job="a", instance="1"}', values: 2x5 }
-      - { series: 'thrifty_links_broken{job="a", instance="2"}', values: 0x5 }
+      - { series: 'thrifty_links_broken{job="a", instance="2", member="1"}', values: 2x5 }
+      - { series: 'thrifty_links_broken{job="a", instance="2", member="2"}', values: 0x5 }
     alert_rule_test:
       - eval_time: 3m
         alertname: ThriftyLinkBroken
         exp_alerts:
-          - exp_labels: { severity: warning, job: a, instance: "1" }
+          - exp_labels: { severity: warning, job: a, member: "1" }
             exp_annotations:
               summary: Gossip reaches the node 1, but records don't
               description: Its copies miss new values, so the next failure can make keys unavailable. Check the MTU and the bandwidth of its link.

@@ -265,10 +265,16 @@ impl Metrics {
             "The round trip of this node's slowest link, up to 1. It is 0 below 10 ms, and follows only large changes.",
             slowest.unwrap_or_default().as_secs_f64(),
         );
-        self.gauge(
+        // The metrics of the member at fault may not pass its link, so the others name it, too.
+        let mut broken = census.broken_links();
+        broken.entry(location.me()).or_default();
+        let broken = Vec::from_iter(
+            broken.iter().filter_map(|(id, others)| Some((location.address_of(*id)?, others.len()))),
+        );
+        self.gauges(
             "links_broken",
-            "Links that carry gossip but no records, and for which this node is at fault: it has more of them than the other end.",
-            census.broken_links().get(&location.me()).map_or(0, Vec::len) as f64,
+            "Links that carry gossip but no records, by the address of the member at fault: the end that has more of them.",
+            broken.iter().map(|(address, count)| ([("member", address.as_str())], *count as f64)),
         );
         let passed_over = location.topology().map(|known| known.passed_over.clone()).unwrap_or_default();
         self.gauge(

@@ -6,7 +6,7 @@ use crate::rig::{Network, Node, Rig, until};
 pub(crate) fn all_say(nodes: &[Node<'_>], metric: &str, is_right: impl Fn(f64) -> bool) {
     for node in nodes {
         until(format!("{metric} of node {} is right", node.name()), || {
-            let value = metrics(node)[&format!("thrifty_{metric}")];
+            let value = *metrics(node).get(&format!("thrifty_{metric}")).ok_or("it is missing")?;
             if is_right(value) { Ok(()) } else { Err(value.to_string()) }
         });
     }

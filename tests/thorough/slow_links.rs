@@ -47,8 +47,9 @@ fn a_node_that_gets_no_large_packets_is_up_but_has_no_good_copies() {
     let router = network.impair(2, &[0, 1], LinkFault::DropsLarge { above: 1400 });
     nodes[0].says("this node's records don't reach it");
     all_say(&nodes, "nodes_may_fail", |it| it == 0.0);
-    all_say(&nodes[2..], "links_broken", |it| it == 2.0);
-    all_say(&nodes[..2], "links_broken", |it| it == 0.0);
+    let broken_at = |place| format!("links_broken{{member=\"{}\"}}", network.address(place));
+    all_say(&nodes, &broken_at(2), |it| it == 2.0);
+    all_say(&nodes[..1], &broken_at(0), |it| it == 0.0);
     all_say(&nodes, "ready", |it| it == 1.0);
     doctor_says(&rig, &network, ": gossip passes its link");
     drop(router);

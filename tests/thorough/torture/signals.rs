@@ -62,7 +62,8 @@ impl<'a> Witness<'a> {
             self.both(|it| if it.reaches_majority() { cut_off } else { it.unreachable() }),
         )?;
         // The programs of 0.5.0 don't have this metric.
-        let has_broken_links = value("links_broken").is_ok_and(|links| links > 0);
+        let has_broken_links =
+            metrics.text().lines().any(|it| it.starts_with("thrifty_links_broken") && !it.ends_with(" 0"));
         between("a broken link", has_broken_links, [false, self.may_have_broken_links])?;
         gauge("segments", self.both(|it| it.layout.segments.get()))?;
         gauge("nodes_may_fail", self.both(Case::may_fail))?;
