@@ -54,6 +54,8 @@ fn the_coordinator_of_a_large_write_may_be_silent_for_its_upload_and_at_most_a_s
         assert_eq!(rig.away(), [A]);
         rig.pass(150);
         assert_eq!(rig.away(), [A, B]);
+        rig.reply(B, found(version(1)));
+        assert_eq!(rig.ok(0).version, version(1));
     }
 }
 
