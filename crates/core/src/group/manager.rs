@@ -120,6 +120,8 @@ pub struct Manager {
     paused_until: Moment,
     /// Without clients, no step begins before this.
     yields_until: Moment,
+    /// See [`Manager::defers_until`]. A renewal doesn't end that wait.
+    deferred_until: Moment,
     /// Since when its writes have [only renewed leases](Manager::postpones).
     postpones_since: Option<Moment>,
     last_write: Moment,
@@ -190,6 +192,7 @@ impl Manager {
             next_read: Moment::ZERO,
             paused_until: Moment::ZERO,
             yields_until: Moment::ZERO,
+            deferred_until: Moment::ZERO,
             postpones_since: None,
             last_write: Moment::ZERO,
             failures: 0,
@@ -217,7 +220,7 @@ impl Manager {
         let mut grants = self.grants.get(&worker.profile.id).into_iter().flatten();
         let is_urgent = renewal.is_leaving || grants.any(|grant| renewal.releases(grant.shard, grant.fence));
         let due = if is_urgent { now } else { self.last_write + worker.profile.lease / BATCH };
-        self.next_step = self.next_step.min(due);
+        self.next_step = self.next_step.min(due.max(self.deferred_until));
         (worker.last, *is_asking) = (renewal, true);
         if needs_acknowledgement(&self.pace, &worker.profile) {
             self.unacknowledged.insert(stream);
@@ -287,7 +290,8 @@ impl Manager {
             self.next_step = self.next_step.max(self.yields_until);
         }
         if now >= self.next_step {
-            self.next_step = self.defers_until(now).unwrap_or(now);
+            self.deferred_until = self.defers_until(now).unwrap_or_default();
+            self.next_step = now.max(self.deferred_until);
         }
         self.began = now;
         if self.stale.is_none() && now >= self.next_step {
@@ -492,6 +496,10 @@ impl Manager {
         }
         self.stored(table, leases, now, out);
         self.next_step = now;
+        // While it leaves the steps to others, only its reads can show that it works again.
+        if self.workers.is_empty() && self.defers_until(now).is_some_and(|until| now < until) {
+            self.failures = 0;
+        }
         Ok(())
     }
 

@@ -46,7 +46,12 @@ impl Pace {
 
     /// About the time of a small step.
     pub(super) fn step_time(&self) -> Duration {
-        least(&self.small_steps).max(least(&self.round_trips) * ROUND_TRIPS_OF_STEP)
+        least(&self.small_steps).max(self.network_time())
+    }
+
+    /// The time of its round trips alone. Each read measures that, so it is never old.
+    pub(super) fn network_time(&self) -> Duration {
+        least(&self.round_trips) * ROUND_TRIPS_OF_STEP
     }
 
     /// How many claims the next step may move. On a slow ring, steps are small until their time there is known.

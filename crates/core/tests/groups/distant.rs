@@ -4,6 +4,7 @@
 use crate::network::{Link, WORKERS};
 use crate::stories::{profile, shares};
 use crate::world::{MS, NODES, SECOND, Time, World};
+use std::time::Duration;
 use thrifty_core::group::{Profile, State};
 use thrifty_core::mutants::{Mutant, plant};
 
@@ -160,6 +161,28 @@ fn workers_keep_their_shards_when_their_node_hangs() {
             settle(&mut world, 16, 1)
         });
     }
+}
+
+#[test]
+fn a_manager_without_workers_recovers_from_a_cut() {
+    let mut world = distant(1, FAR);
+    join(&mut world, 256, 16).unwrap();
+    world.nodes[1].cut_until = world.now + 5 * SECOND;
+    for has_stalled in [true, false] {
+        world.run_for(5 * SECOND).unwrap();
+        assert_eq!(world.nodes[1].manager.has_stalled(), has_stalled);
+    }
+}
+
+#[test]
+fn a_short_lease_at_another_node_does_not_hold_up_a_handover() {
+    story(&[], || {
+        let mut world = distant(1, 100 * MS);
+        world.start(&Profile { lease: Duration::from_secs(60), ..profile("long") }, 256);
+        settle(&mut world, 256, 10)?;
+        world.first_node = Some(1);
+        join(&mut world, 256, 15)
+    });
 }
 
 /// Workers come and go. `start` starts one, and `stop` ends one.

@@ -54,7 +54,7 @@ impl Clock {
 }
 
 pub(crate) struct Node {
-    manager: Manager,
+    pub(crate) manager: Manager,
     /// Counts its restarts.
     life: u64,
     clock: Clock,

@@ -4,8 +4,8 @@
 //! won, the workers of another one would lose their leases. Two rules prevent that:
 //!
 //! - **Earliest deadline first.** A manager *defers* its step while a lease at another node ends before all of its own.
-//! - **Renewals first.** If a renewal is late, the step *postpones* all other changes. It then writes only one key,
-//!   which takes half as long, and other managers need not read the table again.
+//! - **Renewals first.** If a renewal is late, the step *postpones* all other changes. It then usually writes
+//!   one key, which takes half as long, and other managers need not read the table again.
 //!
 //! Both only change when things happen, so no invariant depends on them.
 
@@ -14,6 +14,7 @@ use crate::group::pace::SLOW;
 use crate::group::step::Step;
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
+use std::time::Duration;
 
 /// A renewal is late when this part of a lease has passed since the last one was stored. It was due after a fifth.
 const LATE: u32 = 4;
@@ -27,13 +28,13 @@ const PROBABLY_DEAD: u32 = 3;
 /// A manager without clients leaves the steps to others, until these have renewed nothing for this part of a lease.
 const UNATTENDED: u32 = 2;
 
-/// The most leases for which a manager postpones changes. A handover has three by default.
+/// The most leases for which a manager postpones changes.
 const LONGEST_POSTPONEMENT: u32 = 2;
 
 impl Manager {
     /// Whether a step takes so long that managers get in each other's way.
     pub(super) fn is_slow(&self) -> bool {
-        self.pace.step_time() >= self.table.shortest_lease() / SLOW
+        self.pace.network_time() >= self.table.shortest_lease() / SLOW
     }
 
     /// Until when the next step waits for other managers, unless a read shows before then that they have written.
@@ -47,19 +48,22 @@ impl Manager {
             return (!planted(Mutant::IdleManagerCompetes)).then_some(until);
         }
         // A worker that joins has nothing to lose, so it counts only if no worker here has a lease.
-        let first_after = |part: u32| {
-            let after = |it: &Stream| match self.renewed_at(it) {
-                Some(at) => (false, at + it.worker.profile.lease / part),
-                None => (true, it.worker.since + it.worker.profile.lease / part),
+        let first = |after: fn(Duration) -> Duration| {
+            let moment = |it: &Stream| match self.renewed_at(it) {
+                Some(at) => (false, at + after(it.worker.profile.lease)),
+                None => (true, it.worker.since + after(it.worker.profile.lease)),
             };
-            self.workers.values().map(after).min().map(|(_is_joining, at)| at)
+            self.workers.values().map(moment).min().map(|(_is_joining, at)| at)
         };
-        let first_end_here = first_after(1)?;
+        let (first_start, first_end) = (first(|_| Duration::ZERO)?, first(|lease| lease)?);
+        // A short lease always ends first, so it also has to be the older one.
         let is_outranked = self.workers_elsewhere().any(|worker| {
-            let end = self.timers.renewed(worker.id).map(|at| at + worker.lease);
-            end.is_some_and(|end| end < first_end_here && now + worker.lease / PROBABLY_DEAD < end)
+            let end =
+                self.timers.renewed(worker.id).filter(|at| *at < first_start).map(|at| at + worker.lease);
+            end.is_some_and(|end| end < first_end && now + worker.lease / PROBABLY_DEAD < end)
         });
-        first_after(LONGEST_DEFERRAL).filter(|_| is_outranked && !planted(Mutant::StepNeverDeferred))
+        first(|lease| lease / LONGEST_DEFERRAL)
+            .filter(|_| is_outranked && !planted(Mutant::StepNeverDeferred))
     }
 
     /// Whether a step that has renewed the leases should do no more.
@@ -69,11 +73,18 @@ impl Manager {
             step.renews(worker.id)
                 && self.renewed_at(stream).is_some_and(|at| now >= at + worker.lease / LATE)
         };
-        let may_go_on = |since| now < since + self.table.shortest_lease() * LONGEST_POSTPONEMENT;
         self.is_slow()
-            && self.postpones_since.is_none_or(may_go_on)
             && self.workers.values().any(is_late)
+            && self.changes_can_wait(now)
             && !planted(Mutant::ChangesNeverPostponed)
+    }
+
+    /// They can't if an operator waits, or if a handover may time out before its release is stored.
+    fn changes_can_wait(&self, now: Moment) -> bool {
+        let lease = self.table.shortest_lease();
+        self.drains.is_empty()
+            && self.timers.overdue(&self.table, now + lease).is_empty()
+            && self.postpones_since.is_none_or(|since| now < since + lease * LONGEST_POSTPONEMENT)
     }
 
     /// From when the lease of a worker here counts, if it has one.
