@@ -55,7 +55,8 @@ pub(super) async fn resume(
         )
     };
     // A slow resolver must not use up the time, because only the others know whether this disk is an old copy.
-    let _kept_for_the_probes = join_all(saved(state).iter().map(channel::resolve)).await;
+    let _kept_for_the_probes =
+        join_all(saved(state).iter().chain(&location.shared.config.peers).map(channel::resolve)).await;
     let end = Instant::now() + ASK_FOR;
     let mut said: Option<Instant> = None;
     loop {
