@@ -231,7 +231,8 @@ async def zones(options: argparse.Namespace) -> bool:
         print("| node | zone | changes of coordinators | segments rerouted | slowest link in ms | broken links |")
         print("| --- " * 6 + "|")
         for machine, changed, now in zip(ring.machines, changes, last, strict=True):
-            broken = sum(count for series, count in now.items() if series.startswith(BROKEN_LINKS))
+            own = f'{BROKEN_LINKS}{{member="{machine.host}:'
+            broken = sum(count for series, count in now.items() if series.startswith(own))
             print(
                 f"| {machine.host} | {machine.zone} | {changed:.0f} | {now[REROUTED]:.0f} "
                 f"| {now[SLOWEST_LINK] * 1000:.0f} | {broken:.0f} |"

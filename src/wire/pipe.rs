@@ -318,18 +318,17 @@ impl<P: Protocol> State<P> {
     /// Queues questions, and returns the number of the first. If there are too many, they are never sent.
     fn put(&mut self, ask: P::Ask, askers: impl IntoIterator<Item = Asker<P>>, since: Instant) -> u64 {
         let (first, size) = (self.next, P::size(&ask));
-        let full = self.queue.len() >= QUEUE
-            || self.queued_bytes + size > QUEUE_BYTES
-            || self.waiting.len() >= MAX_PENDING;
+        let full = self.queue.len() >= QUEUE || self.queued_bytes + size > QUEUE_BYTES;
+        let takes_more = self.sends && self.waiting.len() < MAX_PENDING;
         for asker in askers {
             self.waiting.insert(self.next, asker);
             self.next += 1;
         }
-        if self.sends && !full {
+        if takes_more && !full {
             self.queue.push_back(Queued { numbers: first..self.next, ask, size, since });
             self.queued_bytes += size;
         } else {
-            let why = if self.sends { Unanswered::QueueFull } else { Unanswered::NeverSent };
+            let why = if takes_more { Unanswered::QueueFull } else { Unanswered::NeverSent };
             (first..self.next).for_each(|number| self.tell(number, Err(why)));
         }
         first

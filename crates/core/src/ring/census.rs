@@ -27,6 +27,7 @@ use crate::ring::room::Limit;
 use crate::ring::token::Segment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// What a node says about its own copies.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -203,6 +204,12 @@ impl Census {
         !misses(one, other) && !misses(other, one)
     }
 
+    /// See [`Topology::distance`].
+    fn distance(&self, one: NodeId, other: NodeId) -> Duration {
+        let measured = |from, to| self.vitals.get(&from)?.links.as_ref()?.slow.get(&to).copied();
+        measured(one, other).max(measured(other, one)).unwrap_or_default()
+    }
+
     /// The service of a segment, and how many of its owners may fail.
     fn state(&self, layout: &Layout, segment: Segment) -> (Service, usize) {
         if !self.is_partitioned(layout, segment) {
@@ -231,8 +238,8 @@ impl Census {
         self.vitals.keys().any(|id| self.missed_by(*id).next().is_some())
     }
 
-    /// The links that only probes show to be broken, by the member at fault: the end that has more of them. A partial
-    /// partition is not among them.
+    /// The links that only probes show to be broken, by the member at fault: the end that has more of them, or else
+    /// more slow ones. A partial partition is not among them.
     pub fn broken_links(&self) -> BTreeMap<NodeId, Vec<NodeId>> {
         let is_cut = |from, to| self.vitals.get(&from).is_some_and(|it| it.unreachable.contains(&to));
         let mut links = BTreeSet::new();
@@ -240,7 +247,10 @@ impl Census {
             let broken = self.missed_by(from).filter(|to| !is_cut(from, *to) && !is_cut(*to, from));
             links.extend(broken.map(|to| [from.min(to), from.max(to)]));
         }
-        let count = |id: &NodeId| links.iter().filter(|ends| ends.contains(id)).count();
+        let count = |id: &NodeId| {
+            let slow = self.vitals.keys().filter(|other| !self.distance(*id, **other).is_zero());
+            (links.iter().filter(|ends| ends.contains(id)).count(), slow.count())
+        };
         let mut by_fault = BTreeMap::<_, Vec<_>>::new();
         for [one, other] in &links {
             let (at_fault, other) = if count(one) >= count(other) { (one, other) } else { (other, one) };

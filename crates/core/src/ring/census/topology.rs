@@ -55,8 +55,7 @@ impl Topology {
 
     /// The round trip between two members; zero unless one of them calls the link slow.
     pub fn distance(&self, one: NodeId, other: NodeId) -> Duration {
-        let measured = |from, to| self.census.vitals.get(&from)?.links.as_ref()?.slow.get(&to).copied();
-        measured(one, other).max(measured(other, one)).unwrap_or_default()
+        self.census.distance(one, other)
     }
 
     /// How long a node needs to hear from a quorum of the good copies of a segment; `None` if it reaches none. Without
@@ -184,6 +183,14 @@ mod tests {
         let mut far = census(&[(2, 1, 100), (3, 1, 100)]);
         far.vitals.values_mut().for_each(|it| it.is_full = true);
         assert_eq!(ranked(far, 0), [2, 3, 1]);
+    }
+
+    #[test]
+    fn the_end_with_more_slow_links_is_at_fault_for_a_single_broken_one() {
+        let mut narrow = census(&[(3, 1, 50), (2, 3, 50)]);
+        let links = Some(LinkReport { broken: [NodeId(3)].into(), ..LinkReport::default() }.into());
+        narrow.vitals.insert(NodeId(1), Vitals { links, ..Vitals::default() });
+        assert_eq!(narrow.broken_links(), [(NodeId(3), vec![NodeId(1)])].into());
     }
 
     #[test]
