@@ -353,11 +353,6 @@ impl Update {
         prepare.answers.missing().any(|owner| self.liveness(owner.id) == Liveness::Up)
     }
 
-    /// The same for any owner that is not down. One that counts as suspect may only be farther away than the others.
-    fn may_hear_more(&self, prepare: &Prepare) -> bool {
-        prepare.answers.missing().any(|owner| self.liveness(owner.id) != Liveness::Down)
-    }
-
     fn stamp(&mut self, out: &mut Vec<Action>) {
         self.step = Step::Stamp;
         out.push(Action::Stamp);
@@ -479,14 +474,15 @@ impl Update {
 
     /// Whether the value of the base is lost, and an owner may still send a good copy.
     fn seeks_value(&self, prepare: &Prepare) -> bool {
-        prepare.base.as_ref().is_some_and(Record::is_lost) && self.may_hear_more(prepare)
+        prepare.base.as_ref().is_some_and(Record::is_lost)
+            && prepare.answers.missing().any(|it| !self.unresponsive.contains(&(it.id, Liveness::Down)))
     }
 
     /// Whether the fate of a repeat is unknown, and the notes of another owner may still show it.
     fn seeks_notes(&self, prepare: &Prepare, now: Moment) -> bool {
         self.windows.has_repeats()
             && now < prepare.granted_at + self.terms.last_answers()
-            && self.may_hear_more(prepare)
+            && self.awaits_more(prepare)
             && self.windows.is_in_doubt(prepare, self.segment)
     }
 
