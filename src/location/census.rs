@@ -1,10 +1,10 @@
 //! Keeps what the members say about their copies, and takes the core's [`Census`] from it.
 
-use super::{Layout, Location, NodeId};
+use super::{Address, Layout, Location, NodeId};
 use crate::core::ring::census::{Census, Topology, Vitals};
-#[cfg(feature = "store")]
 use crate::core::ring::probes::LinkReport;
 use crate::core::ring::token::Epoch;
+use crate::wire::channel::Channel;
 use parking_lot::MutexGuard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -84,20 +84,17 @@ impl Location {
         self.shared.reroutings.load(Ordering::Relaxed)
     }
 
-    /// The members to which this node has a broken link, by the report of either end.
-    fn behind_broken_links(&self) -> BTreeSet<NodeId> {
-        let mut all = self.shared.links.load().as_ref().map(|own| own.broken.clone()).unwrap_or_default();
-        let lists_me =
-            |vitals: &Vitals| vitals.links.as_ref().is_some_and(|it| it.broken.contains(&self.me()));
-        all.extend(self.heard_vitals().iter().filter(|(_, vitals)| lists_me(vitals)).map(|(id, _)| *id));
-        all
+    /// The connection to a member for a call with a large answer. On a broken link that answer would block the connection
+    /// of gossip, so it gets one of its own.
+    pub(crate) fn channel_for_answers(&self, id: NodeId, address: &Address) -> Channel {
+        let lists = |links: Option<&LinkReport>, other| links.is_some_and(|it| it.broken.contains(&other));
+        let is_broken = lists(self.shared.links.load().as_deref(), id)
+            || self.heard_vitals().get(&id).is_some_and(|it| lists(it.links.as_deref(), self.me()));
+        if is_broken { self.connect(address) } else { self.peers().channel(address) }
     }
 
     /// Takes the topology again.
     pub(super) fn look_at_links(&self, layout: &Layout) {
-        self.peers().set_broken(
-            self.behind_broken_links().into_iter().filter_map(|id| self.address_of(id)).collect(),
-        );
         let is_reported = !self.shared.unreachable.load().is_empty()
             || self.shared.links.load().as_deref().is_some_and(|own| *own != Default::default())
             || self.heard_vitals().values().any(Vitals::reports_links);

@@ -22,7 +22,7 @@ use crate::wire::status;
 use crate::wire::tls::Tls;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 use tonic::{Request, Status};
 
@@ -45,8 +45,6 @@ pub struct Peers {
     tls: Option<Tls>,
     sources: Sources,
     channels: Mutex<HashMap<Address, Channel>>,
-    /// The addresses of the members whose links to this node are broken.
-    broken: Mutex<BTreeSet<Address>>,
     /// What gossip says of this node's copies. [`Sender`] is released, and can't get a field for it.
     vitals: ArcSwapOption<Vitals>,
 }
@@ -83,12 +81,6 @@ fn request<T>(message: T, timeout: Duration) -> Request<T> {
     request
 }
 
-fn client(channel: Channel) -> LocationPeerServiceClient<Channel> {
-    LocationPeerServiceClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES)
-}
-
 fn malformed(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("malformed answer: {error}"))
 }
@@ -100,13 +92,7 @@ impl Peers {
     }
 
     pub(super) fn with_sources(tls: Option<Tls>, sources: Sources) -> Self {
-        Peers {
-            tls,
-            sources,
-            channels: Mutex::default(),
-            broken: Mutex::default(),
-            vitals: ArcSwapOption::empty(),
-        }
+        Peers { tls, sources, channels: Mutex::default(), vitals: ArcSwapOption::empty() }
     }
 
     /// Sets what gossip says of this node's copies from now on.
@@ -128,19 +114,10 @@ impl Peers {
         channel
     }
 
-    /// Sets the addresses to which the links are broken.
-    pub(super) fn set_broken(&self, addresses: BTreeSet<Address>) {
-        *self.broken.lock() = addresses;
-    }
-
-    /// The connection for a call with a message of several packets, such as a layout. On a broken link, that message
-    /// would block the connection of gossip, so the call gets one of its own.
-    pub(crate) fn channel_for_large(&self, address: &Address) -> Channel {
-        if self.broken.lock().contains(address) {
-            channel::lazy_for_nodes(address, self.tls.as_ref(), Default::default())
-        } else {
-            self.channel(address)
-        }
+    fn client(&self, address: &Address) -> LocationPeerServiceClient<Channel> {
+        LocationPeerServiceClient::new(self.channel(address))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     /// Sends a message of the membership to a node, and returns its answer. It fails if another node answers at the
@@ -152,13 +129,7 @@ impl Peers {
         sender: Sender,
         message: Message,
     ) -> Result<Reply, Status> {
-        let mut client = client(match message {
-            // A promise may have a layout, too.
-            Message::Prepare { .. } | Message::Accept { .. } | Message::Users(_) => {
-                self.channel_for_large(address)
-            }
-            _ => self.channel(address),
-        });
+        let mut client = self.client(address);
         let (from, ring_id) = (id_bytes(sender.me.0), id_bytes(sender.ring.0));
         let gossip = GossipRequest {
             from: from.clone(),
@@ -232,8 +203,9 @@ impl Peers {
             layout: Some(convert::layout_to(layout)),
             succeeds_ring_id: succeeds.map(|ring| id_bytes(ring.0)).unwrap_or_default(),
         };
-        let mut client = client(self.channel_for_large(address));
-        let answer = within(DISK_TIMEOUT, client.install(request(install, DISK_TIMEOUT))).await?.into_inner();
+        let answer = within(DISK_TIMEOUT, self.client(address).install(request(install, DISK_TIMEOUT)))
+            .await?
+            .into_inner();
         expect_from(to, &answer.from)?;
         Ok(answer.epoch)
     }
@@ -266,7 +238,7 @@ impl Peers {
             time_bound_ms,
             ..Default::default()
         };
-        let mut client = client(self.channel(&packet.address));
+        let mut client = self.client(&packet.address);
         let answer = within(CALL_TIMEOUT, client.gossip(request(gossip, CALL_TIMEOUT))).await?.into_inner();
         expect_from(packet.to, &answer.from)?;
         Ok(answer.epoch)
@@ -278,8 +250,7 @@ impl Peers {
         address: &Address,
         probe: ProbeRequest,
     ) -> Result<ProbeResponse, Status> {
-        let mut client = client(self.channel(address));
-        Ok(within(CALL_TIMEOUT, client.probe(request(probe, CALL_TIMEOUT))).await?.into_inner())
+        Ok(within(CALL_TIMEOUT, self.client(address).probe(request(probe, CALL_TIMEOUT))).await?.into_inner())
     }
 
     /// Asks a member what it announces, for its name, and which members have the name `own`. Older programs send none
@@ -302,8 +273,7 @@ impl Peers {
     /// Fetches the layout that a node has installed.
     pub async fn pull_layout(&self, address: &Address, ring: RingId) -> Result<Layout, Status> {
         let pull = PullLayoutRequest { ring_id: id_bytes(ring.0) };
-        let mut client = client(self.channel_for_large(address));
-        let layout = within(LAYOUT_TIMEOUT, client.pull_layout(request(pull, LAYOUT_TIMEOUT)))
+        let layout = within(LAYOUT_TIMEOUT, self.client(address).pull_layout(request(pull, LAYOUT_TIMEOUT)))
             .await?
             .into_inner()
             .layout;
@@ -337,7 +307,7 @@ impl Peers {
 
     /// Asks to join the ring. Returns its current layout, and what prevents the change, if anything is known.
     pub async fn join(&self, address: &Address, join: JoinRequest) -> Result<(Layout, String), Status> {
-        let mut client = client(self.channel(address));
+        let mut client = self.client(address);
         let answer = within(LAYOUT_TIMEOUT, client.join(request(join, LAYOUT_TIMEOUT))).await?;
         let JoinResponse { layout, obstacle } = answer.into_inner();
         let layout = convert::layout(layout.ok_or_else(|| malformed("no layout"))?).map_err(malformed)?;

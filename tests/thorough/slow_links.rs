@@ -3,15 +3,13 @@
 use crate::partial_partition::all_say;
 use crate::rig::{LinkFault, Network, Node, Rig, until};
 
-/// With so many segments, a layout needs large packets.
-fn start<'r>(rig: &'r Rig, network: &Network, place: usize) -> Node<'r> {
-    let how = if place == 0 { "--bootstrap".into() } else { format!("--peer={}", network.address(0)) };
-    let (namespace, address) = (network.namespace(place), network.address(place));
-    rig.node_in(Some(&namespace), &place.to_string(), &address, &["--insecure", "--segments", "512", &how])
-}
-
 fn ring_in<'r>(rig: &'r Rig, network: &Network) -> Vec<Node<'r>> {
-    let nodes = Vec::from_iter((0..3).map(|place| start(rig, network, place)));
+    let start = |place: usize| {
+        let how = if place == 0 { "--bootstrap".into() } else { format!("--peer={}", network.address(0)) };
+        let (namespace, address) = (network.namespace(place), network.address(place));
+        rig.node_in(Some(&namespace), &place.to_string(), &address, &["--insecure", &how])
+    };
+    let nodes = Vec::from_iter((0..3).map(start));
     rig.settled(&nodes);
     nodes
 }
@@ -43,10 +41,10 @@ fn a_distant_node_cedes_its_segments_and_keeps_its_copies() {
 
 #[test]
 fn a_node_that_gets_no_large_packets_is_up_but_has_no_good_copies() {
-    let Some(network) = Network::make(4).filter(Network::can_impair) else { return };
+    let Some(network) = Network::make(3).filter(Network::can_impair) else { return };
     let rig = Rig::new();
     let mut nodes = ring_in(&rig, &network);
-    let router = network.impair(2, &[0, 1, 3], LinkFault::DropsLarge { above: 1400 });
+    let router = network.impair(2, &[0, 1], LinkFault::DropsLarge { above: 1400 });
     nodes[0].says("this node's records don't reach it");
     all_say(&nodes, "nodes_may_fail", |it| it == 0.0);
     let broken_at = |place| format!("links_broken{{member=\"{}\"}}", network.address(place));
@@ -54,9 +52,6 @@ fn a_node_that_gets_no_large_packets_is_up_but_has_no_good_copies() {
     all_say(&nodes[..1], &broken_at(0), |it| it == 0.0);
     all_say(&nodes, "ready", |it| it == 1.0);
     doctor_says(&rig, &network, ": gossip passes its link");
-    // The layouts of a join don't block its gossip.
-    nodes.push(start(&rig, &network, 3));
-    all_say(&nodes[..2], &broken_at(2), |it| it == 3.0);
     drop(router);
     all_say(&nodes, "nodes_may_fail", |it| it == 1.0);
 }

@@ -323,7 +323,7 @@ impl Service {
     /// Asks a node for its own status.
     pub(super) async fn ask_status(&self, member: &Member, timeout: Duration) -> Option<pb::NodeStatus> {
         let address = self.location.address_of(member.id)?;
-        let channel = self.location.peers().channel_for_large(&address);
+        let channel = self.location.channel_for_answers(member.id, &address);
         let mut client = pb::location_service_client::LocationServiceClient::new(channel);
         let mut request = Request::new(pb::StatusRequest { local: true });
         request.set_timeout(timeout);

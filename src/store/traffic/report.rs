@@ -39,7 +39,7 @@ impl Traffic {
         let others = layout.ids().filter(|id| !local && *id != self.ring.me);
         let ask = async |id: NodeId| {
             let address = location.address_of(id).ok_or_else(|| format!("{id:.8}"))?;
-            self.ask(&address, asked).await.ok_or_else(|| address.to_string())
+            self.ask(id, &address, asked).await.ok_or_else(|| address.to_string())
         };
         for answer in join_all(others.map(ask)).await {
             match answer {
@@ -64,9 +64,9 @@ impl Traffic {
         Ok(all)
     }
 
-    async fn ask(&self, address: &Address, most_slow: u32) -> Option<pb::TrafficResponse> {
+    async fn ask(&self, id: NodeId, address: &Address, most_slow: u32) -> Option<pb::TrafficResponse> {
         let channel =
-            self.ring.location().peers().channel_for_large(address).for_ring(self.ring.layout().ok()?.ring);
+            self.ring.location().channel_for_answers(id, address).for_ring(self.ring.layout().ok()?.ring);
         let mut node = StoreServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let answer = within(TIMEOUT, node.traffic(pb::TrafficRequest { local: true, most_slow })).await;
         Some(answer.ok()?.into_inner())
