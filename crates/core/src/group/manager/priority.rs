@@ -7,7 +7,7 @@
 //! - **Renewals first.** If a renewal is late, the step *postpones* all other changes. It then usually writes
 //!   one key, which takes half as long, and other managers need not read the table again.
 //!
-//! Both only change when things happen, so no invariant depends on them.
+//! Both rules only delay steps, so no invariant depends on them.
 
 use super::{Manager, Stream};
 use crate::group::pace::SLOW;
@@ -90,7 +90,7 @@ impl Manager {
     /// From when the lease of a worker here counts, if it has one.
     fn renewed_at(&self, Stream { worker, answer, .. }: &Stream) -> Option<Moment> {
         let stored_at = self.timers.renewed(worker.profile.id)?;
-        // A new stream has given up on another node, and may have missed the answer to its last renewal.
+        // A worker on a new stream has left another node, and may have missed its last answer.
         Some(if answer.is_some() { stored_at } else { Moment::ZERO })
     }
 }
